@@ -27,6 +27,7 @@ from deployments.commands import (
     without_colours,
 )
 from deployments.snapshots import snapshots
+from deployments.wrapping import print_data
 from flows.declarations.backups import RestoreKeys
 
 _EPILOG = (
@@ -407,7 +408,7 @@ def schema(of: str) -> None:
 
     if of not in ("cluster-file", *names()):
         raise click.UsageError(f"there is no schema {of!r}; available schemas: cluster-file, {', '.join(names())}")
-    click.echo(json.dumps(cluster_file_schema() if of == "cluster-file" else output_schema(of), indent=2))
+    print_data(json.dumps(cluster_file_schema() if of == "cluster-file" else output_schema(of), indent=2) + "\n")
 
 
 @click.command(cls=Explained)
@@ -427,7 +428,7 @@ def completion(shell: str) -> None:
     cls = get_completion_class(shell)
     if cls is None:
         raise click.UsageError(f"no completion for {shell}")
-    click.echo(cls(main, {}, "etcd-flows", "_ETCD_FLOWS_COMPLETE").source())
+    print_data(cls(main, {}, "etcd-flows", "_ETCD_FLOWS_COMPLETE").source() + "\n")
 
 
 @click.command(cls=Explained)

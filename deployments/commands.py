@@ -9,12 +9,14 @@ import os
 import pkgutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
 import click
 from click.shell_completion import CompletionItem
 
+from deployments.wrapping import wrapping
 from flows.declarations import FLOWS
 from flows.options import FlowOptions, Option
 
@@ -87,6 +89,11 @@ class Overview(click.Group):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.sections: dict[str, tuple[click.Command, ...]] = {}
+
+    def main(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the command line. All text fits the terminal, except for the answers to a shell's completion."""
+        with nullcontext() if "_ETCD_FLOWS_COMPLETE" in os.environ else wrapping(self.commands):
+            return super().main(*args, **kwargs)
 
     def add_section(self, title: str, *commands: click.Command) -> None:
         """Add commands and list them under a title in the help."""

@@ -31,6 +31,7 @@ from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError, ReleaseError
 from tasks.etcd.versions import BINARIES
 from tasks.keys.plan import plans_dir
+from tasks.reporting.human import columns
 
 NAME = "demo"
 MEMBERS = ("etcd-01", "etcd-02", "etcd-03")
@@ -204,7 +205,7 @@ def run_demo(directory: Path | None, *, keep: bool) -> int:
 
 
 def _title(text: str) -> None:
-    click.secho(f"\n== {text} ".ljust(97, "="), bold=True)
+    click.secho(f"\n== {text} ".ljust(min(97, columns()), "="), bold=True)
 
 
 @contextmanager

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import shutil
 import stat
 import threading
 import time
@@ -34,9 +33,6 @@ from tasks.reporting import tables as shown
 from tasks.reporting.human import plural
 from tasks.reporting.tables import as_text
 
-#: Columns if the output is not a terminal.
-_WIDTH = 110
-
 
 class DoctorJson(TypedDict):
     """Output of ``doctor``."""
@@ -51,11 +47,10 @@ def run_doctor(cluster: str | None, *, as_json: bool) -> int:
     findings = examine(cluster, os.environ, Path.cwd())
     code = exit_code(cluster, findings)
     checked = {"cluster": cluster, "verdict": worst(findings), "findings": [asdict(each) for each in findings]}
-    width = shutil.get_terminal_size((_WIDTH, 24)).columns
     errors, warnings = (sum(each.level == level for each in findings) for level in ("error", "warning"))
     good = not errors and not warnings
     verdict = "ready to run flows" if good else f"{plural(errors, 'error')}, {plural(warnings, 'warning')}; what to do:"
-    lines = [as_text(shown.as_table(findings, place="of"), width=width), "", f"this machine: {verdict}"]
+    lines = [as_text(shown.as_table(findings, place="of")), "", f"this machine: {verdict}"]
     print_result(checked, "\n".join([*lines, *shown.remedies("this machine", findings)]), as_json=as_json, ok=code == 0)
     return code
 

@@ -14,6 +14,7 @@ import click
 
 from deployments.cluster_files import load
 from deployments.terminal import print_result, shorter
+from deployments.wrapping import print_data
 from tasks.config.commands import for_cluster
 from tasks.errors import InputError
 from tasks.keys.apply import live
@@ -72,7 +73,7 @@ def run_history(
         )
     versions = found.versions
     if show or diff:
-        click.echo(_contents(versions, show or diff, out, compare=bool(diff)), nl=False)
+        print_data(_contents(versions, show or diff, out, compare=bool(diff)))
         return 0
     history: HistoryJson = {"cluster": spec.name, "versions": [_json(version) for version in versions]}
     return print_result(history, _text(found, chosen), as_json=as_json)

@@ -6,12 +6,14 @@ import json
 import os
 import re
 import shlex
+import sys
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Annotated, Any, TypedDict
 
 from deployments.cluster_files import load
 from deployments.terminal import ErrorJson, error_json, print_result
+from deployments.wrapping import print_data
 from tasks.config.cluster import Host
 from tasks.errors import clean
 from tasks.etcd.worker_tools import worker_tools
@@ -77,6 +79,9 @@ def run_logs(cluster: str, members: Sequence[str], since: str, level: str, lines
         for one in found
     )
     logs: LogsJson = {"cluster": spec.name, "lines": found, "errors": [error_json(error) for error in errors]}
+    if text and not as_json and not sys.stdout.isatty():  # for grep, each entry stays one line
+        print_data(f"{text}\n")
+        return print_result(logs, "", as_json=False, errors=errors)
     return print_result(logs, text or "no lines", as_json=as_json, errors=errors)
 
 

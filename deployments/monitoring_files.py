@@ -170,7 +170,7 @@ def _about_client(spec: Cluster, request: ExportRequest, directory: Path, client
     pair = "metrics-etcd-client.crt", "metrics-etcd-client.key"
     how = f"save them as ca.crt, client.crt and client.key in {directory / folder}"
     if on_kubernetes:
-        how = f"run kubectl -n monitoring create secret generic etcd-{spec.name}-client --from-file=ca.crt "
+        how = f"run: kubectl -n monitoring create secret generic etcd-{spec.name}-client --from-file=ca.crt "
         how += f"--from-file=tls.crt={pair[0]} --from-file=tls.key={pair[1]}"
     return [
         f"The members require a client certificate, and the CA's key is not in {spec.pki.state_dir}.",

@@ -133,7 +133,8 @@ def _serve(wanted: ServeOptions, family: _Family, stop: threading.Event) -> int:
         _until(lambda: not Api(url, auth).problem(5), family, served, stop)
         served.url_file.write_text(url + "\n")
         click.echo(f"UI: {url.removesuffix('/api')}, with the user and password in {served.auth_file}")
-        click.echo(f"for other programs: PREFECT_API_URL={url} PREFECT_API_AUTH_STRING=$(cat {served.auth_file})")
+        settings = f"PREFECT_API_URL={url} PREFECT_API_AUTH_STRING=$(cat {served.auth_file})"
+        click.echo(f"for other programs: export {settings}")
     if stop.is_set():
         return 0
     written = _written()

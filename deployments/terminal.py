@@ -13,8 +13,9 @@ from typing import Annotated, Any, TypedDict, TypeVar, cast
 
 import click
 
+from deployments.wrapping import print_data
 from tasks.errors import EtcdFlowsError, MultipleErrors
-from tasks.reporting.human import duration, size
+from tasks.reporting.human import columns, duration, size
 from tasks.reporting.outputs import picked
 
 Output = TypeVar("Output")
@@ -48,7 +49,7 @@ def print_json(result: Mapping[str, Any], *, ok: bool = True) -> None:
     Its keys never change their meaning; newer versions may add keys. :mod:`deployments.outputs` generates the JSON
     Schema from its type.
     """
-    click.echo(json.dumps({"ok": ok, **result}, indent=2))
+    print_data(json.dumps({"ok": ok, **result}, indent=2) + "\n")
 
 
 def print_result(
@@ -171,6 +172,7 @@ class Meter:
         left = f", {duration((total - done) / rate)} left" if rate and done < total else ""
         text = f"{self._what}: {self._amount(done)} of {self._amount(total)}, {self._amount(rate)}/s{left}"
         if self._terminal:
+            text = text[: columns() - 1]  # only one line can be overwritten
             click.echo("\r" + text.ljust(self._width), err=True, nl=False)
             self._width = len(text)
         else:

@@ -1,11 +1,15 @@
-"""What is printed with ``--json`` compared with its published schema."""
+"""What is printed: JSON is compared with its published schema, and text must fit the terminal."""
 
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
+import click
+from click.testing import CliRunner, Result
 from jsonschema import Draft202012Validator
 
 from deployments.outputs import names, output_schema
@@ -39,3 +43,38 @@ def _deepest(validator: Draft202012Validator, document: Any) -> list[Any]:
     for error in validator.iter_errors(document):
         found += list(error.context or ()) or [error]
     return found
+
+
+#: With these words, stdout is for other programs.
+_DATA = {"--json", "--show", "--diff", "schema", "completion", "etcdctl", "logs"}
+#: A line that can't be shorter: one word, which may be quoted.
+_ONE_WORD = re.compile(r""" *(?:'[^']*'|"[^"]*"|\$\([^)]*\)|\S)+(?: \\| )?""")
+
+
+def as_written(printed: str, width: int = 100) -> str:
+    """Text with each message on one line again, after checking that it fits.
+
+    A command that was too long for a line stays without its backticks and the punctuation mark after it.
+    """
+    wide = [line for line in click.unstyle(printed).splitlines() if len(line) > width and not _ONE_WORD.fullmatch(line)]
+    assert not wide, f"wider than {width} columns: {wide[0]!r} in:\n{printed}"
+    return re.sub(r" \\?\n *", " ", printed)
+
+
+def read(words: Sequence[str], stdout: str, stderr: str, environ: Mapping[str, str | None]) -> tuple[str, str]:
+    """Stdout and stderr of a command line with these words, :func:`as_written`; data is returned unchanged."""
+    width = int(environ.get("COLUMNS") or 100)
+    return stdout if _DATA & set(words) else as_written(stdout, width), as_written(stderr, width)
+
+
+def invoke(words: Sequence[str], answers: str | None = None, columns: int = 100) -> Result:
+    """Run the command line in this process; its output is :func:`read`."""
+    from deployments.cli import main
+
+    environ = {"COLUMNS": str(columns)}
+    done = CliRunner(env=environ).invoke(main, words, input=answers, prog_name="etcd-flows")
+    stdout, stderr = read(words, done.stdout, done.stderr, environ)
+    done.stdout_bytes, done.stderr_bytes = stdout.encode(), stderr.encode()
+    if not _DATA & set(words):
+        done.output_bytes = as_written(done.output, columns).encode()
+    return done

@@ -35,6 +35,7 @@ from types import ModuleType
 from typing import IO, Any
 
 from tests.commands import check_commands
+from tests.outputs import read
 
 ROOT = Path(__file__).parents[1]
 #: Environment variable: a directory in which the commands that have run are noted, by all processes of a test run.
@@ -48,10 +49,12 @@ class Run:
 
     Args:
         pid: Its process, a child of this one; also the number of its session and group.
+        argv, env: What it was started with.
     """
 
-    def __init__(self, pid: int, out: IO[str], err: IO[str]) -> None:
+    def __init__(self, pid: int, out: IO[str], err: IO[str], argv: Sequence[str], env: Mapping[str, str]) -> None:
         self.pid = pid
+        self._argv, self._env = argv, env
         self.returncode: int | None = None
         self._files = (out, err)
 
@@ -63,7 +66,7 @@ class Run:
         return self.returncode
 
     def communicate(self, timeout: float | None = None) -> tuple[str, str]:
-        """Wait for its end; what it wrote to stdout and stderr.
+        """Wait for its end; what it wrote to stdout and stderr, as :func:`tests.outputs.read` returns it.
 
         Raises:
             subprocess.TimeoutExpired: It runs longer than ``timeout`` seconds.
@@ -78,7 +81,7 @@ class Run:
             while self.poll() is None:
                 time.sleep(0.005)
         out, err = (self._read(file) for file in self._files)
-        return out, err
+        return read(self._argv, out, err, self._env)
 
     @staticmethod
     def _read(file: IO[str]) -> str:
@@ -126,7 +129,7 @@ class Starter:
             finally:
                 _adopt(False)
         assert len(answer) == 8, "the process that starts runs is gone"
-        return Run(int.from_bytes(answer, "big"), out, err)
+        return Run(int.from_bytes(answer, "big"), out, err, argv, env)
 
     def run(
         self, argv: Sequence[str], cwd: Path, env: Mapping[str, str], timeout: float = 300.0

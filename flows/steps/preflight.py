@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
@@ -22,9 +21,6 @@ from tasks.reporting import tables
 from tasks.reporting.human import plural
 from tasks.reporting.progress import emit
 from tasks.reporting.tables import as_table, remedies
-
-#: Characters that fit into a line of the terminal, after the progress mark.
-WIDTH = 92
 
 
 def preflight(
@@ -55,10 +51,9 @@ def show(cluster: Cluster, findings: tuple[Finding, ...]) -> None:
     if not told:
         emit("info", f"preflight: {plural(good, 'check')}, all passed")
         return
-    table = tables.as_text(as_table(told), indent="   ", width=WIDTH)
+    table = tables.as_text(as_table(told), indent="   ")
     advice = remedies(cluster.name, [finding for finding in told if finding.level != "error"])
-    wrapped = [textwrap.fill(f" {line}", WIDTH, subsequent_indent="     ", break_on_hyphens=False) for line in advice]
-    lines = [f"preflight: {plural(good, 'check')} passed; review these:", table, *wrapped]
+    lines = [f"preflight: {plural(good, 'check')} passed; review these:", table, *(f" {line}" for line in advice)]
     emit("warning", "\n".join(lines))
 
 

@@ -217,7 +217,7 @@ def _membership(cluster: Cluster, views: Mapping[str, ClusterView]) -> Iterator[
             yield Finding("error", "membership", "not in the member list of the cluster", host.name, remedy)
         elif host.peer_url not in member.peer_urls:
             text = f"its address in the member list is {', '.join(member.peer_urls)}, expected {host.peer_url}"
-            remedy = f"{cluster.command('bootstrap-cluster')} updates it"
+            remedy = f"`{cluster.command('bootstrap-cluster')}` updates it"
             yield Finding("error", "membership", text, host.name, remedy)
         elif member.learner:
             text = "still a learner: it has no vote"

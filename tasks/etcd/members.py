@@ -379,7 +379,7 @@ def after_loss(cluster: Cluster, name: str, voters: int) -> str:
     cost = ", but then clients can't write while one of the others restarts" if voters <= 3 else ""
     return (
         f"put a new machine in its place and run: {cluster.change_member('replace-member', name)}; without a new "
-        f"machine, {cluster.change_member('remove-member', name)} also works{cost}"
+        f"machine, `{cluster.change_member('remove-member', name)}` also works{cost}"
     )
 
 

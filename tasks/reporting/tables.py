@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -11,7 +10,7 @@ from functools import partial
 from itertools import zip_longest
 
 from tasks.findings import Finding
-from tasks.reporting.human import hosts
+from tasks.reporting.human import columns, hosts
 
 
 @dataclass(frozen=True)
@@ -31,17 +30,24 @@ def as_text(data: Table, indent: str = "", width: int | None = None) -> str:
     """The table in aligned columns, for a terminal or a log. Cells are wrapped between words.
 
     Args:
-        width: Maximum line length, which only long words exceed; by default that of the terminal.
+        width: Maximum line length; by default that of the terminal. If the columns can't be made to fit, each row is
+            a paragraph with one line per cell.
     """
     width = columns() if width is None else width
     widths = _widths(data, width - len(indent))
+    if data.rows and sum(widths) + 2 * (len(widths) - 1) > width - len(indent):
+        return "\n\n".join(_record(data.headings, row, indent) for row in data.rows)
     lines = [data.headings, tuple("-" * width for width in widths), *data.rows]
     return "\n".join(indent + line for row in lines for line in _wrapped(row, widths))
 
 
-def columns() -> int:
-    """Characters per line of the terminal, or $COLUMNS; 100 without either."""
-    return shutil.get_terminal_size((100, 24)).columns
+def _record(headings: Sequence[str], row: Sequence[str], indent: str) -> str:
+    width = max(map(len, headings))
+    return "\n".join(f"{indent}{heading:{width}}  {cell}" for heading, cell in zip(headings, row, strict=True) if cell)
+
+
+#: The last column may be narrowed to this many characters; a cell with a longer word then goes below its row.
+_LAST = 25
 
 
 def _widths(data: Table, room: int) -> list[int]:
@@ -49,6 +55,7 @@ def _widths(data: Table, room: int) -> list[int]:
     cells = [(heading, *(row[at] for row in data.rows)) for at, heading in enumerate(data.headings)]
     widths = [max(map(len, column)) for column in cells]
     least = [max((len(word) for cell in column for word in cell.split()), default=0) for column in cells]
+    least[-1] = min(least[-1], _LAST)
     while sum(widths) + 2 * (len(widths) - 1) > room:
         shrinkable = [at for at, width in enumerate(widths) if width > least[at]]
         if not shrinkable:
@@ -59,6 +66,10 @@ def _widths(data: Table, room: int) -> list[int]:
 
 def _wrapped(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
     """The lines of a row."""
+    if any(len(word) > widths[-1] for word in row[-1].split()):
+        yield from _wrapped((*row[:-1], ""), widths)
+        yield f"    {row[-1]}"
+        return
     wrap = partial(textwrap.wrap, break_long_words=False, break_on_hyphens=False)
     cells = [[cell] if len(cell) <= width else wrap(cell, width) for cell, width in zip(row, widths, strict=True)]
     for line in zip_longest(*cells, fillvalue=""):

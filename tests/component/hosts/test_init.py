@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 from deployments.begin import Login, render
-from deployments.cli import main
 from tasks.config.load import load_cluster
 from tests.component.hosts.sshd import Sshd
+from tests.outputs import invoke
 
 pytestmark = pytest.mark.component
 
@@ -28,7 +28,7 @@ def test_one_host(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("PATH", f"{program.parent}:/usr/bin:/bin")
 
     def init(answers: str) -> Result:
-        return CliRunner().invoke(main, ["init", "prod-a", "node-1"], input=answers)
+        return invoke(["init", "prod-a", "node-1"], answers)
 
     refused = init(f"{tmp_path}/backups\nn\n")
     assert refused.exit_code == 1

@@ -9,16 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from click.testing import CliRunner, Result
+from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from deployments.cli import main
 from tasks.etcd.client import Client
 from tasks.etcd.versions import DEFAULT_VERSION
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.component.etcd.conftest import Member, build
 from tests.component.snapshots.test_backup import files_of, run
-from tests.outputs import assert_as_published
+from tests.outputs import assert_as_published, invoke
 from tests.unit.keys.keys import json_object, protobuf_object
 from tests.unit.snapshots.shelf import KEY
 
@@ -68,7 +67,7 @@ class House:
         assert put.returncode == 0, put.stderr
 
     def snapshots(self, *words: str) -> Result:
-        done = CliRunner().invoke(main, ["snapshots", words[0], str(self.file), *words[1:]])
+        done = invoke(["snapshots", words[0], str(self.file), *words[1:]])
         assert done.exception is None or isinstance(done.exception, SystemExit), done.exc_info
         return done
 

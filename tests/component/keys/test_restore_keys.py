@@ -15,9 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
-from deployments.cli import main
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.errors import HostError, TransientHostError
@@ -34,7 +32,7 @@ from tasks.snapshots.library import open_library
 from tests.component.etcd.conftest import Member, raw
 from tests.component.keys.house import DATA, LEASED, PODS, House, furnish
 from tests.component.snapshots.test_backup import entries
-from tests.outputs import assert_as_published
+from tests.outputs import assert_as_published, invoke
 from tests.unit.keys.keys import json_object, protobuf_object
 
 pytestmark = pytest.mark.component
@@ -341,7 +339,7 @@ class Runs:
         self._file = str(house.file)
 
     def __call__(self, *words: str, code: int = 0) -> Any:
-        done = CliRunner().invoke(main, ["restore-keys", self._file, *words, "--json"])
+        done = invoke(["restore-keys", self._file, *words, "--json"])
         assert done.exit_code == code, (done.output, done.exc_info)
         return assert_as_published("restore-keys", done.stdout)
 

@@ -13,11 +13,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from deployments.cli import main
 from tasks.config.load import load_cluster
 from tasks.etcd.client import Client
 from tasks.keys.apply import Limits, MemberClients, apply, live
@@ -30,6 +28,7 @@ from tasks.snapshots.segments import SegmentWriter
 from tests.component.etcd.conftest import raw
 from tests.component.keys.house import House, furnish
 from tests.component.snapshots.test_opened import save
+from tests.outputs import invoke
 from tests.unit.snapshots.shelf import KEY
 
 pytestmark = pytest.mark.component
@@ -143,7 +142,7 @@ def undo(house: House, members: MemberClients, revisions: str, *, overwrite: boo
 
 
 def run(*words: str) -> str:
-    done = CliRunner().invoke(main, words)
+    done = invoke(words)
     assert done.exit_code == 0, (done.output, done.exc_info)
     return done.stdout
 

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 import yaml
-from click.testing import CliRunner
 
-from deployments.cli import main
+from tests.outputs import invoke
 from tests.unit.config.files import MINIMAL
 
 pytestmark = pytest.mark.component
@@ -27,7 +26,7 @@ def read_back(manifest: dict[str, Any]) -> Any:
 def test_manifests_are_what_the_operator_expects(tmp_path: Path) -> None:
     file, out = tmp_path / "cluster.yaml", tmp_path / "out"
     file.write_text(MINIMAL + "monitoring: {metrics: {scheme: https}, textfile_directory: /srv}\n")
-    done = CliRunner().invoke(main, ["monitoring", str(file), str(out), "--for", "prometheus-operator"])
+    done = invoke(["monitoring", str(file), str(out), "--for", "prometheus-operator"])
     assert done.exit_code == 0, done.output
     manifests = list(yaml.safe_load_all((out / "etcd-prod-a.yaml").read_text()))
     assert [one["kind"] for one in manifests] == ["PrometheusRule", "ScrapeConfig", "ScrapeConfig"]

@@ -14,9 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import pytest
-from click.testing import CliRunner
 
-from deployments.cli import main
 from flows.steps.snapshots import PruneResult
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import InputError, SnapshotError
@@ -36,7 +34,7 @@ from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.stores.s3 import S3Store
 from tasks.snapshots.verify import record_verification, verify
 from tests.component.etcd.conftest import Member, binaries
-from tests.outputs import assert_as_published
+from tests.outputs import assert_as_published, invoke
 from tests.s3.server import S3Server
 from tests.unit.snapshots.shelf import KEY, catalog_of, only, shelve
 from tests.unit.snapshots.test_fetch import CODECS, KEYS, LOCKS, encoder
@@ -285,16 +283,15 @@ def test_import_on_the_command_line(
     file.write_bytes(data)
     cluster = tmp_path / "prod-a.yaml"
     cluster.write_text(IMPORTING % (version, etcd_release_dir))
-    run = CliRunner().invoke
-    done = run(main, ["snapshots", "import", str(cluster), str(file), "--reason", "the old site", "--json"])
+    done = invoke(["snapshots", "import", str(cluster), str(file), "--reason", "the old site", "--json"])
     assert done.exit_code == 0, done.output
     answer = assert_as_published("snapshots-import", done.stdout)
     assert (answer["revision"], answer["stores"]) == (hashed.revision, ["local"])
-    shown = run(main, ["snapshots", "show", str(cluster), answer["snapshot"]]).stdout
+    shown = invoke(["snapshots", "show", str(cluster), answer["snapshot"]]).stdout
     for text in (file.name, "the old site", "opened: passed", "imported: saved by etcdctl"):
         assert text in shown
     file.write_bytes(data[:9000] + b"!" + data[9001:])
-    refused = run(main, ["snapshots", "import", str(cluster), str(file)])
+    refused = invoke(["snapshots", "import", str(cluster), str(file)])
     assert refused.exit_code == 1
     assert "is damaged" in refused.stderr
-    assert len(json.loads(run(main, ["snapshots", "list", str(cluster), "--json"]).stdout)["snapshots"]) == 1
+    assert len(json.loads(invoke(["snapshots", "list", str(cluster), "--json"]).stdout)["snapshots"]) == 1

@@ -9,9 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
-from deployments.cli import main
 from deployments.doctor_access import store_finding
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import InputError, Refused
@@ -22,7 +20,7 @@ from tasks.snapshots.manifest import manifest_key
 from tasks.snapshots.prune import apply_recovery, find_deleted, plan_prune, plan_undelete, review
 from tasks.snapshots.segments import merged, pack
 from tasks.snapshots.stores.s3 import S3Store
-from tests.outputs import assert_as_published
+from tests.outputs import assert_as_published, invoke
 from tests.s3.server import S3Server
 from tests.unit.snapshots.shelf import KEY, TRUSTED, catalog_of, shelve
 from tests.unit.snapshots.test_moments import MINUTE, changes
@@ -210,7 +208,7 @@ def test_the_command(s3_server: S3Server, make_s3_store: Callable[..., S3Store],
     file.write_text(json.dumps(document))
 
     def run(*words: str) -> Any:
-        done = CliRunner().invoke(main, ["snapshots", words[0], str(file), *words[1:], "--json"])
+        done = invoke(["snapshots", words[0], str(file), *words[1:], "--json"])
         assert done.exit_code == 0, done.output
         return assert_as_published(f"snapshots-{words[0]}", done.stdout)
 

@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from click.testing import CliRunner, Result
+from click.testing import Result
 
-from deployments.cli import main
 from tasks.config.etcd import PkiSettings
 from tasks.pki.authority import create_authority
-from tests.outputs import assert_as_published
+from tests.outputs import assert_as_published, invoke
 from tests.unit.config.files import MINIMAL
 
 OVER_TLS = "monitoring: {metrics: {scheme: https}, runbooks: https://wiki.example.com/alerts}\n"
@@ -22,7 +21,7 @@ OVER_TLS = "monitoring: {metrics: {scheme: https}, runbooks: https://wiki.exampl
 def run(tmp_path: Path, text: str, *words: str) -> Result:
     file = tmp_path / "cluster.yaml"
     file.write_text(text)
-    return CliRunner().invoke(main, ["monitoring", str(file), str(tmp_path / "out"), *words])
+    return invoke(["monitoring", str(file), str(tmp_path / "out"), *words])
 
 
 def test_three_files_that_find_each_other(tmp_path: Path) -> None:

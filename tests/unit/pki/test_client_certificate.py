@@ -7,12 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from deployments.cli import main
 from tasks.pki.authority import create_authority
+from tests.outputs import invoke
 from tests.unit.pki.factory import make_pki
 
 
@@ -28,7 +27,7 @@ def cluster(tmp_path: Path) -> Path:
 
 def issue(cluster: Path, name: str, *words: str) -> Any:
     argv = ["client-certificate", str(cluster), name, "--dir", str(cluster.parent / "keys"), *words]
-    return CliRunner().invoke(main, argv)
+    return invoke(argv)
 
 
 @pytest.mark.parametrize(

@@ -13,14 +13,13 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from deployments.cli import main
 from tasks.snapshots.manifest import manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify import record_verification, verify
-from tests.outputs import assert_as_published
+from tests.outputs import assert_as_published, invoke
 from tests.unit.restore.scene import take
 from tests.unit.snapshots.shelf import KEY, TRUSTED, catalog_of, database, shelve
 from tests.unit.snapshots.test_moments import add, changes
@@ -39,7 +38,7 @@ class House:
 
     def run(self, *words: str) -> Result:
         command = ["snapshots", words[0], str(self.file), *words[1:]]
-        done = CliRunner(env={"COLUMNS": "200"}).invoke(main, command)
+        done = invoke(command, columns=200)
         assert done.exception is None or isinstance(done.exception, SystemExit), done.exc_info
         return done
 

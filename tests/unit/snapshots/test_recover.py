@@ -9,9 +9,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from click.testing import CliRunner
 
-from deployments.cli import main
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.errors import InputError, ManifestError, Refused
@@ -20,6 +18,7 @@ from tasks.snapshots.library import Library
 from tasks.snapshots.manifest import Manifest
 from tasks.snapshots.signing import SigningKey, public_key_text
 from tasks.snapshots.stores.directory import DirectoryStore
+from tests.outputs import invoke
 from tests.unit.snapshots.shelf import KEY, NOW, STRANGER, TRUSTED, catalog_of, shelve
 from tests.unit.snapshots.test_age import KEYS
 from tests.unit.snapshots.test_bundle import bundle, cluster_with_ca
@@ -119,7 +118,7 @@ def test_by_the_command_line_with_nothing_but_store_key_and_pin(
     (tmp_path / "age.key").chmod(0o600)
     words = ["snapshots", "bundle", "prod-a", str(tmp_path / "new"), "--from", str(tmp_path / "backups")]
     words += ["--signer", TRUSTED, "--identity", str(tmp_path / "age.key"), "--host", "etcd-11=10.1.0.11"]
-    done = CliRunner().invoke(main, words)
+    done = invoke(words)
     assert done.exit_code == 0, done.output
     new = tmp_path / "new"
     assert (new / "state/ca.key").read_bytes() == (lost.pki.state_dir / "ca.key").read_bytes()
@@ -127,7 +126,7 @@ def test_by_the_command_line_with_nothing_but_store_key_and_pin(
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in (new, new / "state", new / "state/ca.key")}
     assert modes == {"new": 0o700, "state": 0o700, "ca.key": 0o600}
     assert load_cluster(new / "cluster.yaml").cluster.snapshots.encryption.identity is not None
-    again = CliRunner().invoke(main, words)
+    again = invoke(words)
     assert (again.exit_code, "is not empty" in again.output) == (2, True)
     unsigned = [word for word in words if word not in ("--signer", TRUSTED)]
-    assert CliRunner().invoke(main, unsigned).exit_code == 2, "nobody's signature is trusted"
+    assert invoke(unsigned).exit_code == 2, "nobody's signature is trusted"
