@@ -45,26 +45,35 @@ def _deepest(validator: Draft202012Validator, document: Any) -> list[Any]:
     return found
 
 
-#: With these words, stdout is for other programs.
-_DATA = {"--json", "--show", "--diff", "schema", "completion", "etcdctl", "logs"}
 #: A line that can't be shorter: one word, which may be quoted.
 _ONE_WORD = re.compile(r""" *(?:'[^']*'|"[^"]*"|\$\([^)]*\)|\S)+(?: \\| )?""")
 
 
-def as_written(printed: str, width: int = 100) -> str:
-    """Text with each message on one line again, after checking that it fits.
+def unwrapped(printed: str) -> str:
+    """Text with each message on one line again.
 
     A command that was too long for a line stays without its backticks and the punctuation mark after it.
     """
+    return re.sub(r" \\?\n *", " ", printed)
+
+
+def as_written(printed: str, width: int = 100) -> str:
+    """The text :func:`unwrapped`, after checking that it fits."""
     wide = [line for line in click.unstyle(printed).splitlines() if len(line) > width and not _ONE_WORD.fullmatch(line)]
     assert not wide, f"wider than {width} columns: {wide[0]!r} in:\n{printed}"
-    return re.sub(r" \\?\n *", " ", printed)
+    return unwrapped(printed)
+
+
+def _is_data(words: Sequence[str]) -> bool:
+    """Whether stdout is for other programs."""
+    data = {"--json", "--show", "--diff", "schema", "completion", "etcdctl", "logs"}
+    return "--help" not in words and not data.isdisjoint(words)
 
 
 def read(words: Sequence[str], stdout: str, stderr: str, environ: Mapping[str, str | None]) -> tuple[str, str]:
     """Stdout and stderr of a command line with these words, :func:`as_written`; data is returned unchanged."""
     width = int(environ.get("COLUMNS") or 100)
-    return stdout if _DATA & set(words) else as_written(stdout, width), as_written(stderr, width)
+    return stdout if _is_data(words) else as_written(stdout, width), as_written(stderr, width)
 
 
 def invoke(words: Sequence[str], answers: str | None = None, columns: int = 100) -> Result:
@@ -75,6 +84,6 @@ def invoke(words: Sequence[str], answers: str | None = None, columns: int = 100)
     done = CliRunner(env=environ).invoke(main, words, input=answers, prog_name="etcd-flows")
     stdout, stderr = read(words, done.stdout, done.stderr, environ)
     done.stdout_bytes, done.stderr_bytes = stdout.encode(), stderr.encode()
-    if not _DATA & set(words):
+    if not _is_data(words):
         done.output_bytes = as_written(done.output, columns).encode()
     return done

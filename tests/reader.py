@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from deployments.serve import READY
+from tests.outputs import unwrapped
 from tests.starter import STARTER
 
 ROOT = Path(__file__).parents[1]
@@ -141,7 +142,7 @@ class Reader:
         if command.startswith("etcd-flows ") and not set(command) & set("|&;<>$`\\\n"):  # needs no shell
             words = shlex.split(command, comments=True)[1:]
             return STARTER.run([sys.executable, "-m", "deployments.cli", *words], self._here, self.environ)
-        return subprocess.run(
+        done = subprocess.run(
             ["bash", "-c", command],
             cwd=self._here,
             env=self.environ,
@@ -152,6 +153,8 @@ class Reader:
             timeout=300,
             check=False,
         )
+        done.stdout = unwrapped(done.stdout)  # of any program
+        return done
 
     def _serve(self, command: str) -> str:
         terminal = self._here / "terminal"
@@ -170,7 +173,7 @@ class Reader:
             assert self._serving.poll() is None, terminal.read_text()
             assert time.monotonic() < until, terminal.read_text()
             time.sleep(0.2)
-        return terminal.read_text()
+        return unwrapped(terminal.read_text())
 
     def leave(self) -> int:
         """Ctrl-C where it serves; its exit code, 0 if nothing serves."""

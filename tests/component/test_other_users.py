@@ -17,6 +17,7 @@ from deployments.serve import READY
 from tests.component.etcd.conftest import free_ports
 from tests.component.test_without_prefect import CLUSTER, ROOT
 from tests.lab.system import wait_until
+from tests.outputs import as_written
 from tests.processes import family
 
 pytestmark = [pytest.mark.component, pytest.mark.skipif(os.geteuid() != 0, reason="starts a process of another user")]
@@ -70,7 +71,8 @@ def test_who_listens_in_the_place_of_serve_gets_no_password(tmp_path: Path, word
 
     def run() -> str:
         argv = [sys.executable, "-m", "deployments.cli", *words]
-        return subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120).stderr
+        done = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
+        return as_written(done.stderr)
 
     with listening(port, *NOBODY) as received:
         assert said in run()

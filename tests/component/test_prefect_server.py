@@ -12,6 +12,7 @@ import pytest
 
 from tests.component.hosts.sshd import free_port
 from tests.e2e.conftest import PrefectServer
+from tests.outputs import as_written
 from tests.prefect_database import newer_database
 
 pytestmark = pytest.mark.component
@@ -111,8 +112,8 @@ def test_serve_names_the_way_out_if_a_newer_prefect_has_migrated_its_database(tm
     environ = {**os.environ, "ETCD_FLOWS_CLUSTERS": str(tmp_path)}
     done = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 1
-    assert "a newer version of Prefect has migrated the server's database" in done.stderr
-    assert "start the newer version again, or restore the copy of the database" in done.stderr
+    assert "a newer version of Prefect has migrated the server's database" in as_written(done.stderr)
+    assert "start the newer version again, or restore the copy of the database" in as_written(done.stderr)
 
 
 def test_the_doctor_asks_the_api(environment: dict[str, str], tmp_path: Path) -> None:
@@ -149,5 +150,5 @@ def test_all_workers_share_the_keys_of_a_cluster(environment: dict[str, str], tm
     first = key_of("first")
     assert key_of("second") == first != other
     advice = key_of("third", code=3)
-    subprocess.run(["sh", "-c", advice[advice.index("cd /") :]], check=True, timeout=10)
+    subprocess.run(["sh", "-c", advice[advice.index(" cd ") :]], check=True, timeout=10)
     assert key_of("third") == first

@@ -31,7 +31,7 @@ from deployments.serve import READY
 from tests.component.hunting import Secrets, readable_by_others, told_by, unexpected
 from tests.e2e.canaries import WorkerSampler, on_disk
 from tests.lab.system import wait_until
-from tests.outputs import assert_as_published
+from tests.outputs import as_written, assert_as_published
 from tests.prefect_database import copy_database
 from tests.processes import family
 from tests.starter import STARTER
@@ -69,7 +69,7 @@ class Site:
 
     @property
     def said(self) -> str:
-        return (self.directory / "serve.log").read_text()
+        return as_written((self.directory / "serve.log").read_text())
 
     @property
     def auth(self) -> str:

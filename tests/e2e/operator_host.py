@@ -16,6 +16,7 @@ import yaml
 
 from tests.lab.hosts import LabHost
 from tests.lab.system import run
+from tests.outputs import read
 from tests.wheel import ROOT
 
 OPERATIONS = (ROOT / "docs/operations.md").read_text()
@@ -81,7 +82,7 @@ class OperatorHost:
         """``etcd-flows ...`` by the wrapper, as an administrator types it."""
         done = self.host.exec_result(f"etcd-flows {' '.join(words)}", timeout=300)
         assert done.returncode == code, done.stdout + done.stderr
-        return done.stdout
+        return read(words, done.stdout, done.stderr, {})[0]
 
     def share(self, directory: Path) -> None:
         """Mount what is the store of several operators."""

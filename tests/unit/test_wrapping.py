@@ -58,9 +58,7 @@ def test_where_a_command_starts_and_ends(line: str, commands: list[str]) -> None
     "shell", [pytest.param(one, marks=[] if shutil.which(one) else not_run(f"no {one}")) for one in ("sh", "zsh")]
 )
 @pytest.mark.parametrize("width", [40, 60, 80, 100])
-@pytest.mark.parametrize(
-    "sentence", ["  what to do: stop it, then run: {}", "Run `{}`. Then wait.", "{}; or not"]
-)
+@pytest.mark.parametrize("sentence", ["  what to do: stop it, then run: {}", "Run `{}`. Then wait.", "{}; or not"])
 def test_a_shell_gets_the_same_words_from_the_lines_of_a_command(
     shell: str, width: int, sentence: str, tmp_path: Path
 ) -> None:
@@ -109,7 +107,7 @@ def _all_commands(group: click.Group) -> list[list[str]]:
 
 @pytest.mark.parametrize("columns", [60, 80, 100])
 def test_help_and_usage_errors_fit(columns: int) -> None:
-    for words in [*([*words, "--help"] for words in _all_commands(main)), ["schema", "what"], ["logs", "--level=x"]]:
+    for words in [*([*words, "--help"] for words in _all_commands(main)), ["schema", "what"], ["status", "--wach"]]:
         assert "Usage: etcd-flows" in invoke(words, columns=columns).output  # which checks the width
 
 
