@@ -186,8 +186,8 @@ peer-transport-security:
 )
 
 
-def cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> None:
-    """Install and start all members at the same time."""
+def cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.Authority:
+    """Install and start all members at the same time; returns their CA."""
     ca, initial = etcdadm.Authority(), ",".join(f"{host.name}=https://{host.address}:2380" for host in hosts)
     for host in hosts:
         host.exec(
@@ -207,3 +207,4 @@ def cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> None:
         host.exec(f"systemctl daemon-reload; systemctl enable {layout.unit}; systemctl start --no-block {layout.unit}")
     ready = layout.ctl.format(name=hosts[0].name, address=hosts[0].address)
     hosts[0].exec(f"until {ready} endpoint health --cluster 2>/dev/null; do sleep 0.2; done", timeout=60)
+    return ca

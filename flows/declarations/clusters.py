@@ -76,10 +76,30 @@ class BootstrapCluster(FlowOptions):
         return super().run_name(cluster) + (f" with the data of {self.from_snapshot}" if self.from_snapshot else "")
 
 
+class AdoptCluster(FlowOptions):
+    """Take full control of an etcd that another tool set up.
+
+    Members get the programs, certificates, settings and unit of the cluster file, one at a time, while the others
+    serve. Data, member ids and the CA stay the same. The previous setup is kept: destroy-cluster puts it back.
+    """
+
+    flow = FlowInfo(
+        name="adopt-cluster",
+        run_name="take full control of {cluster}",
+        section="Set up",
+        needs="setup",
+        examples=("prod-a --plan", "prod-a --confirm prod-a"),
+    )
+    confirm: str = confirm_option()
+    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot",))
+    plan_only: bool = plan_only_option()
+
+
 class DestroyCluster(FlowOptions):
     """Stop and uninstall a cluster; data is kept by default.
 
-    Removes what was installed on its hosts, and the cluster from the monitoring host.
+    Removes what was installed on its hosts, and the cluster from the monitoring host. An adopted cluster gets its
+    previous setup back, which is started with the current data.
     """
 
     flow = FlowInfo(
@@ -95,7 +115,7 @@ class DestroyCluster(FlowOptions):
         "file has a store and members are still running.",
         False,
     )
-    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot",))
+    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot", "no-restart"))
     plan_only: bool = plan_only_option()
 
 

@@ -21,7 +21,7 @@ from flows.steps.preflight import blocked_peers
 from flows.steps.snapshots import take_snapshot
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused, refuse
-from tasks.etcd.adoption import other_users
+from tasks.etcd.foreign import other_users
 from tasks.etcd.identity import known_uuid
 from tasks.etcd.install import settle_version
 from tasks.etcd.versions import traits

@@ -32,7 +32,6 @@ from flows.steps.runner import Change, Draft, apply_change, cluster_lock, one_fo
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, GateFailed, Refused, refuse
 from tasks.etcd import bootstrap
-from tasks.etcd.adoption import refuse_unverified
 from tasks.etcd.install import keep_version, plan_install
 from tasks.etcd.members import MemberStatus, all_as_running
 from tasks.findings import Finding
@@ -214,7 +213,6 @@ def draw_up(
     plan = plan_joining(flow, found, host, timeline, fresh.number, prepare, _notes(found, host, joining=joining))
     adopted, states = adopt(found, timeline, leave=host.name)
     refuse(bootstrap.refusals(spec.only(states), facts))
-    refuse(refuse_unverified(spec.only(states), facts, found.statuses))
     return JoinDraft(make_plan(flow, spec.name, [*adopted, *plan.phases], plan.notes), pki, found=found)
 
 

@@ -18,8 +18,8 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, LockLost, Refused, SnapshotError, refuse
 from tasks.etcd import bootstrap
 from tasks.etcd.actions import PassGate, StartMember
-from tasks.etcd.adoption import serves_v2
 from tasks.etcd.data import Hold, WriteState
+from tasks.etcd.foreign import serves_v2
 from tasks.etcd.install import plan_install
 from tasks.etcd.members import MAX_HASHED_BYTES
 from tasks.hosts.facts import HostFacts

@@ -307,7 +307,10 @@ class Cluster:
         raise InputError(
             f"{command} changes programs, settings or certificates of etcd, which another tool manages here "
             f"(etcd.existing: {self.etcd.existing})",
-            remedy="use that tool; docs/existing-clusters.md lists what etcd-flows can do",
+            remedy="use that tool; docs/existing-clusters.md lists what etcd-flows can do"
+            if self.hosts[0].service == "static-pod"
+            else "use that tool. To take full control instead, remove `existing` from the cluster file, and run: "
+            + self.command("adopt-cluster", "--plan"),
         )
 
     def only(self, names: Container[str]) -> Cluster:

@@ -13,20 +13,12 @@ from collections.abc import Mapping
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.actions import EnsureAccount, PassGate, StartMember, WriteConfig
-from tasks.etcd.adoption import (
-    conflicts,
-    hazards,
-    in_use,
-    is_true,
-    new_owner,
-    other_users,
-    refuse_v2,
-    unit_user,
-)
 from tasks.etcd.config import config_dirs, config_files, config_paths
+from tasks.etcd.foreign import conflicts, hazards, is_true, new_owner, other_users, unit_user
 from tasks.etcd.identity import KUBEADM, same_machine
 from tasks.etcd.install import as_installed, permission_refusal
 from tasks.etcd.members import as_running
+from tasks.etcd.previous import record_path
 from tasks.etcd.unit import in_force, render_unit
 from tasks.hosts.envfile import diff_env, parse_env, render
 from tasks.hosts.facts import FileFact, HostFacts
@@ -37,7 +29,7 @@ from tasks.timelines.hosts import state_of
 
 def fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
     """Paths to check on a host: (stat and checksum only, content too)."""
-    contents = {*config_paths(host), drained_path(host), hooks_path(host)}
+    contents = {*config_paths(host), drained_path(host), hooks_path(host), record_path(host)}
     pods = {KUBEADM} if host.service == "systemd" else set()
     return frozenset({*pods, *(directory.path for directory in config_dirs(host))}), frozenset(contents)
 
@@ -57,11 +49,8 @@ def refusals(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[EtcdFlow
     found: list[EtcdFlowsError] = [*same_machine(cluster, facts)]
     for host in cluster.hosts:
         seen = facts[host.name]
-        if live := in_use(host, seen):
-            found += live
-            continue
         found += permission_refusal(host, seen)
-        found += conflicts(cluster, host, seen) or hazards(cluster, host, seen) or refuse_v2(host, seen)
+        found += conflicts(cluster, host, seen) or hazards(cluster, host, seen)
         found += refuse_unmounted(host, seen)
     return tuple(found or other_users(cluster, facts))
 

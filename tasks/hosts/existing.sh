@@ -121,7 +121,6 @@ etcd_join() {
 etcd_end_join() { systemctl stop etcd-flows-join 2>/dev/null || :; }
 
 # Before each start: checks what the unit of our own clusters checks, too, and links the data that the state file names.
-# The first time, the previous data moves into its timeline's directory; if that is interrupted, the next start ends it.
 # Sets etcd_joins if the member has to join first.
 etcd_place() {
   etcd_joins=
@@ -140,16 +139,24 @@ etcd_place() {
   fi
   rm -f -- "$ETCD_DATA_DIR/start-empty"
   [ ! -e "$ETCD_DATA_DIR/prepared.json" ] || mv -f -- "$ETCD_DATA_DIR/prepared.json" "$ETCD_DATA_DIR/timeline.json"
-  if [ -d "$etcd_base/member" ] && [ ! -L "$etcd_base/member" ] \
-    && [ ! "$etcd_base/member" -ef "$ETCD_DATA_DIR/member" ]; then
-    etcd_dir=$(etcd_directory)
-    if [ "$etcd_dir" = "$etcd_base" ]; then
-      etcd_dir=$etcd_base/$(date -u +%Y%m%d%H%M%S)
-      mkdir -m 0700 -- "$etcd_dir"
-      [ ! -e "$etcd_base/replaced" ] || mv -- "$etcd_base/replaced" "$etcd_dir/"
-    fi
-    mv -T -- "$etcd_base/member" "$etcd_dir/data"
+  etcd_link
+}
+
+# Moves data that is still directly in "$etcd_base" into the directory of its timeline.
+etcd_move() {
+  [ -d "$etcd_base/member" ] && [ ! -L "$etcd_base/member" ] || return 0
+  etcd_dir=$(etcd_directory)
+  if [ "$etcd_dir" = "$etcd_base" ]; then
+    etcd_dir=$etcd_base/$(date -u +%Y%m%d%H%M%S)
+    mkdir -m 0700 -- "$etcd_dir"
+    [ ! -e "$etcd_base/replaced" ] || mv -- "$etcd_base/replaced" "$etcd_dir/"
   fi
+  mv -T -- "$etcd_base/member" "$etcd_dir/data"
+}
+
+# Makes "$etcd_base/member" the data in ETCD_DATA_DIR; also ends a move that was interrupted.
+etcd_link() {
+  [ "$etcd_base/member" -ef "$ETCD_DATA_DIR/member" ] || etcd_move
   for etcd_dir in "$etcd_base"/[0-9]*; do
     if [ -d "$etcd_dir/data" ] && [ ! -d "$etcd_dir/member" ]; then ln -sfn data "$etcd_dir/member"; fi
   done

@@ -98,7 +98,9 @@ look_data_dir() {
     [ ! -d "$dir" ] || printf 'data\tprepared\t%s\t\n' "$(printf %s "$dir" | base64 -w0)"
   done
   for dir in "$1" "$1"/*; do
-    [ "$dir" != "$1" ] || [ -z "${etcd_base-}" ] || [ "$(etcd_directory)" = "$1" ] || continue  # only a link to another
+    if [ "$dir" = "$1" ]; then  # it may be only another name of a timeline's data
+      [ ! -L "$1/member" ] && { [ -z "${etcd_base-}" ] || [ "$(etcd_directory)" = "$1" ]; } || continue
+    fi
     [ -d "$dir/member" ] || [ -e "$dir/timeline.json" ] || [ -e "$dir/prepared.json" ] || continue
     flags=
     for log in "$dir"/member/wal/*.wal; do [ ! -e "$log" ] || flags=log; break; done

@@ -157,7 +157,8 @@ def _obstacles(found: Situation) -> Advice | None:
         for remedy, (first, *more) in same.items():
             also = f" (also {_all(more)})" if more else ""
             parts.append(f"{first}: {found.obstacles[first].message}{also}. What to do: {remedy}.")
-        return Advice("fix", " ".join(parts), members=tuple(found.obstacles))
+        commands = {one.command for one in found.obstacles.values()}
+        return Advice("fix", " ".join(parts), commands.pop() if len(commands) == 1 else "", tuple(found.obstacles))
     if seen and seen.unlisted:
         others = _all(one.name or one.member_id for one in seen.unlisted)
         if idle := [one.member_id for one in seen.unlisted if not one.client_urls]:

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import Refused, refuse
-from tasks.etcd import adoption, bootstrap, install
+from tasks.etcd import bootstrap, foreign, install
 from tasks.etcd.data import PrepareEmpty, RecordTimeline, RemoveOldDirs, WriteState, state_for
 from tasks.etcd.install import as_installed, installed_version, plan_install
 from tasks.etcd.members import MemberStatus
@@ -82,9 +82,8 @@ def plan_bootstrap(found: Situation, authority: Authority | None, fresh: Fresh) 
     refuse(
         (
             *(found for found in installs.values() if isinstance(found, Refused)),
-            *adoption.other_clusters(statuses),
+            *foreign.other_clusters(statuses),
             *quota_refusals(cluster, facts, statuses),
-            *adoption.refuse_unverified(cluster, facts, statuses),
         )
     )
     data, then = plan_data(found, fresh)
@@ -138,7 +137,6 @@ def plan_bootstrap(found: Situation, authority: Authority | None, fresh: Fresh) 
         phases += plan_space(cluster, statuses, facts, cluster.etcd.quota)
     notes = (
         *interrupted,
-        *(() if cluster.keeps_setup else adoption.notes(cluster, facts, statuses)),
         *_version_notes(cluster.only([name for name, step in installs.items() if step is None]), facts),
         *pki.notes,
     )
@@ -186,7 +184,7 @@ def timeline_now(found: Situation, fresh: Fresh) -> Timeline:
     if known := found.record(found.current):
         return known
     cluster, facts, seen = found.cluster, found.facts, found.seen
-    settings = [adoption.settings_in_use(host, facts[host.name]) for host in cluster.hosts if host.name in facts]
+    settings = [foreign.settings_in_use(host, facts[host.name]) for host in cluster.hosts if host.name in facts]
     token = next(filter(None, (one.get("ETCD_INITIAL_CLUSTER_TOKEN") for one in settings)), "")
     number, etcd_id = found.current, seen.cluster_id if seen else ""
     number = number if number > UNMANAGED else fresh.number
@@ -205,7 +203,7 @@ def adopt(found: Situation, timeline: Timeline, leave: str = "") -> tuple[list[P
     records, writes, states = [], [], dict[str, StateFile]()
     for host in (host for host in found.cluster.hosts if host.name in found.facts and host.name != leave):
         facts = found.facts[host.name]
-        if not adoption.is_unmanaged(host, facts) or not facts.data_dir.log:
+        if not foreign.is_unmanaged(host, facts) or not facts.data_dir.log:
             continue
         path = facts.data_dir.path
         if host.existing and path == host.paths.data_dir:

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import for_cluster
 from tasks.errors import EtcdFlowsError, InputError, Refused
-from tasks.etcd.adoption import conflicts, hazards, not_installed
 from tasks.etcd.bootstrap import refuse_unmounted
+from tasks.etcd.foreign import conflicts, hazards, not_installed
 from tasks.etcd.identity import last_timeline
 from tasks.etcd.install import permission_refusal
 from tasks.hosts.facts import HostFacts

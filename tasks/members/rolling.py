@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import CommandFailed, Refused, refuse
 from tasks.etcd import bootstrap
-from tasks.etcd.adoption import other_users
 from tasks.etcd.bootstrap import drained_path
+from tasks.etcd.foreign import other_users
 from tasks.etcd.members import after_loss
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.shell import Shell

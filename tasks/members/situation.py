@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, EtcdFlowsError, Refused
-from tasks.etcd.adoption import conflicts, hazards, is_unmanaged
 from tasks.etcd.bootstrap import missing_mount, refuse_moved
+from tasks.etcd.foreign import conflicts, hazards, is_unmanaged
 from tasks.etcd.members import ClusterView, Membership, MemberStatus, identify
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.members.cluster_state import ClusterState, cluster_state

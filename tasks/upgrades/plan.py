@@ -18,7 +18,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import CommandFailed, GateFailed, Refused, refuse
 from tasks.etcd import bootstrap
 from tasks.etcd.actions import WriteConfig
-from tasks.etcd.adoption import is_unmanaged
+from tasks.etcd.foreign import is_unmanaged
 from tasks.etcd.install import InstallRelease, UseRelease
 from tasks.etcd.members import Membership, etcdctl, last_line
 from tasks.etcd.versions import NEWEST, line_of, parse_version, traits, upgrade_path
@@ -188,7 +188,7 @@ def versions_between(running: Collection[str], wanted: str) -> tuple[str, ...]:
 
 def _not_ours(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]:
     return [
-        Refused("etcd-flows did not create this member", host=host.name, remedy=cluster.command("bootstrap-cluster"))
+        Refused("etcd-flows did not create this member", host=host.name, remedy=cluster.command("check-cluster"))
         for host in cluster.hosts
         if is_unmanaged(host, facts[host.name])
     ]

@@ -5,12 +5,15 @@ Part of ``make interruptions``; :mod:`tests.e2e.test_members` and :mod:`tests.e2
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tasks.config.release import NEWEST
 from tests.e2e.conftest import MakeProduct
-from tests.e2e.interruptions import KILLED, POWER, Record, interrupt, then
+from tests.e2e.interruptions import KILLED, POWER, Interrupted, Record, interrupt, then
 from tests.e2e.product import Formed, assert_healthy, form, lose_data
+from tests.e2e.test_adoption import VERSION, Adoption, Binaries
 from tests.lab.lab import Lab
 
 SURE = ("--confirm", "prod-a")
@@ -69,3 +72,36 @@ def test_interrupted_at(four: Formed, record_property: Record, rounds: list[tupl
             members = four.hosts if flow == "add-member" else four.hosts[:3]
             assert_healthy(members)
         number += 1
+
+
+#: Steps at which an adoption is interrupted, and then the return to the previous setup. Some occur only the first time.
+MOVES = {
+    "etcdadm": [("timeline", "note"), ("release", "remove"), ("stop", "put-back"), ("start", "start"), ("restart", "")],
+    "by hand": [("keep", "stop"), ("stop", "put-back"), ("config", "forget"), ("finish", "remove"), ("start", "")],
+}
+
+
+@pytest.mark.parametrize("tool", MOVES)
+def test_an_adoption_interrupted_at(
+    tool: str, lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries, record_property: Record
+) -> None:
+    """Without a step for the return, the adoption is not finished, but undone."""
+    one = Adoption.of(tool, make_product(), lab.fresh(3), etcd_binaries(VERSION))
+    one.prepare()
+    one.set("ssh", connect_timeout=3)
+    members = one.members()
+
+    def interrupted(flow: str, step: str, *, power: bool) -> Interrupted:
+        point = (f"start/etcd-02/{step}", POWER) if power else (f"done/etcd-02/{step}", KILLED)
+        return interrupt(one.product, one.hosts, [point], *SURE, flow=flow)
+
+    for number, (there, back) in enumerate(MOVES[tool]):
+        one.theirs.etcdctl(one.hosts[0], f"put kept {number}")
+        run = interrupted("adopt-cluster", there, power=number % 2 == 1)
+        if back:
+            then(run, one.product, record_property, *SURE)
+            one.assert_ours()
+            run = interrupted("destroy-cluster", back, power=number % 2 == 0)
+        then(replace(run, flow="destroy-cluster"), one.product, record_property, *SURE)
+        one.assert_theirs()
+        assert (one.members(), one.theirs.value("kept")) == (members, [str(number)] * 3)

@@ -71,6 +71,18 @@ def test_a_finished_cluster_needs_nothing(new_hosts: Callable[..., Hosts]) -> No
     assert hosts.plan().empty
 
 
+def test_no_member_is_restarted_for_what_a_drop_in_sets(new_hosts: Callable[..., Hosts]) -> None:
+    """`systemctl edit etcd`: a restart would not change it."""
+    hosts = new_hosts()
+    finish(hosts)
+    facts = hosts.facts["etcd-02"]
+    service = replace(facts.service, environ=(facts.service.environ or {}) | {"ETCD_MAX_TXN_OPS": "10000"})
+    hosts.facts["etcd-02"] = replace(facts, service=service)
+    assert "restart" in {step.name for step in hosts.plan().steps}
+    hosts.facts["etcd-02"] = replace(facts, service=replace(service, unit_settings=("ETCD_MAX_TXN_OPS",)))
+    assert hosts.plan().empty
+
+
 def test_equal_facts_give_equal_plans_and_the_digest_sees_a_change(new_hosts: Callable[..., Hosts]) -> None:
     hosts = new_hosts()
     first = hosts.plan()

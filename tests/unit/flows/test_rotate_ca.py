@@ -20,7 +20,7 @@ from flows.steps.results import PlannedResult
 from flows.steps.runner import Change, Draft
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, LockHeld, MultipleErrors, PkiError, Refused
 from tasks.etcd.actions import PassGate
-from tasks.etcd.adoption import other_users
+from tasks.etcd.foreign import other_users
 from tasks.etcd.members import Membership
 from tasks.members.cluster_state import ClusterState
 from tasks.pki import rotation

@@ -1,0 +1,247 @@
+"""Recognizes an etcd that is not the one in the cluster file, or not set up as that says. Pure.
+
+Such an etcd is never changed. It is either managed in its own setup (``etcd.existing``), or adopted by a flow of its
+own (:mod:`tasks.members.adoption`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from statistics import mode
+
+from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import command_line, for_cluster
+from tasks.errors import EtcdFlowsError, Refused
+from tasks.etcd.identity import KUBEADM, identity_conflict, is_managed
+from tasks.etcd.members import MemberStatus
+from tasks.etcd.previous import is_ours, previous_setup
+from tasks.hosts.envfile import parse_env
+from tasks.hosts.facts import DataUser, HostFacts
+from tasks.hosts.services import SYSTEMD_UNIT
+
+#: Users in a unit file that mean root; a unit without a user runs as root, too.
+ROOT = frozenset({"", "root", "0"})
+
+
+def how_to_move() -> str:
+    """How to move the data of a cluster that can't be adopted to a new one."""
+    return (
+        "to move the data to other hosts: stop the clients, and run `etcdctl snapshot save /var/tmp/etcd.db` on this "
+        "host. Copy that file to the machine with etcd-flows, write a cluster file new.yaml for the other hosts, and "
+        "run there: "
+        f"{command_line('bootstrap-cluster', 'new.yaml', '--from-snapshot', './etcd.db')}"
+    )
+
+
+def is_unmanaged(host: Host, facts: HostFacts) -> bool:
+    """Whether etcd runs or has data here, but was not installed by etcd-flows."""
+    at_work = facts.data_dir.kind == "etcd" or facts.service.running
+    return at_work and not is_managed(facts)
+
+
+def not_installed(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+    """Refuse to stop and remove an etcd that etcd-flows did not install; empty if it did."""
+    if not is_unmanaged(host, facts):
+        return ()
+    message = "etcd is running here, or has data here, but etcd-flows did not install it"
+    remedy = "check the address in the cluster file; to remove this etcd, use what installed it"
+    return (Refused(message, host=host.name, remedy=remedy),)
+
+
+#: A container in a control group path: its runtime and ID.
+_CONTAINER = re.compile(r"(docker|libpod|cri-containerd|crio|containerd)[-/:]([0-9a-f]{12})[0-9a-f]*(?:\.scope)?$")
+
+
+def in_use(host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
+    """Refuse data that another etcd is using, or has a unit for; empty if only this host's own member uses it."""
+    if host.service != "systemd" or host.existing:
+        return ()
+    unit, ours = facts.file(host.paths.unit_file).present, is_ours(host, facts)
+    live = tuple(
+        _live(host, facts, user)
+        for user in facts.data_dir.users
+        if not (unit and ours and (user.pid == facts.service.main_pid or unit_of(user) == SYSTEMD_UNIT))
+    )
+    if live or ours or not unit or facts.data_dir.kind != "etcd":
+        return live
+    message = f"{host.paths.data_dir} has the data of {SYSTEMD_UNIT}, which etcd-flows did not set up"
+    return (Refused(message, host=host.name, remedy=_in_its_setup(SYSTEMD_UNIT)),)
+
+
+def unit_of(user: DataUser) -> str:
+    """The systemd service that runs a process; empty if a container or something else does."""
+    unit = user.cgroup.rpartition("/")[2]
+    return unit if unit.endswith(".service") and "kubepods" not in user.cgroup else ""
+
+
+def _in_its_setup(existing: str) -> str:
+    return f"to manage this etcd in its own setup, set `existing: {existing}` below `etcd` in the cluster file"
+
+
+def between_setups(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
+    """Refuse a host whose adoption is unfinished, or that the cluster file describes as it was before."""
+    setup = previous_setup(host, facts)
+    if setup is None or (setup.finished and not (host.existing and is_ours(host, facts))):
+        return ()
+    if host.existing:
+        message = f"etcd-flows has adopted this member from {setup.unit}"
+        return (Refused(message, host=host.name, remedy="remove `existing` below `etcd` from the cluster file"),)
+    back = cluster.command("destroy-cluster", "--plan")
+    error = Refused(
+        f"a move between {setup.unit} of another tool and the setup of etcd-flows is unfinished",
+        host=host.name,
+        remedy=f"finish the adoption; to return to the previous setup instead: {back}",
+    )
+    error.command = cluster.command("adopt-cluster", "--plan")
+    return (error,)
+
+
+def conflicts(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
+    """Why the etcd on this host, or its data, is not the cluster file's member; empty if it is, or there is none."""
+    conflict = identity_conflict(cluster, host, facts)
+    return between_setups(cluster, host, facts) or in_use(host, facts) or ((conflict,) if conflict else ())
+
+
+def _live(host: Host, facts: HostFacts, user: DataUser) -> Refused:
+    package, unit = facts.data_dir.purged_by, unit_of(user)
+    warning = f". Do not purge the package {package[0]}: that deletes /var/lib/etcd" if package else ""
+    remedy = f"this etcd can't be adopted. Leave it running; {how_to_move()}"
+    if "kubepods" in user.cgroup:
+        remedy = _in_its_setup(KUBEADM)
+    elif unit:
+        remedy = f"{_in_its_setup(unit)}. To take full control of it: {for_cluster('adopt-cluster', '--plan')}. Only "
+        remedy += f"if nobody uses it (installing a package may have started it): systemctl disable --now {unit}"
+    return Refused(
+        f"{user.directory} is in use by a running etcd that etcd-flows did not start: process {user.pid} "
+        f"({user.program or 'program unknown'}), {_started_by(user.cgroup)}",
+        host=host.name,
+        state=f"nothing was changed. The data is live: do not move or delete it{warning}",
+        remedy=remedy,
+    )
+
+
+def _started_by(cgroup: str) -> str:
+    """The unit, container or pod of a control group, in words that an on-call engineer knows."""
+    found = _CONTAINER.search(cgroup)
+    if "kubepods" in cgroup:
+        container = f", container {found[2]}" if found else ""
+        return f"in a Kubernetes pod (kubeadm: {KUBEADM}{container})"
+    if found:
+        return f"in the {'Podman' if found[1] == 'libpod' else found[1].capitalize()} container {found[2]}"
+    unit = cgroup.rpartition("/")[2]
+    return f"in the unit {unit}" if unit else "outside any systemd unit"
+
+
+def unit_user(content: bytes | None) -> str:
+    """The user that the service of a unit file runs as; empty for root."""
+    lines = (content or b"").decode(errors="replace").splitlines()
+    users = [line.partition("=")[2].strip() for line in lines if line.partition("=")[0].strip() == "User"]
+    return "" if not users or users[-1] in ROOT else users[-1]
+
+
+def other_users(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]:
+    """Refuse to change running members to another user: they could not read keys that belong to it.
+
+    They would refuse all new connections, also after a rollback. Members that run as root can be changed.
+    """
+    users = dict[str, str]()
+    for host in () if cluster.keeps_setup else cluster.hosts:
+        unit = facts[host.name].files.get(host.paths.unit_file)  # other service managers have none
+        if unit and facts[host.name].service.running:
+            users[host.name] = unit_user(unit.content)
+    if users and mode(users.values()) == cluster.etcd.user:  # an earlier change of the user was interrupted
+        return []
+    found = {name: _other_user(cluster, user) for name, user in users.items() if user not in ("", cluster.etcd.user)}
+    return [Refused(message, host=name, remedy=remedy) for name, (message, remedy) in found.items()]
+
+
+def _other_user(cluster: Cluster, user: str) -> tuple[str, str]:
+    return f"etcd runs as {user}, but the cluster file has {cluster.etcd.user}", f"set etcd.user: {user}"
+
+
+def new_owner(cluster: Cluster, host: Host, facts: HostFacts) -> str:
+    """The owner that existing data needs before our unit can start (``user:group``); empty if it has that owner."""
+    user, data = cluster.etcd.user, facts.data_dir
+    if host.service != "systemd" or host.existing or data.kind != "etcd" or {data.owner, data.base_owner} <= {user, ""}:
+        return ""
+    return f"{user}:{user}"
+
+
+def hazards(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
+    """Why the data of a member that is not ours can't be managed as the cluster file says; empty if it can."""
+    if host.existing and not facts.service.known:
+        message = f"there is no {host.existing}, which etcd.existing names"
+        remedy = "correct that key; or set up this host again with the tool that manages etcd there"
+        return (Refused(message, host=host.name, remedy=remedy),)
+    if host.service == "supervisor" or is_managed(facts):
+        return ()
+    found = (*_data_elsewhere(host, facts), *_log_elsewhere(host, facts))
+    return tuple(Refused(what, host=host.name, remedy=remedy) for what, remedy in found)
+
+
+def serves_v2(host: Host, facts: HostFacts) -> bool:
+    """Whether a member has, or had, the v2 API enabled."""
+    return is_true(settings_in_use(host, facts).get("ETCD_ENABLE_V2"))
+
+
+def _data_elsewhere(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
+    """Data in another directory, also of a stopped member: with our settings it would start with an empty directory."""
+    data = _data_dir(host, facts)
+    if data != _plain(host.paths.data_dir):
+        yield (
+            f"etcd keeps its data in {data}, but the cluster file has {host.paths.data_dir}",
+            f"set data_dir: {data} for this host, or etcd.data_dir for all",
+        )
+    elif facts.service.running and facts.data_dir.kind != "etcd":
+        deleted = "ETCD_DATA_DIR" in settings_in_use(host, facts)
+        yield (
+            f"etcd is running here, and its data is not in {host.paths.data_dir}",
+            "the files were deleted: run `etcdctl snapshot save /var/tmp/etcd.db` before etcd stops"
+            if deleted
+            else "set data_dir to its directory; if it belongs to another cluster, use another host",
+        )
+
+
+def _plain(path: str) -> str:
+    return path.rstrip("/")
+
+
+def _data_dir(host: Host, facts: HostFacts) -> str:
+    return _plain(settings_in_use(host, facts).get("ETCD_DATA_DIR") or host.paths.data_dir)
+
+
+def _log_elsewhere(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
+    """A write-ahead log outside the data directory."""
+    wal, inside = _plain(settings_in_use(host, facts).get("ETCD_WAL_DIR", "")), f"{host.paths.data_dir}/member/wal"
+    if wal and wal != f"{_data_dir(host, facts)}/member/wal":
+        yield (
+            f"etcd keeps its write-ahead log in {wal}, outside its data directory; starting without it would lose "
+            "acknowledged writes",
+            f"stop this member, move the log to {inside}, remove ETCD_WAL_DIR and start it again",
+        )
+
+
+def is_true(value: str | None) -> bool:
+    """Whether a setting is true by Go's rules."""
+    return (value or "").lower() in ("1", "t", "true")
+
+
+def settings_in_use(host: Host, facts: HostFacts) -> dict[str, str]:
+    """The settings of the running process; if there is none, those of the next start."""
+    if facts.service.environ is not None:
+        return facts.service.environ
+    return parse_env(facts.file(host.paths.env_file).text)
+
+
+def other_clusters(statuses: Mapping[str, MemberStatus]) -> tuple[EtcdFlowsError, ...]:
+    """Refuse members that respond, but belong to different clusters: they must not share a cluster file."""
+    if len({status.cluster_id for status in statuses.values()}) < 2:
+        return ()
+    said = ", ".join(f"{name} is in {status.cluster_id}" for name, status in sorted(statuses.items()))
+    return (
+        Refused(
+            f"the members belong to different clusters: {said}",
+            remedy="remove the host that does not belong to this cluster from the cluster file",
+        ),
+    )

@@ -1,0 +1,457 @@
+"""Moves members from the systemd units of another tool to the setup of etcd-flows, and back (rule 53). Pure.
+
+Until its turn, a member is observed and changed as with ``etcd.existing``. So there are two kinds of facts here: those
+of :class:`Situation` are of the setup that runs each member now, the others of the setup that etcd-flows writes.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import cast
+from urllib.parse import urlsplit
+
+import yaml
+from cryptography import x509
+
+from tasks.config.cluster import Cluster, Host
+from tasks.config.etcd import MANAGED_SETTINGS
+from tasks.errors import CommandFailed, EtcdFlowsError, Refused, refuse
+from tasks.etcd import bootstrap, foreign
+from tasks.etcd.actions import StartMember, WriteConfig
+from tasks.etcd.config import config_dirs, config_files, render_env
+from tasks.etcd.identity import identity_conflict
+from tasks.etcd.install import InstallRelease
+from tasks.etcd.members import etcdctl, last_line, remedy_for
+from tasks.etcd.previous import (
+    AsPrevious,
+    PreviousSetup,
+    PutAside,
+    PutBack,
+    RemoveRecord,
+    WriteRecord,
+    is_ours,
+    keep_step,
+    previous_setup,
+)
+from tasks.etcd.versions import NEWEST, line_of
+from tasks.hosts.envfile import diff_env, render
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.reported import reading, typed
+from tasks.hosts.shell import Shell
+from tasks.members.bootstrap import Fresh, plan_data
+from tasks.members.membership import LEAD, MoveLeadership
+from tasks.members.rolling import interruption_notes, left_drained, refuse_unlisted, with_neighbours
+from tasks.members.situation import Situation
+from tasks.members.space import quota_refusals
+from tasks.pki.authority import Authority
+from tasks.pki.certificates import LEAF_NAMES, fingerprint, host_sans, issued_by, read_certificates, sans_of, when
+from tasks.pki.judge import cert_path, key_path
+from tasks.pki.plan import NO_CERTIFICATES, PkiPlan, plan_pki
+from tasks.plan import HostAction, Materials, Phase, PlainAction, Plan, Step, make_plan
+from tasks.reporting.human import hosts as names_of
+from tasks.timelines import rules
+
+FLOW = "adopt-cluster"
+#: The safety check to override to put a previous setup back without starting it.
+NO_RESTART = "no-restart"
+_PEER_NAME = "ETCD_PEER_CERT_ALLOWED_HOSTNAME"
+
+
+def previous_units(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, str]:
+    """The unit of another tool that runs each member which does not have our setup yet, by host name.
+
+    Raises:
+        Refused: No systemd unit runs such a member.
+    """
+    units, reasons = dict[str, str](), list[EtcdFlowsError]()
+    for host in cluster.hosts:
+        seen = facts[host.name]
+        setup, users = previous_setup(host, seen), seen.data_dir.users
+        if is_ours(host, seen) or host.service != "systemd":
+            continue
+        if unit := setup.unit if setup else foreign.unit_of(users[0]) if users else "":
+            units[host.name] = unit
+        elif users:
+            reasons += foreign.in_use(host, seen)[:1]
+        else:
+            message = f"no etcd is running with data in {host.paths.data_dir}"
+            remedy = f"correct data_dir, or start the member. To repair it, {_with_existing(cluster)}"
+            reasons.append(Refused(message, host=host.name, remedy=remedy))
+    refuse(reasons)
+    return units
+
+
+def _with_existing(cluster: Cluster) -> str:
+    return f"set `existing` below `etcd` in the cluster file again, and run: {cluster.command('check-cluster')}"
+
+
+def plan_adoption(
+    cluster: Cluster, facts: Mapping[str, HostFacts], found: Situation, authority: Authority | None, fresh: Fresh
+) -> tuple[PkiPlan, Plan]:
+    """Plan to give all members the setup of the cluster file, or what is left of that after an interruption.
+
+    Args:
+        found: Of the cluster with the units of :func:`previous_units`.
+
+    Raises:
+        Refused: A member is not healthy, its CA is not available, or its clients would lose something.
+    """
+    theirs = [host for host in found.cluster.hosts if host.existing]
+    running = [host for host in theirs if found.facts[host.name].service.running]
+    kept = {host.name: one for host in cluster.hosts if (one := previous_setup(host, facts[host.name]))}
+    if not theirs and all(one.finished for one in kept.values()):
+        return NO_CERTIFICATES, make_plan(FLOW, cluster.name, ())
+    new = [host for host in theirs if host.name not in kept]
+    refuse(_unfit(cluster, found, new))
+    refuse(_once(one for host in running for one in _lost(cluster, host, found.facts[host.name], authority)))
+    setups = kept | {host.name: _setup(host, found.facts[host.name]) for host in new}
+    pki = plan_pki(cluster, facts, authority, now=datetime.now(UTC))
+    hosts = [host for host in cluster.hosts if host.name in setups and not setups[host.name].finished]
+    hosts.sort(key=lambda host: host.name in found.statuses and found.statuses[host.name].is_leader)
+    # An interrupted run has stopped these, or given them settings that do not work.
+    down = [host for host in hosts if not found.facts[host.name].service.running or _is_stuck(found, host)]
+    left = [host for host in hosts if host not in down and found.cluster.host(host.name).existing]
+    data, then = plan_data(found, fresh) if left else ([], found.now)
+    if not down and rules.advise(then) != "healthy":
+        raise Refused("the members do not all have current data", remedy=_with_existing(cluster))
+    moves = {host.name: _Move(cluster, host, setups[host.name], found.facts[host.name]) for host in hosts}
+    prepare = (*(step for host in (*down, *left) for step in moves[host.name].prepare(facts[host.name])), *pki.steps)
+    phases = [
+        Phase("keep the previous setup", tuple(keep_step(one, setups[one.name], _pairs(cluster, one)) for one in new)),
+        *(replace(phase, steps=tuple(moves[step.host].as_before(step) for step in phase.steps)) for phase in data),
+        Phase("prepare the hosts", prepare),
+        Phase("finish an interrupted change", tuple(step for host in down for step in moves[host.name].switch())),
+        left_drained(cluster, facts),
+        Phase("verify that all members are healthy", tuple(_read_step(host) for host in cluster.hosts)),
+        *(moves[host.name].phase() for host in left),
+        *(moves[host.name].restrict() for host in hosts if host in (*down, *left) or _is_open(cluster, host, found)),
+        Phase("finish the adoption", tuple(moves[host.name].finish() for host in hosts)),
+    ]
+    return pki, make_plan(FLOW, cluster.name, phases, (*_notes(cluster, found), *pki.notes))
+
+
+def _is_stuck(found: Situation, host: Host) -> bool:
+    return found.seen is not None and host.name not in found.seen.healthy
+
+
+def _is_open(cluster: Cluster, host: Host, found: Situation) -> bool:
+    """Whether a member of ours still accepts every certificate of the CA from a peer."""
+    return not (found.facts[host.name].service.environ or {}).get(_PEER_NAME)
+
+
+def _pairs(cluster: Cluster, host: Host) -> tuple[str, ...]:
+    """Certificates and keys that may be replaced. No copy of the CA's key is made without need."""
+    keys = (*LEAF_NAMES, *(["ca"] if cluster.pki.ca_key == "hosts" else []))
+    return *(cert_path(host, name) for name in ("ca", *LEAF_NAMES)), *(key_path(host, name) for name in keys)
+
+
+def _certificates(host: Host, facts: HostFacts, name: str) -> tuple[x509.Certificate, ...]:
+    with reading(host.name, f"the member's {name} certificate"):
+        return read_certificates(facts.file(cert_path(host, name)).content or b"")
+
+
+def _setup(host: Host, facts: HostFacts) -> PreviousSetup:
+    ca, *leaves = (_certificates(host, facts, name)[0] for name in ("ca", "server", "peer"))
+    expires = int(min(one.not_valid_after_utc for one in (ca, *leaves)).timestamp())
+    known = {"owner": facts.data_dir.base_owner, "version": facts.etcd_version, "ca": fingerprint(ca)}
+    with reading(host.name):
+        return typed(PreviousSetup, unit=host.existing, peer_url=host.peer_url, expires=expires, **known)
+
+
+@dataclass(frozen=True)
+class _Move:
+    """The steps that move one member.
+
+    Args:
+        facts: Of the setup that it has now.
+    """
+
+    cluster: Cluster
+    host: Host
+    setup: PreviousSetup
+    facts: HostFacts
+
+    def as_before(self, step: Step) -> Step:
+        return _as_before(self.setup, step)
+
+    def prepare(self, ours: HostFacts) -> Iterator[Step]:
+        host, version = self.host, self.cluster.release.version
+        if account := bootstrap.plan_account(self.cluster, host, ours):
+            yield account
+        summary = f"install etcd {version} in {host.paths.install_dir}"
+        yield Step(host.name, "release", summary, InstallRelease(version, ours.arch))
+
+    def switch(self) -> tuple[Step, ...]:
+        """Replace the unit. The other members may still have certificates without the name of peers."""
+        cluster, host, unit, user = self.cluster, self.host, self.setup.unit, self.cluster.etcd.user
+        extra = {_PEER_NAME: ""} if cluster.etcd.peer_names else {}
+        between = replace(cluster, etcd=cluster.etcd.model_copy(update={"extra": cluster.etcd.extra | extra}))
+        now = {name: one for name, one in (self.facts.service.environ or {}).items() if not _is_ours_to_set(name)}
+        changes = diff_env(render(now.items()), render_env(cluster, host)) if now else ()
+        changes = tuple(line for line in changes if not _is_ours_to_set(line[2:].partition("=")[0]))
+        write = WriteConfig(config_dirs(host), config_files(between, host))
+        start = StartMember(restart=False, data_dir=host.paths.data_dir, give_to=f"{user}:{user}")
+        return (
+            self.as_before(Step(host.name, "stop", f"stop and disable {unit}", PutAside(), destructive=True)),
+            Step(host.name, "config", "write settings, unit and etcdctl wrapper", write, changes=changes),
+            Step(host.name, "start", f"give the data to the user {user}, and start etcd", start),
+            bootstrap.plan_gate(cluster, host),
+        )
+
+    def phase(self) -> Phase:
+        cluster, host = self.cluster, self.host
+        steps = with_neighbours(cluster, host, (Step(host.name, "leadership", LEAD, MoveLeadership()), *self.switch()))
+        undo = (put_back(host, self.setup), *start_previous(cluster, host, self.setup))
+        return Phase(f"adopt {host.name}", steps, (*undo, *with_neighbours(cluster, host, (), after=True)))
+
+    def restrict(self) -> Phase:
+        """Refuse clients' certificates on the peer port (rule 28), which is possible once all members have ours."""
+        cluster, host = self.cluster, self.host
+        steps = (
+            Step(host.name, "leadership", LEAD, MoveLeadership()),
+            Step(host.name, "restrict", f"set {_PEER_NAME}", WriteConfig((), config_files(cluster, host))),
+            Step(host.name, "restart", "restart etcd", StartMember(restart=True), destructive=True),
+            bootstrap.plan_gate(cluster, host),
+        )
+        name = f"let {host.name} accept only members as peers"
+        return Phase(name, with_neighbours(cluster, host, steps) if cluster.etcd.peer_names else ())
+
+    def finish(self) -> Step:
+        return Step(
+            self.host.name, "finish", "note that it is adopted", WriteRecord(replace(self.setup, finished=True))
+        )
+
+
+def _is_ours_to_set(setting: str) -> bool:
+    """Whether a setting only says where files are or how the cluster began, so that a change is not worth showing."""
+    return setting in bootstrap.FIRST_START_ONLY or setting.endswith("_FILE") or setting in _LOGS
+
+
+def _as_before(setup: PreviousSetup, step: Step) -> Step:
+    return replace(step, action=AsPrevious(setup.unit, cast(HostAction, step.action)))
+
+
+@dataclass(frozen=True)
+class ReadAsOperator(PlainAction):
+    """Read through a member with the certificate that etcd-flows has issued, whichever unit runs it."""
+
+    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+        """Read a key; that needs a quorum."""
+        out = shell.run(f"{etcdctl(host, timeout=15)} get / >/dev/null\n", check=False)
+        if not out.ok:
+            raise CommandFailed(
+                f"could not read through {host.client_url}: {last_line(out.stderr)}",
+                host=host.name,
+                state="this run has stopped no member that was running",
+                remedy=remedy_for(out.stderr, "see the member's log, correct the cause, and run this again"),
+            )
+
+
+def _read_step(host: Host) -> Step:
+    return Step(host.name, "read", "read with the new client certificate", ReadAsOperator())
+
+
+def _notes(cluster: Cluster, found: Situation) -> Iterator[str]:
+    yield from interruption_notes(found.seen) if found.seen else ()
+    yield "data, member ids and the CA stay the same, so clients keep their certificates"
+    yield "from now on, the previous tool must not manage etcd on these hosts: it would overwrite the unit"
+    for package in {name for facts in found.facts.values() for name in facts.data_dir.purged_by}:
+        yield f"never purge the package {package}: that deletes /var/lib/etcd"
+    if cluster.client_certificate:
+        yield "afterwards, remove client_certificate from the cluster file: etcd-flows then uses and renews its own"
+    yield f"to return to the previous setup: {cluster.command('destroy-cluster', '--plan')}"
+
+
+def _unfit(cluster: Cluster, found: Situation, new: list[Host]) -> list[EtcdFlowsError]:
+    """Why these members, which no run has changed yet, can't be moved now."""
+    seen, facts = found.seen, found.facts
+    reasons = [*foreign.other_clusters(found.statuses), *quota_refusals(cluster, facts, found.statuses)]
+    reasons += refuse_unlisted(cluster, seen, "all members are adopted together") if seen else ()
+    for host in new:
+        mine, entry = facts[host.name], seen.entry(host) if seen else None
+        conflict = identity_conflict(cluster, host, mine)
+        if first := (conflict,) if conflict else foreign.hazards(cluster, host, mine) or tuple(_unsafe(host, mine)):
+            reasons += first
+        elif seen is None or entry is None or host.name not in seen.healthy:
+            reasons.append(Refused("this member is not healthy", host=host.name, remedy=_with_existing(cluster)))
+        elif entry.peer_urls != (host.peer_url,):
+            message = f"the member list has {', '.join(entry.peer_urls)}, the cluster file {host.peer_url}"
+            reasons.append(Refused(message, host=host.name, remedy="correct peer_address or peer_port of this host"))
+        elif mine.etcd_version != cluster.release.version:
+            remedy = f"with the current tool, give all members the same version of etcd {', '.join(NEWEST)}"
+            reasons.append(Refused(f"the member runs etcd {mine.etcd_version}", host=host.name, remedy=remedy))
+    return reasons
+
+
+def _unsafe(host: Host, facts: HostFacts) -> Iterator[Refused]:
+    """Settings that etcd-flows does not support, and that only the current tool can remove safely."""
+    env = facts.service.environ or {}
+    listen = ("ETCD_LISTEN_CLIENT_URLS", "ETCD_LISTEN_PEER_URLS")
+    loose = [f"http in {name}" for name in listen if "http://" in env.get(name, "http://localhost")]
+    loose += [name for name in ("ETCD_AUTO_TLS", "ETCD_PEER_AUTO_TLS") if foreign.is_true(env.get(name))]
+    # etcd asks for client certificates as soon as it has a CA for them (ServerConfig in client/pkg/transport).
+    if loose := loose or ([] if env.get("ETCD_TRUSTED_CA_FILE") else ["no ETCD_TRUSTED_CA_FILE"]):
+        yield Refused(
+            f"etcd accepts connections without certificates ({', '.join(loose)}), which etcd-flows does not support",
+            host=host.name,
+            remedy=f"once all clients have certificates, require them with its own tool. Or, {foreign.how_to_move()}",
+        )
+    for name, (why, first) in _UNSAFE.items():
+        if foreign.is_true(env.get(name)):
+            remedy = f"{first}remove this setting with the current tool, and restart the member"
+            yield Refused(f"etcd runs with {name}: {why}", host=host.name, remedy=remedy)
+
+
+#: Settings, why they are refused, and what to do before they are removed.
+_UNSAFE = {
+    "ETCD_ENABLE_V2": ("keys of the v2 API are in no snapshot, so a restore would lose them", "move them to v3, "),
+    "ETCD_FORCE_NEW_CLUSTER": ("after a rollback, it would form a cluster of its own", ""),
+}
+#: Settings that send the log to the journal, which is the default.
+_LOGS = ("ETCD_LOGGER", "ETCD_LOG_OUTPUTS")
+#: Keys below ``etcd`` whose default could harm a cluster that has another value: its setting, and etcd's default.
+_TUNING = {
+    "heartbeat_ms": ("ETCD_HEARTBEAT_INTERVAL", "100"),
+    "election_ms": ("ETCD_ELECTION_TIMEOUT", "1000"),
+    "tls_min_version": ("ETCD_TLS_MIN_VERSION", "TLS1.2"),
+}
+
+
+def _lost(cluster: Cluster, host: Host, facts: HostFacts, authority: Authority | None) -> Iterator[Refused]:
+    """What clients or peers have now, and would not have with the cluster file."""
+    env, (server, *_), (peer, *chain) = (
+        facts.service.environ or {},
+        *(_certificates(host, facts, name) for name in ("server", "peer")),
+    )
+    trusted, where = _certificates(host, facts, "ca"), cluster.pki.state_dir
+    if not issued_by(peer, (*trusted, *chain)):
+        message = "peers have another CA than clients; etcd-flows uses one for both"
+        yield Refused(message, host=host.name, remedy=f"keep the setup: {_with_existing(cluster)}")
+    elif not (authority and authority.can_issue and set(authority.trusted) == set(trusted)):
+        yield Refused(
+            f"the members' CA, with its key, is not in {where}: new certificates have to be signed with it",
+            host=host.name,
+            remedy=f"copy {env['ETCD_TRUSTED_CA_FILE']} from a host to {where}/ca.crt, and its key to ca.key next to "
+            "it (directory 0700, key 0600)",
+        )
+    known = {name for each in cluster.hosts for name in host_sans(each, cluster.pki.extra_sans)}
+    names = [name for name in sans_of(server) if name not in known]
+    missing = {"etcd": _settings(cluster, env), "pki": {"extra_sans": names} if names else {}}
+    if others := _listens_elsewhere(host, env):
+        message = f"etcd also listens for clients on {', '.join(others)}"
+        yield Refused(message, host=host.name, remedy='set listen_address of this host to "0.0.0.0" or "::"')
+    if missing := {section: keys for section, keys in missing.items() if keys}:
+        text = yaml.safe_dump(missing, default_flow_style=True, width=10_000, sort_keys=False).strip()[1:-1]
+        message = "etcd has settings that the cluster file lacks"
+        yield Refused(message, host=host.name, remedy=f"add them, to keep them or with other values: {text}")
+
+
+def _settings(cluster: Cluster, env: Mapping[str, str]) -> dict[str, object]:
+    """Keys below ``etcd`` that the cluster file does not set, with the values that a member has."""
+    found: dict[str, object] = {
+        key: int(value) if value.isdecimal() else value
+        for key, (name, default) in _TUNING.items()
+        if (value := env.get(name) or default) != str(getattr(cluster.etcd, key))
+    }
+    mode, kept = env.get("ETCD_AUTO_COMPACTION_MODE") or "periodic", env.get("ETCD_AUTO_COMPACTION_RETENTION") or "0"
+    compaction = {"mode": mode, "retention": f"{kept}h" if mode == "periodic" and kept.isdecimal() else kept}
+    if compaction != cluster.etcd.auto_compaction.model_dump():  # history that was compacted does not come back
+        found["auto_compaction"] = compaction
+    found = {key: value for key, value in found.items() if key not in cluster.etcd.model_fields_set}
+    known = {*_LOGS, *MANAGED_SETTINGS, *_UNSAFE, *cluster.etcd.extra}
+    extra = {name: value for name, value in sorted(env.items()) if name.startswith("ETCD_") and name not in known}
+    return found | ({"extra": extra} if extra else {})
+
+
+def _listens_elsewhere(host: Host, env: Mapping[str, str]) -> list[str]:
+    """URLs at which a member serves clients now, and would not with the cluster file."""
+    everywhere = ipaddress.ip_address(host.listen_address).is_unspecified
+    urls = env.get("ETCD_LISTEN_CLIENT_URLS", "").split(",")
+    return [url for url in urls if not everywhere and urlsplit(url).hostname not in (host.listen_address, *_LOOPBACK)]
+
+
+_LOOPBACK = ("127.0.0.1", "localhost")
+
+
+def _once(reasons: Iterator[Refused]) -> list[Refused]:
+    """One refusal for all hosts that have the same."""
+    same = dict[tuple[str, str | None], list[str]]()
+    for one in reasons:
+        same.setdefault((one.message, one.remedy), []).append(one.host or "")
+    return [Refused(message, host=names_of(names), remedy=remedy) for (message, remedy), names in same.items()]
+
+
+# --- the way back
+
+
+def put_back(host: Host, setup: PreviousSetup) -> Step:
+    """Put the previous files back; etcd is not started."""
+    summary = f"put the files of {setup.unit} back, and give the data to the user {setup.owner}"
+    return _as_before(setup, Step(host.name, "put-back", summary, PutBack(setup.owner), destructive=True))
+
+
+def start_previous(cluster: Cluster, host: Host, setup: PreviousSetup) -> tuple[Step, ...]:
+    """Start the previous unit on the current data, and wait until it serves."""
+    start = Step(host.name, "start", f"start {setup.unit} now and at every boot", StartMember(restart=False))
+    return _as_before(setup, start), _as_before(setup, bootstrap.plan_gate(cluster, host))
+
+
+def outdated(cluster: Cluster, facts: Mapping[str, HostFacts], now: datetime) -> list[Refused]:
+    """Refuse to start previous setups that no longer fit the cluster."""
+    return _once(
+        Refused(
+            f"the previous setup would not work: {why}",
+            host=host.name,
+            remedy=f"{undo}. Or put it back without starting etcd, and correct it with its own tool: "
+            f"{cluster.command('destroy-cluster', '--accept', NO_RESTART, '--plan')}",
+        )
+        for host in cluster.hosts
+        for why, undo in _changed(cluster, host, facts[host.name], now)
+    )
+
+
+def _changed(cluster: Cluster, host: Host, facts: HostFacts, now: datetime) -> Iterator[tuple[str, str]]:
+    """What has changed since the adoption, and how to undo that."""
+    setup, keep = previous_setup(host, facts), "keep the current setup"
+    if setup is None and is_ours(host, facts):
+        yield "this host has none", f"remove such members first: {cluster.change_member('remove-member', host.name)}"
+    if setup is None or not setup.finished:
+        return
+    if facts.etcd_version and line_of(facts.etcd_version) != line_of(setup.version):
+        undo = f'set `version: "{setup.version}"` below `etcd`, and run: '
+        undo += cluster.command("upgrade-cluster", "--downgrade", "--plan")
+        yield f"it has etcd {setup.version}, the members {facts.etcd_version}", undo
+    if setup.peer_url != host.peer_url:
+        yield f"it has the address {setup.peer_url}", keep
+    if setup.ca != fingerprint(_certificates(host, facts, "ca")[0]):
+        yield "the CA was replaced", keep
+    if setup.expires < now.timestamp():
+        yield f"its certificates expired on {when(datetime.fromtimestamp(setup.expires, UTC))}", keep
+
+
+def plan_return(cluster: Cluster, facts: Mapping[str, HostFacts], removal: list[Phase], *, start: bool) -> list[Phase]:
+    """Put the previous setups back.
+
+    All members are stopped first: ours refuse the previous certificates of their peers.
+
+    Args:
+        removal: Stops the members of ours, and removes their files.
+        start: Whether to start the previous units; those without data are never started.
+    """
+    setups = {host: one for host in cluster.hosts if (one := previous_setup(host, facts[host.name]))}
+    mark = [
+        Step(host.name, "note", "note that the setup is being changed", WriteRecord(replace(one, finished=False)))
+        for host, one in setups.items()
+        if one.finished
+    ]
+    started = [start_previous(cluster, host, one) for host, one in setups.items() if facts[host.name].data_dir.log]
+    return [
+        Phase("begin the return to the previous setup", tuple(mark)),
+        *removal,
+        Phase("put the previous setup back", tuple(put_back(host, one) for host, one in setups.items())),
+        Phase("start the previous setup", tuple(step for steps in started for step in steps if start)),
+        Phase("finish", tuple(Step(host.name, "forget", "remove the copies", RemoveRecord()) for host in setups)),
+    ]
