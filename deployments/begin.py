@@ -154,7 +154,7 @@ def render(
         (
             *lines,
             "snapshots:",
-            f'  schedule: "{minute_of(name)} */6 * * *"{"":14}# UTC, while the command serve runs',
+            f'  schedule: "{minute_of(name)} */6 * * *"{"":16}# UTC; runs while `{command_line("serve")}` does',
             f"  stores: [{store}]",
             "  # Snapshots contain all secrets. To encrypt them: `age-keygen -o age.key`, then",
             "  # encryption: {recipients: [age1...], identity: file:age.key}",
@@ -208,7 +208,8 @@ def _trust(login: Login) -> None:
         raise InputError(f"no SSH server with an Ed25519 key responds at {entry}", remedy="correct the address")
     shown = _run("ssh-keygen", "-lf", "-", given=key).stdout
     click.echo(
-        f"{shown.strip()}\nOn the host's console, `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` shows it.",
+        f"\nThe SSH key of {entry} is unknown. Its fingerprint is:\n  {shown.strip()}\n"
+        "Compare it with what this shows on the host's console:\n  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub",
         err=True,
     )
     click.confirm(f"Is that the key of {login.address}?", abort=True, err=True)

@@ -40,6 +40,11 @@ def cluster_files(directories: Iterable[Path]) -> list[Path]:
     return sorted({os.path.realpath(file): file for file in links_first}.values())
 
 
+def files_in_reach(environ: Mapping[str, str]) -> list[Path]:
+    """The cluster files in the clusters directories; if there are none, those in the current directory."""
+    return cluster_files(cluster_directories(environ)) or cluster_files([Path()])
+
+
 def served_clusters(
     environ: Mapping[str, str], warn: Callable[[EtcdFlowsError], None] | None = None, needed: Collection[str] = ()
 ) -> dict[str, Cluster]:
@@ -63,7 +68,7 @@ def served_clusters(
         where = ", ".join(str(directory) for directory in cluster_directories(environ))
         raise InputError(
             f"no cluster file in {where}",
-            remedy="put it there, or set ETCD_FLOWS_CLUSTERS to the directory it is in",
+            remedy="put it there, or name its directory, such as this one: export ETCD_FLOWS_CLUSTERS=$PWD",
         )
     set_block_reader(lambda name: "")  # the workers resolve the secrets
     found: dict[str, Cluster] = {}

@@ -148,7 +148,9 @@ cluster_argument = click.argument("cluster", shell_complete=_complete_cluster)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON on stdout.")
 
 
-_verbose = click.option("--verbose", "-v", is_flag=True, help="Show every step as it starts, and Prefect's log.")
+_verbose = click.option(
+    "--verbose", "-v", is_flag=True, help="Also show steps as they start, passed checks, and Prefect's log."
+)
 
 
 def flow_commands(section: str) -> Iterator[click.Command]:

@@ -21,7 +21,7 @@ from typing import Annotated, TypedDict
 
 from packaging.version import Version
 
-from deployments.cluster_files import cluster_directories, cluster_files, same_names
+from deployments.cluster_files import cluster_directories, files_in_reach, same_names
 from deployments.terminal import print_result
 from tasks.config.cluster import Cluster, secret_references
 from tasks.config.commands import set_cluster
@@ -136,7 +136,7 @@ def _all_files(environ: Mapping[str, str]) -> tuple[dict[str, Path], list[Findin
             found.append(
                 Finding("error", CHECK, f"$ETCD_FLOWS_CLUSTERS is {directory}, which is not a directory", None, remedy)
             )
-    for file in cluster_files(cluster_directories(environ)):
+    for file in files_in_reach(environ):
         if (other := files.setdefault(file.stem, file)) != file:
             text = f"{other} and {file} have the same name"
             found.append(Finding("error", CHECK, text, file.stem, "rename one"))

@@ -269,8 +269,8 @@ _SKEW = 30.0
 def check_api(api: Api | None, blocks: Iterable[SecretRef] = ()) -> list[Finding]:
     """Check the API, and whether it has the blocks with secrets of cluster files. The secrets are never read."""
     if api is None:
-        text = "none is set: each flow starts a temporary server, which takes 10 to 20 s, and no UI shows its run"
-        found = [Finding("ok", API_CHECK, f"{text}; `{command_line('serve')}` starts a permanent one")]
+        text = "none is set: flows run without Prefect, so no UI shows them and no schedule starts them"
+        found = [Finding("ok", API_CHECK, f"{text}; `{command_line('serve')}` starts a server")]
         return found + [missing_block(ref, "can't be read, since no Prefect API is configured") for ref in blocks]
     if not api.url.startswith(("http://", "https://")):
         remedy = "set a URL such as http://127.0.0.1:4200/api"

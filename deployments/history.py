@@ -95,7 +95,8 @@ def _text(history: History, chosen: Selection) -> str:
         for version in versions
     ]
     headings = ("revision", "time (UTC)", "what", "value", *(["key"] if several else []))
-    return "\n".join([as_text(table(headings, shorter(rows))), *_undo(history, chosen)])
+    key = [] if several else [f"{key_text(versions[0].key)}:", ""]
+    return "\n".join([*key, as_text(table(headings, shorter(rows))), *_undo(history, chosen)])
 
 
 def _undo(history: History, chosen: Selection) -> Iterator[str]:

@@ -58,6 +58,8 @@ def run_flow(flow: str, cluster: str, *, as_json: bool, verbose: bool, parameter
     if as_json:
         print_json(result.as_json(), ok=result.exit_code == 0)
     else:
+        if verbose and (details := result.details()):
+            click.echo(f"{details}\n")
         click.echo(result.as_text())
     return result.exit_code
 

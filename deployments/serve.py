@@ -137,12 +137,15 @@ def _serve(wanted: ServeOptions, family: _Family, stop: threading.Event) -> int:
         click.echo(f"for other programs: export {settings}")
     if stop.is_set():
         return 0
+    from flows.steps.prefect_run import PAGE  # imports Prefect, which reads its settings then
+
     written = _written()
     _register(clusters, url, wanted)
     os.environ.setdefault("PREFECT_WORKER_QUERY_SECONDS", str(POLL_SECONDS))
     os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", RETRIES)
     words = ["worker", "start", "--pool", wanted.pool, "--type", "process"]
     family.start("worker", _WORKER, words, served.directory / "worker.log")
+    click.echo(f"all clusters on one page: {url.removesuffix('/api')}/artifacts/key/{PAGE}")
     parallel = f"parallel backups and checks: up to {wanted.limit}"
     click.echo(f"serving {plural(len(clusters), 'cluster')}; {parallel}; {READY}")
     _tell_systemd("READY=1")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
@@ -13,7 +14,7 @@ from typing import Annotated, TypedDict
 
 import click
 
-from deployments.cluster_files import cluster_directories, cluster_files, load
+from deployments.cluster_files import files_in_reach, load
 from deployments.terminal import output_of, print_result
 from flows.steps.overview import Overview, State
 from tasks.config.cluster import Cluster, Endpoint
@@ -22,6 +23,7 @@ from tasks.config.hosts import ClientCertificate
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError
 from tasks.etcd.endpoints import certificate_ends, client_of
 from tasks.etcd.members import MemberStatus
+from tasks.reporting.human import hosts
 from tasks.reporting.tables import as_text, table
 from tasks.snapshots.marks import Level
 from tasks.snapshots.source import operator_files
@@ -72,10 +74,10 @@ def run_status(clusters: Sequence[str], *, watch: bool, as_json: bool) -> int:
 
 
 def _all_clusters() -> list[str]:
-    """The cluster files of all clusters; if there are none in the clusters directories, those in this directory."""
-    if files := cluster_files(cluster_directories(os.environ)) or cluster_files([Path()]):
+    if files := files_in_reach(os.environ):
         return [str(file) for file in files]
-    raise InputError("there is no cluster file here", remedy=f"name one: {command_line('status', 'prod-a.yaml')}")
+    remedy = f"give the path of one, or write one: {command_line('init', '--help')}"
+    raise InputError("there is no cluster file here", remedy=remedy)
 
 
 def overview(cluster: str) -> Overview:
@@ -106,15 +108,17 @@ def _ask_members(spec: Cluster, found: Overview) -> None:
             statuses.append(client.status())
         ends.extend(certificate_ends(member).values())
 
+    problems = defaultdict[str, list[str]](list)
     with ThreadPoolExecutor(len(members)) as pool:
         asked = [(member.name, pool.submit(ask, one)) for member, one in zip(spec.members, members, strict=True)]
         for name, answer in asked:
             if isinstance(error := answer.exception(), HostUnreachable):
-                found.attention.append(f"{name} does not respond")
+                problems["no response"].append(name)
             elif isinstance(error, EtcdFlowsError):
-                found.attention.append(f"{name}: {error.message}")
+                problems[error.message].append(name)
             elif error:
                 raise error
+    found.attention += [f"{hosts(names)}: {problem}" for problem, names in problems.items()]
     found.add_members(spec, statuses, ends)
 
 

@@ -114,7 +114,7 @@ def show_failure(error: Exception, *, as_json: bool) -> int:
     hint = "fix the cause; if it is a bug, report it and attach the details"
     if str(error).startswith("Failed to reach API"):  # Prefect's client, a RuntimeError
         said = "the Prefect server became unavailable during this run"
-        hint = "check that server (if it does not respond, the next run uses a temporary one)"
+        hint = "check that server (if it does not respond, the next run works without it)"
     told = EtcdFlowsError(
         said,
         state=f"the run was interrupted; {_kept(error)}",

@@ -21,7 +21,7 @@ import click
 from tasks.reporting.human import columns
 
 #: Other programs whose commands need no backticks; ``export`` stands for settings of the shell.
-_PROGRAMS = "chmod|chown|cd|export|kubectl|mkdir|openssl|pip|prefect|systemctl"
+_PROGRAMS = "chmod|chown|cd|export|kubectl|mkdir|openssl|pip|prefect|rm|ssh-keygen|systemctl"
 
 _QUOTED = r"""'[^']*'|"[^"]*"|\$\([^)]*\)"""
 #: A word of a command without backticks. A dot that stands alone is a directory.

@@ -248,8 +248,8 @@ class BootstrapResult(PlannedResult):
         """Human-readable text."""
         if self.table is None:
             advice = tables.remedies(self.plan.cluster, [one for one in self.findings if one.level == "error"])
-            refused = ["this plan would be refused; what to do first:", *advice] if self.exit_code else []
-            return "\n".join([plans.as_text(self.plan), *refused])
+            refused = [plans.as_text(self.plan), "this plan would be refused; what to do first:", *advice]
+            return "\n".join(refused) if self.exit_code else self.summary()
         leader = next((member.name for member in self.members if member.is_leader), "none")
         done = f"cluster is healthy ({plural(len(self.members), 'member')}, leader {leader})"
         head = done if self.applied else "nothing to do: the cluster matches its file"

@@ -69,7 +69,8 @@ def check_cluster(cluster: str, options: CheckCluster) -> CheckResult:
         publish_overview(spec, Overview(spec.name, spec.argument, attention=[error.message]))
         raise
     findings = (*findings, *_publish_metrics(spec, updates))
-    publish_findings("check", spec.name, findings, f"Check of {spec.name}")
+    result = CheckResult(spec.name, findings, advice=advice)
+    publish_findings("check", spec.name, result.advised, f"Check of {spec.name}", advice.text if advice.command else "")
     errors = [f"{found.host or spec.name}: {found.text}" for found in findings if found.level == "error"]
     sick = errors or advice.action != "none"
     publish_event(
@@ -77,7 +78,7 @@ def check_cluster(cluster: str, options: CheckCluster) -> CheckResult:
     )
     overview.attention = [advice.text] if advice.action != "none" else errors
     publish_overview(spec, overview)
-    return CheckResult(spec.name, findings, advice=advice)
+    return result
 
 
 def _publish_metrics(spec: Cluster, updates: list[Update]) -> list[Finding]:
@@ -203,7 +204,7 @@ def _drained(spec: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[Finding]
     for step in left:
         text = "maintenance.after_restart did not run, or failed: clients of this member may be stopped"
         by_hand = f"{spec.maintenance.after_restart} && rm {drained_path(spec.host(step.host))}"
-        remedy = f"{spec.command('maintain-cluster')}; or run this on the host: {by_hand}"
+        remedy = f"{spec.command('maintain-cluster')}; or run this on the host: `{by_hand}`"
         yield Finding("error", "maintenance", text, step.host, remedy)
 
 

@@ -73,7 +73,10 @@ def _is_data(words: Sequence[str]) -> bool:
 def read(words: Sequence[str], stdout: str, stderr: str, environ: Mapping[str, str | None]) -> tuple[str, str]:
     """Stdout and stderr of a command line with these words, :func:`as_written`; data is returned unchanged."""
     width = int(environ.get("COLUMNS") or 100)
-    return stdout if _is_data(words) else as_written(stdout, width), as_written(stderr, width)
+    # Messages of etcdctl, Python's traceback, or Prefect's log in a forked run, which was set up before the wrapping.
+    foreign = "etcdctl" in words or '  File "' in stderr or "--verbose" in words
+    stderr = unwrapped(stderr) if foreign else as_written(stderr, width)
+    return stdout if _is_data(words) else as_written(stdout, width), stderr
 
 
 def invoke(words: Sequence[str], answers: str | None = None, columns: int = 100) -> Result:

@@ -90,8 +90,9 @@ def refuse_needless(found: Situation, wanted: SnapshotChoice, options: DisasterR
         raise advise_now(found).refusal()
     if not wanted.named and rules.advise(found.now._replace(store=((1, 1),))) in ("start", "replace", "healthy"):
         listing = found.cluster.command("snapshots list")
-        otherwise = f"to replace all data with an older state on purpose, add --snapshot and its id, see `{listing}`"
-        raise advise_now(found).refusal(otherwise=otherwise)
+        otherwise = f"to replace all data on purpose, add --snapshot latest, or an id from `{listing}`"
+        advice = advise_now(found)
+        raise replace(advice, headline=f"no restore is needed: {advice.headline}").refusal(otherwise=otherwise)
     if rules.may_serve_elsewhere(found.now) and "old-members-off" not in options.accept:
         raise may_return(", ".join(options.dead) or "the cluster's previous machines")
     if "blocked-peers" not in options.accept:

@@ -47,7 +47,7 @@ from tasks.preflight.checks import check_waivers
 from tasks.preflight.network import check_network
 from tasks.preflight.probe import ProbeQuery
 from tasks.preflight.tasks import probe_host
-from tasks.reporting import plans, tables
+from tasks.reporting import tables
 from tasks.reporting.human import plural
 from tasks.reporting.outputs import From
 from tasks.reporting.plans import TimelineJson
@@ -263,7 +263,7 @@ class JoinResult(PlannedResult):
     def as_text(self) -> str:
         """Human-readable text."""
         if not self.applied or self.table is None:
-            return plans.as_text(self.plan)
+            return self.summary()
         took = table(("phase", "seconds"), [(name, f"{seconds:.1f}") for name, seconds in self.phases])
         head = f"{self.plan.cluster}: {self.member} is a full member now, after {self.seconds:.1f} s"
         return "\n".join([head, "", tables.as_text(self.table), "", tables.as_text(took)])

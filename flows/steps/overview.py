@@ -17,6 +17,8 @@ from tasks.etcd.members import MemberStatus
 from tasks.monitoring.own_metrics import backup_age, recorded_drill
 from tasks.reporting.human import age, duration, plural, size
 from tasks.run import current_run
+from tasks.snapshots.catalog import Catalog
+from tasks.snapshots.find import grouped
 from tasks.snapshots.latest import latest_state
 from tasks.snapshots.library import open_library
 from tasks.snapshots.marks import Level
@@ -86,6 +88,7 @@ class Overview:
         now = time.time()
         with open_library(spec) as library:
             self.attention += [error.message for error in library.failed.values()]
+            offer_snapshots(library.catalogs)
             latest = latest_state(library.catalogs)
             drill = recorded_drill(library.catalogs)
         self.backup_seconds, self.backup_level = now - latest.taken.timestamp(), latest.level
@@ -115,6 +118,11 @@ class Overview:
             "last drill, took": drill,
             "certificate": "-" if self.certificate_days is None else f"{self.certificate_days:.0f} d",
         }
+
+
+def offer_snapshots(catalogs: Iterable[Catalog]) -> None:
+    """Offer the valid snapshots in the forms of Prefect's UI, if this is a run of a deployment."""
+    current_run().offer([copies[0].id for copies in grouped(catalogs) if not copies[0].unsound])
 
 
 def publish_overview(spec: Cluster, found: Overview) -> None:

@@ -32,10 +32,10 @@ def publish_table(name: str, cluster: str, table: str, description: str, notes: 
     publish(artifact_key(name, cluster), joined(table, bullets(notes)), description)
 
 
-def publish_findings(name: str, cluster: str, found: Iterable[Finding], description: str) -> None:
-    """Publish findings, and how to fix them, as an artifact of the run."""
+def publish_findings(name: str, cluster: str, found: Iterable[Finding], description: str, advice: str = "") -> None:
+    """Publish findings, and how to fix them, as an artifact of the run; ``advice`` is what to do first."""
     seen = tuple(found)
-    remedies = (line.strip() for line in tables.remedies(cluster, seen))
+    remedies = (line.strip() for line in (advice, *tables.remedies(cluster, seen)) if line)
     publish_table(name, cluster, narrow(tables.as_table(seen, every="all hosts")), description, remedies)
 
 

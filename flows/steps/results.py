@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NotRequired, TypedDict
 
 from tasks.findings import Finding, Level, worst
@@ -29,6 +29,10 @@ class Result:
     def as_text(self) -> str:
         """Human-readable text."""
         raise NotImplementedError
+
+    def details(self) -> str:
+        """What ``--verbose`` shows before that text."""
+        return ""
 
     def as_json(self) -> dict[str, Any]:
         """For ``--json``; keys are stable."""
@@ -70,6 +74,9 @@ class CheckJson(TypedDict):
     command: NotRequired[Annotated[str, "Command to run next; empty if there is none. Only in check-cluster."]]
 
 
+_ONLY_SHOWN = "nothing was changed; to apply this plan, run the same command without --plan"
+
+
 @dataclass(frozen=True)
 class PlannedResult(Result):
     """Result of a flow that applies a plan and reports nothing else."""
@@ -85,7 +92,7 @@ class PlannedResult(Result):
     def summary(self, done: str = "done") -> str:
         """The plan; after it was applied, what was done, and the plan's notes."""
         if not self.applied:
-            return plans.as_text(self.plan)
+            return plans.as_text(self.plan) + ("" if self.plan.empty else f"\n{_ONLY_SHOWN}")
         return "\n".join([f"{self.plan.cluster}: {done}", *plans.notes(self.plan)])
 
 
@@ -112,19 +119,38 @@ class CheckResult(Result):
     def _urgent(self) -> bool:
         return self.advice is not None and self.advice.action != "none"
 
+    @property
+    def advised(self) -> tuple[Finding, ...]:
+        """The findings, without remedies that would compete with the advised command.
+
+        That command deals with members that are stopped, and warnings can wait for the next check.
+        """
+        if not (self.advice and self.advice.command):
+            return self.findings
+        return tuple(
+            one if one.level == "error" and one.check != "service" else replace(one, remedy="") for one in self.findings
+        )
+
+    def details(self) -> str:
+        """The checks that have passed."""
+        passed = [finding for finding in self.findings if finding.level == "ok"]
+        return tables.as_text(tables.as_table(passed, every="all hosts")) if passed else ""
+
     def as_text(self) -> str:
-        """Human-readable text; only `--json` lists what is in order."""
+        """Human-readable text; what is in order is only counted."""
         odd = [finding for finding in self.findings if finding.level != "ok"]
         errors = sum(finding.level == "error" for finding in odd)
         warnings = sum(finding.level == "warning" for finding in odd)
         well = [] if self.exit_code else [self.good]
         counts = [plural(count, what) for count, what in ((errors, "error"), (warnings, "warning")) if count]
         verdict = ", ".join([*well, *counts]) or f"not {self.good}"
-        head = [f"{self.cluster}: {self.advice.text}", ""] if self.advice and self._urgent else []
+        first = next((one for one in odd if one.level == "error"), None)
+        head = [f"{self.cluster}: {first.host + ': ' if first.host else ''}{first.text}", ""] if first else []
+        head = [f"{self.cluster}: {self.advice.text}", ""] if self.advice and self._urgent else head
         shown = [tables.as_text(tables.as_table(odd, every="all hosts")), ""] if odd else []
         passed = f"; {plural(len(self.findings) - len(odd), 'check')} passed"
         lines = [*head, *shown, f"{self.cluster}: {verdict}{passed}"]
-        return "\n".join([*lines, *tables.remedies(self.cluster, self.findings)])
+        return "\n".join([*lines, *tables.remedies(self.cluster, self.advised)])
 
     def as_json(self) -> dict[str, Any]:
         """For ``--json``; keys are stable."""

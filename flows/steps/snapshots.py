@@ -14,6 +14,7 @@ from textwrap import shorten
 from typing import Annotated, Any, Literal, TypedDict
 
 from flows.steps.observe import current_timeline, gather
+from flows.steps.overview import offer_snapshots
 from flows.steps.prepare import keep_operator_client
 from flows.steps.reporting import artifact_key, publish_plan, publish_table
 from flows.steps.results import PlannedJson, Result
@@ -119,7 +120,7 @@ def _publish_catalog(cluster: str, reviews: Sequence[StoreReview], removed: Mapp
     older = [f"and {len(groups) - ROWS} older"] if len(groups) > ROWS else []
     notes = [*older, *(summary(catalog, now) for catalog in catalogs)]
     publish_table("snapshots", cluster, shown, f"Snapshots of {cluster}", notes)
-    current_run().offer([copies[0].id for copies in groups if not copies[0].unsound])
+    offer_snapshots(catalogs)
 
 
 def _look(

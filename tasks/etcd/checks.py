@@ -70,7 +70,7 @@ def check_hosts(
         found += [_service(host, seen), _disk(host, seen), *purge_warnings(host.paths.data_dir, seen)]
         if forgets_others(host, seen):
             text = "ETCD_FORCE_NEW_CLUSTER is set: on restart, etcd forgets the other members, and writes are lost"
-            found.append(Finding("error", "service", text, host.name, f"delete it from {host.paths.env_file} now"))
+            found.append(Finding("error", "settings", text, host.name, f"delete it from {host.paths.env_file} now"))
     found += _clocks(facts)
     return found
 
@@ -81,7 +81,7 @@ def _service(host: Host, facts: HostFacts) -> Finding:
         why = f": {service.failure}" if service.failure else ""
         return Finding("error", "service", f"etcd is {service.active}{why}", host.name, _look(host))
     if not service.enabled:
-        remedy = "bootstrap-cluster enables it"
+        remedy = f"to enable it: {for_cluster('bootstrap-cluster')}"
         return Finding("warning", "service", "etcd is running, but will not start at boot", host.name, remedy)
     boot = " and starts at boot" if host.service == "systemd" else ""
     return Finding("ok", "service", f"etcd is running (pid {service.main_pid}){boot}", host.name)

@@ -244,13 +244,13 @@ _SUDO: tuple[tuple[str, str, str], ...] = (
     (
         r"not in the sudoers|is not allowed to (run|execute)|may not run sudo|i'm afraid i can't do that",
         "{user} may not run commands as root with sudo",
-        "on the host, as root: (umask 337; echo '{user} ALL=(ALL) NOPASSWD: ALL' >> /etc/sudoers.d/etcd-flows); "
+        "on the host, as root: `(umask 337; echo '{user} ALL=(ALL) NOPASSWD: ALL' >> /etc/sudoers.d/etcd-flows)`; "
         "or log in as root",
     ),
     (
         r"must have a tty|no tty present",
         "sudo on the host insists on a terminal (requiretty)",
-        "on the host, as root: (umask 337; echo 'Defaults:{user} !requiretty' >> /etc/sudoers.d/etcd-flows)",
+        "on the host, as root: `(umask 337; echo 'Defaults:{user} !requiretty' >> /etc/sudoers.d/etcd-flows)`",
     ),
     (
         r"password is required|authentication is required|terminal is required",

@@ -320,7 +320,7 @@ def _obstacle(seen: PathProbe) -> tuple[str, str] | None:
     if not seen.directory:
         return f"{seen.near} is not a directory", f"move it away, {other}"
     if "ro" in seen.options:
-        remedy = f"{_AFTER_ERROR}. Otherwise: mount -o remount,rw {seen.mount} (and see /etc/fstab), {other}"
+        remedy = f"{_AFTER_ERROR}. Otherwise: `mount -o remount,rw {seen.mount}` (and see /etc/fstab), {other}"
         return f"{seen.mount} is mounted read-only", remedy
     if not seen.writable:
         remedy = f"check its owner, mode and attributes (lsattr), {other}; {_AFTER_ERROR}"

@@ -34,11 +34,20 @@ def as_text(data: Table, indent: str = "", width: int | None = None) -> str:
             a paragraph with one line per cell.
     """
     width = columns() if width is None else width
-    widths = _widths(data, width - len(indent))
+    glued = table(data.headings, [[_CODE.sub(_glued, cell) for cell in row] for row in data.rows])
+    widths = _widths(glued, width - len(indent))
     if data.rows and sum(widths) + 2 * (len(widths) - 1) > width - len(indent):
         return "\n\n".join(_record(data.headings, row, indent) for row in data.rows)
-    lines = [data.headings, tuple("-" * width for width in widths), *data.rows]
-    return "\n".join(indent + line for row in lines for line in _wrapped(row, widths))
+    lines = [data.headings, tuple("-" * width for width in widths), *glued.rows]
+    return "\n".join(indent + line for row in lines for line in _wrapped(row, widths)).replace(_GLUE, " ")
+
+
+#: A command in a cell stays one word, so that it can be pasted.
+_CODE, _GLUE = re.compile("`[^`]+`"), "\0"
+
+
+def _glued(found: re.Match[str]) -> str:
+    return found[0].replace(" ", _GLUE)
 
 
 def _record(headings: Sequence[str], row: Sequence[str], indent: str) -> str:

@@ -280,7 +280,8 @@ def _notes(review: StoreReview) -> list[str]:
             f"{'it' if len(later) == 1 else 'them'}; the first until {_when(first)}"
         )
     if review.decisions.all and not any(candidate.verified for candidate in regular):
-        notes.append(f"{review.store}: no snapshot is verified yet; run `{for_cluster('verify-snapshots')}`")
+        verify = for_cluster("verify-snapshots")
+        notes.append(f"{review.store}: no snapshot has been opened and checked yet; to do that now: {verify}")
     return notes
 
 

@@ -16,6 +16,7 @@ import pytest
 from flows.steps.prepare import read_block
 from tasks.errors import InputError
 from tests.e2e.conftest import PrefectServer
+from tests.outputs import as_written
 from tests.starter import STARTER
 
 pytestmark = pytest.mark.component
@@ -81,7 +82,7 @@ def test_the_server_is_gone(tmp_path: Path) -> None:
     """It may depend on the etcd that is to be restored."""
     done = run(tmp_path, "late", PREFECT_API_URL="http://127.0.0.1:9/api")
     assert done.stdout.splitlines()[-1] == "not imported"
-    assert "http://127.0.0.1:9/api does not respond: this run will not be visible there" in done.stderr
+    assert "http://127.0.0.1:9/api does not respond: this run will not be visible there" in as_written(done.stderr)
 
 
 def test_a_server_shows_the_run(server: PrefectServer, tmp_path: Path) -> None:
@@ -96,7 +97,7 @@ def test_a_server_shows_the_run(server: PrefectServer, tmp_path: Path) -> None:
 def test_a_failed_result_is_a_failed_run(server: PrefectServer, tmp_path: Path) -> None:
     done = run(tmp_path, "failed", "./gone", PREFECT_API_URL=server.url, PREFECT_HOME=str(tmp_path))
     assert done.returncode == 1
-    assert "gone does not exist" in done.stdout
+    assert "gone does not exist" in as_written(done.stdout)
     wanted = {"flow_runs": {"name": {"like_": "snapshots of failed"}}}
     (found,) = httpx.post(f"{server.url}/flow_runs/filter", json=wanted).json()
     assert (found["state_type"], "gone does not exist" in found["state"]["message"]) == ("FAILED", True)

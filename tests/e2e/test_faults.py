@@ -117,7 +117,7 @@ def test_sudo_that_wants_a_terminal(bare: Bare) -> None:
     assert "requiretty" in error["message"]
     assert "!requiretty" in error["remedy"]
     # What it says to do is what helps.
-    host.exec(error["remedy"].partition("as root: ")[2] + " && visudo -c")
+    host.exec(error["remedy"].split("`")[1] + " && visudo -c")
     assert bare.product.must("bootstrap-cluster", "--plan").json["plan"]["empty"] is False
 
 

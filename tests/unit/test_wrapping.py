@@ -100,6 +100,11 @@ def test_a_table_whose_words_do_not_fit(width: int, lines: list[str]) -> None:
     assert as_text(keys, width=width).splitlines() == lines
 
 
+def test_a_command_in_a_cell_stays_on_one_line() -> None:
+    found = table(("host", "result"), [("etcd-01", "its unit is masked: see `systemctl status etcd` there")])
+    assert "`systemctl status etcd`" in as_text(found, width=45)
+
+
 def _all_commands(group: click.Group) -> list[list[str]]:
     groups = {name: one.commands for name, one in group.commands.items() if isinstance(one, click.Group)}
     return [[], *([name] for name in group.commands), *([name, one] for name in groups for one in groups[name])]

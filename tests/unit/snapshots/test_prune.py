@@ -176,7 +176,7 @@ def test_unsound_ones_stay_and_are_told_and_go_by_name(store: DirectoryStore) ->
     plan = plan_for(store)
     assert plan.empty
     assert any("2 snapshots invalid, neither counted nor removed" in note for note in plan.notes)
-    assert any("verified yet; run `etcd-flows verify-snapshots prod-a`" in note for note in plan.notes)
+    assert any("checked yet; to do that now: etcd-flows verify-snapshots prod-a" in note for note in plan.notes)
     named = plan_for(store, named=[unsigned.id, cut.id])
     assert [step.name for step in named.steps] == [unsigned.id, cut.id]
     assert all(apply_removal(store, step) for step in named.steps)

@@ -1,0 +1,30 @@
+"""What check-cluster prints: what is wrong first, and one piece of advice."""
+
+from __future__ import annotations
+
+import pytest
+
+from flows.steps.results import CheckResult
+from tasks.findings import Finding
+from tasks.members.advice import Advice
+
+STOPPED = Finding("error", "service", "etcd is inactive", "etcd-02", "read the log")
+OVERDUE = Finding("warning", "backups", "the backup is overdue", None, "take one")
+FULL = Finding("error", "disk", "1 MiB free", "etcd-02", "free up disk space")
+CLOCKS = Finding("ok", "clock", "clocks agree")
+
+
+@pytest.mark.parametrize(
+    ("advice", "first", "remedies"),
+    [
+        (Advice("start", "Start etcd.", "this"), "prod-a: Start etcd. Run: this", [FULL]),
+        (Advice("respond", "Bring it back."), "prod-a: Bring it back.", [STOPPED, OVERDUE, FULL]),
+        (Advice("none", "healthy"), "prod-a: etcd-02: etcd is inactive", [STOPPED, OVERDUE, FULL]),
+    ],
+)
+def test_nothing_competes_with_the_advised_command(advice: Advice, first: str, remedies: list[Finding]) -> None:
+    result = CheckResult("prod-a", (STOPPED, OVERDUE, FULL, CLOCKS), advice=advice)
+    text = result.as_text()
+    assert text.splitlines()[0] == first
+    assert [one for one in (STOPPED, OVERDUE, FULL) if one.remedy in text] == remedies
+    assert (CLOCKS.text in text, CLOCKS.text in result.details()) == (False, True)
