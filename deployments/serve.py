@@ -137,15 +137,12 @@ def _serve(wanted: ServeOptions, family: _Family, stop: threading.Event) -> int:
         click.echo(f"for other programs: export {settings}")
     if stop.is_set():
         return 0
-    from flows.steps.prefect_run import PAGE  # imports Prefect, which reads its settings then
-
     written = _written()
     _register(clusters, url, wanted)
     os.environ.setdefault("PREFECT_WORKER_QUERY_SECONDS", str(POLL_SECONDS))
     os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", RETRIES)
     words = ["worker", "start", "--pool", wanted.pool, "--type", "process"]
     family.start("worker", _WORKER, words, served.directory / "worker.log")
-    click.echo(f"all clusters on one page: {url.removesuffix('/api')}/artifacts/key/{PAGE}")
     parallel = f"parallel backups and checks: up to {wanted.limit}"
     click.echo(f"serving {plural(len(clusters), 'cluster')}; {parallel}; {READY}")
     _tell_systemd("READY=1")
@@ -193,6 +190,7 @@ def _start_server(wanted: ServeOptions, served: ServedPrefect, auth: str, family
         "PREFECT_API_AUTH_STRING": auth,
         "PREFECT_SERVER_API_AUTH_STRING": auth,
         "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
+        "PREFECT_SERVER_UI_SHOW_PROMOTIONAL_CONTENT": "false",  # a dialog would cover the pages that we link to
         "PREFECT_SERVER_UI_STATIC_DIRECTORY": str(served.directory / "ui"),
         "DO_NOT_TRACK": "1",
     }
@@ -223,6 +221,7 @@ def _register(clusters: dict[str, Cluster], url: str, wanted: ServeOptions) -> N
 
     from deployments import automations
     from deployments.registry import plan_registration, register
+    from flows.steps.prefect_run import update_page
 
     meter = Meter("registering", amount="{:.0f}".format)
     with api_errors(url, INCOMPLETE), get_client(sync_client=True) as client:
@@ -231,6 +230,7 @@ def _register(clusters: dict[str, Cluster], url: str, wanted: ServeOptions) -> N
         click.echo(plan.as_text())
         register(client, plan, meter, wanted.limit)
         meter.end()
+        click.echo(f"all clusters on one page: {url.removesuffix('/api')}/artifacts/artifact/{update_page(client)}")
         specs = automations.automation_specs(clusters)
         names = {*clusters, *(each.name for each in clusters.values())}
         try:

@@ -43,7 +43,8 @@ def load(cluster: str, options: FlowOptions) -> Cluster:
     if loaded.cluster.release.version_set:
         refuse_settings(loaded.cluster)
     for warning in loaded.warnings:
-        emit("warning", str(warning))
+        if warning.key != "hosts" or options.flow.section == "Set up":  # the number of members is chosen only once
+            emit("warning", str(warning))
     return loaded.cluster
 
 

@@ -127,9 +127,12 @@ class CheckResult(Result):
         """
         if not (self.advice and self.advice.command):
             return self.findings
-        return tuple(
-            one if one.level == "error" and one.check != "service" else replace(one, remedy="") for one in self.findings
-        )
+        covered = [
+            one
+            for one in self.findings
+            if one.level != "error" or one.check == "service" or one.remedy == self.advice.command
+        ]
+        return tuple(replace(one, remedy="") if one in covered else one for one in self.findings)
 
     def details(self) -> str:
         """The checks that have passed."""
