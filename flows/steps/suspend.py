@@ -40,7 +40,7 @@ class Form(RunInput):
     """The form."""
 
     cluster: str = Field(title="Cluster's name", description="Type it to approve; to reject the plan, cancel the run.")
-    reason: str = Field(min_length=1, title="Why")
+    reason: str = Field(min_length=1, title="Reason", description="Required; stored in the restored data.")
     requested_by: str = Field(default="", title="Who you are")
 
 
@@ -75,7 +75,7 @@ def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded) -> State[Any] 
     until = datetime.now(UTC) + timedelta(seconds=needed.asked.seconds)
     message = (
         f"The plan needs approval by {until:%Y-%m-%d %H:%M} UTC. To approve it, select Resume in the menu at the top "
-        "right of this run, and type the cluster's name. To reject it: cancel the run."
+        "right of this run, and type the cluster's name and a reason. To reject it: cancel the run."
     )
     state: State[Any] = Paused(
         name=AWAITING, message=message, pause_expiration_time=until, reschedule=True, pause_key=needed.question
