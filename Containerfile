@@ -2,9 +2,9 @@
 FROM docker.io/library/debian:trixie-slim
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates git openssh-client python3-venv \
     && rm -rf /var/lib/apt/lists/*
-COPY . /src
-RUN python3 -m venv /opt/etcd-flows \
-    && /opt/etcd-flows/bin/pip install --no-cache-dir --constraint /src/constraints.txt /src && rm -rf /src
+# Mounted, since a copy would stay in its layer, with any keys and secrets that are in the checkout.
+RUN --mount=type=bind,target=/src,rw python3 -m venv /opt/etcd-flows \
+    && /opt/etcd-flows/bin/pip install --no-cache-dir --constraint /src/constraints.txt /src
 RUN useradd --create-home --uid 1000 etcd-flows
 ENV PATH=/opt/etcd-flows/bin:/usr/local/bin:/usr/bin:/bin
 USER 1000:1000
