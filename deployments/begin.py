@@ -16,7 +16,6 @@ import click
 import yaml
 
 from deployments.running import Running, client_certificate, look
-from flows.options import minute_of
 from tasks.config.cluster import Host
 from tasks.config.commands import command_line
 from tasks.config.load import parse_cluster
@@ -154,7 +153,7 @@ def render(
         (
             *lines,
             "snapshots:",
-            f'  schedule: "{minute_of(name)} */6 * * *"{"":16}# UTC; runs while `{command_line("serve")}` does',
+            f'  schedule: "H H/6 * * *"{"":16}# every six hours, while `{command_line("serve")}` runs',
             f"  stores: [{store}]",
             "  # Snapshots contain all secrets. To encrypt them: `age-keygen -o age.key`, then",
             "  # encryption: {recipients: [age1...], identity: file:age.key}",

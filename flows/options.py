@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, dataclass_transform
-from zlib import crc32
 
 if TYPE_CHECKING:
     from tasks.config.cluster import Cluster, Need
@@ -59,11 +58,6 @@ class FlowInfo:
 
 #: Tag of all our deployments; others are never changed.
 TAG = "etcd-flows"
-
-
-def minute_of(cluster: str) -> int:
-    """Minute of the hour at which a cluster's checks start, so that those of many clusters don't start together."""
-    return crc32(cluster.encode()) % 60
 
 
 @dataclass(eq=False)

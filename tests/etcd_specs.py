@@ -10,6 +10,7 @@ from tasks.config.cluster import Cluster, Host, Paths, Ssh
 from tasks.config.etcd import EtcdSettings, PkiSettings
 from tasks.config.monitoring import MetricsSettings, MonitoringSettings
 from tasks.config.release import Release
+from tasks.config.snapshots import SnapshotSettings
 
 LOCAL = Ssh(address="127.0.0.1", user="me", known_hosts=Path("kh"), connect_timeout=5.0)
 
@@ -65,5 +66,6 @@ def cluster(
         release=Release(version, source, None, Path("cache")),
         etcd=settings(**changes),
         pki=PkiSettings(state_dir=Path("state")),
+        snapshots=SnapshotSettings(schedule="0 */6 * * *"),
         monitoring=None if metrics == "basic" else MonitoringSettings(metrics=MetricsSettings(detail=metrics)),
     )

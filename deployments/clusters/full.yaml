@@ -87,7 +87,7 @@ pki:
   extra_sans: [etcd.example.com, 10.0.0.10]  # example: load balancers
 
 snapshots:
-  schedule: "0 */6 * * *"               # cron, UTC
+  schedule: "H H/6 * * *"               # cron, UTC; H is derived from the name
   stores:                               # example: each gets every snapshot; default: none, no backups
     - name: local
       directory: /srv/backups
@@ -118,12 +118,12 @@ snapshots:
     previous_keys: []                   # public keys that signed earlier backups
     private_key: file:/run/secrets/snapshot-signing.key  # example; default: made in pki.state_dir
   verify: stored                        # or opened
-  verify_schedule: "30 3 * * *"         # when stored snapshots are opened; cron, UTC
+  verify_schedule: "H H * * *"          # when stored snapshots are opened; cron, UTC
   continuous: {interval: 10s, keep: 7d} # example: changes between snapshots; default: none are stored
   retention: {last: 12, hourly: 24, daily: 14, weekly: 8, monthly: 12, max_age: 1y, min_verified: 2}  # example: hourly, max_age
 
 drill:
-  schedule: "0 5 * * 0"                 # when to run drills; cron, UTC
+  schedule: "H H * * 0"                 # when to run drills; cron, UTC
   rto: 15m                              # example: how long a restore may take; default: none
   machine: 10.0.0.31                    # example; local (the default), or a machine that runs no member
   ssh: {user: drill}                    # example; overrides the top-level ssh; no sudo unless set here

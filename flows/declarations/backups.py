@@ -10,7 +10,6 @@ from flows.options import (
     FlowOptions,
     accept_option,
     confirm_option,
-    minute_of,
     option,
     plan_only_option,
     reason_option,
@@ -18,6 +17,7 @@ from flows.options import (
     scratch_option,
     store_option,
 )
+from tasks.config.schedule import spread
 from tasks.errors import InputError
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class ContinuousBackup(FlowOptions):
         needs="members",
         examples=("prod-a", "prod-a --minutes 10"),
         schedule=lambda cluster: (
-            f"{minute_of(cluster.name)} * * * *" if cluster.snapshots.continuous.interval else None
+            spread("H * * * *", cluster.name, "changes") if cluster.snapshots.continuous.interval else None
         ),
         lasting=True,
     )

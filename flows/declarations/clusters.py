@@ -9,7 +9,6 @@ from flows.options import (
     FlowOptions,
     accept_option,
     confirm_option,
-    minute_of,
     option,
     plan_only_option,
     reason_option,
@@ -17,6 +16,7 @@ from flows.options import (
     store_option,
     waive_option,
 )
+from tasks.config.schedule import spread
 
 if TYPE_CHECKING:
     from tasks.config.cluster import Cluster
@@ -227,7 +227,7 @@ def _renewal_schedule(cluster: "Cluster") -> str | None:
     return (
         None
         if (directory / "ca.crt").exists() and not (directory / "ca.key").exists()
-        else f"{minute_of(cluster.name)} 5 * * *"
+        else spread("H H * * *", cluster.name, "renewal")
     )
 
 
@@ -285,7 +285,7 @@ class CheckCluster(FlowOptions):
         section="Monitor",
         needs="members",
         examples=("prod-a", "prod-a --json"),
-        schedule=lambda cluster: f"{minute_of(cluster.name)} * * * *",
+        schedule=lambda cluster: spread("H * * * *", cluster.name, "check"),
     )
     deep: bool = option("Compare the data of all members even if the database is larger than 256 MiB.", False)
 

@@ -9,7 +9,7 @@ import ipaddress
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypeVar
 
 from tasks.config.cluster import (
     Cluster,
@@ -29,8 +29,11 @@ from tasks.config.hosts import ClientCertificate, HostSection, JumpSection, SshS
 from tasks.config.monitoring import MonitoringSettings
 from tasks.config.problems import KeyPath
 from tasks.config.restore import DrillSettings, HookSection, MaintenanceSettings, RestoreSection
+from tasks.config.schedule import spread
 from tasks.config.snapshots import SnapshotSettings
 from tasks.config.values import ClusterName, EndpointUrl, PathContext, Section, entry, section
+
+_Settings = TypeVar("_Settings", bound=Section)
 
 _VERBATIM_KEYS = ("version", "sha256", "retention", "memory_low", "retention_time")
 _VERBATIM_SECTIONS = ("labels", "extra", "tags")
@@ -111,7 +114,7 @@ class Resolver:
             release=file.etcd.release.release(file.etcd.version),
             etcd=file.etcd,
             pki=file.pki.model_copy(update={"state_dir": state_dir}),
-            snapshots=file.snapshots,
+            snapshots=self._spread(file.snapshots, schedule="backup", verify_schedule="verification"),
             restore=RestoreSettings(
                 (*map(self._hook, restore.before_stop), *_pods("stop-kubernetes", "stop_control_plane", hosts)),
                 (
@@ -120,13 +123,17 @@ class Resolver:
                     *_pods("start-controllers", _CONTROLLERS, hosts),
                 ),
             ),
-            drill=file.drill,
-            maintenance=file.maintenance,
+            drill=self._spread(file.drill, schedule="drill"),
+            maintenance=self._spread(file.maintenance, schedule="maintenance"),
             drill_place=self._drill_place(),
             monitoring=file.monitoring,
             watch=self._watch(file.monitoring) if file.monitoring else None,
             source=source,
         )
+
+    def _spread(self, settings: _Settings, **purposes: str) -> _Settings:
+        plain = {key: spread(getattr(settings, key), self.file.name, purpose) for key, purpose in purposes.items()}
+        return settings.model_copy(update=plain)
 
     def _serves_metrics_apart(self) -> bool:
         """Whether members that another tool has set up serve metrics over http, and not only on their client port."""

@@ -119,7 +119,7 @@ class DrillSettings(Section):
     """Restore drills, and rehearsals of upgrades."""
 
     schedule: CronOrNever = entry(
-        "0 5 * * 0",
+        "H H * * 0",
         "When to run drills; cron, UTC, or `never`. Default: every Sunday, if there is a store and the worker can "
         "decrypt what is in it.",
         "0 5 1 * *",

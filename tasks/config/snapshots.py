@@ -252,10 +252,11 @@ class SnapshotSettings(Section):
     """Backups."""
 
     schedule: CronOrNever = entry(
-        "0 */6 * * *",
-        "When to make backups; cron, UTC, or `never`. Default: every six hours. A restore loses everything written "
-        "after the last backup, unless `continuous.interval` is set.",
-        "*/30 * * * *",
+        "H H/6 * * *",
+        "When to make backups; cron, UTC, or `never`. In all schedules, `H` is a value derived from the cluster's "
+        "name, so that not all clusters start at the same time. Default: every six hours. A restore loses everything "
+        "written after the last backup, unless `continuous.interval` is set.",
+        "H/30 * * * *",
     )
     stores: tuple[StoreSettings, ...] = entry(
         (),
@@ -284,10 +285,10 @@ class SnapshotSettings(Section):
         "opened",
     )
     verify_schedule: CronOrNever = entry(
-        "30 3 * * *",
+        "H H * * *",
         "When to open stored snapshots that were never opened (`verify-snapshots`); cron, UTC, or `never`. Default: "
-        "every night, unless the worker can't decrypt the snapshots.",
-        "0 */8 * * *",
+        "every day, unless the worker can't decrypt the snapshots.",
+        "H H/8 * * *",
     )
     continuous: ContinuousSettings = section("Changes between snapshots.", {"interval": "10s"})
     retention: RetentionSettings = section(

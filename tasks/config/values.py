@@ -297,7 +297,7 @@ def cron_or_never(value: str | None) -> str | None:
         return None
     fields = " ".join(value.split())
     if not _CRON.fullmatch(fields):
-        raise InvalidValue("a schedule has the five fields of cron", "0 */6 * * * (every six hours)")
+        raise InvalidValue("a schedule has the five fields of cron", "H H/6 * * * (every six hours)")
     return fields
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from itertools import takewhile
 from pathlib import Path
 from pkgutil import resolve_name
 from types import SimpleNamespace
@@ -13,6 +15,7 @@ from uuid import uuid4
 
 import httpx
 import pytest
+from cronsim import CronSim
 from hypothesis import given
 from hypothesis import strategies as st
 from prefect.exceptions import ObjectNotFound, PrefectHTTPStatusError
@@ -36,6 +39,7 @@ from flows.declarations import FLOWS
 from flows.options import FlowOptions
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
+from tasks.config.schedule import spread
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleErrors
 from tasks.snapshots.retention import allowed
@@ -106,7 +110,7 @@ def test_a_flow_that_another_tools_cluster_does_not_offer_refuses_it_and_gets_no
 
 
 def test_long_runs_take_no_slots_of_backups() -> None:
-    """At night, all clusters verify their snapshots at the same time, for up to an hour each."""
+    """A verification takes up to an hour."""
     found = declared({"a": continuous()})
     queues = {each.flow.name: each.queue for each in found}
     assert {name for name, queue in queues.items() if queue == SNAPSHOTS_QUEUE} == {"verify-snapshots", "restore-drill"}
@@ -134,13 +138,39 @@ def test_drills_only_where_what_is_stored_can_be_read(tmp_path: Path) -> None:
     found = declared(served_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))
     drills = [each for each in found if each.flow.name == "restore-drill"]
     assert {each.cluster: each.cron for each in drills} == {
-        "clear": "0 5 * * 0",
+        "clear": spread("H H * * 0", "clear", "drill"),
         "monthly": "0 5 1 * *",
         "never": None,
         "unread": None,
-        "read": "0 5 * * 0",
+        "read": spread("H H * * 0", "read", "drill"),
         "bare": None,
     }
+
+
+@pytest.mark.parametrize(
+    ("schedule", "plain"),
+    [
+        ("H H/6 * * *", "26 5-23/6 * * *"),
+        ("H/15 * * * *", "11-59/15 * * * *"),
+        ("H H H H H", "26 23 14 3 4"),
+        ("0 */6 * * THU", "0 */6 * * THU"),
+        (None, None),
+    ],
+)
+def test_the_times_of_a_cluster_are_the_same_on_every_machine(schedule: str | None, plain: str | None) -> None:
+    assert spread(schedule, "prod-a", "backup") == plain
+
+
+def test_the_runs_of_many_clusters_are_spread_over_the_day(tmp_path: Path) -> None:
+    for number in range(200):
+        text = f"name: c{number}\n{HOSTS}snapshots: {{stores: [{{name: local, directory: /srv}}]}}\n"
+        (tmp_path / f"c{number}.yaml").write_text(text)
+    sunday, starts = datetime(2026, 1, 3, 23, 59, 59, tzinfo=UTC), Counter[datetime]()
+    for each in declared(served_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)})):
+        if each.cron:
+            starts.update(takewhile(lambda time: time < sunday + timedelta(days=1), CronSim(each.cron, sunday)))
+    assert starts.total() == 200 * (24 + 4 + 3), "checks, backups, and a verification, a renewal and a drill"
+    assert max(starts.values()) < 20
 
 
 def test_monitoring_only_where_there_is_a_host(tmp_path: Path) -> None:
