@@ -1,13 +1,15 @@
 """Keys that all workers share: the CA, the key that signs snapshots, and the operator's certificate.
 
 With ``pki.shared``, their home is a Prefect Secret block, and the state directory has this machine's copy. A file
-next to the copy has the hash of what both had last, so that it is known which side has changed since.
+next to the copy has the hash of what both had last, so that it is known which side has changed since. Both also
+record when their keys were changed: if Prefect's database is restored from a copy, its keys may be the older ones.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,8 +34,10 @@ FILES = {
     "client.key": 0o600,
     "snapshot-signing.key": 0o600,
 }
-#: The file with the hash of what both sides had last.
+#: The file with the hash of what both sides had last, and when that was changed.
 LAST = "shared.sha256"
+#: Next to the files in the home: when they were changed, in Unix seconds; increases with each change on any clock.
+CHANGED = "changed"
 
 
 @dataclass(frozen=True)
@@ -69,12 +73,13 @@ class SharedKeys:
         store.after_change[self.directory] = self._changed
 
     def _changed(self) -> None:
-        if _hash(_read(self.directory)) != self._last():
+        if _hash(_read(self.directory)) != self._last()[0]:
             self._copy()
 
     def _copy(self) -> None:
-        here, there = _read(self.directory), self.read()
-        direction = newer(here, self._last(), there)
+        here, there = _read(self.directory), dict(self.read() or {})
+        (last, known), changed = self._last(), int(there.pop(CHANGED, 0))
+        direction = "here" if here and changed < known else newer(here, last, there or None)
         if direction == "both":
             away = f"replaced-{_hash(here)[:8]}"
             raise Refused(
@@ -82,18 +87,20 @@ class SharedKeys:
                 remedy=f"to use those in {self.name}, move the others away: "
                 f"cd {quote(str(self.directory))} && mkdir -m 700 {away} && mv {' '.join(here)} {away}",
             )
-        files = there if there and direction != "here" else completed(here, there or {})
-        if files != (there or {}):
-            self.write(files)
+        files = there if there and direction != "here" else completed(here, there)
+        if files != there:
+            changed = known if _hash(here) == last else max(int(time.time()), known + 1, changed + 1)
+            self.write({**files, CHANGED: str(changed)})
         for name, mode in FILES.items():
             if name not in files:
                 (self.directory / name).unlink(missing_ok=True)
             elif files[name] != here.get(name):
                 store.write(self.directory / name, files[name].encode(), mode)
-        store.write(self.directory / LAST, _hash(files).encode(), 0o600)
+        store.write(self.directory / LAST, f"{_hash(files)} {changed}".encode(), 0o600)
 
-    def _last(self) -> str:
-        return (store.read(self.directory / LAST, private=False) or b"").decode()
+    def _last(self) -> tuple[str, int]:
+        last, _, changed = (store.read(self.directory / LAST, private=False) or b"").decode().partition(" ")
+        return last, int(changed or 0)
 
 
 def newer(here: Files, last: str, there: Files | None) -> Literal["here", "there", "both", ""]:

@@ -1,13 +1,15 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import permutations
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
 from tasks.errors import InputError, Refused
 from tasks.pki import store
-from tasks.pki.shared import Files, SharedKeys
+from tasks.pki.shared import CHANGED, Files, SharedKeys
 
 
 class Home:
@@ -49,7 +51,7 @@ def test_each_machine_gets_the_keys_and_every_later_change(home: Home) -> None:
 
     second.keep()
     write(second, ca="2")
-    assert home.files == {"ca.key": "2", "client.key": "A"}, "before any host depends on it"
+    assert home.files == {"ca.key": "2", "client.key": "A", CHANGED: ANY}, "before any host depends on it"
     first.synchronize()
     assert (key(first), key(first, "client")) == (b"2", b"A")
 
@@ -63,9 +65,9 @@ def test_lost_files_come_back(home: Home) -> None:
     write(only, client="B")
     for _ in range(2):
         only.synchronize()
-        assert home.files == {"ca.key": "1", "client.key": "B"}
+        assert home.files == {"ca.key": "1", "client.key": "B", CHANGED: ANY}
         assert key(only) == b"1"
-        for name in home.files:
+        for name in ("ca.key", "client.key"):
             (only.directory / name).unlink()
 
 
@@ -99,3 +101,19 @@ def test_a_change_that_cannot_be_shared_stops_the_run(home: Home) -> None:
     with pytest.raises(InputError):
         write(only, ca="1")
     assert key(only) == b"1", "the next run shares it"
+
+
+@pytest.mark.parametrize("order", [*permutations(("newest", "behind", "new"))], ids="-".join)
+def test_a_restored_home_does_not_replace_newer_keys(home: Home, order: tuple[str, ...]) -> None:
+    """As after a restore of Prefect's database, whichever worker has the first run."""
+    newest, behind = home.machine("newest"), home.machine("behind")
+    newest.keep()
+    write(newest, ca="1")
+    dump = home.files
+    write(newest, ca="2")
+    behind.synchronize()
+    write(newest, ca="3")
+    home.files = dump
+    for name in order * 2:
+        home.machine(name).synchronize()
+    assert [key(home.machine(name)) for name in order] == [b"3"] * 3
