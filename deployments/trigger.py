@@ -127,11 +127,12 @@ def _follow(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> FlowRun:
     while True:
         run = client.read_flow_run(run_id)
         ended = run.state is not None and run.state.is_final()
-        if run.state is not None and not run.state.is_running() and not ended and run.state.name != waiting:
-            waiting = run.state.name or ""
-            if not quiet:
-                text = _without_worker(client, run) if waiting == "Late" else ""
-                click.echo(f"   {text or run.state.message or f'{waiting.lower()} ...'}", err=True)
+        if run.state is not None and not run.state.is_running() and not ended and not quiet:
+            # Each time: a lost worker counts as online until it has missed three heartbeats.
+            text = _without_worker(client, run) if run.state.name == "Late" else ""
+            if (text := text or run.state.message or f"{str(run.state.name).lower()} ...") != waiting:
+                waiting = text
+                click.echo(f"   {text}", err=True)
         if ended:
             time.sleep(_LOOK_SECONDS)  # a run's last lines arrive after its end
         lines = client.read_logs(wanted, limit=200, offset=shown, sort=LogSort.TIMESTAMP_ASC)
