@@ -221,8 +221,7 @@ class Outbox:
 
     def _send(self, client: SyncPrefectClient, key: str, artifact: ArtifactCreate) -> None:
         if artifact.type == "table":
-            _replace(client, artifact)
-            update_page(client)
+            _update_line(client, artifact)
             return
         if key in self._progress:
             update = ArtifactUpdate(data=artifact.data, description=artifact.description)
@@ -243,10 +242,24 @@ def _available(client: SyncPrefectClient) -> bool:
 
 #: Key of the page with all clusters, and beginning of the keys of its lines, which are artifacts, too.
 PAGE, LINE = "clusters", "state-of"
+_ATTENTION = "needs attention"
 #: What fits next to Prefect's own column; the rest is only of interest if it needs attention.
-COLUMNS = ("cluster", "state", "needs attention", "last backup", "at risk", "checked")
+COLUMNS = ("cluster", "state", _ATTENTION, "last backup", "at risk", "checked")
 #: Time after which a cluster that is no longer checked disappears from the page.
 _FORGOTTEN = timedelta(days=7)
+#: Time after which a cluster has missed its hourly check, for example because its file is invalid.
+_UNCHECKED = timedelta(minutes=90)
+#: How old the page may get for each of its lines, if only ages have changed. Writing it reads all lines; this way,
+#: that costs the same each hour for any number of clusters.
+_REST = timedelta(seconds=0.1)
+
+
+def _update_line(client: SyncPrefectClient, line: ArtifactCreate) -> None:
+    before, page = _latest(client, line.key), _latest(client, PAGE)
+    _replace(client, line, before)
+    same = before and _cells(before)[_ATTENTION] == _cells(line)[_ATTENTION]
+    if not same or not page or _age(page) > _REST * str(page.data).count("\n"):
+        update_page(client)
 
 
 def update_page(client: SyncPrefectClient) -> UUID:
@@ -258,20 +271,42 @@ def update_page(client: SyncPrefectClient) -> UUID:
     order = ArtifactCollectionSort.KEY_ASC
     while found := client.read_latest_artifacts(artifact_filter=own, sort=order, offset=len(lines), limit=200):
         lines += found
-    since = datetime.now(UTC) - _FORGOTTEN
-    rows = [json.loads(str(one.data))[0] for one in lines if one.updated and one.updated > since]
-    text = "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
-    if rows:
-        text = narrow(table(COLUMNS, [[row.get(heading, "") for heading in COLUMNS] for row in rows]))
-    return _replace(client, ArtifactCreate(key=PAGE, type="markdown", data=text, description="All clusters"))
+    text = page_of([(_cells(one), _age(one)) for one in lines])
+    page = ArtifactCreate(key=PAGE, type="markdown", data=text, description="All clusters")
+    return _replace(client, page, _latest(client, PAGE))
 
 
-def _replace(client: SyncPrefectClient, artifact: ArtifactCreate) -> UUID:
-    """Change the artifact with this key, or create it: with one per check, the server's database would grow."""
-    same = ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(any_=[artifact.key or ""]))
-    if found := client.read_latest_artifacts(artifact_filter=same):
-        client.update_artifact(found[0].latest_id, ArtifactUpdate(data=artifact.data, description=artifact.description))
-        return found[0].latest_id
+def page_of(lines: Sequence[tuple[dict[str, str], timedelta]]) -> str:
+    """The page in Markdown, from the cells and the age of each line. Clusters that need attention come first."""
+    rows = [
+        cells | {_ATTENTION: "not checked on schedule"} if age > _UNCHECKED and cells[_ATTENTION] == "-" else cells
+        for cells, age in lines
+        if age < _FORGOTTEN
+    ]
+    if not rows:
+        return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
+    rows.sort(key=lambda row: row[_ATTENTION] == "-")
+    return narrow(table(COLUMNS, [[row.get(heading, "") for heading in COLUMNS] for row in rows]))
+
+
+def _cells(line: ArtifactCollection | ArtifactCreate) -> dict[str, str]:
+    return dict(json.loads(str(line.data))[0])
+
+
+def _age(artifact: ArtifactCollection) -> timedelta:
+    return datetime.now(UTC) - artifact.updated if artifact.updated else timedelta.max
+
+
+def _latest(client: SyncPrefectClient, key: str | None) -> ArtifactCollection | None:
+    same = ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(any_=[key or ""]))
+    return next(iter(client.read_latest_artifacts(artifact_filter=same)), None)
+
+
+def _replace(client: SyncPrefectClient, artifact: ArtifactCreate, old: ArtifactCollection | None) -> UUID:
+    """Change an artifact, or create the first: with one per check, the server's database would grow."""
+    if old:
+        client.update_artifact(old.latest_id, ArtifactUpdate(data=artifact.data, description=artifact.description))
+        return old.latest_id
     return client.create_artifact(artifact).id
 
 
