@@ -21,8 +21,7 @@ from tasks.plan import fingerprint
 #: Work queue of scheduled runs. It has a limit, and workers have none, so that a restore starts even while all clusters
 #: are being backed up (seen: 61 s behind backups with one queue and all slots busy, 10 s with two queues).
 SCHEDULED_QUEUE = "scheduled"
-#: Work queue of flows that open whole snapshots, which takes up to an hour. Backups must not wait for those of all
-#: clusters, which are due at the same time.
+#: Work queue of flows that open whole snapshots, which takes up to an hour. Backups must not wait for them.
 SNAPSHOTS_QUEUE = "snapshots"
 #: Work queue of all other runs; every Prefect work pool has it.
 DEFAULT_QUEUE = "default"
@@ -81,10 +80,10 @@ class Declared:
             return DEFAULT_QUEUE
         return SNAPSHOTS_QUEUE if self.flow.name in ("verify-snapshots", "restore-drill") else SCHEDULED_QUEUE
 
-    def version(self, schema: Mapping[str, Any], code: str) -> str:
-        """A version that changes whenever the deployment changes."""
-        own = self.name, self.cron, self.flow.scheduled, self.queue
-        return fingerprint(*own, schema, code)[:12]
+    def version(self, schema: Mapping[str, Any], summary: str) -> str:
+        """A version that changes whenever the deployment changes, but not with each release of etcd-flows."""
+        own = self.name, self.cron, self.flow.scheduled, self.queue, self.flow.entrypoint
+        return fingerprint(*own, schema, summary)[:12]
 
 
 def declared(clusters: Mapping[str, Cluster]) -> tuple[Declared, ...]:
@@ -226,7 +225,7 @@ def run_deploy(
     state = "nothing was changed" if plan_only else INCOMPLETE
     with api_errors(url, state), get_client(sync_client=True) as client:
         plan = plan_registration(
-            client, declared(clusters), pool, remove, named, pull_steps(git, token) if git else None
+            client, declared(clusters), pool, remove, named, pull_steps(git, token) if git else None, files
         )
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
         if not as_json:

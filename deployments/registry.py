@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from importlib.metadata import version as installed_version
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -116,16 +115,18 @@ def plan_registration(
     remove: Collection[str] = (),
     named: Collection[str] = (),
     pull: Sequence[Mapping[str, Any]] | None = None,
+    here: Collection[str] = (),
 ) -> Registration:
     """Compare the declared deployments with those on the server. Deployments in a different work pool are changed.
 
     Args:
         pool: Work pool; empty for the current one.
         remove: Clusters without a file here whose deployments are removed. Those of others are kept.
-        named: Clusters whose schedules may be removed. The file of any other cluster may be an outdated copy.
+        named: Compare only these clusters, whose schedules may be removed; other files may be outdated copies.
         pull: See :class:`Registration`; None for the current steps.
+        here: All clusters with a file here, also those that are not named.
     """
-    ours = DeploymentFilter(tags=DeploymentFilterTags(all_=[TAG]))
+    ours = DeploymentFilter(tags=DeploymentFilterTags(all_=[TAG], any_=[*named, *remove] if named else None))
     present = {
         f"{flow.name}/{found['name'].removesuffix(title(flow.name, ''))}": found
         for flow in pages(partial(client.read_flows, deployment_filter=ours))
@@ -142,6 +143,9 @@ def plan_registration(
     by_name = {each.name: each for each in wanted if each.cluster not in ending}
     clusters = {*remove, *(each.cluster for each in by_name.values())}
     now = [found for name, found in present.items() if name in by_name]
+    if not now and here:  # a new cluster runs where the others do
+        others = {"tags": {"all_": [TAG], "any_": [*here]}}
+        now = client.request("POST", "/deployments/filter", json={"deployments": others, "limit": 1}).json()
     pool = pool or next(filter(None, (found["work_pool_name"] for found in now)), POOL)
     steps = [*(next(filter(None, (found["pull_steps"] for found in now)), ()) if pull is None else pull)]
     plan = changes(
@@ -211,7 +215,9 @@ def register(
             each = registration.wanted[name]
             _create(client, each, flows[each.flow.entrypoint], registration, f"../../artifacts/artifact/{page}")
 
-    each_of(todo, work, tell)
+    # Schedules first: with hundreds of clusters, the rest takes minutes.
+    scheduled = {name for name, each in registration.wanted.items() if each.cron}
+    each_of(sorted(todo, key=lambda name: name not in scheduled), work, tell)
 
 
 def ensure_pool(client: SyncPrefectClient, pool: str) -> None:
@@ -241,7 +247,12 @@ def flow_object(entrypoint: str) -> Flow[..., Any]:
 
 
 def _version(each: Declared) -> str:
-    return each.version(_schema(each), installed_version("etcd-flows"))
+    return each.version(_schema(each), _summary(each.flow.entrypoint))
+
+
+@cache
+def _summary(entrypoint: str) -> str:
+    return (flow_object(entrypoint).description or "").partition("\n")[0]
 
 
 @cache
@@ -256,7 +267,6 @@ def _schema(each: Declared) -> dict[str, Any]:
 
 
 def _create(client: SyncPrefectClient, each: Declared, flow_id: UUID, registration: Registration, page: str) -> None:
-    flow = flow_object(each.flow.entrypoint)
     others = (one for one in registration.schedules(each.name) if one["slug"] != SLUG)
     fields = ("schedule", "active", "parameters", "slug")  # Prefect replaces all schedules with the given ones
     schedules = [DeploymentScheduleCreate.model_validate({name: one[name] for name in fields}) for one in others]
@@ -275,7 +285,7 @@ def _create(client: SyncPrefectClient, each: Declared, flow_id: UUID, registrati
         version=_version(each),
         schedules=schedules,
         parameters=each.parameters,
-        description=f"{(flow.description or '').partition(chr(10))[0]}\n\n[All clusters]({page})",
+        description=f"{_summary(each.flow.entrypoint)}\n\n[All clusters]({page})",
         work_pool_name=registration.pool,
         work_queue_name=each.queue,
         tags=[TAG, each.cluster],
@@ -296,8 +306,8 @@ Tell = Callable[[int, int], None]
 def each_of(items: Collection[_Item], work: Callable[[_Item], object], tell: Tell | None = None) -> None:
     """Call ``work`` for each item, several in parallel. After an error, start no other call and raise the error.
 
-    The server handles requests one after another, so this saves only the time between them. For measurements with 50
-    clusters, see ``docs/operations.md``. A client must be thread-safe (httpx's is).
+    The server handles requests one after another, so this saves only the time between them. A client must be
+    thread-safe (httpx's is).
     """
     with ThreadPoolExecutor(REQUESTS, thread_name_prefix="ask") as pool:
         try:

@@ -1,11 +1,7 @@
-"""Beyond one machine: backups of many clusters queue on PostgreSQL; two workers share them, one is killed.
-
-``ETCD_FLOWS_TEST_BACKUPS=50`` makes it 50 clusters instead of four; it then tells its figures (``pytest -s``).
-"""
+"""Beyond one machine: backups of many clusters queue on PostgreSQL; two workers share them, one is killed."""
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import shutil
@@ -26,14 +22,14 @@ import yaml
 
 from tests.component.test_serve import free_ports
 from tests.e2e.conftest import PrefectServer
-from tests.postgresql import Database, postgresql
+from tests.postgresql import postgresql
 from tests.processes import family
 from tests.starter import STARTER
 
 # Extended: test_outages.py kills a worker too; only this one has PostgreSQL and several workers.
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.extended]
 
-COUNT = int(os.environ.get("ETCD_FLOWS_TEST_BACKUPS", "4"))
+COUNT = 4
 CLI = (sys.executable, "-m", "deployments.cli")
 ROOT = Path(__file__).parents[2]
 
@@ -67,7 +63,6 @@ class Site:
 
     directory: Path
     server: PrefectServer
-    database: Database
     workers: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
     @property
@@ -109,7 +104,7 @@ class Site:
         return names
 
     def run(self, *words: str) -> str:
-        done = STARTER.run(words, ROOT, self.environ, timeout=300 + 10 * COUNT)
+        done = STARTER.run(words, ROOT, self.environ, timeout=300)
         assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
         return done.stdout
 
@@ -170,44 +165,13 @@ def stopped_in_a_run(site: Site, worker: subprocess.Popen[bytes]) -> bool:
     return False
 
 
-@dataclass
-class Figures:
-    """What it takes, seen from outside while it goes on: peaks of memory in MB, seconds of CPU.
-
-    Args:
-        families: First processes, by what they are; a worker's runs are told apart from it.
-    """
-
-    families: dict[str, int]
-    peaks: dict[str, int] = field(default_factory=dict)
-    seconds: dict[str, float] = field(default_factory=dict)
-
-    def look(self) -> None:
-        """Once; what ended between two looks is in its parent's CPU time."""
-        for name, pid in self.families.items():
-            with contextlib.suppress(OSError):  # one that has just ended
-                first, *others = family(pid)
-                self._peak(name, _resident(first))
-                self._peak(f"{name}: largest child", max((_resident(each) for each in others), default=0))
-                self._peak(f"{name}: all", sum(_resident(each) for each in (first, *others)))
-                fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-                self.seconds[name] = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-
-    def _peak(self, name: str, pages: int) -> None:
-        self.peaks[name] = max(self.peaks.get(name, 0), pages * os.sysconf("SC_PAGE_SIZE") >> 20)
-
-
-def _resident(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-
-
 @pytest.fixture
 def site(etcd_release_dir: Path) -> Iterator[Site]:
     directory = Path(tempfile.mkdtemp(prefix="efl-many-", dir="/tmp"))
     (directory / "server").mkdir()
     with postgresql() as database:
         server = PrefectServer(directory / "server", PREFECT_API_DATABASE_CONNECTION_URL=database.url)
-        made = Site(directory, server, database)
+        made = Site(directory, server)
         try:
             made.server.wait_ready()
             yield made
@@ -224,40 +188,27 @@ def site(etcd_release_dir: Path) -> Iterator[Site]:
 def test_the_other_worker_takes_the_backups_of_a_killed_one(site: Site, etcd_release_dir: Path) -> None:
     names = site.describe(etcd_release_dir)
     site.run(*CLI, "bootstrap-cluster", "real")
-    deploying = time.monotonic()
     site.run(*CLI, "deploy")
-    deployed = time.monotonic() - deploying
     same, moved = json.loads(site.run(sys.executable, "-c", PLANNED))
     assert {*same.values()} == {"keep"}
     assert moved == dict.fromkeys(same, "change")
     site.run(sys.executable, "-c", MARK_SOON)
-    began = time.monotonic()
     wanted = {}
     for name in names:
         deployment = site.ask(f"/deployments/name/snapshot-backup/{name}-snapshot-backup")["id"]
         started = site.ask(f"/deployments/{deployment}/create_flow_run", {"parameters": {"kind": "scheduled"}})
         wanted[started["id"]] = name
     victim, _ = site.start_worker("first"), site.start_worker("second")
-    figures = Figures({"server": site.server.pid, "postgresql": site.database.pid, "worker": site.workers[1].pid})
-    half = time.monotonic() + 600 + 15 * COUNT
-    enough = COUNT / 3 if COUNT > 8 else 0
-    while sum(run["state_type"] == "COMPLETED" for run in site.runs()) < enough or not stopped_in_a_run(site, victim):
+    half = time.monotonic() + 600
+    while not stopped_in_a_run(site, victim):
         assert time.monotonic() < half, (site.directory / "first.log").read_text()
-        figures.look()
         time.sleep(0.2)
     kill(victim)
-    killed = time.monotonic()
 
-    until = time.monotonic() + 300 + 15 * COUNT
+    until = time.monotonic() + 360
     while not {run["state_type"] for run in site.runs()} <= {"COMPLETED", "CRASHED"} or len(site.runs()) < COUNT:
         assert time.monotonic() < until, (site.runs(), site.server.log.read_text()[-3000:])
-        figures.look()
         time.sleep(0.5)
-    ended = time.monotonic()
-    size = site.database.ask("SELECT pg_size_pretty(pg_database_size('postgres'))")
-    print(f"{figures.peaks} MB, {figures.seconds} s of CPU, database {size}")
-    print(f"{len(same)} deployments registered in {deployed:.0f} s")
-    print(f"{COUNT} backups: killed after {killed - began:.0f} s, all done {ended - began:.0f} s")
     crashed = {wanted[run["id"]] for run in site.runs() if run["state_type"] == "CRASHED"}
     assert 1 <= len(crashed) <= 2, "what the killed worker was doing"
     planned = Counter(run["deployment_id"] for run in site.runs(begun=False) if run["auto_scheduled"])
@@ -266,3 +217,12 @@ def test_the_other_worker_takes_the_backups_of_a_killed_one(site: Site, etcd_rel
         site.run(*CLI, "trigger", "snapshot-backup", name)
     for name in names:
         assert [*(site.directory / "backups" / name).rglob("manifests/*.json")], name
+
+
+def test_a_new_cluster_that_is_deployed_alone_runs_where_the_others_do(site: Site, etcd_release_dir: Path) -> None:
+    first, second, *_ = site.describe(etcd_release_dir)
+    site.run(*CLI, "deploy", first, "--pool", "own", "--git", "https://git.example.com/clusters")
+    changed = json.loads(site.run(*CLI, "deploy", second, "--json"))["deployments"]
+    assert {(one["name"].partition("/")[2], one["change"]) for one in changed} == {(second, "create")}
+    found = site.ask(f"/deployments/name/check-cluster/{second}-check-cluster")
+    assert (found["work_pool_name"], len(found["pull_steps"])) == ("own", 1)
