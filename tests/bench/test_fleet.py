@@ -1,0 +1,212 @@
+"""A fleet in real time: default schedules, one server on PostgreSQL, plain workers, and some broken clusters.
+
+``BENCH_CLUSTERS=500 BENCH_WORKERS=10 BENCH_MINUTES=16 pytest -s tests/bench/test_fleet.py`` gives the figures of
+docs/operations.md. All cluster files have the `endpoints` of the same three members, and their own names and stores.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import httpx
+import pytest
+import yaml
+
+from deployments.declared import POOL
+from deployments.registry import pages
+from flows.declarations.backups import SnapshotBackup
+from flows.snapshot_backup import snapshot_backup
+from flows.steps.overview import Overview
+from flows.steps.prefect_run import LINE
+from tasks.etcd.versions import NEWEST
+from tasks.snapshots.source import operator_files
+from tests.bench.fleet import Fleet, fleet
+from tests.component.test_serve import free_ports
+from tests.lab.system import wait_until
+from tests.loopback import loopback
+
+CLUSTERS = int(os.environ.get("BENCH_CLUSTERS", "50"))
+WORKERS = int(os.environ.get("BENCH_WORKERS", "2"))
+MINUTES = int(os.environ.get("BENCH_MINUTES", "8"))
+NAMES = [f"c{number:03}" for number in range(CLUSTERS)]
+
+Run = dict[str, Any]
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Fleet]:
+    with fleet(tmp_path) as made:
+        yield made
+
+
+def describe(site: Fleet, name: str, **settings: Any) -> Path:
+    """Write a cluster file, or change these settings in it."""
+    file, store = site.root / "clusters" / f"{name}.yaml", site.root / "backups" / name
+    store.mkdir(parents=True, exist_ok=True)
+    new = {
+        "name": name,
+        "pki": {"state_dir": str(site.root / "state" / name)},
+        "snapshots": {"stores": [{"name": "local", "directory": str(store)}]},
+    }
+    file.write_text(yaml.safe_dump((yaml.safe_load(file.read_text()) if file.exists() else new) | settings))
+    return file
+
+
+def deploy(site: Fleet) -> None:
+    """For the first time, and after changes of one file."""
+    seconds, said = site.run("deploy", "--json")
+    print(f"\nfirst deploy, {len(json.loads(said)['deployments'])} deployments: {seconds:.0f} s")
+    for day, words in enumerate([(), (NAMES[0],)], 1):
+        describe(site, NAMES[0], drill={"schedule": f"H H {day} * *"})
+        seconds, said = site.run("deploy", *words, "--json")
+        changed = [one["name"] for one in json.loads(said)["deployments"] if one["change"] != "keep"]
+        assert changed == [f"restore-drill/{NAMES[0]}"]
+        print(f"{' '.join(('deploy', *words))} after a change of one file: {seconds:.1f} s")
+
+
+def ask(site: Fleet, path: str, **body: Any) -> Any:
+    url = site.environ["PREFECT_API_URL"] + path
+    return httpx.request("POST" if body else "GET", url, json=body or None, timeout=120).raise_for_status().json()
+
+
+def pause(site: Fleet, paused: bool) -> None:
+    """Workers keep polling a paused pool, but get no runs."""
+    url = f"{site.environ['PREFECT_API_URL']}/work_pools/{POOL}"
+    httpx.patch(url, json={"is_paused": paused}, timeout=120).raise_for_status()
+
+
+def due(site: Fleet, start: datetime, end: datetime) -> list[Run]:
+    """The runs that are scheduled from ``start`` until before ``end``."""
+    times = {"after_": start.isoformat(), "before_": (end - timedelta(seconds=1)).isoformat()}
+    return [*pages(lambda **page: ask(site, "/flow_runs/filter", flow_runs={"expected_start_time": times}, **page))]
+
+
+def cluster_of(run: Run) -> str:
+    return str(run["parameters"]["cluster"])
+
+
+def break_some(site: Fleet, runs: Sequence[Run]) -> dict[str, str]:
+    """Break every tenth cluster with one of these runs; returns how, by name."""
+    # The kernel accepts connections that nobody reads, as it does for a frozen etcd.
+    silent = [site.stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=4096)) for _ in range(3)]
+    ways: dict[str, dict[str, Any]] = {
+        "hanging": {"endpoints": [f"https://127.0.0.1:{one.getsockname()[1]}" for one in silent]},
+        "refusing": {"endpoints": [f"https://127.0.0.1:{port}" for port in free_ports(3)]},
+        "invalid": {"endpoint": "misspelled"},
+    }
+    names = sorted({cluster_of(run) for run in runs})[::10]
+    broken = {name: [*ways][number % len(ways)] for number, name in enumerate(names)}
+    for name, how in broken.items():
+        describe(site, name, **ways[how])
+    return broken
+
+
+def watch(site: Fleet) -> tuple[list[Run], dict[str, str]]:
+    """Let the schedules run for MINUTES, and print what it costs; returns their runs, and the broken clusters."""
+    start = (datetime.now(UTC) + timedelta(seconds=90)).replace(second=0, microsecond=0)
+    end = start + timedelta(minutes=MINUTES)
+    for missed in due(site, start - timedelta(days=1), start):  # while the fleet was set up
+        httpx.delete(f"{site.environ['PREFECT_API_URL']}/flow_runs/{missed['id']}", timeout=120)
+    broken = break_some(site, due(site, start, end))
+    pause(site, False)
+    time.sleep(max(0, start.timestamp() - 15 - time.time()))  # workers take runs 10 s early
+    before, stored, peaks = site.cpu(), site.stored(), Counter[str]()
+    while time.time() < end.timestamp() - 15:
+        peaks |= Counter(site.memory())
+        time.sleep(5)
+    cpu = {name: seconds - before[name] for name, seconds in site.cpu().items()}
+    grown = site.stored() - stored
+    wait_until("all runs end", lambda: all(run["end_time"] for run in due(site, start, end)), 600, every=5)
+    pause(site, True)
+    runs = due(site, start, end)
+    print(f"{len(runs)} runs in {MINUTES} minutes, broken: {dict(Counter(broken.values()))}")
+    print("CPU seconds:", {name: round(seconds) for name, seconds in cpu.items()})
+    print("most memory, MB:", dict(peaks))
+    print(f"the database had {stored.total()} KB, and grew by {grown.total()} KB:", dict(grown.most_common(12)))
+    return runs, broken
+
+
+def idle(site: Fleet) -> None:
+    """Print what a minute without runs costs."""
+    before = site.cpu()
+    time.sleep(60)
+    print("CPU seconds of a minute without runs:", {name: round(s - before[name], 1) for name, s in site.cpu().items()})
+
+
+def add_lines(site: Fleet) -> None:
+    """Give each cluster its line on the page with all clusters, as the checks of the last hour would have."""
+    cells = Overview("", "", "healthy").cells | {"needs attention": "-", "checked": "before"}
+    for name in NAMES:
+        data = json.dumps([cells | {"cluster": name}])
+        ask(site, "/artifacts/", key=f"{LINE}-{name}", type="table", data=data)
+
+
+def report(runs: Sequence[Run], broken: dict[str, str], flows: dict[str, str]) -> None:
+    print("most runs due in one minute:", max(Counter(run["expected_start_time"] for run in runs).values()))
+    kinds = defaultdict(list)
+    for run in runs:
+        kinds[broken.get(cluster_of(run), "healthy"), flows[run["flow_id"]], run["state_name"]].append(run)
+    for kind, some in sorted(kinds.items()):
+        times = ([run[key] for run in some] for key in ("estimated_start_time_delta", "total_run_time"))
+        late, took = (f"{median(seconds):3.0f} s, at most {max(seconds):3.0f} s" for seconds in times)
+        print(f"  {len(some):3} {' '.join(kind):<40} late {late}; took {took}")
+
+
+def test_deploy_with_hosts(site: Fleet) -> None:
+    """Clusters that etcd-flows has built have all flows."""
+    for name in NAMES:
+        describe(site, name, hosts=[{"name": f"etcd-{n}", "address": f"192.0.2.{n}"} for n in (1, 2, 3)])
+    deploy(site)
+
+
+def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
+    etcd = site.stack.enter_context(loopback(etcd_release_dir, NEWEST["3.6"], {})).spec
+    login = operator_files(etcd)
+    for name in NAMES:
+        file = describe(
+            site,
+            name,
+            endpoints=[host.client_url for host in etcd.hosts],
+            client_certificate={"ca": str(login.ca), "cert": str(login.cert), "key": str(login.key)},
+            etcd={"release": {"source": str(etcd_release_dir), "cache": str(site.root / "releases")}},
+        )
+        assert snapshot_backup(str(file), SnapshotBackup.of({})).exit_code == 0
+    deploy(site)
+    pause(site, True)
+    add_lines(site)
+    limit = ("work-queue", "set-concurrency-limit", "scheduled", str(10 * WORKERS), "--pool", POOL)
+    subprocess.run(["prefect", *limit], env=site.environ, check=True, capture_output=True)
+    workers, before = site.start_workers(WORKERS), site.cpu()["server"]
+    unready = "SELECT count(*) FROM deployment WHERE status = 'NOT_READY'"
+    wait_until("all deployments are ready", lambda: site.database.ask(unready) == "0", 1800, every=2)
+    print(f"CPU seconds of the server until all deployments are ready: {site.cpu()['server'] - before:.0f}")
+    runs, broken = watch(site)
+    report(runs, broken, {flow["id"]: flow["name"] for flow in ask(site, "/flows/filter", limit=200)})
+    for run in runs:
+        assert run["state_type"] == ("FAILED" if cluster_of(run) in broken else "COMPLETED"), run["state"]
+    idle(site)
+
+    seconds, said = site.run("status", "--json", code=1)
+    assert {one["cluster"] for one in json.loads(said)["clusters"] if one["state"] != "healthy"} == broken.keys()
+    print(f"status: {seconds:.0f} s")
+    lines = ask(site, "/artifacts/clusters/latest")["data"].splitlines()[2:]
+    assert lines[0].split()[1] in broken
+    assert len(lines) == CLUSTERS
+
+    for name in workers:
+        site.kill(name)
+    pause(site, False)
+    lost = time.monotonic()
+    site.start("trigger", "etcd-flows", "trigger", "check-cluster", NAMES[0])
+    wait_until("trigger says that no worker runs", lambda: "no worker runs" in site.log("trigger"), 300, every=1)
+    print(f"trigger says that no worker runs {time.monotonic() - lost:.0f} s after all were killed")
