@@ -24,7 +24,7 @@ from flows.steps.runner import Change, Draft, apply_change, run_draft
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused, refuse
 from tasks.etcd.bootstrap import refuse_unmounted
-from tasks.etcd.foreign import conflicts, not_installed
+from tasks.etcd.foreign import between_setups, conflicts, not_installed
 from tasks.etcd.identity import identity_conflict
 from tasks.etcd.previous import is_ours, previous_setup
 from tasks.etcd.removal import plan_remove, plan_stop
@@ -52,7 +52,7 @@ def destroy_cluster(cluster: str, options: DestroyCluster) -> PlannedResult:
         return Draft(plan_destroy(spec, facts, delete_data=options.delete_data, accept=options.accept))
 
     def apply(now: Draft, materials: Materials) -> Draft:
-        if is_stored_first(spec, facts):
+        if STORED_FIRST in now.plan.notes:
             stored = safety_snapshot(look_around(spec, facts), options.accept, "before the cluster was destroyed")
             said = f"stored first: {stored}" if stored else "NO snapshot could be stored first"
             if stored and options.delete_data:  # "latest" is the newest regular backup, which is older
@@ -125,7 +125,9 @@ def plan_destroy(
         stop += [plan_stop(host, mine)] if is_ours(host, mine) or not adopted else []
         mine = replace(mine, state="") if adopted and not delete_data else mine  # it stays, as with etcd.existing
         remove += [plan_remove(cluster, host, mine, removable(cluster, host, mine), delete_data=delete_data)]
-    notes = [STORED_FIRST] if is_stored_first(cluster, facts) else []
+    # The run that began an unfinished move has stored a snapshot, and may have stopped too many members for another.
+    resumed = not delete_data and any(between_setups(cluster, host, facts[host.name]) for host in hosts)
+    notes = [STORED_FIRST] if is_stored_first(cluster, facts) and not resumed else []
     if delete_data:
         new = "" if notes else " (no new one is stored first)"
         notes.append(f"ALL DATA of this cluster is deleted; only a snapshot can restore it{new}")

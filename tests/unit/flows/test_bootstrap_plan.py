@@ -347,7 +347,7 @@ def test_a_cluster_is_stored_before_it_is_destroyed_and_monitored_until_then(
     def change(wanted: Any) -> None:
         if held:
             raise LockHeld("the cluster is locked")
-        wanted.apply(nothing, None)
+        wanted.apply(wanted.shown, None)
 
     monkeypatch.setattr(destroying, "load", lambda *_: hosts.cluster)
     monkeypatch.setattr(destroying, "look", lambda _: (hosts.cluster, hosts.facts, {}))
