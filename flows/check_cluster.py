@@ -181,7 +181,7 @@ def _denied(spec: Cluster, silent: Mapping[str, EtcdFlowsError]) -> Advice | Non
 def _disconnected(spec: Cluster, facts: Mapping[str, HostFacts]) -> Advice | None:
     """Advice if the members run without a quorum because their certificates have expired, or are of other hosts."""
     now, reasons, expired = datetime.now(UTC), dict[str, str](), set[str]()
-    for host in running(spec, facts):
+    for host in (spec.host(name) for name, seen in facts.items() if seen.service.running):
         ends = expiries(host, facts[host.name])
         if old := {name for name in ("ca", "server", "peer") if (end := ends.get(name)) and end <= now}:
             expired |= old

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from datetime import UTC, datetime
 
 from flows.declarations.clusters import DestroyCluster
 from flows.restoring.inputs import safety_snapshot
@@ -21,15 +20,13 @@ from flows.steps.prepare import load
 from flows.steps.reporting import publish_plan
 from flows.steps.results import PlannedResult
 from flows.steps.runner import Change, Draft, apply_change, run_draft
-from tasks.config.cluster import Cluster, Host
+from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused, refuse
 from tasks.etcd.bootstrap import refuse_unmounted
-from tasks.etcd.foreign import between_setups, conflicts, not_installed
-from tasks.etcd.identity import identity_conflict
-from tasks.etcd.previous import is_ours, previous_setup
+from tasks.etcd.foreign import conflicts, not_installed
 from tasks.etcd.removal import plan_remove, plan_stop
 from tasks.hosts.facts import HostFacts
-from tasks.members.adoption import NO_RESTART, outdated, plan_return
+from tasks.members.previous_setup import NO_RESTART, plan_return, setups_of
 from tasks.pki.plan import removable
 from tasks.plan import Materials, Phase, Plan, make_plan
 from tasks.reporting.progress import emit
@@ -59,7 +56,16 @@ def destroy_cluster(cluster: str, options: DestroyCluster) -> PlannedResult:
                 said += f"; to restore it: {spec.command('bootstrap-cluster', '--from-snapshot', stored)}"
             others = (note for note in now.plan.notes if note != STORED_FIRST)
             now = replace(now, plan=replace(now.plan, notes=(said, *others)))
-        return run_draft(now, materials)
+        try:
+            return run_draft(now, materials)
+        except EtcdFlowsError as error:
+            if setups_of(spec, facts) and not options.delete_data and error.exit_code == 1:
+                error.state = "the return is unfinished, and the cluster may be down; its data is kept"
+                error.remedy = (
+                    f"correct the cause, and run this again; with --accept {NO_RESTART}, it does not wait for etcd. To "
+                    f"undo the return: {spec.command('adopt-cluster', '--plan')}"
+                )
+            raise
 
     shown, leaving = draft(facts), plan_leaving(spec, FLOW)
     plan = joined(shown.plan, leaving.plan)
@@ -71,7 +77,7 @@ def destroy_cluster(cluster: str, options: DestroyCluster) -> PlannedResult:
     user = any(host.service == "systemd" for host in spec.hosts)
     account = f"; the system user {spec.etcd.user} stays on the hosts" if user else ""
     emit("info", f"the CA stays in {spec.pki.state_dir}{account}")
-    if options.delete_data or not _units(spec, facts):
+    if options.delete_data or not setups_of(spec, facts):
         emit("info", f"if you no longer need this cluster, end its schedules and alerts in Prefect: {spec.unregister}")
     return PlannedResult(plan, applied=not plan.empty)
 
@@ -88,11 +94,6 @@ def is_stored_first(cluster: Cluster, facts: Mapping[str, HostFacts]) -> bool:
     )
 
 
-def _units(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, str]:
-    """The previous unit of each host that was adopted."""
-    return {host.name: one.unit for host in cluster.hosts if (one := previous_setup(host, facts[host.name]))}
-
-
 def plan_destroy(
     cluster: Cluster, facts: Mapping[str, HostFacts], *, delete_data: bool, accept: Collection[str] = ()
 ) -> Plan:
@@ -102,48 +103,40 @@ def plan_destroy(
         Refused: A host belongs to another cluster, or etcd-flows did not install etcd there; a restore is unfinished;
             the previous setup would not work; or, with ``delete_data``, a data disk is not mounted.
     """
-    units = _units(cluster, facts)
-    restart = bool(units) and not delete_data and NO_RESTART not in accept
-    # An interrupted adoption has not reached the others, or an interrupted run has finished them.
-    hosts = [host for host in cluster.hosts if not units or host.name in units or is_ours(host, facts[host.name])]
-    reasons = [reason for host in hosts for reason in _not_ours(cluster, host, facts[host.name], units)]
-    unmounted = (error for host in hosts for error in refuse_unmounted(host, facts[host.name]))
-    held = [host.name for host in hosts if (state := state_of(facts[host.name])) and state.held]
-    unfinished = Refused(f"a restore is unfinished on {', '.join(held)}", remedy=cluster.command("check-cluster"))
-    refuse(
-        (*reasons, *(unmounted if delete_data or units else ()), *([unfinished] if held and not delete_data else ()))
-    )
-    refuse(outdated(cluster, facts, datetime.now(UTC)) if restart else ())
-    if delete_data and not all(
-        is_ours(host, facts[host.name]) or not facts[host.name].data_dir.users for host in hosts
-    ):
-        remedy = f"return to it first, without --delete-data: {cluster.command(FLOW, '--plan')}"
-        raise Refused("the previous setup is running with this data", remedy=remedy)
-    stop, remove = [], []
-    for host in hosts:
-        mine, adopted = facts[host.name], host.name in units
-        stop += [plan_stop(host, mine)] if is_ours(host, mine) or not adopted else []
-        mine = replace(mine, state="") if adopted and not delete_data else mine  # it stays, as with etcd.existing
-        remove += [plan_remove(cluster, host, mine, removable(cluster, host, mine), delete_data=delete_data)]
+    setups, more = setups_of(cluster, facts), list[str]()
+    if setups:
+        start = not delete_data and NO_RESTART not in accept
+        phases, more = plan_return(cluster, facts, delete_data=delete_data, start=start)
+    else:
+        phases = _uninstall(cluster, facts, delete_data=delete_data)
+    held = [host.name for host in cluster.hosts if (state := state_of(facts[host.name])) and state.held]
+    if held and not delete_data:
+        raise Refused(f"a restore is unfinished on {', '.join(held)}", remedy=cluster.command("check-cluster"))
     # The run that began an unfinished move has stored a snapshot, and may have stopped too many members for another.
-    resumed = not delete_data and any(between_setups(cluster, host, facts[host.name]) for host in hosts)
+    resumed = not delete_data and any(one.state != "adopted" for one in setups.values())
     notes = [STORED_FIRST] if is_stored_first(cluster, facts) and not resumed else []
     if delete_data:
         new = "" if notes else " (no new one is stored first)"
         notes.append(f"ALL DATA of this cluster is deleted; only a snapshot can restore it{new}")
-    elif units:
-        unit = next(iter(units.values()))
-        notes.append(f"clients are interrupted until {unit} has started" if restart else f"{unit} is not started")
-        notes.append(f"to keep backups and restores, set `existing: {unit}` below `etcd` in the cluster file")
-    phases = [
+    return make_plan(FLOW, cluster.name, phases, (*notes, *more))
+
+
+def _uninstall(cluster: Cluster, facts: Mapping[str, HostFacts], *, delete_data: bool) -> list[Phase]:
+    reasons = [
+        reason
+        for host in cluster.hosts
+        for reason in conflicts(cluster, host, facts[host.name]) or not_installed(host, facts[host.name])
+    ]
+    unmounted = (error for host in cluster.hosts for error in refuse_unmounted(host, facts[host.name]))
+    refuse((*reasons, *(unmounted if delete_data else ())))
+    stop = [plan_stop(host, facts[host.name]) for host in cluster.hosts]
+    remove = [
+        plan_remove(
+            cluster, host, facts[host.name], removable(cluster, host, facts[host.name]), delete_data=delete_data
+        )
+        for host in cluster.hosts
+    ]
+    return [
         Phase("stop the members", tuple(step for step in stop if step)),
         Phase("remove etcd's files", tuple(step for step in remove if step)),
     ]
-    return make_plan(FLOW, cluster.name, plan_return(cluster, facts, phases, start=restart), notes)
-
-
-def _not_ours(cluster: Cluster, host: Host, facts: HostFacts, adopted: Collection[str]) -> tuple[EtcdFlowsError, ...]:
-    if host.name not in adopted:
-        return conflicts(cluster, host, facts) or not_installed(host, facts)
-    conflict = identity_conflict(cluster, host, facts) if facts.state else None
-    return (conflict,) if conflict else ()

@@ -17,7 +17,7 @@ from flows.steps.runner import Draft, one_for_all, run_phase
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, LockLost, Refused, SnapshotError, refuse
 from tasks.etcd import bootstrap
-from tasks.etcd.actions import PassGate, StartMember
+from tasks.etcd.actions import PassGate, StartMember, gate_seconds
 from tasks.etcd.data import Hold, WriteState
 from tasks.etcd.foreign import serves_v2
 from tasks.etcd.install import plan_install
@@ -318,7 +318,7 @@ def verify_members(phase: Phase, timeline: Timeline, wanted: VerifyMember, mater
         GateFailed: The members are not one cluster with the restored data.
     """
     hosts = materials.cluster.only(phase.hosts).hosts
-    seconds, revision = bootstrap.gate_seconds(materials.cluster), wanted.base_revision
+    seconds, revision = gate_seconds(materials.cluster), wanted.base_revision
 
     def ask(hosts: Sequence[Host], revision: int) -> Collection[MemberReport]:
         return on_all(hosts, lambda h: prove_member.submit(h, seconds, revision), "verifying the members").values()

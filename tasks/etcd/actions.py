@@ -8,7 +8,7 @@ import secrets
 import shlex
 from dataclasses import dataclass
 
-from tasks.config.cluster import Host
+from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import for_cluster
 from tasks.errors import AccessDenied, CommandFailed, GateFailed, Refused
 from tasks.etcd.config import RenderedDir
@@ -113,6 +113,20 @@ def chown_script(data_dir: str, owner: str) -> str:
   chmod 0700 . && chown -- {owner} .
 ) || exit 1
 """
+
+
+#: Seconds that a starting member with data waits for each peer that listens but does not serve yet, when it requests
+#: its hash (etcd's request timeout of 5 s and two election timeouts of 1 s; seen: 14 s for three started together).
+PEER_HASH_SECONDS = 7
+
+
+def gate_seconds(cluster: Cluster) -> float:
+    """Seconds that a member may take to serve reads and writes.
+
+    Members with data compare it with their peers before they serve. If all start at the same time, each waits for the
+    others, one after the other, so this time is added.
+    """
+    return cluster.etcd.start_timeout + PEER_HASH_SECONDS * (len(cluster.hosts) - 1)
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.etcd.actions import EnsureAccount, PassGate, StartMember, WriteConfig
+from tasks.etcd.actions import EnsureAccount, PassGate, StartMember, WriteConfig, gate_seconds
 from tasks.etcd.config import config_dirs, config_files, config_paths
 from tasks.etcd.foreign import conflicts, hazards, is_true, new_owner, other_users, unit_user
 from tasks.etcd.identity import KUBEADM, same_machine
@@ -179,20 +179,6 @@ def plan_start(cluster: Cluster, host: Host, facts: HostFacts, *, unchanged: boo
         why += f", and its data belongs to {facts.data_dir.owner}"
     action = StartMember(restart=False, data_dir=data if owner else "", give_to=owner)
     return Step(host.name, "start", summary, action, why=why)
-
-
-#: Seconds that a starting member with data waits for each peer that listens but does not serve yet, when it requests
-#: its hash (etcd's request timeout of 5 s and two election timeouts of 1 s; seen: 14 s for three started together).
-PEER_HASH_SECONDS = 7
-
-
-def gate_seconds(cluster: Cluster) -> float:
-    """Seconds that a member may take to serve reads and writes.
-
-    Members with data compare it with their peers before they serve. If all start at the same time, each waits for the
-    others, one after the other, so this time is added.
-    """
-    return cluster.etcd.start_timeout + PEER_HASH_SECONDS * (len(cluster.hosts) - 1)
 
 
 def plan_gate(cluster: Cluster, host: Host, facts: HostFacts | None = None, *, full_passes: bool = True) -> Step:

@@ -60,7 +60,7 @@ def in_use(host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
     unit, ours = facts.file(host.paths.unit_file).present, is_ours(host, facts)
     live = tuple(
         _live(host, facts, user)
-        for user in facts.data_dir.users
+        for user in {user.pid: user for user in facts.data_dir.users}.values()  # a link may show it twice
         if not (unit and ours and (user.pid == facts.service.main_pid or unit_of(user) == SYSTEMD_UNIT))
     )
     if live or ours or not unit or facts.data_dir.kind != "etcd":
@@ -82,18 +82,23 @@ def _in_its_setup(existing: str) -> str:
 def between_setups(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
     """Refuse a host whose adoption is unfinished, or that the cluster file describes as it was before."""
     setup = previous_setup(host, facts)
-    if setup is None or (setup.finished and not (host.existing and is_ours(host, facts))):
+    if setup is None or (setup.state == "adopted" and not (host.existing and is_ours(host, facts))):
         return ()
     if host.existing:
         message = f"etcd-flows has adopted this member from {setup.unit}"
         return (Refused(message, host=host.name, remedy="remove `existing` below `etcd` from the cluster file"),)
-    back = cluster.command("destroy-cluster", "--plan")
-    error = Refused(
-        f"a move between {setup.unit} of another tool and the setup of etcd-flows is unfinished",
-        host=host.name,
-        remedy=f"finish the adoption; to return to the previous setup instead: {back}",
-    )
-    error.command = cluster.command("adopt-cluster", "--plan")
+    adopt, back = (cluster.command(flow, "--plan") for flow in ("adopt-cluster", "destroy-cluster"))
+    if not facts.data_dir.log:
+        message, command = f"this member has lost its data while it was moved from or to {setup.unit}", back
+        remedy = "return to the previous setup, in which it can be repaired"
+    elif setup.state == "returning":
+        message, command = f"the return to {setup.unit} is unfinished", back
+        remedy = f"finish it (`{adopt}` would undo it)"
+    else:
+        message, command = f"the adoption of {setup.unit} is unfinished", adopt
+        remedy = f"finish it (`{back}` would undo it)"
+    error = Refused(message, host=host.name, remedy=remedy)
+    error.command = command
     return (error,)
 
 

@@ -9,20 +9,21 @@ from __future__ import annotations
 import posixpath
 import shlex
 from dataclasses import dataclass, replace
-from typing import Annotated
+from typing import Annotated, Literal, cast
 
 from pydantic import Field
 
 from tasks.config.cluster import Cluster, Host
-from tasks.etcd.actions import GIVE_SECONDS, chown_script
+from tasks.errors import Refused
+from tasks.etcd.actions import GIVE_SECONDS, PassGate, StartMember, chown_script, gate_seconds
 from tasks.etcd.config import config_paths
 from tasks.etcd.install import binary_paths
 from tasks.etcd.unit import HEAD
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.records import RecordFormat
-from tasks.hosts.reported import Count, Name, Url, Version, Word, reading
+from tasks.hosts.reported import FilePath, Name, Url, Version, Word, reading
 from tasks.hosts.scripts import assignments
-from tasks.hosts.services import SYSTEMD_UNIT
+from tasks.hosts.services import STOP, SYSTEMD_UNIT
 from tasks.hosts.shell import FileWrite, Shell
 from tasks.plan import HostAction, Materials, PlainAction, Step, fingerprint
 
@@ -36,8 +37,9 @@ class PreviousSetup:
     version: Version
     peer_url: Url
     ca: Word  # fingerprint
-    expires: Count  # Unix time at which the first of its certificates does
-    finished: bool = False  # False while members are being moved to etcd-flows' setup, or back
+    expires: Annotated[int, Field(ge=0, lt=1 << 37)]  # Unix time at which the first of its certificates does
+    needs: tuple[FilePath, ...]  # its program and certificates
+    state: Literal["adopting", "adopted", "returning"] = "adopting"
 
 
 FORMAT = RecordFormat("etcd-flows/previous-setup/1", PreviousSetup)
@@ -69,9 +71,13 @@ def is_ours(host: Host, facts: HostFacts) -> bool:
     return any(one and HEAD.encode() in (one.content or b"") for one in files)
 
 
-def _unit_paths(host: Host, unit: str) -> tuple[str, str]:
-    """Where the previous unit is masked, and the drop-ins that would apply to ours."""
-    return f"{posixpath.dirname(host.paths.unit_file)}/{unit}", f"{host.paths.unit_file}.d"
+def _unit_path(host: Host, unit: str) -> str:
+    return f"{posixpath.dirname(host.paths.unit_file)}/{unit}"
+
+
+def drop_in_dirs(host: Host, unit: str) -> tuple[str, ...]:
+    """Directories whose drop-ins would apply to our unit, since it also gets the name of the previous one."""
+    return f"{host.paths.unit_file}.d", f"{_unit_path(host, unit)}.d"
 
 
 _KEEP = """
@@ -112,7 +118,8 @@ def keep_step(host: Host, setup: PreviousSetup, certificates: tuple[str, ...]) -
     Args:
         certificates: Paths of the certificates and keys that etcd-flows will manage.
     """
-    paths = dict.fromkeys((*config_paths(host), *binary_paths(host), *_unit_paths(host, setup.unit), *certificates))
+    unit = (_unit_path(host, setup.unit), *drop_in_dirs(host, setup.unit))
+    paths = dict.fromkeys((*config_paths(host), *binary_paths(host), *unit, *certificates))
     summary = f"copy the files that will be replaced to {_directory(host)}"
     return Step(host.name, "keep", summary, WriteRecord(setup, tuple(paths)))
 
@@ -128,22 +135,33 @@ class RemoveRecord(PlainAction):
 
 
 # Disabled first: after a power cut, no unit starts with half of its files.
-_STOP = """
-stop() {
+_STOP = f"""
+stop() {{
   [ "$(systemctl show -p LoadState --value "$1")" != loaded ] || systemctl -q disable "$1"
-  [ "$(systemctl show -p ActiveState --value "$1")" = inactive ] || systemctl stop "$1"
+  [ "$(systemctl show -p ActiveState --value "$1")" = inactive ] || {STOP} "$1"
   systemctl reset-failed "$1" 2>/dev/null || :
-}
+}}
 """
 
+_ALIAS = "etcd-flows-alias.conf"
+# The previous name becomes an alias of our unit, so that services which require it still start. `systemctl disable`
+# removes the link, and `enable` makes it again from the drop-in. An instance of a template can't be an alias.
 _PUT_ASIDE = f"""
-stop "$etcd_runs"
 stop {SYSTEMD_UNIT}
+stop "$etcd_runs"
 . "$etcd_state"
 etcd_move
 etcd_link
-rm -rf -- "$drop_ins"
-[ "$etcd_runs" = {SYSTEMD_UNIT} ] || ln -sfT /dev/null "$masked"
+rm -rf -- "$@"
+case $etcd_runs in
+  {SYSTEMD_UNIT}) ;;
+  *@*) ln -sfT /dev/null "$previous" ;;
+  *)
+    umask 022
+    ln -sfT -- "$unit" "$previous"
+    mkdir -- "$unit.d"
+    printf '[Install]\\nAlias=%s\\n' "$etcd_runs" >"$unit.d/{_ALIAS}" ;;
+esac
 """
 
 
@@ -152,15 +170,18 @@ class PutAside(PlainAction):
     """Stop the previous unit, and keep it from starting; for a host as :func:`as_previous` describes it."""
 
     def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
-        """Stop and mask the unit, and move the data into the directory of its timeline."""
-        masked, drop_ins = _unit_paths(host, host.existing)
-        script = assignments(masked=masked, drop_ins=drop_ins) + _STOP + _PUT_ASIDE
+        """Stop the unit, remove its drop-ins, and move the data into the directory of its timeline."""
+        drop_ins = shlex.join(drop_in_dirs(host, host.existing))
+        values = assignments(unit=host.paths.unit_file, previous=_unit_path(host, host.existing))
+        script = f"{values}set -- {drop_ins}\n{_STOP}{_PUT_ASIDE}"
         shell.run(script, timeout=GIVE_SECONDS, what=f"stopping {host.existing}")
 
 
 _PUT_BACK = f"""
 ! grep -qsF -- "$head" "$unit" || stop {SYSTEMD_UNIT}
 for path; do [ -e "$kept$path" ] || [ -L "$kept$path" ] || rm -f -- "$path"; done
+rm -f -- "$unit.d/{_ALIAS}"
+rmdir -- "$unit.d" 2>/dev/null || :
 (cd -- "$kept" && find . ! -type d) | while IFS= read -r path; do
   path=${{path#.}}
   (umask 022; mkdir -p -- "${{path%/*}}")
@@ -181,11 +202,27 @@ class PutBack(PlainAction):
 
     def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
         """Stop our unit, replace its files, and give the current data to the previous one."""
-        ours = shlex.join((*config_paths(host), _unit_paths(host, host.existing)[0]))
+        ours = shlex.join((*config_paths(host), _unit_path(host, host.existing)))
         values = assignments(kept=f"{_directory(host)}/files", head=HEAD, unit=host.paths.unit_file)
         owner = f'[ ! -d "$etcd_base" ] || {chown_script(host.paths.data_dir, f"{self.owner}:")}'
         script = f"{values}set -- {ours}\n{_STOP}{_PUT_BACK}{owner}"
         shell.run(script, timeout=GIVE_SECONDS, what="putting the previous setup back")
+
+
+@dataclass(frozen=True)
+class RequireFiles(PlainAction):
+    """Make sure that files of the previous setup exist, or that there are copies of them."""
+
+    paths: tuple[str, ...]
+
+    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+        """Look for them; nothing is changed."""
+        values = f"{assignments(kept=f'{_directory(host)}/files')}set -- {shlex.join(self.paths)}\n"
+        if missing := shell.run(
+            values + 'for path; do [ -e "$path" ] || [ -e "$kept$path" ] || echo "$path"; done'
+        ).text:
+            message = f"the previous setup would not start without {', '.join(missing.splitlines())}"
+            raise Refused(message, host=host.name, remedy="install these files again, or keep the current setup")
 
 
 def as_previous(host: Host, unit: str) -> Host:
@@ -213,3 +250,21 @@ class AsPrevious:
         """Apply it."""
         host = as_previous(host, self.unit)
         self.action.apply(Shell(host, shell.guard), host, materials)
+
+
+def as_before(setup: PreviousSetup, step: Step) -> Step:
+    """A step that is applied to the previous setup."""
+    return replace(step, action=AsPrevious(setup.unit, cast(HostAction, step.action)))
+
+
+def put_back(host: Host, setup: PreviousSetup) -> Step:
+    """Put the previous files back; etcd is not started."""
+    summary = f"put the files of {setup.unit} back, and give the data to the user {setup.owner}"
+    return as_before(setup, Step(host.name, "put-back", summary, PutBack(setup.owner), destructive=True))
+
+
+def start_previous(cluster: Cluster, host: Host, setup: PreviousSetup, *, gate: bool = True) -> tuple[Step, ...]:
+    """Start the previous unit on the current data; with ``gate``, wait until it serves."""
+    start = Step(host.name, "start", f"start {setup.unit} now and at every boot", StartMember(restart=False))
+    ready = Step(host.name, "gate", f"read and write through {host.client_url}", PassGate(gate_seconds(cluster), True))
+    return tuple(as_before(setup, step) for step in ((start, ready) if gate else (start,)))

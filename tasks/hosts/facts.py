@@ -74,6 +74,7 @@ class ServiceFact:
     environ: Settings | None = None
     # Names of the ETCD_* variables that the unit itself sets, also in drop-ins; the env file overrides them.
     unit_settings: tuple[str, ...] = ()
+    drop_ins: tuple[str, ...] = ()  # paths of the files that change its unit
     program: str = ""  # path of the running program; empty if nothing runs or it can't be read
     # Whether a restart would start another program than the running one, which was replaced (/proc/PID/exe is
     # "(deleted)") or is of a version that is no longer the current one.

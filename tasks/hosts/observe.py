@@ -348,6 +348,7 @@ def _systemd(lines: Lines) -> ServiceFact:
         main_pid=int(states.get("MainPID") or 0),
         stale=states.get("NeedDaemonReload") == "yes",
         unit_settings=tuple(re.findall(r"\b(ETCD_[A-Z0-9_]+)=", states.get("Environment", ""))),
+        drop_ins=tuple(states.get("DropInPaths", "").split()),
         failure=failure_reason(report) if (report := lines.blob("service_failure")) else "",
     )
 

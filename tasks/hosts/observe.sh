@@ -190,7 +190,7 @@ look_process() {
 
 look_systemd() {
   states=$(systemctl show -p LoadState -p ActiveState -p UnitFileState -p MainPID -p NeedDaemonReload \
-    -p Environment -- "$1" 2>/dev/null) || return 0
+    -p Environment -p DropInPaths -- "$1" 2>/dev/null) || return 0
   blob service_systemd "$states"
   pid=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do [ "$name" != MainPID ] || echo "$value"; done)
   [ "${pid:-0}" = 0 ] || look_process "$pid"

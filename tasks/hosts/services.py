@@ -17,6 +17,8 @@ from pathlib import Path
 from tasks.config.cluster import Host
 
 SYSTEMD_UNIT = "etcd.service"
+#: Without this mode, services that have `Requires=etcd.service` would stop, too, and not start again with etcd (seen).
+STOP = "systemctl stop --job-mode=ignore-dependencies"
 RESTARTS = 3  # automatic restarts after which flows stop waiting for a member; its manager never gives up
 STOP_SECONDS = 90  # etcd gets SIGTERM, flushes and ends in a few seconds; both managers kill it within this time
 
@@ -100,7 +102,7 @@ class Systemd:
     def stop(self) -> str:
         """Stop, and fail if the process is still running afterwards; also cancels a start that is still waiting."""
         first = "etcd_end_join\n" if self.existing else ""
-        return f"""{first}systemctl stop {self.unit}
+        return f"""{first}{STOP} {self.unit}
 left=$(systemctl show -p MainPID {self.unit})
 if [ "${{left#MainPID=}}" != 0 ]; then echo "etcd is still running: ${{left#MainPID=}}" >&2; exit 1; fi
 """

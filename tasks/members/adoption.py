@@ -1,4 +1,4 @@
-"""Moves members from the systemd units of another tool to the setup of etcd-flows, and back (rule 53). Pure.
+"""Moves members from the systemd units of another tool to the setup of etcd-flows (rule 53). Pure.
 
 Until its turn, a member is observed and changed as with ``etcd.existing``. So there are two kinds of facts here: those
 of :class:`Situation` are of the setup that runs each member now, the others of the setup that etcd-flows writes.
@@ -7,14 +7,12 @@ of :class:`Situation` are of the setup that runs each member now, the others of 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import cast
 from urllib.parse import urlsplit
 
 import yaml
-from cryptography import x509
 
 from tasks.config.cluster import Cluster, Host
 from tasks.config.etcd import MANAGED_SETTINGS
@@ -24,39 +22,39 @@ from tasks.etcd.actions import StartMember, WriteConfig
 from tasks.etcd.config import config_dirs, config_files, render_env
 from tasks.etcd.identity import identity_conflict
 from tasks.etcd.install import InstallRelease
-from tasks.etcd.members import etcdctl, last_line, remedy_for
+from tasks.etcd.members import auth_remedy, etcdctl, last_line, remedy_for
 from tasks.etcd.previous import (
-    AsPrevious,
     PreviousSetup,
     PutAside,
-    PutBack,
-    RemoveRecord,
     WriteRecord,
+    as_before,
+    drop_in_dirs,
     is_ours,
     keep_step,
     previous_setup,
+    put_back,
+    start_previous,
 )
-from tasks.etcd.versions import NEWEST, line_of
-from tasks.hosts.envfile import diff_env, render
+from tasks.etcd.versions import NEWEST
+from tasks.hosts.envfile import parse_env
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.reported import reading, typed
 from tasks.hosts.shell import Shell
 from tasks.members.bootstrap import Fresh, plan_data
 from tasks.members.membership import LEAD, MoveLeadership
+from tasks.members.refusals import once
 from tasks.members.rolling import interruption_notes, left_drained, refuse_unlisted, with_neighbours
 from tasks.members.situation import Situation
 from tasks.members.space import quota_refusals
 from tasks.pki.authority import Authority
-from tasks.pki.certificates import LEAF_NAMES, fingerprint, host_sans, issued_by, read_certificates, sans_of, when
-from tasks.pki.judge import cert_path, key_path
+from tasks.pki.certificates import LEAF_NAMES, fingerprint, host_sans, issued_by, sans_of
+from tasks.pki.judge import cert_path, certificates_of, key_path
 from tasks.pki.plan import NO_CERTIFICATES, PkiPlan, plan_pki
-from tasks.plan import HostAction, Materials, Phase, PlainAction, Plan, Step, make_plan
+from tasks.plan import Materials, Phase, PlainAction, Plan, Step, make_plan
 from tasks.reporting.human import hosts as names_of
 from tasks.timelines import rules
 
 FLOW = "adopt-cluster"
-#: The safety check to override to put a previous setup back without starting it.
-NO_RESTART = "no-restart"
 _PEER_NAME = "ETCD_PEER_CERT_ALLOWED_HOSTNAME"
 
 
@@ -102,14 +100,14 @@ def plan_adoption(
     theirs = [host for host in found.cluster.hosts if host.existing]
     running = [host for host in theirs if found.facts[host.name].service.running]
     kept = {host.name: one for host in cluster.hosts if (one := previous_setup(host, facts[host.name]))}
-    if not theirs and all(one.finished for one in kept.values()):
+    if not theirs and all(one.state == "adopted" for one in kept.values()):
         return NO_CERTIFICATES, make_plan(FLOW, cluster.name, ())
     new = [host for host in theirs if host.name not in kept]
-    refuse(_unfit(cluster, found, new))
-    refuse(_once(one for host in running for one in _lost(cluster, host, found.facts[host.name], authority)))
+    refuse([*_unfit(cluster, found, new), *_without_data(cluster, facts, kept)])
+    refuse(once(one for host in running for one in _lost(cluster, host, found.facts[host.name], authority)))
     setups = kept | {host.name: _setup(host, found.facts[host.name]) for host in new}
     pki = plan_pki(cluster, facts, authority, now=datetime.now(UTC))
-    hosts = [host for host in cluster.hosts if host.name in setups and not setups[host.name].finished]
+    hosts = [host for host in cluster.hosts if host.name in setups and setups[host.name].state != "adopted"]
     hosts.sort(key=lambda host: host.name in found.statuses and found.statuses[host.name].is_leader)
     # An interrupted run has stopped these, or given them settings that do not work.
     down = [host for host in hosts if not found.facts[host.name].service.running or _is_stuck(found, host)]
@@ -121,23 +119,29 @@ def plan_adoption(
     prepare = (*(step for host in (*down, *left) for step in moves[host.name].prepare(facts[host.name])), *pki.steps)
     phases = [
         Phase("keep the previous setup", tuple(keep_step(one, setups[one.name], _pairs(cluster, one)) for one in new)),
-        *(replace(phase, steps=tuple(moves[step.host].as_before(step) for step in phase.steps)) for phase in data),
+        *(replace(phase, steps=tuple(as_before(setups[step.host], step) for step in phase.steps)) for phase in data),
         Phase("prepare the hosts", prepare),
         Phase("finish an interrupted change", tuple(step for host in down for step in moves[host.name].switch())),
         left_drained(cluster, facts),
         Phase("verify that all members are healthy", tuple(_read_step(host) for host in cluster.hosts)),
         *(moves[host.name].phase() for host in left),
-        *(moves[host.name].restrict() for host in hosts if host in (*down, *left) or _is_open(cluster, host, found)),
+        *(moves[host.name].restrict() for host in hosts if host in (*down, *left) or _is_open(host, found)),
         Phase("finish the adoption", tuple(moves[host.name].finish() for host in hosts)),
     ]
     return pki, make_plan(FLOW, cluster.name, phases, (*_notes(cluster, found), *pki.notes))
+
+
+def _without_data(cluster: Cluster, facts: Mapping[str, HostFacts], names: Iterable[str]) -> list[EtcdFlowsError]:
+    """Refuse to continue with members that have lost their data meanwhile."""
+    lost = (cluster.host(name) for name in names if not facts[name].data_dir.log)
+    return [one for host in lost for one in foreign.between_setups(cluster, host, facts[host.name])]
 
 
 def _is_stuck(found: Situation, host: Host) -> bool:
     return found.seen is not None and host.name not in found.seen.healthy
 
 
-def _is_open(cluster: Cluster, host: Host, found: Situation) -> bool:
+def _is_open(host: Host, found: Situation) -> bool:
     """Whether a member of ours still accepts every certificate of the CA from a peer."""
     return not (found.facts[host.name].service.environ or {}).get(_PEER_NAME)
 
@@ -148,15 +152,12 @@ def _pairs(cluster: Cluster, host: Host) -> tuple[str, ...]:
     return *(cert_path(host, name) for name in ("ca", *LEAF_NAMES)), *(key_path(host, name) for name in keys)
 
 
-def _certificates(host: Host, facts: HostFacts, name: str) -> tuple[x509.Certificate, ...]:
-    with reading(host.name, f"the member's {name} certificate"):
-        return read_certificates(facts.file(cert_path(host, name)).content or b"")
-
-
 def _setup(host: Host, facts: HostFacts) -> PreviousSetup:
-    ca, *leaves = (_certificates(host, facts, name)[0] for name in ("ca", "server", "peer"))
+    ca, *leaves = (certificates_of(host, facts, name)[0] for name in ("ca", "server", "peer"))
     expires = int(min(one.not_valid_after_utc for one in (ca, *leaves)).timestamp())
-    known = {"owner": facts.data_dir.base_owner, "version": facts.etcd_version, "ca": fingerprint(ca)}
+    files = (value for name, value in (facts.service.environ or {}).items() if name.endswith("_FILE"))
+    needs = tuple(dict.fromkeys(path for path in (facts.service.program, *files) if path.startswith("/")))
+    known = {"owner": facts.data_dir.base_owner, "version": facts.etcd_version, "ca": fingerprint(ca), "needs": needs}
     with reading(host.name):
         return typed(PreviousSetup, unit=host.existing, peer_url=host.peer_url, expires=expires, **known)
 
@@ -174,9 +175,6 @@ class _Move:
     setup: PreviousSetup
     facts: HostFacts
 
-    def as_before(self, step: Step) -> Step:
-        return _as_before(self.setup, step)
-
     def prepare(self, ours: HostFacts) -> Iterator[Step]:
         host, version = self.host, self.cluster.release.version
         if account := bootstrap.plan_account(self.cluster, host, ours):
@@ -189,14 +187,13 @@ class _Move:
         cluster, host, unit, user = self.cluster, self.host, self.setup.unit, self.cluster.etcd.user
         extra = {_PEER_NAME: ""} if cluster.etcd.peer_names else {}
         between = replace(cluster, etcd=cluster.etcd.model_copy(update={"extra": cluster.etcd.extra | extra}))
-        now = {name: one for name, one in (self.facts.service.environ or {}).items() if not _is_ours_to_set(name)}
-        changes = diff_env(render(now.items()), render_env(cluster, host)) if now else ()
-        changes = tuple(line for line in changes if not _is_ours_to_set(line[2:].partition("=")[0]))
+        aside = tuple(f"- {path}" for path in self.facts.service.drop_ins if path.startswith(drop_in_dirs(host, unit)))
+        stop = Step(host.name, "stop", f"stop and disable {unit}", PutAside(), changes=aside, destructive=True)
         write = WriteConfig(config_dirs(host), config_files(between, host))
         start = StartMember(restart=False, data_dir=host.paths.data_dir, give_to=f"{user}:{user}")
         return (
-            self.as_before(Step(host.name, "stop", f"stop and disable {unit}", PutAside(), destructive=True)),
-            Step(host.name, "config", "write settings, unit and etcdctl wrapper", write, changes=changes),
+            as_before(self.setup, stop),
+            Step(host.name, "config", "write settings, unit and etcdctl wrapper", write),
             Step(host.name, "start", f"give the data to the user {user}, and start etcd", start),
             bootstrap.plan_gate(cluster, host),
         )
@@ -220,18 +217,15 @@ class _Move:
         return Phase(name, with_neighbours(cluster, host, steps) if cluster.etcd.peer_names else ())
 
     def finish(self) -> Step:
-        return Step(
-            self.host.name, "finish", "note that it is adopted", WriteRecord(replace(self.setup, finished=True))
-        )
+        return Step(self.host.name, "finish", "record the adoption", WriteRecord(replace(self.setup, state="adopted")))
 
 
-def _is_ours_to_set(setting: str) -> bool:
-    """Whether a setting only says where files are or how the cluster began, so that a change is not worth showing."""
-    return setting in bootstrap.FIRST_START_ONLY or setting.endswith("_FILE") or setting in _LOGS
-
-
-def _as_before(setup: PreviousSetup, step: Step) -> Step:
-    return replace(step, action=AsPrevious(setup.unit, cast(HostAction, step.action)))
+def _changes(cluster: Cluster, host: Host, facts: HostFacts) -> list[str]:
+    """Settings of a member that get another value; not those that only say where files are, or how it first started."""
+    now, then = facts.service.environ or {}, parse_env(render_env(cluster, host))
+    names = sorted(name for name in now if not name.endswith("_FILE") and name not in bootstrap.FIRST_START_ONLY)
+    names = [name for name in names if now[name].lower() != then.get(name, "").lower()]
+    return [f"{name}: {now[name]} -> {then.get(name, 'not set')}" for name in names]
 
 
 @dataclass(frozen=True)
@@ -257,9 +251,16 @@ def _read_step(host: Host) -> Step:
 def _notes(cluster: Cluster, found: Situation) -> Iterator[str]:
     yield from interruption_notes(found.seen) if found.seen else ()
     yield "data, member ids and the CA stay the same, so clients keep their certificates"
+    changed = dict[str, list[str]]()
+    for host in (host for host in found.cluster.hosts if host.existing):
+        for line in _changes(cluster, host, found.facts[host.name]):
+            changed.setdefault(line, []).append(host.name)
+    yield from (f"{names_of(names)}: {line}" for line, names in changed.items())
+    if any(view.auth_enabled for view in found.views.values()):
+        yield auth_remedy()
     yield "from now on, the previous tool must not manage etcd on these hosts: it would overwrite the unit"
     for package in {name for facts in found.facts.values() for name in facts.data_dir.purged_by}:
-        yield f"never purge the package {package}: that deletes /var/lib/etcd"
+        yield f"leave the package {package} installed: removing it stops etcd, and purging it deletes /var/lib/etcd"
     if cluster.client_certificate:
         yield "afterwards, remove client_certificate from the cluster file: etcd-flows then uses and renews its own"
     yield f"to return to the previous setup: {cluster.command('destroy-cluster', '--plan')}"
@@ -322,15 +323,14 @@ _TUNING = {
 
 def _lost(cluster: Cluster, host: Host, facts: HostFacts, authority: Authority | None) -> Iterator[Refused]:
     """What clients or peers have now, and would not have with the cluster file."""
-    env, (server, *_), (peer, *chain) = (
-        facts.service.environ or {},
-        *(_certificates(host, facts, name) for name in ("server", "peer")),
-    )
-    trusted, where = _certificates(host, facts, "ca"), cluster.pki.state_dir
-    if not issued_by(peer, (*trusted, *chain)):
-        message = "peers have another CA than clients; etcd-flows uses one for both"
-        yield Refused(message, host=host.name, remedy=f"keep the setup: {_with_existing(cluster)}")
-    elif not (authority and authority.can_issue and set(authority.trusted) == set(trusted)):
+    env, where = facts.service.environ or {}, cluster.pki.state_dir
+    trusted, server, peer = (certificates_of(host, facts, name) for name in ("ca", "server", "peer"))
+    if not all(chain and issued_by(chain[-1], trusted[:1]) for chain in (server, peer)):
+        message = f"the member's certificates are not all signed by the first CA in {env.get('ETCD_TRUSTED_CA_FILE')}"
+        remedy = f"etcd-flows uses one CA for everything. To keep the setup, {_with_existing(cluster)}"
+        yield Refused(message, host=host.name, remedy=remedy)
+        return
+    if not (authority and authority.can_issue and set(authority.trusted) == set(trusted)):
         yield Refused(
             f"the members' CA, with its key, is not in {where}: new certificates have to be signed with it",
             host=host.name,
@@ -338,15 +338,17 @@ def _lost(cluster: Cluster, host: Host, facts: HostFacts, authority: Authority |
             "it (directory 0700, key 0600)",
         )
     known = {name for each in cluster.hosts for name in host_sans(each, cluster.pki.extra_sans)}
-    names = [name for name in sans_of(server) if name not in known]
+    names = [name for name in sans_of(server[0]) if name not in known]
     missing = {"etcd": _settings(cluster, env), "pki": {"extra_sans": names} if names else {}}
     if others := _listens_elsewhere(host, env):
         message = f"etcd also listens for clients on {', '.join(others)}"
-        yield Refused(message, host=host.name, remedy='set listen_address of this host to "0.0.0.0" or "::"')
+        remedy = 'for other addresses, set listen_address of this host to "0.0.0.0" or "::". Other ports are not '
+        remedy += "supported: once no client uses them, close them with the current tool"
+        yield Refused(message, host=host.name, remedy=remedy)
     if missing := {section: keys for section, keys in missing.items() if keys}:
         text = yaml.safe_dump(missing, default_flow_style=True, width=10_000, sort_keys=False).strip()[1:-1]
         message = "etcd has settings that the cluster file lacks"
-        yield Refused(message, host=host.name, remedy=f"add them, to keep them or with other values: {text}")
+        yield Refused(message, host=host.name, remedy=f"add them, with these values or others: {text}")
 
 
 def _settings(cluster: Cluster, env: Mapping[str, str]) -> dict[str, object]:
@@ -369,89 +371,6 @@ def _settings(cluster: Cluster, env: Mapping[str, str]) -> dict[str, object]:
 def _listens_elsewhere(host: Host, env: Mapping[str, str]) -> list[str]:
     """URLs at which a member serves clients now, and would not with the cluster file."""
     everywhere = ipaddress.ip_address(host.listen_address).is_unspecified
-    urls = env.get("ETCD_LISTEN_CLIENT_URLS", "").split(",")
-    return [url for url in urls if not everywhere and urlsplit(url).hostname not in (host.listen_address, *_LOOPBACK)]
-
-
-_LOOPBACK = ("127.0.0.1", "localhost")
-
-
-def _once(reasons: Iterator[Refused]) -> list[Refused]:
-    """One refusal for all hosts that have the same."""
-    same = dict[tuple[str, str | None], list[str]]()
-    for one in reasons:
-        same.setdefault((one.message, one.remedy), []).append(one.host or "")
-    return [Refused(message, host=names_of(names), remedy=remedy) for (message, remedy), names in same.items()]
-
-
-# --- the way back
-
-
-def put_back(host: Host, setup: PreviousSetup) -> Step:
-    """Put the previous files back; etcd is not started."""
-    summary = f"put the files of {setup.unit} back, and give the data to the user {setup.owner}"
-    return _as_before(setup, Step(host.name, "put-back", summary, PutBack(setup.owner), destructive=True))
-
-
-def start_previous(cluster: Cluster, host: Host, setup: PreviousSetup) -> tuple[Step, ...]:
-    """Start the previous unit on the current data, and wait until it serves."""
-    start = Step(host.name, "start", f"start {setup.unit} now and at every boot", StartMember(restart=False))
-    return _as_before(setup, start), _as_before(setup, bootstrap.plan_gate(cluster, host))
-
-
-def outdated(cluster: Cluster, facts: Mapping[str, HostFacts], now: datetime) -> list[Refused]:
-    """Refuse to start previous setups that no longer fit the cluster."""
-    return _once(
-        Refused(
-            f"the previous setup would not work: {why}",
-            host=host.name,
-            remedy=f"{undo}. Or put it back without starting etcd, and correct it with its own tool: "
-            f"{cluster.command('destroy-cluster', '--accept', NO_RESTART, '--plan')}",
-        )
-        for host in cluster.hosts
-        for why, undo in _changed(cluster, host, facts[host.name], now)
-    )
-
-
-def _changed(cluster: Cluster, host: Host, facts: HostFacts, now: datetime) -> Iterator[tuple[str, str]]:
-    """What has changed since the adoption, and how to undo that."""
-    setup, keep = previous_setup(host, facts), "keep the current setup"
-    if setup is None and is_ours(host, facts):
-        yield "this host has none", f"remove such members first: {cluster.change_member('remove-member', host.name)}"
-    if setup is None or not setup.finished:
-        return
-    if facts.etcd_version and line_of(facts.etcd_version) != line_of(setup.version):
-        undo = f'set `version: "{setup.version}"` below `etcd`, and run: '
-        undo += cluster.command("upgrade-cluster", "--downgrade", "--plan")
-        yield f"it has etcd {setup.version}, the members {facts.etcd_version}", undo
-    if setup.peer_url != host.peer_url:
-        yield f"it has the address {setup.peer_url}", keep
-    if setup.ca != fingerprint(_certificates(host, facts, "ca")[0]):
-        yield "the CA was replaced", keep
-    if setup.expires < now.timestamp():
-        yield f"its certificates expired on {when(datetime.fromtimestamp(setup.expires, UTC))}", keep
-
-
-def plan_return(cluster: Cluster, facts: Mapping[str, HostFacts], removal: list[Phase], *, start: bool) -> list[Phase]:
-    """Put the previous setups back.
-
-    All members are stopped first: ours refuse the previous certificates of their peers.
-
-    Args:
-        removal: Stops the members of ours, and removes their files.
-        start: Whether to start the previous units; those without data are never started.
-    """
-    setups = {host: one for host in cluster.hosts if (one := previous_setup(host, facts[host.name]))}
-    mark = [
-        Step(host.name, "note", "note that the setup is being changed", WriteRecord(replace(one, finished=False)))
-        for host, one in setups.items()
-        if one.finished
-    ]
-    started = [start_previous(cluster, host, one) for host, one in setups.items() if facts[host.name].data_dir.log]
-    return [
-        Phase("begin the return to the previous setup", tuple(mark)),
-        *removal,
-        Phase("put the previous setup back", tuple(put_back(host, one) for host, one in setups.items())),
-        Phase("start the previous setup", tuple(step for steps in started for step in steps if start)),
-        Phase("finish", tuple(Step(host.name, "forget", "remove the copies", RemoveRecord()) for host in setups)),
-    ]
+    known = (host.listen_address, "127.0.0.1", "localhost")
+    urls = map(urlsplit, env.get("ETCD_LISTEN_CLIENT_URLS", "").split(","))
+    return [url.geturl() for url in urls if url.port != host.client_port or not (everywhere or url.hostname in known)]

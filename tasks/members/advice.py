@@ -157,8 +157,9 @@ def _obstacles(found: Situation) -> Advice | None:
         for remedy, (first, *more) in same.items():
             also = f" (also {_all(more)})" if more else ""
             parts.append(f"{first}: {found.obstacles[first].message}{also}. What to do: {remedy}.")
-        commands = {one.command for one in found.obstacles.values()}
-        return Advice("fix", " ".join(parts), commands.pop() if len(commands) == 1 else "", tuple(found.obstacles))
+        # A host without data comes first: it keeps the others from continuing.
+        first = min(found.obstacles, key=lambda name: name in found.facts and found.facts[name].data_dir.log)
+        return Advice("fix", " ".join(parts), found.obstacles[first].command, tuple(found.obstacles))
     if seen and seen.unlisted:
         others = _all(one.name or one.member_id for one in seen.unlisted)
         if idle := [one.member_id for one in seen.unlisted if not one.client_urls]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import for_cluster
@@ -13,7 +13,7 @@ from tasks.etcd.identity import last_timeline
 from tasks.etcd.install import permission_refusal
 from tasks.hosts.facts import HostFacts
 from tasks.members.cluster_state import ClusterState
-from tasks.reporting.human import plural, size
+from tasks.reporting.human import hosts, plural, size
 
 #: Bytes for etcd's log, in addition to the data: etcd immediately creates two segments of 64 MB; plus a reserve.
 SPARE = 256 << 20
@@ -129,3 +129,11 @@ def other_owner(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]) ->
     if found and mine and mine.cluster == cluster.name and mine.member != host.name:
         raise found[0]
     return found[0].message if found else ""
+
+
+def once(reasons: Iterable[Refused]) -> list[Refused]:
+    """One refusal for all hosts that have the same."""
+    same = dict[tuple[str, str | None], list[str]]()
+    for one in reasons:
+        same.setdefault((one.message, one.remedy), []).append(one.host or "")
+    return [Refused(message, host=hosts(names), remedy=remedy) for (message, remedy), names in same.items()]

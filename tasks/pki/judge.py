@@ -221,8 +221,7 @@ def _essential(host: Host, cluster: Cluster, facts: HostFacts) -> dict[str, tupl
     contains them, the peer certificate is kept.
     """
     extra = cluster.pki.extra_sans
-    read = _read(host, facts.file(cert_path(host, "server")))
-    served = () if read is None or isinstance(read, Refused) else sans_of(read[1][0])
+    served = sans_of(found[0]) if (found := certificates_of(host, facts, "server")) else ()
     unserved = tuple(name for name in extra if canonical_san(name) not in served)
     peer = essential_sans(host, "peer", (*unserved, *cluster.etcd.peer_names))
     return {"server": essential_sans(host, "server", extra), "peer": peer}
@@ -251,7 +250,7 @@ def judge_leaf(
             return _conflict(host.name, key.path, "there is a private key without its certificate", remedy)
         return Verdict(leaf, _CUT if leaf.name in marker else MISSING, _added(leaf))
     content, (certificate, *intermediates) = read
-    there = _with(intermediates, _trusted_there(host, facts))
+    there = _with(intermediates, certificates_of(host, facts, "ca"))
     trusted, signer = _with(intermediates, trusted), _with(intermediates, trusted[:1])
     # While the CA is being replaced from another machine, the host trusts both. Only renewals require the signing CA.
     if not issued_by(certificate, trusted) and (renew_at or not issued_by(certificate, there)):
@@ -274,8 +273,9 @@ def _with(intermediates: Sequence[x509.Certificate], trusted: Sequence[x509.Cert
     return found
 
 
-def _trusted_there(host: Host, facts: HostFacts) -> tuple[x509.Certificate, ...]:
-    read = _read(host, facts.file(cert_path(host, "ca")))
+def certificates_of(host: Host, facts: HostFacts, name: str) -> tuple[x509.Certificate, ...]:
+    """The certificates in one of a host's files, such as ``ca``; empty if it is missing or can't be read."""
+    read = _read(host, facts.file(cert_path(host, name)))
     return () if read is None or isinstance(read, Refused) else read[1]
 
 

@@ -37,6 +37,7 @@ from tasks.pki.judge import (
     CaVerdict,
     Verdict,
     cert_path,
+    certificates_of,
     judge_authority,
     judge_leaves,
     key_path,
@@ -370,12 +371,12 @@ def removable(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str, ...]
     from ``pki.ca_key: hosts`` is removed only if the state directory contains the key of that CA. Any other ca.key may
     be the only copy, so it is kept, with its ca.crt.
     """
-    trusted = _certificates(facts.file(cert_path(host, "ca")))
+    trusted = certificates_of(host, facts, "ca")
     marker = read_marker(facts.file(marker_path(host)).content)
     paths: list[str] = []
     for name in LEAF_NAMES:
         cert, key = facts.file(cert_path(host, name)), facts.file(key_path(host, name))
-        found = _certificates(cert)
+        found = certificates_of(host, facts, name)
         if issued_by(found[0], trusted) if found else name in marker and not cert.present:
             paths += [fact.path for fact in (key, cert) if fact.kind == "file"]
     paths += [path for path in (marker_path(host), trusted_path(host)) if facts.file(path).kind == "file"]
@@ -384,13 +385,6 @@ def removable(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str, ...]
         return tuple(paths)
     paths += [key_path(host, "ca")] if key_there else []
     return (*paths, cert_path(host, "ca")) if trusted else tuple(paths)
-
-
-def _certificates(fact: FileFact) -> tuple[x509.Certificate, ...]:
-    try:
-        return read_certificates(fact.content or b"") if fact.kind == "file" else ()
-    except ValueError:
-        return ()
 
 
 def _kept(cluster: Cluster, trusted: tuple[x509.Certificate, ...]) -> bool:

@@ -16,7 +16,17 @@ import yaml
 from tasks.etcd.versions import NEWEST
 from tests import etcdadm, other_units
 from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import Product, assert_healthy, assert_settled, etcdctl, footprint, leftovers, main_pid
+from tests.e2e.product import (
+    KILLED,
+    Product,
+    assert_healthy,
+    assert_settled,
+    etcdctl,
+    footprint,
+    leftovers,
+    lose_data,
+    main_pid,
+)
 from tests.e2e.test_existing import Theirs
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
@@ -24,6 +34,7 @@ from tests.lab.lab import Lab
 Binaries = Callable[[str], Path]
 VERSION, SURE = NEWEST["3.5"], ("--confirm", "prod-a")
 LAYOUTS = {"kubespray": other_units.KUBESPRAY, "Debian": other_units.DEBIAN, "by hand": other_units.BY_HAND}
+CLIENT = "[Unit]\nRequires={unit}\nAfter={unit}\n[Service]\nExecStart=/bin/sleep infinity\n"
 WRITER = """
 cat >/root/writer.sh <<'SH'
 echo $$ >/root/writer.pid
@@ -160,6 +171,9 @@ def untouched(host: LabHost) -> tuple[list[str], tuple[str, str]]:
 def test_there_and_back(tool: str, lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries) -> None:
     one = Adoption.of(tool, make_product(), lab.fresh(3), etcd_binaries(VERSION))
     members = one.members()
+    for host in one.hosts:
+        host.write("/etc/systemd/system/client.service", CLIENT.format(unit=one.unit))
+        host.exec("systemctl start client")
     (refused,) = one.product.run("adopt-cluster", "--plan").errors
     assert "remove `existing`" in refused["remedy"]
     one.prepare()
@@ -168,8 +182,12 @@ def test_there_and_back(tool: str, lab: Lab, make_product: MakeProduct, etcd_bin
         one.product.must("adopt-cluster", *SURE)
     assert one.members() == members
     one.assert_ours()
+    for host in one.hosts:
+        host.exec("systemctl is-active client && systemctl restart client")
     etcdctl(one.hosts[0], "put kept ours")
     one.product.must("destroy-cluster", *SURE)
+    assert f"set `existing: {one.unit}`" in one.product.run("check-cluster").json["headline"]
+    assert [host.exec("systemctl is-active client") for host in one.hosts] == ["active\n"] * 3
     one.assert_theirs()
     assert (one.members(), one.theirs.value("kept")) == (members, ["ours"] * 3)
 
@@ -188,6 +206,7 @@ def test_an_adopted_cluster_is_like_our_own(lab: Lab, make_product: MakeProduct,
     one.set(existing=None)
     product.must("renew-certificates", "--all")
     product.must("replace-member", "etcd-02", *SURE)
+    assert one.hosts[1].exec(f"systemctl is-active {one.unit}") == "active\n"
     product.must("snapshot-backup")
     product.must("disaster-restore", "--snapshot", "latest", *SURE)
     first.power_cut()
@@ -201,6 +220,11 @@ def test_an_adopted_cluster_is_like_our_own(lab: Lab, make_product: MakeProduct,
     one.set(version=VERSION)
     product.must("upgrade-cluster", "--downgrade")
     etcdctl(first, "put kept newest")
+    first.exec("mv /srv/bin/etcd /root/")
+    (refused,) = product.run("destroy-cluster", *SURE).errors
+    assert "would not start without /srv/bin/etcd" in refused["message"], refused
+    assert_healthy(one.hosts)
+    first.exec("mv /root/etcd /srv/bin/")
     product.must("destroy-cluster", *SURE)
     one.assert_theirs()
     assert one.theirs.value("kept") == ["newest"] * 3
@@ -226,3 +250,22 @@ def test_a_member_that_does_not_start_gets_its_setup_back(
     for host in one.hosts:
         assert host.exec_result("pidof etcd || systemctl is-enabled etcd || ls /var/lib/etcd/*").returncode != 0
         assert not leftovers(host)
+
+
+@pytest.mark.extended  # like the other interruptions
+def test_a_quorum_that_is_lost_in_the_middle_is_restored_in_the_previous_setup(
+    lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries
+) -> None:
+    one = Adoption.of("kubespray", make_product(), lab.fresh(3), etcd_binaries(VERSION))
+    one.prepare()
+    assert one.product.run("adopt-cluster", *SURE, program=(*KILLED, "done/etcd-02/restart")).code < 0
+    one.theirs.wait(one.hosts[1])
+    etcdctl(one.hosts[0], "put kept newest")
+    for host in one.hosts[1:]:
+        lose_data(host)
+    command = one.product.run("check-cluster").json["command"]
+    assert {refused["command"] for refused in one.product.run("adopt-cluster", *SURE).errors} == {command}
+    assert one.product.type(command).code == 0
+    one.set(existing=one.unit)
+    one.product.follow_advice()
+    assert one.theirs.value("kept") == ["newest"] * 3

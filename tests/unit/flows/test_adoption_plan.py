@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -30,12 +31,13 @@ from tests.unit.flows.simulation import FIRST, Hosts
 VERSION = "3.5.35"
 Files = dict[str, dict[str, tuple[bytes, int]]]
 Differ = Callable[[Hosts, Host], None]
+authority = cache(etcdadm.Authority)
 
 
 @pytest.fixture(scope="module")
 def material() -> Files:
     """etcdadm's files on each host; the keys are made once."""
-    ca, hosts = etcdadm.Authority(), specs.cluster().hosts
+    ca, hosts = authority(), specs.cluster().hosts
     there = [(member.name, member.address) for member in hosts]
     return {host.name: etcdadm.files(ca, host.name, host.address, there, "token") for host in hosts}
 
@@ -123,11 +125,13 @@ def without_the_key(hosts: Hosts, host: Host) -> None:
 
 
 def with_other_names(hosts: Hosts, host: Host) -> None:
-    hosts.put(host, f"{etcdadm.PKI}/server.crt", etcdadm.Authority().leaf("server", "vip", "10.9.9.9")[0], 0o644)
+    hosts.put(host, f"{etcdadm.PKI}/server.crt", authority().leaf("server", "vip", "10.9.9.9")[0], 0o644)
 
 
-def with_another_ca_for_peers(hosts: Hosts, host: Host) -> None:
-    hosts.put(host, f"{etcdadm.PKI}/peer.crt", etcdadm.Authority().leaf("peer", host.name, host.address)[0], 0o644)
+def with_another_ca(name: str) -> Differ:
+    return lambda hosts, host: hosts.put(
+        host, f"{etcdadm.PKI}/{name}.crt", etcdadm.Authority().leaf(name, host.name, host.address)[0], 0o644
+    )
 
 
 POD = run_by(f"/kubepods.slice/pod1.slice/cri-containerd-{'cd' * 32}.scope")
@@ -143,7 +147,9 @@ DOCKER = run_by(f"/system.slice/docker-{'ab' * 32}.scope")
         (POD, "set `existing: /etc/kubernetes/manifests/etcd.yaml`"),
         (DOCKER, "can't be adopted"),
         (without_the_key, "copy /etc/etcd/pki/ca.crt from a host"),
-        (with_another_ca_for_peers, "peers have another CA"),
+        (with_another_ca("peer"), "not all signed by the first CA"),
+        (with_another_ca("server"), "not all signed by the first CA"),
+        (setting("ETCD_LISTEN_CLIENT_URLS", "https://127.0.0.1:4001"), "Other ports are not supported"),
         (with_other_names, "pki: {extra_sans: [vip, 10.9.9.9]}"),
         (lambda hosts, host: change(hosts, host, etcd_version="3.4.23"), "runs etcd 3.4.23"),
         (setting("ETCD_LISTEN_CLIENT_URLS", "https://10.0.0.12:2379,http://127.0.0.1:2379"), "http in ETCD_LISTEN"),
@@ -221,7 +227,7 @@ def test_an_unfinished_adoption_is_finished_or_undone_first(hosts: Hosts) -> Non
     ],
 )
 def test_a_previous_setup_that_would_not_work_is_not_started(hosts: Hosts, then: dict[str, Any], said: str) -> None:
-    keep(hosts, finished=True, **then)
+    keep(hosts, state="adopted", **then)
     for host in hosts.cluster.hosts:
         hosts.put(host, etcdadm.UNIT_FILE, HEAD.encode(), 0o644)
     if not then:
