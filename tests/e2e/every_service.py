@@ -1,20 +1,27 @@
 """Beyond one machine, as docs/operations.md says: Prefect's server on PostgreSQL behind nginx, two workers elsewhere.
 
 Not part of the suite: its image takes a minute to make, its backups go by the clock. `make interruptions`, or
-``pytest tests/e2e/every_service.py``; 7 minutes.
+``pytest tests/e2e/every_service.py``; 15 minutes.
 """
 
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
+from importlib.metadata import version
 from pathlib import Path
 from uuid import uuid4
 
-from tests.e2e.operator_host import PACKAGES, OperatorHost
+import pytest
+
+from tests.conftest import NOT_RUN
+from tests.e2e.operator_host import HOME, PACKAGES, OperatorHost
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.lab.system import wait_until
+from tests.lab.releases import cache
+from tests.lab.system import outside, wait_until
 from tests.wheel import build_wheel
 
 NAME = "prefect.example.com"
@@ -29,6 +36,8 @@ PREFECT_API_URL=https://{NAME}:4443/api
 PREFECT_API_AUTH_STRING={LOGIN}
 PREFECT_API_SSL_CERT_FILE=/etc/etcd-flows/prefect-ca.crt
 """
+#: A version of Prefect whose database has an older schema than that of the one in constraints.txt.
+OLDER = "3.9.4"
 UNDER_WAY = {"SCHEDULED", "PENDING", "RUNNING"}
 NEW_KEY = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes"
 CERTIFICATES = f"""\
@@ -41,21 +50,23 @@ openssl x509 -req -in /root/prefect.csr -CA /root/ca.crt -CAkey /root/ca.key -CA
 PROXY = f"""\
 for user in alice oncall looker; do echo "$user:$(openssl passwd -apr1 of-$user)"; done >/etc/nginx/prefect.users
 sed -e "s/BASE64_OF_THE_FILE_AUTH/$(printf {LOGIN} | base64 -w0)/; s#10.0.0.0/24#198.18.0.0/24#" \
-  /root/checkout/docs/units/nginx-prefect.conf >/etc/nginx/conf.d/prefect.conf
+  /root/etcd-flows/docs/units/nginx-prefect.conf >/etc/nginx/conf.d/prefect.conf
 nginx -t && systemctl restart nginx
-"""
-DATABASE = """\
-cd / && runuser -u postgres -- psql -c "CREATE ROLE prefect LOGIN PASSWORD 'of-postgres'"
-runuser -u postgres -- createdb --owner=prefect prefect
 """
 
 
 def serve_prefect(machine: OperatorHost) -> None:
     machine.follow("server")
     machine.host.write("/etc/etcd-flows/server.env", SETTINGS, 0o600)
-    machine.host.exec(f"set -e\n{DATABASE}{CERTIFICATES}{PROXY}", timeout=120)
-    machine.host.exec("systemctl daemon-reload && systemctl enable --now prefect-server")
-    wait_until("Prefect answers", lambda: asked(machine.host, "http://127.0.0.1:4200/api/health") == "200", 300, 1)
+    machine.host.exec(f"set -e\n{CERTIFICATES}{PROXY}", timeout=120)
+    machine.follow("database", typed="of-postgres\n" * 2)
+    serving(machine.host)
+
+
+def serving(server: LabHost) -> str:
+    """The version of Prefect's server, as soon as it responds."""
+    wait_until("Prefect answers", lambda: asked(server, "http://127.0.0.1:4200/api/health") == "200", 300, 1)
+    return str(json.loads(asks(server, "admin/version")))
 
 
 def asked(host: LabHost, url: str, *words: str, user: str = LOGIN) -> str:
@@ -100,7 +111,6 @@ def work(worker: OperatorHost, server: OperatorHost, member: LabHost) -> None:
     """Make a machine one of the workers."""
     worker.follow("serve")
     worker.describe(member, "* * * * *")
-    worker.host.exec("rm /etc/systemd/system/etcd-flows-serve.service")
     worker.host.exec("cat >>/etc/hosts", stdin=f"{server.host.address} {NAME}\n")
     worker.host.write("/etc/etcd-flows/prefect-ca.crt", server.host.read("/root/ca.crt"))
     worker.host.write("/etc/etcd-flows/worker.env", WAY, 0o600)
@@ -108,16 +118,22 @@ def work(worker: OperatorHost, server: OperatorHost, member: LabHost) -> None:
     assert f"https://{NAME}:4443/api (from PREFECT_API_URL) responds" in " ".join(worker.flows("doctor").split())
 
 
-def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_release_dir: Path, tmp_path: Path) -> None:
+def machines(lab: Lab, mirror: Path, tmp_path: Path, packages: Path | None = None) -> tuple[OperatorHost, ...]:
+    """An empty host for a member, the running server, and two machines for workers, which share a store."""
     images = (Image(), Image(more=(*PACKAGES, "postgresql", "nginx-light")), *2 * [Image(more=PACKAGES)])
     member, server, worker, second = (OperatorHost(host) for host in lab.fresh(4, images))
     wheel, backups = build_wheel(tmp_path), tmp_path / "backups"
     backups.mkdir()
     for each in (server, worker, second):
-        each.install(wheel, etcd_release_dir)
+        each.install(wheel, mirror, packages)
     for each in (worker, second):
         each.share(backups)
     serve_prefect(server)
+    return member, server, worker, second
+
+
+def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_release_dir: Path, tmp_path: Path) -> None:
+    member, server, worker, second = machines(lab, etcd_release_dir, tmp_path)
     who_may_what(server.host)
 
     work(worker, server, member.host)
@@ -156,3 +172,66 @@ def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_releas
     for unit, machine in (("etcd-flows-worker", second), ("prefect-server", server)):
         machine.host.exec(f"systemctl stop {unit}", timeout=150)
         assert machine.host.exec(f"systemctl show {unit} -p Result --value").strip() == "success"
+
+
+@pytest.fixture
+def older_prefect() -> Path:
+    """A directory with Prefect OLDER and what it needs; installed once."""
+    target = cache() / f"prefect-{OLDER}-{sys.implementation.cache_tag}"
+    if not (target / "prefect").is_dir():
+        packages = (f"prefect=={OLDER}", "sqlalchemy<2.1")  # as constraints.txt had it before Prefect 3.9.8
+        words = [sys.executable, "-m", "pip", "install", "-q", "--target", str(target), *packages]
+        done = outside(lambda: subprocess.run(words, capture_output=True, text=True, timeout=600))
+        if done.returncode:
+            pytest.skip(f"{NOT_RUN}Prefect {OLDER} could not be installed: {done.stderr[-300:]}")
+    return target
+
+
+def test_prefect_is_upgraded_and_rolled_back(
+    lab: Lab, etcd_release_dir: Path, tmp_path: Path, older_prefect: Path
+) -> None:
+    member, server, *workers = machines(lab, etcd_release_dir, tmp_path, older_prefect)
+    first, new = workers[0], "etcd-flows-2"
+
+    def works(prefect: str) -> set[str]:
+        """Wait for a backup by schedule; returns all that Prefect knows."""
+        assert serving(server.host) == prefect
+        stored, known = {*first.snapshots()}, len(runs(server.host, "COMPLETED"))
+        wait_until("a backup by schedule", lambda: not stored.issuperset(first.snapshots()), 300, every=2)
+        wait_until("its run has ended", lambda: len(runs(server.host, "COMPLETED")) > known, 120, every=2)
+        return {*runs(server.host, "COMPLETED")}
+
+    def switch(mark: str, checkout: str) -> None:
+        for each in workers:
+            each.host.exec("systemctl stop etcd-flows-worker", timeout=150)
+        server.follow(mark, checkout=checkout)
+        serving(server.host)
+        for each in workers:
+            each.follow("upgrade worker", checkout=checkout)
+
+    for each in workers:
+        work(each, server, member.host)
+    first.flows("deploy")
+    first.flows("trigger", "bootstrap-cluster", "prod-a")
+    oldest = works(OLDER)
+
+    for each in (server, *workers):
+        each.check_out(next(tmp_path.glob("*.whl")), new)
+        each.follow("new version", checkout=new)
+    switch("upgrade server", new)
+    assert oldest < works(version("prefect"))
+    first.flows("rotate-ca", "prod-a", "--stage", "trust", "--confirm", "prod-a")
+    key = f"{HOME}/.local/state/etcd-flows/prod-a/ca-next.key"
+    newer_than_the_copy = first.host.read(key)
+
+    unit = "/root/etcd-flows/docs/units/prefect-server.service"
+    server.host.exec(f"cp {unit} /etc/systemd/system/ && systemctl daemon-reload && systemctl restart prefect-server")
+    journal = "journalctl -u prefect-server --no-pager"
+    wait_until("the older server refuses", lambda: "Can't locate revision" in server.host.exec(journal), 120, every=2)
+    assert asked(server.host, "http://127.0.0.1:4200/api/health") == "000"
+
+    switch("roll back server", "etcd-flows")
+    assert oldest < works(OLDER)
+    for each in workers:
+        each.flows("check-cluster", "prod-a")
+        assert each.host.read(key) == newer_than_the_copy

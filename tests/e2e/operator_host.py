@@ -23,7 +23,9 @@ OPERATIONS = (ROOT / "docs/operations.md").read_text()
 PACKAGES = ("python3-venv",)
 HOME = "/var/lib/etcd-flows-operator"
 _LENT = "/srv/packages"
+_OTHERS = "/srv/other-packages"
 _PYTHON = "/srv/python"
+_BASE = Path(sys.base_prefix)
 _MIRROR = "/srv/etcd"
 
 
@@ -42,26 +44,34 @@ class OperatorHost:
 
     host: LabHost
 
-    def install(self, wheel: Path, mirror: Path) -> None:
-        """Everything up to the documented commands: Python's environment with our package, and a source of releases."""
+    def install(self, wheel: Path, mirror: Path, packages: Path | None = None) -> None:
+        """Everything up to the documented commands: Python's environment with our package, and a source of releases.
+
+        Args:
+            packages: Take precedence over the tests' own.
+        """
         self._lend(Path(sysconfig.get_path("purelib")), _LENT)
         self._lend(mirror, _MIRROR)
-        base = Path(sys.base_prefix)
-        interpreter = "/usr/bin/python3"  # the hosts' release is this machine's
-        if base != Path("/usr"):
-            self._lend(base, _PYTHON)
-            interpreter = f"{_PYTHON}/bin/python3"
+        if packages:
+            self._lend(packages, _OTHERS)
+        if Path("/usr") != _BASE:
+            self._lend(_BASE, _PYTHON)
             self.host.write("/etc/ld.so.conf.d/lent.conf", f"{_PYTHON}/lib\n")  # if its own library is a shared one
             self.host.exec("ldconfig")
-        self.host.exec(f"{interpreter} -m venv /opt/etcd-flows", timeout=300)
+        self.check_out(wheel, "etcd-flows", *([_OTHERS] if packages else []))
+
+    def check_out(self, wheel: Path, name: str, *first: str) -> None:
+        """A checkout in /root, and its environment in /opt, both with this name."""
+        prefix = "/usr" if Path("/usr") == _BASE else _PYTHON  # the hosts' release is this machine's
+        self.host.exec(f"{prefix}/bin/python3 -m venv /opt/{name}", timeout=300)
         python = f"python{sys.version_info.major}.{sys.version_info.minor}"
-        self.host.write(f"/opt/etcd-flows/lib/{python}/site-packages/lent.pth", f"{_LENT}\n")
+        self.host.write(f"/opt/{name}/lib/{python}/site-packages/lent.pth", "\n".join((*first, _LENT)))
         program = Path(sys.executable).with_name("prefect").read_text().partition("\n")[2]
-        self.host.write("/opt/etcd-flows/bin/prefect", f"#!/opt/etcd-flows/bin/python\n{program}", 0o755)
-        checkout = self.host.root / "root/checkout"
+        self.host.write(f"/opt/{name}/bin/prefect", f"#!/opt/{name}/bin/python\n{program}", 0o755)
+        checkout = self.host.root / "root" / name
         checkout.mkdir()
         run("cp", "-r", ROOT / "docs", wheel, checkout)
-        self.host.exec("cd /root/checkout && /opt/etcd-flows/bin/pip install --no-index --no-deps *.whl", timeout=300)
+        self.host.exec(f"cd /root/{name} && /opt/{name}/bin/pip install --no-index --no-deps *.whl", timeout=300)
 
     def _lend(self, directory: Path, place: str, *, writable: bool = False) -> None:
         held, point = self.host.directory / "lent" / Path(place).name, self.host.root / place.lstrip("/")
@@ -72,11 +82,11 @@ class OperatorHost:
             run("mount", "-o", "remount,bind,ro", held)
         run("mount", "--bind", held, point)  # seen inside, since the host's root is mounted shared
 
-    def follow(self, mark: str, *members: LabHost) -> None:
-        """Type what the page says, in the checkout; with these hosts in the place of the page's."""
+    def follow(self, mark: str, *members: LabHost, checkout: str = "etcd-flows", typed: str = "") -> None:
+        """Type what the page says; with these hosts in the place of the page's, and ``typed`` at prompts."""
         for line in commands(mark):
             mine = line.replace("10.0.0.11 10.0.0.12 10.0.0.13", " ".join(each.address for each in members))
-            self.host.exec(f"cd /root/checkout && {mine}", timeout=400)
+            self.host.exec(f"cd /root/{checkout} && {mine}", stdin=typed, timeout=400)
 
     def flows(self, *words: str, code: int = 0) -> str:
         """``etcd-flows ...`` by the wrapper, as an administrator types it."""
