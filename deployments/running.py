@@ -60,10 +60,9 @@ class Running:
     @property
     def manager(self) -> str:
         """What the key ``etcd.existing`` says about it; empty if neither kubeadm's manifest nor a unit runs it."""
-        if "kubepods" in self.control_group:
-            return self.manifest
         unit = self.control_group.rpartition("/")[2]
-        return unit if unit.endswith(".service") and "docker" not in self.control_group else ""
+        contained = "kubepods" in self.control_group or "docker" in self.control_group
+        return unit if unit.endswith(".service") and not contained else self.manifest
 
     @property
     def manageable(self) -> bool:

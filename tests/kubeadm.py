@@ -189,7 +189,9 @@ CTL = (
     f"--key={PKI}/healthcheck-client.key"
 )
 
-KUBELET = """[Service]
+KUBELET = """[Unit]
+StartLimitIntervalSec=0
+[Service]
 ExecStart=/usr/local/bin/kubelet
 KillMode=process
 [Install]

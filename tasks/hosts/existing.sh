@@ -177,10 +177,33 @@ pod_status() {
   else echo "inactive 0 0"; fi
 }
 
-# Argument: file name of a manifest.
+# A new kubelet has forgotten which pods have crashed; otherwise it waits up to five minutes before it starts one again.
+kubelet_restart() {
+  systemctl restart kubelet
+  sleep 2
+  if ! systemctl -q is-active kubelet; then echo "the kubelet does not start: see journalctl -u kubelet" >&2; exit 1; fi
+}
+
+# Puts manifests aside, so that nothing starts their pods again. Arguments: their file names.
 pod_aside() {
   mkdir -p -m 0700 -- "$etcd_aside"
-  [ ! -e "${etcd_runs%/*}/$1" ] || mv -f -- "${etcd_runs%/*}/$1" "$etcd_aside/"
+  for etcd_name; do [ ! -e "${etcd_runs%/*}/$etcd_name" ] || mv -f -- "${etcd_runs%/*}/$etcd_name" "$etcd_aside/"; done
+  kubelet_restart
+}
+
+# Ends the processes of pods: a kubelet that has not reached an API server since it started leaves them running.
+# Arguments: seconds from SIGTERM to SIGKILL; a function that prints their numbers.
+pod_end() {
+  etcd_tries=0
+  while etcd_left=$("$2"); [ -n "$etcd_left" ]; do
+    case $etcd_tries in
+      0) kill $etcd_left 2>/dev/null || : ;;
+      $(($1 * 5))) kill -9 $etcd_left 2>/dev/null || : ;;
+      250) echo "processes are still running after SIGKILL:" $etcd_left >&2; exit 1 ;;
+    esac
+    etcd_tries=$((etcd_tries + 1))
+    sleep 0.2
+  done
 }
 
 # A manifest that was written meanwhile, for example by kubeadm, is newer.
@@ -190,16 +213,18 @@ pod_back() {
   rmdir -- "$etcd_aside" 2>/dev/null || :
 }
 
+pod_start() {
+  case $(pod_status) in activating*) kubelet_restart ;; esac
+  pod_back "${etcd_runs##*/}"
+}
+
 pod_stop() {
   etcd_end_join
   pod_aside "${etcd_runs##*/}"
-  etcd_tries=0
-  while etcd_find; [ "$etcd_pid" != 0 ]; do
-    etcd_tries=$((etcd_tries + 1))
-    if [ "$etcd_tries" -gt 400 ]; then echo "etcd is still running ($etcd_pid): check the kubelet" >&2; exit 1; fi
-    sleep 0.2
-  done
+  pod_end 30 etcd_process
 }
+
+etcd_process() { etcd_find; [ "$etcd_pid" = 0 ] || echo "$etcd_pid"; }
 
 pod_log() {
   for etcd_log in /var/log/pods/*_etcd-*/etcd/*.log; do
@@ -208,12 +233,17 @@ pod_log() {
 }
 
 # API servers would mix data from before a restore with restored data, so none may run meanwhile.
+# They keep no data, but would wait a minute for open watches.
 stop_control_plane() {
-  for etcd_name in kube-apiserver kube-controller-manager kube-scheduler; do pod_aside "$etcd_name.yaml"; done
-  etcd_tries=0
-  while cat /proc/[0-9]*/comm 2>/dev/null | grep -qxE 'kube-(apiserver|controller|scheduler)'; do
-    etcd_tries=$((etcd_tries + 1))
-    if [ "$etcd_tries" -gt 400 ]; then echo "it is still running: check the kubelet" >&2; exit 1; fi
-    sleep 0.2
+  pod_aside kube-apiserver.yaml kube-controller-manager.yaml kube-scheduler.yaml
+  pod_end 1 control_plane_processes
+}
+
+# Only with the host's network, and by the whole name: Calico's kube-controllers often runs on these hosts, too.
+control_plane_processes() {
+  for etcd_comm in $(grep -lxE 'kube-(apiserver|controller|scheduler)' /proc/[0-9]*/comm 2>/dev/null); do
+    etcd_dir=${etcd_comm%/comm}
+    [ "$etcd_dir/ns/net" -ef /proc/self/ns/net ] || continue
+    ! grep -qszxE '(.*/)?kube-(apiserver|controller-manager|scheduler)' "$etcd_dir/cmdline" || echo "${etcd_dir#/proc/}"
   done
 }

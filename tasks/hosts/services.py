@@ -8,7 +8,6 @@ can be active while its member is not.
 
 from __future__ import annotations
 
-import posixpath
 import shlex
 import sys
 from dataclasses import dataclass
@@ -28,7 +27,7 @@ def manager(host: Host) -> Systemd | StaticPod | Supervisor:
     if host.service == "supervisor":
         return Supervisor(host)
     if host.service == "static-pod":
-        return StaticPod(host.existing)
+        return StaticPod()
     return Systemd(host.unit, existing=bool(host.existing))
 
 
@@ -127,22 +126,20 @@ echo "$active $pid $restarts"
 class StaticPod:
     """Scripts for a static pod, which the kubelet runs while its manifest is in place. Same methods as the others."""
 
-    manifest: str
-
     def reload(self) -> str:
         """Nothing: the kubelet notices changes."""
         return ""
 
     def start_no_block(self) -> str:
         """Put the manifest back, which also starts etcd at every boot."""
-        return _with_its_data(f"pod_back {shlex.quote(posixpath.basename(self.manifest))}\n")
+        return _with_its_data("pod_start\n")
 
     def restart(self) -> str:
         """Stop, then start."""
         return self.stop() + self.start_no_block()
 
     def stop(self) -> str:
-        """Put the manifest aside, and wait until the process has ended."""
+        """Put the manifest aside, restart the kubelet, and end the process."""
         return "pod_stop\n"
 
     def disable(self) -> str:

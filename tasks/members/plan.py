@@ -121,6 +121,7 @@ def plan_joining(
     if cluster.keeps_setup:
         summary = "restart it as its own unit or manifest says"
         copied.append(Step(host.name, "restart", summary, StartMember(restart=True)))
+        copied.append(Step(host.name, "catch-up-again", "wait until it has caught up again", catch_up))
     promote = Step(via, f"promote-{host.name}", f"promote {host.name}", Promote(host.name, host.peer_url))
     phases += [
         Phase("move the leadership away from corrupt members", leave),

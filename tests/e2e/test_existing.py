@@ -1,7 +1,7 @@
 """Clusters that other tools have set up: their data is restored and their members rebuilt, their setup never changes.
 
-The control plane is kubeadm's, with a stand-in for the kubelet and its container runtime (``tests/lab/kubelet.sh``): no
-Debian package has the kubelet, and building it takes too long.
+The control plane is kubeadm's, with a stand-in for the kubelet and its container runtime (``tests/lab/kubelet.sh``).
+``test_kubeadm.py`` has the real ones, which take minutes.
 """
 
 from __future__ import annotations
@@ -91,8 +91,8 @@ class Theirs:
         checked = self.product.run("check-cluster").json
         assert not checked["command"], checked
         assert not [one for one in checked["findings"] if one["level"] == "error"], checked
-        assert any("same data" in one["text"] for one in checked["findings"]), checked
-        assert [leftovers(host) for host in self.hosts] == [[]] * 3
+        assert len(self.hosts) == 1 or any("same data" in one["text"] for one in checked["findings"]), checked
+        assert [leftovers(host) for host in self.hosts] == [[]] * len(self.hosts)
 
     def value(self, key: str) -> list[str]:
         """The value of a key on each member."""
@@ -124,7 +124,10 @@ def test_a_check_and_a_backup_write_nothing_on_the_hosts(pods: Theirs) -> None:
 
 def test_a_restore_needs_no_decision(pods: Theirs) -> None:
     pods.etcdctl(pods.hosts[0], "put kept after")
+    # Calico's: its first 15 characters, which are all that the kernel keeps, are those of kube-controller-manager.
+    pods.hosts[0].exec("cp /bin/sleep /root/kube-controllers && systemd-run /root/kube-controllers infinity")
     pods.product.must("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
+    assert pods.hosts[0].exec("pidof kube-controllers")
     assert pods.value("kept") == ["before"] * 3
     assert control_planes(pods.hosts) == [True] * 3
     pods.assert_as_before()

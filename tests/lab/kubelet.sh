@@ -1,7 +1,8 @@
 #!/bin/sh
 # Stands in for the kubelet and its container runtime: runs the pods whose manifests are in /etc/kubernetes/manifests.
 # A pod sees the files of its image (/srv/images/NAME:TAG) and its hostPath volumes; without an image, it sees the host.
-# It is restarted when it ends, and stopped with SIGTERM when its manifest is gone or has changed.
+# It is restarted when it ends, and stopped with SIGTERM when its manifest has changed. It keeps running when its
+# manifest is gone, as with a kubelet that has not reached an API server since it started.
 manifests=/etc/kubernetes/manifests running=/run/pods
 mkdir -p "$running"
 
@@ -22,20 +23,15 @@ start() {  # NAME
       set -- -p BindPaths="$path" "$@"
     done
   fi
-  systemd-run -q --collect --slice=kubepods --unit="$unit" -p Restart=always -p RestartSec=1 -p StartLimitIntervalSec=0 \
-    -p StandardError="append:$log/0.log" "$@"
-}
-
-stop() {  # NAME
-  systemctl stop "pod-$1"
-  rm -rf "$running/$1.yaml" "/var/log/pods/kube-system_$1-"*
+  systemd-run -q --collect --unit="$unit" --slice=kubepods -p StandardError="append:$log/0.log" "$@"
 }
 
 while :; do
-  for file in "$running"/*.yaml "$manifests"/*.yaml; do
+  for file in "$manifests"/*.yaml; do
     name=${file##*/} name=${name%.yaml}
-    if [ -e "$running/$name.yaml" ] && ! cmp -s "$manifests/$name.yaml" "$running/$name.yaml"; then stop "$name"; fi
-    if [ -e "$manifests/$name.yaml" ] && [ ! -e "$running/$name.yaml" ]; then start "$name"; fi
+    [ -e "$file" ] || continue
+    cmp -s "$file" "$running/$name.yaml" || systemctl stop "pod-$name" 2>/dev/null
+    [ -e "/run/systemd/transient/pod-$name.service" ] || start "$name"
   done
-  sleep 0.3
+  sleep 0.5
 done

@@ -190,6 +190,9 @@ class Machine:
             f"--network-namespace-path={NETNS_DIR / self.namespace}", f"--machine={self.place.id}-{self.name}",
             f"--hostname={self.name}", "--console=pipe", "--resolv-conf=off", "--timezone=off", "--link-journal=no",
         ]  # fmt: skip
+        if (self.root / "usr/sbin/runc").exists():  # a host that runs containers itself
+            allowed = ("--capability=CAP_NET_ADMIN", "--system-call-filter=@keyring bpf")
+            argv = ["env", "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1", *argv, *allowed]
         with (self.directory / "console.log").open("ab") as log:
             self._child = subprocess.Popen(
                 cgroups.wrapped(self.place.id, self.name, argv),

@@ -115,14 +115,20 @@ def processes_in(namespace: str) -> list[Process]:
 
 
 def init_of(namespace: str) -> Process | None:
-    """The init of the container that lives in that network namespace: number 1 in a PID namespace of its own."""
+    """The init of the container that lives in that network namespace: number 1 in a PID namespace right below ours."""
+    depth = len(_numbers("self")) + 1
     for process in processes_in(namespace):
         with contextlib.suppress(OSError, StopIteration):
-            status = Path(f"/proc/{process.pid}/status").read_text()
-            numbers = next(line.split()[1:] for line in status.splitlines() if line.startswith("NSpid:"))
-            if len(numbers) > 1 and numbers[-1] == "1":
+            numbers = _numbers(str(process.pid))
+            if len(numbers) == depth and numbers[-1] == "1":
                 return process
     return None
+
+
+def _numbers(process: str) -> list[str]:
+    """The numbers of a process in its PID namespaces, the innermost last."""
+    status = Path(f"/proc/{process}/status").read_text()
+    return next(line.split()[1:] for line in status.splitlines() if line.startswith("NSpid:"))
 
 
 def ancestors() -> set[int]:

@@ -36,6 +36,7 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://etcd.example.com:4002
             f"{POD}\n{MANIFEST}\n{KUBEADM}",
             ["{name: cp-1, address: 10.0.0.21}", f"existing: {MANIFEST} "],
         ),
+        (f"0::/system.slice/b4a2f72c6f4ed074\n{MANIFEST}\n{KUBEADM}", [f"existing: {MANIFEST} "]),
         (
             f"0::/system.slice/etcd.service\n\n{KUBESPRAY}",
             [
@@ -54,7 +55,7 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://etcd.example.com:4002
         (f"{POD}\n\n{KUBEADM}", ["endpoints: [https://10.0.0.21:2379]"]),
         (f"0::/system.slice/docker-4be8c1.scope\n\n{KUBEADM}", ["endpoints: [https://10.0.0.21:2379]"]),
     ],
-    ids=["kubeadm", "kubespray", "by hand", "rke2", "Docker"],
+    ids=["kubeadm", "cgroupsPerQOS: false", "kubespray", "by hand", "rke2", "Docker"],
 )
 def test_the_file_describes_what_runs(seen: str, expected: list[str]) -> None:
     found = parse(seen)

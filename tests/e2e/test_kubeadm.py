@@ -1,0 +1,167 @@
+"""Three control-plane nodes of the real kubeadm, kubelet and containerd; each test takes them as the last left them."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+
+import pytest
+import yaml
+
+from tasks.etcd.versions import NEWEST
+from tests.conftest import NOT_RUN
+from tests.e2e.conftest import MakeProduct
+from tests.e2e.product import CLI, KILLED
+from tests.e2e.test_existing import EMPTY, Theirs, files
+from tests.lab import kubernetes
+from tests.lab.hosts import LabHost
+from tests.lab.kubernetes import KUBECTL, Release
+from tests.lab.lab import Lab
+from tests.lab.releases import ReleaseUnavailable
+from tests.lab.system import outside, wait_until
+from tests.reader import ROOT, blocks
+
+# In `make test`, test_existing.py has a stand-in for the kubelet.
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
+
+RESTORE = ("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
+
+
+def release(version: str, etcd: str) -> Release:
+    try:
+        return outside(lambda: kubernetes.release(version, NEWEST[etcd]))
+    except (kubernetes.KubernetesUnavailable, ReleaseUnavailable) as error:
+        pytest.skip(f"{NOT_RUN}{error}")
+
+
+@pytest.fixture(scope="module")
+def first_release() -> Release:
+    return release("1.33.4", "3.5")
+
+
+@pytest.fixture(scope="module")
+def nodes(lab: Lab, make_product: MakeProduct, first_release: Release) -> Theirs:
+    hosts = lab.fresh(3, [kubernetes.NODE])
+    kubernetes.control_plane(hosts, first_release)
+    return Theirs.found(make_product(), hosts, "", "/etc/kubernetes")
+
+
+def ask(host: LabHost, command: str) -> str:
+    """kubectl with the host's own API server, as soon as that is ready."""
+    kubectl = f"{KUBECTL} --server https://{host.address}:6443"
+    return host.exec(f"until {kubectl} get --raw /readyz >&2; do sleep 1; done; {kubectl} {command}", timeout=400)
+
+
+def assert_works(nodes: Theirs) -> None:
+    """Controllers, a scheduler and a kubelet run a pod; the setup is as kubeadm has left it."""
+    first = nodes.hosts[0]
+    for host in nodes.hosts:
+        assert ask(host, "get configmap kube-root-ca.crt")
+    name = ask(first, f"create deployment probe --image {kubernetes.PAUSE} -o name").strip()
+    ask(first, f"rollout status {name}")
+    ask(first, f"delete {name}")
+    nodes.assert_as_before()
+
+
+def assert_restores(nodes: Theirs, name: str, restore: Callable[[], object]) -> None:
+    """Every API server shows what was there at a backup, and nothing later."""
+    first = nodes.hosts[0]
+    ask(first, f"create configmap {name}-before")
+    nodes.product.must("snapshot-backup")
+    ask(first, f"delete configmap {name}-before")
+    ask(first, f"create configmap {name}-after")
+    restore()
+    for host in nodes.hosts:
+        found = ask(host, "get configmaps -o name").split()
+        assert [one for one in found if name in one] == [f"configmap/{name}-before"]
+    assert_works(nodes)
+
+
+def shown(page: str, word: str) -> str:
+    """The first block of a page that has this word."""
+    return next(block.text for block in blocks((ROOT / "docs" / page).read_text()) if word in block.text)
+
+
+def test_the_documented_restore_without_ssh(nodes: Theirs, first_release: Release) -> None:
+    def restore() -> None:
+        product, page = nodes.product, "existing-clusters.md"
+        product.must("fetch", "latest", "snapshot.db", program=(*CLI, "snapshots"))
+        for host in nodes.hosts:
+            shutil.copy(product.directory / "snapshot.db", host.root)
+            shutil.copy(first_release.programs["etcdutl"], host.root / "usr/local/bin")
+            host.exec("bash -e", stdin=shown(page, "/root/stopped"))
+        for host in nodes.hosts:
+            command = shown(page, "etcdutl").replace("--name cp-1", f"--name {host.name}")
+            command = command.replace("urls https://10.0.0.21", f"urls https://{host.address}")
+            host.exec(command.replace("cp-", "etcd-0").replace("10.0.0.2", "198.18.0.1"))
+            host.exec("mv /root/stopped/etcd.yaml /etc/kubernetes/manifests")
+        wait_until("the members are healthy", lambda: product.run("check-cluster").code == 0, 120)
+        for host in nodes.hosts:
+            host.exec("mv /root/stopped/* /etc/kubernetes/manifests")
+
+    assert_restores(nodes, "by-hand", restore)
+
+
+def test_a_restore_runs_the_documented_hook_before_the_controllers(nodes: Theirs) -> None:
+    first, product = nodes.hosts[0], nodes.product
+    ask(first, f"create cronjob yearly --image {kubernetes.PAUSE} --schedule @yearly")
+    content = yaml.safe_load(product.file.read_text())
+    hook = yaml.safe_load(shown("kubernetes.md", "mark-cron"))["restore"]["after_verification"][0]
+    hook |= {"machine": first.name, "command": f'test -z "$(pidof kube-controller-manager)"\n{hook["command"]}'}
+    product.write(content | {"restore": {"after_verification": [hook]}})
+    assert_restores(nodes, "hooked", lambda: product.must(*RESTORE))
+    product.write(content)
+    assert ask(first, "get cronjob yearly -o jsonpath={.status.lastScheduleTime}")
+
+
+def test_an_emptied_node_is_rebuilt(nodes: Theirs) -> None:
+    """The manifest of the first node lists no other member: its etcd forms a new cluster."""
+    first = nodes.hosts[0]
+    first.exec(EMPTY)
+    (command,) = nodes.product.follow_advice()
+    assert f"replace-member {nodes.product.file} {first.name}" in command
+    assert_works(nodes)
+
+
+def test_a_restore_after_a_long_outage(nodes: Theirs) -> None:
+    """One kubelet has never reached an API server, and stops no pods; the others have all but given up on etcd."""
+
+    def restore() -> None:
+        survivor, *broken = nodes.hosts
+        for host in broken:
+            host.exec("kill -9 $(pidof etcd); shred -n 1 /var/lib/etcd/member/snap/db")
+        survivor.power_cycle()
+        waits = "journalctl -u kubelet | grep -q 'back-off 2m40s restarting failed container=etcd'"
+        broken[0].exec(f"until {waits}; do sleep 2; done", timeout=400)
+        nodes.product.must(*RESTORE)
+
+    assert_restores(nodes, "outage", restore)
+
+
+def test_an_interrupted_restore_and_a_reboot_end_with_the_advice(nodes: Theirs) -> None:
+    def restore() -> None:
+        killed = nodes.product.run(*RESTORE, program=(*KILLED, "start/etcd-02/switch"))
+        assert killed.code < 0, killed.output
+        for host in nodes.hosts[:2]:
+            host.power_cycle()
+        nodes.hosts[0].exec("until pidof etcd; do sleep 1; done")
+        running = [host.exec("ps -C etcd,kube-apiserver -o comm=", check=False).split() for host in nodes.hosts]
+        assert running == [["etcd"], [], []]
+        assert len(nodes.product.follow_advice()) == 1
+
+    assert_restores(nodes, "interrupted", restore)
+
+
+def test_kubeadm_upgrades_a_restored_cluster_which_is_restored_again(
+    lab: Lab, make_product: MakeProduct, first_release: Release
+) -> None:
+    """On a new cluster of one node, since each takes minutes."""
+    (host,) = hosts = lab.fresh(1, [kubernetes.NODE])
+    kubernetes.control_plane(hosts, first_release)
+    node = Theirs.found(make_product(), hosts, "", "/etc/kubernetes")
+    assert_restores(node, "first", lambda: node.product.must(*RESTORE))
+    kubernetes.upgrade(host, release("1.34.3", "3.6"))
+    node.before = [files(host, *node.setup)]
+    assert ask(host, "get configmap first-before")
+    assert_restores(node, "upgraded", lambda: node.product.must(*RESTORE))
+    assert NEWEST["3.6"] in host.exec("/proc/$(pidof etcd)/exe --version")

@@ -1,0 +1,209 @@
+"""Kubernetes on lab hosts: its own kubeadm, kubelet and control plane, and Debian's containerd.
+
+The programs come from conda-forge, and the images are made from them here. The nodes share this machine's kernel and
+must not change it: they limit no resources, and run no kube-proxy.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import re
+import shutil
+import tarfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+
+from tests.lab import releases
+from tests.lab.base import Image
+from tests.lab.hosts import LabHost
+from tests.lab.system import LabError, inside, locked, run
+
+#: What is installed on a node.
+NODE = Image(more=("containerd", "containernetworking-plugins", "procps"))
+KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf"
+_REPOSITORY = "images.invalid"
+#: An image that every node has; it does nothing.
+PAUSE = f"{_REPOSITORY}/pause:3.10"
+_SLEEP = Path("/bin/sleep")
+_CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+
+_CONTAINERD = f"""version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "{PAUSE}"
+disable_cgroup = true
+disable_apparmor = true
+restrict_oom_score_adj = true
+cni.bin_dir = "/usr/lib/cni"
+"""
+
+#: The kubelet insists on these settings, which are those of the whole machine: it reads them from ordinary files.
+_KERNEL = {
+    "vm/overcommit_memory": 1,
+    "vm/panic_on_oom": 0,
+    "kernel/panic": 10,
+    "kernel/panic_on_oops": 1,
+    "kernel/keys/root_maxkeys": 1_000_000,
+    "kernel/keys/root_maxbytes": 25_000_000,
+}
+
+#: As in the packages of Kubernetes, except for ``ExecStartPre``.
+_KUBELET = """[Unit]
+After=containerd.service
+StartLimitIntervalSec=0
+[Service]
+EnvironmentFile=-/var/lib/kubelet/kubeadm-flags.env
+ExecStartPre=/bin/sh -c 'mount -a && ln -sf null /dev/kmsg'
+ExecStart=/usr/local/bin/kubelet --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf \\
+  --kubeconfig=/etc/kubernetes/kubelet.conf --config=/var/lib/kubelet/config.yaml $KUBELET_KUBEADM_ARGS
+Restart=always
+RestartSec=10
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+class KubernetesUnavailable(Exception):
+    """The programs are not available on this machine; the message says why."""
+
+
+@dataclass(frozen=True)
+class Release:
+    """What a control plane runs.
+
+    Args:
+        version: Of Kubernetes.
+        etcd: Version of etcd.
+        programs: All programs of both, by name.
+    """
+
+    version: str
+    etcd: str
+    programs: Mapping[str, Path]
+
+
+def release(version: str, etcd: str) -> Release:
+    """The programs of these versions, from the tests' cache; downloaded now if they are not there.
+
+    Raises:
+        KubernetesUnavailable: They can't be downloaded.
+        releases.ReleaseUnavailable: This etcd is not available here.
+    """
+    target = releases.cache() / f"kubernetes-{version}"
+    with locked(releases.cache() / "kubernetes.lock"):
+        if not target.is_dir():
+            if shutil.which("micromamba") is None:
+                raise KubernetesUnavailable("micromamba, which downloads Kubernetes, is not in PATH")
+            work = target.with_name(f".{target.name}.new")
+            shutil.rmtree(work, ignore_errors=True)
+            packages = (f"kubernetes-{part}={version}" for part in ("server", "client"))
+            try:
+                run("micromamba", "create", "-qy", "-p", work, "-c", "conda-forge", *packages, timeout=900)
+            except LabError as error:
+                raise KubernetesUnavailable(f"no Kubernetes {version}: {str(error)[-400:]}") from error
+            work.rename(target)
+    found = [*(target / "bin").iterdir(), *releases.binaries(etcd).iterdir()]
+    return Release(version, etcd, {path.name: path for path in found})
+
+
+def control_plane(hosts: list[LabHost], release: Release) -> None:
+    """``kubeadm init`` on the first host, and ``kubeadm join --control-plane`` on the others."""
+    first, *others = hosts
+    for host in hosts:
+        _prepare(host)
+        _install(host, release)
+    cluster = {
+        "kubernetesVersion": release.version,
+        "controlPlaneEndpoint": first.address,
+        "imageRepository": _REPOSITORY,
+        "etcd": {"local": {"imageTag": f"{release.etcd}-0"}},
+        "dns": {"disabled": True},
+        "proxy": {"disabled": True},
+    }
+    kubelet = {
+        "cgroupDriver": "cgroupfs",
+        "cgroupsPerQOS": False,
+        "enforceNodeAllocatable": ["none"],
+        "localStorageCapacityIsolation": False,
+        "failSwapOn": False,
+        "resolvConf": "",
+        "imageGCHighThresholdPercent": 100,
+        "evictionHard": {"nodefs.available": "0%"},
+    }
+    documents = [
+        {"apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "ClusterConfiguration", **cluster},
+        {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration", **kubelet},
+    ]
+    first.write("/root/kubeadm.yaml", yaml.safe_dump_all(documents))
+    unchecked = "--ignore-preflight-errors=SystemVerification,Swap"
+    said = first.exec(f"kubeadm init --config /root/kubeadm.yaml --upload-certs {unchecked}", timeout=600)
+    join = re.search(r"kubeadm join .*?--certificate-key \w+", said, re.DOTALL)
+    assert join, said
+    for host in others:
+        host.exec(f"{join[0]} {unchecked}", timeout=600)
+    first.exec(f"{KUBECTL} taint nodes --all node-role.kubernetes.io/control-plane-")
+
+
+def upgrade(host: LabHost, release: Release) -> None:
+    """``kubeadm upgrade apply`` on the only node; about three minutes."""
+    _install(host, release)
+    edit = f"sed 's/imageTag: .*/imageTag: {release.etcd}-0/'"
+    host.exec(f"{KUBECTL} -n kube-system get configmap kubeadm-config -o yaml | {edit} | {KUBECTL} replace -f -")
+    unchecked = "--ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration,CreateJob"
+    host.exec(f"kubeadm upgrade apply --yes {release.version} {unchecked} && systemctl restart kubelet", timeout=900)
+
+
+def _prepare(host: LabHost) -> None:
+    host.exec("systemctl stop containerd")
+    host.small_disk(8192, "/var/lib/containerd")  # the host's own disk is an overlay, which can't be below another
+    host.write("/etc/containerd/config.toml", _CONTAINERD)
+    network = {"type": "bridge", "ipam": {"type": "host-local", "subnet": f"10.244.{host.number}.0/24"}}
+    host.write("/etc/cni/net.d/10-pods.conf", json.dumps({"cniVersion": "0.4.0", "name": "pods", **network}))
+    host.write("/etc/systemd/system/kubelet.service", _KUBELET)
+    for name, value in _KERNEL.items():
+        host.write(f"/etc/kernel-settings/{name}", f"{value}\n")
+    host.write("/etc/fstab", "".join(f"/etc/kernel-settings/{name} /proc/sys/{name} none bind\n" for name in _KERNEL))
+    host.exec("ip route add default via 198.18.0.1 && systemctl start containerd && systemctl enable kubelet")
+    inside(host.namespace, lambda: Path("/proc/sys/net/ipv4/ip_forward").write_text("1"))
+    _import_image(host, PAUSE, [_SLEEP], "sleep", "infinity")
+    host.exec(f"ctr -n k8s.io images tag {PAUSE} {PAUSE}.1")  # kubeadm 1.34 looks for this one
+
+
+def _install(host: LabHost, release: Release) -> None:
+    for name in ("kubeadm", "kubelet", "kubectl"):
+        run("install", release.programs[name], host.root / "usr/local/bin")
+    for name in _CONTROL_PLANE:
+        _import_image(host, f"{_REPOSITORY}/{name}:v{release.version}", [release.programs[name]])
+    _import_image(host, f"{_REPOSITORY}/etcd:{release.etcd}-0", [release.programs[name] for name in releases.BINARIES])
+
+
+def _import_image(host: LabHost, name: str, programs: list[Path], *command: str) -> None:
+    """Give containerd an image with nothing but these programs and their libraries, in the format of `docker save`."""
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w", dereference=True) as files:
+        for program in programs:
+            files.add(program, f"usr/local/bin/{program.name}")
+        # ldd does not name the loader of a program that needs no library.
+        for library in set(re.findall(r"(/\S+) \(0x", run("ldd", _SLEEP, *programs, check=False))):
+            files.add(library)
+    config = {
+        "architecture": releases.arch(),
+        "os": "linux",
+        "config": {"Env": ["PATH=/usr/local/bin"], "Entrypoint": command},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getbuffer()).hexdigest()}"]},
+    }
+    parts = {
+        "layer.tar": layer.getvalue(),
+        "config.json": json.dumps(config).encode(),
+        "manifest.json": json.dumps([{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]).encode(),
+    }
+    with tarfile.open(host.root / "root/image.tar", "w") as archive:
+        for path, content in parts.items():
+            entry = tarfile.TarInfo(path)
+            entry.size = len(content)
+            archive.addfile(entry, io.BytesIO(content))
+    host.exec("ctr -n k8s.io images import /root/image.tar && rm /root/image.tar", timeout=300)
