@@ -220,8 +220,12 @@ spec:
 """
 
 
-def control_plane(hosts: list[LabHost], programs: Path, version: str) -> None:
-    """``kubeadm init`` on the first host, ``kubeadm join --control-plane`` on the others."""
+def control_plane(hosts: list[LabHost], programs: Path, version: str, *, stacked: bool = True) -> None:
+    """``kubeadm init`` on the first host, ``kubeadm join --control-plane`` on the others.
+
+    Args:
+        stacked: False for kubeadm's external etcd, whose hosts run only that pod.
+    """
     ca, joined = etcdadm.Authority(), list[str]()
     names = {"server": "server", "peer": "peer", "etcdctl-etcd-client": "healthcheck-client"}
     for host in hosts:
@@ -241,7 +245,8 @@ def control_plane(hosts: list[LabHost], programs: Path, version: str) -> None:
             hosts[0].exec(f"for n in $(seq 30); do {add} 2>/dev/null && exit; sleep 1; done; {add}")
         joined.append(f"{host.name}=https://{host.address}:2380")
         _run_etcd(host, ",".join(joined), programs, version)
-        host.write(f"{MANIFESTS}/kube-apiserver.yaml", OTHER.format(name="kube-apiserver"), 0o600)
+        if stacked:
+            host.write(f"{MANIFESTS}/kube-apiserver.yaml", OTHER.format(name="kube-apiserver"), 0o600)
         host.exec("systemctl enable --now kubelet")
 
 

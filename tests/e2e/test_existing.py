@@ -245,6 +245,21 @@ def test_a_host_that_kubeadm_has_to_set_up_again_is_refused(pods: Theirs) -> Non
     host.exec(f"mv /root/etcd.yaml {path}")
 
 
+@pytest.mark.extended  # like the stacked one
+def test_the_external_etcd_of_kubeadm(
+    lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
+) -> None:
+    hosts = lab.fresh(3)
+    kubeadm.control_plane(hosts, etcd_binaries(VERSION), VERSION, stacked=False)
+    theirs = Theirs.found(make_product(), hosts, kubeadm.CTL, "/etc/kubernetes")
+    theirs.etcdctl(hosts[0], "put kept before")
+    theirs.product.must("snapshot-backup")
+    theirs.etcdctl(hosts[0], "put kept after")
+    theirs.product.must("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
+    assert theirs.value("kept") == ["before"] * 3
+    theirs.assert_as_before()
+
+
 @pytest.mark.extended  # the next test restores a single member
 @pytest.mark.parametrize(
     "layout", [other_units.KUBESPRAY, other_units.DEBIAN, other_units.BY_HAND], ids=["kubespray", "Debian", "by hand"]
