@@ -243,15 +243,18 @@ def _available(client: SyncPrefectClient) -> bool:
 #: Key of the page with all clusters, and beginning of the keys of its lines, which are artifacts, too.
 PAGE, LINE = "clusters", "state-of"
 _ATTENTION = "needs attention"
-#: What fits next to Prefect's own column; the rest is only of interest if it needs attention.
-COLUMNS = ("cluster", "state", _ATTENTION, "last backup", "at risk", "checked")
+#: The columns of ``status``, in two tables: no more fit next to Prefect's own column.
+TABLES = (
+    ("cluster", "state", _ATTENTION, "last backup", "at risk", "checked"),
+    ("cluster", "etcd", "data, quota", "last drill, took", "certificate"),
+)
 #: Time after which a cluster that is no longer checked disappears from the page.
 _FORGOTTEN = timedelta(days=7)
 #: Time after which a cluster has missed its hourly check, for example because its file is invalid.
 _UNCHECKED = timedelta(minutes=90)
 #: How old the page may get for each of its lines, if only ages have changed. Writing it reads all lines; this way,
 #: that costs the same each hour for any number of clusters.
-_REST = timedelta(seconds=0.1)
+_REST = timedelta(seconds=0.05)
 
 
 def _update_line(client: SyncPrefectClient, line: ArtifactCreate) -> None:
@@ -286,7 +289,7 @@ def page_of(lines: Sequence[tuple[dict[str, str], timedelta]]) -> str:
     if not rows:
         return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
     rows.sort(key=lambda row: row[_ATTENTION] == "-")
-    return narrow(table(COLUMNS, [[row.get(heading, "") for heading in COLUMNS] for row in rows]))
+    return "\n\n".join(narrow(table(part, [[row.get(one, "") for one in part] for row in rows])) for part in TABLES)
 
 
 def _cells(line: ArtifactCollection | ArtifactCreate) -> dict[str, str]:

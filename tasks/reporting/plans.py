@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Annotated, TypedDict
 
-from tasks.plan import Phase, Plan
+from tasks.plan import HostAction, Phase, Plan
 from tasks.reporting.human import hosts, plural
 from tasks.reporting.tables import bullets, code, joined
 
@@ -17,7 +17,7 @@ def as_text(plan: Plan) -> str:
     count = f"{plural(len(plan.steps), 'step')} on {plural(len({step.host for step in plan.steps}), 'host')}"
     lines = [f"{plan.flow} {plan.cluster}: {count} (plan {plan.digest[:12]})", *notes(plan)]
     for number, phase in enumerate(plan.phases, 1):
-        together = len(phase.hosts) > 1
+        together = _in_parallel(phase)
         lines.append(f"{number}. {phase.name}" + (f"  [{len(phase.hosts)} hosts in parallel]" if together else ""))
         alike: dict[tuple[str, str, tuple[str, ...]], list[str]] = {}
         for step in phase.steps:
@@ -28,6 +28,11 @@ def as_text(plan: Plan) -> str:
         if phase.undo:
             lines.append("   if it does not become healthy, its previous settings are restored and the run stops")
     return "\n".join(lines)
+
+
+def _in_parallel(phase: Phase) -> bool:
+    """Whether several hosts work at the same time; hooks, for example, run one after the other."""
+    return len(phase.hosts) > 1 and all(isinstance(step.action, HostAction) for step in phase.steps)
 
 
 def notes(plan: Plan) -> list[str]:
@@ -47,7 +52,7 @@ def as_markdown(plan: Plan, place: str = "host") -> str:
 
 def _phase(number: int, phase: Phase, place: str) -> Iterator[str]:
     count = len(phase.hosts)
-    yield f"## {number}. {phase.name}" + (f" ({plural(count, place)} in parallel)" if count > 1 else "")
+    yield f"## {number}. {phase.name}" + (f" ({plural(count, place)} in parallel)" if _in_parallel(phase) else "")
     alike: dict[tuple[tuple[str, str, tuple[str, ...]], ...], list[str]] = {}
     for host in phase.hosts:
         todo = tuple((step.summary, step.why, tuple(step.changes)) for step in phase.of(host))

@@ -199,7 +199,7 @@ def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
     seconds, said = site.run("status", "--json", code=1)
     assert {one["cluster"] for one in json.loads(said)["clusters"] if one["state"] != "healthy"} == broken.keys()
     print(f"status: {seconds:.0f} s")
-    lines = ask(site, "/artifacts/clusters/latest")["data"].splitlines()[2:]
+    lines = ask(site, "/artifacts/clusters/latest")["data"].partition("\n\n")[0].splitlines()[2:]
     assert lines[0].split()[1] in broken
     assert len(lines) == CLUSTERS
 

@@ -330,7 +330,8 @@ def test_a_restore_is_approved_by_plain_http(site: Site) -> None:
     (snapshot,) = form["properties"]["snapshot"]["anyOf"][0]["enum"]
     assert snapshot in backup["message"]
     assert site.trigger("check-cluster", "alpha")["code"] == 0
-    (line,) = (line for line in site.ask("GET", page)["data"].splitlines() if line.startswith("| alpha"))
+    line, more = (line for line in site.ask("GET", page)["data"].splitlines() if line.startswith("| alpha"))
+    assert "| 3." in more, "the version of etcd"
     assert "[healthy](http" in line
     run = restore_by_http(site, snapshot="latest")
 

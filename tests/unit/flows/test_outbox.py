@@ -103,7 +103,7 @@ def test_a_command_ends_without_the_api(api: Api, monkeypatch: pytest.MonkeyPatc
 def test_the_page_with_all_clusters_begins_with_those_that_need_attention() -> None:
     checks = [("a", "-", 0.5), ("b", "no quorum", 0.5), ("c", "-", 2), ("d", "no quorum", 2), ("e", "no quorum", 200)]
     page = page_of([({"cluster": name, "needs attention": why}, timedelta(hours=old)) for name, why, old in checks])
-    rows = [[" ".join(cell.split()) for cell in line.split("|")] for line in page.splitlines()[2:]]
+    rows = [[" ".join(cell.split()) for cell in line.split("|")] for line in page.partition("\n\n")[0].splitlines()[2:]]
     assert [(row[1], row[3]) for row in rows] == [
         ("b", "no quorum"),
         ("c", "not checked on schedule"),

@@ -15,6 +15,9 @@ class Nothing:
     def fingerprint(self) -> str:
         return "nothing"
 
+    def apply(self, *_: object) -> None:
+        """Makes it an action on one host."""
+
 
 def test_notes_are_a_list_and_hosts_with_the_same_to_do_stand_together() -> None:
     bare = Step("etcd-01", "hold", "stop etcd", Nothing())
