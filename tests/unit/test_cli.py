@@ -26,6 +26,7 @@ from deployments.cli import main
 from deployments.commands import Explained
 from deployments.runner import Terminal
 from tasks.reporting.progress import Event
+from tests.outputs import unwrapped
 
 CLI = [sys.executable, "-m", "deployments.cli"]
 ROOT = Path(__file__).parents[2]
@@ -41,7 +42,9 @@ hosts:
 
 def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedProcess[str]:
     env = {**os.environ, "PYTHONPATH": str(ROOT), **environ}
-    return subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
+    done.stderr = unwrapped(done.stderr)  # where it is wrapped depends on the length of temporary paths
+    return done
 
 
 @pytest.mark.parametrize(
