@@ -286,7 +286,7 @@ def _replace(found: Situation) -> Advice:
     member, entry = found.member(name), found.seen.entries.get(name) if found.seen else None
     if why := found.damaged.get(name):
         said = f"{name} can't use its data: {why}"
-    elif entry is None:
+    elif found.seen and entry is None:  # during an election, the member list is unknown
         said = f"{name} is not a member. (If that is intended, delete it from the cluster file.) The others serve."
         if apart := _apart(found):
             path = found.facts[name].data_dir.path
@@ -295,7 +295,7 @@ def _replace(found: Situation) -> Advice:
         return Advice("replace", said, cluster.change_member("add-member", name), (name,))
     elif member.unsaved:
         said = f"{name} has deleted data, which is only in the running etcd"
-    elif entry.learner:
+    elif entry and entry.learner:
         said = f"{name} is only a learner: adding or replacing it was interrupted"
     elif member.runs == found.current:
         said = f"{name} has lost its data"

@@ -238,7 +238,7 @@ def test_a_total_loss(pods: Theirs) -> None:
 @pytest.mark.extended  # the next test has a unit that does not exist
 def test_a_host_that_kubeadm_has_to_set_up_again_is_refused(pods: Theirs) -> None:
     host, path = pods.hosts[1], f"{kubeadm.MANIFESTS}/etcd.yaml"
-    host.exec(f"mv {path} /root/; while pidof etcd; do sleep 0.1; done; find /var/lib/etcd -mindepth 1 -delete")
+    host.exec(f"mv {path} /root/; while kill $(pidof etcd); do sleep 1; done; find /var/lib/etcd -mindepth 1 -delete")
     (refused,) = pods.product.run("replace-member", host.name, "--confirm", "prod-a").errors
     assert f"there is no {path}" in refused["message"], refused
     assert len(pods.etcdctl(pods.hosts[0], "member list").splitlines()) == 3
