@@ -31,8 +31,8 @@ from tasks.reporting.human import plural
 
 #: Timeout in seconds for the first start, which migrates a new database: 20 s on two cores.
 START_SECONDS = 180.0
-#: Seconds for the worker to stop. It stops its runs first, which have 30 seconds (Prefect's grace period).
-STOP_SECONDS = 45.0
+#: Seconds for runs to end, and then for the worker and the server to stop.
+RUN_SECONDS, STOP_SECONDS = 30.0, 40.0
 #: Seconds between two restarts.
 RESTART_SECONDS = 5.0
 #: Python code that runs ``prefect``; the arguments, ``worker start ...``, follow.
@@ -95,9 +95,27 @@ class _Family:
                     log.write_bytes(log.read_bytes()[-LOG_BYTES // 2 :])  # children append to the same file
 
     def stop(self) -> None:
-        """Stop the worker first, so that it can still report to the server."""
+        """Stop the runs, then the worker, then the server, so that each can still report to the next."""
+        if (worker := self.processes.get("worker")) and worker.poll() is None:
+            _end_runs(worker.pid)
         for process in reversed(self.processes.values()):
             end(process, STOP_SECONDS)
+
+
+def _end_runs(worker: int) -> None:
+    """Terminate the runs of a worker, and wait for them. A worker that stops kills them, and they stay `Running`."""
+    asked, until = set[str](), time.monotonic() + RUN_SECONDS
+    while time.monotonic() < until:
+        with contextlib.suppress(OSError):  # a thread or a run has just ended
+            runs = {pid for one in Path(f"/proc/{worker}/task").glob("*/children") for pid in one.read_text().split()}
+            if not runs:
+                break
+            for pid in runs - asked:
+                asked.add(pid)
+                os.kill(int(pid), signal.SIGTERM)
+        time.sleep(0.1)
+    if asked:
+        time.sleep(1)  # the worker reports runs that had not started far enough to do that themselves
 
 
 def run_serve(wanted: ServeOptions) -> int:
