@@ -452,7 +452,8 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     # Killed in the middle of a run; started again, the run is told to have crashed, and its deployment is free again.
     left = site.run("trigger", "check-cluster", "beta", "--detach").stdout.strip()
     until = time.monotonic() + 60
-    while site.ask("GET", f"/flow_runs/{left}")["state"]["type"] == "SCHEDULED" and time.monotonic() < until:
+    while site.ask("GET", f"/flow_runs/{left}")["state"]["type"] in ("SCHEDULED", "PENDING"):
+        assert time.monotonic() < until, site.said
         time.sleep(0.2)
     assert site.stop() == 0, site.said
     site.write_cluster("alpha", etcd_release_dir, "15 * * * *")
