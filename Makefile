@@ -91,7 +91,7 @@ audit: build/audit/bin/pip-audit
 # The same where there may be no network: what could not be looked up is told.
 audit-here: $(VENV)/.dev
 	@$(MAKE) -s build/audit/bin/pip-audit || true
-	@$(BIN)/python -m tests.audit
+	@$(BIN)/python -m tests.support.ci.audit
 
 build/audit/bin/pip-audit: | $(BIN)/python
 	@$(BIN)/python -m venv build/audit
@@ -111,12 +111,12 @@ releases: $(VENV)/.dev
 # Likewise: a real S3 server, Ceph's, unpacked from Debian packages; nothing of it is installed.
 s3-server: $(VENV)/.dev
 	@.ci/packages $(S3_PACKAGES)
-	@$(BIN)/python -m tests.s3.packages >/dev/null || true
+	@$(BIN)/python -m tests.support.s3.packages >/dev/null || true
 
 # And a real Prometheus.
 prometheus: $(VENV)/.dev
 	@.ci/packages $(S3_PACKAGES)
-	@$(BIN)/python -m tests.monitoring.programs >/dev/null || true
+	@$(BIN)/python -m tests.support.monitoring.programs >/dev/null || true
 
 lab-up: $(VENV)/.dev lab-tools
 	@$(BIN)/python -m tests.lab up $(N)

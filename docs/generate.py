@@ -16,19 +16,19 @@ from typing import Any
 import click
 from markdown_it import MarkdownIt
 
-from deployments.automations import ALWAYS, APPROVALS, AutomationSpec, crashes
-from deployments.automations import PREFIX as OURS
-from deployments.cli import main
-from deployments.commands import Flag
-from deployments.outputs import Schema, cluster_file_schema
+from deployments.cli.command_builder import OptionWithAliases
+from deployments.cli.commands.schema import JsonSchema, build_cluster_file_schema
+from deployments.cli.main import main
+from deployments.server.automations import APPROVAL_AUTOMATIONS, EVENT_NOTIFICATIONS, AutomationSpec, crash_automations
+from deployments.server.automations import AUTOMATION_PREFIX as OURS
 from flows.declarations import FLOWS
-from flows.options import FlowOptions, Option
-from flows.steps.reporting import EVENTS, PREFIX
+from flows.declarations.options import FlowOption, FlowOptions
 from tasks.config.cluster import Cluster
 from tasks.config.load import parse_cluster
-from tasks.monitoring.rules import RUNBOOK
-from tasks.reporting.human import duration
-from tasks.reporting.tables import as_markdown, table
+from tasks.monitoring.rules import ALERT_RUNBOOK_FILE
+from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
+from tasks.output.tables import format_markdown_table, make_table
+from tasks.output.units import format_duration
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
@@ -41,7 +41,7 @@ def pages() -> dict[Path, str]:
     """All pages that are made, whole, by their place."""
     flows = {HERE / "flows" / f"{each.flow.name}.md": _flow_page(each) for each in FLOWS}
     made = {HERE / "cluster-file.md": cluster_file_page(), HERE / "events.md": _events_page()}
-    made[ROOT / "tasks" / "monitoring" / RUNBOOK] = _runbook()
+    made[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
     return {**made, HERE / "flows" / "README.md": _index(), **flows}
 
 
@@ -65,7 +65,7 @@ def _runbook() -> str:
 
 def cluster_file_page() -> str:
     """Every key of the cluster file, a table for each section."""
-    schema = cluster_file_schema()
+    schema = build_cluster_file_schema()
     sections: dict[str, list[tuple[str, str, str, str]]] = {}
     for key, default, example, meaning in reference_rows(schema):
         name = key.strip("`")
@@ -89,12 +89,12 @@ def cluster_file_page() -> str:
     return "\n".join(lines) + "\n"
 
 
-def reference_rows(schema: Schema) -> Iterator[tuple[str, str, str, str]]:
+def reference_rows(schema: JsonSchema) -> Iterator[tuple[str, str, str, str]]:
     """All keys, each with default, example and meaning, as Markdown."""
     return _rows(schema, schema, "")
 
 
-def _rows(group: Schema, schema: Schema, prefix: str) -> Iterator[tuple[str, str, str, str]]:
+def _rows(group: JsonSchema, schema: JsonSchema, prefix: str) -> Iterator[tuple[str, str, str, str]]:
     required = group.get("required", ())
     for name, value in group["properties"].items():
         inner, is_list = _group_inside(value, schema)
@@ -111,7 +111,7 @@ def _is_override(key: str) -> bool:
     return key.endswith(".ssh") or key == "restore.after_verification[]"
 
 
-def _group_inside(value: Schema, schema: Schema) -> tuple[Schema | None, bool]:
+def _group_inside(value: JsonSchema, schema: JsonSchema) -> tuple[JsonSchema | None, bool]:
     for choice in value.get("anyOf", [value]):
         for candidate, is_list in ((choice, False), (choice.get("items", {}), True)):
             if "$ref" in candidate:
@@ -127,16 +127,16 @@ def _cell(value: Any) -> str:
 
 
 def _events_page() -> str:
-    rows = [(f"`{PREFIX}{name}`", when, payload) for name, (when, payload) in EVENTS.items()]
+    rows = [(f"`{EVENT_NAME_PREFIX}{name}`", when, payload) for name, (when, payload) in EVENT_DESCRIPTIONS.items()]
     told_of = [
         (
             each.name.removeprefix(OURS),
             _when(each),
             each.subject or getattr(each.actions[0], "message", ""),
         )
-        for each in (*crashes(), *APPROVALS)
+        for each in (*crash_automations(), *APPROVAL_AUTOMATIONS)
     ]
-    told_of += [(name, f"`{event}`", subject) for name, event, subject, _ in ALWAYS]
+    told_of += [(name, f"`{event}`", subject) for name, event, subject, _ in EVENT_NOTIFICATIONS]
     parts = [
         (HERE / "events.md").read_text().partition(MARK)[0].rstrip(),
         MARK,
@@ -154,7 +154,7 @@ def _events_page() -> str:
 
 def _when(each: AutomationSpec) -> str:
     if each.trigger.within:
-        return f"no event of the run for {duration(each.trigger.within.total_seconds())}"
+        return f"no event of the run for {format_duration(each.trigger.within.total_seconds())}"
     return f"`{min(each.trigger.expect)}`"
 
 
@@ -185,7 +185,7 @@ def _usage(declared: type[FlowOptions]) -> Iterator[str]:
     if cron:
         when = f"on schedule (`{cron}`, UTC, in the example `deployments/clusters/full.yaml`) and on demand"
     second = "is refused if the first one has locked the hosts"
-    if declared.flow.lasting:
+    if declared.flow.always_running:
         second = "waits for the first one to end"
     name = declared.flow.name
     if name in UNLOCKED:
@@ -209,13 +209,13 @@ def _options(declared: type[FlowOptions]) -> Iterator[str]:
 
 
 def _shown(parameter: click.Parameter, context: click.Context) -> str:
-    if not isinstance(parameter, Flag):
+    if not isinstance(parameter, OptionWithAliases):
         return f"`{parameter.make_metavar(context)}`"
     value = "" if parameter.is_flag else f" {parameter.make_metavar(context)}"
-    return f"`{', '.join(parameter.shown)}{value}`"
+    return f"`{', '.join(parameter.visible_names)}{value}`"
 
 
-def _default(option: Option) -> str:
+def _default(option: FlowOption) -> str:
     if option.required:
         return "required"
     return f"`{option.default}`" if option.default and option.type is not bool else ""
@@ -236,7 +236,7 @@ def _joined(text: str) -> str:
 
 def as_markdown_rows(headings: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
     """A table; what Python's docstrings mark as code is code."""
-    return as_markdown(table(headings, [[cell.replace("``", "`") for cell in row] for row in rows]))
+    return format_markdown_table(make_table(headings, [[cell.replace("``", "`") for cell in row] for row in rows]))
 
 
 def write() -> None:

@@ -30,15 +30,15 @@ import click
 from PIL import Image
 from playwright.sync_api import Locator, Page, expect, sync_playwright
 
-from deployments import demo
-from deployments.demo import render
-from deployments.serve import READY
-from tests.component.hosts.sshd import free_port
+from deployments.cli.commands import demo
+from deployments.cli.commands.demo import render_demo_cluster_file
+from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from tests.lab import releases
+from tests.support.ssh.sshd import free_port
 
 IMAGES = Path(__file__).resolve().parent / "images"
 ROOT = IMAGES.parents[1]
-CLI = (sys.executable, "-m", "deployments.cli")
+CLI = (sys.executable, "-m", "deployments.cli.main")
 CLUSTER = "prod-a"
 #: Milliseconds that a page may take: the machine may be busy.
 PATIENCE = 60_000
@@ -114,7 +114,7 @@ def site() -> Iterator[Site]:
                 stderr=log,
                 start_new_session=True,
             )
-        while READY not in (directory / "serve.log").read_text():
+        while SERVE_READY_MESSAGE not in (directory / "serve.log").read_text():
             if server.poll() is not None:
                 raise RuntimeError((directory / "serve.log").read_text())
             time.sleep(0.5)
@@ -123,7 +123,7 @@ def site() -> Iterator[Site]:
         if server is not None and server.poll() is None:
             server.send_signal(signal.SIGTERM)
             server.wait(120)
-        demo.stop_all(directory)
+        demo.stop_processes_under(directory)
         shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -131,7 +131,7 @@ def describe(directory: Path) -> None:
     """The cluster file: the demo's, with a schedule and a goal for restores."""
     for name in ("clusters", "backups", "offsite"):
         (directory / name).mkdir()
-    text = render(directory, releases.VERSIONS[0]).replace("name: demo", f"name: {CLUSTER}")
+    text = render_demo_cluster_file(directory, releases.VERSIONS[0]).replace("name: demo", f"name: {CLUSTER}")
     text = text.replace("source: ./release", f"source: {releases.mirror()}")
     text = re.sub(r"\./(cache|operator|backups)", f"{directory}/\\1", text)
     text = text.replace("/backups}]", f"/backups}}, {{name: offsite, directory: {directory}/offsite}}]")

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from flows.declarations.clusters import AddMember
-from flows.restoring.joining import JoinResult, join
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.prepare import load
+from flows.restoring.joining import JoinResult, join_member
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
 
 
 @cluster_flow(AddMember)
 def add_member(cluster: str, options: AddMember) -> JoinResult:
-    return join(load(cluster, options), options)
+    return join_member(load_flow_cluster(cluster, options), options)

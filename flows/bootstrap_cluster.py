@@ -13,47 +13,52 @@ from pathlib import Path
 from typing import Annotated
 
 from flows.declarations.clusters import BootstrapCluster
-from flows.restoring.inputs import RestoreRequest, new_inputs
+from flows.reports.common import MemberJson, PlannedJson, PlannedResult
+from flows.reports.restore import RestoreResult, add_member_statuses, publish_restore_report
+from flows.restoring.inputs import RestoreRequest, build_restore_inputs
 from flows.restoring.plan import RestoreDraft, RestoreProgress, again, apply_restore, make_draft, run_hooks
-from flows.restoring.report import RestoreResult, publish_restore, with_members
-from flows.restoring.source import SnapshotChoice, check_store, obtain, scratch_of, store_waiting_changes
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.members import (
-    advise_now,
-    advise_to_wait,
-    look_around,
-    newest_backup,
-    publish_members,
-    refuse_running_elsewhere,
-    watch_members,
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.runner import Change, Draft, apply_change, run_draft
+from flows.steps.snapshots import NO_SAFETY_SNAPSHOT, run_plan_saving_history
+from tasks.cluster.advice import ACCEPT_EMPTY_CLUSTER, advise_next_step
+from tasks.cluster.data_dir_reader import restore_scratch_dir
+from tasks.cluster.facts import add_lost_host_remedies, gather_all_facts, gather_certificate_facts, gather_facts
+from tasks.cluster.inspect import (
+    advise_from_live_state,
+    advise_if_locked,
+    check_not_running_elsewhere,
+    find_newest_backup,
+    inspect_members,
 )
-from flows.steps.metrics import update_targets
-from flows.steps.observe import Errors, look, observe_all, observe_certificates, or_replace
-from flows.steps.preflight import preflight, refuse_errors, show, with_waivers
-from flows.steps.prepare import fetch_releases, keep_operator_client, known_authority, load
-from flows.steps.reporting import publish_plan
-from flows.steps.results import MemberJson, PlannedJson, PlannedResult
-from flows.steps.runner import Change, Draft, apply_change, cluster_lock, run_draft
-from flows.steps.snapshots import CONSENT, run_with_history
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.member_status import publish_member_table, require_healthy_members
+from tasks.cluster.metrics import update_prometheus_targets
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import set_cluster
+from tasks.config.commands import set_current_cluster
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError, Refused, ReleaseError
-from tasks.etcd.install import keep_version
+from tasks.etcd.install import with_installed_version
 from tasks.etcd.members import MemberStatus
-from tasks.findings import Finding, worst
+from tasks.etcd.releases import fetch_etcd_releases
+from tasks.findings import Finding, worst_finding_level
 from tasks.hosts.facts import HostFacts
-from tasks.members.advice import EMPTY, advise
-from tasks.members.bootstrap import Fresh, plan_bootstrap, plan_starts
-from tasks.members.situation import Situation
-from tasks.plan import Materials, Plan, make_plan
-from tasks.preflight.checks import check_waivers
-from tasks.reporting import plans, tables
-from tasks.reporting.human import plural
-from tasks.reporting.outputs import From
-from tasks.reporting.progress import emit
-from tasks.reporting.tables import Table
-from tasks.restore.hooks import RunHook, after_verification, pending
+from tasks.members.bootstrap import ClusterIdentity, plan_bootstrap, plan_start_stopped_members
+from tasks.output import tables
+from tasks.output.outputs import From
+from tasks.output.progress import emit
+from tasks.output.tables import Table
+from tasks.output.units import plural
+from tasks.pki.operator import ensure_operator_certificate, load_ca_without_key
+from tasks.plans import render
+from tasks.plans.model import Plan, RunContext, make_plan
+from tasks.plans.render import publish_plan
+from tasks.preflight.checks import validate_waiver_names
+from tasks.preflight.run import add_waiver_notes, check_no_host_errors, log_preflight_findings, run_preflight_checks
+from tasks.restore.fetch_source import SnapshotChoice, check_store_configured, fetch_source, upload_pending_changes
+from tasks.restore.hooks import RunHook, pending_hook_names, plan_post_verification_hooks
+from tasks.ssh.parallel import ErrorsByHost
 from tasks.timelines import rules
 
 FLOW = BootstrapCluster.flow.name
@@ -61,47 +66,47 @@ FLOW = BootstrapCluster.flow.name
 
 @cluster_flow(BootstrapCluster)
 def bootstrap_cluster(cluster: str, options: BootstrapCluster) -> BootstrapResult | RestoreResult:
-    waived = check_waivers(options.waive)
+    waived = validate_waiver_names(options.waive)
     _check_words(options)
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     owner, wanted = load_cluster(options.from_cluster).cluster if options.from_cluster else spec, _wanted(options)
-    check_store(owner, wanted)
-    set_cluster(spec)
-    spec, facts, unreachable = look(spec)
-    wanted_version, spec = spec.release.version, keep_version(spec, facts)
+    check_store_configured(owner, wanted)
+    set_current_cluster(spec)
+    spec, facts, unreachable = gather_facts(spec)
+    wanted_version, spec = spec.release.version, with_installed_version(spec, facts)
     found = _around(spec, facts, unreachable)
     if not options.from_snapshot and (started := _start_with_data(found, unreachable, plan_only=options.plan_only)):
         return started
     if unreachable:
-        findings = preflight(spec, facts, unreachable, waived)
-        show(spec, findings)
-        refuse_errors(findings, or_replace(spec, facts, unreachable))
+        findings = run_preflight_checks(spec, facts, unreachable, waived)
+        log_preflight_findings(spec, findings)
+        check_no_host_errors(findings, add_lost_host_remedies(spec, facts, unreachable))
     if options.from_snapshot:
         if (created := bootstrap_from_snapshot(found, options, waived, owner, wanted)) is not None:
             return created
-    elif EMPTY not in options.accept:
+    elif ACCEPT_EMPTY_CLUSTER not in options.accept:
         _refuse_lost(found)
-    fresh = Fresh.choose()
+    fresh = ClusterIdentity.generate()
     # Members that have just lost a leader elect another one meanwhile, and restart in another order.
-    shown = draft_bootstrap(found if options.plan_only else look_around(spec, facts), fresh)
-    findings = () if shown.plan.empty else preflight(spec, facts, {}, waived)
+    shown = draft_bootstrap(found if options.plan_only else inspect_members(spec, facts), fresh)
+    findings = () if shown.plan.empty else run_preflight_checks(spec, facts, {}, waived)
     findings += _missing_release(spec, shown.plan) if options.plan_only else ()
-    plan = _name_upgrade(with_waivers(shown.plan, findings), spec, wanted_version, plan_only=options.plan_only)
+    plan = _name_upgrade(add_waiver_notes(shown.plan, findings), spec, wanted_version, plan_only=options.plan_only)
     publish_plan(plan)
     if findings:
-        show(spec, findings)
+        log_preflight_findings(spec, findings)
     if options.plan_only:
         return BootstrapResult(plan=plan, applied=False, findings=findings)
-    refuse_errors(findings, {})
+    check_no_host_errors(findings, {})
     apply = partial(_apply, accept=options.accept)
-    first = () if spec.keeps_setup or any(seen.state for seen in facts.values()) else _first_steps(spec)
-    if done := apply_change(Change(spec, shown, lambda now: draft_bootstrap(look_around(spec, now), fresh), apply)):
-        plan = with_waivers(done.plan, findings)
-        facts = observe_certificates(spec)
-    if spec.watch or done:
-        update_targets(spec)
-    members = watch_members(spec)
-    table = publish_members(spec, members, facts)
+    first = () if spec.is_externally_managed or any(seen.state for seen in facts.values()) else _first_steps(spec)
+    if done := apply_change(Change(spec, shown, lambda now: draft_bootstrap(inspect_members(spec, now), fresh), apply)):
+        plan = add_waiver_notes(done.plan, findings)
+        facts = gather_certificate_facts(spec)
+    if spec.monitoring_host or done:
+        update_prometheus_targets(spec)
+    members = require_healthy_members(spec)
+    table = publish_member_table(spec, members, facts)
     return BootstrapResult(
         plan=plan, applied=not plan.empty, members=members, table=table, findings=findings, first_steps=first
     )
@@ -109,7 +114,7 @@ def bootstrap_cluster(cluster: str, options: BootstrapCluster) -> BootstrapResul
 
 def _name_upgrade(plan: Plan, cluster: Cluster, wanted: str, *, plan_only: bool) -> Plan:
     """Add that the members keep their version; refuse if another one is all that the cluster file changes."""
-    if cluster.keeps_setup or cluster.release.version == wanted:
+    if cluster.is_externally_managed or cluster.release.version == wanted:
         return plan
     said, upgrade = f"the members have etcd {cluster.release.version}, the cluster file {wanted}", "upgrade-cluster"
     if plan.empty and not plan_only:
@@ -117,22 +122,22 @@ def _name_upgrade(plan: Plan, cluster: Cluster, wanted: str, *, plan_only: bool)
     return replace(plan, notes=(*plan.notes, f"{said}; to change that: {cluster.command(upgrade)}"))
 
 
-def _around(cluster: Cluster, facts: Mapping[str, HostFacts], unreachable: Errors) -> Situation:
+def _around(cluster: Cluster, facts: Mapping[str, HostFacts], unreachable: ErrorsByHost) -> ClusterState:
     """What hosts and members report.
 
     Raises:
         Refused: There is no data, and only the tool that has set up etcd can create a new cluster.
     """
-    found = look_around(cluster, facts, unreachable)
-    if cluster.keeps_setup and not found.current:
-        raise advise_now(found).refusal()
+    found = inspect_members(cluster, facts, unreachable)
+    if cluster.is_externally_managed and not found.current_timeline_number:
+        raise advise_from_live_state(found).to_error()
     return found
 
 
 def _missing_release(cluster: Cluster, plan: Plan) -> tuple[Finding, ...]:
     """Download what the hosts will need, which is the first step after the plan."""
     try:
-        fetch_releases(cluster, plan)
+        fetch_etcd_releases(cluster, plan)
     except ReleaseError as error:
         return (Finding("error", "release", error.message, None, error.remedy or ""),)
     return ()
@@ -146,39 +151,40 @@ def _first_steps(cluster: Cluster) -> tuple[str, ...]:
     return connect, f"to take the first backup: {backup}" if cluster.snapshots.stores else without
 
 
-def _apply(draft: Draft, materials: Materials, accept: Collection[str]) -> Draft:
+def _apply(draft: Draft, materials: RunContext, accept: Collection[str]) -> Draft:
     """Apply the plan. Hooks that start the clients after a restore, and did not run, are run last."""
     hooks = [phase for phase in draft.plan.phases if any(isinstance(step.action, RunHook) for step in phase.steps)]
     rest = tuple(phase for phase in draft.plan.phases if phase not in hooks)
-    run_with_history(replace(draft, plan=replace(draft.plan, phases=rest)), materials, accept=accept)
+    run_plan_saving_history(replace(draft, plan=replace(draft.plan, phases=rest)), materials, accept=accept)
     for phase in hooks:
         run_hooks(phase, materials, RestoreProgress())
     return draft
 
 
-def _refuse_lost(found: Situation) -> None:
+def _refuse_lost(found: ClusterState) -> None:
     """Refuse to create an empty cluster if all hosts are new, but there are backups of this cluster.
 
     Clients would use the empty cluster immediately. If the stores can't be read, a CA on this machine shows that the
     cluster has existed.
     """
-    if found.current:
+    if found.current_timeline_number:
         return
-    backup = newest_backup(found.cluster)
-    if backup and not backup.empty and (not backup.problem or known_authority(found.cluster)):
-        raise advise(found, backup).refusal()
+    backup = find_newest_backup(found.cluster)
+    if backup and not backup.stores_empty and (not backup.problem or load_ca_without_key(found.cluster)):
+        raise advise_next_step(found, backup).to_error()
 
 
 def _check_words(options: BootstrapCluster) -> None:
-    accepted = {*options.accept} - {CONSENT, EMPTY}  # the first is for a full database
+    accepted = {*options.accept} - {NO_SAFETY_SNAPSHOT, ACCEPT_EMPTY_CLUSTER}  # the first is for a full database
     if any((options.from_cluster, options.store, options.clone, accepted)) and not options.from_snapshot:
         raise InputError(
-            f"--from-cluster, --store, --clone and --accept (except {CONSENT} and {EMPTY}) require --from-snapshot",
+            f"--from-cluster, --store, --clone and --accept (except {NO_SAFETY_SNAPSHOT} and "
+            f"{ACCEPT_EMPTY_CLUSTER}) require --from-snapshot",
             remedy="add --from-snapshot latest, or omit these options",
         )
 
 
-def _start_with_data(found: Situation, unreachable: Errors, *, plan_only: bool) -> BootstrapResult | None:
+def _start_with_data(found: ClusterState, unreachable: ErrorsByHost, *, plan_only: bool) -> BootstrapResult | None:
     """Start members that have data although other hosts are lost or need more: this may restore the quorum.
 
     Returns:
@@ -188,37 +194,41 @@ def _start_with_data(found: Situation, unreachable: Errors, *, plan_only: bool) 
         Refused: The members were started; the error says what the other hosts need.
     """
     spec = found.cluster
-    steps, then = rules.sequence(found.now, rules.start)
-    if not steps or rules.advise(then) == "healthy" or found.obstacles or found.unmounted:
+    steps, then = rules.sequence(found.observed, rules.next_start_step)
+    if not steps or rules.advise_recovery(then) == "healthy" or found.blocking_errors or found.unmounted:
         return None
-    refuse_running_elsewhere(found, [step.host.name for step in steps])
-    shown = Draft(plan_starts(found))
+    check_not_running_elsewhere(found, [step.host.name for step in steps])
+    shown = Draft(plan_start_stopped_members(found))
     publish_plan(shown.plan)
     if plan_only:
         return BootstrapResult(plan=shown.plan, applied=False)
 
     def draft(facts: Mapping[str, HostFacts]) -> Draft:
-        now = look_around(spec, facts, unreachable)
-        return Draft(plan_starts(now) if rules.start(now.now) else make_plan(FLOW, spec.name, ()))
+        now = inspect_members(spec, facts, unreachable)
+        return Draft(
+            plan_start_stopped_members(now) if rules.next_start_step(now.observed) else make_plan(FLOW, spec.name, ())
+        )
 
-    reachable = spec.only(found.facts)
+    reachable = spec.with_only_hosts(found.facts)
     apply_change(Change(reachable, shown, draft, run_draft, cluster_lock(reachable, FLOW)))
     started = ", ".join(dict.fromkeys(step.host.name for step in steps))
-    raise advise_now(look_around(spec, observe_all(reachable), unreachable)).refusal(f"started: {started}")
+    raise advise_from_live_state(inspect_members(spec, gather_all_facts(reachable), unreachable)).to_error(
+        f"started: {started}"
+    )
 
 
-def draft_bootstrap(found: Situation, fresh: Fresh) -> Draft:
+def draft_bootstrap(found: ClusterState, fresh: ClusterIdentity) -> Draft:
     """Plan the bootstrap from what hosts and members report."""
     spec, facts = found.cluster, found.facts
-    refuse_running_elsewhere(found, facts)
+    check_not_running_elsewhere(found, facts)
     try:
-        pki, plan = plan_bootstrap(found, known_authority(spec), fresh)
+        pki, plan = plan_bootstrap(found, load_ca_without_key(spec), fresh)
     except EtcdFlowsError as error:
-        if wait := advise_to_wait(found):
-            raise wait.refusal() from error
+        if wait := advise_if_locked(found):
+            raise wait.to_error() from error
         raise
-    left = pending(facts, spec)
-    phases = [*plan.phases, after_verification(spec, left)] if left else plan.phases
+    left = pending_hook_names(facts, spec)
+    phases = [*plan.phases, plan_post_verification_hooks(spec, left)] if left else plan.phases
     return Draft(make_plan(plan.flow, plan.cluster, phases, plan.notes), pki)
 
 
@@ -242,18 +252,18 @@ class BootstrapResult(PlannedResult):
     @property
     def exit_code(self) -> int:
         """3 for a plan that the preflight checks would refuse; otherwise 0, since all other failures raise an error."""
-        return 3 if worst(self.findings) == "error" else 0
+        return 3 if worst_finding_level(self.findings) == "error" else 0
 
     def as_text(self) -> str:
         """Human-readable text."""
         if self.table is None:
-            advice = tables.remedies(self.plan.cluster, [one for one in self.findings if one.level == "error"])
-            refused = [plans.as_text(self.plan), "this plan would be refused; what to do first:", *advice]
+            advice = tables.format_remedies(self.plan.cluster, [one for one in self.findings if one.level == "error"])
+            refused = [render.as_text(self.plan), "this plan would be refused; what to do first:", *advice]
             return "\n".join(refused) if self.exit_code else self.summary()
         leader = next((member.name for member in self.members if member.is_leader), "none")
         done = f"cluster is healthy ({plural(len(self.members), 'member')}, leader {leader})"
         head = done if self.applied else "nothing to do: the cluster matches its file"
-        lines = [f"{self.plan.cluster}: {head}", "", tables.as_text(self.table), *plans.notes(self.plan)]
+        lines = [f"{self.plan.cluster}: {head}", "", tables.format_text_table(self.table), *render.notes(self.plan)]
         return "\n".join([*lines, *(["", *self.first_steps] if self.first_steps else [])])
 
 
@@ -266,7 +276,7 @@ def _wanted(options: BootstrapCluster) -> SnapshotChoice:
 
 
 def bootstrap_from_snapshot(
-    found: Situation,
+    found: ClusterState,
     options: BootstrapCluster,
     waived: Iterable[str],
     owner: Cluster,
@@ -287,8 +297,8 @@ def bootstrap_from_snapshot(
         Refused: The hosts already have other data, or a check of the snapshot or a host failed.
     """
     cluster, facts = found.cluster, found.facts
-    if found.current:
-        made = found.record(found.current)
+    if found.current_timeline_number:
+        made = found.find_timeline(found.current_timeline_number)
         if made and made.source.kind in ("snapshot", "file") and made.clone == options.clone:
             emit("info", f"this cluster was already created from {made.source.name}")
             return None
@@ -300,30 +310,30 @@ def bootstrap_from_snapshot(
         )
     accept = (*options.accept, "other-cluster", "no-bump") if options.clone else options.accept
     course = RestoreProgress()
-    with scratch_of(cluster) as scratch:
-        store_waiting_changes(owner, wanted)
-        set_cluster(owner)
-        obtained = obtain(owner, wanted, accept, scratch)
-        set_cluster(cluster)
-        request = RestoreRequest(accept, clone=options.clone, new=True)
-        inputs, found = new_inputs(found, obtained, request, scratch, named=True, flow=FLOW)
+    with restore_scratch_dir(cluster) as scratch:
+        upload_pending_changes(owner, wanted)
+        set_current_cluster(owner)
+        obtained = fetch_source(owner, wanted, accept, scratch)
+        set_current_cluster(cluster)
+        request = RestoreRequest(accept, clone=options.clone, creates_cluster=True)
+        inputs, found = build_restore_inputs(found, obtained, request, scratch, named=True, flow=FLOW)
         shown = make_draft(inputs, found)
-        findings = preflight(cluster, facts, {}, waived)
-        show(cluster, findings)
-        plan = with_waivers(shown.plan, findings)
+        findings = run_preflight_checks(cluster, facts, {}, waived)
+        log_preflight_findings(cluster, findings)
+        plan = add_waiver_notes(shown.plan, findings)
         publish_plan(plan)
         if options.plan_only:
             return RestoreResult(plan, applied=False)
-        refuse_errors(findings, {})
+        check_no_host_errors(findings, {})
         change = Change(found.cluster, shown, partial(again, inputs), partial(_create, course=course), exact=True)
         return apply_change(change) or RestoreResult(plan, applied=False)
 
 
-def _create(draft: RestoreDraft, materials: Materials, course: RestoreProgress) -> RestoreResult:
-    keep_operator_client(materials.cluster, materials.authority)
+def _create(draft: RestoreDraft, materials: RunContext, course: RestoreProgress) -> RestoreResult:
+    ensure_operator_certificate(materials.cluster, materials.authority)
     apply_restore(draft, materials, course)
     timeline = draft.inputs.restoration.timeline
-    result = with_members(RestoreResult(draft.plan, True, timeline, course), materials.cluster)
-    publish_restore(result)
-    update_targets(materials.cluster)
+    result = add_member_statuses(RestoreResult(draft.plan, True, timeline, course), materials.cluster)
+    publish_restore_report(result)
+    update_prometheus_targets(materials.cluster)
     return result

@@ -16,63 +16,70 @@ from datetime import UTC, datetime
 from typing import Annotated, Any, TypedDict
 
 from flows.declarations.backups import ContinuousBackup
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.metrics import publish_metrics
-from flows.steps.observe import current_timeline
-from flows.steps.prepare import load
-from flows.steps.reporting import artifact_key, publish, publish_event
-from flows.steps.results import Result
-from flows.steps.runner import capture_lock
-from flows.steps.snapshots import prune_stores, take_snapshot
+from flows.reports.common import Result
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.snapshots import apply_retention
+from tasks.cluster.facts import read_current_timeline
+from tasks.cluster.locking import capture_lock
+from tasks.cluster.metrics import publish_metrics
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, HostError, InputError, StoreError
-from tasks.etcd.client import Client
-from tasks.etcd.watch import Compacted
-from tasks.keys.apply import live
-from tasks.pki.store import of_cluster
-from tasks.reporting.human import plural
-from tasks.reporting.outputs import picked
-from tasks.reporting.progress import emit
-from tasks.snapshots.age_keys import decryption_keys, encryption_keys
-from tasks.snapshots.continuous import (
-    Follower,
+from tasks.etcd.client import EtcdClient
+from tasks.etcd.watch import RevisionCompacted
+from tasks.keys.apply import connect_to_members
+from tasks.output.artifacts import artifact_key, publish_markdown
+from tasks.output.events import publish_event
+from tasks.output.outputs import picked
+from tasks.output.progress import emit
+from tasks.output.units import plural
+from tasks.pki.state_dir import cluster_state_dir
+from tasks.snapshots.backup.continuous import (
+    ChangeWatcher,
     HistoryReplaced,
-    RestoredOtherwise,
-    TidiedStore,
-    overdue,
-    resume_point,
-    tidy,
+    RestoredExternally,
+    SegmentMergeResult,
+    find_outdated_base_snapshot,
+    find_resume_point,
+    merge_and_verify_segments,
 )
-from tasks.snapshots.library import backup_signing_key, open_library, opened_stores, read_library
-from tasks.snapshots.manifest import Manifest, new_id
-from tasks.snapshots.segments import (
-    PATIENCE,
-    Changes,
+from tasks.snapshots.backup.run import take_snapshot
+from tasks.snapshots.catalog.repository import (
+    ensure_backup_signing_key,
+    open_cluster_stores,
+    open_repository,
+    read_repository,
+)
+from tasks.snapshots.catalog.segments import (
+    BACKLOG_UPLOAD_SECONDS,
+    SegmentContents,
     SegmentWriter,
-    fingerprint,
-    signer_name,
-    upload_waiting,
-    waiting_changes,
-    waiting_folder,
+    fingerprint_record,
+    list_backlog_segments,
+    prepare_segment_backlog_dir,
+    short_signer_id,
+    upload_segment_backlog,
 )
-from tasks.snapshots.signing import ensure_signing_key, public_key_text, trusted_key
-from tasks.snapshots.verify import single_run
+from tasks.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
+from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
+from tasks.snapshots.format.signing import ensure_signing_key, format_public_key, load_trusted_public_keys
+from tasks.snapshots.verify.integrity import hold_local_command_lock
 
 #: Seconds between two segments if the cluster file sets no interval.
-INTERVAL = 10.0
+DEFAULT_SEGMENT_SECONDS = 10.0
 #: Seconds without changes after which an empty segment is stored, as proof that there were none; also the longest
 #: interval, since alerts and the event depend on it.
-QUIET = 60.0
+EMPTY_SEGMENT_SECONDS = 60.0
 #: Seconds after which the run's artifact and metrics are updated.
-SHOWN = 300.0
+REPORT_INTERVAL_SECONDS = 300.0
 #: Maximum number of revisions to catch up with. A watcher that lags can block writers (etcd-io/etcd#22264): beyond this
 #: number, a snapshot puts less load on the cluster.
-MOST_BEHIND = 1_000_000
+MAX_CATCH_UP_REVISIONS = 1_000_000
 #: Seconds without stored changes after which an event is sent.
-LATE = 300.0
+CHANGES_LATE_SECONDS = 300.0
 #: The same while stores are still getting earlier changes, as the alert EtcdChangesNotStored.
-BACKLOG = 900.0
+BACKLOG_LATE_SECONDS = 900.0
 _PAUSE = 2.0  # seconds after an error
 
 
@@ -116,7 +123,7 @@ class ContinuousResult(Result):
     problem: str = ""
     base: str = ""
     lineage: str = ""
-    shown: float = -SHOWN
+    shown: float = -REPORT_INTERVAL_SECONDS
 
     @property
     def exit_code(self) -> int:
@@ -145,11 +152,11 @@ class ContinuousResult(Result):
 
 @cluster_flow(ContinuousBackup)
 def continuous_backup(cluster: str, options: ContinuousBackup) -> ContinuousResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     end = time.monotonic() + 60 * options.minutes
     result = ContinuousResult(spec.name)
     # If an unscheduled run is still active, wait for its end, so that changes are stored without a gap.
-    with single_run(of_cluster(spec), "continuous-backup", 60 * options.minutes):
+    with hold_local_command_lock(cluster_state_dir(spec), "continuous-backup", 60 * options.minutes):
         late, missing = _Late(spec), ""
         while time.monotonic() < end:
             spec = _read_again(cluster, spec)
@@ -158,10 +165,10 @@ def continuous_backup(cluster: str, options: ContinuousBackup) -> ContinuousResu
                     _begin(spec, result, missing)
                     missing = ""
                 _follow(spec, result, late, end)
-            except (Compacted, HistoryReplaced) as error:
+            except (RevisionCompacted, HistoryReplaced) as error:
                 missing = result.problem = error.message
                 late.notice(result, missing)
-                if isinstance(error, RestoredOtherwise):
+                if isinstance(error, RestoredExternally):
                     publish_event(
                         "changes.replaced", spec.name, {"why": missing, "next": spec.command("check-cluster")}
                     )
@@ -204,14 +211,15 @@ class _Late:
         self._spec, self._since, self._told = spec, time.time(), 0.0
 
     def notice(self, result: ContinuousResult, why: str, *, backlog: bool = False) -> None:
-        """Log a failure, and report it if no changes were stored for :data:`LATE` seconds.
+        """Log a failure, and report it if no changes were stored for :data:`CHANGES_LATE_SECONDS` seconds.
 
         Args:
-            backlog: Whether stores only have to get earlier changes first. That is reported after :data:`BACKLOG`.
+            backlog: Whether stores only have to get earlier changes first. That is reported after
+                :data:`BACKLOG_LATE_SECONDS`.
         """
         if not backlog:
             emit("warning", f"{why}; trying again")
-        if time.time() - (result.until or self._since) > (BACKLOG if backlog else LATE):
+        if time.time() - (result.until or self._since) > (BACKLOG_LATE_SECONDS if backlog else CHANGES_LATE_SECONDS):
             self.report(result, why)
 
     def report(self, result: ContinuousResult, why: str) -> None:
@@ -227,37 +235,39 @@ class _Late:
 def _follow(spec: Cluster, result: ContinuousResult, late: _Late, end: float) -> None:
     """Store changes until the run ends, an error occurs, or the cluster file changes, which may name other stores."""
     settings, written = spec.snapshots.continuous, _written(spec)
-    interval = min(settings.interval.total_seconds(), QUIET) if settings.interval else INTERVAL
-    folder = waiting_folder(spec)
+    interval = (
+        min(settings.interval.total_seconds(), EMPTY_SEGMENT_SECONDS) if settings.interval else DEFAULT_SEGMENT_SECONDS
+    )
+    folder = prepare_segment_backlog_dir(spec)
     with ExitStack() as stack:
-        stores = stack.enter_context(opened_stores(spec))
-        key = backup_signing_key(spec, stores)
+        stores = stack.enter_context(open_cluster_stores(spec))
+        key = ensure_backup_signing_key(spec, stores)
         for store in stores.values():  # even while the cluster is down; the writer uploads the rest
             with suppress(StoreError):
-                upload_waiting(store, folder, PATIENCE)
-        members = stack.enter_context(live(spec))
-        locks = encryption_keys(spec.snapshots)
+                upload_segment_backlog(store, folder, BACKLOG_UPLOAD_SECONDS)
+        members = stack.enter_context(connect_to_members(spec))
+        locks = load_encryption_keys(spec.snapshots)
         writer = SegmentWriter(stores, locks, key, folder)
-        waiting = waiting_changes(folder, stores)  # first, to miss none that a restore is just uploading
-        library, cluster_id = read_library(spec, stores, trusted_key(spec)), members.cluster_id
+        waiting = list_backlog_segments(folder, stores)  # first, to miss none that a restore is just uploading
+        library, cluster_id = read_repository(spec, stores, load_trusted_public_keys(spec)), members.cluster_id
         now, base = datetime.now(UTC), result.base
-        point = resume_point(library.catalogs, cluster_id, now, snapshot=base, waiting=waiting, locks=locks)
-        newest = members.call(lambda client: client.newest_revision())
+        point = find_resume_point(library.catalogs, cluster_id, now, snapshot=base, waiting=waiting, locks=locks)
+        newest = members.call_with_failover(lambda client: client.newest_revision())
         result.problem = ""
         why = ""
         if point is None:
             why = "there is no snapshot to continue from"
-        elif newest - point.after > MOST_BEHIND:
+        elif newest - point.after > MAX_CATCH_UP_REVISIONS:
             why = f"{newest - point.after} revisions are missing"
         if point is None or why:
-            library.demand_some()
+            library.check_any_store_readable()
             _begin(spec, result, why)
             return
 
         def is_last(record: bytes) -> bool:
-            return fingerprint(record, key) == point.fingerprint
+            return fingerprint_record(record, key) == point.fingerprint
 
-        def follow(client: Client) -> None:
+        def follow(client: EtcdClient) -> None:
             if client.status().cluster_id != cluster_id:
                 raise HostError(
                     "the cluster was restored in the meantime",
@@ -265,21 +275,21 @@ def _follow(spec: Cluster, result: ContinuousResult, late: _Late, end: float) ->
                     remedy="nothing; the run continues with the restored data",
                 )
             emit("info", f"reading the changes after revision {point.after} from {client.host}")
-            same_key = point.signer in ("", signer_name(public_key_text(key)))
+            same_key = point.signer in ("", short_signer_id(format_public_key(key)))
             known = is_last if point.fingerprint and same_key else None
-            with Follower(client, point.lineage, point.after, point.since, known) as follower:
+            with ChangeWatcher(client, point.lineage, point.after, point.since, known) as follower:
                 while time.monotonic() < end and _written(spec) == written:
                     _store_next(spec, follower, writer, result, late)
-                    follower.wait(0.0 if writer.behind else max(0.0, min(interval, end - time.monotonic())))
+                    follower.wait(0.0 if writer.has_backlog else max(0.0, min(interval, end - time.monotonic())))
                 _store_next(spec, follower, writer, result, late)
 
-        members.call(follow)
+        members.call_with_failover(follow)
 
 
 def _store_next(
-    spec: Cluster, follower: Follower, writer: SegmentWriter, result: ContinuousResult, late: _Late
+    spec: Cluster, follower: ChangeWatcher, writer: SegmentWriter, result: ContinuousResult, late: _Late
 ) -> None:
-    changes = follower.segment(quiet=0.0 if writer.behind else QUIET)
+    changes = follower.next_segment(quiet=0.0 if writer.has_backlog else EMPTY_SEGMENT_SECONDS)
     if changes is None:
         return
     failed = writer.write(changes)
@@ -291,12 +301,16 @@ def _store_next(
         result.until, result.revision, result.base = changes.ended, changes.until, ""
         result.lineage = changes.lineage
     else:
-        late.notice(result, f"no store has all changes: {next(iter(result.behind.values()))}", backlog=writer.behind)
+        late.notice(
+            result, f"no store has all changes: {next(iter(result.behind.values()))}", backlog=writer.has_backlog
+        )
     result.changes += len(changes.records)
     result.segments += 1
-    if time.monotonic() - result.shown >= SHOWN:
+    if time.monotonic() - result.shown >= REPORT_INTERVAL_SECONDS:
         result.shown = time.monotonic()
-        publish(artifact_key("continuous-backup", spec.name), result.as_text(), f"Stored changes of {spec.name}")
+        publish_markdown(
+            artifact_key("continuous-backup", spec.name), result.as_text(), f"Stored changes of {spec.name}"
+        )
         publish_metrics(spec)
 
 
@@ -313,7 +327,7 @@ def _begin(spec: Cluster, result: ContinuousResult, why: str) -> None:
 
 
 @contextmanager
-def _following(spec: Cluster) -> Iterator[list[tuple[Changes, bool]]]:
+def _following(spec: Cluster) -> Iterator[list[tuple[SegmentContents, bool]]]:
     """Store changes while the block runs: the cluster may compact them before a slow store has the snapshot.
 
     They start a new lineage, to which the snapshot belongs by its revision and time.
@@ -321,28 +335,28 @@ def _following(spec: Cluster) -> Iterator[list[tuple[Changes, bool]]]:
     Returns:
         The changes, without their records, and whether a store has them; the others wait on this machine.
     """
-    begun, over, found = threading.Event(), threading.Event(), list[tuple[Changes, bool]]()
+    begun, over, found = threading.Event(), threading.Event(), list[tuple[SegmentContents, bool]]()
 
     def run() -> None:
         try:
-            with opened_stores(spec) as stores, live(spec) as members:
-                key, folder = ensure_signing_key(spec), waiting_folder(spec)
-                writer = SegmentWriter(stores, encryption_keys(spec.snapshots), key, folder)
-                members.call(lambda client: follow(client, writer))
+            with open_cluster_stores(spec) as stores, connect_to_members(spec) as members:
+                key, folder = ensure_signing_key(spec), prepare_segment_backlog_dir(spec)
+                writer = SegmentWriter(stores, load_encryption_keys(spec.snapshots), key, folder)
+                members.call_with_failover(lambda client: follow(client, writer))
         except EtcdFlowsError as error:
             emit("warning", f"{error.message}; no changes are stored until the snapshot is complete")
         finally:
             begun.set()
 
-    def follow(client: Client, writer: SegmentWriter) -> None:
+    def follow(client: EtcdClient, writer: SegmentWriter) -> None:
         found.clear()
-        lineage = f"{client.status().cluster_id}.{new_id(datetime.now(UTC))}"
-        with Follower(client, lineage, client.newest_revision(), time.time()) as follower:
+        lineage = f"{client.status().cluster_id}.{new_snapshot_id(datetime.now(UTC))}"
+        with ChangeWatcher(client, lineage, client.newest_revision(), time.time()) as follower:
             begun.set()
             last = False
-            while not last or follower.behind:
-                last = over.wait(0.0 if follower.behind or writer.behind else INTERVAL)
-                if changes := follower.segment(quiet=0.0 if last or writer.behind else QUIET):
+            while not last or follower.is_behind:
+                last = over.wait(0.0 if follower.is_behind or writer.has_backlog else DEFAULT_SEGMENT_SECONDS)
+                if changes := follower.next_segment(quiet=0.0 if last or writer.has_backlog else EMPTY_SEGMENT_SECONDS):
                     stored = len(writer.write(changes)) < len(spec.snapshots.stores)
                     found.append((replace(changes, records=()), stored))
 
@@ -360,7 +374,7 @@ def _take_snapshot(spec: Cluster, result: ContinuousResult, why: str) -> Manifes
     emit("warning", f"{why}: taking a snapshot")
     with capture_lock(spec, "continuous-backup") as lock:
         reason = f"for continuous-backup: {why}"
-        backup = take_snapshot(spec, current_timeline(spec, lock), "scheduled", reason, lock, for_changes=True)
+        backup = take_snapshot(spec, read_current_timeline(spec, lock), "scheduled", reason, lock, for_changes=True)
     result.snapshots = (*result.snapshots, backup.manifest.id)
     for name, error in backup.failed.items():
         emit("warning", f"{name} lacks snapshot {backup.manifest.id}: {error.message}")
@@ -369,14 +383,14 @@ def _take_snapshot(spec: Cluster, result: ContinuousResult, why: str) -> Manifes
 
 def _tidy(spec: Cluster) -> str:
     """Merge old segments; the next run repeats what fails. Returns why a new snapshot is needed; empty if it is not."""
-    writer, damaged = (encryption_keys(spec.snapshots), ensure_signing_key(spec)), ""
-    with open_library(spec) as library:
+    writer, damaged = (load_encryption_keys(spec.snapshots), ensure_signing_key(spec)), ""
+    with open_repository(spec) as library:
         for catalog in library.catalogs:
             try:
-                store, keys = library.stores[catalog.store], decryption_keys(spec.snapshots)
-                tidied = tidy(store, catalog, datetime.now(UTC), writer, keys)
+                store, keys = library.stores[catalog.store], load_decryption_keys(spec.snapshots)
+                tidied = merge_and_verify_segments(store, catalog, datetime.now(UTC), writer, keys)
             except EtcdFlowsError as error:
-                tidied = TidiedStore(problems=(error.message,))
+                tidied = SegmentMergeResult(problems=(error.message,))
             if tidied.merged:
                 emit("info", f"{catalog.store}: {plural(tidied.merged, 'change file')} merged")
             if tidied.problems:
@@ -393,10 +407,10 @@ def _shorten(spec: Cluster, result: ContinuousResult, damaged: str) -> None:
         damaged: Which stored changes can't be restored; empty if all can.
     """
     try:
-        with open_library(spec) as library:
-            last = overdue(library.catalogs, result.lineage)
+        with open_repository(spec) as library:
+            last = find_outdated_base_snapshot(library.catalogs, result.lineage)
             if damaged or last:
                 _take_snapshot(spec, result, damaged or f"the changes since {last} are large or cover more than a day")
-                prune_stores(spec, library.stores, manual=True)
+                apply_retention(spec, library.stores, manual=True)
     except EtcdFlowsError as error:
         emit("warning", f"could not create a full snapshot, or remove old ones: {error.message}")

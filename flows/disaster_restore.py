@@ -11,43 +11,47 @@ from dataclasses import replace
 from functools import partial
 
 from flows.declarations.backups import DisasterRestore
-from flows.restoring.inputs import draw_up, finished, refuse_needless, safety_snapshot
-from flows.restoring.plan import RestoreDraft, RestoreProgress, again, apply_restore, unknown_loss
-from flows.restoring.report import (
+from flows.reports.restore import (
     RestoreResult,
-    publish_restore,
+    add_member_statuses,
+    publish_restore_failed,
+    publish_restore_interrupted,
     publish_restore_metrics,
-    report_failure,
-    report_interruption,
-    who,
-    with_members,
+    publish_restore_report,
+    restore_event_payload,
 )
-from flows.restoring.source import SnapshotChoice, check_store, scratch_of, store_waiting_changes
-from flows.steps.approval import asking, demand_confirmation
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.members import look_around
-from flows.steps.observe import look
-from flows.steps.prepare import load
-from flows.steps.reporting import publish_event, publish_plan
-from flows.steps.runner import Change, apply_change, cluster_lock
-from flows.steps.snapshots import take_snapshot
+from flows.restoring.inputs import check_restore_allowed, find_completed_restore, prepare_restore
+from flows.restoring.plan import RestoreDraft, RestoreProgress, again, apply_restore, unknown_loss
+from flows.runtime.approval import build_approval_request, check_confirmation
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.runner import Change, apply_change
+from tasks.cluster.data_dir_reader import restore_scratch_dir
+from tasks.cluster.facts import gather_facts
+from tasks.cluster.inspect import inspect_members
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.safety_snapshot import take_safety_snapshot
+from tasks.cluster.state import from_data_dir_args
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.members.situation import data_dir_option
-from tasks.plan import Materials
-from tasks.reporting.progress import emit
-from tasks.restore.estimates import data_loss
-from tasks.restore.hooks import check_secrets
+from tasks.output.events import publish_event
+from tasks.output.progress import emit
+from tasks.plans.model import RunContext
+from tasks.plans.render import publish_plan
+from tasks.restore.estimates import describe_data_loss
+from tasks.restore.fetch_source import SnapshotChoice, check_store_configured, upload_pending_changes
+from tasks.restore.hooks import check_hook_secrets
 from tasks.restore.plan import previous_states
+from tasks.snapshots.backup.run import take_snapshot
 
 
-@cluster_flow(DisasterRestore, on_cancellation=[report_interruption], on_crashed=[report_interruption])
+@cluster_flow(DisasterRestore, on_cancellation=[publish_restore_interrupted], on_crashed=[publish_restore_interrupted])
 def disaster_restore(cluster: str, options: DisasterRestore) -> RestoreResult:
     asks = None
     if not options.plan_only:
-        asks = asking(options.confirm, options.approval_seconds, options.requested_by, options.reason)
-    spec = load(cluster, options)
+        asks = build_approval_request(options.confirm, options.approval_seconds, options.requested_by, options.reason)
+    spec = load_flow_cluster(cluster, options)
     if not options.plan_only and asks is None:
-        demand_confirmation(spec, options.confirm)
+        check_confirmation(spec, options.confirm)
     if unknown := [name for name in options.dead if name not in {host.name for host in spec.hosts}]:
         raise InputError(
             f"--dead {unknown[0]}: the cluster file has no such member",
@@ -56,25 +60,25 @@ def disaster_restore(cluster: str, options: DisasterRestore) -> RestoreResult:
     if "no-hooks" in options.accept:  # clients that earlier runs have stopped are started nevertheless
         spec = replace(spec, restore=replace(spec.restore, before_stop=()))
     else:
-        check_secrets(spec)
+        check_hook_secrets(spec)
     wanted = SnapshotChoice(options.snapshot, options.file, options.store, options.from_data_dir)
-    check_store(spec, wanted)
+    check_store_configured(spec, wanted)
     approved = asks.snapshot if asks else ""  # what was approved, even if there is a newer backup by now
     source = SnapshotChoice(approved, store=options.store) if approved and not options.file else wanted
     emit("phase", "check the hosts")
-    spec, facts, errors = look(spec)
-    found = look_around(spec, facts, errors, dead=options.dead)
-    if not options.again and (done := finished(found, wanted, plan_only=options.plan_only)):
+    spec, facts, errors = gather_facts(spec)
+    found = inspect_members(spec, facts, errors, dead=options.dead)
+    if not options.again and (done := find_completed_restore(found, wanted, plan_only=options.plan_only)):
         return done
-    refuse_needless(found, wanted, options)
-    store_waiting_changes(spec, wanted)
-    with scratch_of(spec) as scratch:
-        shown = draw_up(found, source, options, scratch, named=wanted.named)
+    check_restore_allowed(found, wanted, options)
+    upload_pending_changes(spec, wanted)
+    with restore_scratch_dir(spec) as scratch:
+        shown = prepare_restore(found, source, options, scratch, named=wanted.is_explicit)
         publish_plan(shown.plan)
         if options.plan_only:
-            words = (*options.words("plan_only", "confirm"), "--confirm", spec.name)
+            words = (*options.to_cli_args("plan_only", "confirm"), "--confirm", spec.name)
             return RestoreResult(shown.plan, applied=False, apply=spec.command("disaster-restore", *words))
-        here = spec.only(facts)
+        here = spec.with_only_hosts(facts)
         change = Change(
             here,
             shown,
@@ -87,31 +91,39 @@ def disaster_restore(cluster: str, options: DisasterRestore) -> RestoreResult:
         return apply_change(change) or RestoreResult(shown.plan, applied=False)
 
 
-def _restore(draft: RestoreDraft, materials: Materials, options: DisasterRestore) -> RestoreResult:
+def _restore(draft: RestoreDraft, materials: RunContext, options: DisasterRestore) -> RestoreResult:
     """Store the members' current data, restore, verify, and report."""
     inputs, spec, course = draft.inputs, materials.cluster, RestoreProgress()
     restoration = inputs.restoration
-    safety = safety_snapshot(draft.found, options.accept, "before a restore") if inputs.answers else ""
+    safety = take_safety_snapshot(draft.found, options.accept, "before a restore") if inputs.answers else ""
     materials.stored = bool(safety)
-    publish_event("restore.started", spec.name, who(restoration))
+    publish_event("restore.started", spec.name, restore_event_payload(restoration))
     try:
         apply_restore(draft, materials, course)
     except EtcdFlowsError as error:
-        report_failure(spec.name, restoration, error)
+        publish_restore_failed(spec.name, restoration, error)
         publish_restore_metrics(spec, course, good=False)
         raise
-    publish_event("restore.completed", spec.name, {**who(restoration), "seconds": course.until_writable})
-    lost = "; ".join([*unknown_loss(restoration, inputs.last), data_loss(restoration.source, inputs.last, "was")])
+    publish_event(
+        "restore.completed", spec.name, {**restore_event_payload(restoration), "seconds": course.until_writable}
+    )
+    lost = "; ".join(
+        [*unknown_loss(restoration, inputs.last), describe_data_loss(restoration.source, inputs.last, "was")]
+    )
     found, undo = draft.found, ("--snapshot", safety) if safety else ()
     _, before = previous_states(found, restoration)
-    intact = [host.name for host in found.now.hosts if dict(host.data).get(found.current) and host.name in before]
+    intact = [
+        host.name
+        for host in found.observed.hosts
+        if dict(host.data).get(found.current_timeline_number) and host.name in before
+    ]
     if intact and not undo:
-        undo = data_dir_option(intact[0], before[intact[0]].data_dir)
+        undo = from_data_dir_args(intact[0], before[intact[0]].data_dir)
     accepted = ("--accept", "no-bump") if "no-bump" in options.accept else ()  # as long as etcd has this version
     command = spec.command("disaster-restore", *undo, *accepted, "--plan") if undo else ""
     result = RestoreResult(draft.plan, True, restoration.timeline, course, safety=safety, lost=lost, undo=command)
-    result = with_members(result, spec)
-    publish_restore(result)
+    result = add_member_statuses(result, spec)
+    publish_restore_report(result)
     publish_restore_metrics(spec, course, good=True)
     if spec.snapshots.stores:  # the newest backup may be of the data that was replaced
         emit("phase", "back up the data that is in use now")

@@ -11,59 +11,69 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 from flows.declarations.clusters import EnableMonitoring
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.monitoring import apply_leaving, monitoring_lock, plan_leaving
-from flows.steps.observe import on_all
-from flows.steps.prepare import downloading, known_authority, load
-from flows.steps.reporting import publish_plan, publish_table
-from flows.steps.results import PlannedJson, PlannedResult
+from flows.reports.common import PlannedJson, PlannedResult
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.monitoring import apply_monitoring_removal, lock_monitoring_host, plan_monitoring_removal
 from flows.steps.runner import Change, Draft, apply_change, run_draft
 from tasks.config.cluster import Cluster
-from tasks.errors import Refused, refuse
-from tasks.monitoring.actions import InstallProgram
-from tasks.monitoring.alertmanager import part_path
-from tasks.monitoring.facts import WatchFacts
-from tasks.monitoring.files import read_inputs, watch_of
-from tasks.monitoring.plan import FLOW, plan_watch, refusals
-from tasks.monitoring.programs import program, release_of
-from tasks.monitoring.shared_host import merge_versions
-from tasks.monitoring.tasks import ask_members, fetch_program, look_at_watch, see_targets
-from tasks.monitoring.verification import SILENT, Target, VerifyTargets
-from tasks.pki.client import client_files
-from tasks.plan import Plan
-from tasks.releases.fetch import LocalRelease
-from tasks.reporting import plans, tables
-from tasks.reporting.progress import emit
-from tasks.reporting.tables import Table, narrow, table
-from tasks.snapshots.source import operator_files
+from tasks.errors import Refused, raise_if_errors
+from tasks.monitoring.actions import InstallMonitoringProgram
+from tasks.monitoring.alertmanager import alertmanager_fragment_path
+from tasks.monitoring.facts import MonitoringFacts
+from tasks.monitoring.files import monitoring_host, read_monitoring_inputs
+from tasks.monitoring.plan import MONITORING_FLOW_NAME, monitoring_setup_errors, plan_monitoring_host
+from tasks.monitoring.programs import get_monitoring_program, program_release
+from tasks.monitoring.shared_host import with_newest_program_versions
+from tasks.monitoring.tasks import (
+    fetch_monitoring_release,
+    inspect_monitoring_host,
+    probe_members_from_monitor,
+    read_scrape_targets,
+)
+from tasks.monitoring.verification import HEALTH_NO_RESPONSE, ScrapeTarget, VerifyScrapeTargets
+from tasks.output import tables
+from tasks.output.artifacts import publish_table
+from tasks.output.progress import emit
+from tasks.output.tables import Table, format_narrow_table, make_table
+from tasks.pki.client import client_cert_paths
+from tasks.pki.operator import load_ca_without_key
+from tasks.plans import render
+from tasks.plans.model import Plan
+from tasks.plans.render import publish_plan
+from tasks.releases.fetch import CachedRelease, make_download_logger
+from tasks.snapshots.backup.source_member import get_operator_client_files
+from tasks.ssh.parallel import run_task_on_hosts
 
 
 @cluster_flow(EnableMonitoring)
 def enable_monitoring(cluster: str, options: EnableMonitoring) -> MonitoringResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     if options.remove:
-        return leave(spec, plan_only=options.plan_only)
-    host, inputs = watch_of(spec).host, read_inputs(spec)
-    facts = on_all([host], lambda _: look_at_watch.submit(spec), "checking the monitoring host")
+        return disable_monitoring(spec, plan_only=options.plan_only)
+    host, inputs = monitoring_host(spec).host, read_monitoring_inputs(spec)
+    facts = run_task_on_hosts([host], lambda _: inspect_monitoring_host.submit(spec), "checking the monitoring host")
 
-    def draft(facts: Mapping[str, WatchFacts]) -> MonitoringDraft:
-        found, authority = facts[host.name], known_authority(spec)
-        settled = merge_versions(spec, watch_of(spec), found.parts, found.below)
-        refuse(refusals(spec, found, authority))
-        return MonitoringDraft(plan_watch(spec, found, inputs, authority), settled=settled)
+    def draft(facts: Mapping[str, MonitoringFacts]) -> MonitoringDraft:
+        found, authority = facts[host.name], load_ca_without_key(spec)
+        settled = with_newest_program_versions(spec, monitoring_host(spec), found.parts, found.below)
+        raise_if_errors(monitoring_setup_errors(spec, found, authority))
+        return MonitoringDraft(plan_monitoring_host(spec, found, inputs, authority), settled=settled)
 
     shown = draft(facts)
     publish_plan(shown.plan)
-    if any(isinstance(step.action, VerifyTargets) for step in shown.plan.steps):
-        warn_of_silence(spec, first=part_path(spec.name) not in facts[host.name].parts)
+    if any(isinstance(step.action, VerifyScrapeTargets) for step in shown.plan.steps):
+        check_members_scrapable(spec, first=alertmanager_fragment_path(spec.name) not in facts[host.name].parts)
     if options.plan_only:
         return MonitoringResult(plan=shown.plan, applied=False)
-    lock = monitoring_lock(spec, FLOW)
-    done = apply_change(Change(spec, shown, draft, run_draft, lock, fetch_programs)) or shown
-    files = operator_files(spec)
-    seen = on_all([host], lambda _: see_targets.submit(done.settled, files), "querying Prometheus")[host.name]
+    lock = lock_monitoring_host(spec, MONITORING_FLOW_NAME)
+    done = apply_change(Change(spec, shown, draft, run_draft, lock, fetch_monitoring_releases)) or shown
+    files = get_operator_client_files(spec)
+    seen = run_task_on_hosts([host], lambda _: read_scrape_targets.submit(done.settled, files), "querying Prometheus")[
+        host.name
+    ]
     result = MonitoringResult(done.plan, not done.plan.empty, host.name, seen)
-    publish_table("targets", spec.name, narrow(result.table), "members seen by Prometheus")
+    publish_table("targets", spec.name, format_narrow_table(result.table), "members seen by Prometheus")
     return result
 
 
@@ -74,18 +84,18 @@ class MonitoringDraft(Draft):
     settled: Cluster = field(kw_only=True)
 
 
-def leave(spec: Cluster, *, plan_only: bool) -> MonitoringResult:
+def disable_monitoring(spec: Cluster, *, plan_only: bool) -> MonitoringResult:
     """Remove a cluster from its monitoring host."""
-    watch_of(spec)
-    leaving = plan_leaving(spec, FLOW)
+    monitoring_host(spec)
+    leaving = plan_monitoring_removal(spec, MONITORING_FLOW_NAME)
     publish_plan(leaving.plan)
     if plan_only:
         return MonitoringResult(plan=leaving.plan, applied=False)
-    plan = apply_leaving(spec, leaving, FLOW).plan
+    plan = apply_monitoring_removal(spec, leaving, MONITORING_FLOW_NAME).plan
     return MonitoringResult(plan=plan, applied=not plan.empty)
 
 
-def warn_of_silence(spec: Cluster, *, first: bool) -> None:
+def check_members_scrapable(spec: Cluster, *, first: bool) -> None:
     """Warn about members that do not respond to the monitoring host: the verification at the end would time out.
 
     Args:
@@ -95,10 +105,12 @@ def warn_of_silence(spec: Cluster, *, first: bool) -> None:
         Refused: The cluster is not monitored yet, and no member responds: on-call would be paged for a cluster that is
             not running yet.
     """
-    host, files = watch_of(spec).host, client_files(spec.pki)
+    host, files = monitoring_host(spec).host, client_cert_paths(spec.pki)
     doing = "querying the members from the monitoring host"
-    told = on_all([host], lambda _: ask_members.submit(spec, files), doing)[host.name]
-    silent = {name: health for name, health in told.items() if health is not None and health.startswith(SILENT)}
+    told = run_task_on_hosts([host], lambda _: probe_members_from_monitor.submit(spec, files), doing)[host.name]
+    silent = {
+        name: health for name, health in told.items() if health is not None and health.startswith(HEALTH_NO_RESPONSE)
+    }
     if first and len(silent) == len(spec.hosts):
         raise Refused(
             f"no member of {spec.name} responds to {host.name}, so alerts would fire as soon as monitoring runs",
@@ -113,19 +125,19 @@ def warn_of_silence(spec: Cluster, *, first: bool) -> None:
         )
 
 
-def fetch_programs(spec: Cluster, plan: Plan) -> dict[str, LocalRelease]:
+def fetch_monitoring_releases(spec: Cluster, plan: Plan) -> dict[str, CachedRelease]:
     """Download the releases that the plan installs; by product.
 
     Raises:
         ReleaseError: A release is unavailable, or its checksum does not match; no host was changed.
     """
-    watch, found = watch_of(spec), {}
+    watch, found = monitoring_host(spec), {}
     for step in plan.steps:
-        if isinstance(step.action, InstallProgram):
-            one, arch = program(step.action.name), step.action.arch
-            release = release_of(watch, one)
-            progress = downloading(one.title, release.version, arch)
-            found[one.product.name] = fetch_program(one.product.name, release, arch, progress)
+        if isinstance(step.action, InstallMonitoringProgram):
+            one, arch = get_monitoring_program(step.action.name), step.action.arch
+            release = program_release(watch, one)
+            progress = make_download_logger(one.title, release.version, arch)
+            found[one.product.name] = fetch_monitoring_release(one.product.name, release, arch, progress)
     return found
 
 
@@ -133,7 +145,7 @@ class MonitoringJson(PlannedJson):
     """Output of enable-monitoring."""
 
     host: Annotated[str, "The monitoring host; empty with --plan."]
-    targets: list[Annotated[dict[str, Any], Target]]
+    targets: list[Annotated[dict[str, Any], ScrapeTarget]]
 
 
 @dataclass(frozen=True)
@@ -142,7 +154,7 @@ class MonitoringResult(PlannedResult):
 
     shape = MonitoringJson
     host: str = ""
-    targets: tuple[Target, ...] = ()
+    targets: tuple[ScrapeTarget, ...] = ()
 
     @property
     def exit_code(self) -> int:
@@ -153,12 +165,12 @@ class MonitoringResult(PlannedResult):
     def table(self) -> Table:
         """One row per member."""
         rows = [(one.member, one.url, one.state, one.health or "not checked") for one in self.targets]
-        return table(("member", "metrics", "state", "health"), rows)
+        return make_table(("member", "metrics", "state", "health"), rows)
 
     def as_text(self) -> str:
         """Human-readable text."""
         if not self.host:
             return self.summary("monitoring removed")
         head = "done" if self.applied else f"nothing to do: {self.host} already matches the cluster file"
-        lines = [f"{self.plan.cluster}: {head}", "", tables.as_text(self.table), *plans.notes(self.plan)]
+        lines = [f"{self.plan.cluster}: {head}", "", tables.format_text_table(self.table), *render.notes(self.plan)]
         return "\n".join(lines)

@@ -1,6 +1,6 @@
 """All flows as Prefect flows, created when they are first used: ``from flows.for_prefect import snapshot_backup``.
 
-Prefect's workers load them from here, too (:attr:`flows.options.FlowInfo.entrypoint`).
+Prefect's workers load them from here, too (:attr:`flows.declarations.options.FlowInfo.entrypoint`).
 """
 
 from __future__ import annotations

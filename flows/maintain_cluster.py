@@ -13,44 +13,47 @@ from functools import partial
 from typing import Annotated, TypedDict
 
 from flows.declarations.clusters import MaintainCluster
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.members import advise_now, answering, look_around
-from flows.steps.observe import Errors, look, or_replace
-from flows.steps.preflight import refuse_errors
-from flows.steps.prepare import load
-from flows.steps.reporting import publish_plan
-from flows.steps.results import PlannedJson, PlannedResult
-from flows.steps.runner import Change, Draft, apply_change, cluster_lock
-from flows.steps.snapshots import run_with_history
+from flows.reports.common import PlannedJson, PlannedResult
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.runner import Change, Draft, apply_change
+from flows.steps.snapshots import run_plan_saving_history
+from tasks.cluster.facts import add_lost_host_remedies, gather_facts
+from tasks.cluster.inspect import advise_from_live_state, inspect_members
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.member_status import get_member_statuses
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, refuse
+from tasks.errors import EtcdFlowsError, raise_if_errors
 from tasks.hosts.facts import HostFacts
-from tasks.keys.apply import live
-from tasks.keys.compare import key_text
-from tasks.keys.keyspace import below, prefixes_of
-from tasks.members.space import is_full, plan_defragmentation, plan_space
-from tasks.plan import make_plan
-from tasks.reporting import tables
-from tasks.reporting.human import size
-from tasks.reporting.progress import emit
-from tasks.reporting.tables import table
+from tasks.keys.apply import connect_to_members
+from tasks.keys.compare import format_key
+from tasks.keys.keyspace import iter_key_prefixes, prefix_key_range
+from tasks.members.defragment import has_only_nospace_alarms, plan_defragmentation, plan_nospace_recovery
+from tasks.output import tables
+from tasks.output.progress import emit
+from tasks.output.tables import make_table
+from tasks.output.units import format_size
+from tasks.plans.model import make_plan
+from tasks.plans.render import publish_plan
+from tasks.preflight.run import check_no_host_errors
+from tasks.ssh.parallel import ErrorsByHost
 
 FLOW = MaintainCluster.flow.name
 #: Maximum number of prefixes to list, and number of their parts: /registry/events/ has two.
-LISTED, PARTS = 10, 2
+MAX_LISTED_PREFIXES, PREFIX_DEPTH = 10, 2
 
 
 @cluster_flow(MaintainCluster)
 def maintain_cluster(cluster: str, options: MaintainCluster) -> MaintenanceResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     emit("phase", "check the members")
-    spec, facts, unreachable = look(spec)
-    reachable = spec.only(facts)
+    spec, facts, unreachable = gather_facts(spec)
+    reachable = spec.with_only_hosts(facts)
     only_list = options.largest and not options.every
     draft = partial(draft_maintenance, spec, unreachable=unreachable, every=options.every, only_list=only_list)
 
     def sizes() -> dict[str, int]:
-        return {name: status.db_bytes for name, status in answering(reachable, facts).items()}
+        return {name: status.db_bytes for name, status in get_member_statuses(reachable, facts).items()}
 
     shown = draft(facts)
     publish_plan(shown.plan)
@@ -58,13 +61,13 @@ def maintain_cluster(cluster: str, options: MaintainCluster) -> MaintenanceResul
     before = sizes()
     done = None
     if not options.plan_only:
-        apply = partial(run_with_history, accept=options.accept)
-        unlocked: Errors = {}
+        apply = partial(run_plan_saving_history, accept=options.accept)
+        unlocked: ErrorsByHost = {}
 
         def again(facts: Mapping[str, HostFacts]) -> Draft:
             """Plan again. Members that serve can't be left out: while their database is full, the alarm returns."""
             needed = {step.host for step in shown.plan.steps if step.name == "defragment"}
-            refuse([error for name, error in unlocked.items() if name in needed])
+            raise_if_errors([error for name, error in unlocked.items() if name in needed])
             return draft(facts)
 
         lock = cluster_lock(reachable, FLOW, spec.quorum if full else None, unlocked)
@@ -73,7 +76,7 @@ def maintain_cluster(cluster: str, options: MaintainCluster) -> MaintenanceResul
     largest: tuple[PrefixJson, ...] = ()
     if options.largest or (full and done):
         try:
-            largest = find_largest(reachable)
+            largest = find_largest_prefixes(reachable)
         except EtcdFlowsError as error:  # the other steps need only SSH
             if not done:
                 raise
@@ -87,30 +90,30 @@ def maintain_cluster(cluster: str, options: MaintainCluster) -> MaintenanceResul
 
 
 def draft_maintenance(
-    cluster: Cluster, facts: Mapping[str, HostFacts], unreachable: Errors, *, every: bool, only_list: bool = False
+    cluster: Cluster, facts: Mapping[str, HostFacts], unreachable: ErrorsByHost, *, every: bool, only_list: bool = False
 ) -> Draft:
     """Plan to free up space, unless something else has to be done first. For a full database, a quorum is enough.
 
     Args:
         only_list: Whether it is enough to list the largest prefixes if a host is unreachable.
     """
-    found = look_around(cluster, facts, unreachable)
-    seen = found.seen
-    if not is_full(seen):
-        silent = or_replace(cluster, facts, unreachable)
+    found = inspect_members(cluster, facts, unreachable)
+    seen = found.quorum
+    if not has_only_nospace_alarms(seen):
+        silent = add_lost_host_remedies(cluster, facts, unreachable)
         if seen and silent and only_list:
             notes = [f"no member is defragmented: {error.message}; {error.remedy}" for error in silent.values()]
             return Draft(make_plan(FLOW, cluster.name, (), notes))
-        refuse_errors((), silent)
-    advice = advise_now(found)
-    if seen is None or (advice.action != "none" and not is_full(seen)):
-        raise advice.refusal()
+        check_no_host_errors((), silent)
+    advice = advise_from_live_state(found)
+    if seen is None or (advice.action != "none" and not has_only_nospace_alarms(seen)):
+        raise advice.to_error()
     statuses = {host.name: found.statuses[host.name] for host in cluster.hosts if host.name in seen.healthy}
-    if is_full(seen):
+    if has_only_nospace_alarms(seen):
         quota = min(status.quota_bytes or 0 for status in statuses.values())
         down = [host.name for host in cluster.hosts if host.name not in statuses]
         again = f"{', '.join(down)}: not changed. If the NOSPACE alarm returns after a restart there, run this again"
-        phases = plan_space(cluster, statuses, facts, quota, unchanged=True)
+        phases = plan_nospace_recovery(cluster, statuses, facts, quota, unchanged=True)
         return Draft(make_plan(FLOW, cluster.name, phases, [again] if down else []))
     phases, notes = plan_defragmentation(cluster, facts, seen, statuses, every)
     return Draft(make_plan(FLOW, cluster.name, phases, notes))
@@ -125,20 +128,20 @@ class PrefixJson(TypedDict):
     writes: Annotated[int, "How often the keys were written since they were created."]
 
 
-def find_largest(cluster: Cluster) -> tuple[PrefixJson, ...]:
+def find_largest_prefixes(cluster: Cluster) -> tuple[PrefixJson, ...]:
     """The prefixes with the most data, and those that are written most often; reads all keys."""
     emit("phase", "read all keys")
     found: dict[bytes, PrefixJson] = {}
     counts: dict[bytes, list[int]] = defaultdict(lambda: [0, 0, 0])
-    with live(cluster) as members:
-        for item in members.keyspace().items([below(b"")]):
-            *_, prefix = (item.key, *prefixes_of(item.key, b"", PARTS))
+    with connect_to_members(cluster) as members:
+        for item in members.current_keyspace().items([prefix_key_range(b"")]):
+            *_, prefix = (item.key, *iter_key_prefixes(item.key, b"", PREFIX_DEPTH))
             for index, more in enumerate((1, len(item.key) + len(item.value), item.version)):
                 counts[prefix][index] += more
     for index in (1, 2):
-        for prefix in sorted(counts, key=lambda each: -counts[each][index])[: LISTED // 2]:
+        for prefix in sorted(counts, key=lambda each: -counts[each][index])[: MAX_LISTED_PREFIXES // 2]:
             keys, data, writes = counts[prefix]
-            found[prefix] = {"prefix": key_text(prefix), "keys": keys, "bytes": data, "writes": writes}
+            found[prefix] = {"prefix": format_key(prefix), "keys": keys, "bytes": data, "writes": writes}
     return tuple(sorted(found.values(), key=lambda each: -each["bytes"]))
 
 
@@ -169,10 +172,13 @@ class MaintenanceResult(PlannedResult):
         """Human-readable text."""
         lines = [self.summary()]
         if self.applied:
-            rows = [(one["member"], size(one["bytes_before"]), size(one["bytes_after"])) for one in self.databases]
-            lines += ["", tables.as_text(table(("member", "before", "after"), rows))]
+            rows = [
+                (one["member"], format_size(one["bytes_before"]), format_size(one["bytes_after"]))
+                for one in self.databases
+            ]
+            lines += ["", tables.format_text_table(make_table(("member", "before", "after"), rows))]
         if self.largest:
-            found = [(p["prefix"], p["keys"], size(p["bytes"]), p["writes"]) for p in self.largest]
-            lines += ["", tables.as_text(table(("prefix", "keys", "data", "writes"), found)), ""]
+            found = [(p["prefix"], p["keys"], format_size(p["bytes"]), p["writes"]) for p in self.largest]
+            lines += ["", tables.format_text_table(make_table(("prefix", "keys", "data", "writes"), found)), ""]
             lines.append("etcd keeps the previous values of a key until they are compacted (etcd.auto_compaction).")
         return "\n".join(lines)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from flows.declarations.clusters import PreflightCluster
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.observe import look
-from flows.steps.preflight import preflight
-from flows.steps.prepare import load
-from flows.steps.results import CheckResult
-from tasks.preflight.checks import check_waivers
+from flows.reports.common import CheckResult
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from tasks.cluster.facts import gather_facts
+from tasks.preflight.checks import validate_waiver_names
+from tasks.preflight.run import run_preflight_checks
 
 
 @cluster_flow(PreflightCluster)
 def preflight_cluster(cluster: str, options: PreflightCluster) -> CheckResult:
-    waived = check_waivers(options.waive)
-    spec = load(cluster, options)
-    spec, facts, errors = look(spec)
-    return CheckResult(spec.name, preflight(spec, facts, errors, waived), good="ready")
+    waived = validate_waiver_names(options.waive)
+    spec = load_flow_cluster(cluster, options)
+    spec, facts, errors = gather_facts(spec)
+    return CheckResult(spec.name, run_preflight_checks(spec, facts, errors, waived), good="ready")

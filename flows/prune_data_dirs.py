@@ -8,28 +8,35 @@ from functools import partial
 from typing import Annotated, Any, TypedDict
 
 from flows.declarations.backups import PruneDataDirs
-from flows.restoring.joining import store_data
-from flows.steps.approval import demand_confirmation
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.members import advise_now, look_around
-from flows.steps.metrics import publish_hosts
-from flows.steps.observe import look, on_all, skip
-from flows.steps.preflight import refuse_errors
-from flows.steps.prepare import load
-from flows.steps.reporting import publish_plan
-from flows.steps.results import PlannedJson, PlannedResult
+from flows.reports.common import PlannedJson, PlannedResult
+from flows.restoring.joining import store_data_dirs_as_snapshots
+from flows.runtime.approval import check_confirmation
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change, one_for_all, run_phase
+from tasks.cluster.facts import gather_facts, warn_unreachable_hosts
+from tasks.cluster.inspect import advise_from_live_state, inspect_members
+from tasks.cluster.metrics import publish_host_metrics
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused
-from tasks.etcd.data import RemoveOldDirs
+from tasks.etcd.data_dirs import RemoveOldDataDirs
 from tasks.hosts.facts import HostFacts
-from tasks.members.plan import StoreData
-from tasks.members.situation import Situation
-from tasks.plan import Materials, make_plan
-from tasks.reporting.outputs import From, picked
-from tasks.restore.old_dirs import FLOW, OldDataDir, describe, plan_prune, require_new_backup
-from tasks.restore.tasks import find_old_dirs
-from tasks.snapshots.library import open_library
+from tasks.members.old_data_dirs import (
+    FLOW,
+    OldDataDir,
+    describe_old_data_dir,
+    list_old_data_dirs_task,
+    plan_data_dir_pruning,
+    require_verified_backup,
+)
+from tasks.members.plan import StoreDataDirAsSnapshot
+from tasks.output.outputs import From, picked
+from tasks.plans.model import RunContext, make_plan
+from tasks.plans.render import publish_plan
+from tasks.preflight.run import check_no_host_errors
+from tasks.snapshots.catalog.repository import open_repository
+from tasks.ssh.parallel import run_task_on_hosts
 
 
 class OldDirJson(TypedDict):
@@ -59,10 +66,10 @@ class PruneDirsResult(PlannedResult):
     def as_text(self) -> str:
         """Human-readable text."""
         if self.applied:
-            removed = [step for step in self.plan.steps if isinstance(step.action, RemoveOldDirs)]
+            removed = [step for step in self.plan.steps if isinstance(step.action, RemoveOldDataDirs)]
             return self.summary("\n".join(["done", *(f"  {step.host}: {step.summary}" for step in removed)]))
         lines = ["old data directories:"]
-        lines += [f"  {name}: {describe(one)}" for name, old in self.found.items() for one in old]
+        lines += [f"  {name}: {describe_old_data_dir(one)}" for name, old in self.found.items() for one in old]
         if len(lines) == 1:
             lines = ["there are no old data directories"]
         return "\n".join([*lines, "", self.summary()])
@@ -75,20 +82,20 @@ class PruneDirsResult(PlannedResult):
 
 @cluster_flow(PruneDataDirs)
 def prune_data_dirs(cluster: str, options: PruneDataDirs) -> PruneDirsResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     if not options.plan_only:
-        demand_confirmation(spec, options.confirm)
-    spec, facts, unreachable = look(spec)
-    refuse_errors((), {} if facts else unreachable)
-    skip(unreachable)
+        check_confirmation(spec, options.confirm)
+    spec, facts, unreachable = gather_facts(spec)
+    check_no_host_errors((), {} if facts else unreachable)
+    warn_unreachable_hosts(unreachable)
     draft = partial(_draft, spec, keep=options.keep)
     shown = draft(facts)
     publish_plan(shown.plan)
     if options.plan_only or shown.plan.empty:
         return PruneDirsResult(shown.plan, False, shown.found)
     apply = partial(_apply, accept=options.accept)
-    done = apply_change(Change(spec.only(facts), shown, draft, apply, exact=True)) or shown
-    publish_hosts(spec, [*facts])
+    done = apply_change(Change(spec.with_only_hosts(facts), shown, draft, apply, exact=True)) or shown
+    publish_host_metrics(spec, [*facts])
     return PruneDirsResult(done.plan, True, done.found)
 
 
@@ -97,15 +104,15 @@ class PruneDirsDraft(Draft):
     """A plan, and the old data directories by host."""
 
     found: Mapping[str, tuple[OldDataDir, ...]] = field(kw_only=True)
-    around: Situation = field(kw_only=True)
+    around: ClusterState = field(kw_only=True)
 
 
-def _apply(draft: PruneDirsDraft, materials: Materials, accept: Collection[str]) -> PruneDirsDraft:
+def _apply(draft: PruneDirsDraft, materials: RunContext, accept: Collection[str]) -> PruneDirsDraft:
     """Store the data that is not in any snapshot, then remove the directories."""
     for phase in draft.plan.phases:
-        if any(isinstance(step.action, StoreData) for step in phase.steps):
+        if any(isinstance(step.action, StoreDataDirAsSnapshot) for step in phase.steps):
             with one_for_all(phase, materials):
-                store_data(draft.around, phase, accept)
+                store_data_dirs_as_snapshots(draft.around, phase, accept)
         else:
             run_phase(phase, materials)
     return draft
@@ -113,21 +120,23 @@ def _apply(draft: PruneDirsDraft, materials: Materials, accept: Collection[str])
 
 def _draft(spec: Cluster, facts: Mapping[str, HostFacts], keep: int) -> PruneDirsDraft:
     """Find old data directories, and plan which ones to remove."""
-    around, here = look_around(spec, facts), spec.only(facts)
-    held = [host.name for host in around.now.hosts if host.held]
+    around, here = inspect_members(spec, facts), spec.with_only_hosts(facts)
+    held = [host.name for host in around.observed.hosts if host.held]
     if held:
         message = f"a restore is unfinished on {', '.join(held)}, so its previous data may still be needed"
         raise Refused(message, remedy=spec.command("check-cluster"))
-    found = on_all(
-        here.hosts, lambda host: find_old_dirs.submit(host, facts[host.name]), "looking for old data directories"
+    found = run_task_on_hosts(
+        here.hosts,
+        lambda host: list_old_data_dirs_task.submit(host, facts[host.name]),
+        "looking for old data directories",
     )
     if not any(found.values()):
         return PruneDirsDraft(make_plan(FLOW, spec.name, ()), found=found, around=around)
-    if around.seen is None:
-        raise advise_now(around).refusal()
-    with open_library(spec) as library:
-        library.demand_some()
+    if around.quorum is None:
+        raise advise_from_live_state(around).to_error()
+    with open_repository(spec) as library:
+        library.check_any_store_readable()
         entries = [entry for catalog in library.catalogs for entry in catalog.entries]
-    newest = require_new_backup(entries, around.current)
+    newest = require_verified_backup(entries, around.current_timeline_number)
     notes = [f"snapshot {newest.id} in {newest.store}, verified, has the data in use"]
-    return PruneDirsDraft(plan_prune(here, found, keep, entries, notes), found=found, around=around)
+    return PruneDirsDraft(plan_data_dir_pruning(here, found, keep, entries, notes), found=found, around=around)

@@ -7,19 +7,19 @@ removed (``--plan``), or to remove single snapshots by id.
 from __future__ import annotations
 
 from flows.declarations.backups import PruneSnapshots
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.metrics import publish_metrics
-from flows.steps.prepare import load
-from flows.steps.snapshots import PruneResult, prune_stores
-from tasks.snapshots.library import opened_stores, select_stores
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.snapshots import PruneResult, apply_retention
+from tasks.cluster.metrics import publish_metrics
+from tasks.snapshots.catalog.repository import open_cluster_stores, select_stores
 
 
 @cluster_flow(PruneSnapshots)
 def prune_snapshots(cluster: str, options: PruneSnapshots) -> PruneResult:
-    spec = load(cluster, options)
-    with opened_stores(spec) as stores:
+    spec = load_flow_cluster(cluster, options)
+    with open_cluster_stores(spec) as stores:
         chosen = select_stores(stores, options.store)
-        result = prune_stores(spec, chosen, named=options.remove, plan_only=options.plan_only)
+        result = apply_retention(spec, chosen, named=options.remove, plan_only=options.plan_only)
         if not options.plan_only:
             publish_metrics(spec, stores=stores)
         return result

@@ -13,60 +13,60 @@ from typing import Annotated
 import yaml
 
 from flows.declarations.clusters import RemoveMember
-from flows.steps.approval import demand_confirmation
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.members import advise_now, look_around, run_or_compare
-from flows.steps.observe import look, skip
-from flows.steps.prepare import load
-from flows.steps.reporting import publish_plan
-from flows.steps.results import PlannedJson, PlannedResult
-from flows.steps.runner import Change, Draft, apply_change
+from flows.reports.common import PlannedJson, PlannedResult
+from flows.runtime.approval import check_confirmation
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.runner import Change, Draft, apply_change, run_phase_or_compare_data
+from tasks.cluster.facts import gather_facts, warn_unreachable_hosts
+from tasks.cluster.inspect import advise_from_live_state, inspect_members
 from tasks.config.cluster import Cluster, Host
-from tasks.config.document import Loader
-from tasks.errors import refuse
+from tasks.config.yaml_reader import YamlLoader
+from tasks.errors import raise_if_errors
 from tasks.hosts.facts import HostFacts
-from tasks.members.plan import plan_removal
-from tasks.members.refusals import change_refusals, find_host, other_owner, quorum_refusals
-from tasks.plan import Materials
-from tasks.reporting.progress import emit
+from tasks.members.checks import find_host, foreign_host_reason, membership_change_errors, quorum_loss_errors
+from tasks.members.plan import plan_member_removal
+from tasks.output.progress import emit
+from tasks.plans.model import RunContext
+from tasks.plans.render import publish_plan
 
 
 @cluster_flow(RemoveMember)
 def remove_member(cluster: str, options: RemoveMember) -> RemovalResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     host = find_host(spec, options.member)
     if not options.plan_only:
-        demand_confirmation(spec, options.confirm)
+        check_confirmation(spec, options.confirm)
     emit("phase", "check hosts and members")
-    spec, found, errors = look(spec)
-    skip(errors)
-    owner = other_owner(spec, host, found)
+    spec, found, errors = gather_facts(spec)
+    warn_unreachable_hosts(errors)
+    owner = foreign_host_reason(spec, host, found)
     facts = {name: seen for name, seen in found.items() if not (owner and name == host.name)}
-    reachable = spec.only(facts)
+    reachable = spec.with_only_hosts(facts)
 
     def draft(facts: Mapping[str, HostFacts]) -> Draft:
-        around = look_around(spec, facts, errors)
-        if around.seen is None:
-            raise advise_now(around).refusal(f"{host.name} was not removed; nothing was changed")
-        seen = around.seen
-        refuse((*change_refusals(spec, host, seen), *quorum_refusals(spec, host, seen)))
-        return Draft(plan_removal(spec, host, facts.get(host.name), seen, owner=owner))
+        around = inspect_members(spec, facts, errors)
+        if around.quorum is None:
+            raise advise_from_live_state(around).to_error(f"{host.name} was not removed; nothing was changed")
+        seen = around.quorum
+        raise_if_errors((*membership_change_errors(spec, host, seen), *quorum_loss_errors(spec, host, seen)))
+        return Draft(plan_member_removal(spec, host, facts.get(host.name), seen, owner=owner))
 
     shown = draft(facts)
     publish_plan(shown.plan)
     applied = not options.plan_only and not shown.plan.empty
     if applied:
         apply_change(Change(reachable, shown, draft, _apply))
-    return RemovalResult(shown.plan, applied, host.name, next_step(spec, host))
+    return RemovalResult(shown.plan, applied, host.name, format_removal_next_step(spec, host))
 
 
-def _apply(draft: Draft, materials: Materials) -> Draft:
+def _apply(draft: Draft, materials: RunContext) -> Draft:
     for phase in draft.plan.phases:
-        run_or_compare(phase, materials)
+        run_phase_or_compare_data(phase, materials)
     return draft
 
 
-def next_step(cluster: Cluster, host: Host) -> str:
+def format_removal_next_step(cluster: Cluster, host: Host) -> str:
     """Which lines to delete from the cluster file, and the command to run then."""
     file = cluster.source
     where = f"{file}{_lines(file.read_text(), host.name)}" if file else "the cluster file"
@@ -75,7 +75,7 @@ def next_step(cluster: Cluster, host: Host) -> str:
 
 def _lines(text: str, name: str) -> str:
     """Line numbers of the host in the cluster file, as text; empty if it is not found, for example behind an alias."""
-    root = yaml.compose(text, Loader=Loader)
+    root = yaml.compose(text, Loader=YamlLoader)
     entries = root.value if isinstance(root, yaml.MappingNode) else []
     for node in next((value.value for key, value in entries if key.value == "hosts"), ()):
         if isinstance(node, yaml.MappingNode) and any((k.value, v.value) == ("name", name) for k, v in node.value):

@@ -12,68 +12,70 @@ from datetime import UTC, datetime
 from functools import partial
 
 from flows.declarations.clusters import RenewCertificates
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.members import seen_by_members
-from flows.steps.metrics import publish_hosts
-from flows.steps.monitoring import apply_client, joined, plan_client
-from flows.steps.observe import look
-from flows.steps.preflight import refuse_errors
-from flows.steps.prepare import known_authority, load
-from flows.steps.reporting import publish_plan
-from flows.steps.results import PlannedResult
-from flows.steps.runner import Change, Draft, apply_change, cluster_lock, run_with_client
+from flows.reports.common import PlannedResult
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.monitoring import concatenate_plans, plan_prometheus_cert_renewal, renew_prometheus_certificate
+from flows.steps.runner import Change, Draft, apply_change, run_with_client
+from tasks.cluster.facts import gather_facts
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.member_status import get_cluster_views
+from tasks.cluster.metrics import publish_host_metrics
+from tasks.cluster.quorum import find_quorum
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.facts import HostFacts
-from tasks.members.cluster_state import cluster_state
-from tasks.members.rolling import issue_certificates
-from tasks.pki.certificates import FOR_OTHERS, when
-from tasks.pki.judge import HALF, cert_path, expiries
-from tasks.pki.plan import WritePki, plan_pki
-from tasks.plan import Step, make_plan
-from tasks.reporting.progress import emit
+from tasks.members.rolling import plan_certificate_rollout
+from tasks.output.progress import emit
+from tasks.pki.certificates import EXTERNAL_CLIENT_CERT_NAMES, format_utc_minute
+from tasks.pki.operator import load_ca_without_key
+from tasks.pki.plan import WriteCertificates, plan_certificates
+from tasks.pki.renewal import RENEW_AT_HALF_LIFETIME, host_cert_expiries, host_cert_path
+from tasks.plans.model import Step, make_plan
+from tasks.plans.render import publish_plan
+from tasks.preflight.run import check_no_host_errors
 
 FLOW = RenewCertificates.flow.name
 
 
 @cluster_flow(RenewCertificates)
 def renew_certificates(cluster: str, options: RenewCertificates) -> PlannedResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     emit("phase", "check the certificates")
-    spec, facts, unreachable = look(spec)
+    spec, facts, unreachable = gather_facts(spec)
     seen = [host for host in spec.hosts if host.name in facts]
-    members = tuple(host for host in seen if facts[host.name].file(cert_path(host, "server")).present)
-    reachable, renew_at = replace(spec, hosts=members), 1.0 if options.every else HALF
+    members = tuple(host for host in seen if facts[host.name].file(host_cert_path(host, "server")).present)
+    reachable, renew_at = replace(spec, hosts=members), 1.0 if options.every else RENEW_AT_HALF_LIFETIME
     draft = partial(draft_renewal, reachable, renew_at=renew_at)
     shown = draft(facts)
-    client, unseen = plan_client(spec, FLOW, renew_at)
-    plan = joined(shown.plan, client.plan)
+    client, unseen = plan_prometheus_cert_renewal(spec, FLOW, renew_at)
+    plan = concatenate_plans(shown.plan, client.plan)
     publish_plan(plan)
     if options.plan_only:
         return PlannedResult(plan, applied=False)
     lock = cluster_lock(reachable, FLOW, spec.quorum, unreachable)
     if apply_change(Change(reachable, shown, draft, run_with_client, lock)):
-        publish_hosts(spec, [host.name for host in members])
+        publish_host_metrics(spec, [host.name for host in members])
     try:
-        apply_client(spec, client, FLOW, renew_at)
+        renew_prometheus_certificate(spec, client, FLOW, renew_at)
     except EtcdFlowsError as error:
         error.state = "the reachable members have valid certificates; renewing Prometheus's client certificate failed"
         unseen["monitoring"] = error
-    refuse_errors((), {**unreachable, **unseen})
+    check_no_host_errors((), {**unreachable, **unseen})
     return PlannedResult(plan, applied=not plan.empty)
 
 
 def draft_renewal(cluster: Cluster, facts: Mapping[str, HostFacts], renew_at: float) -> Draft:
-    """Plan the renewal of certificates that are due, see :func:`tasks.pki.judge.judge_leaves`."""
-    cluster = cluster.only(facts)
+    """Plan the renewal of certificates that are due, see :func:`tasks.pki.renewal.decide_host_cert_renewals`."""
+    cluster = cluster.with_only_hosts(facts)
     if not cluster.hosts:
         return Draft(make_plan(FLOW, cluster.name, (), ["no host has certificates yet"]))
     now = datetime.now(UTC)
-    pki = plan_pki(cluster, facts, known_authority(cluster), now=now, renew_at=renew_at)
-    ends = [end for host in cluster.hosts for end in expiries(host, facts[host.name]).values()]
+    pki = plan_certificates(cluster, facts, load_ca_without_key(cluster), now=now, renew_at=renew_at)
+    ends = [end for host in cluster.hosts for end in host_cert_expiries(host, facts[host.name]).values()]
     expired = any(end and end <= now for end in ends)
-    quorum = cluster_state(cluster, seen_by_members(cluster, facts)) is not None
-    phases = issue_certificates(cluster, facts, pki.steps, quorum=quorum, heals=expired)
+    quorum = find_quorum(cluster, get_cluster_views(cluster, facts)) is not None
+    phases = plan_certificate_rollout(cluster, facts, pki.steps, quorum=quorum, heals=expired)
     return Draft(make_plan(FLOW, cluster.name, phases, (*_copies(cluster, facts, pki.steps), *pki.notes)), pki)
 
 
@@ -82,9 +84,12 @@ def _copies(cluster: Cluster, facts: Mapping[str, HostFacts], steps: tuple[Step,
     ends = dict[str, datetime]()
     for step in steps:
         action, host = step.action, cluster.host(step.host)
-        issued = {leaf.name for leaf in action.leaves} if isinstance(action, WritePki) else set()
-        for name, end in expiries(host, facts[host.name]).items():
-            if name in issued & FOR_OTHERS and end:
+        issued = {leaf.name for leaf in action.leaves} if isinstance(action, WriteCertificates) else set()
+        for name, end in host_cert_expiries(host, facts[host.name]).items():
+            if name in issued & EXTERNAL_CLIENT_CERT_NAMES and end:
                 ends[name] = min(end, ends.get(name, end))
     for name, first in ends.items():
-        yield f"copies of {name}.crt on other machines expire from {when(first)} on; replace them before then"
+        yield (
+            f"copies of {name}.crt on other machines expire from {format_utc_minute(first)} on; replace them "
+            "before then"
+        )

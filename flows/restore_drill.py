@@ -13,60 +13,61 @@ from pathlib import Path
 from typing import Annotated, Any, TypedDict
 
 from flows.declarations.backups import RestoreDrill
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.metrics import publish_metrics
-from flows.steps.prepare import load
-from flows.steps.reporting import publish_event, publish_table
-from flows.steps.results import Result
+from flows.reports.common import Result
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from tasks.cluster.metrics import publish_metrics
 from tasks.config.cluster import Cluster
 from tasks.errors import DecryptionError, EtcdFlowsError, InputError
-from tasks.monitoring.own_metrics import run_update
-from tasks.reporting import tables
-from tasks.reporting.human import duration, plural, size
-from tasks.reporting.outputs import From, picked
-from tasks.reporting.plans import TimelineJson
-from tasks.reporting.progress import emit
-from tasks.reporting.tables import Table, narrow, table
-from tasks.snapshots.age_keys import decryption_keys
-from tasks.snapshots.catalog import CatalogEntry
-from tasks.snapshots.drill import DrillOutcome, drill
-from tasks.snapshots.latest import find_state
-from tasks.snapshots.library import Library, existing_signing_key, open_library
-from tasks.snapshots.moments import windows
-from tasks.snapshots.verify import record_verification
+from tasks.monitoring.flow_metrics import run_result_metrics
+from tasks.output import tables
+from tasks.output.artifacts import publish_table
+from tasks.output.events import publish_event
+from tasks.output.outputs import From, picked
+from tasks.output.progress import emit
+from tasks.output.tables import Table, format_narrow_table, make_table
+from tasks.output.units import format_duration, format_size, plural
+from tasks.plans.render import TimelineJson
+from tasks.snapshots.catalog.latest import find_stored_state
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.recovery_target import find_recovery_windows
+from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key, open_repository
+from tasks.snapshots.format.age_keys import load_decryption_keys
+from tasks.snapshots.verify.drill import DrillOutcome, run_local_drill
+from tasks.snapshots.verify.integrity import record_verification
 
 
 @cluster_flow(RestoreDrill)
 def restore_drill(cluster: str, options: RestoreDrill) -> DrillResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     try:
-        with open_library(spec, options.store) as library:
-            library.demand_some()
+        with open_repository(spec, options.store) as library:
+            library.check_any_store_readable()
             result = _drill(spec, library, options.snapshot, Path(options.scratch) if options.scratch else None)
     except EtcdFlowsError as error:
         publish_event("drill.failed", spec.name, {"why": error.message})
-        publish_metrics(spec, run_update("drill", datetime.now(UTC), None))
+        publish_metrics(spec, run_result_metrics("drill", datetime.now(UTC), None))
         raise
-    outcome = run_update("drill", result.at, None if result.drilled.bad else result.drilled.seconds)
+    outcome = run_result_metrics("drill", result.at, None if result.drilled.bad else result.drilled.seconds)
     result = replace(result, metrics_error=publish_metrics(spec, outcome))
-    notes = [] if spec.drill.rto_seconds is None else [f"target: {duration(spec.drill.rto_seconds)}"]
-    publish_table("drills", spec.name, narrow(result.drills()), f"Restore drills of {spec.name}", notes)
+    notes = [] if spec.drill.rto_seconds is None else [f"target: {format_duration(spec.drill.rto_seconds)}"]
+    publish_table("drills", spec.name, format_narrow_table(result.drills()), f"Restore drills of {spec.name}", notes)
     payload = {"snapshot": result.drilled.snapshot, "seconds": round(result.drilled.seconds, 1)}
     publish_event("drill.failed" if result.drilled.bad else "drill.completed", spec.name, payload)
     return result
 
 
-def _drill(spec: Cluster, library: Library, snapshot: str, where: Path | None) -> DrillResult:
+def _drill(spec: Cluster, library: SnapshotRepository, snapshot: str, where: Path | None) -> DrillResult:
     wanted = _random(library) if snapshot == "random" else snapshot
-    entry = find_state(library.catalogs, wanted)
-    what = f"{entry.id}, the state at {entry.moment}," if entry.moment else entry.id
-    emit("phase", f"restore {what} from {entry.store} ({size(entry.manifest.db_bytes)})")
+    entry = find_stored_state(library.catalogs, wanted)
+    what = f"{entry.id}, the state at {entry.recovery_target}," if entry.recovery_target else entry.id
+    emit("phase", f"restore {what} from {entry.store} ({format_size(entry.manifest.db_bytes)})")
     store = library.stores[entry.store]
     try:
-        drilled = drill(
+        drilled = run_local_drill(
             entry,
             store,
-            decryption_keys(spec.snapshots),
+            load_decryption_keys(spec.snapshots),
             spec.release,
             where=where,
             tell=lambda name, seconds: emit("done", name, seconds=seconds),
@@ -81,9 +82,11 @@ def _drill(spec: Cluster, library: Library, snapshot: str, where: Path | None) -
     )
 
 
-def _random(library: Library) -> str:
+def _random(library: SnapshotRepository) -> str:
     """A random point in time that can be restored; the newest snapshot if there is none."""
-    times = [window for catalog in library.catalogs for window in windows(catalog) if window[1] - window[0] > 2]
+    times = [
+        window for catalog in library.catalogs for window in find_recovery_windows(catalog) if window[1] - window[0] > 2
+    ]
     if not times:
         return "latest"
     begin, end = random.choice(times)  # noqa: S311 - nothing depends on it
@@ -92,12 +95,12 @@ def _random(library: Library) -> str:
     return f"at {at:%Y-%m-%d %H:%M:%S}"
 
 
-def _write_down(spec: Cluster, library: Library, entry: CatalogEntry, drilled: DrillOutcome) -> bool:
+def _write_down(spec: Cluster, library: SnapshotRepository, entry: CatalogEntry, drilled: DrillOutcome) -> bool:
     """Store the signed result of the drill, and return whether that was possible. Without the key, only warn."""
-    if entry.moment and drilled.bad and drilled.level != "stored":
+    if entry.recovery_target and drilled.bad and drilled.level != "stored":
         return False  # the snapshot itself may be valid
     try:
-        key = existing_signing_key(spec)
+        key = load_existing_signing_key(spec)
     except InputError as error:
         emit("warning", f"not recorded: {error.message}")
         return False
@@ -108,16 +111,16 @@ def _write_down(spec: Cluster, library: Library, entry: CatalogEntry, drilled: D
     return True
 
 
-Row = tuple[str, ...]
+DrillHistoryRow = tuple[str, ...]
 
 
-def _past(library: Library) -> list[Row]:
+def _past(library: SnapshotRepository) -> list[DrillHistoryRow]:
     """All recorded drills, newest first."""
     found = {
         seen.mark.id: (seen.mark, entry)
         for catalog in library.catalogs
         for entry in catalog.entries
-        for seen in entry.marks
+        for seen in entry.sidecars
         if seen.mark and not seen.ignored and seen.mark.level == "restored"
     }
     newest = sorted(found.values(), key=lambda one: one[0].at, reverse=True)
@@ -128,9 +131,9 @@ def _past(library: Library) -> list[Row]:
     return rows
 
 
-def _row(at: datetime, entry: CatalogEntry, snapshot: str, seconds: float, bad: str) -> Row:
+def _row(at: datetime, entry: CatalogEntry, snapshot: str, seconds: float, bad: str) -> DrillHistoryRow:
     result = f"FAILED: {bad}" if bad else "passed"
-    return f"{at:%Y-%m-%d %H:%M}", snapshot, size(entry.manifest.db_bytes), duration(seconds), result
+    return f"{at:%Y-%m-%d %H:%M}", snapshot, format_size(entry.manifest.db_bytes), format_duration(seconds), result
 
 
 _SHOWN = 10  # earlier drills in the result of a run
@@ -169,7 +172,7 @@ class DrillResult(Result):
     entry: CatalogEntry
     drilled: DrillOutcome
     recorded: bool
-    past: Sequence[Row] = ()
+    past: Sequence[DrillHistoryRow] = ()
     rto: float | None = None
     at: datetime = field(default_factory=lambda: datetime.now(UTC))
     metrics_error: str = ""
@@ -182,28 +185,37 @@ class DrillResult(Result):
     def as_text(self) -> str:
         """Human-readable text."""
         drilled = self.drilled
-        took = table(("phase", "took"), [(name, duration(seconds)) for name, seconds in drilled.phases])
+        took = make_table(("phase", "took"), [(name, format_duration(seconds)) for name, seconds in drilled.phases])
         head = f"{self.cluster}: snapshot {drilled.snapshot} from store {drilled.store} "
         if drilled.bad:
             return f"{head}FAILED VERIFICATION: {drilled.bad}\n  what to do: {drilled.remedy}"
-        lines = [f"{head}was restored successfully in {duration(drilled.seconds)}", "", tables.as_text(took), ""]
+        lines = [
+            f"{head}was restored successfully in {format_duration(drilled.seconds)}",
+            "",
+            tables.format_text_table(took),
+            "",
+        ]
         if drilled.contents:
             keys = f"{plural(drilled.contents.keys or 0, 'key')}, {drilled.read} of them read with their values"
             lines.append(f"  revision {drilled.contents.revision}, hash {drilled.contents.hash}; {keys}")
         if self.rto is not None:
             kept = "within" if drilled.seconds <= self.rto else "LONGER THAN"
-            lines.append(f"  {kept} the {duration(self.rto)} that a restore may take")
+            lines.append(f"  {kept} the {format_duration(self.rto)} that a restore may take")
         if self.metrics_error:
             lines.append(f"  warning: not reported to Prometheus: {self.metrics_error}")
         if self.past:
-            lines += ["", "earlier drills:", tables.as_text(table(_HEADINGS, self.past[:_SHOWN]), indent="  ")]
+            lines += [
+                "",
+                "earlier drills:",
+                tables.format_text_table(make_table(_HEADINGS, self.past[:_SHOWN]), indent="  "),
+            ]
         return "\n".join(lines)
 
     def drills(self) -> Table:
         """The current drill and up to 99 earlier ones, newest first."""
         drilled = self.drilled
         now = _row(self.at, self.entry, drilled.snapshot, drilled.seconds, drilled.bad)
-        return table(_HEADINGS, [now, *self.past[: _LISTED - 1]])
+        return make_table(_HEADINGS, [now, *self.past[: _LISTED - 1]])
 
     def as_json(self) -> dict[str, Any]:
         """For ``--json``; keys are stable."""

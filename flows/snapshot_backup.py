@@ -10,39 +10,41 @@ from datetime import UTC, datetime
 from typing import Annotated, Any, Literal, TypedDict
 
 from flows.declarations.backups import SnapshotBackup
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.metrics import publish_metrics
-from flows.steps.observe import current_timeline
-from flows.steps.prepare import load
-from flows.steps.reporting import artifact_key, publish, publish_event
-from flows.steps.results import Result
-from flows.steps.runner import capture_lock
-from flows.steps.snapshots import capture, open_in_stores, prune_stores, request
+from flows.reports.common import Result
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
+from flows.steps.snapshots import apply_retention, verify_copies
+from tasks.cluster.facts import read_current_timeline
+from tasks.cluster.locking import capture_lock
+from tasks.cluster.metrics import publish_metrics
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, LockHeld
-from tasks.monitoring.own_metrics import run_update
-from tasks.pki.store import of_cluster
-from tasks.reporting import tables
-from tasks.reporting.human import duration, plural, size
-from tasks.reporting.outputs import From, picked
-from tasks.reporting.progress import emit
-from tasks.reporting.tables import Table, bullets, joined, narrow, table
-from tasks.snapshots.backup import Backup
-from tasks.snapshots.catalog import Catalog
-from tasks.snapshots.library import opened_stores
-from tasks.snapshots.manifest import Manifest, to_json
-from tasks.snapshots.marks import Level
-from tasks.snapshots.source import Sources, operator_files
-from tasks.snapshots.stores.base import Store
-from tasks.snapshots.tasks import ask_sources
-from tasks.snapshots.verify import single_run
+from tasks.monitoring.flow_metrics import run_result_metrics
+from tasks.output import tables
+from tasks.output.artifacts import artifact_key, publish_markdown
+from tasks.output.events import publish_event
+from tasks.output.outputs import From, picked
+from tasks.output.progress import emit
+from tasks.output.tables import Table, format_narrow_table, join_markdown, make_table, markdown_bullets
+from tasks.output.units import format_duration, format_size, plural
+from tasks.pki.state_dir import cluster_state_dir
+from tasks.snapshots.backup.run import build_backup_request, capture_to_stores
+from tasks.snapshots.backup.source_member import SnapshotSources, get_operator_client_files
+from tasks.snapshots.backup.take_snapshot import CompletedBackup
+from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.repository import open_cluster_stores
+from tasks.snapshots.catalog.sidecars import VerificationLevel
+from tasks.snapshots.format.manifest import Manifest, manifest_to_json
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.tasks import query_snapshot_sources
+from tasks.snapshots.verify.integrity import hold_local_command_lock
 
 
 @cluster_flow(SnapshotBackup)
 def snapshot_backup(cluster: str, options: SnapshotBackup) -> BackupPlan | BackupResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     try:
-        with opened_stores(spec) as stores:
+        with open_cluster_stores(spec) as stores:
             return _planned(spec, stores, options)
     except LockHeld as error:
         publish_event("snapshot.skipped", spec.name, {"why": error.message})
@@ -51,32 +53,34 @@ def snapshot_backup(cluster: str, options: SnapshotBackup) -> BackupPlan | Backu
         if not options.plan_only:
             failed = sorted(store.name for store in spec.snapshots.stores)
             publish_event("snapshot.failed", spec.name, {"why": error.message, "failed": failed})
-            publish_metrics(spec, run_update("backup", datetime.now(UTC), None))
+            publish_metrics(spec, run_result_metrics("backup", datetime.now(UTC), None))
         raise
 
 
-def _planned(spec: Cluster, stores: Mapping[str, Store], options: SnapshotBackup) -> BackupPlan | BackupResult:
+def _planned(spec: Cluster, stores: Mapping[str, SnapshotStore], options: SnapshotBackup) -> BackupPlan | BackupResult:
     """Plan and take the backup, and publish plan and result. The caller reports errors."""
     began = time.monotonic()
     emit("phase", "check the members")
-    files = operator_files(spec)
-    plan = BackupPlan(spec, ask_sources(spec, files), {name: store.where for name, store in stores.items()})
-    publish(artifact_key("backup-plan", spec.name), plan.as_markdown(), "Plan of snapshot-backup")
+    files = get_operator_client_files(spec)
+    plan = BackupPlan(spec, query_snapshot_sources(spec, files), {name: store.where for name, store in stores.items()})
+    publish_markdown(artifact_key("backup-plan", spec.name), plan.as_markdown(), "Plan of snapshot-backup")
     if options.plan_only:
         return plan
     with ExitStack() as locks:
         # The cluster's lock is released before all stores have the snapshot. If the state directory can't be written,
         # the backup runs without this second lock.
         with suppress(InputError):
-            locks.enter_context(single_run(of_cluster(spec), "snapshot-backup"))
+            locks.enter_context(hold_local_command_lock(cluster_state_dir(spec), "snapshot-backup"))
         lock = locks.enter_context(capture_lock(spec, "snapshot-backup"))
-        order = request(spec, current_timeline(spec, lock), options.kind, options.reason, options.requested_by)
-        backup = capture(order, stores, files, plan.sources, lock)
+        order = build_backup_request(
+            spec, read_current_timeline(spec, lock), options.kind, options.reason, options.requested_by
+        )
+        backup = capture_to_stores(order, stores, files, plan.sources, lock)
         result = _afterwards(plan, stores, backup, began)
-    outcome = run_update("backup", datetime.now(UTC), None if result.exit_code else result.seconds)
+    outcome = run_result_metrics("backup", datetime.now(UTC), None if result.exit_code else result.seconds)
     result = replace(result, metrics_error=publish_metrics(spec, outcome, stores=stores))
     manifest = backup.manifest
-    publish(artifact_key("backup", spec.name), result.as_markdown(), f"Snapshot {manifest.id} of {spec.name}")
+    publish_markdown(artifact_key("backup", spec.name), result.as_markdown(), f"Snapshot {manifest.id} of {spec.name}")
     payload = {
         "snapshot": manifest.id,
         "stores": sorted(backup.manifests),
@@ -90,17 +94,19 @@ def _planned(spec: Cluster, stores: Mapping[str, Store], options: SnapshotBackup
     return result
 
 
-def _afterwards(plan: BackupPlan, stores: Mapping[str, Store], backup: Backup, began: float) -> BackupResult:
+def _afterwards(
+    plan: BackupPlan, stores: Mapping[str, SnapshotStore], backup: CompletedBackup, began: float
+) -> BackupResult:
     """Verify the stored snapshot if the cluster file says so, then remove old ones. Failures do not undo the backup."""
     spec, wrong = plan.cluster, list(backup.emptied)
     holding = {name: stores[name] for name in backup.manifests}
-    level: Level = "stored"
+    level: VerificationLevel = "stored"
     if spec.snapshots.verify == "opened":
         emit("phase", "verify the stored snapshot")
-        failures = open_in_stores(spec, holding, backup.manifest.id)
+        failures = verify_copies(spec, holding, backup.manifest.id)
         wrong += [f"{name}: the snapshot could not be opened: {error}" for name, error in failures.items()]
         level = "stored" if failures else "opened"
-    pruned = prune_stores(spec, holding, manual=backup.manifest.kind != "scheduled")
+    pruned = apply_retention(spec, holding, manual=backup.manifest.kind != "scheduled")
     wrong += [f"{name}: old snapshots were not removed: {error}" for name, error in pruned.failed.items()]
     if why := _replaced(backup.manifest, (review.catalog for review in pruned.reviews)):
         emit("warning", why)
@@ -113,7 +119,9 @@ def _replaced(manifest: Manifest, catalogs: Iterable[Catalog]) -> str:
 
     With the same etcd cluster id, revisions decrease only if data was replaced or an outdated member was read.
     """
-    earlier = (entry for catalog in catalogs for entry in catalog.entries if entry.regular and entry.id < manifest.id)
+    earlier = (
+        entry for catalog in catalogs for entry in catalog.entries if entry.is_regular_backup and entry.id < manifest.id
+    )
     same = (entry for entry in earlier if entry.manifest.etcd_cluster_id == manifest.etcd_cluster_id)
     last = max(same, key=lambda entry: entry.id, default=None)
     if last is None or last.revision <= manifest.revision_max:
@@ -161,7 +169,7 @@ class BackupJson(TypedDict):
     plan: BackupPlanJson
     applied: Literal[True]
     snapshot: Annotated[str, From("backup.manifest.id")]
-    level: Annotated[Level, "How far it was verified."]
+    level: Annotated[VerificationLevel, "How far it was verified."]
     partial: Annotated[bool, "Whether a store has no copy; the exit code is then 1."]
     stores: Annotated[dict[str, Annotated[dict[str, Any], Manifest]], "Manifests by the store's name."]
     failed: Annotated[dict[str, FailureJson], From("backup.failed")]
@@ -182,7 +190,7 @@ class BackupPlan(Result):
 
     shape = PlannedBackupJson
     cluster: Cluster
-    sources: Sources
+    sources: SnapshotSources
     stores: Mapping[str, str]
 
     def _parts(self) -> tuple[str, list[str], list[str]]:
@@ -195,7 +203,8 @@ class BackupPlan(Result):
         rules += [f"{count} {name}" for name, count in counts.items() if count]
         others = ", ".join(choice.name for choice in self.sources.choices[1:])
         head = (
-            f"snapshot-backup {self.cluster.name}: about {size(status.db_bytes)}, revision {status.revision} or later"
+            f"snapshot-backup {self.cluster.name}: about {format_size(status.db_bytes)}, revision "
+            f"{status.revision} or later"
         )
         steps = [
             f"1. read from {best.name} ({best.why}), {_WAYS[self.sources.way]}: {self.sources.why}",
@@ -206,7 +215,7 @@ class BackupPlan(Result):
             f"5. retention: keep {', '.join(rules)}, and at least "
             f"{plural(keep.min_verified, 'verified one')}; remove the rest, unless scheduled backups do that",
         ]
-        return head, steps, [f"{name}: {error.message}" for name, error in self.sources.troubles.items()]
+        return head, steps, [f"{name}: {error.message}" for name, error in self.sources.member_errors.items()]
 
     def as_text(self) -> str:
         """Human-readable text."""
@@ -216,7 +225,7 @@ class BackupPlan(Result):
     def as_markdown(self) -> str:
         """For Prefect's artifact view."""
         head, steps, notes = self._parts()
-        return joined(f"# {head}", "\n".join(steps), bullets(notes))
+        return join_markdown(f"# {head}", "\n".join(steps), markdown_bullets(notes))
 
     def as_json(self) -> dict[str, Any]:
         """For ``--json``; keys are stable."""
@@ -244,10 +253,10 @@ class BackupResult(Result):
 
     shape = BackupJson
     plan: BackupPlan
-    backup: Backup
+    backup: CompletedBackup
     failed_afterwards: tuple[str, ...] = ()
     removed: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    level: Level = "stored"
+    level: VerificationLevel = "stored"
     seconds: float = 0.0
     metrics_error: str = ""
 
@@ -261,14 +270,14 @@ class BackupResult(Result):
         manifest, transferred = self.backup.manifest, self.backup.transferred
         low, high = manifest.revision_min, manifest.revision_max
         revision = str(low) if low == high else f"{low} to {high}"
-        held = duration(transferred.held_seconds)
-        how = f"stored in {duration(self.seconds)}{', but NOT IN ALL STORES' if self.backup.failed else ''}"
+        held = format_duration(transferred.held_seconds)
+        how = f"stored in {format_duration(self.seconds)}{', but NOT IN ALL STORES' if self.backup.failed else ''}"
         lines = [
             f"{manifest.cluster}: snapshot {manifest.id} {how}",
             "",
-            tables.as_text(self.table()),
+            tables.format_text_table(self.table()),
             "",
-            f"  revision {revision}, database {size(manifest.db_bytes)}, etcd {manifest.etcd_version}",
+            f"  revision {revision}, database {format_size(manifest.db_bytes)}, etcd {manifest.etcd_version}",
             f"  read from {manifest.source} ({self.backup.source.why}), which took {held}",
         ]
         lines += [f"  {name}: removed {plural(len(ids), 'old item')}" for name, ids in self.removed.items() if ids]
@@ -284,20 +293,24 @@ class BackupResult(Result):
         head, _, *lines = self.as_text().split("\n\n")
         where = [f"{name}: {place}" for name, place in self.plan.stores.items()]
         said = [line.strip() for part in lines for line in part.splitlines()]
-        return joined(head, narrow(self.table(), "store", "state", "size", "codec", "check"), bullets([*where, *said]))
+        return join_markdown(
+            head,
+            format_narrow_table(self.table(), "store", "state", "size", "codec", "check"),
+            markdown_bullets([*where, *said]),
+        )
 
     def table(self) -> Table:
         """One row per store."""
         rows = [
-            (name, "stored", size(m.object_bytes), _codec(m), m.proof, self.plan.stores[name])
+            (name, "stored", format_size(m.object_bytes), _codec(m), m.proof, self.plan.stores[name])
             for name, m in self.backup.manifests.items()
         ]
         rows += [(name, "FAILED", "-", "-", "-", self.plan.stores[name]) for name in self.backup.failed]
-        return table(("store", "state", "size", "codec", "check", "where"), rows)
+        return make_table(("store", "state", "size", "codec", "check", "where"), rows)
 
     def as_json(self) -> dict[str, Any]:
         """For ``--json``; keys are stable."""
-        stores = {name: to_json(manifest) for name, manifest in self.backup.manifests.items()}
+        stores = {name: manifest_to_json(manifest) for name, manifest in self.backup.manifests.items()}
         return picked(BackupJson, self, applied=True, partial=bool(self.backup.failed), stores=stores)
 
 

@@ -16,40 +16,41 @@ from pathlib import Path
 from typing import Annotated, Any, TypedDict
 
 from flows.declarations.backups import VerifySnapshots
-from flows.steps.cluster_flow import cluster_flow
-from flows.steps.prepare import load
-from flows.steps.reporting import publish_event, publish_table
-from flows.steps.results import Result
+from flows.reports.common import Result
+from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.load import load_flow_cluster
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing
-from tasks.pki.store import of_cluster
-from tasks.reporting import tables
-from tasks.reporting.human import duration, plural, size
-from tasks.reporting.outputs import From, picked
-from tasks.reporting.progress import emit
-from tasks.reporting.tables import Table, narrow, table
-from tasks.snapshots.age_keys import decryption_keys
-from tasks.snapshots.catalog import CatalogEntry
-from tasks.snapshots.find import find
-from tasks.snapshots.library import Library, existing_signing_key, open_library
-from tasks.snapshots.manifest import manifest_key
-from tasks.snapshots.marks import Contents
-from tasks.snapshots.signing import SigningKey
-from tasks.snapshots.stores.base import Store
-from tasks.snapshots.verify import (
+from tasks.output import tables
+from tasks.output.artifacts import publish_table
+from tasks.output.events import publish_event
+from tasks.output.outputs import From, picked
+from tasks.output.progress import emit
+from tasks.output.tables import Table, format_narrow_table, make_table
+from tasks.output.units import format_duration, format_size, plural
+from tasks.pki.state_dir import cluster_state_dir
+from tasks.snapshots.catalog.find import find_snapshot
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key, open_repository
+from tasks.snapshots.catalog.sidecars import VerifiedContents
+from tasks.snapshots.format.age_keys import load_decryption_keys
+from tasks.snapshots.format.manifest import manifest_key
+from tasks.snapshots.format.signing import SigningKey
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.verify.integrity import (
     VerificationQueue,
     VerificationResult,
-    opener_for,
+    hold_local_command_lock,
+    make_snapshot_inspector,
     record_verification,
-    select_unverified,
-    single_run,
-    verify,
+    select_unverified_copies,
+    verify_snapshot_copy,
 )
 
 
 @cluster_flow(VerifySnapshots)
 def verify_snapshots(cluster: str, options: VerifySnapshots) -> VerifyResult:
-    spec = load(cluster, options)
+    spec = load_flow_cluster(cluster, options)
     try:
         result = _verify(spec, options)
     except LockHeld:
@@ -58,7 +59,9 @@ def verify_snapshots(cluster: str, options: VerifySnapshots) -> VerifyResult:
         if not options.plan_only:
             publish_event("verification.failed", spec.name, {"why": error.message})
         raise
-    publish_table("verification", spec.name, narrow(result.table()), f"Verification of snapshots of {spec.name}")
+    publish_table(
+        "verification", spec.name, format_narrow_table(result.table()), f"Verification of snapshots of {spec.name}"
+    )
     if not options.plan_only:
         payload = {
             "opened": [f"{look.entry.id} in {look.entry.store}" for look in result.looks if not look.wrong],
@@ -73,41 +76,46 @@ def verify_snapshots(cluster: str, options: VerifySnapshots) -> VerifyResult:
 
 
 #: Verifies one copy.
-Check = Callable[[CatalogEntry, Store], VerificationResult]
+CopyVerifier = Callable[[CatalogEntry, SnapshotStore], VerificationResult]
 
 
 def _verify(spec: Cluster, options: VerifySnapshots) -> VerifyResult:
     plan_only, until = options.plan_only, time.monotonic() + 60 * options.minutes
-    with single_run(of_cluster(spec), "verify-snapshots"), open_library(spec, options.store) as library:
-        library.demand_some()
-        keys = decryption_keys(spec.snapshots)
+    with (
+        hold_local_command_lock(cluster_state_dir(spec), "verify-snapshots"),
+        open_repository(spec, options.store) as library,
+    ):
+        library.check_any_store_readable()
+        keys = load_decryption_keys(spec.snapshots)
         if options.snapshots:
-            wanted = {find(library.catalogs, one, damaged=True).id for one in options.snapshots}
+            wanted = {find_snapshot(library.catalogs, one, damaged=True).id for one in options.snapshots}
             copies = [entry for catalog in library.catalogs for entry in catalog.entries if entry.id in wanted]
             todo = VerificationQueue(tuple(copies), (), False)
         else:
-            todo = select_unverified(library.catalogs, keys)
-        todo.demand_a_key()
+            todo = select_unverified_copies(library.catalogs, keys)
+        todo.check_key_available()
         if plan_only or not any(catalog.entries for catalog in library.catalogs):
             return VerifyResult(spec.name, todo, (), not plan_only, library.failed)
         # Without the key, results can't be signed, and a forged manifest can't be detected.
-        key, scratch = existing_signing_key(spec), Path(options.scratch) if options.scratch else None
-        check = partial(verify, keys=keys, opener=opener_for(spec.release), where=scratch)
+        key, scratch = load_existing_signing_key(spec), Path(options.scratch) if options.scratch else None
+        check = partial(verify_snapshot_copy, keys=keys, opener=make_snapshot_inspector(spec.release), where=scratch)
         return _open_all(library, todo, check, key, until)
 
 
-def _open_all(library: Library, todo: VerificationQueue, check: Check, key: SigningKey, until: float) -> VerifyResult:
+def _open_all(
+    library: SnapshotRepository, todo: VerificationQueue, check: CopyVerifier, key: SigningKey, until: float
+) -> VerifyResult:
     """Verify the chosen copies one after the other. If a store fails, its remaining copies are skipped."""
     began = time.monotonic()
     failed = dict(library.failed)
-    looks: list[Look] = []
+    looks: list[CopyVerification] = []
     for entry in todo.chosen:
         if entry.store in failed:
             continue
         if time.monotonic() > until:
             emit("warning", "time limit reached: the next run verifies the others")
             break
-        emit("phase", f"open {entry.id} in {entry.store} ({size(entry.manifest.db_bytes)})")
+        emit("phase", f"open {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})")
         try:
             look = _open(library.stores[entry.store], entry, check, key)
         except StoreError as error:
@@ -119,22 +127,22 @@ def _open_all(library: Library, todo: VerificationQueue, check: Check, key: Sign
     return VerifyResult(library.cluster.name, todo, tuple(looks), True, failed, time.monotonic() - began)
 
 
-def _open(store: Store, entry: CatalogEntry, check: Check, key: SigningKey) -> Look:
+def _open(store: SnapshotStore, entry: CatalogEntry, check: CopyVerifier, key: SigningKey) -> CopyVerification:
     """Verify one copy, and store the signed result."""
     try:
         found = check(entry, store)
     except EtcdFlowsError as error:
         if isinstance(error, StoreMissing) and not store.head(manifest_key(entry.id)):
-            return Look(entry, "removed in the meantime")  # by retention, since it was listed
+            return CopyVerification(entry, "removed in the meantime")  # by retention, since it was listed
         if isinstance(error, StoreError) and error.transient:  # otherwise, other copies may be readable
             raise
-        return Look(entry, f"not verified: {error.message}", error=error.message, remedy=error.remedy or "")
+        return CopyVerification(entry, f"not verified: {error.message}", error=error.message, remedy=error.remedy or "")
     record_verification(entry, store, found, key, datetime.now(UTC))
     contents, words = found.contents, f"FAILED: {found.bad}"
     if contents and not found.bad:
         keys = "keys not counted" if contents.keys is None else plural(contents.keys, "key")
         words = f"opened: revision {contents.revision}, {keys}"
-    return Look(entry, words, not found.bad, found.bad, "", found.remedy, contents, found.seconds)
+    return CopyVerification(entry, words, not found.bad, found.bad, "", found.remedy, contents, found.seconds)
 
 
 class CopyJson(TypedDict):
@@ -153,7 +161,7 @@ class VerifiedJson(TypedDict):
     why_failed: Annotated[str, "Empty if it passed.", From("bad")]
     error: Annotated[str, "Why it could not be opened; empty if it could."]
     remedy: str
-    contents: Annotated[dict[str, Any] | None, Contents | None]
+    contents: Annotated[dict[str, Any] | None, VerifiedContents | None]
     seconds: float
 
 
@@ -171,7 +179,7 @@ class VerifyJson(TypedDict):
 
 
 @dataclass(frozen=True)
-class Look:
+class CopyVerification:
     """Result for one copy: passed or failed verification, could not be opened, or was removed in the meantime."""
 
     entry: CatalogEntry
@@ -180,7 +188,7 @@ class Look:
     bad: str = ""
     error: str = ""
     remedy: str = ""
-    contents: Contents | None = None
+    contents: VerifiedContents | None = None
     seconds: float = 0.0
 
     @property
@@ -196,7 +204,7 @@ class VerifyResult(Result):
     shape = VerifyJson
     cluster: str
     due: VerificationQueue
-    looks: tuple[Look, ...] = ()
+    looks: tuple[CopyVerification, ...] = ()
     applied: bool = True
     failed: Mapping[str, EtcdFlowsError] = field(default_factory=dict)
     seconds: float = 0.0
@@ -216,27 +224,27 @@ class VerifyResult(Result):
         shown = [(look.entry, look.words) for look in self.looks]
         if not self.applied:
             shown = [(entry, "to verify") for entry in self.due.chosen]
-        rows = [(entry.id, entry.store, size(entry.manifest.db_bytes), result) for entry, result in shown]
-        return table(("snapshot", "store", "database", "result"), rows)
+        rows = [(entry.id, entry.store, format_size(entry.manifest.db_bytes), result) for entry, result in shown]
+        return make_table(("snapshot", "store", "database", "result"), rows)
 
     def as_text(self) -> str:
         """Human-readable text."""
         shown = self.table()
-        lines = [tables.as_text(shown), ""] if shown.rows else []
+        lines = [tables.format_text_table(shown), ""] if shown.rows else []
         lines += [
             f"{look.entry.id} in {look.entry.store}: {look.words}\n  what to do: {look.remedy}"
             for look in self.looks
             if look.wrong and look.remedy
         ]
         lines += [f"FAILED: {name}: {error}" for name, error in self.failed.items()]
-        if self.due.locked:
-            lines.append(f"note: no available key decrypts {_copies(len(self.due.locked))}")
+        if self.due.undecryptable:
+            lines.append(f"note: no available key decrypts {_copies(len(self.due.undecryptable))}")
         return "\n".join([*lines, self._verdict()])
 
     def as_json(self) -> dict[str, Any]:
         """For ``--json``; keys are stable."""
         failed = {name: error.message for name, error in self.failed.items()}
-        return picked(VerifyJson, self, locked=len(self.due.locked), failed=failed)
+        return picked(VerifyJson, self, locked=len(self.due.undecryptable), failed=failed)
 
     def _verdict(self) -> str:
         if not self.applied:
@@ -247,7 +255,7 @@ class VerifyResult(Result):
         wrong = sum(look.wrong for look in self.looks)
         good = sum(look.ok for look in self.looks)
         left = f"; {_copies(self.left)} left for later runs" if self.left else ""
-        return f"{self.cluster}: {_copies(good)} verified, {wrong} failed, in {duration(self.seconds)}{left}"
+        return f"{self.cluster}: {_copies(good)} verified, {wrong} failed, in {format_duration(self.seconds)}{left}"
 
 
 def _copies(count: int) -> str:

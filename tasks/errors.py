@@ -17,7 +17,7 @@ from collections.abc import Sequence
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 
 
-def clean(text: str) -> str:
+def replace_control_chars(text: str) -> str:
     """Replace control characters in text from elsewhere, so that it can be shown on a terminal."""
     return _CONTROL.sub("\ufffd", text)
 
@@ -41,11 +41,11 @@ class EtcdFlowsError(Exception):
     def __init__(
         self, message: str, *, host: str | None = None, state: str | None = None, remedy: str | None = None
     ) -> None:
-        self.message = clean(message)
+        self.message = replace_control_chars(message)
         super().__init__(self.message)
         self.host = host
-        self.state = clean(state) if state else self.usual_state
-        self.remedy = clean(remedy) if remedy else remedy
+        self.state = replace_control_chars(state) if state else self.usual_state
+        self.remedy = replace_control_chars(remedy) if remedy else remedy
 
     @property
     def summary(self) -> str:
@@ -133,7 +133,7 @@ class PkiError(EtcdFlowsError):
     """A certificate or key is missing, unreadable or expired, or a key does not match its certificate."""
 
 
-class GateFailed(EtcdFlowsError):
+class HealthCheckFailed(EtcdFlowsError):
     """A member or the cluster did not become healthy in time."""
 
 
@@ -205,7 +205,9 @@ class MultipleErrors(EtcdFlowsError):
         return "\n".join([str(self.args[0]), *(f"- {error}" for error in self.errors)]) + of_all
 
 
-def refuse(reasons: Sequence[EtcdFlowsError], message: str = "refused, nothing was changed on any host") -> None:
+def raise_if_errors(
+    reasons: Sequence[EtcdFlowsError], message: str = "refused, nothing was changed on any host"
+) -> None:
     """Raise the only reason to stop, or all of them as :class:`MultipleErrors`; do nothing if there are none."""
     if len(reasons) == 1:
         raise reasons[0]

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-Level = Literal["ok", "waived", "warning", "error"]
+FindingLevel = Literal["ok", "waived", "warning", "error"]
 
 
 @dataclass(frozen=True)
@@ -15,15 +15,15 @@ class Finding:
 
     # ``ok``, ``warning`` (works, but needs attention), ``error`` (does not work, or will soon fail), ``waived`` (an
     # error that the operator accepted).
-    level: Level
+    level: FindingLevel
     check: Annotated[str, "Short stable name."]  # to accept or filter findings: ``clock``, ``certificates``
     text: str  # what was found, with numbers
     host: Annotated[str | None, "Null for the whole cluster, or for this machine."] = None
     remedy: Annotated[str, "What to do; empty if nothing."] = ""
 
 
-def worst(findings: Iterable[Finding]) -> Level:
+def worst_finding_level(findings: Iterable[Finding]) -> FindingLevel:
     """The most severe level among the findings; ``ok`` if there are none."""
     levels = {finding.level for finding in findings}
-    order: tuple[Level, ...] = ("error", "waived", "warning")
+    order: tuple[FindingLevel, ...] = ("error", "waived", "warning")
     return next((level for level in order if level in levels), "ok")

@@ -2,7 +2,7 @@
 
 A task is a function that flows call by ``submit``, usually once per host and on all hosts at the same time. This module
 runs tasks in threads. A flow that Prefect runs has another :class:`Run`, which makes each of them a Prefect task (see
-:mod:`flows.steps.prefect_run`). The retries are the same.
+:mod:`flows.runtime.prefect.run`). The retries are the same.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class ContextPool(ThreadPoolExecutor):
+class ContextThreadPool(ThreadPoolExecutor):
     """A thread pool whose work runs in the context of its caller, so that messages name the same cluster."""
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:

@@ -12,15 +12,16 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from tasks.config.commands import set_cluster
-from tests import etcd_specs
-from tests.commands import check_commands
-from tests.e2e.interruption_report import write_report
+from tasks.config.commands import set_current_cluster
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab, sweep, unusable
 from tests.lab.system import outside
-from tests.starter import FIRST_RUNS
+from tests.support.cli.fork_server import FIRST_RUNS
+from tests.support.cli.printed_commands import check_commands
+from tests.support.config import etcd_specs
+from tests.support.interruptions.report import write_report
+from tests.support.skips import NOT_RUN, not_run
 
 # A loaded machine takes its time, and no test is about that.
 hypothesis.settings.register_profile(
@@ -29,17 +30,11 @@ hypothesis.settings.register_profile(
 hypothesis.settings.register_profile("thorough", hypothesis.settings.get_profile("patient"), max_examples=300)
 hypothesis.settings.load_profile("patient")
 
-NOT_RUN = "NOT RUN: "
 _lab_key = pytest.StashKey[Lab]()
 
 
 def _worker() -> str:
     return os.environ.get("PYTEST_XDIST_WORKER", "main")
-
-
-def not_run(reason: str) -> pytest.MarkDecorator:
-    """Mark a test that this machine can't run: reported loudly at the end, and a failure on CI."""
-    return pytest.mark.skip(reason=NOT_RUN + reason)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -64,7 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
     """Whatever a test calls without a cluster file is about this cluster."""
-    set_cluster(replace(etcd_specs.cluster(), source=None))
+    set_current_cluster(replace(etcd_specs.cluster(), source=None))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -13,7 +13,7 @@ from grafana_foundation_sdk.models import dashboard as models
 
 from docs.dashboards import backup, latency, member, overview
 from docs.dashboards.panels import SOURCE, Panel
-from tasks.monitoring.rules import JOB, selector
+from tasks.monitoring.rules import ETCD_SCRAPE_JOB, promql_selector
 
 PLACE = Path(__file__).resolve().parents[2] / "tasks" / "monitoring" / "dashboards"
 _TAG = "etcd-flows"
@@ -85,10 +85,12 @@ def _rendered(board: Board) -> str:
             .keep_time(True)
         )
         .with_variable(builders.DatasourceVariable("datasource").label("Prometheus").type("prometheus"))
-        .with_variable(_choice("cluster", "Cluster", f'{{job="{JOB}"}}'))
+        .with_variable(_choice("cluster", "Cluster", f'{{job="{ETCD_SCRAPE_JOB}"}}'))
     )
     if board.choose != "none":
-        made = made.with_variable(_choice("member", "Member", selector("$cluster"), several=board.choose == "some"))
+        made = made.with_variable(
+            _choice("member", "Member", promql_selector("$cluster"), several=board.choose == "some")
+        )
     for heading, panels in board.sections:
         made = made.with_row(builders.Row(heading))
         for panel in panels:

@@ -15,7 +15,7 @@ from grafana_foundation_sdk.models import dashboard as models
 from grafana_foundation_sdk.models.heatmap import HeatmapColorMode
 from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
-from tasks.monitoring.rules import OWN_JOB, selector
+from tasks.monitoring.rules import FLOWS_SCRAPE_JOB, promql_selector
 
 Panel: TypeAlias = Builder[models.Panel]
 _Kind = TypeVar("_Kind", timeseries.Panel, stat.Panel, gauge.Panel, heatmap.Panel, table.Panel)
@@ -52,17 +52,17 @@ class Query:
 
 def members(*matchers: str) -> str:
     """Selects all members of the chosen cluster."""
-    return selector(CLUSTER, *matchers)
+    return promql_selector(CLUSTER, *matchers)
 
 
 def chosen(*matchers: str) -> str:
     """Selects the chosen members of the chosen cluster."""
-    return selector(CLUSTER, 'instance=~"$member"', *matchers)
+    return promql_selector(CLUSTER, 'instance=~"$member"', *matchers)
 
 
 def told(name: str, *matchers: str) -> str:
-    """What the flows tell of the chosen cluster; see :mod:`tasks.monitoring.own_metrics`."""
-    return f"etcd_flows_{name}{selector(CLUSTER, *matchers, job=OWN_JOB)}"
+    """What the flows tell of the chosen cluster; see :mod:`tasks.monitoring.flow_metrics`."""
+    return f"etcd_flows_{name}{promql_selector(CLUSTER, *matchers, job=FLOWS_SCRAPE_JOB)}"
 
 
 def rate(counter: str, chooser: str) -> str:

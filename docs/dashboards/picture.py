@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from xml.sax.saxutils import escape
 
-from tasks.monitoring.grafana import dashboards
-from tasks.reporting.human import size
+from tasks.monitoring.grafana import read_grafana_dashboards
+from tasks.output.units import format_size
 
 #: Dashboard and title of the panels, from the left, row by row.
 PANELS = (
@@ -56,7 +56,9 @@ def panel(board: str, title: str, cluster: str, ask: Callable[[str, str], Mappin
     Args:
         ask: Takes a query and the legend of its series.
     """
-    (found,) = (each for each in json.loads(dashboards()[f"{board}.json"])["panels"] if each["title"] == title)
+    (found,) = (
+        each for each in json.loads(read_grafana_dashboards()[f"{board}.json"])["panels"] if each["title"] == title
+    )
     values = {"cluster": cluster, "member": ".+", "__rate_interval": "30s"}
     series: dict[str, Series] = {}
     for target in found["targets"]:
@@ -157,7 +159,7 @@ def _round_up(value: float) -> float:
 def _shown(value: float, unit: str) -> str:
     if unit == "s":
         return f"{1000 * value:g} ms" if value < 1 else f"{value:g} s"
-    return size(value) if unit == "bytes" else f"{value:g}"
+    return format_size(value) if unit == "bytes" else f"{value:g}"
 
 
 def main() -> None:

@@ -1,14 +1,14 @@
 """Declarations of all flows that people start: what each one does, its options, and its schedule.
 
 To add a flow, declare it in a module of this package, and write its function in ``flows/NAME.py`` with
-:func:`flows.steps.cluster_flow.cluster_flow`. The command with its help, the form in Prefect's UI, the deployments and
-the page in ``docs/flows/`` are generated from that.
+:func:`flows.runtime.cluster_flow.cluster_flow`. The command with its help, the form in Prefect's UI, the deployments
+and the page in ``docs/flows/`` are generated from that.
 
 These modules do not use ``from __future__ import annotations``, so that the types of options need no evaluation.
 """
 
 from flows.declarations import backups, clusters
-from flows.options import FlowOptions
+from flows.declarations.options import FlowOptions
 
 #: In the order of their declaration, as in the output of ``etcd-flows --help``.
 FLOWS: tuple[type[FlowOptions], ...] = tuple(

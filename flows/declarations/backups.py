@@ -4,8 +4,8 @@ from pathlib import PurePath
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal
 
-from flows.options import (
-    WHICH,
+from flows.declarations.options import (
+    SNAPSHOT_SELECTOR_HELP,
     FlowInfo,
     FlowOptions,
     accept_option,
@@ -17,7 +17,7 @@ from flows.options import (
     scratch_option,
     store_option,
 )
-from tasks.config.schedule import spread
+from tasks.config.schedule import expand_hashed_cron
 from tasks.errors import InputError
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class SnapshotBackup(FlowOptions):
         needs="members",
         examples=("prod-a", "prod-a --reason 'before the upgrade' --requested-by alice"),
         schedule=lambda cluster: cluster.snapshots.schedule if cluster.snapshots.stores else None,
-        scheduled={"kind": "scheduled"},
+        scheduled_parameters={"kind": "scheduled"},
     )
     kind: Literal["manual", "scheduled"] = option(
         "Whether a person or a schedule asked for it; recorded in the manifest.", "manual", flags=()
@@ -68,9 +68,9 @@ class ContinuousBackup(FlowOptions):
         needs="members",
         examples=("prod-a", "prod-a --minutes 10"),
         schedule=lambda cluster: (
-            spread("H * * * *", cluster.name, "changes") if cluster.snapshots.continuous.interval else None
+            expand_hashed_cron("H * * * *", cluster.name, "changes") if cluster.snapshots.continuous.interval else None
         ),
-        lasting=True,
+        always_running=True,
     )
     minutes: int = option("End after this many minutes.", 60, minimum=1)
 
@@ -137,10 +137,11 @@ class RestoreDrill(FlowOptions):
         needs="members",
         examples=("prod-a", "prod-a --snapshot 20261124T1554 --store offsite --scratch /mnt/big"),
         schedule=lambda cluster: cluster.drill.schedule if _can_read_snapshots(cluster) else None,
-        scheduled={"snapshot": "random"},
+        scheduled_parameters={"snapshot": "random"},
     )
     snapshot: str = option(
-        f"Snapshot to restore: {WHICH}; `random` for a random point in time that the stored changes cover, as "
+        f"Snapshot to restore: {SNAPSHOT_SELECTOR_HELP}; `random` for a random point in time that the stored "
+        "changes cover, as "
         "scheduled drills do.",
         "latest",
         metavar="WHICH",
@@ -168,7 +169,9 @@ class DisasterRestore(FlowOptions):
         ),
     )
     snapshot: str = option(
-        f"Snapshot to restore: {WHICH}. By default the newest data, on members or in stores.", "", metavar="WHICH"
+        f"Snapshot to restore: {SNAPSHOT_SELECTOR_HELP}. By default the newest data, on members or in stores.",
+        "",
+        metavar="WHICH",
     )
     confirm: str = option(
         "Name of the cluster, as confirmation; without it nothing is changed, and a run of a deployment shows its plan "
@@ -182,7 +185,7 @@ class DisasterRestore(FlowOptions):
     dead: tuple[str, ...] = option(
         "Permanently lost host: do not wait for it, and give up its data. Repeatable.", (), metavar="MEMBER"
     )
-    accept: tuple[str, ...] = accept_option(lambda: resolve_name("tasks.restore.restoration:CONSENTS"))
+    accept: tuple[str, ...] = accept_option(lambda: resolve_name("tasks.restore.model:RESTORE_OVERRIDES"))
     again: bool = option("Restore this data even if the cluster already runs on it.", False)
     from_data_dir: str = option(
         "Restore a data directory, or a copy of member/snap/db, instead of a snapshot: HOST:PATH, or a path on the "
@@ -237,7 +240,9 @@ class RestoreKeys(FlowOptions):
             "prod-a --apply 68194c310fe4 --confirm prod-a",
         ),
     )
-    snapshot: str = option(f"Snapshot to compare with: {WHICH}.", "", metavar="WHICH", flags=("--from", "--snapshot"))
+    snapshot: str = option(
+        f"Snapshot to compare with: {SNAPSHOT_SELECTOR_HELP}.", "", metavar="WHICH", flags=("--from", "--snapshot")
+    )
     undo: str = option(
         "Restore what was changed in this revision, or from one revision or time to another: 58205..58211, "
         "2026-11-24T14:30..2026-11-24T14:35. Without selected keys, everything that was changed.",

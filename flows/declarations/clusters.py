@@ -3,8 +3,8 @@
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Literal
 
-from flows.options import (
-    WHICH,
+from flows.declarations.options import (
+    SNAPSHOT_SELECTOR_HELP,
     FlowInfo,
     FlowOptions,
     accept_option,
@@ -16,7 +16,7 @@ from flows.options import (
     store_option,
     waive_option,
 )
-from tasks.config.schedule import spread
+from tasks.config.schedule import expand_hashed_cron
 
 if TYPE_CHECKING:
     from tasks.config.cluster import Cluster
@@ -59,7 +59,8 @@ class BootstrapCluster(FlowOptions):
     plan_only: bool = plan_only_option()
     waive: tuple[str, ...] = waive_option()
     from_snapshot: str = option(
-        f"Start with the data of this snapshot: {WHICH}, or the path of a file from `etcdctl snapshot save` on the "
+        f"Start with the data of this snapshot: {SNAPSHOT_SELECTOR_HELP}, or the path of a file from `etcdctl "
+        "snapshot save` on the "
         "machine where the flow runs.",
         "",
         metavar="WHICH|FILE",
@@ -69,7 +70,7 @@ class BootstrapCluster(FlowOptions):
     clone: bool = option(
         "Create a separate cluster from the snapshot, with its own identity and the snapshot's revision numbers.", False
     )
-    accept: tuple[str, ...] = accept_option(lambda: resolve_name("tasks.restore.restoration:OF_BOOTSTRAP"))
+    accept: tuple[str, ...] = accept_option(lambda: resolve_name("tasks.restore.model:BOOTSTRAP_OVERRIDES"))
 
     def run_name(self, cluster: str) -> str:
         """Name of the run, with the snapshot if there is one."""
@@ -213,7 +214,7 @@ class MaintainCluster(FlowOptions):
         needs="setup",
         examples=("prod-a --plan", "prod-a"),
         schedule=lambda cluster: cluster.maintenance.schedule,
-        in_time=True,
+        skip_if_late=True,
     )
     every: bool = option("Defragment all members, even if that frees little space.", False, flags=("--all",))
     largest: bool = option("Also list the prefixes with the most data and the most writes; this reads all keys.", False)
@@ -227,7 +228,7 @@ def _renewal_schedule(cluster: "Cluster") -> str | None:
     return (
         None
         if (directory / "ca.crt").exists() and not (directory / "ca.key").exists()
-        else spread("H H * * *", cluster.name, "renewal")
+        else expand_hashed_cron("H H * * *", cluster.name, "renewal")
     )
 
 
@@ -285,7 +286,7 @@ class CheckCluster(FlowOptions):
         section="Monitor",
         needs="members",
         examples=("prod-a", "prod-a --json"),
-        schedule=lambda cluster: spread("H * * * *", cluster.name, "check"),
+        schedule=lambda cluster: expand_hashed_cron("H * * * *", cluster.name, "check"),
     )
     deep: bool = option("Compare the data of all members even if the database is larger than 256 MiB.", False)
 
@@ -303,7 +304,7 @@ class EnableMonitoring(FlowOptions):
         section="Monitor",
         needs="setup",
         examples=("prod-a --plan", "prod-a"),
-        fits=lambda cluster: cluster.monitoring is not None and cluster.monitoring.host is not None,
+        applies_to=lambda cluster: cluster.monitoring is not None and cluster.monitoring.host is not None,
     )
     remove: bool = option("Stop monitoring the cluster: remove it from the host.", False)
     plan_only: bool = plan_only_option()

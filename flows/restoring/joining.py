@@ -10,126 +10,138 @@ from functools import partial
 from typing import Annotated
 
 from flows.declarations.clusters import AddMember, ReplaceMember
-from flows.restoring.data_dirs import DataDirs
-from flows.restoring.source import scratch_of
-from flows.steps.approval import demand_confirmation
-from flows.steps.members import (
-    advise_now,
-    answering,
-    differs,
-    look_around,
-    publish_members,
-    refuse_running_elsewhere,
-    run_or_compare,
-)
-from flows.steps.metrics import update_targets
-from flows.steps.observe import look, observe_all, on_all, skip
-from flows.steps.preflight import blocked_peers, preflight, refuse_errors, show, with_waivers
-from flows.steps.prepare import known_authority
-from flows.steps.reporting import publish_plan
-from flows.steps.results import MemberJson, PlannedJson, PlannedResult
-from flows.steps.runner import Change, Draft, apply_change, cluster_lock, one_for_all
+from flows.reports.common import MemberJson, PlannedJson, PlannedResult
+from flows.runtime.approval import check_confirmation
+from flows.steps.runner import Change, Draft, apply_change, one_for_all, run_phase_or_compare_data
+from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.cluster.facts import gather_all_facts, gather_facts, warn_unreachable_hosts
+from tasks.cluster.hashes import has_member_diverged
+from tasks.cluster.inspect import advise_from_live_state, check_not_running_elsewhere, inspect_members
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.member_status import get_member_statuses, publish_member_table
+from tasks.cluster.metrics import update_prometheus_targets
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError, GateFailed, Refused, refuse
+from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused, raise_if_errors
 from tasks.etcd import bootstrap
-from tasks.etcd.install import keep_version, plan_install
-from tasks.etcd.members import MemberStatus, all_as_running
+from tasks.etcd.install import plan_install_etcd, with_installed_version
+from tasks.etcd.members import MemberStatus, cluster_with_running_settings
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
-from tasks.members.bootstrap import Fresh, adopt, timeline_now
-from tasks.members.membership import ChangesMembership
-from tasks.members.plan import StoreData, is_joining, plan_joining, tolerance
-from tasks.members.refusals import change_refusals, find_host, host_refusals, quorum_refusals, unreachable
-from tasks.members.situation import Situation
-from tasks.pki.plan import PkiPlan, issues_peer, plan_pki
-from tasks.plan import Materials, Phase, Step, make_plan
-from tasks.preflight.checks import check_waivers
-from tasks.preflight.network import check_network
+from tasks.members.bootstrap import ClusterIdentity, current_or_adopted_timeline, plan_first_timeline
+from tasks.members.checks import (
+    find_host,
+    host_unreachable_error,
+    joining_host_errors,
+    membership_change_errors,
+    quorum_loss_errors,
+)
+from tasks.members.membership import MembershipChange
+from tasks.members.plan import StoreDataDirAsSnapshot, format_fault_tolerance, is_joining_as_learner, plan_member_join
+from tasks.output import tables
+from tasks.output.outputs import From
+from tasks.output.progress import emit
+from tasks.output.tables import Table, make_table
+from tasks.output.units import plural
+from tasks.pki.operator import load_ca_without_key
+from tasks.pki.plan import PkiPlan, is_issuing_peer_cert, plan_certificates
+from tasks.plans.model import Phase, RunContext, Step, make_plan
+from tasks.plans.render import TimelineJson, publish_plan
+from tasks.preflight.checks import validate_waiver_names
+from tasks.preflight.network import port_and_address_findings
 from tasks.preflight.probe import ProbeQuery
+from tasks.preflight.run import (
+    add_waiver_notes,
+    blocked_peer_errors,
+    check_no_host_errors,
+    log_preflight_findings,
+    run_preflight_checks,
+)
 from tasks.preflight.tasks import probe_host
-from tasks.reporting import tables
-from tasks.reporting.human import plural
-from tasks.reporting.outputs import From
-from tasks.reporting.plans import TimelineJson
-from tasks.reporting.progress import emit
-from tasks.reporting.tables import Table, table
+from tasks.ssh.parallel import run_task_on_hosts
 from tasks.timelines import rules
 
 
-def join(spec: Cluster, options: AddMember | ReplaceMember) -> JoinResult:
+def join_member(spec: Cluster, options: AddMember | ReplaceMember) -> JoinResult:
     """Make a host a voting member with the data of the others, or resume an interrupted run that does."""
     host = find_host(spec, options.member)
-    waived = check_waivers(options.waive) if isinstance(options, AddMember) else ()
+    waived = validate_waiver_names(options.waive) if isinstance(options, AddMember) else ()
     if not options.plan_only:
-        demand_confirmation(spec, options.confirm)
+        check_confirmation(spec, options.confirm)
     emit("phase", "check hosts and members")
-    spec, facts, errors = look(spec)
+    spec, facts, errors = gather_facts(spec)
     if host.name in errors:
-        raise unreachable(host, errors[host.name])
-    skip(errors)
-    spec = keep_version(spec, facts)
-    living = spec.only(facts)  # settings name all members of the cluster file, but only reachable hosts are changed
-    draft = partial(draw_up, spec, host, flow=options.flow.name, errors=errors, fresh=Fresh.choose())
+        raise host_unreachable_error(host, errors[host.name])
+    warn_unreachable_hosts(errors)
+    spec = with_installed_version(spec, facts)
+    living = spec.with_only_hosts(
+        facts
+    )  # settings name all members of the cluster file, but only reachable hosts are changed
+    draft = partial(
+        draft_member_join, spec, host, flow=options.flow.name, errors=errors, fresh=ClusterIdentity.generate()
+    )
     shown = draft(facts)
     findings: tuple[Finding, ...] = ()
     if not shown.plan.empty:
         if isinstance(options, AddMember):
-            findings = preflight(living, facts, {}, waived)
-            show(living, findings)
+            findings = run_preflight_checks(living, facts, {}, waived)
+            log_preflight_findings(living, findings)
         else:
             _refuse_wrong_network(living, host, facts, options.accept)
-    plan = with_waivers(shown.plan, findings)
+    plan = add_waiver_notes(shown.plan, findings)
     publish_plan(plan)
     if options.plan_only or shown.plan.empty:
         return JoinResult(plan, applied=False, member=host.name)
-    refuse_errors(findings, {})
+    check_no_host_errors(findings, {})
     began, accept = time.monotonic(), getattr(options, "accept", ())
     apply = partial(_apply, spec, host, accept=accept)
     took = apply_change(Change(living, shown, draft, apply, lock=cluster_lock(living, plan.flow), exact=True)) or []
-    update_targets(spec)
-    now = observe_all(living)
-    members = tuple(answering(living, now).values())
-    shown_members = publish_members(living, members, now)
+    update_prometheus_targets(spec)
+    now = gather_all_facts(living)
+    members = tuple(get_member_statuses(living, now).values())
+    shown_members = publish_member_table(living, members, now)
     return JoinResult(plan, True, host.name, tuple(took), time.monotonic() - began, members, shown_members)
 
 
 def _refuse_wrong_network(living: Cluster, host: Host, facts: Mapping[str, HostFacts], accept: Collection[str]) -> None:
     """Refuse if the new member could not listen on its addresses or reach the others, before the old one is stopped."""
     mine = facts[host.name]
-    query = replace(ProbeQuery.of(living, host, mine), measure=False)
-    probes = on_all([host], lambda _: probe_host.submit(query), "checking the host's addresses")
-    wrong = [finding for finding in check_network(host, mine, probes[host.name]) if finding.level == "error"]
-    refuse([Refused(found.text, host=host.name, remedy=found.remedy) for found in wrong])
+    query = replace(ProbeQuery.for_host(living, host, mine), measure_fsync=False)
+    probes = run_task_on_hosts([host], lambda _: probe_host.submit(query), "checking the host's addresses")
+    wrong = [
+        finding for finding in port_and_address_findings(host, mine, probes[host.name]) if finding.level == "error"
+    ]
+    raise_if_errors([Refused(found.text, host=host.name, remedy=found.remedy) for found in wrong])
     if "blocked-peers" not in accept:
-        serving = {name for name, status in answering(living, facts).items() if status.leader_id != "0"}
-        refuse(blocked_peers(living.only({host.name, *serving}), facts, host.name))
+        serving = {name for name, status in get_member_statuses(living, facts).items() if status.leader_id != "0"}
+        raise_if_errors(blocked_peer_errors(living.with_only_hosts({host.name, *serving}), facts, host.name))
 
 
 def _apply(
-    spec: Cluster, host: Host, draft: JoinDraft, materials: Materials, accept: Collection[str]
+    spec: Cluster, host: Host, draft: JoinDraft, materials: RunContext, accept: Collection[str]
 ) -> list[tuple[str, float]]:
     """Apply the plan; returns name and seconds of each phase."""
     took = []
     try:
         for phase in draft.plan.phases:
             began = time.monotonic()
-            if any(isinstance(step.action, ChangesMembership) for step in phase.steps):
-                materials.lock.check()
+            if any(isinstance(step.action, MembershipChange) for step in phase.steps):
+                materials.lock.check_held()
                 _demand_quorum(materials.cluster, host)
-            if any(isinstance(step.action, StoreData) for step in phase.steps):
+            if any(isinstance(step.action, StoreDataDirAsSnapshot) for step in phase.steps):
                 with one_for_all(phase, materials):
-                    store_data(draft.found, phase, accept)
+                    store_data_dirs_as_snapshots(draft.found, phase, accept)
             else:
-                run_or_compare(phase, materials)
+                run_phase_or_compare_data(phase, materials)
             took.append((phase.name, time.monotonic() - began))
     except EtcdFlowsError as error:
         error.state = error.state or "the other members are running; the previous data is unchanged"
-        error.command = spec.change_member(draft.plan.flow, host.name)
+        error.command = spec.member_change_command(draft.plan.flow, host.name)
         raise
     return took
 
 
-def store_data(found: Situation, phase: Phase, accept: Collection[str]) -> None:
+def store_data_dirs_as_snapshots(found: ClusterState, phase: Phase, accept: Collection[str]) -> None:
     """Store the data of directories as snapshots, before their members are rebuilt or they are removed.
 
     Raises:
@@ -137,13 +149,13 @@ def store_data(found: Situation, phase: Phase, accept: Collection[str]) -> None:
     """
     cluster = found.cluster
     for step in phase.steps:
-        if not isinstance(step.action, StoreData):
+        if not isinstance(step.action, StoreDataDirAsSnapshot):
             continue
         where = f"{step.host}:{step.action.path}"
         try:
-            with scratch_of(cluster) as scratch:
-                reader = DataDirs(cluster, found.facts, scratch, f"data that is no longer in use, from {where}")
-                stored = reader.store(reader.read(cluster.host(step.host), step.action.path))
+            with restore_scratch_dir(cluster) as scratch:
+                reader = DataDirReader(cluster, found.facts, scratch, f"data that is no longer in use, from {where}")
+                stored = reader.store_as_snapshot(reader.copy_and_inspect(cluster.host(step.host), step.action.path))
             compare = cluster.command("restore-keys", "--from", stored, "--prefix", "")
             emit("info", f"{where} is stored as snapshot {stored}; to see what only it has: {compare}")
         except EtcdFlowsError as error:
@@ -159,11 +171,11 @@ def store_data(found: Situation, phase: Phase, accept: Collection[str]) -> None:
 
 def _demand_quorum(cluster: Cluster, member: Host) -> None:
     """Make sure, right before a change, that the others have a quorum without the member."""
-    others = cluster.only({host.name for host in cluster.hosts} - {member.name})
-    _, facts, _ = look(others)
-    seen = look_around(others, facts).seen
-    if seen is None or len(seen.others(member)) < seen.quorum:
-        raise GateFailed(
+    others = cluster.with_only_hosts({host.name for host in cluster.hosts} - {member.name})
+    _, facts, _ = gather_facts(others)
+    seen = inspect_members(others, facts).quorum
+    if seen is None or len(seen.other_healthy_members(member)) < seen.majority:
+        raise HealthCheckFailed(
             f"the other members have no quorum without {member.name} at this moment, so no member is removed or added",
             state=f"etcd on {member.name} may be stopped",
             remedy="repair the other members (check-cluster), then run this again to resume",
@@ -174,69 +186,78 @@ def _demand_quorum(cluster: Cluster, member: Host) -> None:
 class JoinDraft(Draft):
     """The plan for a joining member."""
 
-    found: Situation = field(kw_only=True)
+    found: ClusterState = field(kw_only=True)
 
 
-def draw_up(
+def draft_member_join(
     spec: Cluster,
     host: Host,
     facts: Mapping[str, HostFacts],
     flow: str,
     errors: Mapping[str, EtcdFlowsError],
-    fresh: Fresh,
+    fresh: ClusterIdentity,
 ) -> JoinDraft:
     """Plan how the host joins the cluster; one that etcd-flows did not create is adopted first, without a restart."""
-    found = look_around(spec, facts, errors)
-    seen, member = found.seen, found.member(host.name)
-    others = {name: one for name, one in found.obstacles.items() if name == host.name}
+    found = inspect_members(spec, facts, errors)
+    seen, member = found.quorum, found.member(host.name)
+    others = {name: one for name, one in found.blocking_errors.items() if name == host.name}
     if seen is None or others or found.unmounted.get(host.name):
-        raise advise_now(replace(found, obstacles=others or found.obstacles)).refusal()
-    refuse_running_elsewhere(found, [host.name])
-    mine, entry, current = facts[host.name], seen.entry(host), found.current
-    if rules.serves(member, current) and not member.unsaved and host.name in seen.healthy and not seen.refuses_writes:
-        living = all_as_running(spec.only(facts), facts)
-        if not differs(living.host(host.name), [living.host(name) for name in seen.others(host)]):
+        raise advise_from_live_state(replace(found, blocking_errors=others or found.blocking_errors)).to_error()
+    check_not_running_elsewhere(found, [host.name])
+    mine, entry, current = facts[host.name], seen.membership_of(host), found.current_timeline_number
+    if (
+        rules.is_serving_timeline(member, current)
+        and not member.unsaved
+        and host.name in seen.healthy
+        and not seen.has_any_corrupt_alarm
+    ):
+        living = cluster_with_running_settings(spec.with_only_hosts(facts), facts)
+        if not has_member_diverged(
+            living.host(host.name), [living.host(name) for name in seen.other_healthy_members(host)]
+        ):
             note = f"{host.name} is a healthy member with the same data as the others: there is nothing to do"
             return JoinDraft(make_plan(flow, spec.name, (), [note]), found=found)
     if flow == "add-member" and entry is not None and not entry.learner:
-        remedy = f"rebuild it: {spec.change_member('replace-member', host.name)}"
+        remedy = f"rebuild it: {spec.member_change_command('replace-member', host.name)}"
         raise Refused(f"{host.name} is already a member, but it is not healthy", host=host.name, remedy=remedy)
-    joining = is_joining(mine, entry, current)
-    refuse([*change_refusals(spec, host, seen), *quorum_refusals(spec, host, seen)])
-    refuse(() if joining else host_refusals(spec, host, mine, seen))
-    living = spec.only(facts)
-    pki = plan_pki(living, facts, known_authority(living), now=datetime.now(UTC))
+    joining = is_joining_as_learner(mine, entry, current)
+    raise_if_errors([*membership_change_errors(spec, host, seen), *quorum_loss_errors(spec, host, seen)])
+    raise_if_errors(() if joining else joining_host_errors(spec, host, mine, seen))
+    living = spec.with_only_hosts(facts)
+    pki = plan_certificates(living, facts, load_ca_without_key(living), now=datetime.now(UTC))
     # For this host, and peer certificates that it would not accept.
-    pki = replace(pki, steps=tuple(step for step in pki.steps if step.host == host.name or issues_peer(step)))
+    pki = replace(pki, steps=tuple(step for step in pki.steps if step.host == host.name or is_issuing_peer_cert(step)))
     prepare = tuple(_prepare(spec, host, mine, pki))
-    timeline = timeline_now(found, fresh)
-    plan = plan_joining(flow, found, host, timeline, fresh.number, prepare, _notes(found, host, joining=joining))
-    adopted, states = adopt(found, timeline, leave=host.name)
-    refuse(bootstrap.refusals(spec.only(states), facts))
+    timeline = current_or_adopted_timeline(found, fresh)
+    plan = plan_member_join(flow, found, host, timeline, fresh.number, prepare, _notes(found, host, joining=joining))
+    adopted, states = plan_first_timeline(found, timeline, leave=host.name)
+    raise_if_errors(bootstrap.bootstrap_errors(spec.with_only_hosts(states), facts))
     return JoinDraft(make_plan(flow, spec.name, [*adopted, *plan.phases], plan.notes), pki, found=found)
 
 
 def _prepare(cluster: Cluster, host: Host, facts: HostFacts, pki: PkiPlan) -> Iterator[Step]:
     """The steps that bootstrap-cluster would run on the host: user, programs, certificates, settings."""
-    account = bootstrap.plan_account(cluster, host, facts)
-    install = plan_install(cluster, host, facts, replaces_data=True)
+    account = bootstrap.plan_system_user(cluster, host, facts)
+    install = plan_install_etcd(cluster, host, facts, replaces_data=True)
     if isinstance(install, Refused):
         raise install
-    yield from (step for step in (account, install, *pki.steps, bootstrap.plan_config(cluster, host, facts)) if step)
+    yield from (
+        step for step in (account, install, *pki.steps, bootstrap.plan_write_config(cluster, host, facts)) if step
+    )
 
 
-def _notes(found: Situation, host: Host, *, joining: bool) -> list[str]:
-    seen, facts = found.seen, found.facts[host.name]
+def _notes(found: ClusterState, host: Host, *, joining: bool) -> list[str]:
+    seen, facts = found.quorum, found.facts[host.name]
     assert seen is not None  # noqa: S101 - see draw_up
-    entry, voters = seen.entry(host), len(seen.voters)
-    notes = [f"the others ({', '.join(seen.others(host))}) keep serving; {host.name} copies their data"]
+    entry, voters = seen.membership_of(host), len(seen.voters)
+    notes = [f"the others ({', '.join(seen.other_healthy_members(host))}) keep serving; {host.name} copies their data"]
     if entry in seen.voters and not joining:
         notes.append(f"until it is promoted, {(voters - 1) // 2 + 1} of {plural(voters - 1, 'member')} must stay up")
     elif entry is None:
-        notes.append(tolerance(voters, voters + 1))
-    if facts.data_dir.log and not joining:
+        notes.append(format_fault_tolerance(voters, voters + 1))
+    if facts.data_dir.has_wal and not joining:
         notes.append(f"its data in {facts.data_dir.path} is kept")
-        if any(step.host.name == host.name for step in rules.sequence(found.now, rules.start)[0]):
+        if any(step.host.name == host.name for step in rules.sequence(found.observed, rules.next_start_step)[0]):
             notes.append("its data is current: if it is intact, bootstrap-cluster starts it, without a replacement")
     return notes
 
@@ -264,6 +285,6 @@ class JoinResult(PlannedResult):
         """Human-readable text."""
         if not self.applied or self.table is None:
             return self.summary()
-        took = table(("phase", "seconds"), [(name, f"{seconds:.1f}") for name, seconds in self.phases])
+        took = make_table(("phase", "seconds"), [(name, f"{seconds:.1f}") for name, seconds in self.phases])
         head = f"{self.plan.cluster}: {self.member} is a full member now, after {self.seconds:.1f} s"
-        return "\n".join([head, "", tables.as_text(self.table), "", tables.as_text(took)])
+        return "\n".join([head, "", tables.format_text_table(self.table), "", tables.format_text_table(took)])

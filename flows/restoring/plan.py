@@ -8,35 +8,41 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
-from flows.restoring.source import Prepared, start_once
-from flows.steps.approval import Approval
-from flows.steps.members import look_around
-from flows.steps.observe import gather, observe_all, observe_reachable, on_all
-from flows.steps.prepare import known_authority
+from flows.runtime.approval import Approval
 from flows.steps.runner import Draft, one_for_all, run_phase
+from tasks.cluster.facts import gather_all_facts, gather_reachable_facts
+from tasks.cluster.inspect import inspect_members
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError, LockLost, Refused, SnapshotError, refuse
+from tasks.errors import EtcdFlowsError, LockLost, Refused, SnapshotError, raise_if_errors
 from tasks.etcd import bootstrap
-from tasks.etcd.actions import PassGate, StartMember, gate_seconds
-from tasks.etcd.data import Hold, WriteState
-from tasks.etcd.foreign import serves_v2
-from tasks.etcd.install import plan_install
+from tasks.etcd.actions import StartMember, WaitUntilReady, readiness_timeout
+from tasks.etcd.data_dirs import StopAndHoldMember, WriteStateFile
+from tasks.etcd.install import plan_install_etcd
 from tasks.etcd.members import MAX_HASHED_BYTES
+from tasks.etcd.unmanaged import has_v2_api_enabled
 from tasks.hosts.facts import HostFacts
-from tasks.members.bootstrap import plan_starts
-from tasks.members.refusals import refuse_full_disk, whose
-from tasks.members.situation import Situation
-from tasks.pki.plan import plan_pki
-from tasks.plan import Materials, Phase, Step
-from tasks.reporting.human import age, size
-from tasks.reporting.progress import emit
-from tasks.restore.estimates import LastKnownState, data_loss
-from tasks.restore.hooks import RunHook, after_verification, pending_text
+from tasks.members.bootstrap import plan_start_stopped_members
+from tasks.members.checks import disk_space_errors, host_ownership_errors
+from tasks.output.progress import emit
+from tasks.output.units import format_age, format_size
+from tasks.pki.operator import load_ca_without_key
+from tasks.pki.plan import plan_certificates
+from tasks.plans.model import Phase, RunContext, Step
+from tasks.restore.estimates import LastKnownState, describe_data_loss
+from tasks.restore.fetch_source import PreparedSnapshot, trial_start
+from tasks.restore.hooks import RunHook, encode_pending_hooks, plan_post_verification_hooks
+from tasks.restore.model import RestoredData
 from tasks.restore.plan import FLOW, plan_restore
-from tasks.restore.restoration import Restoration
-from tasks.restore.tasks import note_hooks, prove_member, run_one_hook
-from tasks.restore.verification import MemberReport, VerifyMember, comparable, require_valid
-from tasks.timelines.hosts import state_of
+from tasks.restore.tasks import query_restored_member_task, record_pending_hooks, run_hook_task
+from tasks.restore.verification import (
+    RestoredMemberStatus,
+    VerifyRestoredMember,
+    can_compare_restored_members,
+    check_restored_cluster,
+)
+from tasks.ssh.parallel import collect_task_results, run_task_on_hosts
+from tasks.timelines.host_timelines import get_state_file
 from tasks.timelines.record import Timeline
 
 
@@ -51,8 +57,8 @@ class RestoreInputs:
     """
 
     cluster: Cluster
-    restoration: Restoration
-    file: Prepared
+    restoration: RestoredData
+    file: PreparedSnapshot
     named: bool
     answers: bool
     notes: tuple[str, ...] = ()
@@ -65,7 +71,7 @@ class RestoreDraft(Draft):
     """The plan of a restore, and its inputs."""
 
     inputs: RestoreInputs = field(kw_only=True)
-    found: Situation = field(kw_only=True)
+    found: ClusterState = field(kw_only=True)
 
     @property
     def question(self) -> str:
@@ -86,30 +92,34 @@ class RestoreDraft(Draft):
         return make_draft(replace(self.inputs, restoration=replace(restoration, timeline=timeline)), self.found)
 
 
-def make_draft(inputs: RestoreInputs, found: Situation) -> RestoreDraft:
+def make_draft(inputs: RestoreInputs, found: ClusterState) -> RestoreDraft:
     """Plan a restore.
 
     Raises:
         Refused: A host belongs to another cluster, does not have enough disk space, or has data of another version.
     """
     restoration, facts = inputs.restoration, found.facts
-    here = found.cluster.only(facts)
-    installs = {host.name: plan_install(here, host, facts[host.name], replaces_data=True) for host in here.hosts}
+    here = found.cluster.with_only_hosts(facts)
+    installs = {host.name: plan_install_etcd(here, host, facts[host.name], replaces_data=True) for host in here.hosts}
     what = "for the snapshot, the restored data and etcd's log"
-    refuse(
+    raise_if_errors(
         [
             *(one for one in installs.values() if isinstance(one, Refused)),
-            *(one for host in here.hosts for one in whose(here, host, facts[host.name])),
-            *(o for h in here.hosts for o in refuse_full_disk(h, facts[h.name], restoration.needed, what)),
+            *(one for host in here.hosts for one in host_ownership_errors(here, host, facts[host.name])),
+            *(
+                o
+                for h in here.hosts
+                for o in disk_space_errors(h, facts[h.name], restoration.required_disk_bytes, what)
+            ),
         ]
     )
-    pki = plan_pki(here, facts, known_authority(here), now=datetime.now(UTC))
+    pki = plan_certificates(here, facts, load_ca_without_key(here), now=datetime.now(UTC))
     issue = {step.host: step for step in pki.steps}
     prepare: list[Step] = []
     for host in here.hosts:
         seen = facts[host.name]
-        steps = (bootstrap.plan_account(here, host, seen), installs[host.name], issue.get(host.name))
-        prepare += [step for step in (*steps, bootstrap.plan_config(here, host, seen)) if isinstance(step, Step)]
+        steps = (bootstrap.plan_system_user(here, host, seen), installs[host.name], issue.get(host.name))
+        prepare += [step for step in (*steps, bootstrap.plan_write_config(here, host, seen)) if isinstance(step, Step)]
     notes = [*unknown_loss(restoration, inputs.last), *_notes(inputs), *_consequences(inputs, here, facts)]
     plan = plan_restore(
         found, restoration, inputs.file.path, named=inputs.named, prepare=prepare, notes=notes, flow=inputs.flow
@@ -119,22 +129,23 @@ def make_draft(inputs: RestoreInputs, found: Situation) -> RestoreDraft:
 
 def _notes(inputs: RestoreInputs) -> list[str]:
     restoration, source = inputs.restoration, inputs.restoration.source
-    taken = datetime.fromtimestamp(source.taken, UTC)
+    taken = datetime.fromtimestamp(source.taken_at, UTC)
     whose = f" of the cluster {source.cluster}" if source.cluster not in ("", restoration.timeline.cluster) else ""
-    data = f"{source.name}{whose} ({size(restoration.bytes)})"
+    data = f"{source.name}{whose} ({format_size(restoration.bytes)})"
     if restoration.timeline.clone:
         return [
             f"{data}, taken {taken:%Y-%m-%d %H:%M:%S} UTC, at revision {restoration.revision}, becomes a separate "
             "cluster; its revisions are not raised, so clients of the original must not use it",
             *inputs.notes,
         ]
-    old = age(max(0.0, time.time() - source.taken))
+    old = format_age(max(0.0, time.time() - source.taken_at))
     dated = "dated" if source.name.startswith("file:") else "as of"
-    loss = data_loss(source, inputs.last)
+    loss = describe_data_loss(source, inputs.last)
     raised = "revisions are NOT raised: clients that cache them, such as Kubernetes, will silently work with wrong data"
-    if restoration.bump:
+    if restoration.revision_bump:
         raised = (
-            f"revisions are raised by {restoration.bump}, and older ones are marked as compacted: open watches are "
+            f"revisions are raised by {restoration.revision_bump}, and older ones are marked as compacted: open "
+            "watches are "
         )
         raised += "restarted by their clients"
     return [
@@ -145,9 +156,9 @@ def _notes(inputs: RestoreInputs) -> list[str]:
     ]
 
 
-def unknown_loss(restoration: Restoration, last: LastKnownState | None) -> list[str]:
+def unknown_loss(restoration: RestoredData, last: LastKnownState | None) -> list[str]:
     """Hosts whose data was not compared; nobody can know what only they have."""
-    names = ", ".join(dict.fromkeys([*restoration.dead, *(last.unread if last else ())]))
+    names = ", ".join(dict.fromkeys([*restoration.lost_hosts, *(last.unread_members if last else ())]))
     said = f"UNKNOWN: {names} could not be compared, and may have writes that no other host has; they are not restored"
     return [f"{said}, but stay on the host"] if names else []
 
@@ -155,9 +166,9 @@ def unknown_loss(restoration: Restoration, last: LastKnownState | None) -> list[
 def _consequences(inputs: RestoreInputs, here: Cluster, facts: Mapping[str, HostFacts]) -> list[str]:
     """Notes on the members after the restore, and what is lost besides the data."""
     restoration, notes = inputs.restoration, list[str]()
-    if v2 := ", ".join(host.name for host in here.hosts if serves_v2(host, facts[host.name])):
+    if v2 := ", ".join(host.name for host in here.hosts if has_v2_api_enabled(host, facts[host.name])):
         notes.append(f"{v2} served the v2 API: its keys are in no snapshot, and will be lost")
-    notes.append(f"members afterwards: {', '.join(restoration.names)}, running etcd {here.release.version}")
+    notes.append(f"members afterwards: {', '.join(restoration.member_names)}, running etcd {here.release.version}")
     return notes
 
 
@@ -195,16 +206,16 @@ class RestoreProgress:
         return None if self.verified_at is None or self.stopped_at is None else self.verified_at - self.stopped_at
 
 
-def apply_restore(draft: RestoreDraft, materials: Materials, course: RestoreProgress) -> None:
+def apply_restore(draft: RestoreDraft, materials: RunContext, course: RestoreProgress) -> None:
     """Apply the plan of a restore. If it fails before its commit, the members run on their previous data again.
 
     Raises:
         GateFailed: A member does not become healthy, or verification fails.
     """
-    held = [host.name for host in draft.found.now.hosts if host.held]
+    held = [host.name for host in draft.found.observed.hosts if host.held]
     try:
         with ThreadPoolExecutor(1) as beside:  # while the hosts get the data
-            trial = beside.submit(start_once, materials.cluster, draft.inputs.file)
+            trial = beside.submit(trial_start, materials.cluster, draft.inputs.file)
             _run(draft.plan.phases, draft.inputs.restoration.timeline, materials, course, trial)
     except LockLost:
         raise
@@ -218,11 +229,11 @@ def apply_restore(draft: RestoreDraft, materials: Materials, course: RestoreProg
             error.state = f"the members stay stopped, since {', '.join(held)} was already held by an earlier restore"
             error.command = materials.cluster.command("check-cluster")
         else:
-            error.state = _back(materials, course, gated=draft.found.seen is not None)
+            error.state = _back(materials, course, gated=draft.found.quorum is not None)
         raise
 
 
-def _finish(draft: RestoreDraft, materials: Materials, course: RestoreProgress, error: EtcdFlowsError) -> None:
+def _finish(draft: RestoreDraft, materials: RunContext, course: RestoreProgress, error: EtcdFlowsError) -> None:
     """Finish a committed restore without the hosts that have stopped responding, if they are a minority.
 
     Raises:
@@ -230,26 +241,28 @@ def _finish(draft: RestoreDraft, materials: Materials, course: RestoreProgress, 
     """
     cluster, restoration = materials.cluster, draft.inputs.restoration
     try:
-        facts, errors = observe_reachable(cluster)
-        if not errors or len(facts) < restoration.quorum:
+        facts, errors = gather_reachable_facts(cluster)
+        if not errors or len(facts) < restoration.majority:
             raise error
         emit("warning", f"continuing without {', '.join(errors)}: {error.message}")
         course.missing, here, phases = tuple(errors), materials.only(facts), draft.plan.phases
         # It may be unknown whether the first host was switched. All are held, so it is safe to switch another one.
         switches = (step for phase in phases for step in phase.steps if step.name == "switch" and step.host in facts)
         run_phase(Phase("switch the other hosts to the restored data", tuple(switches)), here)
-        found = look_around(draft.inputs.cluster, observe_all(here.cluster), errors, dead=restoration.dead)
-        verify = next(phase for phase in phases if isinstance(phase.steps[0].action, VerifyMember))
+        found = inspect_members(
+            draft.inputs.cluster, gather_all_facts(here.cluster), errors, dead=restoration.lost_hosts
+        )
+        verify = next(phase for phase in phases if isinstance(phase.steps[0].action, VerifyRestoredMember))
         rest = phases[phases.index(verify) + 1 :]
         verify = replace(verify, steps=tuple(step for step in verify.steps if step.host in facts))
-        _run((*plan_starts(found).phases, verify, *rest), restoration.timeline, here, course)
+        _run((*plan_start_stopped_members(found).phases, verify, *rest), restoration.timeline, here, course)
     except EtcdFlowsError as failed:
         failed.state = "the restored data may be in use; some members may not have been started"
         failed.command = cluster.command("bootstrap-cluster")
         raise
 
 
-def _back(materials: Materials, course: RestoreProgress, *, gated: bool) -> str:
+def _back(materials: RunContext, course: RestoreProgress, *, gated: bool) -> str:
     """Lift the holds of this run, and start the members and their clients again; returns the state.
 
     Args:
@@ -257,24 +270,24 @@ def _back(materials: Materials, course: RestoreProgress, *, gated: bool) -> str:
     """
     emit("phase", "nothing was replaced: start the members on their previous data")
     try:
-        facts, errors = observe_reachable(materials.cluster)
+        facts, errors = gather_reachable_facts(materials.cluster)
         materials, steps = materials.only(facts), list[Step]()
         cluster = materials.cluster
         for host in cluster.hosts:
-            state = state_of(facts[host.name])
+            state = get_state_file(facts[host.name])
             if state and state.held:
-                free = WriteState(replace(state, held=False), facts[host.name].state)
+                free = WriteStateFile(replace(state, held=False), facts[host.name].state)
                 steps += [Step(host.name, "state", "lift its hold", free)]
                 steps += [Step(host.name, "start", "start etcd", StartMember(restart=False))]
         run_phase(Phase("start the members", tuple(steps)), materials)
         gated = gated and len(facts) > len(errors)
-        gates = tuple(bootstrap.plan_gate(cluster, host) for host in cluster.hosts if steps and gated)
+        gates = tuple(bootstrap.plan_readiness_check(cluster, host) for host in cluster.hosts if steps and gated)
         run_phase(Phase("wait until the member is ready", gates), materials)
     except EtcdFlowsError as error:
         check = cluster.command("check-cluster")
         return f"the members could not all be started on their previous data ({error.message}); run: {check}"
     if course.hooks_run:
-        run_hooks(after_verification(cluster), materials, course)
+        run_hooks(plan_post_verification_hooks(cluster), materials, course)
     failed = f"; clients may still be stopped: {', '.join(course.hooks_failed)} failed" if course.hooks_failed else ""
     but = f", except {', '.join(errors)}, which may still be held" if errors else ""
     return f"the members run on their previous data{but}{failed}"
@@ -283,62 +296,64 @@ def _back(materials: Materials, course: RestoreProgress, *, gated: bool) -> str:
 def _run(
     phases: Iterable[Phase],
     timeline: Timeline,
-    materials: Materials,
+    materials: RunContext,
     course: RestoreProgress,
     trial: Future[SnapshotError | None] | None = None,
 ) -> None:
     for phase in phases:
         actions = [step.action for step in phase.steps]
-        if trial and any(isinstance(action, Hold | WriteState | RunHook) for action in actions):
+        if trial and any(isinstance(action, StopAndHoldMember | WriteStateFile | RunHook) for action in actions):
             error, trial = trial.result(), None
             if error:
                 emit("warning", f"etcd could not be started on the data here before the restore: {error.message}")
         began = time.monotonic()
-        if any(isinstance(action, Hold) for action in actions) and course.stopped_at is None:
+        if any(isinstance(action, StopAndHoldMember) for action in actions) and course.stopped_at is None:
             course.stopped_at = began
-        elif {WriteState, StartMember} <= {type(action) for action in actions}:
+        elif {WriteStateFile, StartMember} <= {type(action) for action in actions}:
             course.committed = True
         if any(isinstance(action, RunHook) for action in actions):
             run_hooks(phase, materials, course)
-        elif wanted := next((action for action in actions if isinstance(action, VerifyMember)), None):
+        elif wanted := next((action for action in actions if isinstance(action, VerifyRestoredMember)), None):
             verify_members(phase, timeline, wanted, materials)
             course.verified_at = time.monotonic()
         else:
             run_phase(phase, materials)
         ended = time.monotonic()
-        if any(isinstance(action, PassGate) for action in actions) and course.writable_at is None:
+        if any(isinstance(action, WaitUntilReady) for action in actions) and course.writable_at is None:
             course.writable_at = ended
         course.phases.append((phase.name, ended - began))
 
 
-def verify_members(phase: Phase, timeline: Timeline, wanted: VerifyMember, materials: Materials) -> None:
+def verify_members(phase: Phase, timeline: Timeline, wanted: VerifyRestoredMember, materials: RunContext) -> None:
     """Read and write through each member, and compare their data.
 
     Raises:
         GateFailed: The members are not one cluster with the restored data.
     """
-    hosts = materials.cluster.only(phase.hosts).hosts
-    seconds, revision = gate_seconds(materials.cluster), wanted.base_revision
+    hosts = materials.cluster.with_only_hosts(phase.hosts).hosts
+    seconds, revision = readiness_timeout(materials.cluster), wanted.base_revision
 
-    def ask(hosts: Sequence[Host], revision: int) -> Collection[MemberReport]:
-        return on_all(hosts, lambda h: prove_member.submit(h, seconds, revision), "verifying the members").values()
+    def ask(hosts: Sequence[Host], revision: int) -> Collection[RestoredMemberStatus]:
+        return run_task_on_hosts(
+            hosts, lambda h: query_restored_member_task.submit(h, seconds, revision), "verifying the members"
+        ).values()
 
     with one_for_all(phase, materials):
         proofs = tuple(ask(hosts, revision))
         # With a large database one after the other, so that the others keep serving clients.
         apart = max(proof.status.db_bytes for proof in proofs) > MAX_HASHED_BYTES
         for _ in range(3):
-            if comparable(proofs):
+            if can_compare_restored_members(proofs):
                 break
             # Clients have already compacted this revision. A later one also shows whether the data is the same.
             revision = min(proof.status.revision for proof in proofs)
             emit("info", f"clients have compacted revision {wanted.base_revision}: comparing the data at {revision}")
             groups = [[host] for host in hosts] if apart else [list(hosts)]
             proofs = tuple(report for group in groups for report in ask(group, revision))
-        require_valid(timeline, wanted, proofs)
+        check_restored_cluster(timeline, wanted, proofs)
 
 
-def run_hooks(phase: Phase, materials: Materials, course: RestoreProgress) -> None:
+def run_hooks(phase: Phase, materials: RunContext, course: RestoreProgress) -> None:
     """Run the hooks of one phase.
 
     Before clients are stopped, the members' hosts get a note about the hooks that start them again.
@@ -351,18 +366,22 @@ def run_hooks(phase: Phase, materials: Materials, course: RestoreProgress) -> No
     names = [hook.name for hook in materials.cluster.restore.after_verification]
 
     def note(names: Sequence[str]) -> None:
-        on_all(hosts, lambda host: note_hooks.submit(host, guard(host), pending_text(names)), "noting the hooks")
+        run_task_on_hosts(
+            hosts,
+            lambda host: record_pending_hooks.submit(host, guard(host), encode_pending_hooks(names)),
+            "noting the hooks",
+        )
 
     actions = [step.action for step in phase.steps if isinstance(step.action, RunHook)]
     if names and any(action.when == "before" for action in actions):
         note(names)
     for step, action in zip(phase.steps, actions, strict=True):
-        materials.lock.check()
+        materials.lock.check_held()
         if action.when == "before":
             course.hooks_run.append(action.hook.name)
         began = time.monotonic()
         emit("start", step.summary, host=step.host, step=step.name)
-        _, errors = gather({step.host: run_one_hook.submit(action.hook)})
+        _, errors = collect_task_results({step.host: run_hook_task.submit(action.hook)})
         emit(
             "failed" if errors else "done",
             step.summary,
@@ -384,4 +403,4 @@ def run_hooks(phase: Phase, materials: Materials, course: RestoreProgress) -> No
 
 def again(inputs: RestoreInputs, facts: Mapping[str, HostFacts]) -> RestoreDraft:
     """The plan for the hosts as they are now."""
-    return make_draft(inputs, look_around(inputs.cluster, facts, dead=inputs.restoration.dead))
+    return make_draft(inputs, inspect_members(inputs.cluster, facts, dead=inputs.restoration.lost_hosts))

@@ -6,23 +6,29 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 
-from flows.steps.observe import gather
-from flows.steps.prepare import known_authority
-from flows.steps.runner import Change, Draft, Locked, apply_change, host_lock, run_draft
+from flows.steps.runner import Change, Draft, apply_change, run_draft
+from tasks.cluster.locking import Locked, host_lock
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
-from tasks.monitoring.facts import WatchFacts, parse, script_for
-from tasks.monitoring.files import client_folder, client_step, fact_query, watch_of
-from tasks.monitoring.plan import leave_phases
-from tasks.monitoring.tasks import look_at_watch
-from tasks.plan import Phase, Plan, make_plan
+from tasks.monitoring.facts import MonitoringFacts, monitoring_facts_script, parse_monitoring_facts
+from tasks.monitoring.files import (
+    monitoring_fact_query,
+    monitoring_host,
+    plan_prometheus_client_cert,
+    prometheus_client_cert_dir,
+)
+from tasks.monitoring.plan import plan_stop_monitoring_phases
+from tasks.monitoring.tasks import inspect_monitoring_host
+from tasks.pki.operator import load_ca_without_key
+from tasks.plans.model import Phase, Plan, make_plan
+from tasks.ssh.parallel import collect_task_results
 
 
-def plan_leaving(spec: Cluster, flow: str) -> Draft:
+def plan_monitoring_removal(spec: Cluster, flow: str) -> Draft:
     """Plan to remove a cluster from its monitoring host. If that is unreachable, a note says so."""
-    if spec.watch is None:
+    if spec.monitoring_host is None:
         return Draft(make_plan(flow, spec.name, []))
-    seen, errors = gather({spec.watch.host.name: look_at_watch.submit(spec)})
+    seen, errors = collect_task_results({spec.monitoring_host.host.name: inspect_monitoring_host.submit(spec)})
     notes = [
         f"{spec.name} may still be monitored on {name}, which could not be checked ({error.message}): run {flow} again "
         "once it responds, and keep the cluster file until then"
@@ -32,15 +38,15 @@ def plan_leaving(spec: Cluster, flow: str) -> Draft:
 
 
 @contextmanager
-def monitoring_lock(spec: Cluster, flow: str) -> Iterator[Locked[dict[str, WatchFacts]]]:
+def lock_monitoring_host(spec: Cluster, flow: str) -> Iterator[Locked[dict[str, MonitoringFacts]]]:
     """Lock the monitoring host, and observe it in the same round trip."""
-    watch, query = watch_of(spec), fact_query(spec)
+    watch, query = monitoring_host(spec), monitoring_fact_query(spec)
     name = watch.host.name
-    with host_lock([watch.host], spec.name, flow, {name: script_for(query, watch)}) as (lock, outputs):
-        yield Locked(lock, {name: parse(query, outputs[name].stdout)})
+    with host_lock([watch.host], spec.name, flow, {name: monitoring_facts_script(query, watch)}) as (lock, outputs):
+        yield Locked(lock, {name: parse_monitoring_facts(query, outputs[name].stdout)})
 
 
-def apply_leaving(spec: Cluster, shown: Draft, flow: str) -> Draft:
+def apply_monitoring_removal(spec: Cluster, shown: Draft, flow: str) -> Draft:
     """Remove the cluster from its monitoring host. Call this last.
 
     Returns:
@@ -48,25 +54,25 @@ def apply_leaving(spec: Cluster, shown: Draft, flow: str) -> Draft:
     """
     if shown.plan.empty:
         return shown
-    draft, host = partial(_leaving_draft, spec, flow=flow, notes=shown.plan.notes), watch_of(spec).host.name
+    draft, host = partial(_leaving_draft, spec, flow=flow, notes=shown.plan.notes), monitoring_host(spec).host.name
     try:
-        return apply_change(Change(spec, shown, draft, run_draft, monitoring_lock(spec, flow))) or shown
+        return apply_change(Change(spec, shown, draft, run_draft, lock_monitoring_host(spec, flow))) or shown
     except EtcdFlowsError as error:
         error.state = f"{spec.name} may still be monitored on {host}; all earlier steps are complete"
         raise
 
 
-def _leaving_draft(spec: Cluster, facts: Mapping[str, WatchFacts], flow: str, notes: Iterable[str]) -> Draft:
-    phases = [phase for seen in facts.values() for phase in leave_phases(spec, seen)]
+def _leaving_draft(spec: Cluster, facts: Mapping[str, MonitoringFacts], flow: str, notes: Iterable[str]) -> Draft:
+    phases = [phase for seen in facts.values() for phase in plan_stop_monitoring_phases(spec, seen)]
     return Draft(make_plan(flow, spec.name, phases, notes))
 
 
-def joined(first: Plan, second: Plan) -> Plan:
+def concatenate_plans(first: Plan, second: Plan) -> Plan:
     """Combine two plans that are applied one after the other, to show them as one."""
     return make_plan(first.flow, first.cluster, (*first.phases, *second.phases), (*first.notes, *second.notes))
 
 
-def plan_client(spec: Cluster, flow: str, renew_at: float) -> tuple[Draft, dict[str, EtcdFlowsError]]:
+def plan_prometheus_cert_renewal(spec: Cluster, flow: str, renew_at: float) -> tuple[Draft, dict[str, EtcdFlowsError]]:
     """Check Prometheus's client certificate, and plan its renewal.
 
     Args:
@@ -75,22 +81,22 @@ def plan_client(spec: Cluster, flow: str, renew_at: float) -> tuple[Draft, dict[
     Returns:
         The plan, which is empty if nothing has to be renewed, and the error if the host could not be checked.
     """
-    if spec.watch is None or client_folder(spec) is None:
+    if spec.monitoring_host is None or prometheus_client_cert_dir(spec) is None:
         return _client_draft(spec, {}, flow, renew_at), {}
-    seen, errors = gather({spec.watch.host.name: look_at_watch.submit(spec)})
+    seen, errors = collect_task_results({spec.monitoring_host.host.name: inspect_monitoring_host.submit(spec)})
     return _client_draft(spec, seen, flow, renew_at), errors
 
 
-def _client_draft(spec: Cluster, facts: Mapping[str, WatchFacts], flow: str, renew_at: float) -> Draft:
-    folder = client_folder(spec)
+def _client_draft(spec: Cluster, facts: Mapping[str, MonitoringFacts], flow: str, renew_at: float) -> Draft:
+    folder = prometheus_client_cert_dir(spec)
     # Where there is no key yet, enable-monitoring has not been run.
     there = [seen.host for seen in facts.values() if folder and seen.host.file(f"{folder}/client.key").present]
-    steps = (client_step(spec, host, known_authority(spec), renew_at) for host in there)
+    steps = (plan_prometheus_client_cert(spec, host, load_ca_without_key(spec), renew_at) for host in there)
     return Draft(make_plan(flow, spec.name, [Phase("renew on the monitoring host", tuple(filter(None, steps)))]))
 
 
-def apply_client(spec: Cluster, shown: Draft, flow: str, renew_at: float) -> None:
+def renew_prometheus_certificate(spec: Cluster, shown: Draft, flow: str, renew_at: float) -> None:
     """Renew Prometheus's client certificate as planned."""
     if not shown.plan.empty:
         draft = partial(_client_draft, spec, flow=flow, renew_at=renew_at)
-        apply_change(Change(spec, shown, draft, run_draft, monitoring_lock(spec, flow)))
+        apply_change(Change(spec, shown, draft, run_draft, lock_monitoring_host(spec, flow)))

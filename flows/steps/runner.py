@@ -8,142 +8,30 @@ shown is applied (rule 48). The hosts are observed again in the round trip that 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, Self, TypeVar, cast
 
-from flows.steps.approval import Approval, Asking, approved, ask
-from flows.steps.observe import Errors, observe_all, on_all
-from flows.steps.prepare import fetch_releases, keep_operator_client, ready_authority
-from flows.steps.reporting import publish_plan
+from flows.runtime.approval import Approval, ApprovalRequest, approval_needed_error, require_approval
+from tasks.cluster.facts import gather_all_facts
+from tasks.cluster.hashes import check_members_have_same_data
+from tasks.cluster.locking import Facts, Locked, cluster_lock
+from tasks.cluster.quorum import CompareMemberHashes
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError, LockHeld, LockLost, MultipleErrors, Refused, TransientHostError
-from tasks.hosts.classify import UNTOUCHED, is_transient
-from tasks.hosts.facts import HostFacts
-from tasks.hosts.lock import HeldLock, acquire, new_owner
-from tasks.hosts.observe import parse, script_for
-from tasks.hosts.shell import Output, open_shell
-from tasks.members.bootstrap import fact_query
-from tasks.pki.plan import NO_CERTIFICATES, PkiPlan
-from tasks.plan import HostAction, Materials, Phase, Plan, Step
-from tasks.releases.fetch import LocalRelease
-from tasks.reporting.human import plural
-from tasks.reporting.progress import emit
-from tasks.run import current_run, task
-
-Facts = TypeVar("Facts")
-
-
-@dataclass(frozen=True)
-class Locked(Generic[Facts]):
-    """A lock, and the facts that were observed after it was acquired; for the hosts of a cluster, by name."""
-
-    lock: HeldLock
-    facts: Facts
-
-
-_held: ContextVar[HeldLock | None] = ContextVar("held_lock", default=None)
-
-
-@contextmanager
-def cluster_lock(
-    cluster: Cluster, flow: str, enough: int | None = None, errors: Errors | None = None
-) -> Iterator[Locked[dict[str, HostFacts]]]:
-    """Hold the lock on all hosts of the cluster. It is always released at the end.
-
-    If the caller already holds the lock, that one is used.
-
-    Args:
-        enough, errors: See :func:`host_lock`. There are no facts of hosts that are left out.
-
-    Raises:
-        LockHeld: Another run holds it; nothing was changed.
-        EtcdFlowsError: It could not be acquired on enough hosts; nothing was changed.
-    """
-    outer = _held.get()
-    if outer is not None and set(cluster.hosts) <= set(outer.hosts):
-        yield Locked(outer, observe_all(cluster))
-        return
-    queries = {host.name: fact_query(cluster, host) for host in cluster.hosts}
-    then = {name: script_for(query) for name, query in queries.items()}
-    with host_lock(cluster.hosts, cluster.name, flow, then, enough, errors) as (lock, outputs):
-        yield Locked(lock, {name: parse(queries[name], output.stdout) for name, output in outputs.items()})
-
-
-@contextmanager
-def host_lock(
-    hosts: Sequence[Host],
-    cluster: str,
-    flow: str,
-    then: Mapping[str, str] | None = None,
-    enough: int | None = None,
-    errors: Errors | None = None,
-) -> Iterator[tuple[HeldLock, dict[str, Output]]]:
-    """Hold the lock on these hosts, which may belong to any cluster. It is always released at the end.
-
-    Args:
-        cluster: Name of the cluster that the run works on, shown to others that find the hosts locked.
-        then: By host, a script to run in the same round trip once the lock is held. Its output is returned with the
-            lock.
-        enough: Number of hosts on which the lock has to be held. Others are left out if it can't be acquired there,
-            for example because the disk is full. All hosts by default.
-        errors: The errors of hosts that are left out are added to it.
-
-    Raises:
-        LockHeld: Another run holds it; nothing was changed.
-        EtcdFlowsError: It could not be acquired on enough hosts; nothing was changed.
-    """
-    owner = new_owner(current_run().id, flow, cluster, current_run().url)
-    while True:
-        try:
-            lock, outputs = acquire(hosts, owner, then=then, tell=lambda text: emit("warning", text))
-            break
-        except LockHeld:
-            raise
-        except EtcdFlowsError as found:
-            failed = {one.host or "": one for one in (found.errors if isinstance(found, MultipleErrors) else (found,))}
-            others = [host for host in hosts if host.name not in failed]
-            if len(hosts) - len(others) < len(failed) or len(others) < (len(hosts) if enough is None else enough):
-                raise
-            for name, one in failed.items():
-                emit("warning", f"not locked there: {one.message}", host=name)
-            hosts = others
-            if errors is not None:
-                errors |= failed
-    token = _held.set(lock)
-    try:
-        if lock.hosts:
-            emit("info", f"locked on {plural(len(lock.hosts), 'host')}")
-        yield lock, outputs
-    finally:
-        _held.reset(token)
-        lock.release()
-
-
-@contextmanager
-def capture_lock(cluster: Cluster, flow: str) -> Iterator[HeldLock | None]:
-    """Hold the lock on the hosts where it can be acquired, for a run that only reads the cluster.
-
-    A backup must work while a host is down or its disk is read-only or full, and even while no host can be reached by
-    SSH. Two backups, or a backup and a restore, exclude each other if both can lock at least one common host. If the
-    caller already holds the lock (for the safety snapshot of a restore), that one is used.
-
-    Returns:
-        The lock, or None if it can't be acquired on any host.
-
-    Raises:
-        LockHeld: Another run holds it; nothing was read or written.
-    """
-    outer = _held.get()
-    if outer is not None and set(cluster.hosts) & set(outer.hosts):
-        yield outer
-        return
-    with host_lock(cluster.hosts, cluster.name, flow, enough=0) as (lock, _):
-        if cluster.hosts and not lock.hosts:
-            emit("warning", "no host can be locked: continuing without a lock")
-        yield lock if lock.hosts else None
+from tasks.errors import EtcdFlowsError, LockLost, Refused, TransientHostError
+from tasks.etcd.members import cluster_with_running_settings
+from tasks.etcd.releases import fetch_etcd_releases
+from tasks.output.progress import emit
+from tasks.pki.operator import ensure_ca_for_plan, ensure_operator_certificate
+from tasks.pki.plan import EMPTY_PKI_PLAN, PkiPlan
+from tasks.plans.model import HostAction, Phase, Plan, RunContext, Step
+from tasks.plans.render import publish_plan
+from tasks.releases.fetch import CachedRelease
+from tasks.run import task
+from tasks.ssh.errors import NOTHING_RUN_STATE, is_transient_host_error
+from tasks.ssh.parallel import run_task_on_hosts
+from tasks.ssh.shell import open_shell
 
 
 @dataclass(frozen=True)
@@ -151,7 +39,7 @@ class Draft:
     """A plan, and other results of planning."""
 
     plan: Plan
-    pki: PkiPlan = NO_CERTIFICATES
+    pki: PkiPlan = EMPTY_PKI_PLAN
 
     @property
     def digest(self) -> str:
@@ -177,7 +65,7 @@ AnyDraft = TypeVar("AnyDraft", bound=Draft)
 Outcome = TypeVar("Outcome")
 
 
-def run_draft(draft: AnyDraft, materials: Materials) -> AnyDraft:
+def run_draft(draft: AnyDraft, materials: RunContext) -> AnyDraft:
     """Apply the plan of a draft, and return the draft. Each phase starts after the previous one succeeded on all hosts.
 
     Raises:
@@ -188,12 +76,12 @@ def run_draft(draft: AnyDraft, materials: Materials) -> AnyDraft:
     return draft
 
 
-def run_with_client(draft: AnyDraft, materials: Materials) -> AnyDraft:
+def run_with_client(draft: AnyDraft, materials: RunContext) -> AnyDraft:
     """Like :func:`run_draft`, but first make sure that the operator has a valid client certificate.
 
     Not at the end: if the run was killed right before that, the next run would have nothing to do, and not issue it.
     """
-    keep_operator_client(materials.cluster, materials.authority)
+    ensure_operator_certificate(materials.cluster, materials.authority)
     return run_draft(draft, materials)
 
 
@@ -213,11 +101,11 @@ class Change(Generic[Facts, AnyDraft, Outcome]):
     cluster: Cluster
     shown: AnyDraft
     plan: Callable[[Facts], AnyDraft]
-    apply: Callable[[AnyDraft, Materials], Outcome]
+    apply: Callable[[AnyDraft, RunContext], Outcome]
     lock: AbstractContextManager[Locked[Facts]] | None = None
-    fetch: Callable[[Cluster, Plan], Mapping[str, LocalRelease]] = fetch_releases
+    fetch: Callable[[Cluster, Plan], Mapping[str, CachedRelease]] = fetch_etcd_releases
     exact: bool = False
-    asking: Asking | None = None
+    asking: ApprovalRequest | None = None
 
 
 def apply_change(change: Change[Facts, AnyDraft, Outcome]) -> Outcome | None:
@@ -235,7 +123,7 @@ def apply_change(change: Change[Facts, AnyDraft, Outcome]) -> Outcome | None:
     if shown.plan.empty:
         return None
     releases = change.fetch(change.cluster, shown.plan)  # first: it may take long, or fail
-    given = approved(shown.plan, shown.question, asking, shown.snapshot) if asking else None
+    given = require_approval(shown.plan, shown.question, asking, shown.snapshot) if asking else None
     lock = change.lock or cast(Any, cluster_lock(change.cluster, shown.plan.flow))
     with lock as locked:
         now = change.plan(locked.facts)
@@ -243,8 +131,8 @@ def apply_change(change: Change[Facts, AnyDraft, Outcome]) -> Outcome | None:
         now = now.approved(given) if given else now
         if now.plan.digest != shown.plan.digest:
             releases = change.fetch(change.cluster, now.plan)
-        authority = ready_authority(change.cluster, now.pki, now.plan)
-        return change.apply(now, Materials(change.cluster, releases, authority, locked.lock))
+        authority = ensure_ca_for_plan(change.cluster, now.pki, now.plan)
+        return change.apply(now, RunContext(change.cluster, releases, authority, locked.lock))
 
 
 def _compare(change: Change[Any, AnyDraft, Any], now: AnyDraft) -> None:
@@ -257,7 +145,7 @@ def _compare(change: Change[Any, AnyDraft, Any], now: AnyDraft) -> None:
     if not change.exact and not needs_consent(change.shown.plan, now.plan):
         emit("warning", "the hosts have changed since the plan was shown: the plan was recomputed")
     elif change.asking is not None:
-        raise ask(now.plan, now.question, change.asking, now.snapshot)
+        raise approval_needed_error(now.plan, now.question, change.asking, now.snapshot)
     else:
         raise PlanChanged
 
@@ -279,8 +167,8 @@ class PlanChanged(Refused):
         )
 
 
-@task("apply-steps", "{phase}-{host.name}", is_transient)
-def apply_steps(phase: str, host: Host, steps: tuple[Step, ...], materials: Materials) -> None:
+@task("apply-steps", "{phase}-{host.name}", is_transient_host_error)
+def apply_steps(phase: str, host: Host, steps: tuple[Step, ...], materials: RunContext) -> None:
     """Apply the steps of one host in one phase, in order, over one connection.
 
     A retry starts again with the first step: every step is idempotent.
@@ -296,31 +184,31 @@ def apply_steps(phase: str, host: Host, steps: tuple[Step, ...], materials: Mate
                 action.apply(shell, host, materials)
         except EtcdFlowsError as error:
             emit("failed", step.summary, host=host.name, step=step.name, seconds=time.monotonic() - started)
-            if error.state == UNTOUCHED:  # true only for the last attempt
+            if error.state == NOTHING_RUN_STATE:  # true only for the last attempt
                 error.state = "this step may have run partly; earlier steps of this run were not undone"
             raise
         emit("done", step.summary, host=host.name, step=step.name, seconds=time.monotonic() - started)
 
 
-def run_phase(phase: Phase, materials: Materials) -> None:
+def run_phase(phase: Phase, materials: RunContext) -> None:
     """Apply one phase; see :func:`run_draft`. If it fails, its ``undo`` steps are run."""
-    materials.lock.check()
+    materials.lock.check_held()
     emit("phase", phase.name)
     try:
         _run_steps(phase, materials)
     except LockLost:
         raise
     except EtcdFlowsError as error:
-        materials.lock.check()
+        materials.lock.check_held()
         if phase.undo:
             _roll_back(phase, materials, error)
         raise
 
 
 @contextmanager
-def one_for_all(phase: Phase, materials: Materials) -> Iterator[None]:
+def one_for_all(phase: Phase, materials: RunContext) -> Iterator[None]:
     """Report the progress of a phase whose steps the block applies together, since they concern the whole cluster."""
-    materials.lock.check()
+    materials.lock.check_held()
     emit("phase", phase.name)
     started = time.monotonic()
     for step in phase.steps:
@@ -330,7 +218,7 @@ def one_for_all(phase: Phase, materials: Materials) -> Iterator[None]:
         emit("done", step.summary, host=step.host, step=step.name, seconds=time.monotonic() - started)
 
 
-def _roll_back(phase: Phase, materials: Materials, error: EtcdFlowsError) -> None:
+def _roll_back(phase: Phase, materials: RunContext, error: EtcdFlowsError) -> None:
     """Run the undo steps of a failed phase, and describe the current state in the error."""
     host = phase.undo[0].host
     emit("phase", f"roll back: {phase.name}")
@@ -354,6 +242,22 @@ def _roll_back(phase: Phase, materials: Materials, error: EtcdFlowsError) -> Non
         error.remedy = "correct the setting in the cluster file and run again"
 
 
-def _run_steps(phase: Phase, materials: Materials) -> None:
+def _run_steps(phase: Phase, materials: RunContext) -> None:
     hosts = [materials.lock.host(name) for name in phase.hosts]
-    on_all(hosts, lambda host: apply_steps.submit(phase.name, host, phase.of(host.name), materials), phase.name)
+    run_task_on_hosts(
+        hosts, lambda host: apply_steps.submit(phase.name, host, phase.of(host.name), materials), phase.name
+    )
+
+
+def run_phase_or_compare_data(phase: Phase, materials: RunContext) -> None:
+    """Run a phase: on each of its hosts, or once for all of them if it compares the data of members.
+
+    Raises:
+        GateFailed: The members have different data.
+    """
+    if not any(isinstance(step.action, CompareMemberHashes) for step in phase.steps):
+        run_phase(phase, materials)
+        return
+    with one_for_all(phase, materials):
+        compared = materials.cluster.with_only_hosts(phase.hosts)
+        check_members_have_same_data(cluster_with_running_settings(compared, gather_all_facts(compared)).hosts)

@@ -15,32 +15,32 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel
 
-from tasks.config.commands import command_line
+from tasks.config.commands import format_cli_command
 from tasks.config.etcd import EtcdSettings, PkiSettings
 from tasks.config.hosts import ClientCertificate, JumpSection, SshSection
 from tasks.config.monitoring import (
     AlertmanagerSettings,
+    AlertReceiver,
     MonitoringSettings,
     NodeExporterSettings,
     PrometheusSettings,
-    Receiver,
 )
-from tasks.config.release import Release
+from tasks.config.release import ReleaseSpec
 from tasks.config.restore import DrillSettings, MaintenanceSettings
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import SnapshotSettings
 from tasks.errors import InputError
 
 #: What a command needs from a cluster: members that respond, SSH access to their hosts, or a setup by etcd-flows.
-Need = Literal["members", "hosts", "setup"]
+ClusterCapability = Literal["members", "hosts", "setup"]
 
 
-def bracket(address: str) -> str:
+def bracket_ipv6(address: str) -> str:
     """The host part of a URL: IPv6 addresses are put in brackets (RFC 3986, 3.2.2)."""
     return f"[{address}]" if ":" in address else address
 
 
-def is_ip(address: str) -> bool:
+def is_ip_address(address: str) -> bool:
     """Whether the address is an IP literal, not a name."""
     try:
         ipaddress.ip_address(address)
@@ -49,22 +49,22 @@ def is_ip(address: str) -> bool:
     return True
 
 
-class Jump(JumpSection):
+class JumpHost(JumpSection):
     """The jump host through which a host is reached; another one may precede it."""
 
     user: str
-    jump: Jump | None = None
+    jump: JumpHost | None = None
 
 
-class Ssh(SshSection):
+class SshSettings(SshSection):
     """How to log in to a host: the cluster's settings, overridden by the host's own."""
 
     address: str
-    jump: Jump | None = None
+    jump: JumpHost | None = None
 
 
 @dataclass(frozen=True)
-class Paths:
+class HostPaths:
     """Paths on a host: etcdadm's layout, below an optional prefix."""
 
     prefix: str
@@ -83,7 +83,7 @@ class Paths:
         return f"{self.record_dir}/timeline.env"
 
     @property
-    def programs(self) -> str:
+    def checksums_file(self) -> str:
         """The file with the checksums of the installed etcd programs."""
         return f"{self.record_dir}/programs"
 
@@ -104,8 +104,8 @@ class Host:
     connection: Literal["ssh", "local"]  # ``ssh``, or ``local`` for the machine the worker runs on
     # What keeps the process running: ``systemd``, the kubelet or, for demos without root, ``supervisor``.
     service: Literal["systemd", "static-pod", "supervisor"]
-    ssh: Ssh
-    paths: Paths
+    ssh: SshSettings
+    paths: HostPaths
     existing: str = ""  # unit or manifest of an etcd that another tool has set up; empty if etcd-flows does that
     metrics_address: str | None = None  # IP on which metrics are served in addition to loopback; None for loopback only
     metrics_scheme: Literal["http", "https"] = "http"  # scheme of that listener; https requires a client certificate
@@ -113,17 +113,17 @@ class Host:
     @property
     def client_url(self) -> str:
         """Advertised client URL."""
-        return f"https://{bracket(self.address)}:{self.client_port}"
+        return f"https://{bracket_ipv6(self.address)}:{self.client_port}"
 
     @property
     def peer_url(self) -> str:
         """Advertised peer URL; with the token it determines the member's id."""
-        return f"https://{bracket(self.peer_address)}:{self.peer_port}"
+        return f"https://{bracket_ipv6(self.peer_address)}:{self.peer_port}"
 
     @property
-    def loopback(self) -> str:
+    def loopback_address(self) -> str:
         """The loopback address that belongs to this member (its own, when members share one machine)."""
-        if is_ip(self.listen_address) and ipaddress.ip_address(self.listen_address).is_loopback:
+        if is_ip_address(self.listen_address) and ipaddress.ip_address(self.listen_address).is_loopback:
             return self.listen_address
         return "127.0.0.1"
 
@@ -135,7 +135,7 @@ class Host:
     @property
     def metrics_url(self) -> str:
         """URL of metrics and health checks on loopback, over plain HTTP; always enabled, since gates need it."""
-        return f"http://{bracket(self.loopback)}:{self.metrics_port}"
+        return f"http://{bracket_ipv6(self.loopback_address)}:{self.metrics_port}"
 
     @property
     def scrape_url(self) -> str:
@@ -144,11 +144,11 @@ class Host:
             return self.client_url
         if self.metrics_address is None:
             return self.metrics_url
-        return f"{self.metrics_scheme}://{bracket(self.metrics_address)}:{self.metrics_port}"
+        return f"{self.metrics_scheme}://{bracket_ipv6(self.metrics_address)}:{self.metrics_port}"
 
 
 @dataclass(frozen=True)
-class Endpoint:
+class MemberEndpoint:
     """A member of a cluster that another tool manages. It is reached only through its client port, without SSH."""
 
     client_url: str
@@ -167,7 +167,7 @@ class Endpoint:
 
 
 @dataclass(frozen=True)
-class Hook:
+class RestoreHook:
     """A command for the cluster's clients, run before or after a restore."""
 
     name: str
@@ -178,15 +178,15 @@ class Hook:
 
 
 @dataclass(frozen=True)
-class RestoreSettings:
+class RestoreHooks:
     """The hooks around a restore, in the order in which they run."""
 
-    before_stop: tuple[Hook, ...] = ()
-    after_verification: tuple[Hook, ...] = ()
+    before_stop: tuple[RestoreHook, ...] = ()
+    after_verification: tuple[RestoreHook, ...] = ()
 
 
 @dataclass(frozen=True)
-class DrillPlace:
+class DrillHost:
     """A machine for drills that is neither the worker nor a member's host."""
 
     host: Host
@@ -202,7 +202,7 @@ class MonitoringHost:
     prometheus: PrometheusSettings
     alertmanager: AlertmanagerSettings
     node_exporter: NodeExporterSettings
-    receivers: tuple[Receiver, ...]
+    receivers: tuple[AlertReceiver, ...]
     rules: tuple[Path, ...]  # the operator's own rule files, on the worker
 
 
@@ -212,36 +212,36 @@ class Cluster:
 
     name: str
     hosts: tuple[Host, ...]
-    release: Release
+    release: ReleaseSpec
     etcd: EtcdSettings
     pki: PkiSettings
     snapshots: SnapshotSettings = field(default_factory=SnapshotSettings)
-    restore: RestoreSettings = RestoreSettings()
+    restore: RestoreHooks = RestoreHooks()
     drill: DrillSettings = field(default_factory=DrillSettings)
-    drill_place: DrillPlace | None = None  # where drills restore; None for the machine that the flow runs on
+    drill_host: DrillHost | None = None  # where drills restore; None for the machine that the flow runs on
     maintenance: MaintenanceSettings = field(default_factory=MaintenanceSettings)
     monitoring: MonitoringSettings | None = None  # None if members serve their metrics on loopback only
-    watch: MonitoringHost | None = None  # the monitoring host, None if the file has none
-    endpoints: tuple[Endpoint, ...] = ()  # the members, if another tool manages them; there are no hosts then
+    monitoring_host: MonitoringHost | None = None  # the monitoring host, None if the file has none
+    endpoints: tuple[MemberEndpoint, ...] = ()  # the members, if another tool manages them; there are no hosts then
     client_certificate: ClientCertificate | None = None  # None if our own CA issues one
     source: Path | None = field(default=None, compare=False)
 
     @property
-    def members(self) -> tuple[Host | Endpoint, ...]:
+    def members(self) -> tuple[Host | MemberEndpoint, ...]:
         """All members: on hosts, or reached only through their client ports."""
         return self.hosts or self.endpoints
 
     @property
-    def keeps_setup(self) -> bool:
+    def is_externally_managed(self) -> bool:
         """Whether another tool has set up etcd: then only data and, on `hosts`, members are managed, nothing else."""
         return bool(self.endpoints or self.etcd.existing)
 
     @property
     def all_hosts(self) -> tuple[Host, ...]:
         """The members' hosts, and the monitoring host if it is not one of them."""
-        if self.watch is None or self.watch.host.name in {host.name for host in self.hosts}:
+        if self.monitoring_host is None or self.monitoring_host.host.name in {host.name for host in self.hosts}:
             return self.hosts
-        return (*self.hosts, self.watch.host)
+        return (*self.hosts, self.monitoring_host.host)
 
     @property
     def metrics_detail(self) -> Literal["basic", "extensive"]:
@@ -263,40 +263,40 @@ class Cluster:
         return "" if host.service == "supervisor" else self.etcd.user
 
     @property
-    def argument(self) -> str:
+    def cli_argument(self) -> str:
         """The cluster as commands take it; works on the machine that has the cluster file."""
         return str(self.source or self.name)
 
-    def at_version(self, version: str) -> Cluster:
+    def with_version(self, version: str) -> Cluster:
         """The same cluster with another version of etcd; a pinned checksum is only that of its own version."""
         sha256 = self.release.sha256 if version == self.release.version else None
         return replace(self, release=replace(self.release, version=version, sha256=sha256))
 
     def command(self, name: str, *words: str) -> str:
-        """A command line for this cluster; see :func:`tasks.config.commands.command_line`."""
-        return command_line(name, self.argument, *words)
+        """A command line for this cluster; see :func:`tasks.config.commands.format_cli_command`."""
+        return format_cli_command(name, self.cli_argument, *words)
 
-    def change_member(self, flow: str, member: str) -> str:
+    def member_change_command(self, flow: str, member: str) -> str:
         """The command line that adds, removes or replaces one member, for messages."""
         return self.command(flow, member, "--confirm", self.name)
 
     @property
-    def unregister(self) -> str:
+    def unregister_hint(self) -> str:
         """How to end its schedules and alerts, for messages. Deployments have the name of the cluster file."""
-        remove = command_line("deploy", "--remove", self.source.stem if self.source else self.name)
+        remove = format_cli_command("deploy", "--remove", self.source.stem if self.source else self.name)
         return f"delete {self.source or 'its cluster file'}, and run `{remove}`"
 
-    def offers(self, need: Need) -> bool:
+    def supports(self, need: ClusterCapability) -> bool:
         """Whether a command with that need can be used."""
-        return need == "members" or bool(self.hosts and (need == "hosts" or not self.keeps_setup))
+        return need == "members" or bool(self.hosts and (need == "hosts" or not self.is_externally_managed))
 
-    def require(self, need: Need, command: str) -> None:
+    def check_supports(self, need: ClusterCapability, command: str) -> None:
         """Refuse a command that can't be used with this cluster.
 
         Raises:
             InputError: The cluster file has `endpoints` instead of `hosts`, or `etcd.existing`.
         """
-        if self.offers(need):
+        if self.supports(need):
             return
         if self.endpoints:
             raise InputError(
@@ -313,11 +313,11 @@ class Cluster:
             + self.command("adopt-cluster", "--plan"),
         )
 
-    def only(self, names: Container[str]) -> Cluster:
+    def with_only_hosts(self, names: Container[str]) -> Cluster:
         """The same cluster with only these of its hosts."""
         return replace(self, hosts=tuple(host for host in self.hosts if host.name in names))
 
-    def member(self, name: str) -> Host | Endpoint:
+    def member(self, name: str) -> Host | MemberEndpoint:
         """The member of that name.
 
         Raises:
@@ -334,7 +334,7 @@ class Cluster:
         return {host.name: host for host in self.hosts}[name]
 
 
-def secret_references(part: object) -> Iterator[tuple[str, SecretRef]]:
+def find_secret_references(part: object) -> Iterator[tuple[str, SecretRef]]:
     """All secret references in a cluster, with their key paths; one that several hosts share is returned once."""
     seen = set()
     for path, ref in _references(part, ""):

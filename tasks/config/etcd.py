@@ -9,24 +9,24 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator, WithJsonSchema
 
-from tasks.config.document import looks_secret
-from tasks.config.release import DEFAULT_VERSION, NEWEST, ReleaseSource
+from tasks.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS, ReleaseSource
 from tasks.config.values import (
-    FreeText,
+    ByteSize,
+    ConfigSection,
     HostPath,
-    InvalidValue,
+    InvalidConfigValue,
     SecretReference,
-    Section,
-    Size,
-    SubjectName,
+    SingleLineText,
+    SubjectAltName,
     WorkerPath,
-    distinct,
-    entry,
-    free_text,
-    in_order,
-    matching,
-    section,
+    coerce_single_line,
+    config_field,
+    config_section,
+    pattern_validator,
+    remove_duplicates,
+    sort_by_key,
 )
+from tasks.config.yaml_reader import is_secret_key_name
 
 _BY_FLOW = "the flows set it; leave it out"
 _PKI = "certificates come from `pki` and etcd.pki_dir"
@@ -73,44 +73,46 @@ MANAGED_SETTINGS: dict[str, str] = {
 }
 
 
-def setting_name(name: str) -> str:
+def validate_setting_name(name: str) -> str:
     """Check a name in ``etcd.extra``.
 
     Raises:
         InvalidValue: Not an ETCD_ name, managed by another key, or likely a secret.
     """
     if name in MANAGED_SETTINGS:
-        raise InvalidValue("this setting is managed by etcd-flows", MANAGED_SETTINGS[name])
+        raise InvalidConfigValue("this setting is managed by etcd-flows", MANAGED_SETTINGS[name])
     if not re.fullmatch(r"ETCD_[A-Z][A-Z0-9_]{0,80}", name):
-        raise InvalidValue(
+        raise InvalidConfigValue(
             "a setting's name starts with ETCD_ and has only capitals, digits and _", "ETCD_MAX_REQUEST_BYTES"
         )
-    if looks_secret(name):
-        raise InvalidValue(
+    if is_secret_key_name(name):
+        raise InvalidConfigValue(
             "this looks like a secret, and settings are written to the hosts in plain text", "leave it out"
         )
     return name
 
 
-def etcd_version(value: str) -> str:
+def validate_etcd_version(value: str) -> str:
     """Check an etcd version, and that its minor version is supported."""
     found = re.fullmatch(r"v?(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4}(?:-(?:alpha|beta|rc)\.\d{1,3})?))?", value)
     if not found:
-        raise InvalidValue("this is not an etcd version", f"three numbers: {DEFAULT_VERSION}")
+        raise InvalidConfigValue("this is not an etcd version", f"three numbers: {DEFAULT_ETCD_VERSION}")
     line = f"{found[1]}.{found[2]}"
-    if line not in NEWEST:
-        raise InvalidValue(f"etcd {line} is not supported", f"supported versions: {', '.join(NEWEST)}")
+    if line not in NEWEST_ETCD_VERSIONS:
+        raise InvalidConfigValue(
+            f"etcd {line} is not supported", f"supported versions: {', '.join(NEWEST_ETCD_VERSIONS)}"
+        )
     if found[3] is None:
-        raise InvalidValue("the patch level is missing", f"three numbers: {NEWEST[line]}")
+        raise InvalidConfigValue("the patch level is missing", f"three numbers: {NEWEST_ETCD_VERSIONS[line]}")
     return value.removeprefix("v")
 
 
 _TEXT_OR_NUMBER = WithJsonSchema({"type": ["string", "integer"]})
 #: A Go duration or a number of revisions; which one fits is checked with the mode.
-Retention = Annotated[
+CompactionRetention = Annotated[
     str,
-    BeforeValidator(free_text),
-    matching(
+    BeforeValidator(coerce_single_line),
+    pattern_validator(
         r"\d{1,12}|(\d{1,9}(\.\d{1,9})?(ns|us|ms|s|m|h))+",
         "this is neither a duration nor a number of revisions",
         "8h, 30m, 1h30m (Go has no days: 24h)",
@@ -120,24 +122,26 @@ Retention = Annotated[
 #: A size in the format of systemd.resource-control(5).
 SystemdSize = Annotated[
     str,
-    BeforeValidator(free_text),
-    matching(r"\d{1,15}[KMGT]?|(100|\d{1,2})%|infinity", "this is not a size for systemd", "200M, 1G, 10%, 0"),
+    BeforeValidator(coerce_single_line),
+    pattern_validator(r"\d{1,15}[KMGT]?|(100|\d{1,2})%|infinity", "this is not a size for systemd", "200M, 1G, 10%, 0"),
     _TEXT_OR_NUMBER,
 ]
 #: A Linux account's name (useradd(8)).
 SystemUser = Annotated[
     str,
-    matching(r"[a-z_][a-z0-9_-]{0,30}", "a system user has 1 to 31 lower-case letters, digits, '_' and '-'", "etcd"),
+    pattern_validator(
+        r"[a-z_][a-z0-9_-]{0,30}", "a system user has 1 to 31 lower-case letters, digits, '_' and '-'", "etcd"
+    ),
 ]
 
 
-class CompactionSettings(Section):
+class CompactionSettings(ConfigSection):
     """Which old revisions etcd removes automatically."""
 
-    mode: Literal["periodic", "revision"] = entry(
+    mode: Literal["periodic", "revision"] = config_field(
         "periodic", "By age (`periodic`) or by number of revisions (`revision`).", "revision"
     )
-    retention: Retention = entry(
+    retention: CompactionRetention = config_field(
         "8h",
         "How much history to keep: a duration (8h) or a number of revisions. Default: 8h. Kubernetes itself compacts "
         "every 5 minutes.",
@@ -145,20 +149,20 @@ class CompactionSettings(Section):
     )
 
 
-class EtcdSettings(Section):
+class EtcdSettings(ConfigSection):
     """How every member is configured."""
 
     existing: (
         Annotated[
             str,
-            matching(
+            pattern_validator(
                 r"/[^\s'\"]+\.ya?ml|[A-Za-z0-9][A-Za-z0-9:_.@-]*\.service",
                 "this is neither the manifest of a static pod nor a systemd unit",
                 "/etc/kubernetes/manifests/etcd.yaml, etcd.service",
             ),
         ]
         | None
-    ) = entry(
+    ) = config_field(
         None,
         "For an etcd that another tool has set up: the manifest or the systemd unit that runs it. etcd-flows then "
         "manages only data and members; of the other settings here, it uses only `data_dir`, `version`, `release` and "
@@ -167,37 +171,41 @@ class EtcdSettings(Section):
         "/etc/kubernetes/manifests/etcd.yaml",
     )
 
-    version: Annotated[str, AfterValidator(etcd_version)] | None = entry(
+    version: Annotated[str, AfterValidator(validate_etcd_version)] | None = config_field(
         None,
         "etcd version: 3.5.x, 3.6.x or 3.7.x. Default: the version that the cluster runs; for a new cluster the newest "
         "3.6, which is stable and needs half the memory of 3.5.",
         "3.6.16",
     )
-    release: ReleaseSource = section("Where the release comes from.", {"source": "/srv/etcd-releases"})
-    user: SystemUser = entry("etcd", "System user that etcd runs as. Not root: etcd needs no privileges.", "etcd")
-    install_dir: HostPath = entry("/opt/bin", "Where the binaries go. Default: the same as etcdadm.", "/usr/local/bin")
-    pki_dir: HostPath = entry(
+    release: ReleaseSource = config_section("Where the release comes from.", {"source": "/srv/etcd-releases"})
+    user: SystemUser = config_field(
+        "etcd", "System user that etcd runs as. Not root: etcd needs no privileges.", "etcd"
+    )
+    install_dir: HostPath = config_field(
+        "/opt/bin", "Where the binaries go. Default: the same as etcdadm.", "/usr/local/bin"
+    )
+    pki_dir: HostPath = config_field(
         "/etc/etcd/pki", "Where certificates and keys go. Default: the same as etcdadm.", "/etc/ssl/etcd"
     )
-    config_dir: HostPath = entry(
+    config_dir: HostPath = config_field(
         "/etc/etcd", "Where etcd.env and etcdctl.env go. Default: the same as etcdadm.", "/usr/local/etc/etcd"
     )
-    data_dir: HostPath = entry(
+    data_dir: HostPath = config_field(
         "/var/lib/etcd",
         "Data directory; often the mount point of a fast disk. Fixed once the cluster has data.",
         "/mnt/etcd",
     )
-    quota: Size = entry(
+    quota: ByteSize = config_field(
         "8GiB",
         "Database size at which etcd refuses writes (NOSPACE). Default: 8GiB, the maximum that etcd's documentation "
         "suggests. Busy Kubernetes clusters reach etcd's own default of 2GiB.",
         "4GiB",
     )
-    auto_compaction: CompactionSettings = section(
+    auto_compaction: CompactionSettings = config_section(
         "Automatic removal of old revisions; without it the database only grows.",
         {"mode": "periodic", "retention": "8h"},
     )
-    heartbeat_ms: int = entry(
+    heartbeat_ms: int = config_field(
         100,
         "Milliseconds between the leader's heartbeats. Default: 100, for round trips up to 100 ms (etcd recommends 0.5 "
         "to 1.5 times the round-trip time).",
@@ -205,7 +213,7 @@ class EtcdSettings(Section):
         ge=1,
         le=10_000,
     )
-    election_ms: int = entry(
+    election_ms: int = config_field(
         1000,
         "Milliseconds without a heartbeat before an election. Default: 1000, ten heartbeat intervals, as etcd "
         "recommends.",
@@ -213,33 +221,35 @@ class EtcdSettings(Section):
         ge=5,
         le=50_000,
     )
-    snapshot_count: int | None = entry(
+    snapshot_count: int | None = config_field(
         None,
         "Raft entries between internal snapshots. Default: etcd's own for that version (10000 in 3.6).",
         10000,
         ge=100,
         le=10_000_000,
     )
-    tls_min_version: Literal["TLS1.2", "TLS1.3"] = entry(
+    tls_min_version: Literal["TLS1.2", "TLS1.3"] = config_field(
         "TLS1.2", "Oldest TLS version accepted. Default: TLS1.2, since older clients need it.", "TLS1.3"
     )
-    corruption_checks: bool = entry(
+    corruption_checks: bool = config_field(
         True,
         "Compare data between members at start and after compactions. Default: true, as etcd recommends.",
         False,
     )
-    log_level: Literal["debug", "info", "warn", "error"] = entry(
+    log_level: Literal["debug", "info", "warn", "error"] = config_field(
         "info", "Log level of etcd. Default: info, which shows why an election happened.", "warn"
     )
-    memory_low: SystemdSize = entry(
+    memory_low: SystemdSize = config_field(
         "200M", "Memory that systemd protects from reclaim (MemoryLow). Default: the same as etcdadm.", "1G"
     )
-    extra: Annotated[dict[Annotated[str, AfterValidator(setting_name)], FreeText], AfterValidator(in_order)] = entry(
+    extra: Annotated[
+        dict[Annotated[str, AfterValidator(validate_setting_name)], SingleLineText], AfterValidator(sort_by_key)
+    ] = config_field(
         {},
         "Further ETCD_* settings, passed on unchanged. Default: none. Settings that other keys manage are refused.",
         {"ETCD_MAX_REQUEST_BYTES": "10485760"},
     )
-    start_timeout: float = entry(
+    start_timeout: float = config_field(
         120.0,
         "Seconds a member may take to become healthy, not counting the time to load its data. Default: 120.",
         300,
@@ -248,7 +258,7 @@ class EtcdSettings(Section):
     )
 
     @property
-    def peer_names(self) -> tuple[str, ...]:
+    def allowed_peer_names(self) -> tuple[str, ...]:
         """The name that a peer certificate needs, or members refuse it; empty if ``extra`` has another condition.
 
         Clients have certificates of the same CA. Without a condition, members would accept them as peers.
@@ -257,42 +267,42 @@ class EtcdSettings(Section):
         return () if any(name in self.extra for name in own) else ("etcd-peer",)
 
 
-class PkiSettings(Section):
+class PkiSettings(ConfigSection):
     """Certificates: where the CA is kept, how long certificates are valid."""
 
-    state_dir: WorkerPath = entry(
+    state_dir: WorkerPath = config_field(
         None,
         "Directory on the worker (mode 0700) with the CA and the operator's certificate. Default: "
         "$XDG_STATE_HOME/etcd-flows/NAME, else ~/.local/state/etcd-flows/NAME, outside any repository.",
         "/srv/etcd-state/prod-a",
-        validate_default=False,  # depends on the cluster's name, filled in by tasks.config.file
+        validate_default=False,  # depends on the cluster's name, filled in by tasks.config.cluster_file
     )
-    shared: bool = entry(
+    shared: bool = config_field(
         False,
         "Whether all workers share the CA, the key that signs snapshots, and the operator's certificate, through the "
         "Prefect Secret block `NAME-keys`. The first run creates it. Default: false, each has only its `state_dir`.",
         True,
     )
-    ca_key: Literal["operator", "hosts"] = entry(
+    ca_key: Literal["operator", "hosts"] = config_field(
         "operator",
         "Where the CA's key is kept: only on the worker (`operator`), or also on all members (`hosts`), like etcdadm. "
         "Default: operator, so that a stolen member can't issue certificates.",
         "hosts",
     )
-    passphrase: SecretReference | None = entry(
+    passphrase: SecretReference | None = config_field(
         None,
         "Passphrase, by reference, that encrypts the CA's key on the worker's disk. Default: none, file modes "
         "protect it.",
         "env:ETCD_CA_PASSPHRASE",
     )
-    key_type: Literal["ec-p256", "rsa-2048", "rsa-3072", "rsa-4096"] = entry(
+    key_type: Literal["ec-p256", "rsa-2048", "rsa-3072", "rsa-4096"] = config_field(
         "ec-p256", "Type of all keys. Default: EC P-256, whose TLS handshakes cost far less than RSA's.", "rsa-3072"
     )
-    ca_days: int = entry(3650, "Days that the CA is valid. Default: 3650 (ten years).", 1825, ge=1, le=36_500)
-    leaf_days: int = entry(
+    ca_days: int = config_field(3650, "Days that the CA is valid. Default: 3650 (ten years).", 1825, ge=1, le=36_500)
+    leaf_days: int = config_field(
         365, "Days that other certificates are valid. Default: 365; renewing needs no restart.", 90, ge=1, le=36_500
     )
-    extra_sans: Annotated[tuple[SubjectName, ...], AfterValidator(distinct)] = entry(
+    extra_sans: Annotated[tuple[SubjectAltName, ...], AfterValidator(remove_duplicates)] = config_field(
         (),
         "Additional names and addresses in the server certificates, for load balancers. Default: none.",
         ["etcd.example.com", "10.0.0.10"],
@@ -300,21 +310,21 @@ class PkiSettings(Section):
 
 
 #: Days before a certificate expires at which checks report a warning, and an error.
-CERTIFICATE_WARNING, CERTIFICATE_ERROR = 30, 7
+CERTIFICATE_WARNING_DAYS, CERTIFICATE_ERROR_DAYS = 30, 7
 
 #: Common names of clients' certificates: a host's etcdctl (after the host's name), and the machine that runs flows.
-ETCDCTL, OPERATOR = "-etcdctl", "etcd-flows-operator"
-COMMON_NAME_MAX = 64  # RFC 5280, appendix A: ub-common-name
+ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME = "-etcdctl", "etcd-flows-operator"
+MAX_COMMON_NAME_LENGTH = 64  # RFC 5280, appendix A: ub-common-name
 
 
-def common_name(name: str, suffix: str = "") -> str:
+def build_common_name(name: str, suffix: str = "") -> str:
     """``name`` + ``suffix``, limited to the 64 characters of a CN: a long name is cut, and part of its hash added."""
-    if len(name) + len(suffix) <= COMMON_NAME_MAX:
+    if len(name) + len(suffix) <= MAX_COMMON_NAME_LENGTH:
         return name + suffix
     digest = hashlib.sha256(name.encode()).hexdigest()[:8]
-    return f"{name[: COMMON_NAME_MAX - len(suffix) - 9]}-{digest}{suffix}"
+    return f"{name[: MAX_COMMON_NAME_LENGTH - len(suffix) - 9]}-{digest}{suffix}"
 
 
-def admin_names(hosts: Iterable[str]) -> tuple[str, ...]:
+def admin_common_names(hosts: Iterable[str]) -> tuple[str, ...]:
     """Common names of the certificates that need the role root. etcd uses them as user names."""
-    return (OPERATOR, *(common_name(host, ETCDCTL) for host in hosts))
+    return (OPERATOR_COMMON_NAME, *(build_common_name(host, ETCDCTL_CN_SUFFIX) for host in hosts))

@@ -6,6 +6,7 @@ from typing import Literal
 
 from tasks.config.values import (
     Address,
+    ConfigSection,
     HostKey,
     HostPath,
     IpAddress,
@@ -13,155 +14,156 @@ from tasks.config.values import (
     MemberName,
     Port,
     SecretReference,
-    Section,
     TextByName,
     WorkerPath,
-    entry,
-    section,
+    config_field,
+    config_section,
 )
 
 
-class JumpSection(Section):
+class JumpSection(ConfigSection):
     """A jump host (bastion)."""
 
-    address: Address = entry(..., "IP address or name of the jump host.", "bastion.example.com")
-    port: Port = entry(22, "Its SSH port. Default: 22.", 2222)
-    user: LoginUser | None = entry(None, "User to log in as. Default: the user of the host behind it.", "ops")
-    key: WorkerPath | None = entry(
+    address: Address = config_field(..., "IP address or name of the jump host.", "bastion.example.com")
+    port: Port = config_field(22, "Its SSH port. Default: 22.", 2222)
+    user: LoginUser | None = config_field(None, "User to log in as. Default: the user of the host behind it.", "ops")
+    key: WorkerPath | None = config_field(
         None, "Private key file for the jump host. Default: the ssh-agent and the keys in ~/.ssh.", "~/.ssh/ops"
     )
-    password: SecretReference | None = entry(
+    password: SecretReference | None = config_field(
         None, "Password, by reference. Default: none; keys are safer.", "env:BASTION_PASSWORD"
     )
-    host_key: HostKey | None = entry(
+    host_key: HostKey | None = config_field(
         None,
         "Pinned public key of the jump host. Default: the one in known_hosts.",
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIDtEpErAyEFzCoXrEqNCBQB0rGRL0BLtDQfBqTEw3WUi",
     )
-    jump: JumpSection | None = entry(
+    jump: JumpSection | None = config_field(
         None,
         "Another jump host in front of this one. Default: none, it is reached directly.",
         {"address": "outer.example.com"},
     )
 
 
-class SshSection(Section):
+class SshSection(ConfigSection):
     """How to log in."""
 
-    address: Address | None = entry(
+    address: Address | None = config_field(
         None,
         "Where sshd listens. Default: the host's `address`. Set it per host if logins use another network.",
         "192.0.2.11",
     )
-    user: LoginUser = entry(
+    user: LoginUser = config_field(
         "root", "User to log in as. Default: root, since installing needs it; other users run sudo.", "ubuntu"
     )
-    port: Port = entry(22, "SSH port. Default: 22.", 2222)
-    key: WorkerPath | None = entry(
+    port: Port = config_field(22, "SSH port. Default: 22.", 2222)
+    key: WorkerPath | None = config_field(
         None, "Private key file. Default: the ssh-agent and the keys in ~/.ssh.", "~/.ssh/id_ed25519"
     )
-    key_passphrase: SecretReference | None = entry(
+    key_passphrase: SecretReference | None = config_field(
         None,
         "Passphrase of `key`, by reference. Default: none; for keys with a passphrase an ssh-agent is safer.",
         "env:SSH_KEY_PASSPHRASE",
     )
-    agent: bool = entry(True, "Whether the ssh-agent and the keys in ~/.ssh may be used. Default: true.", False)
-    password: SecretReference | None = entry(
+    agent: bool = config_field(True, "Whether the ssh-agent and the keys in ~/.ssh may be used. Default: true.", False)
+    password: SecretReference | None = config_field(
         None, "Login password, by reference. Default: none; keys are safer.", "file:/run/secrets/ssh-password"
     )
-    sudo: Literal["auto", "none"] = entry(
+    sudo: Literal["auto", "none"] = config_field(
         "auto", "How to become root: `auto` uses sudo unless the user is root, `none` never does.", "none"
     )
-    sudo_password: SecretReference | None = entry(
+    sudo_password: SecretReference | None = config_field(
         None, "Password for sudo, by reference. Default: none, for NOPASSWD rules.", "env:SUDO_PASSWORD"
     )
-    host_keys: Literal["known_hosts", "accept-new"] = entry(
+    host_keys: Literal["known_hosts", "accept-new"] = config_field(
         "known_hosts",
         "What to do with an unknown host key: `known_hosts` refuses it, `accept-new` trusts and remembers it. Default: "
         "known_hosts, since an attacker could intercept the first connection.",
         "accept-new",
     )
-    known_hosts: WorkerPath = entry(
+    known_hosts: WorkerPath = config_field(
         "~/.ssh/known_hosts", "File of known host keys. Default: ssh's own.", "./known_hosts"
     )
-    host_key: HostKey | None = entry(
+    host_key: HostKey | None = config_field(
         None,
         "Pinned public host key; known_hosts is then ignored. Default: none.",
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIDtEpErAyEFzCoXrEqNCBQB0rGRL0BLtDQfBqTEw3WUi",
     )
-    connect_timeout: float = entry(
+    connect_timeout: float = config_field(
         10.0, "Seconds to wait for a connection. Default: 10, enough for a slow VPN.", 30, gt=0, le=600
     )
-    jump: JumpSection | None = entry(
+    jump: JumpSection | None = config_field(
         None,
         "Jump host (bastion) to connect through. Default: none, hosts are reached directly.",
         {"address": "bastion.example.com", "user": "ops"},
     )
 
 
-class ClientCertificate(Section):
+class ClientCertificate(ConfigSection):
     """How to log in to `endpoints`."""
 
-    ca: WorkerPath = entry(..., "Certificate of the CA that signed the members' certificates (PEM).", "ca.crt")
-    cert: WorkerPath = entry(..., "Client certificate that the members accept (PEM).", "healthcheck-client.crt")
-    key: WorkerPath = entry(..., "Its private key (PEM), without a passphrase.", "healthcheck-client.key")
+    ca: WorkerPath = config_field(..., "Certificate of the CA that signed the members' certificates (PEM).", "ca.crt")
+    cert: WorkerPath = config_field(..., "Client certificate that the members accept (PEM).", "healthcheck-client.crt")
+    key: WorkerPath = config_field(..., "Its private key (PEM), without a passphrase.", "healthcheck-client.key")
 
 
-class HostSection(Section):
+class HostSection(ConfigSection):
     """One host and the member on it."""
 
-    name: MemberName = entry(..., "Member name, unique in the cluster; also the certificates' CN.", "etcd-01")
-    address: Address = entry(
+    name: MemberName = config_field(..., "Member name, unique in the cluster; also the certificates' CN.", "etcd-01")
+    address: Address = config_field(
         ...,
         "IP address or DNS name that clients connect to. An IP address keeps etcd independent of DNS.",
         "10.0.0.11",
     )
-    peer_address: Address | None = entry(
+    peer_address: Address | None = config_field(
         None,
         "Address for the other members. Default: `address`; set another to keep peer traffic on its own network.",
         "172.16.0.11",
     )
-    listen_address: IpAddress | None = entry(
+    listen_address: IpAddress | None = config_field(
         None,
         "IP address to bind client traffic to. Default: `address` if that is an IP address; if it is a name, all "
         "addresses (0.0.0.0, or :: in an IPv6 cluster).",
         "0.0.0.0",  # noqa: S104 - an example
     )
-    peer_listen_address: IpAddress | None = entry(
+    peer_listen_address: IpAddress | None = config_field(
         None,
         "IP address for peer traffic. Default: `peer_address` if set (all addresses if that is a name), else "
         "`listen_address`.",
         "172.16.0.11",
     )
-    client_port: Port = entry(2379, "Port for clients. Default: 2379, etcd's registered port.", 12379)
-    peer_port: Port = entry(2380, "Port for the other members. Default: 2380, etcd's registered port.", 12380)
-    metrics_port: Port = entry(2381, "Port for metrics and health checks. Default: 2381, the same as kubeadm.", 12381)
-    metrics_address: IpAddress | None = entry(
+    client_port: Port = config_field(2379, "Port for clients. Default: 2379, etcd's registered port.", 12379)
+    peer_port: Port = config_field(2380, "Port for the other members. Default: 2380, etcd's registered port.", 12380)
+    metrics_port: Port = config_field(
+        2381, "Port for metrics and health checks. Default: 2381, the same as kubeadm.", 12381
+    )
+    metrics_address: IpAddress | None = config_field(
         None,
         "IP address of this host on which metrics are served in addition to loopback, if the file has a `monitoring` "
         "section. Default: `listen_address` or `address`, whichever is an IP address of this host.",
         "10.9.0.11",
     )
-    labels: TextByName = entry(
+    labels: TextByName = config_field(
         {}, "Custom labels such as site and rack, shown in reports. Default: none.", {"site": "ams", "rack": "r12"}
     )
-    connection: Literal["ssh", "local"] = entry(
+    connection: Literal["ssh", "local"] = config_field(
         "ssh", "How to reach the host: `ssh`, or `local` for the machine that the flow runs on. Default: ssh.", "local"
     )
-    service: Literal["systemd", "supervisor"] = entry(
+    service: Literal["systemd", "supervisor"] = config_field(
         "systemd",
         "What keeps etcd running: `systemd`, or `supervisor`, a demo mode that needs no root. Default: systemd.",
         "supervisor",
     )
-    prefix: HostPath | None = entry(
+    prefix: HostPath | None = config_field(
         None,
         "Directory put in front of every path on this host, for several members on one machine. Default: none.",
         "/srv/member-1",
     )
-    data_dir: HostPath | None = entry(
+    data_dir: HostPath | None = config_field(
         None, "Data directory of this member only. Default: `etcd.data_dir`.", "/mnt/nvme/etcd"
     )
-    ssh: SshSection = section(
+    ssh: SshSection = config_section(
         "Login settings of this host; each key overrides the one in the top-level `ssh`.",
         {"address": "192.0.2.11", "port": 2222},
     )

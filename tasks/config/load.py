@@ -14,32 +14,32 @@ from typing import Any, get_args
 from pydantic import ValidationError
 from yaml import MappingNode
 
-from tasks.config.checks import check_all
-from tasks.config.checks_hosts import CheckContext
+from tasks.config.checks import report_config_problems
 from tasks.config.cluster import Cluster
-from tasks.config.commands import set_cluster
-from tasks.config.document import PLAIN_SECRET_HINT, AmbiguousScalar, Reader, UnusableValue, compose
-from tasks.config.file import ClusterFile, Resolver, is_verbatim
-from tasks.config.problems import ClusterFileError, KeyPath, Notes, Places, Problem
-from tasks.config.secrets import read_file
-from tasks.config.values import InvalidValue, PathContext, Section
+from tasks.config.cluster_file import ClusterFile, ClusterResolver, is_verbatim_key
+from tasks.config.commands import set_current_cluster
+from tasks.config.host_checks import ConfigCheckContext
+from tasks.config.problems import ClusterFileError, ConfigProblem, KeyOffsets, KeyPath, ProblemCollector
+from tasks.config.secrets import read_regular_file
+from tasks.config.values import ConfigSection, InvalidConfigValue, PathContext
+from tasks.config.yaml_reader import PLAIN_SECRET_HINT, AmbiguousScalar, UnusableValue, YamlReader, compose_yaml
 
-__all__ = ["ClusterFileError", "Loaded", "Problem", "find_cluster_file", "load_cluster", "parse_cluster"]
+__all__ = ["ClusterFileError", "ConfigProblem", "LoadedCluster", "find_cluster_file", "load_cluster", "parse_cluster"]
 
-MAX_BYTES = 1 << 20
+MAX_CLUSTER_FILE_BYTES = 1 << 20
 _SUFFIXES = (".yaml", ".yml")
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----|AGE-SECRET-KEY-1")
 
 
 @dataclass(frozen=True)
-class Loaded:
+class LoadedCluster:
     """A cluster file without errors."""
 
     cluster: Cluster
-    warnings: tuple[Problem, ...]
+    warnings: tuple[ConfigProblem, ...]
 
 
-def load_cluster(path_or_name: str | Path, environ: Mapping[str, str] = os.environ) -> Loaded:
+def load_cluster(path_or_name: str | Path, environ: Mapping[str, str] = os.environ) -> LoadedCluster:
     """Read, validate and resolve a cluster file.
 
     Args:
@@ -50,7 +50,7 @@ def load_cluster(path_or_name: str | Path, environ: Mapping[str, str] = os.envir
     """
     path = find_cluster_file(path_or_name, environ)
     loaded = parse_cluster(_read(path), path, environ)
-    set_cluster(loaded.cluster)
+    set_current_cluster(loaded.cluster)
     return loaded
 
 
@@ -91,38 +91,40 @@ def _listing(directory: Path) -> list[Path]:
 
 
 def _refusal(file: str, message: str, hint: str | None = None) -> ClusterFileError:
-    return ClusterFileError([Problem(file, None, None, "", message, hint)])
+    return ClusterFileError([ConfigProblem(file, None, None, "", message, hint)])
 
 
 def _read(path: Path) -> bytes:
     try:
-        return read_file(path, MAX_BYTES)[0]
+        return read_regular_file(path, MAX_CLUSTER_FILE_BYTES)[0]
     except OSError as error:
         raise _refusal(str(path), f"cannot be read: {error.strerror}", "check the path and its permissions") from None
 
 
-def parse_cluster(data: bytes, path: Path, environ: Mapping[str, str]) -> Loaded:
+def parse_cluster(data: bytes, path: Path, environ: Mapping[str, str]) -> LoadedCluster:
     """As :func:`load_cluster`, for bytes that were read from ``path``."""
     file = str(path)
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ClusterFileError([Problem(file, line, None, "", "not UTF-8 text", "save the file as UTF-8")]) from None
-    notes = Notes(file, text)
+        raise ClusterFileError(
+            [ConfigProblem(file, line, None, "", "not UTF-8 text", "save the file as UTF-8")]
+        ) from None
+    notes = ProblemCollector(file, text)
     cluster = _interpret(text, notes, path, environ)
-    problems = notes.collected()
+    problems = notes.sorted_problems()
     if cluster is None or notes.has_errors:
         raise ClusterFileError(problems)
-    return Loaded(cluster, problems)
+    return LoadedCluster(cluster, problems)
 
 
-def _interpret(text: str, notes: Notes, path: Path, environ: Mapping[str, str]) -> Cluster | None:
+def _interpret(text: str, notes: ProblemCollector, path: Path, environ: Mapping[str, str]) -> Cluster | None:
     for match in _PRIVATE_KEY.finditer(text):
         notes.add(match.start(), (), "a private key written in the file", PLAIN_SECRET_HINT)
-    reader = Reader(notes, environ, is_verbatim)
+    reader = YamlReader(notes, environ, is_verbatim_key)
     try:
-        root = compose(text, notes)
+        root = compose_yaml(text, notes)
         if root is None:
             return None
         if not isinstance(root, MappingNode):
@@ -137,14 +139,14 @@ def _interpret(text: str, notes: Notes, path: Path, environ: Mapping[str, str]) 
     try:
         model = ClusterFile.model_validate(data, context=context)
     except ValidationError as error:
-        wrong = frozenset(note_errors(error, notes, reader.places))
+        wrong = frozenset(report_validation_errors(error, notes, reader.places))
         try:
             model = ClusterFile.model_validate(_repaired(data, wrong), context=context)
         except ValidationError:  # the rest can't be validated even in part; its problems are reported
             return None
-    cluster = Resolver(model, context).cluster(path)
+    cluster = ClusterResolver(model, context).cluster(path)
     hosts = ("hosts",) not in wrong and not data.get("endpoints")
-    check_all(CheckContext(model, cluster, notes, reader.places), hosts=hosts)
+    report_config_problems(ConfigCheckContext(model, cluster, notes, reader.places), hosts=hosts)
     return cluster
 
 
@@ -190,7 +192,7 @@ _WANTED = {
 }
 
 
-def note_errors(error: ValidationError, notes: Notes, places: Places) -> list[KeyPath]:
+def report_validation_errors(error: ValidationError, notes: ProblemCollector, places: KeyOffsets) -> list[KeyPath]:
     """Report every error at its position in the file.
 
     Returns:
@@ -208,7 +210,7 @@ def note_errors(error: ValidationError, notes: Notes, places: Places) -> list[Ke
     return paths
 
 
-def _offset(path: KeyPath, places: Places, at_key: bool) -> int:
+def _offset(path: KeyPath, places: KeyOffsets, at_key: bool) -> int:
     known = path
     while known not in places and known:
         known = known[:-1]
@@ -220,10 +222,10 @@ def _words(finding: Any, path: KeyPath) -> tuple[str, str | None]:
     if kind == "extra_forbidden":
         return "unknown key: a newer version of etcd-flows may know it", unknown_key_hint(path)
     if kind == "missing":
-        group = sections().get(_section(path))
+        group = config_sections_by_path().get(_section(path))
         known = group.model_fields.get(str(path[-1])) if group else None
         return "is missing", known.description if known else None
-    if kind == "value_error" and isinstance(context.get("error"), InvalidValue):
+    if kind == "value_error" and isinstance(context.get("error"), InvalidConfigValue):
         return str(context["error"]), context["error"].hint
     if kind == "literal_error":
         choices = [choice.strip("'") for choice in str(context["expected"]).replace(" or ", ", ").split(", ")]
@@ -237,14 +239,14 @@ def _words(finding: Any, path: KeyPath) -> tuple[str, str | None]:
 
 
 @cache
-def sections() -> dict[str, type[Section]]:
+def config_sections_by_path() -> dict[str, type[ConfigSection]]:
     """All sections of the file by their key path (``monitoring.host.web``); "" is the file itself."""
     return {"": ClusterFile, **dict(_inside(ClusterFile, "", ()))}
 
 
 def _inside(
-    section: type[Section], prefix: str, above: tuple[type[Section], ...]
-) -> Iterator[tuple[str, type[Section]]]:
+    section: type[ConfigSection], prefix: str, above: tuple[type[ConfigSection], ...]
+) -> Iterator[tuple[str, type[ConfigSection]]]:
     for name, known in section.model_fields.items():
         for inner in _models(known.annotation):
             yield f"{prefix}{name}", inner
@@ -252,9 +254,9 @@ def _inside(
                 yield from _inside(inner, f"{prefix}{name}.", (*above, section, inner))
 
 
-def _models(annotation: Any) -> Iterator[type[Section]]:
+def _models(annotation: Any) -> Iterator[type[ConfigSection]]:
     """The section in ``X``, ``X | None`` or ``tuple[X, ...]``, if there is one."""
-    if isinstance(annotation, type) and issubclass(annotation, Section):
+    if isinstance(annotation, type) and issubclass(annotation, ConfigSection):
         yield annotation
     for part in get_args(annotation):
         yield from _models(part)
@@ -268,7 +270,7 @@ def _section(path: KeyPath) -> str:
 
 def unknown_key_hint(path: KeyPath) -> str | None:
     """A hint for an unknown key: a similar key, the section where it belongs, or the known keys."""
-    name, group = str(path[-1]), sections().get(_section(path))
+    name, group = str(path[-1]), config_sections_by_path().get(_section(path))
     if group is None:
         return None
     elsewhere = _places_of(name, _section(path))
@@ -282,7 +284,9 @@ def unknown_key_hint(path: KeyPath) -> str | None:
 
 def _places_of(name: str, here: str) -> str:
     """The sections that have this key, only those closest to the top level; empty if there is none."""
-    found = [place for place, section in sections().items() if name in section.model_fields and place != here]
+    found = [
+        place for place, section in config_sections_by_path().items() if name in section.model_fields and place != here
+    ]
     depth = min((place.count(".") for place in found), default=0)
     return " or ".join(f"`{place}`" if place else "the top level" for place in found if place.count(".") == depth)
 

@@ -11,59 +11,62 @@ from tasks.config.hosts import SshSection
 from tasks.config.release import ReleaseSource
 from tasks.config.values import (
     Address,
+    ByteSize,
+    ConfigSection,
     Duration,
-    InvalidValue,
+    InvalidConfigValue,
     IpAddress,
     Port,
     SecretReference,
-    Section,
-    Size,
     WorkerPath,
-    address,
-    entry,
-    matching,
-    section,
-    short_name,
+    config_field,
+    config_section,
+    pattern_validator,
+    short_name_validator,
+    validate_address,
 )
 
 #: Directory on the monitoring host; node_exporter exports its ``.prom`` files.
 TEXTFILE_DIRECTORY = "/var/lib/node_exporter/textfile"
 
 
-def endpoint(value: str) -> str:
+def validate_host_and_port(value: str) -> str:
     """Check ``HOST:PORT``; an IPv6 address must be in brackets."""
     host, colon, port = value.rpartition(":")
     if not colon or not re.fullmatch(r"[0-9]{1,5}", port) or not 0 < int(port) < 65536:
-        raise InvalidValue("this is not HOST:PORT", "10.0.0.5:9100")
+        raise InvalidConfigValue("this is not HOST:PORT", "10.0.0.5:9100")
     inner = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    found = address(inner)
+    found = validate_address(inner)
     return f"[{found}]:{int(port)}" if ":" in found else f"{found}:{int(port)}"
 
 
-HostAndPort = Annotated[str, AfterValidator(endpoint)]
+HostAndPort = Annotated[str, AfterValidator(validate_host_and_port)]
 ProgramVersion = Annotated[
     str,
-    matching(r"v?\d{1,4}\.\d{1,4}\.\d{1,4}(-rc\.\d{1,3})?", "this is not a version", "three numbers: 3.5.3"),
+    pattern_validator(r"v?\d{1,4}\.\d{1,4}\.\d{1,4}(-rc\.\d{1,3})?", "this is not a version", "three numbers: 3.5.3"),
     AfterValidator(lambda value: value.removeprefix("v")),
 ]
 #: A duration of Prometheus and Alertmanager, with one unit.
-PromDuration = Annotated[str, matching(r"[1-9]\d{0,8}(ms|s|m|h|d|w|y)", "this is not a duration", "15s, 5m, 4h or 30d")]
-HookUrl = Annotated[
+PromDuration = Annotated[
+    str, pattern_validator(r"[1-9]\d{0,8}(ms|s|m|h|d|w|y)", "this is not a duration", "15s, 5m, 4h or 30d")
+]
+WebhookUrl = Annotated[
     str,
-    matching(
+    pattern_validator(
         r"https?://[^\s/?#@]+(/[^\s#]{0,1000})?",
         "an address is http(s)://HOST/PATH, without a login",
         "https://alerts.example.com/; or secret_url",
     ),
 ]
 MailAddress = Annotated[
-    str, matching(r"[^\s@<>,;\"]{1,64}@[A-Za-z0-9.-]{1,255}", "this is not an email address", "oncall@example.com")
-]
-Channel = Annotated[str, matching(r"[#@]?[^\s#@]{1,80}", "this is neither a channel nor a user", "#etcd")]
-#: A path or URL; ``#`` and an alert's name are appended.
-Runbooks = Annotated[
     str,
-    matching(
+    pattern_validator(r"[^\s@<>,;\"]{1,64}@[A-Za-z0-9.-]{1,255}", "this is not an email address", "oncall@example.com"),
+]
+SlackChannel = Annotated[str, pattern_validator(r"[#@]?[^\s#@]{1,80}", "this is neither a channel nor a user", "#etcd")]
+#: A path or URL; ``#`` and an alert's name are appended.
+RunbookLocation = Annotated[
+    str,
+    pattern_validator(
         r"[^\s#{}\x00-\x1f]{1,500}",
         "this is neither a path nor a URL without #",
         "https://wiki.example.com/etcd-alerts",
@@ -71,35 +74,35 @@ Runbooks = Annotated[
 ]
 
 
-class MetricsSettings(Section):
+class MetricsSettings(ConfigSection):
     """What every member exports."""
 
-    scheme: Literal["http", "https"] = entry(
+    scheme: Literal["http", "https"] = config_field(
         "http",
         "Default: http, as metrics contain names and numbers, no keys or values. With https, Prometheus needs a "
         "client certificate from the cluster's CA; each host has one, metrics-etcd-client.",
         "https",
     )
-    detail: Literal["basic", "extensive"] = entry(
+    detail: Literal["basic", "extensive"] = config_field(
         "basic",
         "extensive adds histograms of every gRPC call's duration, hundreds of series per member. Default: basic.",
         "extensive",
     )
 
 
-class MonitoringHostSection(Section):
+class MonitoringHostSection(ConfigSection):
     """The monitoring host."""
 
-    machine: Address = entry(
+    machine: Address = config_field(
         ...,
         "Where Prometheus and Alertmanager run: the name of a host in this file, `local` (the machine that the flow "
         "runs on), or the address of another machine. Several clusters may share one.",
         "10.0.0.21",
     )
-    ssh: SshSection = section(
+    ssh: SshSection = config_section(
         "Login settings of that machine; each key overrides the one in the top-level `ssh`.", {"user": "ubuntu"}
     )
-    listen_address: IpAddress = entry(
+    listen_address: IpAddress = config_field(
         "127.0.0.1",
         "IP address for Prometheus and Alertmanager. Default: loopback, as anyone who can reach them sees all metrics "
         "and can silence alerts. Set another address only if a firewall or a proxy with a login protects it.",
@@ -111,7 +114,7 @@ _RELEASE = {"source": "/srv/prometheus-releases"}
 
 
 def _external_url(program: str, example: str) -> Any:
-    return entry(
+    return config_field(
         None,
         f"URL at which people reach {program}, for the links in alerts; a reverse proxy there must strip the path of "
         "this URL. Default: from `host.listen_address`; if that is loopback, the links work only on the monitoring "
@@ -120,18 +123,20 @@ def _external_url(program: str, example: str) -> Any:
     )
 
 
-class PrometheusSettings(Section):
+class PrometheusSettings(ConfigSection):
     """Prometheus."""
 
-    version: ProgramVersion = entry("3.5.3", "Version, 2.43 or newer. Default: the long-term support release.", "3.5.3")
-    release: ReleaseSource = section("Where the release comes from.", _RELEASE)
-    port: Port = entry(9090, "Its port. Default: 9090, Prometheus's own.", 19090)
-    external_url: HookUrl | None = _external_url("Prometheus", "https://prometheus.example.com/")
-    interval: PromDuration = entry(
+    version: ProgramVersion = config_field(
+        "3.5.3", "Version, 2.43 or newer. Default: the long-term support release.", "3.5.3"
+    )
+    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE)
+    port: Port = config_field(9090, "Its port. Default: 9090, Prometheus's own.", 19090)
+    external_url: WebhookUrl | None = _external_url("Prometheus", "https://prometheus.example.com/")
+    interval: PromDuration = config_field(
         "15s", "Interval between two scrapes. Default: 15s, which is short enough to show an election.", "30s"
     )
-    retention_time: PromDuration = entry("30d", "How long to keep metrics. Default: 30d.", "90d")
-    retention_size: Size | None = entry(
+    retention_time: PromDuration = config_field("30d", "How long to keep metrics. Default: 30d.", "90d")
+    retention_size: ByteSize | None = config_field(
         None,
         "Disk space for metrics; the oldest are removed first. Default: no limit. Each member produces about 20 MiB "
         "a day.",
@@ -139,144 +144,156 @@ class PrometheusSettings(Section):
     )
 
 
-class AlertmanagerSettings(Section):
+class AlertmanagerSettings(ConfigSection):
     """Alertmanager."""
 
-    version: ProgramVersion = entry("0.33.1", "Version, 0.27 or newer. Default: the newest tested one.", "0.33.1")
-    release: ReleaseSource = section("Where the release comes from.", _RELEASE)
-    port: Port = entry(9093, "Its port. Default: 9093, Alertmanager's own.", 19093)
-    external_url: HookUrl | None = _external_url("Alertmanager", "https://alerts.example.com/")
-    group_wait: PromDuration = entry(
+    version: ProgramVersion = config_field(
+        "0.33.1", "Version, 0.27 or newer. Default: the newest tested one.", "0.33.1"
+    )
+    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE)
+    port: Port = config_field(9093, "Its port. Default: 9093, Alertmanager's own.", 19093)
+    external_url: WebhookUrl | None = _external_url("Alertmanager", "https://alerts.example.com/")
+    group_wait: PromDuration = config_field(
         "30s",
         "How long to wait for further alerts before the first notification. Default: 30s, Alertmanager's own.",
         "10s",
     )
-    group_interval: PromDuration = entry(
+    group_interval: PromDuration = config_field(
         "5m",
         "How long to wait, after a notification, before notifying about further alerts of the same name and cluster. "
         "Default: 5m, Alertmanager's own.",
         "1m",
     )
-    repeat_interval: PromDuration = entry(
+    repeat_interval: PromDuration = config_field(
         "4h", "How long to wait before repeating a notification. Default: 4h, Alertmanager's own.", "12h"
     )
 
 
-class NodeExporterSettings(Section):
+class NodeExporterSettings(ConfigSection):
     """node_exporter on the monitoring host; exports what the flows know about backups, drills and restores."""
 
-    version: ProgramVersion = entry("1.11.1", "Version. Default: the newest tested one.", "1.11.1")
-    release: ReleaseSource = section("Where the release comes from.", _RELEASE)
-    port: Port = entry(9100, "Its port, on loopback. Default: 9100, node_exporter's own.", 19100)
+    version: ProgramVersion = config_field("1.11.1", "Version. Default: the newest tested one.", "1.11.1")
+    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE)
+    port: Port = config_field(9100, "Its port, on loopback. Default: 9100, node_exporter's own.", 19100)
 
 
-class Webhook(Section):
+class WebhookSettings(ConfigSection):
     """An HTTP server that alerts are posted to."""
 
-    url: HookUrl | None = entry(
+    url: WebhookUrl | None = config_field(
         None,
         "Its address, if that is not a secret. Default: none; set either this or `secret_url`.",
         "https://alerts.example.com/",
     )
-    secret_url: SecretReference | None = entry(
+    secret_url: SecretReference | None = config_field(
         None, "Its address by reference, if the address is a secret. Default: none.", "env:ALERT_HOOK"
     )
-    token: SecretReference | None = entry(
+    token: SecretReference | None = config_field(
         None, "Bearer token, by reference. Default: none.", "file:/run/secrets/alert-token"
     )
 
 
-class Slack(Section):
+class SlackSettings(ConfigSection):
     """A channel of Slack, or of a compatible server (Mattermost)."""
 
-    url: SecretReference = entry(..., "Address of the incoming webhook, by reference; it is a secret.", "env:SLACK_URL")
-    channel: Channel = entry(..., "The channel or user to notify.", "#etcd")
+    url: SecretReference = config_field(
+        ..., "Address of the incoming webhook, by reference; it is a secret.", "env:SLACK_URL"
+    )
+    channel: SlackChannel = config_field(..., "The channel or user to notify.", "#etcd")
 
 
-class PagerDuty(Section):
+class PagerDutySettings(ConfigSection):
     """A service of PagerDuty."""
 
-    key: SecretReference = entry(
+    key: SecretReference = config_field(
         ..., "Integration key of the service (Events API v2), by reference; it is a secret.", "env:PAGERDUTY_KEY"
     )
-    url: HookUrl = entry(
+    url: WebhookUrl = config_field(
         "https://events.pagerduty.com/v2/enqueue",
         "Where events are sent. Default: PagerDuty's servers in the USA.",
         "https://events.eu.pagerduty.com/v2/enqueue",
     )
 
 
-class Opsgenie(Section):
+class OpsgenieSettings(ConfigSection):
     """A team's integration in Opsgenie."""
 
-    key: SecretReference = entry(..., "API key of the integration, by reference; it is a secret.", "env:OPSGENIE_KEY")
-    url: HookUrl = entry(
+    key: SecretReference = config_field(
+        ..., "API key of the integration, by reference; it is a secret.", "env:OPSGENIE_KEY"
+    )
+    url: WebhookUrl = config_field(
         "https://api.opsgenie.com/",
         "Opsgenie's API. Default: its servers in the USA.",
         "https://api.eu.opsgenie.com/",
     )
 
 
-class Email(Section):
+class EmailSettings(ConfigSection):
     """A mailbox."""
 
-    to: MailAddress = entry(..., "Email address of the recipient.", "oncall@example.com")
-    sender: MailAddress = entry(..., "Email address of the sender.", "etcd@example.com")
-    server: HostAndPort = entry(..., "Mail server, with its port.", "mail.example.com:587")
-    user: str | None = entry(None, "User to log in as. Default: no login.", "etcd")
-    password: SecretReference | None = entry(
+    to: MailAddress = config_field(..., "Email address of the recipient.", "oncall@example.com")
+    sender: MailAddress = config_field(..., "Email address of the sender.", "etcd@example.com")
+    server: HostAndPort = config_field(..., "Mail server, with its port.", "mail.example.com:587")
+    user: str | None = config_field(None, "User to log in as. Default: no login.", "etcd")
+    password: SecretReference | None = config_field(
         None, "Password of that user, by reference. Default: none, no login.", "env:SMTP_PASSWORD"
     )
-    tls: bool = entry(True, "Whether to require STARTTLS. Default: true, since alerts name your hosts.", False)
+    tls: bool = config_field(True, "Whether to require STARTTLS. Default: true, since alerts name your hosts.", False)
 
 
-class Receiver(Section):
+class AlertReceiver(ConfigSection):
     """Who is notified, and of what."""
 
-    name: Annotated[str, short_name("receiver", "oncall")] = entry(
+    name: Annotated[str, short_name_validator("receiver", "oncall")] = config_field(
         ..., "Name of the receiver, shown in reports.", "oncall"
     )
-    severity: Literal["info", "warning", "critical"] = entry(
+    severity: Literal["info", "warning", "critical"] = config_field(
         "warning", "Lowest severity that it is notified of: info, warning or critical. Default: warning.", "critical"
     )
-    heartbeat: bool = entry(
+    heartbeat: bool = config_field(
         False,
         "Whether this is an external heartbeat service: it gets only EtcdWatchdog, every few minutes, and notifies "
         "you when that stops. Default: false.",
         True,
     )
-    webhook: Webhook | None = entry(
+    webhook: WebhookSettings | None = config_field(
         None,
         "An HTTP server. Default: none; set one of webhook, slack, pagerduty, opsgenie and email.",
         {"url": "https://alerts.example.com/"},
     )
-    slack: Slack | None = entry(None, "A Slack channel. Default: none.", {"url": "env:SLACK_URL", "channel": "#etcd"})
-    pagerduty: PagerDuty | None = entry(None, "A PagerDuty service. Default: none.", {"key": "env:PAGERDUTY_KEY"})
-    opsgenie: Opsgenie | None = entry(None, "An Opsgenie integration. Default: none.", {"key": "env:OPSGENIE_KEY"})
-    email: Email | None = entry(
+    slack: SlackSettings | None = config_field(
+        None, "A Slack channel. Default: none.", {"url": "env:SLACK_URL", "channel": "#etcd"}
+    )
+    pagerduty: PagerDutySettings | None = config_field(
+        None, "A PagerDuty service. Default: none.", {"key": "env:PAGERDUTY_KEY"}
+    )
+    opsgenie: OpsgenieSettings | None = config_field(
+        None, "An Opsgenie integration. Default: none.", {"key": "env:OPSGENIE_KEY"}
+    )
+    email: EmailSettings | None = config_field(
         None,
         "A mailbox. Default: none.",
         {"to": "oncall@example.com", "sender": "etcd@example.com", "server": "mail.example.com:587"},
     )
 
     @property
-    def integration(self) -> Webhook | Slack | PagerDuty | Opsgenie | Email:
+    def integration(self) -> WebhookSettings | SlackSettings | PagerDutySettings | OpsgenieSettings | EmailSettings:
         """The integration that is set."""
-        return self.slack or self.pagerduty or self.opsgenie or self.email or self.webhook or Webhook()
+        return self.slack or self.pagerduty or self.opsgenie or self.email or self.webhook or WebhookSettings()
 
 
-class AlertSettings(Section):
+class AlertSettings(ConfigSection):
     """When alerts fire."""
 
-    backup_age: Duration | None = entry(
+    backup_age: Duration | None = config_field(
         None,
         "Maximum age of the newest backup in a store. Default: 1.5 times the longest interval of "
         "`snapshots.schedule`, so "
         "that one missed backup is noticed before the next is due; 36h without a schedule.",
         "9h",
     )
-    drill_age: Duration = entry("35d", "Maximum age of the last successful restore drill. Default: 35d.", "10d")
-    patience: float = entry(
+    drill_age: Duration = config_field("35d", "Maximum age of the last successful restore drill. Default: 35d.", "10d")
+    patience: float = config_field(
         1.0,
         "Factor for the time that a condition must last before an alert fires (a member that is down: 2 minutes). "
         "Default: 1. Use more for unreliable networks or an `interval` above 30s.",
@@ -286,55 +303,59 @@ class AlertSettings(Section):
     )
 
 
-class MonitoringSettings(Section):
+class MonitoringSettings(ConfigSection):
     """Monitoring."""
 
-    metrics: MetricsSettings = section("What every member exports on `hosts[].metrics_address`.", {"scheme": "https"})
-    runbooks: Runbooks | None = entry(
+    metrics: MetricsSettings = config_section(
+        "What every member exports on `hosts[].metrics_address`.", {"scheme": "https"}
+    )
+    runbooks: RunbookLocation | None = config_field(
         None,
         "Path or URL of the runbook that alerts link to. Default: a page that Prometheus on the monitoring host "
         "serves; for your own Prometheus, `docs/alerts.md`, the page's path in the etcd-flows repository.",
         "https://wiki.example.com/etcd-alerts",
     )
-    host: MonitoringHostSection | None = entry(
+    host: MonitoringHostSection | None = config_field(
         None,
         "Where enable-monitoring installs Prometheus and Alertmanager. Default: nowhere. For your own Prometheus, "
         "use the command `monitoring`.",
         {"machine": "10.0.0.21"},
     )
-    prometheus: PrometheusSettings = section("Prometheus on the monitoring host.", {"retention_time": "90d"})
-    alertmanager: AlertmanagerSettings = section("Alertmanager on the monitoring host.", {"repeat_interval": "12h"})
-    node_exporter: NodeExporterSettings = section(
+    prometheus: PrometheusSettings = config_section("Prometheus on the monitoring host.", {"retention_time": "90d"})
+    alertmanager: AlertmanagerSettings = config_section(
+        "Alertmanager on the monitoring host.", {"repeat_interval": "12h"}
+    )
+    node_exporter: NodeExporterSettings = config_section(
         "node_exporter on the monitoring host, for metrics of the flows.", {"port": 19100}
     )
-    receivers: tuple[Receiver, ...] = entry(
+    receivers: tuple[AlertReceiver, ...] = config_field(
         (),
         "Who is notified of alerts about this cluster. Default: nobody; alerts are only visible in Prometheus.",
         [{"name": "oncall", "webhook": {"url": "https://alerts.example.com/"}}],
         max_length=20,
     )
-    rules: tuple[WorkerPath, ...] = entry(
+    rules: tuple[WorkerPath, ...] = config_field(
         (),
         "Your own rule files, on the worker, loaded in addition. Default: none.",
         ["./team.rules.yml"],
         max_length=20,
     )
-    textfile_directory: WorkerPath | None = entry(
+    textfile_directory: WorkerPath | None = config_field(
         None,
         "Directory on the worker that a node_exporter there reads (--collector.textfile.directory). Flows write "
         "metrics about backups, drills, restores, certificates and clocks into it. Default: none. With a "
         "monitoring `host`, it is not needed; your own Prometheus needs it to notice missing backups.",
         "/var/lib/prometheus/node-exporter",
     )
-    textfile_target: HostAndPort = entry(
+    textfile_target: HostAndPort = config_field(
         "127.0.0.1:9100",
         "HOST:PORT at which your Prometheus reaches that node_exporter. Default: its usual port, on Prometheus's own "
         "machine.",
         "10.0.0.5:9100",
     )
-    alerts: AlertSettings = section("When some alerts fire.", {"drill_age": "10d"})
+    alerts: AlertSettings = config_section("When some alerts fire.", {"drill_age": "10d"})
 
     @property
-    def publishes(self) -> bool:
+    def exports_flow_metrics(self) -> bool:
         """Whether Prometheus gets metrics of the flows."""
         return self.textfile_directory is not None or self.host is not None

@@ -8,20 +8,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from tasks.config.commands import command_line
+from tasks.config.commands import format_cli_command
 from tasks.errors import InputError
 
 KeyPath = tuple[str | int, ...]
 #: Text offsets of each key and its value.
-Places = dict[KeyPath, tuple[int, int]]
-Severity = Literal["error", "warning"]
+KeyOffsets = dict[KeyPath, tuple[int, int]]
+ProblemSeverity = Literal["error", "warning"]
 
 _SHOWABLE_KEY = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,62}")
 _SHORTEST_SCRUBBED = 4
 
 
 @dataclass(frozen=True)
-class Problem:
+class ConfigProblem:
     """One problem in a cluster file."""
 
     file: str
@@ -30,7 +30,7 @@ class Problem:
     key: str  # key path, ``hosts[1].address``; empty for the file as a whole
     message: str  # what is wrong; contains no value that could be a secret
     hint: str | None = None
-    severity: Severity = "error"  # ``error`` stops the flow, ``warning`` is only reported
+    severity: ProblemSeverity = "error"  # ``error`` stops the flow, ``warning`` is only reported
 
     def __str__(self) -> str:
         where = ":".join(str(part) for part in (self.file, self.line, self.column) if part is not None)
@@ -46,7 +46,7 @@ class ClusterFileError(InputError):
         problems: All problems, including warnings, in the order of the file.
     """
 
-    def __init__(self, problems: Sequence[Problem]) -> None:
+    def __init__(self, problems: Sequence[ConfigProblem]) -> None:
         first = problems[0]
         if len(problems) == 1 and first.line is None and not first.key:  # of the file as a whole: it can't be read
             message, remedy = f"{first.file}: {first.message}", first.hint or "correct the file"
@@ -54,12 +54,12 @@ class ClusterFileError(InputError):
             errors = sum(problem.severity == "error" for problem in problems)
             count = "1 problem" if errors == 1 else f"{errors} problems"
             message = "\n".join([f"the cluster file has {count}", *map(str, problems)])
-            remedy = f"correct the file, then run: {command_line('validate', first.file)}"
+            remedy = f"correct the file, then run: {format_cli_command('validate', first.file)}"
         super().__init__(message, state="nothing was touched", remedy=remedy)
         self.problems = tuple(problems)
 
 
-def format_path(path: KeyPath) -> str:
+def format_key_path(path: KeyPath) -> str:
     """``("hosts", 1, "address")`` as ``hosts[1].address``; a key that does not look like one is not shown."""
     text = ""
     for part in path:
@@ -72,12 +72,12 @@ def format_path(path: KeyPath) -> str:
 
 
 @dataclass
-class Notes:
+class ProblemCollector:
     """Collects problems while a file is read, and converts text offsets to lines."""
 
     file: str
     text: str
-    problems: list[Problem] = field(default_factory=list)
+    problems: list[ConfigProblem] = field(default_factory=list)
     _secrets: set[str] = field(default_factory=set, repr=False)
     _starts: list[int] = field(default_factory=list, repr=False)
 
@@ -87,18 +87,18 @@ class Notes:
             self._starts.pop()  # what follows the last newline is not a line
 
     def add(
-        self, offset: int, path: KeyPath, message: str, hint: str | None = None, severity: Severity = "error"
+        self, offset: int, path: KeyPath, message: str, hint: str | None = None, severity: ProblemSeverity = "error"
     ) -> None:
         """Add a problem at a text offset (in characters)."""
-        line, column = self.position(offset)
-        self.problems.append(Problem(self.file, line, column, format_path(path), message, hint, severity))
+        line, column = self.line_and_column(offset)
+        self.problems.append(ConfigProblem(self.file, line, column, format_key_path(path), message, hint, severity))
 
-    def position(self, offset: int) -> tuple[int, int]:
+    def line_and_column(self, offset: int) -> tuple[int, int]:
         """Line and column, from 1, of a text offset; an offset past the end is on the last line."""
         line = bisect_right(self._starts, max(0, offset))
         return line, offset - self._starts[line - 1] + 1
 
-    def hide(self, value: str) -> None:
+    def redact(self, value: str) -> None:
         """Hide a value in all messages, because it was found where a secret belongs."""
         if len(value.strip()) >= _SHORTEST_SCRUBBED:
             self._secrets.add(value.strip())
@@ -108,12 +108,12 @@ class Notes:
         """Whether there are problems other than warnings."""
         return any(problem.severity == "error" for problem in self.problems)
 
-    def collected(self) -> tuple[Problem, ...]:
+    def sorted_problems(self) -> tuple[ConfigProblem, ...]:
         """All problems in the order of the file, without duplicates and without hidden values."""
         unique = dict.fromkeys(self._scrub(problem) for problem in self.problems)
         return tuple(sorted(unique, key=lambda problem: (problem.line or 0, problem.column or 0)))
 
-    def _scrub(self, problem: Problem) -> Problem:
+    def _scrub(self, problem: ConfigProblem) -> ConfigProblem:
         key, message, hint = problem.key, problem.message, problem.hint
         for secret in sorted(self._secrets, key=len, reverse=True):
             key, message = key.replace(secret, "(hidden)"), message.replace(secret, "(hidden)")

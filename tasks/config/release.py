@@ -8,62 +8,62 @@ from typing import Annotated
 
 from pydantic import AfterValidator
 
-from tasks.config.values import Section, Source, WorkerPath, entry, matching
+from tasks.config.values import ConfigSection, ReleaseLocation, WorkerPath, config_field, pattern_validator
 
 #: The newest release of each supported minor version. Change this line to use a new release: the default for new
 #: clusters, messages and the releases that tests run follow from it.
-NEWEST = {"3.5": "3.5.36", "3.6": "3.6.17", "3.7": "3.7.4"}
+NEWEST_ETCD_VERSIONS = {"3.5": "3.5.36", "3.6": "3.6.17", "3.7": "3.7.4"}
 
 #: For a new cluster whose file sets no version: 3.6 is stable and needs half the memory of 3.5.
-DEFAULT_VERSION = NEWEST["3.6"]
+DEFAULT_ETCD_VERSION = NEWEST_ETCD_VERSIONS["3.6"]
 
 #: Architecture in the names of releases, by the kernel's machine name.
-ARCHS = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i386": "386", "i686": "386"}
+RELEASE_ARCH_BY_MACHINE = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i386": "386", "i686": "386"}
 
 
 @dataclass(frozen=True)
-class Release:
+class ReleaseSpec:
     """A version of a program, and the source of its release."""
 
     version: str  # without the v: ``3.6.16``
     source: str  # ``official``, an http(s) mirror URL, a directory, or a tarball's path
     sha256: str | None  # pinned checksum of the tarball, or None to use the checksum file next to it
     cache: Path  # directory on the worker for verified tarballs
-    # Whether the cluster file sets the version. If not, etcd's version is :data:`DEFAULT_VERSION` until
-    # :func:`tasks.etcd.install.settle_version` has compared it with the hosts.
+    # Whether the cluster file sets the version. If not, etcd's version is :data:`DEFAULT_ETCD_VERSION` until
+    # :func:`tasks.etcd.install.resolve_etcd_version` has compared it with the hosts.
     version_set: bool = True
 
 
 Sha256 = Annotated[
     str,
     AfterValidator(str.lower),
-    matching(
+    pattern_validator(
         r"[0-9a-f]{64}", "a SHA-256 checksum has 64 hexadecimal digits", "take it from the release's SHA256SUMS file"
     ),
 ]
 
 
-class ReleaseSource(Section):
+class ReleaseSource(ConfigSection):
     """Where a program comes from."""
 
-    source: Source = entry(
+    source: ReleaseLocation = config_field(
         "official",
         "`official` (the project's release page), an http(s) mirror with the same layout, a directory or a tarball on "
         "the worker. Default: official, which needs no preparation.",
         "https://mirror.example.com/etcd",
     )
-    sha256: Sha256 | None = entry(
+    sha256: Sha256 | None = config_field(
         None,
         "Pinned SHA-256 checksum of the tarball. Default: the one in the checksum file next to it (depending on the "
         "program: SHA256SUMS or sha256sums.txt); pin it if you do not run the mirror yourself.",
         "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9",
     )
-    cache: WorkerPath = entry(
+    cache: WorkerPath = config_field(
         "~/.cache/etcd-flows",
         "Directory on the worker for verified tarballs, so that each is downloaded once.",
         "/var/cache/etcd-flows",
     )
 
-    def release(self, version: str | None) -> Release:
-        """The release of that version from this source; None means etcd's :data:`DEFAULT_VERSION`."""
-        return Release(version or DEFAULT_VERSION, self.source, self.sha256, self.cache, version is not None)
+    def for_version(self, version: str | None) -> ReleaseSpec:
+        """The release of that version from this source; None means etcd's :data:`DEFAULT_ETCD_VERSION`."""
+        return ReleaseSpec(version or DEFAULT_ETCD_VERSION, self.source, self.sha256, self.cache, version is not None)

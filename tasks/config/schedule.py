@@ -8,7 +8,7 @@ from hashlib import sha256
 _RANGES = (range(60), range(24), range(1, 29), range(1, 13), range(7))
 
 
-def spread(schedule: str | None, cluster: str, purpose: str) -> str | None:
+def expand_hashed_cron(schedule: str | None, cluster: str, purpose: str) -> str | None:
     """Plain cron: ``H`` becomes one value of its field, and ``H/6`` every sixth from one of the first six.
 
     Args:

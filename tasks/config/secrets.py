@@ -13,10 +13,10 @@ from typing import Literal, NoReturn
 
 from tasks.errors import InputError
 
-MAX_BYTES = 64 * 1024
+MAX_SECRET_BYTES = 64 * 1024
 
-BlockReader = Callable[[str], str]
-_block_reader: BlockReader | None = None
+SecretBlockReader = Callable[[str], str]
+_block_reader: SecretBlockReader | None = None
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class Secret:
         raise TypeError("a Secret is never stored; pass its SecretRef and resolve it where it is used")
 
 
-def set_block_reader(reader: BlockReader | None) -> None:
+def set_secret_block_reader(reader: SecretBlockReader | None) -> None:
     """Set the function that reads ``block:`` references. It always runs in this context, which has Prefect's settings.
 
     Args:
@@ -64,7 +64,7 @@ def set_block_reader(reader: BlockReader | None) -> None:
     _block_reader = reader and (lambda name: context.copy().run(reader, name))
 
 
-def resolve(ref: SecretRef, environ: Mapping[str, str] = os.environ) -> Secret:
+def resolve_secret(ref: SecretRef, environ: Mapping[str, str] = os.environ) -> Secret:
     """Read a secret.
 
     Args:
@@ -95,7 +95,7 @@ def _refusal(ref: SecretRef, reason: str, remedy: str) -> InputError:
     return InputError(f"the secret {ref} cannot be used: {reason}", remedy=remedy)
 
 
-def read_file(path: str | Path, most: int) -> tuple[bytes, int]:
+def read_regular_file(path: str | Path, most: int) -> tuple[bytes, int]:
     """Content and mode of a file; never waits on a pipe or reads without end.
 
     Raises:
@@ -117,7 +117,7 @@ def read_file(path: str | Path, most: int) -> tuple[bytes, int]:
 
 def _from_file(ref: SecretRef) -> str:
     try:
-        data, mode = read_file(ref.name, MAX_BYTES)
+        data, mode = read_regular_file(ref.name, MAX_SECRET_BYTES)
         text = data.decode()
     except OSError as error:
         remedy = "check the path (relative paths start at the cluster file's directory) and the file's permissions"

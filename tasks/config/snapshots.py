@@ -8,52 +8,56 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator
 
 from tasks.config.values import (
+    ConfigSection,
     CronOrNever,
     Duration,
-    InvalidValue,
+    InvalidConfigValue,
     SecretReference,
-    Section,
     TextByName,
     WorkerPath,
-    distinct,
-    entry,
-    matching,
-    section,
-    short_name,
+    config_field,
+    config_section,
+    pattern_validator,
+    remove_duplicates,
+    short_name_validator,
 )
 
 
-def key_prefix(value: str) -> str:
+def validate_s3_prefix(value: str) -> str:
     """Check a prefix of object keys; the result ends in one slash unless it is empty."""
     if not re.fullmatch(r"[A-Za-z0-9/._=-]{0,200}", value) or any(p in ("..", ".") for p in value.split("/")):
-        raise InvalidValue("a prefix has only letters, digits and / . _ = - and no .. in it", "clusters/etcd/")
+        raise InvalidConfigValue("a prefix has only letters, digits and / . _ = - and no .. in it", "clusters/etcd/")
     bare = "/".join(part for part in value.split("/") if part)
     return f"{bare}/" if bare else ""
 
 
-Endpoint = Annotated[
+S3EndpointUrl = Annotated[
     str,
     AfterValidator(lambda value: value.rstrip("/")),
-    matching(r"https?://[^\s/?#@]+", "an endpoint is http(s)://HOST or http(s)://HOST:PORT", "https://s3.example.com"),
+    pattern_validator(
+        r"https?://[^\s/?#@]+", "an endpoint is http(s)://HOST or http(s)://HOST:PORT", "https://s3.example.com"
+    ),
 ]
 #: A public key of age (X25519): 58 characters of bech32.
-Recipient = Annotated[
+AgeRecipient = Annotated[
     str,
-    matching(r"age1[02-9ac-hj-np-z]{58}", "this is not an age public key", "`age-keygen -y FILE` prints it: age1..."),
+    pattern_validator(
+        r"age1[02-9ac-hj-np-z]{58}", "this is not an age public key", "`age-keygen -y FILE` prints it: age1..."
+    ),
 ]
 #: The public key that verifies manifests: 32 bytes in base64.
-Signer = Annotated[
+SigningPublicKey = Annotated[
     str,
-    matching(
+    pattern_validator(
         r"ed25519:[A-Za-z0-9+/]{43}=",
         "this is not a public signing key",
         "ed25519:..., as the command `snapshots key` prints it",
     ),
 ]
 #: S3's naming rules for general purpose buckets.
-Bucket = Annotated[
+BucketName = Annotated[
     str,
-    matching(
+    pattern_validator(
         r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]",
         "a bucket's name has 3 to 63 lower-case letters, digits, '.' and '-'",
         "etcd-backups",
@@ -62,72 +66,72 @@ Bucket = Annotated[
 
 
 #: S3 storage classes whose objects can be read only hours after a request.
-ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
+S3_ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
 
 
-class S3Settings(Section):
+class S3Settings(ConfigSection):
     """A bucket on an S3-compatible server."""
 
-    bucket: Bucket = entry(..., "Name of the bucket, which must exist.", "etcd-backups")
-    prefix: Annotated[str, AfterValidator(key_prefix)] = entry(
+    bucket: BucketName = config_field(..., "Name of the bucket, which must exist.", "etcd-backups")
+    prefix: Annotated[str, AfterValidator(validate_s3_prefix)] = config_field(
         "", "Prefix of every key, before the cluster's name. Default: none.", "clusters/"
     )
-    endpoint: Endpoint | None = entry(
+    endpoint: S3EndpointUrl | None = config_field(
         None, "Address of the S3 server. Default: AWS's own for the region.", "https://s3.example.com"
     )
-    region: str = entry(
+    region: str = config_field(
         "us-east-1",
         "Region. Default: us-east-1, which most servers other than AWS accept.",
         "eu-central-1",
         max_length=60,
     )
-    ca: WorkerPath | None = entry(
+    ca: WorkerPath | None = config_field(
         None,
         "File with the CA of the server's certificate. Default: the CAs that this machine trusts.",
         "/etc/ssl/s3-ca.crt",
     )
-    style: Literal["auto", "path", "virtual"] = entry(
+    style: Literal["auto", "path", "virtual"] = config_field(
         "auto",
         "Whether the bucket is in the URL's `path` or in its host name (`virtual`). Default: auto, which is path with "
         "an `endpoint`, else virtual, as AWS requires.",
         "path",
     )
-    access_key: SecretReference | None = entry(
+    access_key: SecretReference | None = config_field(
         None,
         "Access key id, by reference. Default: as boto3 finds it (environment, profile, instance role).",
         "env:BACKUP_ACCESS_KEY",
     )
-    secret_key: SecretReference | None = entry(
+    secret_key: SecretReference | None = config_field(
         None,
         "Secret key, by reference; set together with access_key. Default: as boto3 finds it.",
         "env:BACKUP_SECRET_KEY",
     )
-    session_token: SecretReference | None = entry(
+    session_token: SecretReference | None = config_field(
         None,
         "Session token of temporary credentials, by reference. Use `file:` if credentials are renewed during a run, "
         "since a `block:` is read only once. Default: none.",
         "env:BACKUP_SESSION_TOKEN",
     )
-    profile: str | None = entry(
+    profile: str | None = config_field(
         None, "Profile in ~/.aws to take credentials from. Default: none.", "backup", max_length=100
     )
-    server_side_encryption: Literal["none", "AES256"] = entry(
+    server_side_encryption: Literal["none", "AES256"] = config_field(
         "none",
         "SSE-S3: the server encrypts what it stores, but can read it; only `snapshots.encryption` prevents that. "
         "Default: none.",
         "AES256",
     )
-    storage_class: str | None = entry(
+    storage_class: str | None = config_field(
         None, "Storage class of the data. Default: the bucket's own.", "STANDARD_IA", max_length=60
     )
-    tags: TextByName = entry({}, "Tags for the data objects. Default: none.", {"team": "platform"})
-    lock: Literal["none", "governance", "compliance"] = entry(
+    tags: TextByName = config_field({}, "Tags for the data objects. Default: none.", {"team": "platform"})
+    lock: Literal["none", "governance", "compliance"] = config_field(
         "none",
         "Object lock: nobody can delete a snapshot before `lock_for` has passed (`governance`: except with a special "
         "permission). Default: none, since object lock must first be enabled for the bucket.",
         "governance",
     )
-    lock_for: Duration = entry(
+    lock_for: Duration = config_field(
         "14d",
         "How long objects stay locked, from the end of the backup. Default: 14d, to leave time to notice an intruder.",
         "30d",
@@ -139,32 +143,32 @@ class S3Settings(Section):
         return self.endpoint is not None if self.style == "auto" else self.style == "path"
 
 
-class StoreSettings(Section):
+class StoreSettings(ConfigSection):
     """A place where snapshots are kept: a directory, or a bucket."""
 
-    name: Annotated[str, short_name("store", "offsite")] = entry(
+    name: Annotated[str, short_name_validator("store", "offsite")] = config_field(
         ..., "Name of the store, shown in manifests and reports.", "offsite"
     )
-    directory: WorkerPath | None = entry(
+    directory: WorkerPath | None = config_field(
         None,
         "A directory on the worker, for example a mounted file system. Default: none; set either this or `s3`.",
         "/srv/backups",
     )
-    s3: S3Settings | None = entry(
+    s3: S3Settings | None = config_field(
         None, "A bucket. Default: none; set either this or `directory`.", {"bucket": "etcd-backups"}
     )
 
 
-class EncryptionSettings(Section):
+class EncryptionSettings(ConfigSection):
     """Encryption before anything leaves the worker (age v1 format; stock `age` can decrypt it)."""
 
-    recipients: Annotated[tuple[Recipient, ...], AfterValidator(distinct)] = entry(
+    recipients: Annotated[tuple[AgeRecipient, ...], AfterValidator(remove_duplicates)] = config_field(
         (),
         "age public keys to encrypt snapshots for; without the matching secret key (`identity`), the worker can't read "
         "the snapshots. Default: none, snapshots are stored unencrypted.",
         ["age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"],
     )
-    identity: SecretReference | None = entry(
+    identity: SecretReference | None = config_field(
         None,
         "age secret key (AGE-SECRET-KEY-1...), by reference. Needed to verify, drill and restore, not to back up. "
         "Default: none; it can be kept off the worker until it is needed.",
@@ -177,54 +181,56 @@ class EncryptionSettings(Section):
         return bool(self.recipients)
 
 
-class SigningSettings(Section):
+class SigningSettings(ConfigSection):
     """Which signatures of manifests are trusted."""
 
-    public_key: Signer | None = entry(
+    public_key: SigningPublicKey | None = config_field(
         None,
         "Public key that verifies manifests. Default: that of the key in pki.state_dir; set it so that machines "
         "without that directory know it too.",
         "ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=",
     )
-    previous_keys: Annotated[tuple[Signer, ...], AfterValidator(distinct)] = entry(
+    previous_keys: Annotated[tuple[SigningPublicKey, ...], AfterValidator(remove_duplicates)] = config_field(
         (),
         "Public keys that signed earlier backups, and are still trusted. Add the old key here when you replace it; "
         "remove it if it was exposed. Default: none.",
         ["ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo="],
     )
-    private_key: SecretReference | None = entry(
+    private_key: SecretReference | None = config_field(
         None,
         "Key that signs manifests, by reference (PEM, Ed25519). Default: created in pki.state_dir with the CA.",
         "file:/run/secrets/snapshot-signing.key",
     )
 
 
-class RetentionSettings(Section):
+class RetentionSettings(ConfigSection):
     """Which snapshots are kept. One is removed if no rule keeps it, or if it is older than `max_age`."""
 
-    last: int = entry(
+    last: int = config_field(
         12,
         "Number of newest snapshots to keep. Default: 12, which covers three days with one backup every six hours.",
         24,
         ge=1,
         le=100_000,
     )
-    hourly: int | None = entry(
+    hourly: int | None = config_field(
         None,
         "Keep one snapshot per hour for this many hours. Default: one per hour for the last three days.",
         24,
         ge=0,
         le=10_000,
     )
-    daily: int = entry(14, "Keep one snapshot per day for this many days. Default: 14.", 30, ge=0, le=10_000)
-    weekly: int = entry(8, "Keep one snapshot per week for this many weeks. Default: 8.", 4, ge=0, le=10_000)
-    monthly: int = entry(12, "Keep one snapshot per month for this many months. Default: 12.", 6, ge=0, le=10_000)
-    max_age: Duration | None = entry(
+    daily: int = config_field(14, "Keep one snapshot per day for this many days. Default: 14.", 30, ge=0, le=10_000)
+    weekly: int = config_field(8, "Keep one snapshot per week for this many weeks. Default: 8.", 4, ge=0, le=10_000)
+    monthly: int = config_field(
+        12, "Keep one snapshot per month for this many months. Default: 12.", 6, ge=0, le=10_000
+    )
+    max_age: Duration | None = config_field(
         None,
         "Remove snapshots older than this, except the newest, pinned, invalid and `min_verified` ones. Default: none.",
         "1y",
     )
-    min_verified: int = entry(
+    min_verified: int = config_field(
         2,
         "Number of verified snapshots (opened or restored) that are never removed, including the newest snapshot if it "
         "is verified. Default: 2, in case one turns out to be damaged.",
@@ -234,63 +240,63 @@ class RetentionSettings(Section):
     )
 
 
-class ContinuousSettings(Section):
+class ContinuousBackupSettings(ConfigSection):
     """Changes between snapshots, stored by `continuous-backup`: any moment can be restored."""
 
-    interval: Duration | None = entry(
+    interval: Duration | None = config_field(
         None,
         "How often changes are stored; intervals above 1m count as 1m. Default: never; a restore then loses everything "
         "written after the snapshot.",
         "10s",
     )
-    keep: Duration = entry(
+    keep: Duration = config_field(
         "7d", "How long changes are kept. Default: 7d; older states can be restored from snapshots only.", "30d"
     )
 
 
-class SnapshotSettings(Section):
+class SnapshotSettings(ConfigSection):
     """Backups."""
 
-    schedule: CronOrNever = entry(
+    schedule: CronOrNever = config_field(
         "H H/6 * * *",
         "When to make backups; cron, UTC, or `never`. In all schedules, `H` is a value derived from the cluster's "
         "name, so that not all clusters start at the same time. Default: every six hours. A restore loses everything "
         "written after the last backup, unless `continuous.interval` is set.",
         "H/30 * * * *",
     )
-    stores: tuple[StoreSettings, ...] = entry(
+    stores: tuple[StoreSettings, ...] = config_field(
         (),
         "Where snapshots are kept; each store gets every snapshot. Default: none, which means no backups.",
         [{"name": "local", "directory": "/srv/backups"}],
         max_length=8,
     )
-    compression: Literal["auto", "zstd", "none"] = entry(
+    compression: Literal["auto", "zstd", "none"] = config_field(
         "auto",
         "Compression of snapshots. Default: auto, which uses zstd if the first megabytes show that it saves "
         "enough space.",
         "zstd",
     )
-    encryption: EncryptionSettings = section(
+    encryption: EncryptionSettings = config_section(
         "Encryption on the worker.",
         {"recipients": ["age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"]},
     )
-    signing: SigningSettings = section(
+    signing: SigningSettings = config_section(
         "Signatures of manifests.", {"private_key": "file:/run/secrets/snapshot-signing.key"}
     )
-    verify: Literal["stored", "opened"] = entry(
+    verify: Literal["stored", "opened"] = config_field(
         "stored",
         "How thoroughly to verify each new backup. `stored`: compare the checksum of what the store has; `opened`: "
         "also open it as a database, which needs twice its size in temporary space and, if encrypted, the key that "
         "decrypts it.",
         "opened",
     )
-    verify_schedule: CronOrNever = entry(
+    verify_schedule: CronOrNever = config_field(
         "H H * * *",
         "When to open stored snapshots that were never opened (`verify-snapshots`); cron, UTC, or `never`. Default: "
         "every day, unless the worker can't decrypt the snapshots.",
         "H H/8 * * *",
     )
-    continuous: ContinuousSettings = section("Changes between snapshots.", {"interval": "10s"})
-    retention: RetentionSettings = section(
+    continuous: ContinuousBackupSettings = config_section("Changes between snapshots.", {"interval": "10s"})
+    retention: RetentionSettings = config_section(
         "Which snapshots are kept. Snapshots that no rule keeps are removed.", {"last": 12, "daily": 14}
     )

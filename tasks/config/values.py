@@ -31,15 +31,15 @@ from pydantic import (
 )
 from pydantic_core import PydanticKnownError
 
-from tasks.config.document import (
-    PLAIN_SECRET,
+from tasks.config.secrets import SecretRef
+from tasks.config.yaml_reader import (
     PLAIN_SECRET_HINT,
-    SECRET_REFERENCE,
+    PLAIN_SECRET_MESSAGE,
+    SECRET_REFERENCE_PATTERN,
     AmbiguousScalar,
     EnvText,
-    plain_value,
+    parse_unquoted_scalar,
 )
-from tasks.config.secrets import SecretRef
 
 _LABEL = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)")
 _ADDRESS_HINT = (
@@ -73,7 +73,7 @@ class PathContext:
         given = self.environ.get("XDG_STATE_HOME", "")
         return Path(given) if given.startswith("/") else self.home / ".local" / "state"
 
-    def path(self, text: str) -> Path:
+    def resolve_path(self, text: str) -> Path:
         """An absolute path on the worker: ``~`` is expanded, ``..`` is resolved, symbolic links are not."""
         if text == "~" or text.startswith("~/"):
             return self.home / text[2:]
@@ -81,7 +81,7 @@ class PathContext:
         return Path(os.path.abspath(self.directory / expanded))  # noqa: PTH100 - Path.absolute keeps ..
 
 
-class Section(BaseModel):
+class ConfigSection(BaseModel):
     """A group of keys; unknown keys are refused.
 
     Data from a file is validated with a :class:`PathContext` as context. It resolves relative paths, and an empty value
@@ -103,7 +103,7 @@ class Section(BaseModel):
             if known is not None and value is None:
                 continue
             if known is not None and isinstance(value, EnvText) and known.annotation in _CONVERTIBLE:
-                value = plain_value(value)
+                value = parse_unquoted_scalar(value)
             result[name] = value
         return result
 
@@ -112,17 +112,17 @@ class Section(BaseModel):
         return type(self)(**{**dict(self), **changes})
 
 
-def entry(default: Any, description: str, example: Any, **limits: Any) -> Any:
+def config_field(default: Any, description: str, example: Any, **limits: Any) -> Any:
     """A key of the file; ``...`` as default makes it required."""
     return Field(default, description=description, examples=[example], **limits)
 
 
-def section(description: str, example: Any) -> Any:
+def config_section(description: str, example: Any) -> Any:
     """A group of keys that may be omitted; each key then has its default."""
     return Field({}, description=description, examples=[example])
 
 
-class InvalidValue(ValueError):
+class InvalidConfigValue(ValueError):
     """A value is not what its key expects. Pydantic requires a ValueError; it is reported as a Problem."""
 
     def __init__(self, message: str, hint: str | None = None) -> None:
@@ -130,25 +130,25 @@ class InvalidValue(ValueError):
         self.hint = hint
 
 
-def matching(pattern: str, message: str, hint: str | None = None) -> AfterValidator:
+def pattern_validator(pattern: str, message: str, hint: str | None = None) -> AfterValidator:
     """Require that a regular expression matches the whole text."""
     compiled = re.compile(pattern)
 
     def check(value: str) -> str:
         if not compiled.fullmatch(value):
-            raise InvalidValue(message, hint)
+            raise InvalidConfigValue(message, hint)
         return value
 
     return AfterValidator(check)
 
 
-def short_name(what: str, example: str) -> AfterValidator:
+def short_name_validator(what: str, example: str) -> AfterValidator:
     """Check a name that the operator chooses, for example of a store."""
     message = f"a {what}'s name has 1 to 40 lower-case letters, digits and '-'"
-    return matching(r"[a-z0-9][a-z0-9-]{0,39}", message, example)
+    return pattern_validator(r"[a-z0-9][a-z0-9-]{0,39}", message, example)
 
 
-def printable(value: str) -> str:
+def mask_possible_secret(value: str) -> str:
     """The value for a message, if it can't be a secret, else ``this``."""
     return value if _HARMLESS.fullmatch(value) else "this"
 
@@ -164,25 +164,28 @@ def _context(info: ValidationInfo) -> PathContext:
     return info.context if isinstance(info.context, PathContext) else PathContext()
 
 
-def ip_address(value: str) -> str:
+def validate_ip_address(value: str) -> str:
     """An IP literal in its canonical form."""
     try:
         return str(ipaddress.ip_address(value))
     except ValueError:
-        raise InvalidValue(f"{printable(value)} is not an IP address", _ADDRESS_HINT) from None
+        raise InvalidConfigValue(f"{mask_possible_secret(value)} is not an IP address", _ADDRESS_HINT) from None
 
 
-def address(value: str) -> str:
+def validate_address(value: str) -> str:
     """An IP address or host name (RFC 1123, 2.1) at which others reach the member, in canonical form."""
     try:
         parsed = ipaddress.ip_address(value)
     except ValueError:
         return _host_name(value)
     if getattr(parsed, "scope_id", None) or parsed.is_link_local:
-        raise InvalidValue("a link-local address is not the same on every host", "use a routable address or a name")
+        raise InvalidConfigValue(
+            "a link-local address is not the same on every host", "use a routable address or a name"
+        )
     if parsed.is_unspecified or parsed.is_multicast or value == "255.255.255.255":
-        raise InvalidValue(
-            f"{printable(value)} is not an address that others can connect to", "for binding use listen_address"
+        raise InvalidConfigValue(
+            f"{mask_possible_secret(value)} is not an address that others can connect to",
+            "for binding use listen_address",
         )
     return str(parsed)
 
@@ -191,117 +194,121 @@ def _host_name(value: str) -> str:
     name = value.removesuffix(".").lower()
     labels = name.split(".")
     if not name or len(name) > 253 or not all(_LABEL.fullmatch(label) for label in labels) or labels[-1].isdigit():
-        raise InvalidValue(f"{printable(value)} is neither an IP address nor a host name", _ADDRESS_HINT)
+        raise InvalidConfigValue(
+            f"{mask_possible_secret(value)} is neither an IP address nor a host name", _ADDRESS_HINT
+        )
     return name
 
 
-def endpoint(value: str) -> str:
+def validate_endpoint_url(value: str) -> str:
     """The URL of a member's client port, as in ``--endpoints`` of etcdctl."""
     found = re.fullmatch(r"(https?)://(\[[^\]]+\]|[^/:@\s]+):(\d{1,5})/?", value)
     if not found or not 1 <= int(found[3]) <= 65535:
-        raise InvalidValue("an endpoint has the form https://ADDRESS:PORT", "https://10.0.0.11:2379")
-    name = address(found[2].strip("[]"))
+        raise InvalidConfigValue("an endpoint has the form https://ADDRESS:PORT", "https://10.0.0.11:2379")
+    name = validate_address(found[2].strip("[]"))
     return f"{found[1]}://{f'[{name}]' if ':' in name else name}:{found[3]}"
 
 
-def subject_name(value: str) -> str:
+def validate_subject_alt_name(value: str) -> str:
     """An additional name for certificates: IP address, host name, or a wildcard of one level."""
-    return f"*.{_host_name(value[2:])}" if value.startswith("*.") else address(value)
+    return f"*.{_host_name(value[2:])}" if value.startswith("*.") else validate_address(value)
 
 
-def host_path(value: str) -> str:
+def validate_host_path(value: str) -> str:
     """An absolute path on a host, safe in a unit file, an env file and a shell script."""
     parts = [part for part in value.split("/") if part]
     if not re.fullmatch(r"/[A-Za-z0-9/._@+-]{1,199}", value) or not parts or not {".", ".."}.isdisjoint(parts):
-        raise InvalidValue(
+        raise InvalidConfigValue(
             "a path on the hosts must be absolute, contain only letters, digits and / . _ @ + - (safe in systemd units "
             "and shells), and have no directory named . or .."
         )
     return "/" + "/".join(parts)
 
 
-def worker_path(value: Any, info: ValidationInfo) -> Path:
+def resolve_worker_path(value: Any, info: ValidationInfo) -> Path:
     """A path on the machine that runs the flow; relative ones start from the cluster file's directory."""
     if isinstance(value, Path):
         return value
     text = _text(value)
     if not text.strip() or any(ord(character) < 32 for character in text) or len(text) > 1000:
-        raise InvalidValue("this is not a path")
-    return _context(info).path(text)
+        raise InvalidConfigValue("this is not a path")
+    return _context(info).resolve_path(text)
 
 
-def secret_reference(value: Any, info: ValidationInfo) -> SecretRef:
+def parse_secret_reference(value: Any, info: ValidationInfo) -> SecretRef:
     """``env:NAME``, ``file:PATH`` or ``block:TYPE/NAME``; never the secret itself."""
     if isinstance(value, SecretRef):
         return value
     text = _text(value)
-    if not SECRET_REFERENCE.fullmatch(text):
-        raise InvalidValue(PLAIN_SECRET, PLAIN_SECRET_HINT)
+    if not SECRET_REFERENCE_PATTERN.fullmatch(text):
+        raise InvalidConfigValue(PLAIN_SECRET_MESSAGE, PLAIN_SECRET_HINT)
     kind, _, name = text.partition(":")
     if kind == "file":
-        return SecretRef("file", str(_context(info).path(name)))
+        return SecretRef("file", str(_context(info).resolve_path(name)))
     return SecretRef("env" if kind == "env" else "block", name)
 
 
-def release_source(value: str, info: ValidationInfo) -> str:
+def validate_release_source(value: str, info: ValidationInfo) -> str:
     """``official``, an http(s) URL, or a path on the worker, which becomes absolute."""
     if value == "official":
         return value
     if "://" not in value:
-        return str(worker_path(value, info))
+        return str(resolve_worker_path(value, info))
     if not re.fullmatch(r"https?://[^\s/?#@]+([/?#]\S*)?", value):
-        raise InvalidValue(
+        raise InvalidConfigValue(
             "a mirror has an http:// or https:// address without a password",
             "or give a directory or tarball by its path",
         )
     return value.rstrip("/")
 
 
-def size(value: Any) -> Any:
+def parse_size_setting(value: Any) -> Any:
     """Bytes from ``8GiB``, ``512 MiB``, ``10GB`` or a plain number."""
     if isinstance(value, bool) or not isinstance(value, (int, str)):
         return value
     found = _SIZE.fullmatch(str(value).strip())
     if not found:
-        raise InvalidValue("this is not a size", "8GiB, 512MiB, or a number of bytes")
+        raise InvalidConfigValue("this is not a size", "8GiB, 512MiB, or a number of bytes")
     number, unit = int(found[1]), found[2] or "B"
     if unit in ("K", "M", "G", "T"):
-        raise InvalidValue(
+        raise InvalidConfigValue(
             "this size can be read in two ways", f"{number}{unit}iB (of 1024) or {number}{unit}B (of 1000)"
         )
     bytes_ = number * (_DECIMAL.get(unit) or 1024 ** " KMGT".index(unit[0]) if unit != "B" else 1)
     if not 2**20 <= bytes_ <= 2**40:
-        raise InvalidValue("out of range: 1MiB to 1TiB", "8GiB is etcd's suggested maximum")
+        raise InvalidConfigValue("out of range: 1MiB to 1TiB", "8GiB is etcd's suggested maximum")
     return bytes_
 
 
-def size_setting(count: float) -> str:
-    """A size of at least this many bytes, in the format of :func:`size`: ``size_setting(1.5 * 2**30) == '2GiB'``."""
+def format_size_setting(count: float) -> str:
+    """A size of at least this many bytes, in the format of :func:`parse_size_setting`: ``size_setting(1.5 * 2**30) ==
+    '2GiB'``.
+    """
     unit, shift = ("GiB", 30) if count >= 2**30 else ("MiB", 20)
     return f"{math.ceil(count / 2**shift)}{unit}"
 
 
-def duration(value: Any) -> Any:
+def parse_duration_setting(value: Any) -> Any:
     """A duration in seconds, minutes, hours, days, weeks or years: ``36h``, ``14d``."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         return value
     found = re.fullmatch(r"(\d{1,6}(?:\.\d{1,3})?)\s*([smhdwy])", str(value).strip())
     if not found:
-        raise InvalidValue("this is not a duration", "10s, 30m, 36h, 14d, 6w or 2y")
+        raise InvalidConfigValue("this is not a duration", "10s, 30m, 36h, 14d, 6w or 2y")
     return timedelta(days=float(found[1]) * _DAYS[found[2]])
 
 
-def cron_or_never(value: str | None) -> str | None:
+def validate_cron_or_never(value: str | None) -> str | None:
     """Five fields of cron, which Prefect interprets; None for ``never``, since an empty value means the default."""
     if value is None or value == "never":
         return None
     fields = " ".join(value.split())
     if not _CRON.fullmatch(fields):
-        raise InvalidValue("a schedule has the five fields of cron", "H H/6 * * * (every six hours)")
+        raise InvalidConfigValue("a schedule has the five fields of cron", "H H/6 * * * (every six hours)")
     return fields
 
 
-def public_host_key(value: str) -> str:
+def validate_public_host_key(value: str) -> str:
     """``TYPE BASE64``, as in known_hosts without the name; the type in the data must match (RFC 4253, 6.6)."""
     hint = (
         "the line in /etc/ssh/ssh_host_ed25519_key.pub on the host, or a line that `ssh-keyscan HOST` prints, without "
@@ -309,36 +316,36 @@ def public_host_key(value: str) -> str:
     )
     kind, _, rest = value.strip().partition(" ")
     if not _KEY_TYPES.fullmatch(kind):
-        raise InvalidValue("this is not a public host key", hint)
+        raise InvalidConfigValue("this is not a public host key", hint)
     text = (rest.split() or [""])[0]
     try:
         blob = base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
         blob = b""
     if not blob.startswith(struct.pack(">I", len(kind)) + kind.encode()) or len(blob) < len(kind) + 20:
-        raise InvalidValue("this public host key is truncated or damaged", hint)
+        raise InvalidConfigValue("this public host key is truncated or damaged", hint)
     return f"{kind} {text}"
 
 
-def free_text(value: Any) -> Any:
+def coerce_single_line(value: Any) -> Any:
     """A single line of text; numbers and booleans are converted to text."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, (int, float)):
         return str(value)
     if isinstance(value, AmbiguousScalar):
-        raise InvalidValue("this needs quotes")
+        raise InvalidConfigValue("this needs quotes")
     if isinstance(value, str) and (len(value) > 4096 or any(ord(character) < 32 for character in value)):
-        raise InvalidValue("a value here is a single line of at most 4096 characters")
+        raise InvalidConfigValue("a value here is a single line of at most 4096 characters")
     return value
 
 
-def in_order(value: dict[str, str]) -> dict[str, str]:
+def sort_by_key(value: dict[str, str]) -> dict[str, str]:
     """Sort by key, so that the order in the file makes no difference."""
     return dict(sorted(value.items()))
 
 
-def distinct(value: tuple[str, ...]) -> tuple[str, ...]:
+def remove_duplicates(value: tuple[str, ...]) -> tuple[str, ...]:
     """Remove duplicates."""
     return tuple(dict.fromkeys(value))
 
@@ -347,7 +354,7 @@ Port = Annotated[int, Field(ge=1, le=65535)]
 #: Used in ETCD_INITIAL_CLUSTER, certificates (as DNS SAN) and file names.
 MemberName = Annotated[
     str,
-    matching(
+    pattern_validator(
         r"(?=.{1,63}\Z)[A-Za-z0-9_][A-Za-z0-9_-]*(\.[A-Za-z0-9_][A-Za-z0-9_-]*)*",
         "a name has 1 to 63 letters, digits, '.', '_' and '-'; each dotted part starts with a letter, digit or '_'",
         "etcd-01",
@@ -356,30 +363,32 @@ MemberName = Annotated[
 #: A DNS label (RFC 1123, 2.1), because it is used in tokens, directories and metric labels.
 ClusterName = Annotated[
     str,
-    matching(
+    pattern_validator(
         r"(?!-)[a-z0-9-]{1,63}(?<!-)",
         "a cluster's name has 1 to 63 lower-case letters, digits and '-', no '-' first or last",
         "prod-a",
     ),
 ]
-Address = Annotated[str, AfterValidator(address)]
-IpAddress = Annotated[str, AfterValidator(ip_address)]
-EndpointUrl = Annotated[str, AfterValidator(endpoint)]
-SubjectName = Annotated[str, AfterValidator(subject_name)]
-HostPath = Annotated[str, AfterValidator(host_path)]
-WorkerPath = Annotated[Path, BeforeValidator(worker_path), WithJsonSchema({"type": "string"})]
+Address = Annotated[str, AfterValidator(validate_address)]
+IpAddress = Annotated[str, AfterValidator(validate_ip_address)]
+EndpointUrl = Annotated[str, AfterValidator(validate_endpoint_url)]
+SubjectAltName = Annotated[str, AfterValidator(validate_subject_alt_name)]
+HostPath = Annotated[str, AfterValidator(validate_host_path)]
+WorkerPath = Annotated[Path, BeforeValidator(resolve_worker_path), WithJsonSchema({"type": "string"})]
 #: User names for logins; directory accounts (DOMAIN\user, user@domain) are allowed.
-LoginUser = Annotated[str, matching(r"[A-Za-z0-9_][A-Za-z0-9_.@\\+-]{0,63}", "this is not a user name")]
+LoginUser = Annotated[str, pattern_validator(r"[A-Za-z0-9_][A-Za-z0-9_.@\\+-]{0,63}", "this is not a user name")]
 SecretReference = Annotated[
     SecretRef,
-    BeforeValidator(secret_reference),
+    BeforeValidator(parse_secret_reference),
     WithJsonSchema({"type": "string", "pattern": "^(env|file|block):.+|\\$\\{"}),
 ]
-Source = Annotated[str, AfterValidator(release_source)]
-Size = Annotated[int, BeforeValidator(size), WithJsonSchema({"type": ["string", "integer"]})]
-Duration = Annotated[timedelta, BeforeValidator(duration), WithJsonSchema({"type": "string"})]
-CronOrNever = Annotated[str | None, AfterValidator(cron_or_never)]
-HostKey = Annotated[str, AfterValidator(public_host_key)]
-FreeText = Annotated[str, BeforeValidator(free_text), WithJsonSchema({"type": ["string", "number", "boolean"]})]
+ReleaseLocation = Annotated[str, AfterValidator(validate_release_source)]
+ByteSize = Annotated[int, BeforeValidator(parse_size_setting), WithJsonSchema({"type": ["string", "integer"]})]
+Duration = Annotated[timedelta, BeforeValidator(parse_duration_setting), WithJsonSchema({"type": "string"})]
+CronOrNever = Annotated[str | None, AfterValidator(validate_cron_or_never)]
+HostKey = Annotated[str, AfterValidator(validate_public_host_key)]
+SingleLineText = Annotated[
+    str, BeforeValidator(coerce_single_line), WithJsonSchema({"type": ["string", "number", "boolean"]})
+]
 #: Names and values chosen by the operator, in alphabetical order.
-TextByName = Annotated[dict[str, FreeText], AfterValidator(in_order)]
+TextByName = Annotated[dict[str, SingleLineText], AfterValidator(sort_by_key)]

@@ -9,27 +9,29 @@ import shlex
 from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import for_cluster
-from tasks.errors import AccessDenied, CommandFailed, GateFailed, Refused
-from tasks.etcd.config import RenderedDir
+from tasks.config.commands import format_command
+from tasks.errors import AccessDenied, CommandFailed, HealthCheckFailed, Refused
+from tasks.etcd.config import DirectorySpec
 from tasks.etcd.members import (
-    CLIENT,
+    ETCDCTL_CERT_NAME,
     MemberStatus,
-    as_running,
-    etcdctl,
-    last_line,
-    parse_status,
-    remedy_for,
+    auth_remedy_or,
+    etcdctl_command,
+    last_error_line,
+    parse_member_status,
+    with_running_settings,
 )
-from tasks.hosts.classify import failure_reason, report_command
-from tasks.hosts.observe import FactQuery, observe
-from tasks.hosts.scripts import assignments
-from tasks.hosts.services import RESTARTS, log_location, manager
-from tasks.hosts.shell import FileWrite, Output, Shell
-from tasks.plan import Materials, PlainAction, fingerprint
-from tasks.reporting.progress import emit
+from tasks.hosts.gather import FactQuery, read_host_facts
+from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, get_service_manager
+from tasks.output.progress import emit
+from tasks.plans.model import PlainAction, RunContext, fingerprint
+from tasks.ssh.errors import explain_service_failure, service_report_script
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import FileWrite, ScriptOutput, Shell
 
-GIVE_SECONDS = 300.0  # seconds to stop a member and change the owner of its files (some dozens, even with much data)
+CHOWN_TIMEOUT_SECONDS = (
+    300.0  # seconds to stop a member and change the owner of its files (some dozens, even with much data)
+)
 
 # useradd writes the list of users, then the list of groups: a power failure in between leaves a user without a group
 # (seen). One of the two may also have been created by the operator.
@@ -47,35 +49,35 @@ fi
 
 
 @dataclass(frozen=True)
-class EnsureAccount(PlainAction):
+class EnsureSystemUser(PlainAction):
     """Create the system user and group that etcd runs as."""
 
     user: str
     home: str
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Create the system user and group, whichever is missing."""
-        shell.run(assignments(user=self.user, home=self.home) + _ACCOUNT, what=f"creating the user {self.user}")
+        shell.run(shell_assignments(user=self.user, home=self.home) + _ACCOUNT, what=f"creating the user {self.user}")
 
 
 @dataclass(frozen=True)
 class WriteConfig:
     """Write configuration files."""
 
-    dirs: tuple[RenderedDir, ...]  # created first, if they are missing
+    dirs: tuple[DirectorySpec, ...]  # created first, if they are missing
     files: tuple[FileWrite, ...]
 
     def fingerprint(self) -> str:
-        """See :class:`tasks.plan.Action`."""
+        """See :class:`tasks.plans.model.Action`."""
         return fingerprint("config", self.dirs, [(f.path, f.mode, f.owner, f.group, f.sha256) for f in self.files])
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Write the files."""
-        dirs = "".join(make_dir(item.path, item.mode, item.owner, item.group) for item in self.dirs)
+        dirs = "".join(mkdir_script(item.path, item.mode, item.owner, item.group) for item in self.dirs)
         shell.write_files(self.files, before=dirs)
 
 
-def make_dir(path: str, mode: int, owner: str, group: str) -> str:
+def mkdir_script(path: str, mode: int, owner: str, group: str) -> str:
     """A script that creates a directory, or changes its mode and owner."""
     words = ["install", "-d", "-m", f"{mode:04o}", *(["-o", owner, "-g", group] if owner else []), path]
     return shlex.join(words) + "\n"
@@ -87,16 +89,16 @@ class StartMember(PlainAction):
 
     restart: bool
     data_dir: str = ""  # the cluster file's data directory, if the owner of what is in it must change
-    give_to: str = ""  # new owner of the data, ``user:group``, set while the member is stopped; empty for no change
+    new_owner: str = ""  # new owner of the data, ``user:group``, set while the member is stopped; empty for no change
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Start (or restart) the member; the gate waits until it is ready."""
-        services = manager(host)
-        if self.give_to:
+        services = get_service_manager(host)
+        if self.new_owner:
             # Only while it is stopped: if that is interrupted, the next run starts it this way again.
-            change_hands = chown_script(self.data_dir, self.give_to)
+            change_hands = chown_script(self.data_dir, self.new_owner)
             script = services.reload() + services.stop() + change_hands + services.start_no_block()
-            shell.run(script, timeout=GIVE_SECONDS, what="changing the owner of the data")
+            shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what="changing the owner of the data")
             return
         shell.run(services.restart() if self.restart else services.start_no_block())
 
@@ -120,7 +122,7 @@ def chown_script(data_dir: str, owner: str) -> str:
 PEER_HASH_SECONDS = 7
 
 
-def gate_seconds(cluster: Cluster) -> float:
+def readiness_timeout(cluster: Cluster) -> float:
     """Seconds that a member may take to serve reads and writes.
 
     Members with data compare it with their peers before they serve. If all start at the same time, each waits for the
@@ -130,35 +132,37 @@ def gate_seconds(cluster: Cluster) -> float:
 
 
 @dataclass(frozen=True)
-class PassGate(PlainAction):
+class WaitUntilReady(PlainAction):
     """Wait for a read and a write through the member's own endpoint."""
 
     seconds: float
     # Whether a member also passes if its database is full: then it has to commit a deletion instead. A gate must not
     # require what only the change after it can restore.
-    full_passes: bool = False
-    running: Host | None = None  # how to reach a member that still runs with other settings than the cluster file's
+    allow_nospace: bool = False
+    running_host: Host | None = (
+        None  # how to reach a member that still runs with other settings than the cluster file's
+    )
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
-        """See :func:`pass_gate`."""
-        pass_gate(shell, seconds=self.seconds, full_passes=self.full_passes, running=self.running)
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """See :func:`wait_until_ready`."""
+        wait_until_ready(shell, seconds=self.seconds, full_passes=self.allow_nospace, running=self.running_host)
 
 
-def as_it_runs(shell: Shell) -> Shell:
+def shell_for_running_member(shell: Shell) -> Shell:
     """The shell for requests to its member, which may still run with the cluster file's previous settings."""
     host = shell.host
-    query = FactQuery.for_host(host, user="root", stat=[f"{host.paths.pki_dir}/{CLIENT}.crt"], contents=())
+    query = FactQuery.for_host(host, user="root", stat=[f"{host.paths.pki_dir}/{ETCDCTL_CERT_NAME}.crt"], contents=())
     try:
-        return Shell(as_running(host, observe(shell, query)), shell.guard)
+        return Shell(with_running_settings(host, read_host_facts(shell, query)), shell.guard)
     except (AccessDenied, CommandFailed, Refused):  # about something else on the host; the member may still respond
         return shell
 
 
-GATE_KEY = "etcd-flows/gate/"
+READINESS_KEY_PREFIX = "etcd-flows/gate/"
 """Prefix of the keys that gates write and delete again."""
 
 #: Separates a script's messages from the report on the service.
-MARK = "==log=="
+SERVICE_LOG_SEPARATOR = "==log=="
 
 
 # Waiting for a member. There is no time limit while it loads its data: it reads a large database two or three times
@@ -168,7 +172,7 @@ MARK = "==log=="
 _FAILS, _LATE, _LOADING = 71, 72, 73
 
 #: A shell function: the work that process $1 has done, in seconds of CPU time plus MiB read from and written to disks.
-WORK = """
+PROCESS_WORK_SCRIPT = """
 work() {
   set -- $(cat "/proc/$1/stat" "/proc/$1/io" 2>/dev/null)
   echo $(( (${14-0} + ${15-0}) / 100 + (${62-0} + ${64-0}) / 1048576 ))
@@ -176,8 +180,8 @@ work() {
 """
 
 
-def wait_script(host: Host, seconds: float, ready: str) -> str:
-    """A script that waits until a shell test succeeds; for :func:`wait_for_member`.
+def member_wait_script(host: Host, seconds: float, ready: str) -> str:
+    """A script that waits until a shell test succeeds; for :func:`run_member_wait_script`.
 
     systemd restarts a unit that fails (Restart=on-failure), so the state "failed" is rarely visible for long. Three
     restarts without becoming ready show that waiting is useless. Each turn writes a newline to stderr, which ends the
@@ -187,14 +191,14 @@ def wait_script(host: Host, seconds: float, ready: str) -> str:
         ready: The test; it can use the member's state (``$1``, as in systemd) and process (``$pid``, 0 for none).
     """
     # Each turn costs the host 20 ms of CPU time, so they are less frequent after a second.
-    return f"""{WORK}
+    return f"""{PROCESS_WORK_SCRIPT}
 now() {{ read -r up _ </proc/uptime; echo "${{up%.*}}${{up#*.}}"; }}
 status() {{
-{manager(host).status()}}}
+{get_service_manager(host).status()}}}
 report() {{
-{report_command(host)}
+{service_report_script(host)}
 }}
-bad() {{ echo {MARK} >&2; report >&2; exit "$1"; }}
+bad() {{ echo {SERVICE_LOG_SEPARATOR} >&2; report >&2; exit "$1"; }}
 end=$(( $(now) + {int(seconds * 100)} )) pid=0 before=0 others=0 turns=0
 while :; do
   echo >&2
@@ -204,7 +208,7 @@ while :; do
     pid=$2 before=$(work "$2")
   fi
   if {ready}; then break; fi
-  if [ "$1" = failed ] || [ "$3" -ge {RESTARTS} ] || [ "$others" -ge {RESTARTS} ]; then bad {_FAILS}; fi
+  if [ "$1" = failed ] || [ "$3" -ge {MAX_SERVICE_RESTARTS} ] || [ "$others" -ge {MAX_SERVICE_RESTARTS} ]; then bad {_FAILS}; fi
   if [ "$(now)" -ge "$end" ]; then
     [ $(( $(work "$pid") - before )) -lt {math.ceil(seconds / 2)} ] || exit {_LOADING}
     bad {_LATE}
@@ -215,8 +219,8 @@ done
 """
 
 
-def wait_for_member(shell: Shell, script: str, seconds: float) -> Output:
-    """Run a script that starts with :func:`wait_script`, and repeat it while the member is loading its data.
+def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptOutput:
+    """Run a script that starts with :func:`member_wait_script`, and repeat it while the member is loading its data.
 
     Returns:
         The output; exit code 0 if the member is ready, 71 if it does not stay up, 72 if time is up.
@@ -228,7 +232,7 @@ def wait_for_member(shell: Shell, script: str, seconds: float) -> Output:
         emit("info", "etcd is still loading its data", host=shell.host.name)
     if out.code not in (0, _FAILS, _LATE):
         raise CommandFailed(
-            f"the health check could not run: {last_line(out.stderr)}",
+            f"the health check could not run: {last_error_line(out.stderr)}",
             host=shell.host.name,
             remedy="run it again; if it fails again, check the host",
         )
@@ -241,17 +245,17 @@ def wait_for_member(shell: Shell, script: str, seconds: float) -> Output:
 # is-active`` is not a gate). One remote script waits and verifies, so a gate needs only one round trip.
 
 
-def gate_script(host: Host, nonce: str, seconds: float, *, full_passes: bool = False) -> str:
+def readiness_script(host: Host, nonce: str, seconds: float, *, full_passes: bool = False) -> str:
     """The script: wait until the member is ready, write, read back (linearizable), delete, print the status.
 
     With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve. The
     rest of the script verifies that.
     """
-    key = shlex.quote(GATE_KEY + host.name)
-    ctl = etcdctl(host, timeout=3)
+    key = shlex.quote(READINESS_KEY_PREFIX + host.name)
+    ctl = etcdctl_command(host, timeout=3)
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
     full = "database space exceeded" if full_passes else "not accepted"
-    return f"""{wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")}
+    return f"""{member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")}
 while :; do
   echo >&2
   said=$({ctl} put {key} {nonce} 2>&1) || :
@@ -268,7 +272,9 @@ done
 """
 
 
-def pass_gate(shell: Shell, *, seconds: float, full_passes: bool = False, running: Host | None = None) -> MemberStatus:
+def wait_until_ready(
+    shell: Shell, *, seconds: float, full_passes: bool = False, running: Host | None = None
+) -> MemberStatus:
     """Wait until the member serves reads and writes; returns its status.
 
     Args:
@@ -278,42 +284,42 @@ def pass_gate(shell: Shell, *, seconds: float, full_passes: bool = False, runnin
         GateFailed: The member did not become healthy in time; the message contains the reason from its log.
     """
     host = running or shell.host
-    script = gate_script(host, secrets.token_hex(8), seconds, full_passes=full_passes)
-    out = wait_for_member(shell, script, seconds)
+    script = readiness_script(host, secrets.token_hex(8), seconds, full_passes=full_passes)
+    out = run_member_wait_script(shell, script, seconds)
     if out.code != 0:
-        raise _gate_failed(host, out, seconds)
-    return parse_status(host.name, out.text)
+        raise _not_ready_error(host, out, seconds)
+    return parse_member_status(host.name, out.text)
 
 
 #: How etcd 3.5, and 3.6 or newer, refuse data of a newer version.
 _NEWER_DATA = re.compile(r"lower than determined cluster version|version \S+ is not supported")
 
 
-def _gate_failed(host: Host, out: Output, seconds: float) -> GateFailed:
-    reason = reason_after(out.stderr)
-    remedy = f"{log_location(host)} show more; fix the cause, then run the same command again"
+def _not_ready_error(host: Host, out: ScriptOutput, seconds: float) -> HealthCheckFailed:
+    reason = not_ready_reason(out.stderr)
+    remedy = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
     if _NEWER_DATA.search(reason):
-        shows = for_cluster("snapshots show", "latest")
+        shows = format_command("snapshots show", "latest")
         remedy = f"the data is from a newer version of etcd (`{shows}` shows it): replace the programs in "
         remedy += f"{host.paths.install_dir} with that version, then run the same command again"
     if out.code == _FAILS:
         message = f"etcd does not stay up: {reason}"
     else:
         message = f"could not read and write through {host.client_url} within {seconds:.0f} s: {reason}"
-    return GateFailed(
+    return HealthCheckFailed(
         message,
         host=host.name,
         state="etcd was started on this host, and its data directory is kept",
-        remedy=remedy_for(out.stderr.partition(MARK)[0], remedy),
+        remedy=auth_remedy_or(out.stderr.partition(SERVICE_LOG_SEPARATOR)[0], remedy),
     )
 
 
-def reason_after(stderr: str) -> str:
+def not_ready_reason(stderr: str) -> str:
     """Why a member did not become ready.
 
     Args:
-        stderr: Errors of a client of the member, :data:`MARK`, and the report on its service.
+        stderr: Errors of a client of the member, :data:`SERVICE_LOG_SEPARATOR`, and the report on its service.
     """
-    said, _, report = stderr.partition(MARK)
+    said, _, report = stderr.partition(SERVICE_LOG_SEPARATOR)
     plain = "\n".join(line for line in said.splitlines() if line.strip() and not line.startswith("{"))
-    return failure_reason(f"{report}\n{plain}", last_line(said) if said.strip() else "")
+    return explain_service_failure(f"{report}\n{plain}", last_error_line(said) if said.strip() else "")

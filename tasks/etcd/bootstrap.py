@@ -12,57 +12,69 @@ from collections.abc import Mapping
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.etcd.actions import EnsureAccount, PassGate, StartMember, WriteConfig, gate_seconds
-from tasks.etcd.config import config_dirs, config_files, config_paths
-from tasks.etcd.foreign import conflicts, hazards, is_true, new_owner, other_users, unit_user
-from tasks.etcd.identity import KUBEADM, same_machine
-from tasks.etcd.install import as_installed, permission_refusal
-from tasks.etcd.members import as_running
-from tasks.etcd.previous import record_path
-from tasks.etcd.unit import in_force, render_unit
-from tasks.hosts.envfile import diff_env, parse_env, render
+from tasks.etcd.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig, readiness_timeout
+from tasks.etcd.config import member_config_dirs, member_config_paths, render_config_files
+from tasks.etcd.identity import KUBEADM_MANIFEST_PATH, same_machine_errors
+from tasks.etcd.install import exec_permission_errors, with_member_version
+from tasks.etcd.members import with_running_settings
+from tasks.etcd.previous_setup import previous_setup_path
+from tasks.etcd.unit import effective_unit_lines, render_etcd_unit
+from tasks.etcd.unmanaged import (
+    is_setting_true,
+    member_conflict_errors,
+    parse_unit_user,
+    required_data_owner,
+    unmanageable_data_errors,
+    user_change_errors,
+)
+from tasks.hosts.env_file import diff_env_files, parse_env_file, render_env_file
 from tasks.hosts.facts import FileFact, HostFacts
-from tasks.hosts.shell import FileWrite
-from tasks.plan import Step
-from tasks.timelines.hosts import state_of
+from tasks.plans.model import Step
+from tasks.ssh.shell import FileWrite
+from tasks.timelines.host_timelines import get_state_file
 
 
-def fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
+def config_fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
     """Paths to check on a host: (stat and checksum only, content too)."""
-    contents = {*config_paths(host), drained_path(host), hooks_path(host), record_path(host)}
-    pods = {KUBEADM} if host.service == "systemd" else set()
-    return frozenset({*pods, *(directory.path for directory in config_dirs(host))}), frozenset(contents)
+    contents = {
+        *member_config_paths(host),
+        drained_marker_path(host),
+        pending_hooks_path(host),
+        previous_setup_path(host),
+    }
+    pods = {KUBEADM_MANIFEST_PATH} if host.service == "systemd" else set()
+    return frozenset({*pods, *(directory.path for directory in member_config_dirs(host))}), frozenset(contents)
 
 
-def drained_path(host: Host) -> str:
+def drained_marker_path(host: Host) -> str:
     """A file that exists if ``maintenance.before_restart`` has run, and ``maintenance.after_restart`` has not."""
     return f"{host.paths.record_dir}/drained"
 
 
-def hooks_path(host: Host) -> str:
+def pending_hooks_path(host: Host) -> str:
     """A file with the names of the hooks that still have to run after a restore."""
     return f"{host.paths.record_dir}/hooks"
 
 
-def refusals(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[EtcdFlowsError, ...]:
+def bootstrap_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[EtcdFlowsError, ...]:
     """Every reason why this cluster file must not be applied to these hosts; empty if it may be."""
-    found: list[EtcdFlowsError] = [*same_machine(cluster, facts)]
+    found: list[EtcdFlowsError] = [*same_machine_errors(cluster, facts)]
     for host in cluster.hosts:
         seen = facts[host.name]
-        found += permission_refusal(host, seen)
-        found += conflicts(cluster, host, seen) or hazards(cluster, host, seen)
-        found += refuse_unmounted(host, seen)
-    return tuple(found or other_users(cluster, facts))
+        found += exec_permission_errors(host, seen)
+        found += member_conflict_errors(cluster, host, seen) or unmanageable_data_errors(cluster, host, seen)
+        found += unmounted_disk_errors(host, seen)
+    return tuple(found or user_change_errors(cluster, facts))
 
 
-def missing_mount(host: Host, facts: HostFacts) -> str:
+def unmounted_data_disk(host: Host, facts: HostFacts) -> str:
     """Mount point of the data disk if it is not mounted; empty if there is data, or if no such disk is known.
 
     The mount point is known from the state file, or from /etc/fstab.
     """
-    if facts.data_dir.log:
+    if facts.data_dir.has_wal:
         return ""
-    state, data = state_of(facts), facts.data_dir
+    state, data = get_state_file(facts), facts.data_dir
     recorded = state.data_mount if state else ""
     return data.not_mounted or ("" if not recorded or _is_below(data.mounted_on, recorded) else recorded)
 
@@ -72,9 +84,9 @@ def _is_below(path: str, directory: str) -> bool:
     return f"{path}/".startswith(f"{directory.rstrip('/')}/")
 
 
-def refuse_moved(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     """Refuse to change a member whose data is outside the cluster file's data directory; empty if it is inside."""
-    state = state_of(facts)
+    state = get_state_file(facts)
     if state is None or _is_below(state.data_dir, host.paths.data_dir):
         return ()
     used = state.data_dir if state.data_dir == facts.data_dir.path else posixpath.dirname(state.data_dir)
@@ -89,11 +101,11 @@ def refuse_moved(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     )
 
 
-def refuse_unmounted(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+def unmounted_disk_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     """Refuse to write to the data directory if its disk is not mounted; empty if it is, or if there is data."""
-    if moved := refuse_moved(host, facts):
+    if moved := moved_data_dir_errors(host, facts):
         return moved
-    point = missing_mount(host, facts)
+    point = unmounted_data_disk(host, facts)
     if not point:
         return ()
     return (
@@ -106,21 +118,21 @@ def refuse_unmounted(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     )
 
 
-def plan_account(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
+def plan_system_user(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
     """Create etcd's system user or group if one is missing (with supervisor, etcd runs as supervisord's user)."""
     if host.service != "systemd" or host.existing or facts.etcd_user:
         return None
     user = cluster.etcd.user
-    action = EnsureAccount(user, host.paths.data_dir)
+    action = EnsureSystemUser(user, host.paths.data_dir)
     return Step(host.name, "account", f"create the system user {user}", action, why="user or group is missing")
 
 
-def plan_config(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
+def plan_write_config(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
     """Write the files that differ in content, owner or mode."""
     if host.existing:
         return None
-    differing = tuple(file for file in wanted_files(cluster, host, facts) if _why(host, file, facts))
-    missing = tuple(item for item in config_dirs(host) if not _usable(host, facts.file(item.path)))
+    differing = tuple(file for file in desired_config_files(cluster, host, facts) if _why(host, file, facts))
+    missing = tuple(item for item in member_config_dirs(host) if not _usable(host, facts.file(item.path)))
     if not differing and not missing:
         return None
     names = [item.path for item in missing] + [item.path for item in differing]
@@ -129,14 +141,14 @@ def plan_config(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
         summary, why = "write env file, unit and etcdctl wrapper", "all are missing"
     old = facts.file(host.paths.env_file)
     new = next((file.content.decode() for file in differing if file.path == old.path), "")
-    changes = diff_env(old.text, new) if new and old.content is not None else ()
+    changes = diff_env_files(old.text, new) if new and old.content is not None else ()
     why = why or "a directory is missing, or etcd's user can't read it"
     return Step(host.name, "config", summary, WriteConfig(missing, differing), why, changes)
 
 
-def wanted_files(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[FileWrite, ...]:
+def desired_config_files(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[FileWrite, ...]:
     """All configuration files as they should be on this host."""
-    return config_files(as_installed(cluster, host, facts), host)
+    return render_config_files(with_member_version(cluster, host, facts), host)
 
 
 def _usable(host: Host, directory: FileFact) -> bool:
@@ -156,7 +168,7 @@ def _why(host: Host, file: FileWrite, facts: HostFacts) -> str:
     return f"{file.path} is {fact.owner}:{fact.group} {fact.mode:04o}, not {file.owner}:{file.group} {file.mode:04o}"
 
 
-def plan_start(cluster: Cluster, host: Host, facts: HostFacts, *, unchanged: bool = False) -> Step | None:
+def plan_start_member(cluster: Cluster, host: Host, facts: HostFacts, *, unchanged: bool = False) -> Step | None:
     """Start a member that is not running; make sure that it starts at boot, and with the current unit file.
 
     Args:
@@ -164,37 +176,41 @@ def plan_start(cluster: Cluster, host: Host, facts: HostFacts, *, unchanged: boo
     """
     service, unit = facts.service, facts.files.get(host.paths.unit_file)
     if service.running and service.enabled:
-        wanted = hashlib.sha256(render_unit(cluster, host).encode()).hexdigest()
+        wanted = hashlib.sha256(render_etcd_unit(cluster, host).encode()).hexdigest()
         if host.service != "systemd" or host.existing or unit is None or unit.sha256 == wanted:
             return None
         summary = "reload the unit file; etcd is not restarted"
         return Step(host.name, "reload", summary, StartMember(restart=False), why=f"{unit.path} differs")
     why = "it is not running" if not service.running else "it does not start at boot"
     summary = "start etcd now and at every boot" if host.service == "systemd" else "start etcd"
-    other_user = unchanged and unit is not None and unit_user(unit.content) != cluster.etcd.user
-    owner = "" if service.running or other_user else new_owner(cluster, host, facts)
+    other_user = unchanged and unit is not None and parse_unit_user(unit.content) != cluster.etcd.user
+    owner = "" if service.running or other_user else required_data_owner(cluster, host, facts)
     data = host.paths.data_dir
     if owner:
         summary = f"change the owner of {data} to {cluster.etcd.user}; {summary}"
         why += f", and its data belongs to {facts.data_dir.owner}"
-    action = StartMember(restart=False, data_dir=data if owner else "", give_to=owner)
+    action = StartMember(restart=False, data_dir=data if owner else "", new_owner=owner)
     return Step(host.name, "start", summary, action, why=why)
 
 
-def plan_gate(cluster: Cluster, host: Host, facts: HostFacts | None = None, *, full_passes: bool = True) -> Step:
+def plan_readiness_check(
+    cluster: Cluster, host: Host, facts: HostFacts | None = None, *, full_passes: bool = True
+) -> Step:
     """Wait until the member serves reads and writes.
 
     Args:
         facts: Set if the member will still run with its current settings, not with the cluster file's.
-        full_passes: See :class:`tasks.etcd.actions.PassGate`.
+        full_passes: See :class:`tasks.etcd.actions.WaitUntilReady`.
     """
-    asked = as_running(host, facts) if facts else host
-    action = PassGate(gate_seconds(cluster), full_passes=full_passes, running=asked if asked != host else None)
+    asked = with_running_settings(host, facts) if facts else host
+    action = WaitUntilReady(
+        readiness_timeout(cluster), allow_nospace=full_passes, running_host=asked if asked != host else None
+    )
     return Step(host.name, "gate", f"read and write through {asked.client_url}", action)
 
 
 #: etcd reads these only when a member starts without data; a difference is no reason to restart a running member.
-FIRST_START_ONLY = frozenset(
+FIRST_START_SETTINGS = frozenset(
     {
         "ETCD_INITIAL_CLUSTER",
         "ETCD_INITIAL_CLUSTER_STATE",
@@ -205,9 +221,9 @@ FIRST_START_ONLY = frozenset(
 )
 
 
-def forgets_others(host: Host, facts: HostFacts) -> bool:
+def has_force_new_cluster(host: Host, facts: HostFacts) -> bool:
     """Whether the member will form a new cluster at its next start: a manual recovery has left etcd's flag set."""
-    return is_true(parse_env(facts.file(host.paths.env_file).text).get("ETCD_FORCE_NEW_CLUSTER"))
+    return is_setting_true(parse_env_file(facts.file(host.paths.env_file).text).get("ETCD_FORCE_NEW_CLUSTER"))
 
 
 def restart_reasons(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str, ...]:
@@ -219,12 +235,12 @@ def restart_reasons(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str
     service = facts.service
     if not service.running or host.existing:
         return ()
-    wanted = {file.path: file for file in wanted_files(cluster, host, facts)}
+    wanted = {file.path: file for file in desired_config_files(cluster, host, facts)}
     reasons = []
     if service.exe_replaced:
         reasons.append("it runs a program that has been replaced on disk")
     if service.environ is not None:
-        settings = parse_env(wanted[host.paths.env_file].content.decode())
+        settings = parse_env_file(wanted[host.paths.env_file].content.decode())
         # Settings in a drop-in are the same after a restart.
         running = {n: v for n, v in service.environ.items() if n in settings or n not in service.unit_settings}
         reasons += _settings(running, settings)
@@ -234,13 +250,13 @@ def restart_reasons(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str
         reasons += _unit_lines(seen, unit)
     elif service.stale:
         reasons.append("systemd has not read its unit file since it was changed")
-    if new_owner(cluster, host, facts):
+    if required_data_owner(cluster, host, facts):
         reasons.append(f"{host.paths.data_dir} belongs to {facts.data_dir.owner}, not to {cluster.etcd.user}")
     return tuple(reasons)
 
 
 def _settings(running: dict[str, str], wanted: dict[str, str]) -> list[str]:
-    names = sorted((wanted.keys() | running.keys()) - FIRST_START_ONLY)
+    names = sorted((wanted.keys() | running.keys()) - FIRST_START_SETTINGS)
     return [
         f"{name}: {running.get(name, 'not set')} -> {wanted.get(name, 'not set')}"
         for name in names
@@ -249,13 +265,13 @@ def _settings(running: dict[str, str], wanted: dict[str, str]) -> list[str]:
 
 
 def _unit_lines(seen: FileFact, unit: FileWrite) -> list[str]:
-    before, after = in_force(seen.content or b""), in_force(unit.content)
+    before, after = effective_unit_lines(seen.content or b""), effective_unit_lines(unit.content)
     gone = [f"unit: - {line}" for line in before if line not in after]
     new = [f"unit: + {line}" for line in after if line not in before]
     return [*gone, *new] or ([] if before == after else ["unit: its lines are in a different order"])
 
 
-def plan_restart(
+def plan_restart_member(
     cluster: Cluster, host: Host, facts: HostFacts, reasons: tuple[str, ...], *, undone: bool = False
 ) -> Step:
     """Restart a running member so that the written settings take effect.
@@ -263,17 +279,17 @@ def plan_restart(
     Args:
         undone: Whether its previous settings were restored. If they run etcd as root, the data keeps its new owner.
     """
-    owner = new_owner(cluster, host, facts)
-    if owner and undone and unit_user(facts.file(host.paths.unit_file).content) != cluster.etcd.user:
+    owner = required_data_owner(cluster, host, facts)
+    if owner and undone and parse_unit_user(facts.file(host.paths.unit_file).content) != cluster.etcd.user:
         owner = ""
     data, summary = host.paths.data_dir if owner else "", "restart etcd"
     if owner:
         summary = f"stop etcd, change the owner of {data} to {cluster.etcd.user}, start it"
-    action = StartMember(restart=True, data_dir=data, give_to=owner)
+    action = StartMember(restart=True, data_dir=data, new_owner=owner)
     return Step(host.name, "restart", summary, action, why=reasons[0], changes=reasons[1:], destructive=True)
 
 
-def plan_undo(cluster: Cluster, host: Host, facts: HostFacts) -> Step:
+def plan_config_rollback(cluster: Cluster, host: Host, facts: HostFacts) -> Step:
     """Restore the settings that a healthy member runs with: the rollback of a change that makes it unhealthy.
 
     The environment is the running process's own; the file may already have been changed by an interrupted run.
@@ -289,9 +305,9 @@ def plan_undo(cluster: Cluster, host: Host, facts: HostFacts) -> Step:
         content = facts.file(path).content if path in facts.files else None
         if content is None:
             continue
-        elsewhere = parse_env(facts.state).keys()  # what differs between timelines stays in the state file
+        elsewhere = parse_env_file(facts.state).keys()  # what differs between timelines stays in the state file
         running = {name: value for name, value in (facts.service.environ or {}).items() if name not in elsewhere}
-        if path == paths.env_file and running and parse_env(content.decode()) != running:
-            content = render(sorted(running.items())).encode()
+        if path == paths.env_file and running and parse_env_file(content.decode()) != running:
+            content = render_env_file(sorted(running.items())).encode()
         files.append(FileWrite(path, content, mode, "root" if service else "", group))
     return Step(host.name, "undo", "restore the previous settings", WriteConfig((), tuple(files)))

@@ -15,16 +15,24 @@ from urllib.parse import urlsplit
 
 import grpc
 
-from tasks.config.cluster import bracket
+from tasks.config.cluster import bracket_ipv6
 from tasks.errors import InputError, PkiError
-from tasks.etcd.members import HashKV, Membership, MemberStatus
-from tasks.etcd.rpc import KeyValue, Page, SnapshotStream, Write, key_of, load_etcd3, translate_errors
-from tasks.etcd.versions import traits
-from tasks.etcd.watch import ChangeStream, Compacted, KeyChange
-from tasks.hosts.reported import reading, typed
+from tasks.etcd.members import HashKV, MemberListEntry, MemberStatus
+from tasks.etcd.rpc import (
+    ConditionalWrite,
+    KeyPage,
+    KeyValue,
+    SnapshotStream,
+    import_etcd3,
+    key_value_from_proto,
+    translate_grpc_errors,
+)
+from tasks.etcd.versions import version_features
+from tasks.etcd.watch import ChangeStream, KeyChange, RevisionCompacted
+from tasks.ssh.validation import build_validated, translate_parse_errors
 
 _LONG = 120.0  # seconds
-etcd3 = load_etcd3()
+etcd3 = import_etcd3()
 _rpc = etcd3.etcdrpc
 
 _OPTIONS = (
@@ -40,7 +48,7 @@ _OPTIONS = (
 )
 
 
-def connect(
+def connect_etcd(
     endpoint: str,
     ca: Path | None,
     cert: Path | None,
@@ -49,11 +57,11 @@ def connect(
     *,
     host: str | None = None,
     through: Path | None = None,
-) -> Client:
+) -> EtcdClient:
     """A client for one endpoint (``https://10.0.0.11:2379``). No request is sent yet. For http, no file is needed.
 
     Args:
-        through: Unix socket that leads to the endpoint; see :func:`tasks.hosts.tunnel.tunnel`.
+        through: Unix socket that leads to the endpoint; see :func:`tasks.ssh.tunnel.open_ssh_tunnel`.
 
     Raises:
         InputError: The endpoint is not a URL with a port.
@@ -62,12 +70,12 @@ def connect(
     parts = urlsplit(endpoint)
     if parts.scheme not in ("http", "https") or parts.hostname is None or parts.port is None:
         raise InputError(f"{endpoint!r} is not an endpoint", remedy="write https://ADDRESS:PORT")
-    where = {"host": bracket(parts.hostname), "port": parts.port, "timeout": timeout, "grpc_options": _OPTIONS}
+    where = {"host": bracket_ipv6(parts.hostname), "port": parts.port, "timeout": timeout, "grpc_options": _OPTIONS}
     if through:
         named = ("grpc.ssl_target_name_override", parts.hostname)
         where |= {"host": "unix", "port": through, "grpc_options": (*_OPTIONS, named)}
     if parts.scheme == "http":
-        return Client(etcd3.client(**where), endpoint, timeout, host)
+        return EtcdClient(etcd3.client(**where), endpoint, timeout, host)
     for path in filter(None, (ca, cert, key)):
         try:
             path.open("rb").close()
@@ -78,17 +86,17 @@ def connect(
                 remedy="copy the file there, or run this as a user that can read it",
             ) from error
     raw = etcd3.client(**where, ca_cert=str(ca), cert_cert=str(cert), cert_key=str(key))
-    return Client(raw, endpoint, timeout, host)
+    return EtcdClient(raw, endpoint, timeout, host)
 
 
-def connect_socket(socket: Path, timeout: float) -> Client:
-    """As :func:`connect`, for a member on this machine that listens on a unix socket, without TLS."""
+def connect_etcd_socket(socket: Path, timeout: float) -> EtcdClient:
+    """As :func:`connect_etcd`, for a member on this machine that listens on a unix socket, without TLS."""
     options = (*_OPTIONS, ("grpc.default_authority", "localhost"))
     raw = etcd3.client(host="unix", port=str(socket), timeout=timeout, grpc_options=options)
-    return Client(raw, f"unix:{socket}", timeout, None)
+    return EtcdClient(raw, f"unix:{socket}", timeout, None)
 
 
-class Client:
+class EtcdClient:
     """Requests to one member. Use it as a context manager, or close it."""
 
     def __init__(self, raw: Any, endpoint: str, timeout: float, host: str | None) -> None:
@@ -97,7 +105,7 @@ class Client:
         self.timeout = timeout
         self.host = host
 
-    def __enter__(self) -> Client:
+    def __enter__(self) -> EtcdClient:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -111,8 +119,8 @@ class Client:
         """The member's own status; works without quorum."""
         with self._errors("status"):
             got = self._raw.maintenancestub.Status(_rpc.StatusRequest(), self.timeout)
-        with reading(self.host or self.endpoint, "the member's status"):
-            return typed(
+        with translate_parse_errors(self.host or self.endpoint, "the member's status"):
+            return build_validated(
                 MemberStatus,
                 name=self.host or "",
                 endpoint=self.endpoint,
@@ -131,14 +139,14 @@ class Client:
                 errors=list(got.errors),
             )
 
-    def members(self) -> tuple[Membership, ...]:
+    def list_members(self) -> tuple[MemberListEntry, ...]:
         """All members, sorted by name."""
         with self._errors("member list"):
             got = self._raw.clusterstub.MemberList(_rpc.MemberListRequest(), self.timeout)
-        with reading(self.host or self.endpoint, "the member list"):
+        with translate_parse_errors(self.host or self.endpoint, "the member list"):
             members = [
-                typed(
-                    Membership,
+                build_validated(
+                    MemberListEntry,
                     member_id=f"{one.ID:x}",
                     name=one.name,
                     peer_urls=list(one.peerURLs),
@@ -160,13 +168,13 @@ class Client:
         # hash_revision exists since 3.6. Before, the header has the newest one: etcd reads both under one lock.
         return HashKV(got.hash_revision or revision or got.header.revision, got.compact_revision, got.hash)
 
-    def count(self, revision: int = 0) -> int:
+    def count_keys(self, revision: int = 0) -> int:
         """Number of keys at a revision, 0 for the newest; a linearizable read."""
         request = _rpc.RangeRequest(key=b"\0", range_end=b"\0", count_only=True, revision=revision)
         with self._errors("count", 30.0):
             return int(self._raw.kvstub.Range(request, 30.0).count)
 
-    def snapshot(self, idle_timeout: float = 60.0) -> SnapshotStream:
+    def stream_snapshot(self, idle_timeout: float = 60.0) -> SnapshotStream:
         """The member's current database, without a deadline; iterate over it. Works without quorum.
 
         etcd3's own method has one deadline for the whole transfer, and copies the data. The stream has no revision.
@@ -182,18 +190,18 @@ class Client:
         """
         return ChangeStream(_rpc.WatchStub(self._raw.channel).Watch, start, self.endpoint, self.host, keys)
 
-    def history(
+    def read_history(
         self, keys: tuple[bytes, bytes], wanted: Callable[[bytes], bool], start: int = 1
     ) -> tuple[int, list[KeyChange]]:
         """All changes of some keys that the member still has, and the first revision that was not compacted.
 
         Args:
-            keys: The range to read, see :meth:`changes`.
+            keys: The range to read, see :meth:`diff_registrations`.
             wanted: Selects the keys to return, so that memory is needed only for them.
             start: The first revision to read.
         """
         newest = self.newest_revision()
-        read = keys if traits(self.status().version).watch_progress else None
+        read = keys if version_features(self.status().version).watch_progress else None
         while True:
             try:
                 with self.changes(start, read) as stream:
@@ -201,10 +209,10 @@ class Client:
                     while changes := stream.take(newest, 60.0)[0]:
                         found += [one for one in changes if wanted(one.key)]
                     return start, found
-            except Compacted as error:
+            except RevisionCompacted as error:
                 start = error.revision
 
-    def page(self, start: bytes, end: bytes | None, limit: int, revision: int = 0, keys_only: bool = False) -> Page:
+    def page(self, start: bytes, end: bytes | None, limit: int, revision: int = 0, keys_only: bool = False) -> KeyPage:
         """The first keys of a range; a linearizable read.
 
         Args:
@@ -217,9 +225,9 @@ class Client:
         )
         with self._errors("get"):
             got = self._raw.kvstub.Range(request, self.timeout)
-        return Page(tuple(key_of(kv) for kv in got.kvs), got.more, int(got.header.revision))
+        return KeyPage(tuple(key_value_from_proto(kv) for kv in got.kvs), got.more, int(got.header.revision))
 
-    def write_if(self, writes: Sequence[Write]) -> bool:
+    def write_if(self, writes: Sequence[ConditionalWrite]) -> bool:
         """Write all of these keys in one transaction if none has changed since it was read; else write nothing.
 
         Args:
@@ -244,7 +252,7 @@ class Client:
         with self._errors("get"):
             got = self._raw.kvstub.Txn(_rpc.TxnRequest(success=ask), self.timeout)
         found = (answer.response_range.kvs for answer in got.responses)
-        return tuple(key_of(kvs[0]) if kvs else None for kvs in found)
+        return tuple(key_value_from_proto(kvs[0]) if kvs else None for kvs in found)
 
     def newest_revision(self) -> int:
         """The cluster's newest revision; a linearizable read, unlike :meth:`status`."""
@@ -266,28 +274,30 @@ class Client:
         """Read a key; None if it does not exist."""
         with self._errors("get"):
             found = self._raw.kvstub.Range(_rpc.RangeRequest(key=key), self.timeout).kvs
-        return key_of(found[0]) if found else None
+        return key_value_from_proto(found[0]) if found else None
 
-    def prefix(self, prefix: bytes, *, limit: int = 0) -> tuple[KeyValue, ...]:
+    def get_prefix(self, prefix: bytes, *, limit: int = 0) -> tuple[KeyValue, ...]:
         """All keys that start with these bytes, in order; at most ``limit`` if that is not 0."""
-        return self.page(prefix, range_end(prefix), limit).items
+        return self.page(prefix, prefix_range_end(prefix), limit).items
 
     def _errors(self, what: str, timeout: float | None = None) -> AbstractContextManager[None]:
-        return translate_errors(what, self.endpoint, self.host, timeout or self.timeout)
+        return translate_grpc_errors(what, self.endpoint, self.host, timeout or self.timeout)
 
 
-def range_end(prefix: bytes) -> bytes:
+def prefix_range_end(prefix: bytes) -> bytes:
     """The first key after all those that start with ``prefix`` (etcd's clientv3.GetPrefixRangeEnd)."""
     bare = prefix.rstrip(b"\xff")
     return bare[:-1] + bytes([bare[-1] + 1]) if bare else b"\0"
 
 
-def _unchanged(write: Write) -> Any:
+def _unchanged(write: ConditionalWrite) -> Any:
     """A key that does not exist has revision 0 (etcd's compare of a missing key)."""
-    return _rpc.Compare(key=write.key, target=_rpc.Compare.MOD, result=_rpc.Compare.EQUAL, mod_revision=write.seen)
+    return _rpc.Compare(
+        key=write.key, target=_rpc.Compare.MOD, result=_rpc.Compare.EQUAL, mod_revision=write.expected_mod_revision
+    )
 
 
-def _operation(write: Write) -> Any:
+def _operation(write: ConditionalWrite) -> Any:
     if write.value is None:
         return _rpc.RequestOp(request_delete_range=_rpc.DeleteRangeRequest(key=write.key))
     return _rpc.RequestOp(request_put=_rpc.PutRequest(key=write.key, value=write.value))

@@ -10,17 +10,23 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass
 
-from tasks.config.cluster import Cluster, Host, bracket
+from tasks.config.cluster import Cluster, Host, bracket_ipv6
 from tasks.errors import InputError
-from tasks.etcd.unit import HEAD, render_etcdctl, render_etcdctl_env, render_supervisor, render_unit
-from tasks.etcd.versions import Traits, traits
-from tasks.hosts.envfile import render
-from tasks.hosts.services import supervisor_conf
-from tasks.hosts.shell import FileWrite
+from tasks.etcd.unit import (
+    MANAGED_FILE_HEADER,
+    render_etcd_unit,
+    render_etcdctl_env,
+    render_etcdctl_wrapper,
+    render_supervisor_config,
+)
+from tasks.etcd.versions import VersionFeatures, version_features
+from tasks.hosts.env_file import render_env_file
+from tasks.hosts.services import supervisor_config_path
+from tasks.ssh.shell import FileWrite
 
 
 @dataclass(frozen=True)
-class RenderedDir:
+class DirectorySpec:
     """A directory that must exist on a host before its files are written."""
 
     path: str
@@ -32,18 +38,18 @@ class RenderedDir:
 def _client_listen_urls(host: Host) -> str:
     """URLs for client traffic: the listen address, and the member's loopback address for tools on the host itself."""
     listen = ipaddress.ip_address(host.listen_address)
-    own = () if listen.is_unspecified or listen.is_loopback else (host.loopback,)
-    return ",".join(f"https://{bracket(address)}:{host.client_port}" for address in (host.listen_address, *own))
+    own = () if listen.is_unspecified or listen.is_loopback else (host.loopback_address,)
+    return ",".join(f"https://{bracket_ipv6(address)}:{host.client_port}" for address in (host.listen_address, *own))
 
 
-def render_env(cluster: Cluster, host: Host) -> str:
+def render_etcd_env(cluster: Cluster, host: Host) -> str:
     """``etcd.env`` of one member: all settings except those of its timeline, which are in the state file.
 
     Raises:
         InputError: ``etcd.extra`` contains settings that this version does not accept.
     """
-    known = traits(cluster.release.version)
-    problems = check_settings(cluster)
+    known = version_features(cluster.release.version)
+    problems = unsupported_setting_errors(cluster)
     if problems:
         raise InputError("; ".join(problems), remedy="correct the cluster file")
     pki = host.paths.pki_dir
@@ -53,7 +59,7 @@ def render_env(cluster: Cluster, host: Host) -> str:
     etcdadm = (
         ("ETCD_NAME", host.name),
         ("ETCD_INITIAL_ADVERTISE_PEER_URLS", host.peer_url),
-        ("ETCD_LISTEN_PEER_URLS", f"https://{bracket(host.peer_listen_address)}:{host.peer_port}"),
+        ("ETCD_LISTEN_PEER_URLS", f"https://{bracket_ipv6(host.peer_listen_address)}:{host.peer_port}"),
         ("ETCD_CLIENT_CERT_AUTH", "true"),
         ("ETCD_PEER_CERT_FILE", f"{pki}/peer.crt"),
         ("ETCD_PEER_KEY_FILE", f"{pki}/peer.key"),
@@ -70,11 +76,14 @@ def render_env(cluster: Cluster, host: Host) -> str:
         ("ETCD_LISTEN_METRICS_URLS", ",".join(dict.fromkeys(metrics))),
     )
     rows = {**dict((*etcdadm, *_tuning(cluster, known))), **cluster.etcd.extra}
-    head = f"# Member {host.name} of etcd cluster {cluster.name}, etcd {cluster.release.version}.\n# {HEAD}\n"
-    return head + render(rows.items())
+    head = (
+        f"# Member {host.name} of etcd cluster {cluster.name}, etcd {cluster.release.version}.\n# "
+        f"{MANAGED_FILE_HEADER}\n"
+    )
+    return head + render_env_file(rows.items())
 
 
-def _tuning(cluster: Cluster, known: Traits) -> tuple[tuple[str, str], ...]:
+def _tuning(cluster: Cluster, known: VersionFeatures) -> tuple[tuple[str, str], ...]:
     """Settings that etcdadm does not write, if this version supports them."""
     etcd = cluster.etcd
     rows = [
@@ -85,7 +94,7 @@ def _tuning(cluster: Cluster, known: Traits) -> tuple[tuple[str, str], ...]:
         ("ETCD_HEARTBEAT_INTERVAL", str(etcd.heartbeat_ms)),
         ("ETCD_ELECTION_TIMEOUT", str(etcd.election_ms)),
     ]
-    rows += [("ETCD_PEER_CERT_ALLOWED_HOSTNAME", name) for name in etcd.peer_names]
+    rows += [("ETCD_PEER_CERT_ALLOWED_HOSTNAME", name) for name in etcd.allowed_peer_names]
     if cluster.metrics_detail != "basic":
         rows.append(("ETCD_METRICS", cluster.metrics_detail))
     if etcd.snapshot_count is not None:
@@ -97,13 +106,13 @@ def _tuning(cluster: Cluster, known: Traits) -> tuple[tuple[str, str], ...]:
     return tuple(rows)
 
 
-def check_settings(cluster: Cluster) -> tuple[str, ...]:
+def unsupported_setting_errors(cluster: Cluster) -> tuple[str, ...]:
     """Settings in the cluster file that this version of etcd does not accept: one sentence each.
 
     Raises:
         InputError: The version is not supported.
     """
-    known = traits(cluster.release.version)
+    known = version_features(cluster.release.version)
     found: list[str] = []
     for name in cluster.etcd.extra:
         if name.startswith("ETCD_EXPERIMENTAL_") and not known.experimental_flags:
@@ -115,24 +124,24 @@ def check_settings(cluster: Cluster) -> tuple[str, ...]:
     return tuple(found)
 
 
-def config_dirs(host: Host) -> tuple[RenderedDir, ...]:
-    """The directories that :func:`config_files` and the service need, parents first, without the data directory."""
+def member_config_dirs(host: Host) -> tuple[DirectorySpec, ...]:
+    """The directories that :func:`render_config_files` and the service need, parents first, without the data directory."""
     if host.service == "systemd":
         etc = host.paths.env_file.rpartition("/")[0]
-        return (RenderedDir(etc, 0o755, "root", "root"),)
+        return (DirectorySpec(etc, 0o755, "root", "root"),)
     prefix = host.paths.prefix
     names = (host.paths.env_file.rpartition("/")[0], f"{prefix}/etc", f"{prefix}/run", f"{prefix}/var/log")
-    return tuple(RenderedDir(name, 0o700, "", "") for name in dict.fromkeys(names))
+    return tuple(DirectorySpec(name, 0o700, "", "") for name in dict.fromkeys(names))
 
 
-def config_paths(host: Host) -> tuple[str, ...]:
-    """Paths of the files of :func:`config_files`; they do not depend on the version of etcd."""
+def member_config_paths(host: Host) -> tuple[str, ...]:
+    """Paths of the files of :func:`render_config_files`; they do not depend on the version of etcd."""
     paths = host.paths
-    service = paths.unit_file if host.service == "systemd" else supervisor_conf(host)
+    service = paths.unit_file if host.service == "systemd" else supervisor_config_path(host)
     return paths.env_file, paths.etcdctl_env, paths.etcdctl_wrapper, service
 
 
-def config_files(cluster: Cluster, host: Host) -> tuple[FileWrite, ...]:
+def render_config_files(cluster: Cluster, host: Host) -> tuple[FileWrite, ...]:
     """Every configuration file of one member.
 
     Raises:
@@ -149,13 +158,24 @@ def config_files(cluster: Cluster, host: Host) -> tuple[FileWrite, ...]:
     owner = "root" if systemd else ""
     files = [
         FileWrite(
-            paths.env_file, render_env(cluster, host).encode(), 0o640, owner, cluster.etcd.user if systemd else ""
+            paths.env_file, render_etcd_env(cluster, host).encode(), 0o640, owner, cluster.etcd.user if systemd else ""
         ),
         FileWrite(paths.etcdctl_env, render_etcdctl_env(cluster, host).encode(), 0o600, owner, owner),
-        FileWrite(paths.etcdctl_wrapper, render_etcdctl(cluster, host).encode(), 0o755, owner, owner),
+        FileWrite(paths.etcdctl_wrapper, render_etcdctl_wrapper(cluster, host).encode(), 0o755, owner, owner),
     ]
     if systemd:
-        files.append(FileWrite(paths.unit_file, render_unit(cluster, host).encode(), 0o644, owner, owner))
+        files.append(FileWrite(paths.unit_file, render_etcd_unit(cluster, host).encode(), 0o644, owner, owner))
     else:
-        files.append(FileWrite(supervisor_conf(host), render_supervisor(cluster, host).encode(), 0o600, owner, owner))
+        files.append(
+            FileWrite(
+                supervisor_config_path(host), render_supervisor_config(cluster, host).encode(), 0o600, owner, owner
+            )
+        )
     return tuple(files)
+
+
+def check_extra_settings(cluster: Cluster) -> None:
+    """Refuse a cluster file whose ``etcd.extra`` is invalid for its version."""
+    problems = unsupported_setting_errors(cluster)
+    if problems:
+        raise InputError("; ".join(problems), remedy="correct the cluster file")

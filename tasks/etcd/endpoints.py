@@ -15,44 +15,44 @@ from urllib.parse import urlsplit
 
 from cryptography import x509
 
-from tasks.config.cluster import Cluster, Endpoint
-from tasks.config.etcd import CERTIFICATE_ERROR, CERTIFICATE_WARNING
+from tasks.config.cluster import Cluster, MemberEndpoint
+from tasks.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, HostError, PkiError
-from tasks.etcd.checks import (
-    QUOTA_ERROR,
-    QUOTA_WARNING,
+from tasks.etcd.health import (
+    QUOTA_ERROR_RATIO,
+    QUOTA_WARNING_RATIO,
     MemberMetrics,
-    check_leader,
-    check_raft,
-    check_versions,
     is_fragmented,
-    read_metrics,
+    leader_finding,
+    raft_lag_finding,
+    scrape_member_metrics,
+    version_finding,
 )
-from tasks.etcd.members import COMPACTED, ClusterView, HashKV, MemberStatus
-from tasks.findings import Finding, Level
-from tasks.reporting.human import plural, size
+from tasks.etcd.members import COMPACTED_ERROR_TEXT, ClusterView, HashKV, MemberStatus
+from tasks.findings import Finding, FindingLevel
+from tasks.output.units import format_size, plural
 
 if TYPE_CHECKING:
-    from tasks.etcd.client import Client
+    from tasks.etcd.client import EtcdClient
 
 _TIMEOUT = 10.0  # seconds
 _CORRECT = "correct client_certificate in the cluster file"
 
 
-def client_of(endpoint: Endpoint) -> Client:
+def connect_endpoint(endpoint: MemberEndpoint) -> EtcdClient:
     """A client for the member; no request is sent yet.
 
     Raises:
         PkiError: A file of the client certificate can't be read.
     """
-    from tasks.etcd.client import connect
+    from tasks.etcd.client import connect_etcd
 
     given = endpoint.certificate
     files = (given.ca, given.cert, given.key) if given else (None, None, None)
-    return connect(endpoint.client_url, *files, host=endpoint.name)
+    return connect_etcd(endpoint.client_url, *files, host=endpoint.name)
 
 
-def view_endpoint(client: Client) -> ClusterView:
+def get_endpoint_view(client: EtcdClient) -> ClusterView:
     """What the member reports. Unlike on our hosts, it may have no leader, and so no quorum.
 
     Raises:
@@ -64,20 +64,20 @@ def view_endpoint(client: Client) -> ClusterView:
             client.newest_revision()
     except AccessDenied as error:
         refused = error.message
-    return ClusterView(status, client.members(), tuple(one for one in status.errors if "alarm:" in one), refused)
+    return ClusterView(status, client.list_members(), tuple(one for one in status.errors if "alarm:" in one), refused)
 
 
-def hash_endpoint(client: Client, revision: int) -> HashKV | None:
+def get_endpoint_hash(client: EtcdClient, revision: int) -> HashKV | None:
     """The hash of the member's data at a revision; None if that was compacted."""
     try:
         return client.hash_kv(revision)
     except HostError as error:
-        if COMPACTED in error.message:
+        if COMPACTED_ERROR_TEXT in error.message:
             return None
         raise
 
 
-def measure_endpoint(endpoint: Endpoint) -> MemberMetrics:
+def scrape_endpoint_metrics(endpoint: MemberEndpoint) -> MemberMetrics:
     """Read a member's metrics.
 
     Raises:
@@ -89,7 +89,7 @@ def measure_endpoint(endpoint: Endpoint) -> MemberMetrics:
         with httpx.Client(
             base_url=endpoint.scrape_url, verify=_tls(endpoint), timeout=_TIMEOUT, trust_env=False
         ) as client:
-            return read_metrics(client)
+            return scrape_member_metrics(client)
     except httpx.HTTPError as error:
         raise CommandFailed(
             f"no metrics at {endpoint.scrape_url}: {error}",
@@ -102,18 +102,18 @@ def measure_endpoint(endpoint: Endpoint) -> MemberMetrics:
 _DEFAULT_QUOTA = 2 << 30
 
 
-def quota_of(cluster: Cluster, status: MemberStatus) -> int:
+def get_quota_bytes(cluster: Cluster, status: MemberStatus) -> int:
     """The quota in bytes. etcd 3.5 does not have it in its status, only in its metrics."""
     if status.quota_bytes or cluster.hosts:
         return status.quota_bytes or cluster.etcd.quota
     for endpoint in cluster.endpoints:
         with suppress(EtcdFlowsError):
-            if found := measure_endpoint(endpoint).quota:
+            if found := scrape_endpoint_metrics(endpoint).quota:
                 return found
     return _DEFAULT_QUOTA
 
 
-def certificate_ends(endpoint: Endpoint) -> dict[str, datetime]:
+def read_endpoint_cert_expiries(endpoint: MemberEndpoint) -> dict[str, datetime]:
     """When the member's certificate and the client certificate expire; empty without TLS.
 
     Raises:
@@ -135,7 +135,7 @@ def certificate_ends(endpoint: Endpoint) -> dict[str, datetime]:
     return {"server": server.not_valid_after_utc, "client": client.not_valid_after_utc}
 
 
-def _tls(endpoint: Endpoint) -> ssl.SSLContext:
+def _tls(endpoint: MemberEndpoint) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if endpoint.certificate:
         try:
@@ -146,7 +146,7 @@ def _tls(endpoint: Endpoint) -> ssl.SSLContext:
     return context
 
 
-def check_endpoints(
+def endpoint_health_findings(
     cluster: Cluster,
     views: Mapping[str, ClusterView],
     errors: Mapping[str, EtcdFlowsError],
@@ -162,7 +162,7 @@ def check_endpoints(
     statuses = [view.status for view in views.values()]
     if not statuses:
         return
-    yield from (check_leader(statuses), check_versions(statuses), check_raft(statuses))
+    yield from (leader_finding(statuses), version_finding(statuses), raft_lag_finding(statuses))
     for name, view in views.items():
         yield _database(cluster, name, view.status, view.status.quota_bytes or quotas.get(name))
         if view.refused:
@@ -175,13 +175,13 @@ def check_endpoints(
 def _database(cluster: Cluster, name: str, status: MemberStatus, quota: int | None) -> Finding:
     share = status.db_bytes / quota if quota else 0.0
     of_quota = f"{share:.0%} of the quota" if quota else "quota unknown"
-    text, remedy = f"{size(status.db_bytes)}, {of_quota}, {size(status.db_in_use_bytes)} in use", ""
+    text, remedy = f"{format_size(status.db_bytes)}, {of_quota}, {format_size(status.db_in_use_bytes)} in use", ""
     if is_fragmented(status):
         remedy = f"one member at a time: {cluster.command('etcdctl', '--', 'defrag', f'--endpoints={status.endpoint}')}"
-    elif share > QUOTA_WARNING:
+    elif share > QUOTA_WARNING_RATIO:
         browse = cluster.command("snapshots browse", "latest")
         remedy = f"raise --quota-backend-bytes on all members, or find out what fills it: {browse}"
-    level: Level = "error" if share > QUOTA_ERROR else "warning" if remedy else "ok"
+    level: FindingLevel = "error" if share > QUOTA_ERROR_RATIO else "warning" if remedy else "ok"
     return Finding(level, "database", text, name, remedy)
 
 
@@ -207,17 +207,19 @@ def _alarms(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
     return Finding("error", "alarms", "; ".join(alarms), None, remedy)
 
 
-def check_ends(ends: Mapping[str, Mapping[str, datetime]]) -> Iterator[Finding]:
+def endpoint_expiry_findings(ends: Mapping[str, Mapping[str, datetime]]) -> Iterator[Finding]:
     """Certificates that expire soon.
 
     Args:
-        ends: From :func:`certificate_ends`, by member.
+        ends: From :func:`read_endpoint_cert_expiries`, by member.
     """
     now = datetime.now(UTC)
     found = sorted((end, f"{kind} certificate", member) for member, one in ends.items() for kind, end in one.items())
     for end, what, member in found[:1]:
         days = (end - now).total_seconds() / 86400
-        level: Level = "error" if days < CERTIFICATE_ERROR else "warning" if days < CERTIFICATE_WARNING else "ok"
+        level: FindingLevel = (
+            "error" if days < CERTIFICATE_ERROR_DAYS else "warning" if days < CERTIFICATE_WARNING_DAYS else "ok"
+        )
         text = f"the first to expire: {what}, {'on' if days > 0 else 'expired on'} {end:%Y-%m-%d}"
         remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`)"
         if "client" in what:

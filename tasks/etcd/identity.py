@@ -6,48 +6,48 @@ from collections.abc import Mapping
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.hosts.envfile import parse_env
+from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
-from tasks.timelines.hosts import in_use, state_of, timeline_of
+from tasks.timelines.host_timelines import get_data_dir_timeline, get_state_file, get_timeline_in_use
 from tasks.timelines.record import Timeline
 
 #: Manifest of the pod in which kubeadm runs etcd.
-KUBEADM = "/etc/kubernetes/manifests/etcd.yaml"
+KUBEADM_MANIFEST_PATH = "/etc/kubernetes/manifests/etcd.yaml"
 
 
-def last_timeline(facts: HostFacts) -> Timeline | None:
+def latest_host_timeline(facts: HostFacts) -> Timeline | None:
     """The timeline in use; if that data is gone, the newest one that the host has; None if it has none."""
-    found = [one for each in facts.data_dir.all if (one := timeline_of(each)) and not each.replaced]
-    return in_use(facts) or max(found, key=lambda one: one.number, default=None)
+    found = [one for each in facts.data_dir.all if (one := get_data_dir_timeline(each)) and not each.replaced]
+    return get_timeline_in_use(facts) or max(found, key=lambda one: one.number, default=None)
 
 
-def known_uuid(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
+def find_cluster_uuid(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
     """The cluster's UUID, from the newest timeline on its hosts; empty if none has one."""
-    found = [one for host in cluster.hosts if host.name in facts and (one := last_timeline(facts[host.name]))]
+    found = [one for host in cluster.hosts if host.name in facts and (one := latest_host_timeline(facts[host.name]))]
     newest = max(found, key=lambda one: one.number, default=None)
     return newest.uuid if newest else ""
 
 
-def is_managed(facts: HostFacts) -> bool:
+def has_managed_etcd(facts: HostFacts) -> bool:
     """Whether the etcd on this host, or its data, has a timeline: etcd-flows created or adopted it."""
-    return state_of(facts) is not None or last_timeline(facts) is not None
+    return get_state_file(facts) is not None or latest_host_timeline(facts) is not None
 
 
-def identity_conflict(cluster: Cluster, host: Host, facts: HostFacts) -> EtcdFlowsError | None:
+def member_identity_error(cluster: Cluster, host: Host, facts: HostFacts) -> EtcdFlowsError | None:
     """Why this cluster file must not be applied to this host's data; None if it may be.
 
     Data of unknown origin, of another cluster, or of another member of the same cluster is refused: starting it with a
     changed identity would lose it or damage the cluster. A changed address is updated in the member list instead.
     """
-    data, known = facts.data_dir, last_timeline(facts)
-    env = (facts.service.environ or {}) if host.existing else parse_env(facts.file(host.paths.env_file).text)
+    data, known = facts.data_dir, latest_host_timeline(facts)
+    env = (facts.service.environ or {}) if host.existing else parse_env_file(facts.file(host.paths.env_file).text)
     member = known.member if known else env.get("ETCD_NAME", "") if data.kind == "etcd" else ""
     if data.kind == "foreign" and known is None:
         message = f"{host.paths.data_dir} contains files that are not etcd's: {', '.join(data.entries)}"
         remedy = "set `data_dir` for this host to an empty directory"
     elif data.kind == "etcd" and not member and not host.existing:
-        kubeadm = facts.files.get(KUBEADM)
-        whose = f" (kubeadm's: there is {KUBEADM})" if kubeadm and kubeadm.present else ""
+        kubeadm = facts.files.get(KUBEADM_MANIFEST_PATH)
+        whose = f" (kubeadm's: there is {KUBEADM_MANIFEST_PATH})" if kubeadm and kubeadm.present else ""
         message = f"{host.paths.data_dir} contains the data of an etcd member of an unknown cluster{whose}"
         remedy = "leave the data there: an etcd that is stopped now, such as a pod, may need it. Use another host, or "
         remedy += "set `data_dir` for this host to an empty directory"
@@ -65,7 +65,7 @@ def identity_conflict(cluster: Cluster, host: Host, facts: HostFacts) -> EtcdFlo
     return Refused(message, host=host.name, remedy=remedy)
 
 
-def same_machine(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[Refused, ...]:
+def same_machine_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[Refused, ...]:
     """Refuse hosts of the cluster file that are one machine with different addresses: their files would collide.
 
     Cloned machines share /etc/machine-id; boot ID and process namespace together show whether two hosts are one.

@@ -10,14 +10,21 @@ from statistics import mode
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import CommandFailed, HostError, Refused, ReleaseError
-from tasks.etcd.versions import BINARIES, NEWEST, line_of, parse_version, traits, upgrade_problem
+from tasks.etcd.versions import (
+    ETCD_BINARIES,
+    NEWEST_ETCD_VERSIONS,
+    direct_upgrade_error,
+    minor_version_of,
+    parse_version,
+    version_features,
+)
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.records import json_object
-from tasks.hosts.scripts import assignments
-from tasks.hosts.shell import Shell
-from tasks.plan import Materials, PlainAction, Step
-from tasks.releases.fetch import LocalRelease
-from tasks.timelines.hosts import in_use
+from tasks.hosts.json_records import parse_json_object
+from tasks.plans.model import PlainAction, RunContext, Step
+from tasks.releases.fetch import CachedRelease
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import Shell
+from tasks.timelines.host_timelines import get_timeline_in_use
 
 _SLACK = 16 << 20  # bytes left free on the disk with the programs
 _TIMEOUT = 600.0  # seconds for 25 MB, enough for connections down to 0.4 Mbit/s
@@ -28,52 +35,52 @@ class InstallRelease(PlainAction):
     """Install etcd, etcdctl and etcdutl of one version on a host.
 
     Args:
-        use: Whether it becomes the current version, which etcd runs from its next start on.
+        activate: Whether it becomes the current version, which etcd runs from its next start on.
     """
 
     version: str
     arch: str
-    use: bool = True
+    activate: bool = True
 
     @property
-    def release(self) -> str:
+    def release_key(self) -> str:
         """Key of the release in the materials."""
         return f"{self.version} {self.arch}"
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
-        """See :func:`apply_install`."""
-        apply_install(shell, self, host, materials.releases[self.release])
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """See :func:`install_etcd_release`."""
+        install_etcd_release(shell, self, host, materials.releases[self.release_key])
 
 
 @dataclass(frozen=True)
-class UseRelease(PlainAction):
+class ActivateRelease(PlainAction):
     """Make another installed version the current one; a running member is not affected until it restarts."""
 
     version: str
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Replace the links to the programs."""
-        values = assignments(dir=host.paths.install_dir, records=host.paths.record_dir)
+        values = shell_assignments(dir=host.paths.install_dir, records=host.paths.record_dir)
         script = f"{values}{_VERSIONS}use {shlex.quote(self.version)}\n"
         shell.run(script, what=f"switching to the programs of etcd {self.version}")
 
 
-def receipt_path(host: Host) -> str:
+def install_receipt_path(host: Host) -> str:
     """The file on a host that records what was installed there."""
     return f"{host.paths.record_dir}/release.json"
 
 
-def binary_paths(host: Host) -> tuple[str, ...]:
+def etcd_binary_paths(host: Host) -> tuple[str, ...]:
     """Paths of the three programs on a host."""
-    return tuple(f"{host.paths.install_dir}/{name}" for name in BINARIES)
+    return tuple(f"{host.paths.install_dir}/{name}" for name in ETCD_BINARIES)
 
 
-def install_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
-    """Paths that :func:`plan_install` needs: (existence and checksum, content too)."""
-    return frozenset({*binary_paths(host), host.paths.programs}), frozenset({receipt_path(host)})
+def install_fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
+    """Paths that :func:`plan_install_etcd` needs: (existence and checksum, content too)."""
+    return frozenset({*etcd_binary_paths(host), host.paths.checksums_file}), frozenset({install_receipt_path(host)})
 
 
-def settle_version(cluster: Cluster, facts: Mapping[str, HostFacts], otherwise: str = "") -> Cluster:
+def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], otherwise: str = "") -> Cluster:
     """The cluster with the version of etcd that its hosts should run.
 
     If another tool has set up etcd, the user that owns the data directories is also determined.
@@ -82,52 +89,56 @@ def settle_version(cluster: Cluster, facts: Mapping[str, HostFacts], otherwise: 
     that have data, or programs installed by etcd-flows. Programs that were only copied to a host don't count.
 
     Args:
-        facts: Of all reachable hosts, with the paths of :func:`install_paths`.
+        facts: Of all reachable hosts, with the paths of :func:`install_fact_paths`.
         otherwise: Version for hosts on which nothing is installed yet; if empty, the version is not changed.
     """
-    if cluster.keeps_setup and (owners := [seen.data_dir.base_owner for seen in facts.values()]):
+    if cluster.is_externally_managed and (owners := [seen.data_dir.base_owner for seen in facts.values()]):
         cluster = replace(cluster, etcd=cluster.etcd.model_copy(update={"user": mode(owners) or "root"}))
     if cluster.release.version_set:
         return cluster
-    here = {host.name: installed_version(host, facts[host.name]) for host in cluster.hosts if host.name in facts}
-    used = [line_of(version) for name, version in here.items() if version and not facts[name].service.exe_replaced]
+    here = {host.name: installed_etcd_version(host, facts[host.name]) for host in cluster.hosts if host.name in facts}
+    used = [
+        minor_version_of(version) for name, version in here.items() if version and not facts[name].service.exe_replaced
+    ]
     found = list(here.values())
     if not any(found) and not otherwise:  # if all systems were reinstalled, only the data shows the version
-        found = [one.version for seen in facts.values() if (one := in_use(seen))]
-    known = [version for version in found if version and line_of(version) in NEWEST]
+        found = [one.version for seen in facts.values() if (one := get_timeline_in_use(seen))]
+    known = [version for version in found if version and minor_version_of(version) in NEWEST_ETCD_VERSIONS]
     default = otherwise or cluster.release.version
-    version = max(known, key=lambda each: (used.count(line_of(each)), parse_version(each)), default=default)
+    version = max(known, key=lambda each: (used.count(minor_version_of(each)), parse_version(each)), default=default)
     return replace(cluster, release=replace(cluster.release, version=version))
 
 
-def keep_version(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Cluster:
+def with_installed_version(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Cluster:
     """The cluster with the version that its members have, even if the cluster file sets another one.
 
     That one is only for new clusters, restored data, and upgrade-cluster.
     """
     wanted = cluster.release.version
     data = [host for host in cluster.hosts if host.name in facts and facts[host.name].data_dir.kind == "etcd"]
-    if all(installed_version(host, facts[host.name]) in (None, wanted) for host in data):
+    if all(installed_etcd_version(host, facts[host.name]) in (None, wanted) for host in data):
         return cluster
-    return settle_version(replace(cluster, release=replace(cluster.release, version_set=False, sha256=None)), facts)
+    return resolve_etcd_version(
+        replace(cluster, release=replace(cluster.release, version_set=False, sha256=None)), facts
+    )
 
 
-def as_installed(cluster: Cluster, host: Host, facts: HostFacts) -> Cluster:
+def with_member_version(cluster: Cluster, host: Host, facts: HostFacts) -> Cluster:
     """The cluster for a member that keeps its data: if the cluster file sets no version, the member keeps its own."""
     keeps = facts.data_dir.kind == "etcd"
-    return settle_version(cluster, {host.name: facts}, cluster.release.version) if keeps else cluster
+    return resolve_etcd_version(cluster, {host.name: facts}, cluster.release.version) if keeps else cluster
 
 
-def installed_version(host: Host, facts: HostFacts) -> str | None:
+def installed_etcd_version(host: Host, facts: HostFacts) -> str | None:
     """The installed version, if the host has data, or programs installed by etcd-flows; else None."""
-    receipt = json_object(facts.file(receipt_path(host)).content)
+    receipt = parse_json_object(facts.file(install_receipt_path(host)).content)
     if facts.data_dir.kind != "etcd" and not receipt:
         return None
     version = facts.etcd_version or receipt.get("version")
     return version if isinstance(version, str) else None
 
 
-def permission_refusal(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+def exec_permission_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     """Refuse a host on which systemd could not start etcd again after a stop; empty if it could."""
     if not facts.etcd_closed:
         return ()
@@ -142,13 +153,13 @@ def permission_refusal(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     )
 
 
-def plan_install(
+def plan_install_etcd(
     cluster: Cluster, host: Host, facts: HostFacts, *, replaces_data: bool = False
 ) -> Step | Refused | None:
     """Plan the installation of the release.
 
     Args:
-        facts: Of the host, with the paths of :func:`install_paths`.
+        facts: Of the host, with the paths of :func:`install_fact_paths`.
         replaces_data: Whether the member gets new data, so that it can get the same version as the others. If the
             cluster file sets another version, that must also be able to open the previous data, for a rollback.
 
@@ -156,12 +167,12 @@ def plan_install(
         A step if a program is missing, has another version, or differs from the installed file; a refusal if it would
         be an upgrade or a downgrade of existing data; else None.
     """
-    wanted = traits(cluster.release.version).version
-    installed = installed_version(host, facts)
+    wanted = version_features(cluster.release.version).version
+    installed = installed_etcd_version(host, facts)
     if facts.data_dir.kind == "etcd" and installed and installed != wanted:
-        replaces_data = replaces_data and line_of(installed) in NEWEST
+        replaces_data = replaces_data and minor_version_of(installed) in NEWEST_ETCD_VERSIONS
         behind = replaces_data and parse_version(installed) < parse_version(wanted)
-        unreadable = not behind or upgrade_problem(installed, wanted)
+        unreadable = not behind or direct_upgrade_error(installed, wanted)
         if not replaces_data or (cluster.release.version_set and unreadable):
             return _other_version(host, installed, wanted, restores=behind)
     why = _why(host, facts, wanted)
@@ -178,13 +189,15 @@ def plan_install(
 
 def _other_version(host: Host, installed: str, wanted: str, *, restores: bool) -> Refused:
     """The refusal to upgrade or downgrade a host with data."""
-    remedy = f"etcd-flows supports etcd {', '.join(NEWEST)}: keep managing this cluster with its current tool"
-    if line_of(installed) in NEWEST:
+    remedy = (
+        f"etcd-flows supports etcd {', '.join(NEWEST_ETCD_VERSIONS)}: keep managing this cluster with its current tool"
+    )
+    if minor_version_of(installed) in NEWEST_ETCD_VERSIONS:
         remedy = "remove `version` below `etcd` from the cluster file, so that each member keeps its own"
     why = ""
     if restores:
-        why, newest = f": {upgrade_problem(installed, wanted)}", NEWEST[line_of(wanted)]
-        if upgrade_problem(installed, newest):
+        why, newest = f": {direct_upgrade_error(installed, wanted)}", NEWEST_ETCD_VERSIONS[minor_version_of(wanted)]
+        if direct_upgrade_error(installed, newest):
             remedy += (
                 f"; if a snapshot needs etcd {wanted}, restore some of its keys (restore-keys), or all of it into "
                 "another cluster (bootstrap-cluster NEW-FILE --from-snapshot ID --from-cluster OLD-FILE --clone)"
@@ -199,8 +212,8 @@ def _other_version(host: Host, installed: str, wanted: str, *, restores: bool) -
 
 
 def _why(host: Host, facts: HostFacts, wanted: str) -> str | None:
-    missing = [path for path in binary_paths(host) if facts.file(path).kind == "absent"]
-    if len(missing) == len(BINARIES):
+    missing = [path for path in etcd_binary_paths(host) if facts.file(path).kind == "absent"]
+    if len(missing) == len(ETCD_BINARIES):
         return "etcd is not installed"
     if missing:
         return f"{', '.join(missing)} is missing" if len(missing) == 1 else f"{', '.join(missing)} are missing"
@@ -208,11 +221,11 @@ def _why(host: Host, facts: HostFacts, wanted: str) -> str | None:
         return f"{host.paths.install_dir}/etcd does not run"
     if facts.etcd_version != wanted:
         return f"etcd {facts.etcd_version} is installed, expected {wanted}"
-    receipt = json_object(facts.file(receipt_path(host)).content)
+    receipt = parse_json_object(facts.file(install_receipt_path(host)).content)
     sums = receipt.get("binaries")
     if not isinstance(sums, dict) or receipt.get("version") != wanted:  # an upgrade by hand writes no receipt
         return "the members run another version" if host.existing else None
-    for name, path in zip(BINARIES, binary_paths(host), strict=True):
+    for name, path in zip(ETCD_BINARIES, etcd_binary_paths(host), strict=True):
         seen = facts.file(path).sha256  # None means unknown, not different
         if seen is not None and sums.get(name, seen) != seen:
             return f"{path} has changed since it was installed"
@@ -281,7 +294,7 @@ cd -- "$dir"
 """
 
 
-def apply_install(shell: Shell, action: InstallRelease, host: Host, local: LocalRelease) -> None:
+def install_etcd_release(shell: Shell, action: InstallRelease, host: Host, local: CachedRelease) -> None:
     """Apply an :class:`InstallRelease`. If interrupted, each program is either the old or the new one, and complete.
 
     Raises:
@@ -298,7 +311,11 @@ def apply_install(shell: Shell, action: InstallRelease, host: Host, local: Local
         )
     with local.tarball.open("rb") as tarball:
         output = shell.run(
-            _prologue(host, local) + "exec 2>&1\n" + _VERSIONS + _INSTALL + ('use "$version"\n' if action.use else ""),
+            _prologue(host, local)
+            + "exec 2>&1\n"
+            + _VERSIONS
+            + _INSTALL
+            + ('use "$version"\n' if action.activate else ""),
             stdin=[tarball],
             timeout=_TIMEOUT,
             check=False,
@@ -308,7 +325,7 @@ def apply_install(shell: Shell, action: InstallRelease, host: Host, local: Local
         raise _explain(output.code, output.text or output.stderr, host, local)
 
 
-def receipt(local: LocalRelease) -> str:
+def render_install_receipt(local: CachedRelease) -> str:
     """The record on the host about an installed release."""
     record = {
         "version": local.version,
@@ -319,22 +336,22 @@ def receipt(local: LocalRelease) -> str:
     return json.dumps(record, sort_keys=True)
 
 
-def _prologue(host: Host, local: LocalRelease) -> str:
+def _prologue(host: Host, local: CachedRelease) -> str:
     size = local.tarball.stat().st_size
-    values = assignments(
+    values = shell_assignments(
         dir=host.paths.install_dir,
         records=host.paths.record_dir,
         version=local.version,
         size=str(size),
         need=str(sum(info.size for info in local.binaries.values()) + _SLACK),
-        sums="\n".join(f"{local.binaries[name].sha256} *{name}" for name in BINARIES),
-        receipt=receipt(local),
+        sums="\n".join(f"{local.binaries[name].sha256} *{name}" for name in ETCD_BINARIES),
+        receipt=render_install_receipt(local),
     )
     members = " ".join(shlex.quote(info.member) for info in local.binaries.values())
     return f"{values}set -- {members}\n"
 
 
-def _explain(code: int, said: str, host: Host, local: LocalRelease) -> HostError | ReleaseError:
+def _explain(code: int, said: str, host: Host, local: CachedRelease) -> HostError | ReleaseError:
     """The error for an exit code of the script."""
     detail = (said.strip().splitlines() or ["no error message"])[0][:300]
     where, state = host.paths.install_dir, "no program was replaced"

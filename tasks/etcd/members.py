@@ -15,19 +15,27 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import current_cluster, for_cluster
-from tasks.config.etcd import OPERATOR, admin_names
-from tasks.errors import CommandFailed, clean
+from tasks.config.commands import format_command, get_current_cluster
+from tasks.config.etcd import OPERATOR_COMMON_NAME, admin_common_names
+from tasks.errors import CommandFailed, replace_control_chars
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.records import json_object
-from tasks.hosts.reported import Count, Hex, Shown, Url, Version, reading, typed
-from tasks.hosts.services import log_location
+from tasks.hosts.json_records import parse_json_object
+from tasks.hosts.services import describe_log_location
+from tasks.ssh.validation import (
+    HexId,
+    MemberUrl,
+    SanitizedText,
+    UInt64,
+    VersionString,
+    build_validated,
+    translate_parse_errors,
+)
 
 if TYPE_CHECKING:  # it imports Fabric, which commands that only read stores do without
-    from tasks.hosts.shell import Shell
+    from tasks.ssh.shell import Shell
 
 #: Name of the client certificate for requests to members on their hosts.
-CLIENT = "etcdctl-etcd-client"
+ETCDCTL_CERT_NAME = "etcdctl-etcd-client"
 
 
 @dataclass(frozen=True)
@@ -35,21 +43,23 @@ class MemberStatus:
     """One member's response to ``endpoint status``."""
 
     name: str
-    endpoint: Shown
-    member_id: Hex  # hexadecimal, as etcdctl prints it
-    leader_id: Hex  # ID of the leader that it knows; ``"0"`` if none
-    cluster_id: Hex
-    version: Version
-    db_bytes: Count
-    db_in_use_bytes: Count  # ``db_bytes`` without free pages
-    quota_bytes: Count | None
-    raft_index: Count
-    raft_applied: Count
-    raft_term: Count
+    endpoint: SanitizedText
+    member_id: HexId  # hexadecimal, as etcdctl prints it
+    leader_id: HexId  # ID of the leader that it knows; ``"0"`` if none
+    cluster_id: HexId
+    version: VersionString
+    db_bytes: UInt64
+    db_in_use_bytes: UInt64  # ``db_bytes`` without free pages
+    quota_bytes: UInt64 | None
+    raft_index: UInt64
+    raft_applied: UInt64
+    raft_term: UInt64
     learner: bool
-    revision: Count
-    errors: tuple[Shown, ...]  # errors that the member reports (alarms among them)
-    downgrade: Shown = ""  # version to which a downgrade of the cluster is enabled, such as 3.6.0; empty if none is
+    revision: UInt64
+    errors: tuple[SanitizedText, ...]  # errors that the member reports (alarms among them)
+    downgrade: SanitizedText = (
+        ""  # version to which a downgrade of the cluster is enabled, such as 3.6.0; empty if none is
+    )
 
     @property
     def is_leader(self) -> bool:
@@ -58,13 +68,13 @@ class MemberStatus:
 
 
 @dataclass(frozen=True)
-class Membership:
+class MemberListEntry:
     """One entry of the member list."""
 
-    member_id: Hex
-    name: Shown
-    peer_urls: tuple[Url, ...]
-    client_urls: tuple[Url, ...]  # empty until the member has started for the first time
+    member_id: HexId
+    name: SanitizedText
+    peer_urls: tuple[MemberUrl, ...]
+    client_urls: tuple[MemberUrl, ...]  # empty until the member has started for the first time
     learner: bool
 
 
@@ -78,17 +88,19 @@ class HashKV:
         hash: 32 bits.
     """
 
-    revision: Count
+    revision: UInt64
     compact_revision: int
-    hash: Count
+    hash: UInt64
 
 
-def count_voters(members: Iterable[Membership]) -> int:
+def count_voters(members: Iterable[MemberListEntry]) -> int:
     """Number of voting members."""
     return sum(not member.learner for member in members)
 
 
-def identify(hosts: Iterable[Host], members: Iterable[Membership], ids: Mapping[str, str]) -> dict[str, Membership]:
+def match_hosts_to_members(
+    hosts: Iterable[Host], members: Iterable[MemberListEntry], ids: Mapping[str, str]
+) -> dict[str, MemberListEntry]:
     """Find each host's entry in the member list: by member id, then by name, then by peer URL.
 
     Addresses change, and names are unknown until a member has started, so no single key is enough. An entry belongs to
@@ -100,9 +112,9 @@ def identify(hosts: Iterable[Host], members: Iterable[Membership], ids: Mapping[
     Returns:
         Entries by host name; a host without one is not a member.
     """
-    found: dict[str, Membership] = {}
+    found: dict[str, MemberListEntry] = {}
     left = list(members)
-    keys: tuple[Callable[[Host, Membership], bool], ...] = (
+    keys: tuple[Callable[[Host, MemberListEntry], bool], ...] = (
         lambda host, member: ids.get(host.name) == member.member_id,
         lambda host, member: host.name == member.name,
         lambda host, member: host.peer_url in member.peer_urls,
@@ -117,7 +129,7 @@ def identify(hosts: Iterable[Host], members: Iterable[Membership], ids: Mapping[
     return found
 
 
-def as_running(host: Host, facts: HostFacts) -> Host:
+def with_running_settings(host: Host, facts: HostFacts) -> Host:
     """The host with the settings that reach its running member, which may still use the previous cluster file.
 
     Uses loopback if the client address has changed, and the member's own certificates and programs until there are new
@@ -126,7 +138,7 @@ def as_running(host: Host, facts: HostFacts) -> Host:
     if host.existing:
         return host
     environ, paths = facts.service.environ or {}, host.paths
-    client = facts.files.get(f"{paths.pki_dir}/{CLIENT}.crt")
+    client = facts.files.get(f"{paths.pki_dir}/{ETCDCTL_CERT_NAME}.crt")
     if client and not client.present and (ca := environ.get("ETCD_TRUSTED_CA_FILE")):
         paths = replace(paths, pki_dir=posixpath.dirname(ca))
     if facts.etcd_version is None and facts.service.program:
@@ -136,26 +148,26 @@ def as_running(host: Host, facts: HostFacts) -> Host:
         return host
     ports = [urlsplit(url).port for url in environ.get("ETCD_LISTEN_CLIENT_URLS", "").split(",")]
     port = host.client_port if host.client_port in ports else ports[0] or host.client_port
-    return replace(host, address=host.loopback, client_port=port)
+    return replace(host, address=host.loopback_address, client_port=port)
 
 
-def all_as_running(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Cluster:
-    """The cluster with :func:`as_running` applied to all hosts that have facts."""
-    hosts = (as_running(host, facts[host.name]) if host.name in facts else host for host in cluster.hosts)
+def cluster_with_running_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Cluster:
+    """The cluster with :func:`with_running_settings` applied to all hosts that have facts."""
+    hosts = (with_running_settings(host, facts[host.name]) if host.name in facts else host for host in cluster.hosts)
     return replace(cluster, hosts=tuple(hosts))
 
 
-def parse_status(name: str, text: str) -> MemberStatus:
+def parse_member_status(name: str, text: str) -> MemberStatus:
     """Parse the output of ``etcdctl endpoint status -w json`` for one endpoint.
 
     Raises:
         CommandFailed: The output is not in etcdctl's format.
     """
-    with reading(name, "the member's status"):
+    with translate_parse_errors(name, "the member's status"):
         entry = json.loads(text)[0]
         status: dict[str, Any] = entry["Status"]
         header: dict[str, Any] = status["header"]
-        return typed(
+        return build_validated(
             MemberStatus,
             name=name,
             endpoint=entry["Endpoint"],
@@ -176,7 +188,7 @@ def parse_status(name: str, text: str) -> MemberStatus:
         )
 
 
-def parse_members(name: str, text: str) -> tuple[Membership, ...]:
+def parse_member_list(name: str, text: str) -> tuple[MemberListEntry, ...]:
     """Parse the output of ``etcdctl member list -w json``, or of a member's peer endpoint ``/members``.
 
     Args:
@@ -185,11 +197,11 @@ def parse_members(name: str, text: str) -> tuple[Membership, ...]:
     Raises:
         CommandFailed: The output is not in that format.
     """
-    with reading(name, "the member list"):
+    with translate_parse_errors(name, "the member list"):
         found = json.loads(text)
         return tuple(
-            typed(
-                Membership,
+            build_validated(
+                MemberListEntry,
                 member_id=f"{member.get('ID') or member['id']:x}",
                 name=member.get("name", ""),
                 peer_urls=member.get("peerURLs", ()),
@@ -206,12 +218,12 @@ def parse_members(name: str, text: str) -> tuple[Membership, ...]:
 MAX_HASHED_BYTES = 256 << 20
 
 
-def hash_seconds(db_bytes: int) -> float:
+def hashkv_timeout(db_bytes: int) -> float:
     """Timeout in seconds for a hash request, if the data is not in memory and the disk is slow."""
     return 120.0 + db_bytes / (4 << 20)
 
 
-def parse_hash(name: str, text: str, revision: int = 0) -> HashKV:
+def parse_hashkv(name: str, text: str, revision: int = 0) -> HashKV:
     """Parse the output of ``endpoint hashkv -w json``.
 
     Args:
@@ -220,10 +232,12 @@ def parse_hash(name: str, text: str, revision: int = 0) -> HashKV:
     Raises:
         CommandFailed: The output is not in etcdctl's format.
     """
-    with reading(name, "the hash of the member's data"):
+    with translate_parse_errors(name, "the hash of the member's data"):
         found = json.loads(text)[0]["HashKV"]
         told = found.get("hash_revision") or revision or found["header"]["revision"]
-        return typed(HashKV, revision=told, compact_revision=found.get("compact_revision", 0), hash=found["hash"])
+        return build_validated(
+            HashKV, revision=told, compact_revision=found.get("compact_revision", 0), hash=found["hash"]
+        )
 
 
 #: Errors of etcd's authentication for unknown users and missing permissions (api/v3rpc/rpctypes/error.go,
@@ -235,15 +249,15 @@ _REFUSED = re.compile(
 
 def auth_remedy() -> str:
     """What to do if etcd's authentication is enabled, but has no users for our certificates."""
-    cluster = current_cluster()
-    if cluster and cluster.keeps_setup:
+    cluster = get_current_cluster()
+    if cluster and cluster.is_externally_managed:
         return (
             "etcd's authentication is enabled: its users must include the common name of client_certificate, with the "
             "role root"
         )
-    users = shlex.join(admin_names(host.name for host in cluster.hosts)) if cluster else OPERATOR
+    users = shlex.join(admin_common_names(host.name for host in cluster.hosts)) if cluster else OPERATOR_COMMON_NAME
     add = f'for user in {users}; do etcdctl user add "$user" --no-password; etcdctl user grant-role "$user" root; done'
-    settings = for_cluster("client-certificate", "root", "--days", "1")
+    settings = format_command("client-certificate", "root", "--days", "1")
     return (
         f"etcd's authentication is enabled: create users with the role root for these certificates: `{add}`. "
         f"Without root's password, run that with the settings that `{settings}` prints"
@@ -259,40 +273,40 @@ def is_auth_error(said: str) -> bool:
     return _REFUSED.search(said) is not None
 
 
-def remedy_for(said: str, otherwise: str) -> str:
+def auth_remedy_or(said: str, otherwise: str) -> str:
     """The remedy for a request that etcd has refused."""
     return auth_remedy() if is_auth_error(said) else otherwise
 
 
 #: etcd's error for a revision that was compacted.
-COMPACTED = "required revision has been compacted"
+COMPACTED_ERROR_TEXT = "required revision has been compacted"
 
 
-def ask_hash(shell: Shell, revision: int, seconds: float) -> HashKV | None:
+def get_hash_via_etcdctl(shell: Shell, revision: int, seconds: float) -> HashKV | None:
     """Request the hash of a member's data at a revision, with a timeout in seconds.
 
     Returns:
         None if that revision was compacted.
     """
-    command = f"{etcdctl(shell.host, timeout=seconds)} endpoint hashkv --rev={revision} -w json\n"
+    command = f"{etcdctl_command(shell.host, timeout=seconds)} endpoint hashkv --rev={revision} -w json\n"
     out = shell.run(command, timeout=seconds + 10, check=False, what="reading the hash of the data")
-    if COMPACTED in out.stderr + out.text:
+    if COMPACTED_ERROR_TEXT in out.stderr + out.text:
         return None
     if not out.ok:
-        said = last_line(out.stderr or out.text)
+        said = last_error_line(out.stderr or out.text)
         raise CommandFailed(
             f"the member did not report the hash of its data: {said}",
             host=shell.host.name,
             state="this check changed nothing",
-            remedy=remedy_for(said, "run it again"),
+            remedy=auth_remedy_or(said, "run it again"),
         )
-    return parse_hash(shell.host.name, out.text, revision)
+    return parse_hashkv(shell.host.name, out.text, revision)
 
 
-def etcdctl(host: Host, *, timeout: float = 5.0) -> str:
+def etcdctl_command(host: Host, *, timeout: float = 5.0) -> str:
     """The shell command that calls etcdctl for this member's own endpoint, with its client certificate."""
     pki = host.paths.pki_dir
-    login = (f"--cacert={pki}/ca.crt", f"--cert={pki}/{CLIENT}.crt", f"--key={pki}/{CLIENT}.key")
+    login = (f"--cacert={pki}/ca.crt", f"--cert={pki}/{ETCDCTL_CERT_NAME}.crt", f"--key={pki}/{ETCDCTL_CERT_NAME}.key")
     words = [
         "member_etcdctl" if host.existing else f"{host.paths.install_dir}/etcdctl",  # see existing.sh
         f"--endpoints={host.client_url}",
@@ -303,21 +317,21 @@ def etcdctl(host: Host, *, timeout: float = 5.0) -> str:
     return " ".join(shlex.quote(word) for word in words)
 
 
-def member_status(shell: Shell) -> MemberStatus:
+def get_status_via_etcdctl(shell: Shell) -> MemberStatus:
     """Read a member's status; changes nothing.
 
     Raises:
         CommandFailed: The member does not respond, or there is no etcdctl.
     """
     host = shell.host
-    out = shell.run(f"{etcdctl(host)} endpoint status -w json\n", timeout=10, check=False)
+    out = shell.run(f"{etcdctl_command(host)} endpoint status -w json\n", timeout=10, check=False)
     if out.code != 0:
         raise CommandFailed(
-            f"no response from the member on {host.client_url}: {last_line(out.stderr)}",
+            f"no response from the member on {host.client_url}: {last_error_line(out.stderr)}",
             host=host.name,
-            remedy=remedy_for(out.stderr, f"{log_location(host)} show the reason"),
+            remedy=auth_remedy_or(out.stderr, f"{describe_log_location(host)} show the reason"),
         )
-    return parse_status(host.name, out.text)
+    return parse_member_status(host.name, out.text)
 
 
 @dataclass(frozen=True)
@@ -325,10 +339,10 @@ class ClusterView:
     """What one member reports about the whole cluster: its status, the member list, the alarms."""
 
     status: MemberStatus
-    members: tuple[Membership, ...]
-    alarms: tuple[Shown, ...]
-    refused: Shown = ""  # why it refuses reads although it has a quorum; empty if it does not
-    auth_revision: Count = 0  # revision of users and roles; 0 if authentication is disabled, or if that is unknown
+    members: tuple[MemberListEntry, ...]
+    alarms: tuple[SanitizedText, ...]
+    refused: SanitizedText = ""  # why it refuses reads although it has a quorum; empty if it does not
+    auth_revision: UInt64 = 0  # revision of users and roles; 0 if authentication is disabled, or if that is unknown
 
     @property
     def auth_enabled(self) -> bool:
@@ -336,13 +350,13 @@ class ClusterView:
         return self.auth_revision > 0 or is_auth_error(self.refused)
 
 
-def cluster_view(shell: Shell) -> ClusterView:
+def get_view_via_etcdctl(shell: Shell) -> ClusterView:
     """Read one member's status, then (linearizable) the member list and the alarms, in one round trip.
 
     Raises:
         CommandFailed: The member does not respond, or has no quorum.
     """
-    host, ctl = shell.host, etcdctl(shell.host)
+    host, ctl = shell.host, etcdctl_command(shell.host)
     script = f"{ctl} endpoint status -w json\necho ----\n{ctl} member list -w json\necho ----\n{ctl} alarm list\n"
     # etcd answers these three even if its authentication refuses all reads
     script += f"echo ----\nauth=$({ctl} auth status -w json 2>/dev/null) || auth=unknown\n"
@@ -353,24 +367,24 @@ def cluster_view(shell: Shell) -> ClusterView:
     if out.code != 0:
         what = ("its status", "the member list (no quorum?)", "the alarms")[min(len(parts), 3) - 1]
         raise CommandFailed(
-            f"the member on {host.client_url} did not report {what}: {last_line(out.stderr)}",
+            f"the member on {host.client_url} did not report {what}: {last_error_line(out.stderr)}",
             host=host.name,
-            remedy=remedy_for(out.stderr, f"{log_location(host)} show the reason"),
+            remedy=auth_remedy_or(out.stderr, f"{describe_log_location(host)} show the reason"),
         )
-    with reading(host.name, "the member's report"):
+    with translate_parse_errors(host.name, "the member's report"):
         status, members, alarms, refused, auth = parts
-        users = found.get("authRevision", 0) if (found := json_object(auth)).get("enabled") else 0
-        return typed(
+        users = found.get("authRevision", 0) if (found := parse_json_object(auth)).get("enabled") else 0
+        return build_validated(
             ClusterView,
-            status=parse_status(host.name, status),
-            members=parse_members(host.name, members),
+            status=parse_member_status(host.name, status),
+            members=parse_member_list(host.name, members),
             alarms=[line.strip() for line in alarms.splitlines() if line.strip()],
-            refused=last_line(refused) if refused.strip() else "",
+            refused=last_error_line(refused) if refused.strip() else "",
             auth_revision=users,
         )
 
 
-def after_loss(cluster: Cluster, name: str, voters: int) -> str:
+def lost_member_remedy(cluster: Cluster, name: str, voters: int) -> str:
     """What to do once a member's host is permanently lost, for remedies.
 
     Args:
@@ -378,12 +392,13 @@ def after_loss(cluster: Cluster, name: str, voters: int) -> str:
     """
     cost = ", but then clients can't write while one of the others restarts" if voters <= 3 else ""
     return (
-        f"put a new machine in its place and run: {cluster.change_member('replace-member', name)}; without a new "
-        f"machine, `{cluster.change_member('remove-member', name)}` also works{cost}"
+        f"put a new machine in its place and run: {cluster.member_change_command('replace-member', name)}; "
+        "without a new "
+        f"machine, `{cluster.member_change_command('remove-member', name)}` also works{cost}"
     )
 
 
-def last_line(text: str) -> str:
+def last_error_line(text: str) -> str:
     """The last line that is not JSON; if all are etcd's JSON logs, message and error of the last one."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     if not lines:
@@ -391,5 +406,5 @@ def last_line(text: str) -> str:
     for line in reversed(lines):
         if not line.startswith("{"):
             return line
-    entry = json_object(lines[-1])
-    return clean(": ".join(str(entry[key]) for key in ("msg", "error") if entry.get(key)) or lines[-1])
+    entry = parse_json_object(lines[-1])
+    return replace_control_chars(": ".join(str(entry[key]) for key in ("msg", "error") if entry.get(key)) or lines[-1])

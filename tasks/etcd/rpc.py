@@ -24,7 +24,7 @@ from typing import Any
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from tasks.config.commands import current_cluster, for_cluster
+from tasks.config.commands import format_command, get_current_cluster
 from tasks.errors import (
     AccessDenied,
     EtcdFlowsError,
@@ -57,7 +57,7 @@ _ADDED: dict[str, tuple[tuple[str, int, Any], ...]] = {
 }
 
 
-def load_etcd3() -> ModuleType:
+def import_etcd3() -> ModuleType:
     """Import the etcd3 package.
 
     Raises:
@@ -131,16 +131,16 @@ class KeyValue:
     lease: int = 0  # ID of the key's lease; 0 for none
 
 
-def key_of(message: Any) -> KeyValue:
+def key_value_from_proto(message: Any) -> KeyValue:
     """A key from its protobuf message."""
     return KeyValue(
         message.key, message.value, message.create_revision, message.mod_revision, message.version, message.lease
     )
 
 
-def stored_key(record: bytes) -> KeyValue:
+def parse_stored_key_value(record: bytes) -> KeyValue:
     """A key from etcd's storage format (``mvccpb.KeyValue``); a deleted one has only its name."""
-    return key_of(type(_rpc.PutResponse().prev_kv).FromString(record))
+    return key_value_from_proto(type(_rpc.PutResponse().prev_kv).FromString(record))
 
 
 #: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes).
@@ -148,7 +148,7 @@ _LARGE = ("request is too large", "larger than max")
 
 
 @contextmanager
-def translate_errors(what: str, endpoint: str, host: str | None, timeout: float) -> Iterator[None]:
+def translate_grpc_errors(what: str, endpoint: str, host: str | None, timeout: float) -> Iterator[None]:
     """Raise our own errors instead of gRPC's.
 
     Args:
@@ -158,15 +158,17 @@ def translate_errors(what: str, endpoint: str, host: str | None, timeout: float)
     try:
         yield
     except grpc.RpcError as error:
-        raise explain(what, endpoint, host, timeout, error.code(), error.details() or "") from error
+        raise error_from_grpc_status(what, endpoint, host, timeout, error.code(), error.details() or "") from error
 
 
-def explain(what: str, endpoint: str, host: str | None, timeout: float, code: Any, details: str) -> EtcdFlowsError:
+def error_from_grpc_status(
+    what: str, endpoint: str, host: str | None, timeout: float, code: Any, details: str
+) -> EtcdFlowsError:
     """The error for a gRPC status (grpc.io/docs/guides/status-codes, etcd's rpctypes)."""
     said, low, state = f"{what} on {endpoint} failed: {details}", details.lower(), None
     unavailable = code is grpc.StatusCode.UNAVAILABLE
     kind: type[EtcdFlowsError] = HostError
-    check = for_cluster("check-cluster")
+    check = format_command("check-cluster")
     if is_auth_error(low):
         kind, remedy = AccessDenied, auth_remedy()
     elif unavailable and ("ssl" in low or "tls" in low or "certificate" in low):
@@ -182,8 +184,10 @@ def explain(what: str, endpoint: str, host: str | None, timeout: float, code: An
         kind, remedy = AccessDenied, "use a client certificate with that permission"
     elif any(words in low for words in _LARGE):
         kind, remedy = RequestTooLarge, "start all members with a higher --max-request-bytes"
-        if (cluster := current_cluster()) and cluster.hosts:
-            remedy = f"set a higher ETCD_MAX_REQUEST_BYTES in etcd.extra, then run: {for_cluster('bootstrap-cluster')}"
+        if (cluster := get_current_cluster()) and cluster.hosts:
+            remedy = (
+                f"set a higher ETCD_MAX_REQUEST_BYTES in etcd.extra, then run: {format_command('bootstrap-cluster')}"
+            )
     elif code is grpc.StatusCode.RESOURCE_EXHAUSTED and "space exceeded" in low:
         state = "the cluster refuses writes"
         remedy = (
@@ -214,8 +218,8 @@ class SnapshotStream:
         self._call: Any = None
         self._asked: float | None = None
         self._ended = threading.Event()
-        self.received = 0
-        self.remaining: int | None = None
+        self.received_bytes = 0
+        self.remaining_bytes: int | None = None
         """Bytes left to send, as reported by the member; None before the first piece. Checksum not included."""
 
     def __enter__(self) -> SnapshotStream:
@@ -230,14 +234,14 @@ class SnapshotStream:
         Raises:
             TransientHostError: The member stopped, became unreachable or sent nothing. The data so far is useless.
         """
-        with translate_errors("snapshot", self._where, self._host, self._idle):
+        with translate_grpc_errors("snapshot", self._where, self._host, self._idle):
             try:
                 self._call = self._begin()
                 threading.Thread(target=self._watch, name="snapshot-idle", daemon=True).start()
                 while (message := self._next()) is not None:
-                    self.remaining = message.remaining_bytes
+                    self.remaining_bytes = message.remaining_bytes
                     blob = message.blob  # each access makes a copy
-                    self.received += len(blob)
+                    self.received_bytes += len(blob)
                     yield blob
             finally:
                 self.close()
@@ -264,11 +268,11 @@ class SnapshotStream:
                 return
 
 
-_rpc = load_etcd3().etcdrpc
+_rpc = import_etcd3().etcdrpc
 
 
 @dataclass(frozen=True)
-class Page:
+class KeyPage:
     """Some keys of a range, in order."""
 
     items: tuple[KeyValue, ...]
@@ -277,9 +281,9 @@ class Page:
 
 
 @dataclass(frozen=True)
-class Write:
+class ConditionalWrite:
     """One write of a transaction."""
 
     key: bytes
-    seen: int  # revision of the key's last known change; 0 if there was no such key
+    expected_mod_revision: int  # revision of the key's last known change; 0 if there was no such key
     value: bytes | None = field(repr=False)  # the new value, written without a lease; None deletes the key

@@ -6,66 +6,79 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 
-from tasks.config.cluster import Cluster, Endpoint, Host
-from tasks.etcd.checks import MemberMetrics, measure
-from tasks.etcd.endpoints import certificate_ends, client_of, hash_endpoint, measure_endpoint, view_endpoint
-from tasks.etcd.members import ClusterView, HashKV, MemberStatus, ask_hash, cluster_view, member_status
-from tasks.etcd.worker_tools import fetch
-from tasks.hosts.classify import is_transient
-from tasks.hosts.shell import Shell, open_shell
-from tasks.releases.fetch import LocalRelease
+from tasks.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.etcd.endpoints import (
+    connect_endpoint,
+    get_endpoint_hash,
+    get_endpoint_view,
+    read_endpoint_cert_expiries,
+    scrape_endpoint_metrics,
+)
+from tasks.etcd.health import MemberMetrics, scrape_host_metrics
+from tasks.etcd.members import (
+    ClusterView,
+    HashKV,
+    MemberStatus,
+    get_hash_via_etcdctl,
+    get_status_via_etcdctl,
+    get_view_via_etcdctl,
+)
+from tasks.etcd.worker_tools import fetch_etcd_release
+from tasks.releases.fetch import CachedRelease
 from tasks.run import task
+from tasks.ssh.errors import is_transient_host_error
+from tasks.ssh.shell import Shell, open_shell
 
 if TYPE_CHECKING:
-    from tasks.etcd.client import Client
+    from tasks.etcd.client import EtcdClient
 
 T = TypeVar("T")
 
 
-def _ask(member: Host | Endpoint, on_host: Callable[[Shell], T], from_here: Callable[[Client], T]) -> T:
+def _ask(member: Host | MemberEndpoint, on_host: Callable[[Shell], T], from_here: Callable[[EtcdClient], T]) -> T:
     """Ask a member: with etcdctl on its host, or from here if only its client port can be reached."""
-    if isinstance(member, Endpoint):
-        with client_of(member) as client:
+    if isinstance(member, MemberEndpoint):
+        with connect_endpoint(member) as client:
             return from_here(client)
     with open_shell(member) as shell:
         return on_host(shell)
 
 
-@task("ask-member", "ask-member-{member.name}", is_transient)
-def ask_member(member: Host | Endpoint) -> MemberStatus:
+@task("ask-member", "ask-member-{member.name}", is_transient_host_error)
+def get_member_status(member: Host | MemberEndpoint) -> MemberStatus:
     """Read a member's status; changes nothing."""
-    return _ask(member, member_status, lambda client: client.status())
+    return _ask(member, get_status_via_etcdctl, lambda client: client.status())
 
 
-@task("view-member", "view-member-{member.name}", is_transient)
-def view_member(member: Host | Endpoint) -> ClusterView:
+@task("view-member", "view-member-{member.name}", is_transient_host_error)
+def get_cluster_view(member: Host | MemberEndpoint) -> ClusterView:
     """Read what a member reports about the whole cluster; changes nothing."""
-    return _ask(member, cluster_view, view_endpoint)
+    return _ask(member, get_view_via_etcdctl, get_endpoint_view)
 
 
-@task("hash-of-member", "hash-of-member-{member.name}", is_transient)
-def hash_of_member(member: Host | Endpoint, revision: int, seconds: float) -> HashKV | None:
-    """Read the hash of a member's data at a revision; see :func:`tasks.etcd.members.ask_hash`."""
+@task("hash-of-member", "hash-of-member-{member.name}", is_transient_host_error)
+def get_member_hash(member: Host | MemberEndpoint, revision: int, seconds: float) -> HashKV | None:
+    """Read the hash of a member's data at a revision; see :func:`tasks.etcd.members.get_hash_via_etcdctl`."""
     return _ask(
         member,
-        lambda shell: ask_hash(shell, revision, seconds),
-        lambda client: hash_endpoint(client, revision),
+        lambda shell: get_hash_via_etcdctl(shell, revision, seconds),
+        lambda client: get_endpoint_hash(client, revision),
     )
 
 
 @task("fetch-release", "fetch-etcd-{cluster.release.version}-{arch}")
-def fetch_release(cluster: Cluster, arch: str, progress: Callable[[int, int | None], None]) -> LocalRelease:
+def fetch_cluster_release(cluster: Cluster, arch: str, progress: Callable[[int, int | None], None]) -> CachedRelease:
     """Provide the verified release on the worker, from the cache or from its source; retries automatically."""
-    return fetch(cluster.release, arch, progress)
+    return fetch_etcd_release(cluster.release, arch, progress)
 
 
-@task("measure-member", "measure-{member.name}", is_transient)
-def measure_member(member: Host | Endpoint) -> MemberMetrics:
+@task("measure-member", "measure-{member.name}", is_transient_host_error)
+def get_member_metrics(member: Host | MemberEndpoint) -> MemberMetrics:
     """Read a member's measurements; changes nothing."""
-    return measure_endpoint(member) if isinstance(member, Endpoint) else measure(member)
+    return scrape_endpoint_metrics(member) if isinstance(member, MemberEndpoint) else scrape_host_metrics(member)
 
 
-@task("certificate-ends", "certificate-ends-{member.name}", is_transient)
-def see_certificates(member: Endpoint) -> dict[str, datetime]:
+@task("certificate-ends", "certificate-ends-{member.name}", is_transient_host_error)
+def get_endpoint_cert_expiries(member: MemberEndpoint) -> dict[str, datetime]:
     """When the certificates for a member's client port expire."""
-    return certificate_ends(member)
+    return read_endpoint_cert_expiries(member)

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import shlex
 
-from tasks.config.cluster import Cluster, Host, bracket
+from tasks.config.cluster import Cluster, Host, bracket_ipv6
 from tasks.errors import InputError
-from tasks.etcd.versions import traits
-from tasks.hosts.services import confined
-from tasks.timelines.record import PREPARED, RECORD, START_EMPTY
+from tasks.etcd.versions import version_features
+from tasks.hosts.services import systemd_hardening_settings
+from tasks.timelines.record import PREPARED_RECORD_FILE, START_EMPTY_MARKER, TIMELINE_RECORD_FILE
 
 _SOCKET_LIMIT = 100  # sun_path has 108 bytes (unix(7)); supervisor appends a process ID while it creates the socket
 
-HEAD = (
+MANAGED_FILE_HEADER = (
     "Written by etcd-flows from the cluster file, and written again on its next run: change the cluster file instead."
 )
 
@@ -31,13 +31,13 @@ def _below(path: str, *roots: str) -> bool:
     return any(path == root or path.startswith(f"{root}/") for root in roots)
 
 
-def in_force(unit: bytes) -> list[str]:
+def effective_unit_lines(unit: bytes) -> list[str]:
     """Lines of a unit file that affect a running member; commands before and after a start are left out."""
     lines = unit.decode(errors="replace").splitlines()
     return [line for line in lines if not line.startswith(("ExecStartPre=", "ExecStartPost="))]
 
 
-def start_check(host: Host) -> str:
+def start_guard_script(host: Host) -> str:
     """Shell commands that fail unless the member may start: only on the data in its state file, and not if it is held.
 
     A member without its data has lost its votes. Two of them would form a new, empty cluster with the old ids, and the
@@ -53,9 +53,9 @@ def start_check(host: Host) -> str:
     lines = (
         """say() { printf '{"level":"fatal","msg":"refused to start: %s"}\\n' "$1" >&2; exit 1; }""",
         '[ "$HELD" != yes ] || say "this member is held for a restore; check-cluster shows how to continue"',
-        f'cd "$ETCD_DATA_DIR" 2>/dev/null && {{ ls member/wal/*.wal || [ -e {START_EMPTY} ]; }} >/dev/null 2>&1 || '
+        f'cd "$ETCD_DATA_DIR" 2>/dev/null && {{ ls member/wal/*.wal || [ -e {START_EMPTY_MARKER} ]; }} >/dev/null 2>&1 || '
         f'say "{missing}"',
-        f"[ ! -e {PREPARED} ] || {{ mv -f {PREPARED} {RECORD} && sync .; }}",
+        f"[ ! -e {PREPARED_RECORD_FILE} ] || {{ mv -f {PREPARED_RECORD_FILE} {TIMELINE_RECORD_FILE} && sync .; }}",
     )
     return "; ".join(lines)
 
@@ -66,7 +66,7 @@ def _shell_line(command: str) -> str:
     return f'/bin/sh -c "{escaped}"'
 
 
-def render_unit(cluster: Cluster, host: Host) -> str:
+def render_etcd_unit(cluster: Cluster, host: Host) -> str:
     """``etcd.service``.
 
     There is no time limit for the start, since a member is ready only with a quorum, and the first member of a restored
@@ -80,7 +80,7 @@ def render_unit(cluster: Cluster, host: Host) -> str:
     private_tmp = not any(_below(path, "/tmp", "/var/tmp") for path in touched)  # noqa: S108
     hidden_home = not any(_below(path, "/home", "/root", "/run/user") for path in touched)
     data = _word(paths.data_dir)
-    return f"""# {HEAD}
+    return f"""# {MANAGED_FILE_HEADER}
 [Unit]
 Description=etcd member {host.name.replace("%", "%%")} of cluster {cluster.name.replace("%", "%%")}
 Documentation=https://etcd.io/docs/
@@ -96,9 +96,9 @@ User={cluster.etcd.user}
 Group={cluster.etcd.user}
 EnvironmentFile={paths.env_file.replace("%", "%%")}
 EnvironmentFile={paths.state_file.replace("%", "%%")}
-ExecStartPre=+{_shell_line(start_check(host))}
+ExecStartPre=+{_shell_line(start_guard_script(host))}
 ExecStart={_word(paths.install_dir + "/etcd")}
-ExecStartPost=+{_shell_line(f'rm -f "$ETCD_DATA_DIR/{START_EMPTY}"')}
+ExecStartPost=+{_shell_line(f'rm -f "$ETCD_DATA_DIR/{START_EMPTY_MARKER}"')}
 TimeoutStartSec=infinity
 Restart=on-failure
 RestartSec=5s
@@ -111,13 +111,13 @@ MemoryLow={cluster.etcd.memory_low}
 OOMScoreAdjust=-900
 
 UMask=0077
-{confined(data, home=hidden_home, private_tmp=private_tmp)}
+{systemd_hardening_settings(data, home=hidden_home, private_tmp=private_tmp)}
 [Install]
 WantedBy=multi-user.target
 """
 
 
-def render_supervisor(cluster: Cluster, host: Host) -> str:
+def render_supervisor_config(cluster: Cluster, host: Host) -> str:
     """``supervisord.conf`` (supervisor 4.3) for a member without systemd and without root.
 
     etcd gets the same environment file as under systemd, from a shell that replaces itself with etcd; the environment
@@ -136,13 +136,13 @@ def render_supervisor(cluster: Cluster, host: Host) -> str:
         )
     program = shlex.quote(f"{paths.install_dir}/etcd")
     settings = f". {shlex.quote(paths.env_file)}; . {shlex.quote(paths.state_file)}"
-    script = f"set -a; {settings}; set +a; ({start_check(host)}) || exit 1; exec {program}"
+    script = f"set -a; {settings}; set +a; ({start_guard_script(host)}) || exit 1; exec {program}"
     command = shlex.join(["/usr/bin/env", "-i", "PATH=/usr/bin:/bin", "/bin/sh", "-c", script])
 
     def literal(text: str) -> str:
         return text.replace("%", "%%")  # supervisor expands %(name)s
 
-    return f"""; {HEAD}
+    return f"""; {MANAGED_FILE_HEADER}
 ; Member {literal(host.name)} of cluster {literal(cluster.name)}.
 [supervisord]
 logfile={literal(prefix)}/var/log/supervisord.log
@@ -187,21 +187,23 @@ def render_etcdctl_env(cluster: Cluster, host: Host) -> str:
     """``etcdctl.env`` as etcdadm writes it, for scripts that source it; etcd-flows itself does not use it."""
     ca, cert, key = _client_files(host)
     rows = [("CACERT", ca), ("CERT", cert), ("KEY", key), ("DIAL_TIMEOUT", "3s")]
-    if traits(cluster.release.version).etcdctl_api:
+    if version_features(cluster.release.version).etcdctl_api:
         rows.insert(0, ("API", "3"))
-    return f"# {HEAD}\n" + "".join(f"export ETCDCTL_{name}={shlex.quote(value)}\n" for name, value in rows)
+    return f"# {MANAGED_FILE_HEADER}\n" + "".join(
+        f"export ETCDCTL_{name}={shlex.quote(value)}\n" for name, value in rows
+    )
 
 
-def render_etcdctl(cluster: Cluster, host: Host) -> str:
+def render_etcdctl_wrapper(cluster: Cluster, host: Host) -> str:
     """Root's ``etcdctl``: adds this member's endpoint and client certificate unless the caller sets others.
 
     Exported variables would break scripts that pass flags, since etcdctl refuses a setting that is given both as a flag
     and as a variable.
     """
     ca, cert, key = (shlex.quote(path) for path in _client_files(host))
-    endpoint = f"https://{bracket(host.loopback)}:{host.client_port}"
+    endpoint = f"https://{bracket_ipv6(host.loopback_address)}:{host.client_port}"
     return f"""#!/bin/sh
-# {HEAD}
+# {MANAGED_FILE_HEADER}
 # etcdctl of member {host.name} of cluster {cluster.name}: the caller's flags and ETCDCTL_* variables take precedence.
 real={shlex.quote(host.paths.install_dir + "/etcdctl")}
 tls=${{ETCDCTL_CACERT-}}${{ETCDCTL_CERT-}}${{ETCDCTL_KEY-}}${{ETCDCTL_INSECURE_TRANSPORT-}}

@@ -10,41 +10,41 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from tasks.config.release import DEFAULT_VERSION, NEWEST
+from tasks.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.errors import InputError, Refused
 
 __all__ = [
-    "BINARIES",
-    "DEFAULT_VERSION",
-    "NEWEST",
-    "line_of",
+    "DEFAULT_ETCD_VERSION",
+    "ETCD_BINARIES",
+    "NEWEST_ETCD_VERSIONS",
+    "compute_upgrade_path",
+    "direct_upgrade_error",
+    "minor_version_of",
     "parse_version",
-    "traits",
-    "upgrade_path",
-    "upgrade_problem",
+    "version_features",
 ]
 
 #: The three programs of a release since 3.5.
-BINARIES = ("etcd", "etcdctl", "etcdutl")
+ETCD_BINARIES = ("etcd", "etcdctl", "etcdutl")
 
-Number = tuple[int, int, int]
+VersionTuple = tuple[int, int, int]
 
 _VERSION = re.compile(r"v?(\d{1,4})\.(\d{1,4})\.(\d{1,4})(-[0-9A-Za-z.]+)?", re.ASCII)
 
 
 @dataclass(frozen=True)
-class Span:
+class VersionRange:
     """Versions from ``since`` on, and before ``until`` if it is set."""
 
-    since: Number
-    until: Number | None = None
+    since: VersionTuple
+    until: VersionTuple | None = None
 
-    def __contains__(self, number: Number) -> bool:
+    def __contains__(self, number: VersionTuple) -> bool:
         return self.since <= number and (self.until is None or number < self.until)
 
 
 @dataclass(frozen=True)
-class Traits:
+class VersionFeatures:
     """What one version of etcd supports, and the settings for it."""
 
     version: str  # without the v: ``3.6.16``
@@ -57,60 +57,60 @@ class Traits:
     etcdctl_api: bool  # whether etcdctl still accepts ``ETCDCTL_API``; newer ones warn that it is unknown
     # Whether progress responses of a watch on some keys are reliable (etcd-io/etcd#15220, #17566).
     watch_progress: bool
-    notes: tuple[str, ...]  # known bugs of this version, worst first; empty if there are none
+    known_bugs: tuple[str, ...]  # known bugs of this version, worst first; empty if there are none
 
     @property
-    def defrag_at_start(self) -> str:
+    def defrag_threshold_setting(self) -> str:
         """The setting that enables defragmentation at start; its value is the minimum number of megabytes to free."""
         return f"ETCD_{'EXPERIMENTAL_' if self.version.startswith('3.5.') else ''}BOOTSTRAP_DEFRAG_THRESHOLD_MEGABYTES"
 
 
-_CORRUPTION_CHECKS: tuple[tuple[Span, str, str], ...] = (
-    (Span((3, 5, 0), (3, 6, 0)), "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true"),
-    (Span((3, 5, 5), (3, 6, 0)), "ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED", "true"),
-    (Span((3, 6, 0)), "ETCD_FEATURE_GATES", "InitialCorruptCheck=true,CompactHashCheck=true"),
+_CORRUPTION_CHECKS: tuple[tuple[VersionRange, str, str], ...] = (
+    (VersionRange((3, 5, 0), (3, 6, 0)), "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true"),
+    (VersionRange((3, 5, 5), (3, 6, 0)), "ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED", "true"),
+    (VersionRange((3, 6, 0)), "ETCD_FEATURE_GATES", "InitialCorruptCheck=true,CompactHashCheck=true"),
 )
 
-_FEATURES: dict[str, Span] = {
-    "tls_min_version": Span((3, 5, 8)),
-    "experimental_flags": Span((3, 5, 0), (3, 7, 0)),
-    "v2_api": Span((3, 5, 0), (3, 6, 0)),
-    "bump_revision": Span((3, 5, 10)),
-    "etcdctl_api": Span((3, 5, 0), (3, 6, 0)),
-    "watch_progress": Span((3, 5, 13)),
+_FEATURES: dict[str, VersionRange] = {
+    "tls_min_version": VersionRange((3, 5, 8)),
+    "experimental_flags": VersionRange((3, 5, 0), (3, 7, 0)),
+    "v2_api": VersionRange((3, 5, 0), (3, 6, 0)),
+    "bump_revision": VersionRange((3, 5, 10)),
+    "etcdctl_api": VersionRange((3, 5, 0), (3, 6, 0)),
+    "watch_progress": VersionRange((3, 5, 13)),
 }
 
 _DEFRAGMENTATION = (
     "data may be corrupted when a defragmentation and a snapshot from the leader coincide (etcd-io/etcd#20650)"
 )
-_UPGRADES: tuple[tuple[Span, str], ...] = (
+_UPGRADES: tuple[tuple[VersionRange, str], ...] = (
     (
-        Span((3, 5, 0), (3, 5, 32)),
+        VersionRange((3, 5, 0), (3, 5, 32)),
         "an upgrade to 3.6 has to pass through 3.5.32 or newer (etcd.io/docs/v3.6/upgrades/upgrade_3_6)",
     ),
     (
-        Span((3, 6, 0), (3, 6, 11)),
+        VersionRange((3, 6, 0), (3, 6, 11)),
         "an upgrade to 3.7 has to pass through 3.6.11 or newer (etcd.io/docs/v3.7/upgrades/upgrade_3_7)",
     ),
 )
 #: These panic on entries of etcd 3.5, which stay in the log of a quiet cluster for weeks; 3.7.4 skips them (rule 43).
-_PANICS = Span((3, 7, 0), (3, 7, 4))
+_PANICS = VersionRange((3, 7, 0), (3, 7, 4))
 _PERMISSIONS = "some calls can be made without the permission they need (CVE-2026-33413, CVE-2026-33343)"
 #: Known problems of versions, with their sources.
-_NOTES: tuple[tuple[Span, str], ...] = (
+_NOTES: tuple[tuple[VersionRange, str], ...] = (
     (
-        Span((3, 5, 0), (3, 5, 3)),
+        VersionRange((3, 5, 0), (3, 5, 3)),
         "data may become inconsistent between members after a crash under load (etcd-io/etcd#13766)",
     ),
-    (Span((3, 5, 0), (3, 5, 23)), _DEFRAGMENTATION),
-    (Span((3, 6, 0), (3, 6, 5)), _DEFRAGMENTATION),
-    (Span((3, 5, 0), (3, 5, 28)), _PERMISSIONS),
-    (Span((3, 6, 0), (3, 6, 9)), _PERMISSIONS),
+    (VersionRange((3, 5, 0), (3, 5, 23)), _DEFRAGMENTATION),
+    (VersionRange((3, 6, 0), (3, 6, 5)), _DEFRAGMENTATION),
+    (VersionRange((3, 5, 0), (3, 5, 28)), _PERMISSIONS),
+    (VersionRange((3, 6, 0), (3, 6, 9)), _PERMISSIONS),
     *_UPGRADES,
 )
 
 
-def parse_version(text: str) -> Number:
+def parse_version(text: str) -> VersionTuple:
     """Parse a version: ``3.6.16`` or ``v3.6.16`` is ``(3, 6, 16)``; a pre-release counts as its release.
 
     Raises:
@@ -119,18 +119,18 @@ def parse_version(text: str) -> Number:
     match = _VERSION.fullmatch(text)
     if match is None:
         raise InputError(
-            f"{text!r} is not an etcd version", remedy=f'write it in full, in quotes: version: "{DEFAULT_VERSION}"'
+            f"{text!r} is not an etcd version", remedy=f'write it in full, in quotes: version: "{DEFAULT_ETCD_VERSION}"'
         )
     return int(match[1]), int(match[2]), int(match[3])
 
 
-def line_of(version: str) -> str:
+def minor_version_of(version: str) -> str:
     """The minor version of a version: ``3.6``; empty if the text is not a version."""
     match = _VERSION.fullmatch(version)
     return f"{match[1]}.{match[2]}" if match else ""
 
 
-def upgrade_problem(before: str, after: str) -> str:
+def direct_upgrade_error(before: str, after: str) -> str:
     """Why the newer version can't open the older one's data directly; empty if it can, or if this is not an upgrade."""
     old, new = parse_version(before), parse_version(after)
     if new[:2] <= old[:2]:
@@ -142,7 +142,7 @@ def upgrade_problem(before: str, after: str) -> str:
     return next((why for span, why in _UPGRADES if old in span), "")
 
 
-def upgrade_path(before: str, after: str) -> tuple[str, ...]:
+def compute_upgrade_path(before: str, after: str) -> tuple[str, ...]:
     """The versions that members run one after the other in an upgrade: each can open the data of the one before.
 
     Raises:
@@ -151,33 +151,35 @@ def upgrade_path(before: str, after: str) -> tuple[str, ...]:
     path, at = list[str](), before
     while at != after:
         following = f"{parse_version(at)[0]}.{parse_version(at)[1] + 1}"
-        step = after if line_of(after) in (line_of(at), following) else NEWEST[following]
-        if upgrade_problem(at, step):
-            step = NEWEST[line_of(at)]  # a patch release that has to run first
+        step = (
+            after if minor_version_of(after) in (minor_version_of(at), following) else NEWEST_ETCD_VERSIONS[following]
+        )
+        if direct_upgrade_error(at, step):
+            step = NEWEST_ETCD_VERSIONS[minor_version_of(at)]  # a patch release that has to run first
         if step == at:
-            newest = NEWEST[line_of(after)]
+            newest = NEWEST_ETCD_VERSIONS[minor_version_of(after)]
             remedy = f'set `version: "{newest}"` below `etcd` in the cluster file'
-            raise Refused(f"no upgrade to etcd {after}: {upgrade_problem(at, after)}", remedy=remedy)
+            raise Refused(f"no upgrade to etcd {after}: {direct_upgrade_error(at, after)}", remedy=remedy)
         path.append(step)
         at = step
     return tuple(path)
 
 
-def traits(version: str) -> Traits:
+def version_features(version: str) -> VersionFeatures:
     """What this version supports.
 
     Raises:
         InputError: The text is not a version, or not one of the supported lines 3.5, 3.6 and 3.7.
     """
     number = parse_version(version)
-    if line_of(version) not in NEWEST:
+    if minor_version_of(version) not in NEWEST_ETCD_VERSIONS:
         raise InputError(
-            f"etcd {version} is not supported; supported lines are {', '.join(NEWEST)}",
-            remedy=f"choose one of {', '.join(NEWEST.values())}",
+            f"etcd {version} is not supported; supported lines are {', '.join(NEWEST_ETCD_VERSIONS)}",
+            remedy=f"choose one of {', '.join(NEWEST_ETCD_VERSIONS.values())}",
         )
-    return Traits(
+    return VersionFeatures(
         version=version.removeprefix("v"),
         corruption_checks=tuple((name, value) for span, name, value in _CORRUPTION_CHECKS if number in span),
-        notes=tuple(note for span, note in _NOTES if number in span),
+        known_bugs=tuple(note for span, note in _NOTES if number in span),
         **{name: number in span for name, span in _FEATURES.items()},
     )

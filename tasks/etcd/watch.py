@@ -8,26 +8,26 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, HostError, TransientHostError
-from tasks.etcd.rpc import load_etcd3, translate_errors
+from tasks.etcd.rpc import import_etcd3, translate_grpc_errors
 
-_rpc = load_etcd3().etcdrpc
+_rpc = import_etcd3().etcdrpc
 
 #: Bytes of changes that are buffered at most. Above that, a watch on all keys is interrupted until they are taken,
 #: instead of falling behind: a slow watcher can block writers (etcd-io/etcd#22264).
-MOST_WAITING = 16 << 20
+MAX_WATCH_BUFFER_BYTES = 16 << 20
 #: Seconds to which the times of revisions are rounded down.
-PRECISION = 0.1
+REVISION_TIME_STEP_SECONDS = 0.1
 #: Changes per second that are too many to receive one by one: each message costs 0.3 ms of CPU time here, whatever it
 #: contains. The watch is then interrupted briefly; etcd sends what it missed in messages of up to 1000 revisions.
-MANY = 50
-PAUSE = 0.5  # seconds
+BATCH_ABOVE_CHANGES_PER_SECOND = 50
+WATCH_PAUSE_SECONDS = 0.5  # seconds
 #: Seconds between two progress requests; a member responds only when it has sent everything.
 _ASK_EVERY = 0.2
 
 
-class Compacted(HostError):
+class RevisionCompacted(HostError):
     """The requested changes no longer exist: the cluster was compacted.
 
     Args:
@@ -105,7 +105,7 @@ class ChangeStream:
     def take(self, until: int, timeout: float) -> tuple[list[KeyChange], list[tuple[float, int]]]:
         """All changes that have arrived, and the times at which revisions were reached.
 
-        They reach at least up to a revision, or end before it if they are larger than :data:`MOST_WAITING`.
+        They reach at least up to a revision, or end before it if they are larger than :data:`MAX_WATCH_BUFFER_BYTES`.
 
         Args:
             until: A revision that exists. With all keys, the changes up to it are complete when one of that revision
@@ -131,7 +131,7 @@ class ChangeStream:
                 raise TransientHostError(
                     f"{self._where} has sent the changes up to revision {self._reached}, but not up to {until}",
                     host=self._host,
-                    remedy=f"`{for_cluster('check-cluster')}` shows how far the member is behind; with etcd's "
+                    remedy=f"`{format_command('check-cluster')}` shows how far the member is behind; with etcd's "
                     "authentication enabled, the user needs the role root",
                 )
             changes, marks = self._changes, self._marks
@@ -141,7 +141,7 @@ class ChangeStream:
 
     @property
     def _full(self) -> bool:
-        return self._waiting > MOST_WAITING
+        return self._waiting > MAX_WATCH_BUFFER_BYTES
 
     def _open(self) -> None:
         first, end = self._keys
@@ -156,19 +156,19 @@ class ChangeStream:
 
     def _read(self) -> None:
         try:
-            with translate_errors("watch", self._where, self._host, 0.0):
+            with translate_grpc_errors("watch", self._where, self._host, 0.0):
                 while self._read_until_many():
                     with self._arrived:
                         # Ends the whole call: etcd keeps the queue of a cancelled watch as long as the call exists.
                         self._end()
                         self._counted = 0
-                        self._arrived.wait_for(lambda: self._closed, 0 if self._full else PAUSE)
+                        self._arrived.wait_for(lambda: self._closed, 0 if self._full else WATCH_PAUSE_SECONDS)
                         self._arrived.wait_for(lambda: self._closed or not self._full)
                         if self._closed:
                             return
                         self._open()
             raise TransientHostError(
-                f"{self._where} ended the watch", host=self._host, remedy=f"run: {for_cluster('check-cluster')}"
+                f"{self._where} ended the watch", host=self._host, remedy=f"run: {format_command('check-cluster')}"
             )
         except EtcdFlowsError as error:  # raised by take()
             with self._arrived:
@@ -181,16 +181,16 @@ class ChangeStream:
             if response.canceled:
                 raise self._refused(response)
             self._add(response)
-            many = self._counted > MANY and self._reached >= response.header.revision
+            many = self._counted > BATCH_ABOVE_CHANGES_PER_SECOND and self._reached >= response.header.revision
             if (many or self._full) and not self._some:
                 return True
         return False
 
     def _refused(self, response: Any) -> EtcdFlowsError:
         if response.compact_revision:
-            return Compacted(response.compact_revision, self._host)
+            return RevisionCompacted(response.compact_revision, self._host)
         why = f"{self._where} refuses the watch: {response.cancel_reason}"
-        return TransientHostError(why, host=self._host, remedy=f"run: {for_cluster('check-cluster')}")
+        return TransientHostError(why, host=self._host, remedy=f"run: {format_command('check-cluster')}")
 
     def _add(self, response: Any) -> None:
         if not response.events:
@@ -206,12 +206,14 @@ class ChangeStream:
             return
         if self._begun and changes[0].revision > self._reached + 1 and not self._some:  # etcd-io/etcd#17529
             said = f"{self._where} skipped the changes after revision {self._reached}"
-            raise TransientHostError(said, host=self._host, remedy=f"run: {for_cluster('check-cluster')}")
+            raise TransientHostError(said, host=self._host, remedy=f"run: {format_command('check-cluster')}")
         self._begun, at = True, self.now()
         with self._arrived:
             self._changes += changes
             self._reached = changes[-1].revision
-            if self._marks and int(self._marks[-1][0] / PRECISION) == int(at / PRECISION):
+            if self._marks and int(self._marks[-1][0] / REVISION_TIME_STEP_SECONDS) == int(
+                at / REVISION_TIME_STEP_SECONDS
+            ):
                 self._marks.pop()
             self._marks.append((at, self._reached))
             self._waiting += sum(len(change.record) for change in changes)

@@ -13,35 +13,39 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tasks.config.release import ARCHS, Release
+from tasks.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
 from tasks.errors import InputError, ReleaseError
-from tasks.etcd.versions import BINARIES, NEWEST, line_of, parse_version, traits
-from tasks.releases.fetch import BinaryInfo, LocalRelease, fetch_product
-from tasks.releases.sources import Product, Progress, silent
+from tasks.etcd.versions import ETCD_BINARIES, NEWEST_ETCD_VERSIONS, minor_version_of, parse_version, version_features
+from tasks.releases.fetch import BinaryInfo, CachedRelease, fetch_product_release
+from tasks.releases.sources import ReleaseProduct, ReleaseProgressCallback, ignore_progress
 
-ETCD = Product(
+ETCD_PRODUCT = ReleaseProduct(
     name="etcd",
     key="etcd",
     page="https://github.com/etcd-io/etcd/releases/download",
     tree="v{version}",
     stem="etcd-v{version}-linux-{arch}",
     sums="SHA256SUMS",
-    programs=BINARIES,
+    programs=ETCD_BINARIES,
     machines={"amd64": 62, "arm64": 183, "ppc64le": 21, "s390x": 22, "riscv64": 243},
 )
 
 
-def fetch(release: Release, arch: str, progress: Progress = silent) -> LocalRelease:
-    """As :func:`tasks.releases.fetch.fetch_product`, for etcd.
+def fetch_etcd_release(
+    release: ReleaseSpec, arch: str, progress: ReleaseProgressCallback = ignore_progress
+) -> CachedRelease:
+    """As :func:`tasks.releases.fetch.fetch_product_release`, for etcd.
 
     Raises:
         InputError: The version is not supported.
     """
-    return fetch_product(ETCD, replace(release, version=traits(release.version).version), arch, progress)
+    return fetch_product_release(
+        ETCD_PRODUCT, replace(release, version=version_features(release.version).version), arch, progress
+    )
 
 
 @dataclass(frozen=True)
-class WorkerTools:
+class LocalEtcdBinaries:
     """The programs of one release for this machine, in one directory."""
 
     version: str
@@ -63,7 +67,7 @@ class WorkerTools:
         return self.directory / "etcdutl"
 
 
-def release_for(release: Release, etcd_version: str) -> Release:
+def release_for_snapshot(release: ReleaseSpec, etcd_version: str) -> ReleaseSpec:
     """The release whose tools can read a snapshot: of its own minor version, which may differ from the cluster's. Pure.
 
     If the cluster file sets no version, it is exactly the version of the snapshot: that one was available when the
@@ -77,32 +81,34 @@ def release_for(release: Release, etcd_version: str) -> Release:
         number, own = parse_version(etcd_version)[:2], parse_version(release.version)[:2]
     except InputError:
         return release
-    line = line_of(etcd_version)
-    if not release.version_set and line in NEWEST:
+    line = minor_version_of(etcd_version)
+    if not release.version_set and line in NEWEST_ETCD_VERSIONS:
         return replace(release, version=etcd_version, sha256=release.sha256 if number == own else None)
-    if number == own or (line not in NEWEST and number > own):
+    if number == own or (line not in NEWEST_ETCD_VERSIONS and number > own):
         return release
-    return replace(release, version=NEWEST.get(line, NEWEST[min(NEWEST)]), sha256=None)
+    return replace(
+        release, version=NEWEST_ETCD_VERSIONS.get(line, NEWEST_ETCD_VERSIONS[min(NEWEST_ETCD_VERSIONS)]), sha256=None
+    )
 
 
 def worker_arch() -> str:
     """The architecture of this machine, as in the names of etcd's releases."""
-    return ARCHS.get(platform.machine(), platform.machine())
+    return RELEASE_ARCH_BY_MACHINE.get(platform.machine(), platform.machine())
 
 
-def worker_tools(release: Release) -> WorkerTools:
+def ensure_local_etcd_binaries(release: ReleaseSpec) -> LocalEtcdBinaries:
     """The programs of a release for this machine; fetched and unpacked into the cache if they are not there.
 
     Raises:
         ReleaseError: The release is not available, or can't be unpacked.
     """
-    local = fetch(release, worker_arch())
+    local = fetch_etcd_release(release, worker_arch())
     place = local.tarball.parent / "bin"
     try:
         place.mkdir(exist_ok=True)
         with (place / ".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            wanted = {name: local.binaries[name] for name in BINARIES}
+            wanted = {name: local.binaries[name] for name in ETCD_BINARIES}
             if not all(_is(place / name, info) for name, info in wanted.items()):
                 _unpack(local, place, wanted)
     except OSError as error:
@@ -110,7 +116,7 @@ def worker_tools(release: Release) -> WorkerTools:
             f"etcd {local.version} can't be unpacked into {place}: {error.strerror or error}",
             remedy="free up disk space there, or choose another directory: etcd.release.cache in the cluster file",
         ) from error
-    return WorkerTools(local.version, place)
+    return LocalEtcdBinaries(local.version, place)
 
 
 def _is(path: Path, info: BinaryInfo) -> bool:
@@ -120,7 +126,7 @@ def _is(path: Path, info: BinaryInfo) -> bool:
         return hashlib.file_digest(file, "sha256").hexdigest() == info.sha256
 
 
-def _unpack(local: LocalRelease, place: Path, wanted: Mapping[str, BinaryInfo]) -> None:
+def _unpack(local: CachedRelease, place: Path, wanted: Mapping[str, BinaryInfo]) -> None:
     with tarfile.open(local.tarball, "r:gz") as archive:
         for name, info in wanted.items():
             content = archive.extractfile(info.member)

@@ -11,13 +11,13 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
-from tasks.errors import clean
+from tasks.errors import replace_control_chars
 from tasks.findings import Finding
-from tasks.hosts.reported import Count, FilePath, Shown, Version, check_url
+from tasks.ssh.validation import AbsolutePathOrEmpty, SanitizedText, UInt64, VersionString, validate_member_url
 
 FileKind = Literal["absent", "file", "dir", "link", "other"]
-DataKind = Literal["absent", "empty", "etcd", "foreign"]
-Mode = Annotated[int, Field(ge=0, le=0o7777)]
+DataDirKind = Literal["absent", "empty", "etcd", "foreign"]
+PermissionBits = Annotated[int, Field(ge=0, le=0o7777)]
 _SIZE = re.compile(r"-?[0-9]{1,18}")
 _NAME = re.compile(r"[A-Z][A-Z0-9_]*")
 
@@ -28,11 +28,11 @@ def _check_settings(environ: dict[str, str]) -> dict[str, str]:
         if not _NAME.fullmatch(name) or (name.endswith("_BYTES") and not _SIZE.fullmatch(value)):
             raise ValueError(f"{name} is invalid")
         for url in value.split(",") if value and name.endswith("_URLS") else ():
-            check_url(url.strip())
+            validate_member_url(url.strip())
     return environ
 
 
-Settings = Annotated[dict[str, str], AfterValidator(_check_settings)]
+EtcdEnvironment = Annotated[dict[str, str], AfterValidator(_check_settings)]
 
 
 @dataclass(frozen=True)
@@ -41,10 +41,10 @@ class FileFact:
 
     path: str
     kind: FileKind
-    mode: Mode = 0  # permission bits (0o640), 0 when absent
+    mode: PermissionBits = 0  # permission bits (0o640), 0 when absent
     owner: str = ""
     group: str = ""
-    size: Count = 0
+    size: UInt64 = 0
     sha256: str | None = None  # of a regular file's content; None if not requested, absent or unreadable
     # Content of a regular file; None unless it was requested. Never requested for private keys.
     content: bytes | None = None
@@ -57,7 +57,7 @@ class FileFact:
     @property
     def text(self) -> str:
         """The content as text, without control characters; empty if there is none."""
-        return clean((self.content or b"").decode(errors="replace"))
+        return replace_control_chars((self.content or b"").decode(errors="replace"))
 
 
 @dataclass(frozen=True)
@@ -67,11 +67,11 @@ class ServiceFact:
     known: bool
     active: str = "inactive"  # systemd's ActiveState (``active``, ``activating``, ``inactive``, ``failed``) or similar
     enabled: bool = False  # whether it starts at boot
-    main_pid: Count = 0  # 0 if it is not running
+    main_pid: UInt64 = 0  # 0 if it is not running
     stale: bool = False  # the unit file changed since the manager read it (systemd's NeedDaemonReload)
     # The ETCD_* variables and GOMAXPROCS that the running process was started with (/proc/PID/environ): the settings in
     # effect, even if the file has changed. None if nothing runs or they can't be read.
-    environ: Settings | None = None
+    environ: EtcdEnvironment | None = None
     # Names of the ETCD_* variables that the unit itself sets, also in drop-ins; the env file overrides them.
     unit_settings: tuple[str, ...] = ()
     drop_ins: tuple[str, ...] = ()  # paths of the files that change its unit
@@ -79,8 +79,8 @@ class ServiceFact:
     # Whether a restart would start another program than the running one, which was replaced (/proc/PID/exe is
     # "(deleted)") or is of a version that is no longer the current one.
     exe_replaced: bool | None = None
-    # Why a unit that should run does not, see :mod:`tasks.hosts.classify`; empty if it runs or was stopped.
-    failure: Shown = ""
+    # Why a unit that should run does not, see :mod:`tasks.ssh.errors`; empty if it runs or was stopped.
+    failure: SanitizedText = ""
 
     @property
     def running(self) -> bool:
@@ -89,10 +89,10 @@ class ServiceFact:
 
 
 @dataclass(frozen=True)
-class DataUser:
+class DataDirProcess:
     """A process that has an etcd database open in the data directory or one level below."""
 
-    pid: Count
+    pid: UInt64
     program: str  # path of its program as the process sees it; in a container that is a path inside the container
     cgroup: str  # control group path: the systemd unit, container or pod that it belongs to
     directory: str
@@ -102,7 +102,7 @@ class DataUser:
 class DataDir:
     """One directory with data of etcd, or for it."""
 
-    path: FilePath
+    path: AbsolutePathOrEmpty
     log: bool = False  # whether it has a write-ahead log
     database: bool = False  # whether it has a database; that can be restored even without a log
     prepared: bool = False  # whether etcd has not used it yet
@@ -116,14 +116,14 @@ class DataDirFact:
     """The data directory that the member uses, or would use."""
 
     # ``absent``, ``empty`` (lost+found does not count), ``etcd`` (has member/), ``foreign`` (anything else).
-    kind: DataKind
+    kind: DataDirKind
     entries: tuple[str, ...]  # up to ten names found in it
     owner: str
-    mode: Mode
+    mode: PermissionBits
     mount_point: bool
-    free_bytes: Count | None  # free on the filesystem that it is, or would be, on
-    path: FilePath = ""  # the directory in use; inside the cluster file's, except before the first restore
-    users: tuple[DataUser, ...] = ()
+    free_bytes: UInt64 | None  # free on the filesystem that it is, or would be, on
+    path: AbsolutePathOrEmpty = ""  # the directory in use; inside the cluster file's, except before the first restore
+    users: tuple[DataDirProcess, ...] = ()
     purged_by: tuple[str, ...] = ()  # installed Debian packages whose purge deletes /var/lib/etcd
     mounted_on: str = ""  # mount point of the filesystem that it is, or would be, on; empty if unknown
     # Mount point for it in /etc/fstab where nothing is mounted; empty if there is none.
@@ -132,14 +132,14 @@ class DataDirFact:
     all: tuple[DataDir, ...] = ()  # every data directory, also those that are not in use
 
     @property
-    def now(self) -> DataDir | None:
+    def in_use(self) -> DataDir | None:
         """The directory in use; None if it is missing or empty."""
         return next((one for one in self.all if one.path == self.path), None)
 
     @property
-    def log(self) -> bool:
+    def has_wal(self) -> bool:
         """Whether the directory in use has a write-ahead log; without one, etcd starts from scratch."""
-        return self.now is not None and self.now.log
+        return self.in_use is not None and self.in_use.log
 
 
 @dataclass(frozen=True)
@@ -153,10 +153,10 @@ class HostFacts:
     os_id: str
     os_version: str
     kernel: str
-    systemd: Count | None
+    systemd: UInt64 | None
     login_user: str
-    cpus: Count
-    memory_bytes: Count
+    cpus: UInt64
+    memory_bytes: UInt64
     clock_offset: float | None  # seconds that the host's clock is ahead of the worker's, None if unknown
     clock_error: float  # half the round trip: the maximum error of ``clock_offset``, in seconds
     missing_tools: tuple[str, ...]
@@ -167,7 +167,9 @@ class HostFacts:
     files: dict[str, FileFact]  # by path, for every path in the query
     etcd_closed: bool = False  # whether the user that runs etcd may not execute the installed program
     state: str = ""  # content of the state file, see tasks.timelines.record; empty if there is none
-    etcd_kept: tuple[Version, ...] = ()  # versions of etcd that are completely installed, the current one among them
+    etcd_kept: tuple[
+        VersionString, ...
+    ] = ()  # versions of etcd that are completely installed, the current one among them
     # Identifies the running system: the kernel's boot id and the process namespace (containers can share the first).
     # Equal on two hosts only if they are one machine; empty if unknown.
     boot: str = ""
@@ -181,7 +183,7 @@ class HostFacts:
         return self.files[path]
 
 
-def purge_warnings(data_dir: str, facts: HostFacts) -> tuple[Finding, ...]:
+def package_purge_findings(data_dir: str, facts: HostFacts) -> tuple[Finding, ...]:
     """Warn about packages that delete the member's data when they are purged (Debian's etcd-server.postrm)."""
     if f"{data_dir}/".startswith("/var/lib/etcd/"):
         return tuple(

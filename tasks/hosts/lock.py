@@ -2,7 +2,7 @@
 
 All runs lock the hosts in the same order, so no two runs wait for each other: the one that is first on their first
 common host continues. The process on a host ends, which frees the lock, as soon as the run's connection ends (also by
-``kill -9``), or after :data:`LEASE` seconds without a heartbeat. ``record_dir`` contains two files:
+``kill -9``), or after :data:`LOCK_LEASE_SECONDS` seconds without a heartbeat. ``record_dir`` contains two files:
 
 * ``lock`` is locked by that process, and names the run.
 * ``lock.run`` contains the ID of the run that may change the host. Each command compares it, and holds a shared lock
@@ -10,8 +10,8 @@ common host continues. The process on a host ends, which frees the lock, as soon
   of the previous run has ended, and no other can start. No clocks are compared.
 
 When a host was restarted or cut off, its run takes the lock again, unless another run has written its ID. A run ends if
-it has reached no host for :data:`LEASE` seconds, also because its machine was suspended: what it has checked and stored
-may be hours old.
+it has reached no host for :data:`LOCK_LEASE_SECONDS` seconds, also because its machine was suspended: what it has
+checked and stored may be hours old.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 
 from tasks.config.cluster import Host
-from tasks.config.commands import for_cluster
-from tasks.errors import CommandFailed, EtcdFlowsError, LockHeld, LockLost, TransientHostError, refuse
-from tasks.hosts.classify import is_transient, retrying
-from tasks.hosts.parallel import on_hosts
-from tasks.hosts.pool import PooledConnection
-from tasks.hosts.reported import Count, Name, Text, Word, typed
-from tasks.hosts.scripts import Hold, assignments
-from tasks.hosts.shell import Output, Shell
+from tasks.config.commands import format_command
+from tasks.errors import CommandFailed, EtcdFlowsError, LockHeld, LockLost, TransientHostError, raise_if_errors
+from tasks.ssh.errors import is_transient_host_error, retry_transient_errors
+from tasks.ssh.parallel import run_on_hosts
+from tasks.ssh.pool import PooledConnection
+from tasks.ssh.scripts import WaitForOutput, shell_assignments
+from tasks.ssh.shell import ScriptOutput, Shell
+from tasks.ssh.validation import PrintableText, SafeName, SafeWord, UInt64, build_validated
 
-LEASE = 120.0  # seconds without a heartbeat after which a host frees the lock
-BEAT = 15.0  # seconds between two heartbeats
-RETRY = 2.0  # seconds between two attempts to take the lock on a host
-ATTEMPTS = 4  # to reach a host when the run starts
-COMMAND_PATIENCE = 30  # seconds to wait for the last command of an earlier run
-RETURN_PATIENCE = 20.0  # seconds that a command waits until the run has the lock on its host again
-BACKUP_PATIENCE = 300.0  # seconds that other flows wait for a backup, which only reads
-BACKUPS = frozenset({"snapshot-backup", "continuous-backup"})
+LOCK_LEASE_SECONDS = 120.0  # seconds without a heartbeat after which a host frees the lock
+LOCK_HEARTBEAT_SECONDS = 15.0  # seconds between two heartbeats
+LOCK_RETRY_SECONDS = 2.0  # seconds between two attempts to take the lock on a host
+LOCK_CONNECT_ATTEMPTS = 4  # to reach a host when the run starts
+EARLIER_COMMAND_WAIT_SECONDS = 30  # seconds to wait for the last command of an earlier run
+RELOCK_WAIT_SECONDS = 20.0  # seconds that a command waits until the run has the lock on its host again
+BACKUP_LOCK_WAIT_SECONDS = 300.0  # seconds that other flows wait for a backup, which only reads
+BACKUP_FLOW_NAMES = frozenset({"snapshot-backup", "continuous-backup"})
 
 _HELD, _LOST = 75, 98  # exit codes: another run has the lock; this run has lost it
 _LOST_WORDS = "etcd-flows: another run has locked this host"
@@ -90,7 +90,7 @@ esac
 
 _BEGIN = f"""
 exec 8<>"$lock.run"
-flock -w {COMMAND_PATIENCE} 8 || exit {_HELD}
+flock -w {EARLIER_COMMAND_WAIT_SECONDS} 8 || exit {_HELD}
 printf '%s\\n' "$run" 1<>"$lock.run"
 sync -- "$lock.run"
 exec 8>&-
@@ -116,77 +116,79 @@ exec 8<&-
 
 
 @dataclass(frozen=True)
-class Owner:
+class LockOwner:
     """Who holds a lock."""
 
-    run: Word  # Prefect's flow run ID; without Prefect, one of our own
-    flow: Word
-    cluster: Name
-    user: Text
-    machine: Text
-    pid: Count
-    since: Text  # when the lock was taken, ISO 8601, by that machine's clock
-    url: Text = ""  # URL of the flow run in Prefect's UI; empty if there is none
+    run: SafeWord  # Prefect's flow run ID; without Prefect, one of our own
+    flow: SafeWord
+    cluster: SafeName
+    user: PrintableText
+    machine: PrintableText
+    pid: UInt64
+    since: PrintableText  # when the lock was taken, ISO 8601, by that machine's clock
+    url: PrintableText = ""  # URL of the flow run in Prefect's UI; empty if there is none
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """The flow, its user and its process, for messages."""
         return f"{self.flow} of {self.user}@{self.machine} (pid {self.pid}, run {self.run}), since {self.since}" + (
             f", {self.url}" if self.url else ""
         )
 
 
-UNKNOWN = Owner("unknown", "unknown", "unknown", "unknown", "unknown", 0, "unknown")
+UNKNOWN_LOCK_OWNER = LockOwner("unknown", "unknown", "unknown", "unknown", "unknown", 0, "unknown")
 
 
-def new_owner(run: str, flow: str, cluster: str, url: str = "") -> Owner:
+def new_lock_owner(run: str, flow: str, cluster: str, url: str = "") -> LockOwner:
     """The current process as the owner of a lock."""
     try:
         user = os.environ.get("SUDO_USER") or getpass.getuser()
     except (KeyError, OSError):
         user = str(os.getuid())
     since = datetime.now(UTC).isoformat(timespec="seconds")
-    return Owner(run, flow, cluster, user, platform.node(), os.getpid(), since, url)
+    return LockOwner(run, flow, cluster, user, platform.node(), os.getpid(), since, url)
 
 
-def _parse(text: str) -> Owner:
+def _parse(text: str) -> LockOwner:
     try:
-        return typed(Owner, **json.loads(text))
+        return build_validated(LockOwner, **json.loads(text))
     except (ValueError, TypeError, RecursionError):
-        return UNKNOWN
+        return UNKNOWN_LOCK_OWNER
 
 
 def _file(host: Host) -> str:
     return f"{host.paths.record_dir}/lock"
 
 
-def holders(hosts: Sequence[Host]) -> tuple[dict[str, Owner | None], list[EtcdFlowsError]]:
+def read_lock_owners(hosts: Sequence[Host]) -> tuple[dict[str, LockOwner | None], list[EtcdFlowsError]]:
     """Who holds the lock on each reachable host (None: nobody), and the errors of the others."""
 
-    def one(host: Host) -> Owner | None:
+    def one(host: Host) -> LockOwner | None:
         file = shlex.quote(_file(host))
         script = f"[ ! -e {file} ] || flock -n {file} true || head -n 1 -- {file}\n"
-        found = retrying(lambda: Shell(host).run(script, what="reading the lock"), ATTEMPTS).text
+        found = retry_transient_errors(
+            lambda: Shell(host).run(script, what="reading the lock"), LOCK_CONNECT_ATTEMPTS
+        ).text
         return _parse(found) if found else None
 
-    return on_hosts(hosts, one)
+    return run_on_hosts(hosts, one)
 
 
-class HeldLock:
+class ClusterLock:
     """The lock of a cluster, held by this process."""
 
-    def __init__(self, hosts: Sequence[Host], owner: Owner) -> None:
+    def __init__(self, hosts: Sequence[Host], owner: LockOwner) -> None:
         self.hosts = tuple(hosts)
         self.owner = owner
         self.id = uuid.uuid4().hex
-        self.begun = False  # whether its id is on all hosts
+        self.is_established = False  # whether its id is on all hosts
         self.closed = threading.Event()
         self._lost: LockLost | None = None
         self._heard = _now()
-        self._holders = {host.name: Holder(self, host) for host in sorted(hosts, key=lambda one: one.name)}
+        self._holders = {host.name: HostLock(self, host) for host in sorted(hosts, key=lambda one: one.name)}
 
-    def guard(self, host: Host) -> Holder:
-        """The guard for every shell that changes this host: see :func:`tasks.hosts.shell.open_shell`.
+    def guard(self, host: Host) -> HostLock:
+        """The guard for every shell that changes this host: see :func:`tasks.ssh.shell.open_shell`.
 
         Raises:
             KeyError: The lock is not held on that host.
@@ -201,7 +203,7 @@ class HeldLock:
         """
         return self._holders[name].host
 
-    def check(self) -> None:
+    def check_held(self) -> None:
         """Check that the lock is still held, as far as this process knows.
 
         Raises:
@@ -209,30 +211,32 @@ class HeldLock:
         """
         if self.closed.is_set():
             raise _lost(None, "this run has ended, and its lock is released")
-        if _now() - self._heard > LEASE:
-            self.lose(None, f"this run was suspended, or reached no host, for more than {LEASE:g} s")
+        if _now() - self._heard > LOCK_LEASE_SECONDS:
+            self.mark_lost(None, f"this run was suspended, or reached no host, for more than {LOCK_LEASE_SECONDS:g} s")
         if self._lost:
             raise self._lost
 
-    def lose(self, host: str | None, why: str) -> None:
+    def mark_lost(self, host: str | None, why: str) -> None:
         """Record that the lock is lost: no more commands are started on any host."""
         self._lost = self._lost or _lost(host, why)
 
-    def heard(self) -> None:
+    def record_heartbeat(self) -> None:
         """Record a heartbeat, unless the lock is lost."""
-        self.check()
+        self.check_held()
         self._heard = _now()
 
-    def take(self, then: Mapping[str, str]) -> dict[str, Output]:
-        """See :func:`acquire`."""
+    def acquire(self, then: Mapping[str, str]) -> dict[str, ScriptOutput]:
+        """See :func:`acquire_cluster_lock`."""
         for holder in self._holders.values():
             holder.connect()
-        errors = [error for holder in self._holders.values() if (error := holder.take())]
-        refuse(errors, f"the lock could not be taken on {len(errors)} of {len(self.hosts)} hosts")
+        errors = [error for holder in self._holders.values() if (error := holder.acquire())]
+        raise_if_errors(errors, f"the lock could not be taken on {len(errors)} of {len(self.hosts)} hosts")
 
-        def begin(host: Host) -> Output:
-            script = assignments(lock=_file(host), run=self.id) + _BEGIN + then.get(host.name, "")
-            output = retrying(lambda: Shell(host).run(script, check=False, what="taking the lock"), ATTEMPTS)
+        def begin(host: Host) -> ScriptOutput:
+            script = shell_assignments(lock=_file(host), run=self.id) + _BEGIN + then.get(host.name, "")
+            output = retry_transient_errors(
+                lambda: Shell(host).run(script, check=False, what="taking the lock"), LOCK_CONNECT_ATTEMPTS
+            )
             if output.code == _HELD:
                 raise LockHeld(
                     "a command of an earlier run, which has ended, is still running there",
@@ -243,22 +247,22 @@ class HeldLock:
                 raise _failed(host, output)
             return output
 
-        outputs, errors = on_hosts(self.hosts, begin)
-        refuse(errors, f"the lock could not be taken on {len(errors)} of {len(self.hosts)} hosts")
-        self.begun = True
+        outputs, errors = run_on_hosts(self.hosts, begin)
+        raise_if_errors(errors, f"the lock could not be taken on {len(errors)} of {len(self.hosts)} hosts")
+        self.is_established = True
         return outputs
 
     def release(self) -> None:
         """Release the lock: on each host, as soon as the last command has ended. Later commands are refused."""
         self.closed.set()
         for holder in self._holders.values():
-            holder.end()
+            holder.wait_for_release()
 
 
-class Holder:
+class HostLock:
     """Holds the lock on one host, with a thread and a connection; the guard of all commands that change the host."""
 
-    def __init__(self, held: HeldLock, host: Host) -> None:
+    def __init__(self, held: ClusterLock, host: Host) -> None:
         self.host = host
         self._held = held
         self._turn = threading.Event()  # to take the lock; connecting needs no order
@@ -268,10 +272,10 @@ class Holder:
         self._thread = threading.Thread(target=copy_context().run, args=(self._hold,), name="lock", daemon=True)
 
     def connect(self) -> None:
-        """Start to log in; :meth:`take` must follow, or :meth:`end`."""
+        """Start to log in; :meth:`acquire` must follow, or :meth:`wait_for_release`."""
         self._thread.start()
 
-    def take(self) -> EtcdFlowsError | None:
+    def acquire(self) -> EtcdFlowsError | None:
         """Take the lock; returns the error if the host can't be locked.
 
         Raises:
@@ -283,53 +287,60 @@ class Holder:
             raise self._error
         return self._error
 
-    def end(self) -> None:
+    def wait_for_release(self) -> None:
         """Wait until the lock is released, or until a command that is still running would delay that for long."""
         self._turn.set()
         self._thread.join(10.0)
 
     def wrap(self, script: str) -> str:
-        """See :class:`tasks.hosts.shell.Guard`."""
-        if not self._holding.wait(RETURN_PATIENCE):
+        """See :class:`tasks.ssh.shell.ScriptGuard`."""
+        if not self._holding.wait(RELOCK_WAIT_SECONDS):
             raise TransientHostError(
                 f"the lock is not held there any more: {self._error.message if self._error else 'no response'}",
                 host=self.host.name,
                 state="the command was not run",
                 remedy="run again to resume",
             )
-        self._held.check()
-        return f"{assignments(lock=_file(self.host), run=self._held.id)}{_COMMAND}{script}\n)\nexit 0\n"
+        self._held.check_held()
+        return f"{shell_assignments(lock=_file(self.host), run=self._held.id)}{_COMMAND}{script}\n)\nexit 0\n"
 
-    def judge(self, output: Output) -> None:
-        """See :class:`tasks.hosts.shell.Guard`."""
+    def judge(self, output: ScriptOutput) -> None:
+        """See :class:`tasks.ssh.shell.ScriptGuard`."""
         if output.code == _LOST and _LOST_WORDS in output.stderr:
-            self._held.lose(self.host.name, "another run has locked this host since")
-            self._held.check()
+            self._held.mark_lost(self.host.name, "another run has locked this host since")
+            self._held.check_held()
 
     def _hold(self) -> None:
         connection = PooledConnection()  # its own, since the one of the commands may be replaced
         with contextlib.suppress(LockLost):
             for attempt in itertools.count(1):
-                self._held.check()
+                self._held.check_held()
                 try:
                     self._error = self._once(Shell(self.host, connection=connection))
                 except EtcdFlowsError as error:
                     self._error = error
                 self._holding.clear()
-                if not self._settled.is_set() and (attempt == ATTEMPTS or not is_transient(self._error)):
+                if not self._settled.is_set() and (
+                    attempt == LOCK_CONNECT_ATTEMPTS or not is_transient_host_error(self._error)
+                ):
                     break
-                self._held.closed.wait(RETRY)
+                self._held.closed.wait(LOCK_RETRY_SECONDS)
         self._settled.set()
         self._holding.set()  # commands that wait for it are told that the lock is lost
-        connection.drop()
+        connection.disconnect()
 
     def _once(self, shell: Shell) -> EtcdFlowsError:
         """Hold the lock until it is released, or until an error."""
         words = {"lock": _file(self.host), "run": self._held.id, "owner": json.dumps(asdict(self._held.owner))}
-        script = assignments(**words, lease=f"{LEASE:g}", again="yes" if self._held.begun else "") + _HOLD
+        script = (
+            shell_assignments(
+                **words, lease=f"{LOCK_LEASE_SECONDS:g}", again="yes" if self._held.is_established else ""
+            )
+            + _HOLD
+        )
         output = shell.run(script, stdin=self._heartbeats(), timeout=_MONTH, check=False)
         if output.code == _LOST:
-            self._held.lose(self.host.name, "another run has locked this host since")
+            self._held.mark_lost(self.host.name, "another run has locked this host since")
         if output.code == _HELD:
             return _held_by(self.host, _parse(output.text.partition("\n")[0]))
         return _failed(self.host, output)
@@ -339,23 +350,23 @@ class Holder:
         if self._held.closed.is_set():
             return
         yield b"\n"
-        yield Hold(f"locked {self._held.id}\n".encode())
+        yield WaitForOutput(f"locked {self._held.id}\n".encode())
         self._error = None
         self._holding.set()
         self._settled.set()
-        while not self._held.closed.wait(BEAT):
+        while not self._held.closed.wait(LOCK_HEARTBEAT_SECONDS):
             yield b"\n"
-            self._held.heard()
+            self._held.record_heartbeat()
         yield b"release\n"
 
 
-def acquire(
+def acquire_cluster_lock(
     hosts: Sequence[Host],
-    owner: Owner,
+    owner: LockOwner,
     *,
     then: Mapping[str, str] | None = None,
     tell: Callable[[str], None] = lambda text: None,
-) -> tuple[HeldLock, dict[str, Output]]:
+) -> tuple[ClusterLock, dict[str, ScriptOutput]]:
     """Take the lock on all hosts, or on none.
 
     Args:
@@ -371,19 +382,23 @@ def acquire(
     """
     until = None
     while True:
-        held = HeldLock(hosts, owner)
+        held = ClusterLock(hosts, owner)
         try:
-            return held, held.take(then or {})
+            return held, held.acquire(then or {})
         except BaseException as error:
             held.release()
-            if not isinstance(error, LockHeld) or error.flow not in BACKUPS or owner.flow in BACKUPS:
+            if (
+                not isinstance(error, LockHeld)
+                or error.flow not in BACKUP_FLOW_NAMES
+                or owner.flow in BACKUP_FLOW_NAMES
+            ):
                 raise
             if until is None:
                 tell(f"waiting until {error.flow} releases the cluster's lock")
-                until = time.monotonic() + BACKUP_PATIENCE
+                until = time.monotonic() + BACKUP_LOCK_WAIT_SECONDS
             if time.monotonic() > until:
                 raise
-        time.sleep(RETRY)
+        time.sleep(LOCK_RETRY_SECONDS)
 
 
 def _now() -> float:
@@ -394,9 +409,9 @@ def _now() -> float:
 # --- errors -----------------------------------------------------------------------------------------------------------
 
 
-def _held_by(host: Host, owner: Owner) -> LockHeld:
+def _held_by(host: Host, owner: LockOwner) -> LockHeld:
     error = LockHeld(
-        f"the cluster is locked by {owner.words}",
+        f"the cluster is locked by {owner.description}",
         host=host.name,
         state="this run has not changed any host",
         remedy="wait until that run has ended. If it hangs, cancel it, or stop its process on that machine",
@@ -405,8 +420,8 @@ def _held_by(host: Host, owner: Owner) -> LockHeld:
     return error
 
 
-def _failed(host: Host, output: Output) -> CommandFailed:
-    without = for_cluster("disaster-restore", "--dead", host.name, "--plan")
+def _failed(host: Host, output: ScriptOutput) -> CommandFailed:
+    without = format_command("disaster-restore", "--dead", host.name, "--plan")
     return CommandFailed(
         f"the lock could not be taken: {output.stderr.strip() or f'exit code {output.code}'}",
         host=host.name,
@@ -420,5 +435,5 @@ def _lost(host: str | None, why: str) -> LockLost:
         f"this run has lost the cluster's lock: {why}",
         host=host,
         state="this run has stopped; its earlier changes remain",
-        remedy=f"`{for_cluster('locks')}` shows the current holder; once the lock is free, run again to resume",
+        remedy=f"`{format_command('locks')}` shows the current holder; once the lock is free, run again to resume",
     )

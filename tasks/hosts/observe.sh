@@ -1,5 +1,5 @@
 # Collects the facts of a host and changes nothing. POSIX sh and coreutils only. Prints one fact per line, fields
-# separated by tabs; fields that may contain any byte are in base64. tasks/hosts/observe.py appends calls of look_*.
+# separated by tabs; fields that may contain any byte are in base64. tasks/hosts/gather.py appends calls of look_*.
 
 clock() { printf '%s\t%s\n' "$1" "$(date +%s.%N)"; }
 

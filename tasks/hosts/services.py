@@ -2,7 +2,7 @@
 
 Hosts normally use ``systemd``. The kubelet runs kubeadm's members as static pods. ``supervisor`` (one supervisord per
 prefix, without root) lets a demo run several members on one machine. The scripts are for
-:meth:`tasks.hosts.shell.Shell.run`, and all are safe to repeat. They never check whether a member is healthy: a service
+:meth:`tasks.ssh.shell.Shell.run`, and all are safe to repeat. They never check whether a member is healthy: a service
 can be active while its member is not.
 """
 
@@ -17,21 +17,23 @@ from tasks.config.cluster import Host
 
 SYSTEMD_UNIT = "etcd.service"
 #: Without this mode, services that have `Requires=etcd.service` would stop, too, and not start again with etcd (seen).
-STOP = "systemctl stop --job-mode=ignore-dependencies"
-RESTARTS = 3  # automatic restarts after which flows stop waiting for a member; its manager never gives up
-STOP_SECONDS = 90  # etcd gets SIGTERM, flushes and ends in a few seconds; both managers kill it within this time
+SYSTEMCTL_STOP = "systemctl stop --job-mode=ignore-dependencies"
+MAX_SERVICE_RESTARTS = 3  # automatic restarts after which flows stop waiting for a member; its manager never gives up
+SERVICE_STOP_SECONDS = (
+    90  # etcd gets SIGTERM, flushes and ends in a few seconds; both managers kill it within this time
+)
 
 
-def manager(host: Host) -> Systemd | StaticPod | Supervisor:
+def get_service_manager(host: Host) -> SystemdScripts | StaticPodScripts | SupervisorScripts:
     """The service manager of a host."""
     if host.service == "supervisor":
-        return Supervisor(host)
+        return SupervisorScripts(host)
     if host.service == "static-pod":
-        return StaticPod()
-    return Systemd(host.unit, existing=bool(host.existing))
+        return StaticPodScripts()
+    return SystemdScripts(host.unit, existing=bool(host.existing))
 
 
-def log_location(host: Host) -> str:
+def describe_log_location(host: Host) -> str:
     """Where the logs of etcd on a host are: the plural subject of a sentence in messages."""
     if host.service == "systemd":
         unit = host.unit.removesuffix(".service")
@@ -41,20 +43,20 @@ def log_location(host: Host) -> str:
     return f"{host.paths.prefix}/var/log/etcd.log and supervisord.log next to it"
 
 
-def supervisor_conf(host: Host) -> str:
+def supervisor_config_path(host: Host) -> str:
     """Path of supervisord's configuration for this member."""
     return f"{host.paths.prefix}/etc/supervisord.conf"
 
 
-def supervisor_program(host: Host, name: str) -> str:
+def supervisor_program_path(host: Host, name: str) -> str:
     """Path of a program of supervisor: on this machine next to our Python, even if its venv is not in PATH."""
     beside = Path(sys.executable).parent / name
     return str(beside) if host.connection == "local" and beside.exists() else name
 
 
-def supervisor_client(host: Host) -> tuple[str, ...]:
+def supervisorctl_command(host: Host) -> tuple[str, ...]:
     """The command line of ``supervisorctl``; on this machine our own client, which needs less CPU time."""
-    program = supervisor_program(host, "supervisorctl")
+    program = supervisor_program_path(host, "supervisorctl")
     if program == "supervisorctl":
         return (program,)
     return (sys.executable, "-I", "-S", str(Path(__file__).with_name("supervisor_client.py")))
@@ -66,7 +68,7 @@ def _with_its_data(start: str) -> str:
 
 
 @dataclass(frozen=True)
-class Systemd:
+class SystemdScripts:
     """Scripts for a systemd unit.
 
     Args:
@@ -101,7 +103,7 @@ class Systemd:
     def stop(self) -> str:
         """Stop, and fail if the process is still running afterwards; also cancels a start that is still waiting."""
         first = "etcd_end_join\n" if self.existing else ""
-        return f"""{first}{STOP} {self.unit}
+        return f"""{first}{SYSTEMCTL_STOP} {self.unit}
 left=$(systemctl show -p MainPID {self.unit})
 if [ "${{left#MainPID=}}" != 0 ]; then echo "etcd is still running: ${{left#MainPID=}}" >&2; exit 1; fi
 """
@@ -123,7 +125,7 @@ echo "$active $pid $restarts"
 
 
 @dataclass(frozen=True)
-class StaticPod:
+class StaticPodScripts:
     """Scripts for a static pod, which the kubelet runs while its manifest is in place. Same methods as the others."""
 
     def reload(self) -> str:
@@ -147,20 +149,20 @@ class StaticPod:
         return ""
 
     def status(self) -> str:
-        """Print the same line as :meth:`Systemd.status`; restarts are not counted."""
+        """Print the same line as :meth:`SystemdScripts.status`; restarts are not counted."""
         return "pod_status\n"
 
 
 @dataclass(frozen=True)
-class Supervisor:
-    """Scripts for the program ``etcd`` of one supervisord; same methods as :class:`Systemd`."""
+class SupervisorScripts:
+    """Scripts for the program ``etcd`` of one supervisord; same methods as :class:`SystemdScripts`."""
 
     host: Host
 
     @property
     def _functions(self) -> str:
         # supervisorctl's exit codes: 0 done, 3 not running (status, pid), 4 no supervisord, others failed
-        ctl = shlex.join([*supervisor_client(self.host), "-c", supervisor_conf(self.host)])
+        ctl = shlex.join([*supervisorctl_command(self.host), "-c", supervisor_config_path(self.host)])
         return f"""ctl() {{ {ctl} "$@" </dev/null; }}
 up() {{ ctl pid >/dev/null 2>&1; }}
 """
@@ -168,7 +170,9 @@ up() {{ ctl pid >/dev/null 2>&1; }}
     def reload(self) -> str:
         """Start supervisord, or make it load a changed configuration."""
         prefix = self.host.paths.prefix
-        daemon = shlex.join([supervisor_program(self.host, "supervisord"), "-c", supervisor_conf(self.host)])
+        daemon = shlex.join(
+            [supervisor_program_path(self.host, "supervisord"), "-c", supervisor_config_path(self.host)]
+        )
         return f"""{self._functions}
 if up; then ctl update >/dev/null; else
   mkdir -p -- {shlex.join([f"{prefix}/run", f"{prefix}/var/log"])}
@@ -201,7 +205,7 @@ fi
         return f"{self._functions}\nif up; then ctl shutdown >/dev/null; fi\n"
 
     def status(self) -> str:
-        """Print the same line as :meth:`Systemd.status`; restarts are not counted."""
+        """Print the same line as :meth:`SystemdScripts.status`; restarts are not counted."""
         return f"""{self._functions}
 line=$(ctl status etcd 2>&1) || true
 pid=0; case $line in *" pid "*) pid=${{line##* pid }}; pid=${{pid%%,*}} ;; esac
@@ -210,7 +214,7 @@ case $line in *RUNNING*) echo "active $pid 0" ;; *STARTING* | *BACKOFF*) echo "a
 """
 
 
-def confined(writable: str = "", *, home: bool = True, private_tmp: bool = True) -> str:
+def systemd_hardening_settings(writable: str = "", *, home: bool = True, private_tmp: bool = True) -> str:
     """Settings of a systemd service that drop all privileges and allow writing only to the given paths.
 
     Args:

@@ -6,20 +6,20 @@ from collections.abc import Callable
 from typing import Concatenate, ParamSpec, TypeVar
 
 from tasks.config.cluster import Host
-from tasks.hosts.classify import is_transient
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.observe import FactQuery, observe
-from tasks.hosts.shell import Shell, open_shell
+from tasks.hosts.gather import FactQuery, read_host_facts
 from tasks.run import Task, task
+from tasks.ssh.errors import is_transient_host_error
+from tasks.ssh.shell import Shell, open_shell
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def host_task(name: str, call: Callable[Concatenate[Shell, P], T]) -> Task[Concatenate[Host, P], T]:
+def make_host_task(name: str, call: Callable[Concatenate[Shell, P], T]) -> Task[Concatenate[Host, P], T]:
     """A task that calls a function with a host's shell; it takes the host, and the function's other arguments."""
 
-    @task(name, f"{name}-{{host.name}}", is_transient)
+    @task(name, f"{name}-{{host.name}}", is_transient_host_error)
     def run(host: Host, *args: P.args, **kwargs: P.kwargs) -> T:
         with open_shell(host) as shell:
             return call(shell, *args, **kwargs)
@@ -27,8 +27,8 @@ def host_task(name: str, call: Callable[Concatenate[Shell, P], T]) -> Task[Conca
     return run
 
 
-@task("observe-host", "observe-{host.name}", is_transient)
-def observe_host(host: Host, query: FactQuery) -> HostFacts:
+@task("observe-host", "observe-{host.name}", is_transient_host_error)
+def gather_host_facts(host: Host, query: FactQuery) -> HostFacts:
     """Collect the facts of one host; nothing is changed there."""
     with open_shell(host) as shell:
-        return observe(shell, query)
+        return read_host_facts(shell, query)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.config.etcd import EtcdSettings
 from tasks.errors import (
     EtcdFlowsError,
@@ -28,21 +28,21 @@ from tasks.errors import (
     SnapshotError,
     TransientHostError,
 )
-from tasks.etcd.actions import as_it_runs
-from tasks.etcd.client import Client, connect
-from tasks.etcd.rpc import KeyValue, Page, Write
-from tasks.hosts.shell import Shell
-from tasks.hosts.tunnel import tunnel
-from tasks.keys.keyspace import Keyspace, only
-from tasks.keys.plan import DEEDS, Deed, PlannedWrite, SavedPlan
-from tasks.keys.volumes import claim_of, has_claim
-from tasks.reporting.human import plural
-from tasks.snapshots.moments import parse_moment
-from tasks.snapshots.source import find_sources, operator_files
+from tasks.etcd.actions import shell_for_running_member
+from tasks.etcd.client import EtcdClient, connect_etcd
+from tasks.etcd.rpc import ConditionalWrite, KeyPage, KeyValue
+from tasks.keys.keyspace import Keyspace, single_key_range
+from tasks.keys.plan import KEY_WRITE_KINDS, KeyWriteKind, PlannedWrite, SavedKeyPlan
+from tasks.keys.volumes import is_volume_safe_to_write, parse_volume_claim
+from tasks.output.units import plural
+from tasks.snapshots.backup.source_member import find_snapshot_sources, get_operator_client_files
+from tasks.snapshots.catalog.recovery_target import parse_recovery_target
+from tasks.ssh.shell import Shell
+from tasks.ssh.tunnel import open_ssh_tunnel
 
 #: Seconds between writing objects and writing their dependents: Kubernetes' garbage collector looks up the owners of
 #: each new object, and deletes objects without one (seen: 128 of 200 within seconds).
-PAUSE = 3.0
+WAVE_PAUSE_SECONDS = 3.0
 
 #: If fewer than one in this many selected keys of the snapshot are written, they are read one by one, not in ranges.
 _SPARSE = 8
@@ -50,10 +50,10 @@ _REMEMBERED = 100
 
 
 @dataclass
-class Applied:
+class KeyWriteProgress:
     """Progress and result of applying a plan."""
 
-    done: dict[Deed, int] = field(default_factory=lambda: dict.fromkeys(DEEDS, 0))
+    done: dict[KeyWriteKind, int] = field(default_factory=lambda: dict.fromkeys(KEY_WRITE_KINDS, 0))
     # Keys that already had the planned value: an earlier run wrote them, or this run did and got no response.
     already: int = 0
     left: int = 0  # keys not written: changed since the plan was created, or a volume whose claim does not exist
@@ -64,25 +64,25 @@ class Applied:
     first_left: list[tuple[bytes, str]] = field(default_factory=list)
 
     @property
-    def turned(self) -> int:
+    def processed(self) -> int:
         """Number of keys processed so far."""
         return sum(self.done.values()) + self.already + self.left + self.too_large
 
-    def remember(self, key: bytes, why: str) -> None:
+    def record_unwritten(self, key: bytes, why: str) -> None:
         """Record why a key does not have the planned value; only the first keys are kept."""
         if len(self.first_left) < _REMEMBERED:
             self.first_left.append((key, why))
 
 
-def apply(
-    plan: SavedPlan,
+def apply_key_plan(
+    plan: SavedKeyPlan,
     snapshot: Keyspace,
     live: MemberClients,
-    limits: Limits,
+    limits: TransactionLimits,
     *,
-    before_each: Callable[[Applied], None] = lambda applied: None,
-    pause: float = PAUSE,
-) -> Applied:
+    before_each: Callable[[KeyWriteProgress], None] = lambda applied: None,
+    pause: float = WAVE_PAUSE_SECONDS,
+) -> KeyWriteProgress:
     """Apply a plan, owners before their dependents, then verify that the written keys still exist.
 
     Args:
@@ -93,12 +93,12 @@ def apply(
         SnapshotError: A value in the snapshot differs from the plan.
         EtcdFlowsError: The cluster failed; ``state`` reports the progress.
     """
-    applied = Applied()
-    kinds: dict[bytes, Deed] = {}
+    applied = KeyWriteProgress()
+    kinds: dict[bytes, KeyWriteKind] = {}
     try:
         for wave in range(max(plan.waves.values(), default=0) + 1):
             before = sum(applied.done.values())
-            for batch in batches(_claimed(_writes(plan, snapshot, kinds, wave), live, applied), limits):
+            for batch in batch_writes(_claimed(_writes(plan, snapshot, kinds, wave), live, applied), limits):
                 before_each(applied)
                 _apply_batch(batch, kinds, live, applied)
                 for write in batch:
@@ -109,7 +109,7 @@ def apply(
     except EtcdFlowsError as error:
         written = sum(applied.done.values())
         known = "" if error.state in (None, error.usual_state, InputError.usual_state) else f"{error.state}; "
-        done = f"{applied.turned} of {plural(plan.todos, 'key')} processed"
+        done = f"{applied.processed} of {plural(plan.write_count, 'key')} processed"
         error.state = f"{known}{done}; this run has changed {written}"
         if not isinstance(error, SnapshotError):  # this error needs a new plan
             error.command = f"restore-keys with the same options and --apply {plan.short}"
@@ -117,17 +117,19 @@ def apply(
     return applied
 
 
-def _read_back(plan: SavedPlan, live: MemberClients, limits: Limits, applied: Applied) -> None:
+def _read_back(plan: SavedKeyPlan, live: MemberClients, limits: TransactionLimits, applied: KeyWriteProgress) -> None:
     """Find keys that were written and have been deleted since."""
-    puts = (todo.key for todo in plan.lines() if todo.sha256 and todo.key not in applied.unwritten)
+    puts = (todo.key for todo in plan.iter_writes() if todo.sha256 and todo.key not in applied.unwritten)
     while keys := list(islice(puts, limits.operations)):
-        for key, found in zip(keys, live.call(methodcaller("read", keys, keys_only=True)), strict=True):
+        for key, found in zip(keys, live.call_with_failover(methodcaller("read", keys, keys_only=True)), strict=True):
             if found is None:
                 applied.lost += 1
-                applied.remember(key, "deleted again after it was written")
+                applied.record_unwritten(key, "deleted again after it was written")
 
 
-def _writes(plan: SavedPlan, snapshot: Keyspace, kinds: dict[bytes, Deed], wave: int) -> Iterator[Write]:
+def _writes(
+    plan: SavedKeyPlan, snapshot: Keyspace, kinds: dict[bytes, KeyWriteKind], wave: int
+) -> Iterator[ConditionalWrite]:
     """The writes of one wave, with their values; plan and snapshot are both read in the order of the keys."""
     if wave:
         puts = sum(1 for other in plan.waves.values() if other == wave)
@@ -135,27 +137,31 @@ def _writes(plan: SavedPlan, snapshot: Keyspace, kinds: dict[bytes, Deed], wave:
         puts = plan.counts["add"][0] + plan.counts["overwrite"][0] - len(plan.waves)
     in_snapshot = sum(keys for what, (keys, _) in plan.counts.items() if what not in ("delete", "extra"))
     few = puts * _SPARSE < in_snapshot
-    spans = (only(todo.key) for todo in _lines(plan, wave) if todo.sha256) if few else iter(plan.header.spans)
+    spans = (
+        (single_key_range(todo.key) for todo in _lines(plan, wave) if todo.sha256) if few else iter(plan.header.spans)
+    )
     values = snapshot.items(spans)
     for todo in _lines(plan, wave):
         kinds[todo.key] = todo.what
-        yield Write(todo.key, todo.seen, _value(todo, values) if todo.sha256 else None)
+        yield ConditionalWrite(todo.key, todo.seen, _value(todo, values) if todo.sha256 else None)
 
 
-def _claimed(writes: Iterator[Write], live: MemberClients, applied: Applied) -> Iterator[Write]:
+def _claimed(
+    writes: Iterator[ConditionalWrite], live: MemberClients, applied: KeyWriteProgress
+) -> Iterator[ConditionalWrite]:
     """The same writes without volumes whose claim does not exist now: Kubernetes would delete their disks."""
     for write in writes:
-        claim = claim_of(write.key, write.value) if write.value else None
-        if claim is None or has_claim(claim, live.get, applied.unwritten):
+        claim = parse_volume_claim(write.key, write.value) if write.value else None
+        if claim is None or is_volume_safe_to_write(claim, live.get, applied.unwritten):
             yield write
             continue
         applied.left += 1
         applied.unwritten.add(write.key)
-        applied.remember(write.key, "its claim does not exist: Kubernetes would delete the volume's disk")
+        applied.record_unwritten(write.key, "its claim does not exist: Kubernetes would delete the volume's disk")
 
 
-def _lines(plan: SavedPlan, wave: int) -> Iterator[PlannedWrite]:
-    return (todo for todo in plan.lines() if plan.waves.get(todo.key, 0) == wave)
+def _lines(plan: SavedKeyPlan, wave: int) -> Iterator[PlannedWrite]:
+    return (todo for todo in plan.iter_writes() if plan.waves.get(todo.key, 0) == wave)
 
 
 def _value(todo: PlannedWrite, values: Iterator[KeyValue]) -> bytes:
@@ -169,12 +175,14 @@ def _value(todo: PlannedWrite, values: Iterator[KeyValue]) -> bytes:
     )
 
 
-def _apply_batch(batch: Sequence[Write], kinds: dict[bytes, Deed], live: MemberClients, applied: Applied) -> None:
+def _apply_batch(
+    batch: Sequence[ConditionalWrite], kinds: dict[bytes, KeyWriteKind], live: MemberClients, applied: KeyWriteProgress
+) -> None:
     """Write a batch in one transaction, without keys that were changed since; split it if it is too large."""
     pending = list(batch)
     while pending:
         try:
-            written = live.call(methodcaller("write_if", pending))
+            written = live.call_with_failover(methodcaller("write_if", pending))
         except RequestTooLarge:
             if len(pending) > 1:
                 middle = len(pending) // 2
@@ -183,7 +191,7 @@ def _apply_batch(batch: Sequence[Write], kinds: dict[bytes, Deed], live: MemberC
                 continue
             applied.too_large += 1
             applied.unwritten.add(pending[0].key)
-            applied.remember(pending[0].key, "its value exceeds the cluster's limit (max-request-bytes)")
+            applied.record_unwritten(pending[0].key, "its value exceeds the cluster's limit (max-request-bytes)")
             return
         if written:
             for write in pending:
@@ -192,14 +200,18 @@ def _apply_batch(batch: Sequence[Write], kinds: dict[bytes, Deed], live: MemberC
         pending = _still_open(pending, live, applied)
 
 
-def _still_open(writes: Sequence[Write], live: MemberClients, applied: Applied) -> list[Write]:
+def _still_open(
+    writes: Sequence[ConditionalWrite], live: MemberClients, applied: KeyWriteProgress
+) -> list[ConditionalWrite]:
     """Count keys that were changed since the plan was created, and return the writes that have to be tried again."""
     planned = {write.key: write for write in writes}
-    found = dict(zip(planned, live.call(methodcaller("read", [*planned], keys_only=True)), strict=True))
-    changed = [key for key, now in found.items() if (now.mod_revision if now else 0) != planned[key].seen]
+    found = dict(zip(planned, live.call_with_failover(methodcaller("read", [*planned], keys_only=True)), strict=True))
+    changed = [
+        key for key, now in found.items() if (now.mod_revision if now else 0) != planned[key].expected_mod_revision
+    ]
     # Values of unchanged keys are not read: a transaction may delete 128 large ones, too many for one response.
     if compared := [key for key in changed if found[key] and planned[key].value is not None]:
-        found |= zip(compared, live.call(methodcaller("read", compared)), strict=True)
+        found |= zip(compared, live.call_with_failover(methodcaller("read", compared)), strict=True)
     for key in changed:
         now = found[key]
         if (now.value if now else None) == planned[key].value:
@@ -207,7 +219,7 @@ def _still_open(writes: Sequence[Write], live: MemberClients, applied: Applied) 
         else:
             applied.left += 1
             applied.unwritten.add(key)
-            applied.remember(key, f"{'changed' if now else 'deleted'} since the plan was created")
+            applied.record_unwritten(key, f"{'changed' if now else 'deleted'} since the plan was created")
     return [write for key, write in planned.items() if key not in changed]
 
 
@@ -216,7 +228,7 @@ _EACH = 96
 
 
 @dataclass(frozen=True)
-class Limits:
+class TransactionLimits:
     """Limits of one transaction."""
 
     operations: int = 128  # etcd's max-txn-ops
@@ -224,26 +236,28 @@ class Limits:
     bytes: int = 1 << 20
 
 
-def limits_of(settings: EtcdSettings) -> Limits:
+def transaction_limits(settings: EtcdSettings) -> TransactionLimits:
     """The limits for a cluster: lower than the defaults if its settings are lower, but never higher."""
     extra = settings.extra
-    usual = Limits()
+    usual = TransactionLimits()
     operations = int(extra.get("ETCD_MAX_TXN_OPS", usual.operations))
     size = int(extra.get("ETCD_MAX_REQUEST_BYTES", 3 * usual.bytes // 2))
-    return Limits(max(1, min(usual.operations, operations)), min(usual.bytes, 2 * size // 3))
+    return TransactionLimits(max(1, min(usual.operations, operations)), min(usual.bytes, 2 * size // 3))
 
 
-def weight(write: Write) -> int:
+def write_size_bytes(write: ConditionalWrite) -> int:
     """Bytes that a write needs in a transaction: its key is compared and written."""
     return 2 * len(write.key) + len(write.value or b"") + _EACH
 
 
-def batches(writes: Iterable[Write], limits: Limits) -> Iterator[tuple[Write, ...]]:
+def batch_writes(
+    writes: Iterable[ConditionalWrite], limits: TransactionLimits
+) -> Iterator[tuple[ConditionalWrite, ...]]:
     """Group writes into transactions, in order; a write that exceeds the limits gets its own transaction."""
-    batch: list[Write] = []
+    batch: list[ConditionalWrite] = []
     size = 0
     for write in writes:
-        more = weight(write)
+        more = write_size_bytes(write)
         if batch and (len(batch) >= limits.operations or size + more > limits.bytes):
             yield tuple(batch)
             batch, size = [], 0
@@ -256,7 +270,7 @@ def batches(writes: Iterable[Write], limits: Limits) -> Iterator[tuple[Write, ..
 T = TypeVar("T")
 
 #: Seconds for which a request is retried, on one member after the other: an election takes a few seconds.
-PATIENCE = 30.0
+REQUEST_RETRY_SECONDS = 30.0
 
 
 class MemberClients:
@@ -266,12 +280,12 @@ class MemberClients:
         patience: Seconds for which a request is retried.
     """
 
-    def __init__(self, clients: list[Client], cluster_id: str, patience: float = PATIENCE) -> None:
+    def __init__(self, clients: list[EtcdClient], cluster_id: str, patience: float = REQUEST_RETRY_SECONDS) -> None:
         self._clients = clients
         self.cluster_id = cluster_id
         self._patience = patience
 
-    def call(self, request: Callable[[Client], T]) -> T:
+    def call_with_failover(self, request: Callable[[EtcdClient], T]) -> T:
         """Send a request to one member; if it does not respond, to the next one.
 
         The request may therefore run twice, or succeed without a response: it has to be safe to repeat.
@@ -292,31 +306,31 @@ class MemberClients:
 
     def get(self, key: bytes) -> bytes | None:
         """The value of a key; None if the key does not exist."""
-        found = self.call(lambda client: client.get(key))
+        found = self.call_with_failover(lambda client: client.get(key))
         return found.value if found else None
 
-    def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool = False) -> Page:
-        """See :meth:`tasks.etcd.client.Client.page`."""
-        return self.call(lambda client: client.page(start, end, limit, revision, keys_only))
+    def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool = False) -> KeyPage:
+        """See :meth:`tasks.etcd.client.EtcdClient.page`."""
+        return self.call_with_failover(lambda client: client.page(start, end, limit, revision, keys_only))
 
-    def keyspace(self) -> Keyspace:
+    def current_keyspace(self) -> Keyspace:
         """All keys at the current revision; readable until the cluster compacts it."""
         return Keyspace("now", self.page(b"", None, 1, 0).revision, self.page)
 
-    def earlier(self, wanted: str) -> Keyspace | None:
+    def keyspace_at(self, wanted: str) -> Keyspace | None:
         """All keys at an earlier revision; None if the cluster has compacted it, or if ``wanted`` is a time.
 
         Raises:
             InputError: The cluster has not reached that revision yet.
         """
-        revision = parse_moment(wanted).revision
+        revision = parse_recovery_target(wanted).revision
         if not revision:
             return None
-        newest = self.call(lambda client: client.newest_revision())
+        newest = self.call_with_failover(lambda client: client.newest_revision())
         if revision > newest:
             raise InputError(
                 f"the cluster is at revision {newest}, not yet at {revision}",
-                remedy=f"`{for_cluster('history', '--prefix', '')}` lists the revisions of all keys",
+                remedy=f"`{format_command('history', '--prefix', '')}` lists the revisions of all keys",
             )
         try:
             self.page(b"\0", b"\1", 1, revision, keys_only=True)
@@ -328,17 +342,17 @@ class MemberClients:
 
 
 @contextmanager
-def live(cluster: Cluster) -> Iterator[MemberClients]:
+def connect_to_members(cluster: Cluster) -> Iterator[MemberClients]:
     """Connect to the members that respond on their client ports; through SSH if the ports can't be reached from here.
 
     Raises:
         HostUnreachable: The members can't be reached either way.
         SnapshotError: No member responds.
     """
-    files = operator_files(cluster)
-    sources = find_sources(cluster, files)
+    files = get_operator_client_files(cluster)
+    sources = find_snapshot_sources(cluster, files)
     with ExitStack() as stack:
-        clients, failed = list[Client](), list[EtcdFlowsError]()
+        clients, failed = list[EtcdClient](), list[EtcdFlowsError]()
         for name in (choice.name for choice in sources.choices):
             try:
                 near = sources.way == "stream"
@@ -348,7 +362,7 @@ def live(cluster: Cluster) -> Iterator[MemberClients]:
             except EtcdFlowsError as error:
                 failed.append(error)
                 continue
-            made = connect(url, files.ca, files.cert, files.key, host=name, through=socket)
+            made = connect_etcd(url, files.ca, files.cert, files.key, host=name, through=socket)
             clients.append(stack.enter_context(made))
         if not clients:
             raise HostUnreachable(
@@ -364,8 +378,8 @@ def live(cluster: Cluster) -> Iterator[MemberClients]:
 
 def _through_host(host: Host, stack: ExitStack) -> tuple[str, Path | None]:
     """The member's URL as its host reaches it, and the socket that leads there; None if its host is this machine."""
-    running = as_it_runs(Shell(host)).host
+    running = shell_for_running_member(Shell(host)).host
     local = host.connection == "local"
     return running.client_url, None if local else stack.enter_context(
-        tunnel(host, running.address, running.client_port)
+        open_ssh_tunnel(host, running.address, running.client_port)
     )

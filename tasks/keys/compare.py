@@ -9,69 +9,95 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, NotRequired, TypedDict
 
-from tasks.config.commands import for_cluster
-from tasks.errors import Refused, refuse
+from tasks.config.commands import format_command
+from tasks.errors import Refused, raise_if_errors
 from tasks.etcd.rpc import KeyValue
-from tasks.keys.keyspace import Change, ChangeTree, Keyspace, Pair, below, only, side_by_side
-from tasks.keys.kubernetes import REGISTRY, Object, Owner, directories, object_name, places, read_object
-from tasks.keys.plan import DEEDS, OUTCOMES, Header, Outcome, Rules, SavedPlan, decide, new_plan, todo
-from tasks.keys.selection import Selection
-from tasks.keys.undo import Undo
-from tasks.keys.volumes import Disks, refusals
-from tasks.reporting.human import plural, visible
-from tasks.snapshots.moments import Moment
+from tasks.keys.keyspace import (
+    ChangesByPrefix,
+    KeyDiff,
+    Keyspace,
+    OldAndNewKey,
+    pair_by_key,
+    prefix_key_range,
+    single_key_range,
+)
+from tasks.keys.kubernetes import (
+    DEFAULT_KUBERNETES_PREFIX,
+    KubernetesMetadata,
+    OwnerReference,
+    candidate_object_keys,
+    parse_kubernetes_key,
+    parse_kubernetes_metadata,
+    resource_key_prefixes,
+)
+from tasks.keys.plan import (
+    KEY_OUTCOMES,
+    KEY_WRITE_KINDS,
+    KeyOutcome,
+    KeyPlanHeader,
+    KeyRestorePolicy,
+    SavedKeyPlan,
+    decide_key_outcome,
+    open_key_plan_writer,
+    plan_key_write,
+)
+from tasks.keys.selection import KeySelection
+from tasks.keys.undo import ChangesToUndo
+from tasks.keys.volumes import VolumeTracker, volume_deletion_errors
+from tasks.output.units import plural, replace_unprintable
+from tasks.snapshots.catalog.recovery_target import RecoveryTarget
 
 _OLD_KEY = "old-encryption-key"  # for --accept
 _DEPTH = 3  # levels in the table of prefixes: for Kubernetes, one row per resource and namespace
 
 
 @dataclass(frozen=True)
-class ListedChange:
+class ListedKeyChange:
     """A key that differs, to be shown to the operator."""
 
-    change: Change  # from the snapshot to the running cluster
-    what: Outcome
+    change: KeyDiff  # from the snapshot to the running cluster
+    what: KeyOutcome
 
 
 @dataclass(frozen=True)
-class Comparison:
+class KeyComparison:
     """A plan, and the changes that are shown."""
 
-    plan: SavedPlan
-    tree: ChangeTree
+    plan: SavedKeyPlan
+    tree: ChangesByPrefix
     # The first keys that will be changed, then the first that differ but are left unchanged.
-    noted: tuple[ListedChange, ...]
+    noted: tuple[ListedKeyChange, ...]
 
 
 @dataclass
 class _Tally:
     show: int
-    counts: dict[Outcome, tuple[int, int]] = field(default_factory=lambda: dict.fromkeys(OUTCOMES, (0, 0)))
-    done: list[ListedChange] = field(default_factory=list)
-    left: list[ListedChange] = field(default_factory=list)
+    counts: dict[KeyOutcome, tuple[int, int]] = field(default_factory=lambda: dict.fromkeys(KEY_OUTCOMES, (0, 0)))
+    done: list[ListedKeyChange] = field(default_factory=list)
+    left: list[ListedKeyChange] = field(default_factory=list)
 
-    def add(self, noted: ListedChange) -> None:
+    def add(self, noted: ListedKeyChange) -> None:
         keys, size = self.counts[noted.what]
         then, now = noted.change.old_bytes, noted.change.new_bytes
         of_it = now if noted.what in ("delete", "extra") or then is None else then
         self.counts[noted.what] = (keys + 1, size + (of_it or 0))
-        kept = self.done if noted.what in DEEDS else self.left
+        kept = self.done if noted.what in KEY_WRITE_KINDS else self.left
         if noted.what != "unchanged" and len(kept) < self.show:
             kept.append(noted)
 
 
-def compare(
+def compare_keyspaces(
     snapshot: Keyspace,
     now: Keyspace,
-    selection: Selection,
-    rules: Rules,
-    header: Header,
+    selection: KeySelection,
+    rules: KeyRestorePolicy,
+    header: KeyPlanHeader,
     folder: Path,
     *,
     get: Callable[[bytes], bytes | None],
-    undo: Undo | None = None,
+    undo: ChangesToUndo | None = None,
     show: int = 20,
-) -> Comparison:
+) -> KeyComparison:
     """Read the snapshot and the cluster in parallel, and write the plan; the cluster is not changed.
 
     Args:
@@ -85,27 +111,27 @@ def compare(
         SnapshotError: The snapshot can't be read.
         InputError: The plan can't be written.
     """
-    tally, tree, watcher = _Tally(show), ChangeTree(b"", _DEPTH), ChangeCollector(selection.registry)
-    with new_plan(folder, header) as writer:
-        for pair in side_by_side(snapshot.items(selection.read), now.items(selection.read)):
-            change = Change.of(pair)
+    tally, tree, watcher = _Tally(show), ChangesByPrefix(b"", _DEPTH), KubernetesImpact(selection.registry)
+    with open_key_plan_writer(folder, header) as writer:
+        for pair in pair_by_key(snapshot.items(selection.ranges_to_read), now.items(selection.ranges_to_read)):
+            change = KeyDiff.from_pair(pair)
             if change.key not in selection:
                 continue
-            then, what = pair[0], decide(pair, rules, undo.changed_again(pair) if undo else None)
+            then, what = pair[0], decide_key_outcome(pair, rules, undo.was_changed_again(pair) if undo else None)
             replaces = rules.delete_extra and not undo
             if then and what == "add" and not (replaces or selection.is_named(then.key)):
-                what = "controlled" if watcher.controls(then, snapshot, get) else what
-            tally.add(ListedChange(change, what))
-            watcher.see(pair, what)
-            if wanted := todo(pair, what):
+                what = "controlled" if watcher.has_live_controller(then, snapshot, get) else what
+            tally.add(ListedKeyChange(change, what))
+            watcher.record_key(pair, what)
+            if wanted := plan_key_write(pair, what):
                 writer.add(wanted)
                 tree.add(change.key, what)
-        reasons = watcher.refusals(get, selection, header)
-        refuse(reasons if _OLD_KEY in rules.accept else [*reasons, *watcher.unused_keys(now)])
+        reasons = watcher.disk_loss_errors(get, selection, header)
+        raise_if_errors(reasons if _OLD_KEY in rules.accept else [*reasons, *watcher.old_encryption_key_errors(now)])
         revisions = (snapshot.revision, now.revision)
         notes = (*snapshot.notes, *watcher.warnings(get))
-        plan = writer.finish(tally.counts, notes, revisions, folder, watcher.waves())
-    return Comparison(plan, tree, (*tally.done, *tally.left))
+        plan = writer.finish(tally.counts, notes, revisions, folder, watcher.assign_waves())
+    return KeyComparison(plan, tree, (*tally.done, *tally.left))
 
 
 class KeyJson(TypedDict):
@@ -122,17 +148,17 @@ class WeightJson(TypedDict):
     bytes: int
 
 
-def key_text(key: bytes) -> str:
+def format_key(key: bytes) -> str:
     """A key as printable text; other characters are escaped."""
-    return visible(key.decode(errors="backslashreplace"))
+    return replace_unprintable(key.decode(errors="backslashreplace"))
 
 
-def key_json(key: bytes) -> KeyJson:
+def key_to_json(key: bytes) -> KeyJson:
     """A key for ``--json``; also in base64 if it is not text."""
     try:
         return {"key": key.decode()}
     except UnicodeDecodeError:
-        return {"key": key_text(key), "key_base64": base64.b64encode(key).decode()}
+        return {"key": format_key(key), "key_base64": base64.b64encode(key).decode()}
 
 
 #: Maximum number of UIDs of unchanged objects to keep in memory; other owners are looked up in the cluster.
@@ -145,21 +171,21 @@ _REPLACED = frozenset({"pods", "jobs", "replicasets", "replicationcontrollers"})
 _LEVELS = 12
 
 #: Kubernetes' garbage collector never forgets the UID of an owner that was deleted (absentOwnerCache); seen on 1.37.2.
-RESTART = (
+RESTART_CONTROLLERS_WARNING = (
     "after the restore, restart kube-controller-manager on every control-plane machine: until then, its garbage "
     "collector treats restored owners as deleted, and a later change can make it delete their dependents"
 )
 
 
 @dataclass
-class ChangeCollector:
+class KubernetesImpact:
     """Collects what matters to Kubernetes in a plan: owners, namespaces, volumes, encryption and leases."""
 
-    registry: str = REGISTRY
+    registry: str = DEFAULT_KUBERNETES_PREFIX
     loses_lease: int = 0
-    disks: Disks = field(default_factory=Disks)
+    disks: VolumeTracker = field(default_factory=VolumeTracker)
     _there: set[str] = field(default_factory=set)
-    _owned: dict[bytes, Object] = field(default_factory=dict)
+    _owned: dict[bytes, KubernetesMetadata] = field(default_factory=dict)
     _follows: dict[bytes, tuple[str, tuple[str, ...]]] = field(default_factory=dict)
     _sealed: dict[bytes, str] = field(default_factory=dict)  # encrypted objects, with the names of their keys
     _namespaces: dict[str, bytes] = field(default_factory=dict)
@@ -167,22 +193,22 @@ class ChangeCollector:
     _controllers: dict[str, bool] = field(default_factory=dict)  # whether they exist, by UID
     _terminating: dict[bytes, int] = field(default_factory=dict)  # when; 0 for volumes, which don't record it
 
-    def see(self, pair: Pair, what: Outcome) -> None:
+    def record_key(self, pair: OldAndNewKey, what: KeyOutcome) -> None:
         """Process one key and what was decided about it."""
         then, now = pair
-        self.disks.see(pair, what)
+        self.disks.record_key(pair, what)
         if then is not None and what in ("add", "overwrite"):
             self._put(then)
             self.loses_lease += bool(then.lease or (now is not None and now.lease))
         elif now is not None and what != "delete" and len(self._there) < _MOST:
-            self._there.add(read_object(now.value).uid)
+            self._there.add(parse_kubernetes_metadata(now.value).uid)
         if then and (what == "terminating" or (what == "unchanged" and b"/persistentvolumeclaims/" in then.key)):
-            was, found = read_object(then.value), read_object(now.value if now else b"")
+            was, found = parse_kubernetes_metadata(then.value), parse_kubernetes_metadata(now.value if now else b"")
             if now is None or found.uid != was.uid or found.terminating:
                 self._terminating[then.key] = was.terminating
 
     def _put(self, item: KeyValue) -> None:
-        found = read_object(item.value)
+        found = parse_kubernetes_metadata(item.value)
         if found.encrypted:
             self._sealed[item.key] = found.encrypted
         self._there.add(found.uid)
@@ -191,13 +217,13 @@ class ChangeCollector:
         claim = self.disks.volumes.get(item.key)
         if before := (*(owner.uid for owner in found.owners), *([claim.uid] if claim and claim.key else ())):
             self._follows[item.key] = (found.uid, before)
-        place = object_name(item.key, self.registry)
+        place = parse_kubernetes_key(item.key, self.registry)
         if place is not None and place.namespace:
             self._namespaces.setdefault(place.namespace, item.key)
         elif place is not None and place.resource == "namespaces":
             self._put_back.add(item.key)
 
-    def waves(self) -> dict[bytes, int]:
+    def assign_waves(self) -> dict[bytes, int]:
         """The wave in which each dependent object is written: 1 for dependents of objects without owners, and so on.
 
         Volumes are written after their claims, see :mod:`tasks.keys.volumes`. Encrypted objects may have owners (a
@@ -219,15 +245,19 @@ class ChangeCollector:
         dense = {level: wave for wave, level in enumerate(sorted({0, *found_levels.values()}))}
         return {key: dense[level] for key, level in found_levels.items()}
 
-    def refusals(self, get: Callable[[bytes], bytes | None], selection: Selection, header: Header) -> list[Refused]:
+    def disk_loss_errors(
+        self, get: Callable[[bytes], bytes | None], selection: KeySelection, header: KeyPlanHeader
+    ) -> list[Refused]:
         """Why the plan must not be applied: Kubernetes would delete disks."""
         claims = [claim.key for claim in self.disks.volumes.values() if claim.deletes]
-        if unchecked := [key for key in claims if key in self._owned and object_name(key, self.registry) is None]:
-            prefix = key_text(unchecked[0].rpartition(b"/persistentvolumeclaims/")[0])
+        if unchecked := [
+            key for key in claims if key in self._owned and parse_kubernetes_key(key, self.registry) is None
+        ]:
+            prefix = format_key(unchecked[0].rpartition(b"/persistentvolumeclaims/")[0])
             return [
                 Refused(
                     f"Kubernetes might delete the disks of {plural(len(unchecked), 'restored volume')}: the owners of "
-                    f"their claims can't be checked. For example {key_text(unchecked[0])}",
+                    f"their claims can't be checked. For example {format_key(unchecked[0])}",
                     remedy=f"add --kubernetes-prefix {shlex.quote(prefix)}, and select only keys below it",
                 )
             ]
@@ -236,14 +266,16 @@ class ChangeCollector:
             orphans[key] = next(iter(self._keys_of(owner, key)), key)
         deleted = [key for key in claims if key in self._terminating]
         source = self._before_deletion(deleted) if deleted else header.snapshot
-        return refusals(self.disks, get, selection.spans, orphans, source, () if header.undo else header.words)
+        return volume_deletion_errors(
+            self.disks, get, selection.spans, orphans, source, () if header.undo else header.words
+        )
 
     def warnings(self, get: Callable[[bytes], bytes | None]) -> tuple[str, ...]:
         """Warnings to show with the plan."""
         said = [self._about_terminating(), self._about_encryption()]
         said += [self._about_owners(get), self._about_namespaces(get)]
         if self._owned:
-            said.append(RESTART)
+            said.append(RESTART_CONTROLLERS_WARNING)
         if self.loses_lease:
             said.append(
                 f"restored without their lease: {plural(self.loses_lease, 'key')}; keys without a lease do not expire"
@@ -254,17 +286,17 @@ class ChangeCollector:
         if not self._terminating:
             return ""
         example, times = next(iter(self._terminating)), self._terminating.values()
-        way_out = f"; `{for_cluster('history', key_text(example))}` lists the changes"
+        way_out = f"; `{format_command('history', format_key(example))}` lists the changes"
         if min(times) > max(times) - 60 > 0:  # otherwise, the state before all of them may be far too old for most
             way_out = f": --from '{self._before_deletion(self._terminating)}'"
         return (
             f"not restored, because Kubernetes was already deleting them: {plural(len(self._terminating), 'object')}, "
-            f"for example {key_text(example)}. To restore them, use the state before that{way_out}"
+            f"for example {format_key(example)}. To restore them, use the state before that{way_out}"
         )
 
     def _before_deletion(self, keys: Iterable[bytes]) -> str:
         """The state before any of these objects was marked for deletion, as a value for ``--from``."""
-        return f"at {Moment(time=min(self._terminating[key] for key in keys) - 1)}"
+        return f"at {RecoveryTarget(time=min(self._terminating[key] for key in keys) - 1)}"
 
     def _about_encryption(self) -> str:
         if not self._sealed:
@@ -276,16 +308,16 @@ class ChangeCollector:
             "objects, it is unknown whether their owners exist, and whether Kubernetes was already deleting them"
         )
 
-    def unused_keys(self, now: Keyspace) -> Iterator[Refused]:
+    def old_encryption_key_errors(self, now: Keyspace) -> Iterator[Refused]:
         """Refuse values whose encryption key no current object uses: the API servers may no longer have it.
 
         A single value that an API server can't decrypt makes it fail to list all objects of that resource (GetList in
         k8s.io/apiserver: pkg/storage/etcd3/store.go).
         """
-        objects = ((object_name(key, self.registry), sealed) for key, sealed in self._sealed.items())
+        objects = ((parse_kubernetes_key(key, self.registry), sealed) for key, sealed in self._sealed.items())
         for resource, sealed in sorted({(place.resource, sealed) for place, sealed in objects if place}):
-            current = now.items(map(below, directories(resource, self.registry)))
-            used = (read_object(item.value).encrypted for item in current)
+            current = now.items(map(prefix_key_range, resource_key_prefixes(resource, self.registry)))
+            used = (parse_kubernetes_metadata(item.value).encrypted for item in current)
             first = next(used, sealed)
             if first != sealed and sealed not in used:
                 yield Refused(
@@ -303,24 +335,25 @@ class ChangeCollector:
             owner, key = orphans[0]
             text += (
                 f". Kubernetes will delete {len(orphans)} of them again, because their owner does not exist with the "
-                f"same UID and is not restored: {visible(owner.kind)} {visible(owner.name)} of {key_text(key)}, for "
+                f"same UID and is not restored: {replace_unprintable(owner.kind)} "
+                f"{replace_unprintable(owner.name)} of {format_key(key)}, for "
                 "example. Select the owners too"
             )
-        if any(object_name(key, self.registry) is None for key in self._owned):
+        if any(parse_kubernetes_key(key, self.registry) is None for key in self._owned):
             return (
                 f"{text}. To check owners that are not below {self.registry}, set --kubernetes-prefix to the API "
                 "server's --etcd-prefix"
             )
         return text if orphans else f"{text}; all owners exist or are restored"
 
-    def _orphans(self, get: Callable[[bytes], bytes | None]) -> list[tuple[Owner, bytes]]:
+    def _orphans(self, get: Callable[[bytes], bytes | None]) -> list[tuple[OwnerReference, bytes]]:
         """Objects whose owners don't exist, or will be deleted for that reason; each with one owner."""
         exists: dict[str, bool] = {}
         for key, found in self._owned.items():
             for owner in found.owners:
                 if owner.uid not in exists:
                     exists[owner.uid] = owner.uid in self._there or self._exists(owner, key, get)
-        orphans: dict[bytes, Owner] = {}
+        orphans: dict[bytes, OwnerReference] = {}
         for _ in range(_LEVELS):
             before = len(orphans)
             for key, found in self._owned.items():
@@ -331,41 +364,47 @@ class ChangeCollector:
                 break
         return [(owner, key) for key, owner in orphans.items()]
 
-    def _exists(self, owner: Owner, key: bytes, get: Callable[[bytes], bytes | None]) -> bool:
+    def _exists(self, owner: OwnerReference, key: bytes, get: Callable[[bytes], bytes | None]) -> bool:
         """Whether an owner exists in the cluster or is restored; encrypted objects can only be compared by name."""
         candidates = self._keys_of(owner, key)
         for candidate in candidates:
             if candidate in self._sealed:
                 return True
             value = get(candidate)
-            if value is not None and ((found := read_object(value)).uid == owner.uid or found.encrypted):
+            if value is not None and ((found := parse_kubernetes_metadata(value)).uid == owner.uid or found.encrypted):
                 return True
         return not candidates
 
-    def _keys_of(self, owner: Owner, key: bytes) -> tuple[bytes, ...]:
+    def _keys_of(self, owner: OwnerReference, key: bytes) -> tuple[bytes, ...]:
         """Possible keys of an object's owner; none if the object is not below the API server's prefix."""
-        place = object_name(key, self.registry)
-        return places(owner.kind, owner.api, place.namespace, owner.name, self.registry) if place else ()
+        place = parse_kubernetes_key(key, self.registry)
+        return candidate_object_keys(owner.kind, owner.api, place.namespace, owner.name, self.registry) if place else ()
 
-    def controls(self, item: KeyValue, old: Keyspace, get: Callable[[bytes], bytes | None]) -> bool:
+    def has_live_controller(self, item: KeyValue, old: Keyspace, get: Callable[[bytes], bytes | None]) -> bool:
         """Whether a Pod, Job or ReplicaSet of the snapshot has a controller now, or its controller has one.
 
         What belonged to such a Pod, for example its CiliumEndpoint, is left out together with it.
         """
-        owners, place = read_object(item.value).owners, object_name(item.key, self.registry)
+        owners, place = parse_kubernetes_metadata(item.value).owners, parse_kubernetes_key(item.key, self.registry)
         if place and place.resource not in _REPLACED:
             pods = [owner for owner in owners if (owner.kind, owner.api) == ("Pod", "v1")]
             gone = (self._keys_of(pod, item.key) for pod in pods if not self._exists(pod, item.key, get))
-            return any(self.controls(pod, old, get) for keys in gone for pod in old.items(map(only, keys)))
+            return any(
+                self.has_live_controller(pod, old, get)
+                for keys in gone
+                for pod in old.items(map(single_key_range, keys))
+            )
         owner = next((owner for owner in owners if owner.controller), None)
         if owner is None or place is None:
             return False
         if owner.uid not in self._controllers:
             self._controllers[owner.uid] = False  # while it is looked up: two objects may own each other
             keys = self._keys_of(owner, item.key)
-            self._controllers[owner.uid] = any(read_object(get(key) or b"").uid == owner.uid for key in keys) or any(
-                read_object(found.value).uid == owner.uid and self.controls(found, old, get)
-                for found in old.items(map(only, keys))
+            self._controllers[owner.uid] = any(
+                parse_kubernetes_metadata(get(key) or b"").uid == owner.uid for key in keys
+            ) or any(
+                parse_kubernetes_metadata(found.value).uid == owner.uid and self.has_live_controller(found, old, get)
+                for found in old.items(map(single_key_range, keys))
             )
         return self._controllers[owner.uid]
 
@@ -374,8 +413,11 @@ class ChangeCollector:
         if not gone:
             return ""
         names = ", ".join(gone[:5]) + (", ..." if len(gone) > 5 else "")
-        return f"the namespace of some objects does not exist and is not restored: {visible(names)}; select it too"
+        return (
+            f"the namespace of some objects does not exist and is not restored: {replace_unprintable(names)}; "
+            "select it too"
+        )
 
     def _namespace_there(self, name: str, get: Callable[[bytes], bytes | None]) -> bool:
-        keys = [directory + name.encode() for directory in directories("namespaces", self.registry)]
+        keys = [directory + name.encode() for directory in resource_key_prefixes("namespaces", self.registry)]
         return any(key in self._put_back or key in self._terminating or get(key) is not None for key in keys)

@@ -12,45 +12,45 @@ from typing import Literal
 
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
-from tasks.etcd.rpc import KeyValue, stored_key
+from tasks.etcd.rpc import KeyValue, parse_stored_key_value
 from tasks.keys.apply import MemberClients
-from tasks.keys.keyspace import Span
-from tasks.keys.kubernetes import read_object
-from tasks.keys.selection import Selection
-from tasks.reporting.human import plural
-from tasks.snapshots.age_keys import DecryptionKeys, decryption_keys
-from tasks.snapshots.fetch import read_ahead
-from tasks.snapshots.library import Library, open_library
-from tasks.snapshots.moments import Moment, current_history, to_last_change
-from tasks.snapshots.segments import Changes, Segment, read_segment, revision_of
+from tasks.keys.keyspace import KeyRange
+from tasks.keys.kubernetes import parse_kubernetes_metadata
+from tasks.keys.selection import KeySelection
+from tasks.output.units import plural
+from tasks.snapshots.catalog.recovery_target import RecoveryTarget, extend_entry_to_last_change, iter_current_segments
+from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.snapshots.catalog.segments import ChangeSegment, SegmentContents, parse_record_revision, read_segment
+from tasks.snapshots.download.fetch import prefetch_segments
+from tasks.snapshots.format.age_keys import DecryptionKeys, load_decryption_keys
 
 #: ``terminating``: Kubernetes was asked to delete the object, and still has to delete what depends on it.
-Deed = Literal["created", "changed", "terminating", "deleted"]
+KeyEventKind = Literal["created", "changed", "terminating", "deleted"]
 
 
 @dataclass(frozen=True)
-class Version:
+class KeyVersion:
     """A key after one change."""
 
     revision: int
     key: bytes
-    what: Deed
+    what: KeyEventKind
     at: float | None  # Unix time of the change; None if it was not recorded
     value: bytes = field(repr=False)  # empty for a deletion
     before_restore: bool = False  # whether the cluster was restored since, perhaps to a state without this change
 
 
 @dataclass(frozen=True)
-class History:
+class KeyHistory:
     """The known versions of some keys."""
 
-    versions: Sequence[Version]  # the newest first; those from before a restore come last
+    versions: Sequence[KeyVersion]  # the newest first; those from before a restore come last
     known: Sequence[tuple[int, int]] = ()  # all changes since the last restore after a revision, until another one
     replaced: str = ""  # the newest stored state from before the last restore; empty if none of the keys is in it
 
 
 @dataclass
-class _Found:
+class _CollectedChanges:
     """Records by revision and key; ``marks`` are times and the newest revision at each (None: unknown time)."""
 
     records: dict[tuple[int, bytes], KeyValue] = field(default_factory=dict)
@@ -58,19 +58,19 @@ class _Found:
     unwatched: list[tuple[float, float]] = field(default_factory=list)
     ranges: list[tuple[int, int]] = field(default_factory=list)  # known changes: after a revision, until another one
 
-    def add(self, changes: Changes, end: int, chosen: Selection) -> None:
+    def add(self, changes: SegmentContents, end: int, chosen: KeySelection) -> None:
         """Add the changes of the selected keys up to a revision."""
         self.marks += [mark for mark in changes.marks if mark[1] <= end]
         self.unwatched += changes.unwatched
         for name, record in changes.records:
-            pair = stored_key(record)
-            if pair.key in chosen and revision_of(name) <= end:
-                self.records[revision_of(name), pair.key] = pair
+            pair = parse_stored_key_value(record)
+            if pair.key in chosen and parse_record_revision(name) <= end:
+                self.records[parse_record_revision(name), pair.key] = pair
 
 
-def read_versions(
-    cluster: Cluster, live: MemberClients, chosen: Selection, since: Moment, warn: Callable[[str], None]
-) -> History:
+def read_key_history(
+    cluster: Cluster, live: MemberClients, chosen: KeySelection, since: RecoveryTarget, warn: Callable[[str], None]
+) -> KeyHistory:
     """All known versions of the selected keys.
 
     Args:
@@ -80,32 +80,32 @@ def read_versions(
     Raises:
         EtcdFlowsError: No member responds.
     """
-    now, first = _Found(), max(since.revision, 1)
-    for span in chosen.read:
-        start, changes = live.call(
+    now, first = _CollectedChanges(), max(since.revision, 1)
+    for span in chosen.ranges_to_read:
+        start, changes = live.call_with_failover(
             lambda client, span=span: client.history(_range(span), chosen.__contains__, first)  # type: ignore[misc]
         )
         # A compaction also removes the deletions of its own revision.
         now.ranges.append((start - (start == first), sys.maxsize))
-        now.records |= {(change.revision, change.key): stored_key(change.record) for change in changes}
+        now.records |= {(change.revision, change.key): parse_stored_key_value(change.record) for change in changes}
     if since.revision and all(after < since.revision for after, _ in now.ranges):
-        return History([*_versions(now)], now.ranges)
+        return KeyHistory([*_versions(now)], now.ranges)
     found, replaced = {live.cluster_id: now}, ""
     if cluster.snapshots.stores:
         try:
-            with open_library(cluster) as library:
-                _add_stored(found, library, decryption_keys(cluster.snapshots), chosen, since, warn)
+            with open_repository(cluster) as library:
+                _add_stored(found, library, load_decryption_keys(cluster.snapshots), chosen, since, warn)
                 replaced = _newest_state(library, [*found][1:2])
         except EtcdFlowsError as error:
             warn(f"stored changes can't be read: {error.message}")
     versions = [version for one in found.values() for version in _versions(one, before_restore=one is not now)]
-    return History(versions, now.ranges, replaced if versions and versions[-1].before_restore else "")
+    return KeyHistory(versions, now.ranges, replaced if versions and versions[-1].before_restore else "")
 
 
-def _newest_state(library: Library, cluster_ids: Sequence[str]) -> str:
+def _newest_state(library: SnapshotRepository, cluster_ids: Sequence[str]) -> str:
     """The name of the newest stored state of an etcd cluster; empty if there is none."""
     states = (
-        to_last_change(entry, catalog.segments)
+        extend_entry_to_last_change(entry, catalog.segments)
         for catalog in library.catalogs
         for entry in catalog.entries
         if entry.manifest.etcd_cluster_id in cluster_ids and not entry.unsound
@@ -114,16 +114,16 @@ def _newest_state(library: Library, cluster_ids: Sequence[str]) -> str:
     return newest.name if newest else ""
 
 
-def _range(span: Span) -> tuple[bytes, bytes]:
+def _range(span: KeyRange) -> tuple[bytes, bytes]:
     return span.start or b"\0", span.end or b"\0"
 
 
 def _add_stored(
-    found: dict[str, _Found],
-    library: Library,
+    found: dict[str, _CollectedChanges],
+    library: SnapshotRepository,
     keys: DecryptionKeys | None,
-    chosen: Selection,
-    since: Moment,
+    chosen: KeySelection,
+    since: RecoveryTarget,
     warn: Callable[[str], None],
 ) -> None:
     """Add the stored changes by etcd's cluster id, which every restore changes. A store may lack some changes."""
@@ -135,11 +135,11 @@ def _add_stored(
         for one in catalog.segments
         if one.ended >= since.time and one.until >= since.revision
     ]
-    copies, unread = dict[str, list[Segment]](), list[EtcdFlowsError]()
+    copies, unread = dict[str, list[ChangeSegment]](), list[EtcdFlowsError]()
     for segment in sorted(segments, key=lambda one: one.ended, reverse=True):
         copies.setdefault(segment.key, []).append(segment)
 
-    def read(segment: Segment) -> Changes:
+    def read(segment: ChangeSegment) -> SegmentContents:
         *others, last = copies[segment.key]
         for one in others:
             with suppress(EtcdFlowsError):
@@ -147,9 +147,9 @@ def _add_stored(
         return read_segment(last, library.stores[last.store], keys)
 
     for cluster_id in dict.fromkeys(same[0].cluster_id for same in copies.values()):
-        history = found.setdefault(cluster_id, _Found())
-        ends = dict(current_history([same[0] for same in copies.values() if same[0].cluster_id == cluster_id]))
-        for segment, result in read_ahead(ends, read):
+        history = found.setdefault(cluster_id, _CollectedChanges())
+        ends = dict(iter_current_segments([same[0] for same in copies.values() if same[0].cluster_id == cluster_id]))
+        for segment, result in prefetch_segments(ends, read):
             end = ends[segment]
             try:
                 changes = result()
@@ -159,8 +159,8 @@ def _add_stored(
                 continue
             history.add(changes, end, chosen)
         stored = [(segment.after, min(segment.until, end)) for segment, end in ends.items()]
-        history.marks += [(None, begin) for _, begin in gaps(stored)]
-        for end, begin in gaps([*stored, *history.ranges]):
+        history.marks += [(None, begin) for _, begin in find_revision_gaps(stored)]
+        for end, begin in find_revision_gaps([*stored, *history.ranges]):
             warn(
                 f"changes between revisions {end} and {begin + 1} are not in any store; continuous-backup may "
                 f"still be uploading them. The last stored state before them is 'at revision {end}'"
@@ -170,23 +170,23 @@ def _add_stored(
         warn(f"{plural(len(unread), 'file')} of stored changes can't be read: {unread[0].message}")
 
 
-def gaps(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+def find_revision_gaps(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
     """The revisions at which gaps between ranges start and end."""
     ordered = sorted(ranges)
     ends = accumulate((until for _, until in ordered), max)
     return ((end, begin) for end, (begin, _) in zip(ends, ordered[1:], strict=False) if begin > end)
 
 
-def _versions(found: _Found, *, before_restore: bool = False) -> Iterator[Version]:
+def _versions(found: _CollectedChanges, *, before_restore: bool = False) -> Iterator[KeyVersion]:
     marks = sorted(found.marks, key=lambda mark: (mark[1], mark[0] is None))
     for (revision, key), pair in sorted(found.records.items(), key=lambda item: item[0], reverse=True):
-        what: Deed = "created" if pair.create_revision == revision else "changed"
-        if read_object(pair.value).terminating:
+        what: KeyEventKind = "created" if pair.create_revision == revision else "changed"
+        if parse_kubernetes_metadata(pair.value).terminating:
             what = "terminating"
         at = _time_of(revision, marks)
         if at and any(begin < at <= end for begin, end in found.unwatched):
             at = None
-        yield Version(revision, key, what if pair.mod_revision else "deleted", at, pair.value, before_restore)
+        yield KeyVersion(revision, key, what if pair.mod_revision else "deleted", at, pair.value, before_restore)
 
 
 def _time_of(revision: int, marks: Sequence[tuple[float | None, int]]) -> float | None:

@@ -16,29 +16,35 @@ from typing import Literal
 
 from tasks.config.cluster import Cluster
 from tasks.errors import HostError, SnapshotError, TransientHostError
-from tasks.etcd.client import range_end
-from tasks.etcd.rpc import KeyValue, Page
-from tasks.etcd.worker_tools import release_for, worker_tools
-from tasks.snapshots.age_keys import decryption_keys
-from tasks.snapshots.catalog import CatalogEntry
-from tasks.snapshots.fetch import Progress, fetch
-from tasks.snapshots.find import moment_notes
-from tasks.snapshots.scratch import ROOM, check_pages, restore, running, scratch
-from tasks.snapshots.stores.base import Store
+from tasks.etcd.client import prefix_range_end
+from tasks.etcd.rpc import KeyPage, KeyValue
+from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
+from tasks.snapshots.catalog.find import describe_rebuilt_state
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.download.fetch import DownloadProgressCallback, download_snapshot
+from tasks.snapshots.format.age_keys import load_decryption_keys
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.verify.temporary_member import (
+    MEMBER_DISK_OVERHEAD_BYTES,
+    check_database_pages,
+    local_scratch_directory,
+    restore_temporary_data_dir,
+    run_temporary_member,
+)
 
 #: Keys to request in the first page, and at most in any page: even with etcd's largest values (1.5 MiB), a response
 #: needs at most 384 MiB of memory, here and in the member.
-FIRST_PAGE, LARGEST_PAGE = 16, 256
+FIRST_PAGE_KEYS, MAX_PAGE_KEYS = 16, 256
 
 #: The same for pages of keys without values.
-FIRST_OUTLINE, LARGEST_OUTLINE = 1024, 16384
+FIRST_KEYS_ONLY_PAGE, MAX_KEYS_ONLY_PAGE = 1024, 16384
 
 #: Target size of a page in bytes: large enough that round trips hardly matter, small enough not to slow down the
 #: cluster.
-WANTED_PAGE = 2 << 20
+TARGET_PAGE_BYTES = 2 << 20
 
 #: Reads a page: first key, end (None: all), maximum number of keys, revision, whether without values.
-AskPage = Callable[[bytes, bytes | None, int, int, bool], Page]
+PageReader = Callable[[bytes, bytes | None, int, int, bool], KeyPage]
 
 
 @dataclass(frozen=True)
@@ -47,11 +53,11 @@ class Keyspace:
 
     name: str  # a snapshot's id, or ``now``
     revision: int  # never 0
-    ask: AskPage = field(repr=False)
+    ask: PageReader = field(repr=False)
     notes: tuple[str, ...] = ()  # shown before it is restored
     endpoint: str = ""  # of the temporary member that serves a snapshot
 
-    def items(self, spans: Iterable[Span]) -> Iterator[KeyValue]:
+    def items(self, spans: Iterable[KeyRange]) -> Iterator[KeyValue]:
         """Read the keys of some ranges, in order within each; only one page is in memory at a time.
 
         Raises:
@@ -59,47 +65,47 @@ class Keyspace:
             SnapshotError: The snapshot can't be read without a password.
             HostError: A member refused the request.
         """
-        limit = FIRST_PAGE
+        limit = FIRST_PAGE_KEYS
         for span in spans:
             page = self._page(span.start, span.end, limit)
             yield from page.items
             if page.more and page.items:
-                limit = yield from self._many(_after(page), span.end, next_limit(page))
+                limit = yield from self._many(_after(page), span.end, next_page_limit(page))
 
     def _many(self, start: bytes, end: bytes | None, limit: int) -> Generator[KeyValue, None, int]:
         """Read a range with more keys than one page; returns the number of keys to request in the next page."""
-        more, outline_limit = True, FIRST_OUTLINE
+        more, outline_limit = True, FIRST_KEYS_ONLY_PAGE
         while more:
             outline = self._page(start, end, outline_limit, keys_only=True)
             keys = [item.key for item in outline.items]
             more = outline.more and bool(keys)
             if more:
                 start = _after(outline)
-                outline_limit = next_limit(outline, FIRST_OUTLINE, LARGEST_OUTLINE)
+                outline_limit = next_page_limit(outline, FIRST_KEYS_ONLY_PAGE, MAX_KEYS_ONLY_PAGE)
             first = 0
             while first < len(keys):
                 last = min(first + limit, len(keys)) - 1
                 page = self._page(keys[first], keys[last] + b"\0", limit)
                 yield from page.items
-                first, limit = last + 1, next_limit(page)
+                first, limit = last + 1, next_page_limit(page)
         return limit
 
-    def _page(self, start: bytes, end: bytes | None, limit: int, *, keys_only: bool = False) -> Page:
+    def _page(self, start: bytes, end: bytes | None, limit: int, *, keys_only: bool = False) -> KeyPage:
         try:
             return self.ask(start, end, limit, self.revision, keys_only)
         except HostError as error:
             raise _explained(error, self.name) from error
 
 
-def _after(page: Page) -> bytes:
+def _after(page: KeyPage) -> bytes:
     """The first possible key after a page."""
     return page.items[-1].key + b"\0"
 
 
-def next_limit(page: Page, least: int = FIRST_PAGE, most: int = LARGEST_PAGE) -> int:
+def next_page_limit(page: KeyPage, least: int = FIRST_PAGE_KEYS, most: int = MAX_PAGE_KEYS) -> int:
     """Number of keys to request in the next page. Pure."""
     read = sum(len(item.key) + len(item.value) + 64 for item in page.items)
-    return max(least, min(most, WANTED_PAGE * len(page.items) // max(read, 1)))
+    return max(least, min(most, TARGET_PAGE_BYTES * len(page.items) // max(read, 1)))
 
 
 def _explained(error: HostError, name: str) -> HostError | SnapshotError:
@@ -118,12 +124,12 @@ def _explained(error: HostError, name: str) -> HostError | SnapshotError:
     return error
 
 
-What = Literal["added", "changed", "removed", "unchanged"]
+KeyChangeKind = Literal["added", "changed", "removed", "unchanged"]
 
-Pair = tuple[KeyValue | None, KeyValue | None]
+OldAndNewKey = tuple[KeyValue | None, KeyValue | None]
 
 
-def side_by_side(old: Iterable[KeyValue], new: Iterable[KeyValue]) -> Iterator[Pair]:
+def pair_by_key(old: Iterable[KeyValue], new: Iterable[KeyValue]) -> Iterator[OldAndNewKey]:
     """Pair the keys of two sorted sequences; None where one lacks the key. Keeps one key of each in memory."""
     left, right = iter(old), iter(new)
     one, other = next(left, None), next(right, None)
@@ -139,7 +145,7 @@ def side_by_side(old: Iterable[KeyValue], new: Iterable[KeyValue]) -> Iterator[P
             one, other = next(left, None), next(right, None)
 
 
-def what_happened(pair: Pair) -> What:
+def classify_key_change(pair: OldAndNewKey) -> KeyChangeKind:
     """The change from old to new; a key that was written again with the same value is unchanged."""
     old, new = pair
     if old is None:
@@ -150,32 +156,32 @@ def what_happened(pair: Pair) -> What:
 
 
 @dataclass(frozen=True)
-class Change:
+class KeyDiff:
     """The change of one key, without its values."""
 
     key: bytes
-    what: What
+    what: KeyChangeKind
     old_bytes: int | None  # size of the old value; None if the key did not exist
     new_bytes: int | None  # size of the new value; None if the key does not exist
     recreated: bool  # whether it was deleted and created again in between
 
     @classmethod
-    def of(cls, pair: Pair) -> Change:
+    def from_pair(cls, pair: OldAndNewKey) -> KeyDiff:
         """The change between the two states of a key."""
         old, new = pair
         key = old.key if old else new.key if new else b""
         recreated = old is not None and new is not None and old.create_revision != new.create_revision
         sizes = (None if old is None else len(old.value), None if new is None else len(new.value))
-        return cls(key, what_happened(pair), *sizes, recreated)
+        return cls(key, classify_key_change(pair), *sizes, recreated)
 
 
 @contextmanager
-def open_keyspace(
+def open_snapshot_keyspace(
     cluster: Cluster,
     entry: CatalogEntry,
-    store: Store,
+    store: SnapshotStore,
     where: Path | None = None,
-    progress: Progress | None = None,
+    progress: DownloadProgressCallback | None = None,
 ) -> Iterator[Keyspace]:
     """Open the keys of a snapshot while the block runs; afterwards, all its files are removed from this machine.
 
@@ -189,24 +195,26 @@ def open_keyspace(
         ReleaseError: etcd's programs are not available.
     """
     manifest = entry.manifest
-    tools = worker_tools(release_for(cluster.release, manifest.etcd_version))
-    with scratch(where, needed=2 * manifest.db_bytes + ROOM) as place:
-        fetched = fetch(entry, store, decryption_keys(cluster.snapshots), place / "snapshot.db", progress)
+    tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, manifest.etcd_version))
+    with local_scratch_directory(where, needed=2 * manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES) as place:
+        fetched = download_snapshot(
+            entry, store, load_decryption_keys(cluster.snapshots), place / "snapshot.db", progress
+        )
         db = fetched.path
-        newest = check_pages(db, tools).revision
-        restore(db, tools, place / "member", skip_hash_check=not fetched.has_trailer)
+        newest = check_database_pages(db, tools).revision
+        restore_temporary_data_dir(db, tools, place / "member", skip_hash_check=not fetched.has_trailer)
         db.unlink()
-        with running(place / "member", tools) as client:
+        with run_temporary_member(place / "member", tools) as client:
             # Leases expire in this member too, which deletes keys; at the snapshot's own revision, these keys still
             # exist. That is the revision of the newest key in the file or, if that key was deleted and compacted since,
             # of the compaction.
             revision = max(newest, client.hash_kv().compact_revision, 1)
-            notes = moment_notes(entry, fetched.rebuilt)
+            notes = describe_rebuilt_state(entry, fetched.rebuilt)
             yield Keyspace(fetched.name, revision, client.page, notes, client.endpoint)
 
 
 @dataclass(frozen=True)
-class Span:
+class KeyRange:
     """The keys from ``start`` up to, but not including, ``end``; up to the last key if ``end`` is None."""
 
     start: bytes
@@ -216,38 +224,38 @@ class Span:
         return self.start <= key and (self.end is None or key < self.end)
 
 
-EVERYTHING = Span(b"", None)
+ALL_KEYS_RANGE = KeyRange(b"", None)
 
 
-def only(key: bytes) -> Span:
+def single_key_range(key: bytes) -> KeyRange:
     """The range of a single key."""
-    return Span(key, key + b"\0")
+    return KeyRange(key, key + b"\0")
 
 
-def below(prefix: bytes) -> Span:
+def prefix_key_range(prefix: bytes) -> KeyRange:
     """All keys that start with these bytes."""
-    end = range_end(prefix)
-    return Span(prefix, None if end == b"\0" else end)
+    end = prefix_range_end(prefix)
+    return KeyRange(prefix, None if end == b"\0" else end)
 
 
-def merged(spans: Iterable[Span]) -> tuple[Span, ...]:
+def merge_key_ranges(spans: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
     """The same keys as sorted ranges that do not overlap, so that each key is read once."""
-    found: list[Span] = []
+    found: list[KeyRange] = []
     for span in sorted(spans, key=lambda span: span.start):
         if not found or (found[-1].end is not None and found[-1].end < span.start):
             found.append(span)
             continue
         end = found[-1].end
         if end is not None and (span.end is None or span.end > end):
-            found[-1] = Span(found[-1].start, span.end)
+            found[-1] = KeyRange(found[-1].start, span.end)
     return tuple(found)
 
 
 _SEPARATOR = b"/"
-LARGEST_KEYS = 10
+LARGEST_KEYS_SHOWN = 10
 
 
-def prefixes_of(key: bytes, base: bytes, depth: int) -> Iterator[bytes]:
+def iter_key_prefixes(key: bytes, base: bytes, depth: int) -> Iterator[bytes]:
     """The prefixes of a key: the base itself, then with one more path element each, up to ``depth`` elements.
 
     ``/registry/pods/x/y`` is below ``/registry/`` (one element) and ``/registry/pods/`` (two).
@@ -278,7 +286,7 @@ class KeyTotals:
 
 
 @dataclass
-class Contents:
+class PrefixStatistics:
     """Statistics of the keys below a prefix."""
 
     base: bytes
@@ -292,11 +300,11 @@ class Contents:
 
     def add(self, item: KeyValue) -> None:
         """Count one key."""
-        for prefix in prefixes_of(item.key, self.base, self.depth):
+        for prefix in iter_key_prefixes(item.key, self.base, self.depth):
             self.tree.setdefault(prefix, KeyTotals()).add(len(item.key) + len(item.value))
         entry = (len(item.value), item.key, item.mod_revision)
-        if len(self.largest) < LARGEST_KEYS or entry > self.largest[-1]:
-            self.largest = sorted([*self.largest, entry], reverse=True)[:LARGEST_KEYS]
+        if len(self.largest) < LARGEST_KEYS_SHOWN or entry > self.largest[-1]:
+            self.largest = sorted([*self.largest, entry], reverse=True)[:LARGEST_KEYS_SHOWN]
 
     @property
     def total(self) -> KeyTotals:
@@ -305,7 +313,7 @@ class Contents:
 
 
 @dataclass
-class ChangeTree:
+class ChangesByPrefix:
     """Counts of changes below each prefix."""
 
     base: bytes
@@ -314,5 +322,5 @@ class ChangeTree:
 
     def add(self, key: bytes, what: str) -> None:
         """Count a change."""
-        for prefix in prefixes_of(key, self.base, self.depth):
+        for prefix in iter_key_prefixes(key, self.base, self.depth):
             self.tree.setdefault(prefix, Counter())[what] += 1

@@ -15,9 +15,14 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from tasks.snapshots.database import ENCRYPTED, numbers, parts, read_varint
+from tasks.snapshots.database.contents import (
+    K8S_ENCRYPTED_PREFIX_REGEX,
+    iter_protobuf_fields,
+    parse_protobuf_varints,
+    read_varint,
+)
 
-REGISTRY = "/registry"
+DEFAULT_KUBERNETES_PREFIX = "/registry"
 
 _STORED_AS = {
     "nodes": "minions",
@@ -53,7 +58,7 @@ _SHORT = {
 
 
 @dataclass(frozen=True)
-class ObjectName:
+class KubernetesObjectName:
     """The Kubernetes object of a key."""
 
     resource: str  # as in ``kubectl``; with its group if that is part of the key
@@ -61,16 +66,16 @@ class ObjectName:
     name: str
 
 
-def object_name(key: bytes, registry: str = REGISTRY) -> ObjectName | None:
+def parse_kubernetes_key(key: bytes, registry: str = DEFAULT_KUBERNETES_PREFIX) -> KubernetesObjectName | None:
     """The object of a key; None if the key is not a Kubernetes object."""
-    head = registry_prefix(registry)
+    head = normalize_registry_prefix(registry)
     if not key.startswith(head):
         return None
     parts = key[len(head) :].decode(errors="backslashreplace").split("/")
     resource, rest = _resource(parts)
     if not resource or not all(rest) or len(rest) not in (1, 2):
         return None
-    return ObjectName(resource, rest[0] if len(rest) == 2 else "", rest[-1])
+    return KubernetesObjectName(resource, rest[0] if len(rest) == 2 else "", rest[-1])
 
 
 def _resource(parts: list[str]) -> tuple[str, list[str]]:
@@ -81,13 +86,13 @@ def _resource(parts: list[str]) -> tuple[str, list[str]]:
     return _CALLED.get(parts[0], parts[0]), parts[1:]
 
 
-def directories(resource: str, registry: str = REGISTRY) -> tuple[bytes, ...]:
+def resource_key_prefixes(resource: str, registry: str = DEFAULT_KUBERNETES_PREFIX) -> tuple[bytes, ...]:
     """The prefixes below which a resource may be stored; more than one if its name is ambiguous.
 
     Args:
         resource: ``pods``, ``po``, ``deployments.apps``, ``widgets.example.com``.
     """
-    head = registry_prefix(registry)
+    head = normalize_registry_prefix(registry)
     plural, _, group = _SHORT.get(resource, resource).partition(".")
     places = []
     # Built-in resources are stored without their group. Other groups have a dot, and may end in .k8s.io, too.
@@ -98,7 +103,9 @@ def directories(resource: str, registry: str = REGISTRY) -> tuple[bytes, ...]:
     return tuple(head + place.encode() + b"/" for place in places)
 
 
-def places(kind: str, api: str, namespace: str, name: str, registry: str = REGISTRY) -> tuple[bytes, ...]:
+def candidate_object_keys(
+    kind: str, api: str, namespace: str, name: str, registry: str = DEFAULT_KUBERNETES_PREFIX
+) -> tuple[bytes, ...]:
     """Possible keys of an object of which only the kind is known.
 
     Args:
@@ -113,18 +120,18 @@ def places(kind: str, api: str, namespace: str, name: str, registry: str = REGIS
     else:
         plural = f"{word[:-1]}ies" if word.endswith("y") else f"{word}s"
     group = api.rpartition("/")[0]
-    folders = directories(f"{plural}.{group}" if group else plural, registry)
+    folders = resource_key_prefixes(f"{plural}.{group}" if group else plural, registry)
     inside = (f"{namespace}/{name}", name) if namespace else (name,)
     return tuple(folder + path.encode() for folder in folders for path in inside)
 
 
-def registry_prefix(registry: str) -> bytes:
+def normalize_registry_prefix(registry: str) -> bytes:
     """The prefix with exactly one slash at its end."""
     return registry.rstrip("/").encode() + b"/"
 
 
-PROTOBUF = b"k8s\0"
-_ENCRYPTED = re.compile(ENCRYPTED)
+KUBERNETES_PROTOBUF_MAGIC = b"k8s\0"
+_ENCRYPTED = re.compile(K8S_ENCRYPTED_PREFIX_REGEX)
 
 _RAW = 2  # of runtime.Unknown
 _METADATA = 1  # of every object
@@ -142,7 +149,7 @@ _ACCOUNT = "kubernetes.io/service-account."  # prefix of the annotations of a to
 
 
 @dataclass(frozen=True)
-class Owner:
+class OwnerReference:
     """An owner of an object; when no object has its UID any more, Kubernetes deletes its dependents.
 
     Owners are listed in ownerReferences; a token's Secret also belongs to its ServiceAccount (syncSecret in
@@ -157,43 +164,45 @@ class Owner:
 
 
 @dataclass(frozen=True)
-class Object:
+class KubernetesMetadata:
     """What is known about a value."""
 
     uid: str = ""  # empty if it has none, or if the value is not an object
-    owners: tuple[Owner, ...] = ()
+    owners: tuple[OwnerReference, ...] = ()
     encrypted: str = ""  # provider and key's name, if it is encrypted at rest; then nothing else is known
     # When its deletion was requested, Unix time; 0 if it was not. Kubernetes first marks an object, then deletes its
     # dependents, and its key last. The mark can't be removed.
     terminating: int = 0
 
 
-def read_object(value: bytes) -> Object:
-    """The metadata in a value; an empty :class:`Object` if it is not a Kubernetes object."""
+def parse_kubernetes_metadata(value: bytes) -> KubernetesMetadata:
+    """The metadata in a value; an empty :class:`KubernetesMetadata` if it is not a Kubernetes object."""
     if sealed := _ENCRYPTED.match(value):
-        return Object(encrypted=" ".join(part.decode() for part in sealed.groups() if part))
+        return KubernetesMetadata(encrypted=" ".join(part.decode() for part in sealed.groups() if part))
     try:
-        if value.startswith(PROTOBUF):
-            return _from_protobuf(value[len(PROTOBUF) :])
-        return _from_json(value) if value[:1] == b"{" else Object()
+        if value.startswith(KUBERNETES_PROTOBUF_MAGIC):
+            return _from_protobuf(value[len(KUBERNETES_PROTOBUF_MAGIC) :])
+        return _from_json(value) if value[:1] == b"{" else KubernetesMetadata()
     except (ValueError, TypeError, AttributeError, IndexError):
-        return Object()  # it only looked like an object
+        return KubernetesMetadata()  # it only looked like an object
 
 
-def _from_json(value: bytes) -> Object:
+def _from_json(value: bytes) -> KubernetesMetadata:
     metadata = json.loads(value).get("metadata") or {}
     references, fields = metadata.get("ownerReferences") or (), ("kind", "name", "uid", "apiVersion")
     owners = [
-        Owner(*(str(reference.get(field, "")) for field in fields), controller=reference.get("controller") is True)
+        OwnerReference(
+            *(str(reference.get(field, "")) for field in fields), controller=reference.get("controller") is True
+        )
         for reference in references
     ]
     owners += _account(metadata.get("annotations") or {})
-    return Object(str(metadata.get("uid", "")), tuple(owners), terminating=_requested(metadata))
+    return KubernetesMetadata(str(metadata.get("uid", "")), tuple(owners), terminating=_requested(metadata))
 
 
-def _account(annotations: Mapping[str, str]) -> Iterator[Owner]:
+def _account(annotations: Mapping[str, str]) -> Iterator[OwnerReference]:
     if uid := annotations.get(f"{_ACCOUNT}uid"):
-        yield Owner("ServiceAccount", annotations.get(f"{_ACCOUNT}name", ""), uid, "v1")
+        yield OwnerReference("ServiceAccount", annotations.get(f"{_ACCOUNT}name", ""), uid, "v1")
 
 
 def _requested(metadata: Mapping[str, Any]) -> int:
@@ -206,20 +215,20 @@ def _requested(metadata: Mapping[str, Any]) -> int:
     return int(datetime.fromisoformat(end).timestamp()) - (metadata.get("deletionGracePeriodSeconds") or 0)
 
 
-def _from_protobuf(unknown: bytes) -> Object:
+def _from_protobuf(unknown: bytes) -> KubernetesMetadata:
     uid, owners, terminating = "", [], 0
-    for raw in parts(unknown, _RAW):
-        for metadata in parts(raw, _METADATA):
-            uid = next((part.decode() for part in parts(metadata, _UID)), uid)
-            references = parts(metadata, _OWNERS)
-            owners += [Owner(*_texts(part, *_OWNER), controller=_CONTROLLER in part) for part in references]
+    for raw in iter_protobuf_fields(unknown, _RAW):
+        for metadata in iter_protobuf_fields(raw, _METADATA):
+            uid = next((part.decode() for part in iter_protobuf_fields(metadata, _UID)), uid)
+            references = iter_protobuf_fields(metadata, _OWNERS)
+            owners += [OwnerReference(*_texts(part, *_OWNER), controller=_CONTROLLER in part) for part in references]
             if _ACCOUNT.encode() in metadata:
-                owners += _account(dict(_texts(part, 1, 2) for part in parts(metadata, _ANNOTATIONS)))
-            for end in parts(metadata, _DELETION):
-                grace = next((read_varint(part, 0)[0] for part in parts(metadata, _GRACE)), 0)
-                terminating = numbers(end).get(1, 0) - grace
-    return Object(uid, tuple(owners), terminating=terminating)
+                owners += _account(dict(_texts(part, 1, 2) for part in iter_protobuf_fields(metadata, _ANNOTATIONS)))
+            for end in iter_protobuf_fields(metadata, _DELETION):
+                grace = next((read_varint(part, 0)[0] for part in iter_protobuf_fields(metadata, _GRACE)), 0)
+                terminating = parse_protobuf_varints(end).get(1, 0) - grace
+    return KubernetesMetadata(uid, tuple(owners), terminating=terminating)
 
 
 def _texts(message: bytes, *fields: int) -> list[str]:
-    return [next((part.decode() for part in parts(message, field)), "") for field in fields]
+    return [next((part.decode() for part in iter_protobuf_fields(message, field)), "") for field in fields]

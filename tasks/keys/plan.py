@@ -23,12 +23,12 @@ from typing import Any, BinaryIO, Literal, get_args
 from tasks.config.etcd import PkiSettings
 from tasks.errors import InputError
 from tasks.etcd.rpc import KeyValue
-from tasks.keys.keyspace import Pair, Span
-from tasks.keys.kubernetes import read_object
-from tasks.keys.volumes import claim_of
-from tasks.pki.store import make_private
+from tasks.keys.keyspace import KeyRange, OldAndNewKey
+from tasks.keys.kubernetes import parse_kubernetes_metadata
+from tasks.keys.volumes import parse_volume_claim
+from tasks.pki.state_dir import make_private_dir
 
-Conflict = Literal["skip", "overwrite", "fail"]
+ConflictPolicy = Literal["skip", "overwrite", "fail"]
 
 #: ``add``, ``overwrite`` and ``delete`` change a key; the others leave it unchanged: ``unchanged``; ``conflict``, it
 #: has another value now; ``extra``, it is not in the snapshot; ``leased``, it has a lease now or in the snapshot;
@@ -36,20 +36,22 @@ Conflict = Literal["skip", "overwrite", "fail"]
 #: everything that it contains now; a volume together with its disk); ``controlled``, a Pod, Job or ReplicaSet that is
 #: missing although its controller exists, since it was replaced: with the old one, there would be one too many, and
 #: Kubernetes might delete the one that works.
-Outcome = Literal["add", "overwrite", "delete", "unchanged", "conflict", "extra", "leased", "terminating", "controlled"]
-Deed = Literal["add", "overwrite", "delete"]
+KeyOutcome = Literal[
+    "add", "overwrite", "delete", "unchanged", "conflict", "extra", "leased", "terminating", "controlled"
+]
+KeyWriteKind = Literal["add", "overwrite", "delete"]
 
-OUTCOMES: tuple[Outcome, ...] = get_args(Outcome)
-DEEDS: tuple[Deed, ...] = get_args(Deed)
+KEY_OUTCOMES: tuple[KeyOutcome, ...] = get_args(KeyOutcome)
+KEY_WRITE_KINDS: tuple[KeyWriteKind, ...] = get_args(KeyWriteKind)
 
 
 @dataclass(frozen=True)
-class Rules:
+class KeyRestorePolicy:
     """The operator's choices."""
 
     # What happens to keys that have another value now: they are left unchanged (``skip``), get the snapshot's value
     # (``overwrite``), or the whole plan is refused (``fail``).
-    on_conflict: Conflict = "skip"
+    on_conflict: ConflictPolicy = "skip"
     delete_extra: bool = False  # whether selected keys that are not in the snapshot are deleted
     with_leased: bool = False  # whether keys with a lease are treated like others; they are restored without it
     accept: tuple[str, ...] = ()  # safety checks to override
@@ -60,13 +62,13 @@ class PlannedWrite:
     """One key to write or delete."""
 
     key: bytes
-    what: Deed
+    what: KeyWriteKind
     seen: int  # revision of its last change, 0 if it did not exist; if that has changed, the key is not written
     sha256: str  # of the new value; empty if the key is deleted
     size: int  # bytes of the new value; of the current one if the key is deleted
 
 
-def decide(pair: Pair, rules: Rules, again: bool | None = None) -> Outcome:
+def decide_key_outcome(pair: OldAndNewKey, rules: KeyRestorePolicy, again: bool | None = None) -> KeyOutcome:
     """Decide what happens to one key.
 
     Args:
@@ -76,7 +78,7 @@ def decide(pair: Pair, rules: Rules, again: bool | None = None) -> Outcome:
     then, now = pair
     if then is not None and now is not None and then.value == now.value:
         return "unchanged"
-    if then is not None and (read_object(then.value).terminating or _is_released(then)):
+    if then is not None and (parse_kubernetes_metadata(then.value).terminating or _is_released(then)):
         return "terminating"
     if not rules.with_leased and any(side is not None and side.lease for side in pair):
         return "leased"
@@ -90,11 +92,11 @@ def decide(pair: Pair, rules: Rules, again: bool | None = None) -> Outcome:
 
 
 def _is_released(item: KeyValue) -> bool:
-    claim = claim_of(item.key, item.value)
+    claim = parse_volume_claim(item.key, item.value)
     return claim is not None and claim.released
 
 
-def todo(pair: Pair, what: Outcome) -> PlannedWrite | None:
+def plan_key_write(pair: OldAndNewKey, what: KeyOutcome) -> PlannedWrite | None:
     """The write or deletion that follows from a decision; None if the key is left unchanged."""
     then, now = pair
     seen = now.mod_revision if now else 0
@@ -118,25 +120,25 @@ _KEPT = 14 * 86400.0  # seconds for which a plan is kept
 
 
 @dataclass(frozen=True)
-class Header:
+class KeyPlanHeader:
     """The cluster, snapshot and options of a plan."""
 
     cluster: str
     cluster_id: str  # etcd's own id, which every restore of the cluster changes: revisions can't be compared after that
     snapshot: str
     words: tuple[str, ...]  # the selection and the rules, as command-line options
-    spans: tuple[Span, ...]
+    spans: tuple[KeyRange, ...]
     undo: str = ""  # the revisions whose changes are undone; empty if keys are compared with a snapshot
 
 
 @dataclass(frozen=True)
-class SavedPlan:
+class SavedKeyPlan:
     """A plan on disk."""
 
-    header: Header
+    header: KeyPlanHeader
     path: Path
     digest: str
-    counts: Mapping[Outcome, tuple[int, int]]  # keys and bytes of each outcome
+    counts: Mapping[KeyOutcome, tuple[int, int]]  # keys and bytes of each outcome
     warnings: tuple[str, ...]
     revisions: tuple[int, int]  # the snapshot's, and the cluster's when it was compared
     # The wave in which each key is written; 0 if it is not listed. Kubernetes objects follow their owners, and volumes
@@ -149,11 +151,11 @@ class SavedPlan:
         return self.digest[:_SHOWN]
 
     @property
-    def todos(self) -> int:
+    def write_count(self) -> int:
         """Number of keys to write or delete."""
         return sum(self.counts[what][0] for what in ("add", "overwrite", "delete"))
 
-    def lines(self) -> Iterator[PlannedWrite]:
+    def iter_writes(self) -> Iterator[PlannedWrite]:
         """The planned changes, in the order of the keys."""
         with self.path.open("rb") as file:
             file.readline()
@@ -164,10 +166,10 @@ class SavedPlan:
                 yield PlannedWrite(base64.b64decode(found.pop("key")), **found)
 
 
-class Writer:
+class KeyPlanWriter:
     """Writes a plan line by line."""
 
-    def __init__(self, file: BinaryIO, header: Header) -> None:
+    def __init__(self, file: BinaryIO, header: KeyPlanHeader) -> None:
         self._file = file
         self._header = header
         self._hash = hashlib.sha256()
@@ -180,13 +182,13 @@ class Writer:
 
     def finish(
         self,
-        counts: Mapping[Outcome, tuple[int, int]],
+        counts: Mapping[KeyOutcome, tuple[int, int]],
         warnings: tuple[str, ...],
         revisions: tuple[int, int],
         folder: Path,
         waves: Mapping[bytes, int],
-    ) -> SavedPlan:
-        """Write the last line, sync the file to disk, and rename it so that :func:`find_plan` finds it."""
+    ) -> SavedKeyPlan:
+        """Write the last line, sync the file to disk, and rename it so that :func:`load_key_plan` finds it."""
         later = {_text(key): wave for key, wave in waves.items()}
         self._line({"counts": dict(counts), "warnings": warnings, "revisions": revisions, "waves": later})
         self._file.flush()
@@ -194,7 +196,7 @@ class Writer:
         digest = self._hash.hexdigest()
         path = folder / f"{digest}.plan"
         Path(self._file.name).replace(path)
-        return SavedPlan(self._header, path, digest, counts, warnings, revisions, dict(waves))
+        return SavedKeyPlan(self._header, path, digest, counts, warnings, revisions, dict(waves))
 
     def _line(self, content: Mapping[str, Any]) -> None:
         line = json.dumps(content, sort_keys=True).encode() + b"\n"
@@ -202,27 +204,27 @@ class Writer:
         self._file.write(line)
 
 
-def plans_dir(settings: PkiSettings) -> Path:
+def key_plans_dir(settings: PkiSettings) -> Path:
     """Where plans are kept: with the operator's other private files."""
     return settings.state_dir / "restore-keys"
 
 
 @contextmanager
-def new_plan(folder: Path, header: Header) -> Iterator[Writer]:
+def open_key_plan_writer(folder: Path, header: KeyPlanHeader) -> Iterator[KeyPlanWriter]:
     """Write a plan; its file is removed unless the plan was finished. Plans older than two weeks are removed too.
 
     Raises:
         InputError: The plan can't be written to this directory.
     """
     try:
-        make_private(folder)
+        make_private_dir(folder)
         for old in folder.glob("*"):
             with contextlib.suppress(FileNotFoundError):
                 if time.time() - old.stat().st_mtime > _KEPT:
                     old.unlink()
         with tempfile.NamedTemporaryFile(dir=folder, suffix=".part", delete=False) as file:
             try:
-                yield Writer(file.file, header)  # type: ignore[arg-type]
+                yield KeyPlanWriter(file.file, header)  # type: ignore[arg-type]
             finally:
                 Path(file.name).unlink(missing_ok=True)
     except OSError as error:
@@ -232,7 +234,7 @@ def new_plan(folder: Path, header: Header) -> Iterator[Writer]:
         ) from error
 
 
-def find_plan(folder: Path, digest: str) -> SavedPlan:
+def load_key_plan(folder: Path, digest: str) -> SavedKeyPlan:
     """Find the plan that the operator confirmed.
 
     Args:
@@ -258,7 +260,7 @@ def find_plan(folder: Path, digest: str) -> SavedPlan:
         ) from error
 
 
-def _read(path: Path) -> SavedPlan:
+def _read(path: Path) -> SavedKeyPlan:
     total, first, last = hashlib.sha256(), b"", b""
     with path.open("rb") as file:
         for line in file:
@@ -272,12 +274,14 @@ def _read(path: Path) -> SavedPlan:
             f"plan {path.stem[:_SHOWN]} was created by another version of etcd-flows, with other safety checks",
             remedy="create a new plan: run the command without --apply",
         )
-    spans = tuple(Span(base64.b64decode(a), None if b is None else base64.b64decode(b)) for a, b in head.pop("spans"))
-    header = Header(**{**head, "words": tuple(head["words"])}, spans=spans)
-    counts: dict[Outcome, tuple[int, int]] = {what: tuple(tail["counts"][what]) for what in OUTCOMES}
+    spans = tuple(
+        KeyRange(base64.b64decode(a), None if b is None else base64.b64decode(b)) for a, b in head.pop("spans")
+    )
+    header = KeyPlanHeader(**{**head, "words": tuple(head["words"])}, spans=spans)
+    counts: dict[KeyOutcome, tuple[int, int]] = {what: tuple(tail["counts"][what]) for what in KEY_OUTCOMES}
     revisions = (int(tail["revisions"][0]), int(tail["revisions"][1]))
     waves = {base64.b64decode(key): int(wave) for key, wave in tail["waves"].items()}
-    return SavedPlan(header, path, path.stem, counts, tuple(tail["warnings"]), revisions, waves)
+    return SavedKeyPlan(header, path, path.stem, counts, tuple(tail["warnings"]), revisions, waves)
 
 
 def _text(raw: bytes) -> str:

@@ -6,34 +6,39 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from tasks.errors import InputError
-from tasks.keys.keyspace import EVERYTHING, Span, below, merged, only
-from tasks.keys.kubernetes import REGISTRY, directories, object_name, registry_prefix
+from tasks.keys.keyspace import ALL_KEYS_RANGE, KeyRange, merge_key_ranges, prefix_key_range, single_key_range
+from tasks.keys.kubernetes import (
+    DEFAULT_KUBERNETES_PREFIX,
+    normalize_registry_prefix,
+    parse_kubernetes_key,
+    resource_key_prefixes,
+)
 
 #: Up to this number, keys are read one by one; more of them are read in ranges.
 _SINGLE = 1000
 
 
 @dataclass(frozen=True)
-class Selection:
+class KeySelection:
     """The selected keys."""
 
-    spans: tuple[Span, ...]  # ranges of which all keys are selected, in order
+    spans: tuple[KeyRange, ...]  # ranges of which all keys are selected, in order
     namespaces: tuple[str, ...] = ()  # all their objects are selected; empty if resources were named
-    registry: str = REGISTRY
+    registry: str = DEFAULT_KUBERNETES_PREFIX
     words: tuple[str, ...] = ()
     everything: bool = False
     among: frozenset[bytes] | None = field(default=None, repr=False)  # only these are selected; None for no limit
 
     @property
-    def read(self) -> tuple[Span, ...]:
+    def ranges_to_read(self) -> tuple[KeyRange, ...]:
         """The ranges to read; they may contain other keys too."""
         if self.among is not None and len(self.among) <= _SINGLE:
-            return tuple(only(key) for key in sorted(self.among))
+            return tuple(single_key_range(key) for key in sorted(self.among))
         if self.everything:
-            return (EVERYTHING,)
+            return (ALL_KEYS_RANGE,)
         if not self.namespaces:
             return self.spans
-        return merged((*self.spans, below(registry_prefix(self.registry))))
+        return merge_key_ranges((*self.spans, prefix_key_range(normalize_registry_prefix(self.registry))))
 
     def is_named(self, key: bytes) -> bool:
         """Whether a key was selected by its name, prefix or resource, not only by its namespace."""
@@ -44,18 +49,18 @@ class Selection:
             return False
         if self.everything or self.is_named(key):
             return True
-        found = object_name(key, self.registry) if self.namespaces else None
+        found = parse_kubernetes_key(key, self.registry) if self.namespaces else None
         return found is not None and found.namespace in self.namespaces
 
 
-def select(
+def build_key_selection(
     keys: Sequence[str] = (),
     prefixes: Sequence[str] = (),
     resources: Sequence[str] = (),
     namespaces: Sequence[str] = (),
     names: Sequence[str] = (),
-    registry: str = REGISTRY,
-) -> Selection:
+    registry: str = DEFAULT_KUBERNETES_PREFIX,
+) -> KeySelection:
     """Select all of these keys, all keys below these prefixes, and these Kubernetes objects.
 
     Args:
@@ -81,33 +86,37 @@ def select(
                 f"{word[:60]!r} is not a resource, namespace or name",
                 remedy="write it as kubectl does: pods, deployments.apps, kube-system",
             )
-    spans = [only(key.encode(errors="surrogateescape")) for key in keys]
-    spans += [below(prefix.encode(errors="surrogateescape")) for prefix in prefixes]
+    spans = [single_key_range(key.encode(errors="surrogateescape")) for key in keys]
+    spans += [prefix_key_range(prefix.encode(errors="surrogateescape")) for prefix in prefixes]
     for resource in resources:
-        for directory in directories(resource, registry):
+        for directory in resource_key_prefixes(resource, registry):
             spans += _objects(directory, namespaces, names)
     everything_in = () if resources else tuple(namespaces)
     if not resources:
-        spans += [only(directory + n.encode()) for n in namespaces for directory in directories("namespaces", registry)]
+        spans += [
+            single_key_range(directory + n.encode())
+            for n in namespaces
+            for directory in resource_key_prefixes("namespaces", registry)
+        ]
     given = {
         "--key": keys,
         "--prefix": prefixes,
         "--resource": resources,
         "--namespace": namespaces,
         "--name": names,
-        "--kubernetes-prefix": () if registry == REGISTRY else (registry,),
+        "--kubernetes-prefix": () if registry == DEFAULT_KUBERNETES_PREFIX else (registry,),
     }
     words = tuple(word for option, values in given.items() for value in values for word in (option, value))
-    return Selection(merged(spans), everything_in, registry, words)
+    return KeySelection(merge_key_ranges(spans), everything_in, registry, words)
 
 
-def all_keys(registry: str) -> Selection:
+def select_all_keys(registry: str) -> KeySelection:
     """All keys; none of them was named, so that objects that their controllers have replaced are left out."""
-    return Selection((), registry=registry, everything=True)
+    return KeySelection((), registry=registry, everything=True)
 
 
-def _objects(directory: bytes, namespaces: Sequence[str], names: Sequence[str]) -> list[Span]:
+def _objects(directory: bytes, namespaces: Sequence[str], names: Sequence[str]) -> list[KeyRange]:
     places = [directory + namespace.encode() + b"/" for namespace in namespaces] or [directory]
     if not names:
-        return [below(place) for place in places]
-    return [only(place + name.encode()) for place in places for name in names]
+        return [prefix_key_range(place) for place in places]
+    return [single_key_range(place + name.encode()) for place in places for name in names]

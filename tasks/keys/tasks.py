@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from tasks.keys.apply import Applied, Limits, MemberClients, apply
-from tasks.keys.compare import Comparison, compare
+from tasks.keys.apply import KeyWriteProgress, MemberClients, TransactionLimits, apply_key_plan
+from tasks.keys.compare import KeyComparison, compare_keyspaces
 from tasks.keys.keyspace import Keyspace
-from tasks.keys.plan import Header, Rules, SavedPlan
-from tasks.keys.selection import Selection
-from tasks.keys.undo import Undo
+from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, SavedKeyPlan
+from tasks.keys.selection import KeySelection
+from tasks.keys.undo import ChangesToUndo
 from tasks.run import task
 
 
@@ -30,21 +30,24 @@ class ComparedKeyspaces:
 @task("compare-keys", "compare-keys")
 def compare_keys(
     sides: ComparedKeyspaces,
-    selection: Selection,
-    rules: Rules,
-    header: Header,
+    selection: KeySelection,
+    rules: KeyRestorePolicy,
+    header: KeyPlanHeader,
     folder: Path,
-    undo: Undo | None,
+    undo: ChangesToUndo | None,
     show: int,
-) -> Comparison:
+) -> KeyComparison:
     """Compare the selected keys and write the plan; the cluster is not changed."""
-    snapshot, now, get = sides.snapshot, sides.live.keyspace(), sides.live.get
-    return compare(snapshot, now, selection, rules, header, folder, get=get, undo=undo, show=show)
+    snapshot, now, get = sides.snapshot, sides.live.current_keyspace(), sides.live.get
+    return compare_keyspaces(snapshot, now, selection, rules, header, folder, get=get, undo=undo, show=show)
 
 
 @task("write-keys", "write-keys-{plan.short}")
 def write_keys(
-    plan: SavedPlan, sides: ComparedKeyspaces, limits: Limits, before_each: Callable[[Applied], None]
-) -> Applied:
+    plan: SavedKeyPlan,
+    sides: ComparedKeyspaces,
+    limits: TransactionLimits,
+    before_each: Callable[[KeyWriteProgress], None],
+) -> KeyWriteProgress:
     """Apply a plan, batch by batch."""
-    return apply(plan, sides.snapshot, sides.live, limits, before_each=before_each)
+    return apply_key_plan(plan, sides.snapshot, sides.live, limits, before_each=before_each)

@@ -8,21 +8,21 @@ from dataclasses import dataclass, field, replace
 from itertools import dropwhile
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.errors import InputError
-from tasks.keys.apply import live
-from tasks.keys.history import History, Version, gaps, read_versions
-from tasks.keys.keyspace import Pair
-from tasks.keys.selection import Selection
-from tasks.snapshots.moments import Moment, parse_time
+from tasks.keys.apply import connect_to_members
+from tasks.keys.history import KeyHistory, KeyVersion, find_revision_gaps, read_key_history
+from tasks.keys.keyspace import OldAndNewKey
+from tasks.keys.selection import KeySelection
+from tasks.snapshots.catalog.recovery_target import RecoveryTarget, parse_utc_time
 
 
 def _remedy() -> str:
-    return f"`{for_cluster('history', '--prefix', '')}` lists the revisions of all keys"
+    return f"`{format_command('history', '--prefix', '')}` lists the revisions of all keys"
 
 
 @dataclass(frozen=True)
-class Undo:
+class ChangesToUndo:
     """The changes to undo."""
 
     first: int  # revision
@@ -37,7 +37,7 @@ class Undo:
         """The name of the state before these changes."""
         return f"revision {self.first - 1}"
 
-    def changed_again(self, pair: Pair) -> bool:
+    def was_changed_again(self, pair: OldAndNewKey) -> bool:
         """Whether a key was changed after these changes, according to its history or its state now."""
         _, now = pair
         return bool(now and now.mod_revision > self.last) or any(item and item.key in self.again for item in pair)
@@ -46,24 +46,24 @@ class Undo:
         return str(self.first) if self.first == self.last else f"{self.first}..{self.last}"
 
 
-def read_undo(cluster: Cluster, selection: Selection, text: str) -> Undo:
+def read_changes_to_undo(cluster: Cluster, selection: KeySelection, text: str) -> ChangesToUndo:
     """Find the changes to undo.
 
     Args:
-        text: See :func:`parse_accident`.
+        text: See :func:`parse_undo_range`.
 
     Raises:
         InputError: Nothing was changed then, or a time can't be assigned to a revision.
         EtcdFlowsError: No member responds.
     """
-    first, last = parse_accident(text)
+    first, last = parse_undo_range(text)
     notes = list[str]()
-    with live(cluster) as members:
-        history = read_versions(cluster, members, selection, first, notes.append)
-        return replace(find_undo(history, first, last), cluster_id=members.cluster_id, notes=tuple(notes))
+    with connect_to_members(cluster) as members:
+        history = read_key_history(cluster, members, selection, first, notes.append)
+        return replace(find_changes_to_undo(history, first, last), cluster_id=members.cluster_id, notes=tuple(notes))
 
 
-def parse_accident(text: str) -> tuple[Moment, Moment]:
+def parse_undo_range(text: str) -> tuple[RecoveryTarget, RecoveryTarget]:
     """Parse the first and the last change to undo, each a revision or a time: ``58211``, ``58205..58211``.
 
     Raises:
@@ -73,11 +73,11 @@ def parse_accident(text: str) -> tuple[Moment, Moment]:
     return _parse(first), _parse(last or first)
 
 
-def _parse(text: str) -> Moment:
+def _parse(text: str) -> RecoveryTarget:
     if text.strip().isdecimal() and int(text):
-        return Moment(int(text))
+        return RecoveryTarget(int(text))
     try:
-        return Moment(time=parse_time(text).timestamp())
+        return RecoveryTarget(time=parse_utc_time(text).timestamp())
     except InputError as error:
         raise InputError(
             f"{text[:60]!r} is neither a revision nor a time",
@@ -85,7 +85,7 @@ def _parse(text: str) -> Moment:
         ) from error
 
 
-def find_undo(history: History, first: Moment, last: Moment) -> Undo:
+def find_changes_to_undo(history: KeyHistory, first: RecoveryTarget, last: RecoveryTarget) -> ChangesToUndo:
     """Find what was changed from one revision or time to another, both included.
 
     Args:
@@ -98,7 +98,7 @@ def find_undo(history: History, first: Moment, last: Moment) -> Undo:
     begin = first.revision or _first_since(current, first.time)
     end = last.revision or _first_since(current, last.time + 1) - 1  # times are shown without fractions of seconds
     keys = frozenset(one.key for one in current if begin <= one.revision <= end)
-    for after, until in gaps([(0, begin - 1), *history.known, (end, sys.maxsize)]):
+    for after, until in find_revision_gaps([(0, begin - 1), *history.known, (end, sys.maxsize)]):
         raise InputError(
             f"the changes of revision {after + 1} to {until} are unknown: the cluster has compacted them, and no store "
             "has them",
@@ -106,10 +106,10 @@ def find_undo(history: History, first: Moment, last: Moment) -> Undo:
         )
     if not keys:
         raise InputError("none of the selected keys was changed in these revisions, or at that time", remedy=_remedy())
-    return Undo(begin, end, keys, keys & {one.key for one in current if one.revision > end})
+    return ChangesToUndo(begin, end, keys, keys & {one.key for one in current if one.revision > end})
 
 
-def _first_since(versions: Iterable[Version], time: float) -> int:
+def _first_since(versions: Iterable[KeyVersion], time: float) -> int:
     """The first revision that was written at or after a time."""
     before = max((one.revision for one in versions if one.at is not None and one.at < time), default=0)
     later = min((one for one in versions if one.revision > before), key=lambda one: one.revision, default=None)
@@ -120,7 +120,7 @@ def _first_since(versions: Iterable[Version], time: float) -> int:
     return later.revision if later else before + 1
 
 
-def newest_changes(versions: Iterable[Version]) -> tuple[int, int] | None:
+def suggest_undo_range(versions: Iterable[KeyVersion]) -> tuple[int, int] | None:
     """The first and last revision of the newest changes, to suggest undoing them; None if they have only added keys.
 
     They end where a key would be changed twice, or was created. But a deletion in Kubernetes has several steps.

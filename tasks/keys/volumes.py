@@ -18,15 +18,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.errors import Refused
-from tasks.keys.keyspace import Pair, Span, below
-from tasks.keys.kubernetes import PROTOBUF, read_object
-from tasks.reporting.human import plural, visible
-from tasks.snapshots.database import parts
+from tasks.keys.keyspace import KeyRange, OldAndNewKey, prefix_key_range
+from tasks.keys.kubernetes import KUBERNETES_PROTOBUF_MAGIC, parse_kubernetes_metadata
+from tasks.output.units import plural, replace_unprintable
+from tasks.snapshots.database.contents import iter_protobuf_fields
 
 if TYPE_CHECKING:
-    from tasks.keys.plan import Outcome
+    from tasks.keys.plan import KeyOutcome
 
 _VOLUME = re.compile(rb"(.*/)persistentvolumes/[^/]+", re.DOTALL)
 _CLAIM = re.compile(rb"(.*/)persistentvolumeclaims/[^/]+/[^/]+", re.DOTALL)
@@ -44,7 +44,7 @@ _SAME = "same"
 
 
 @dataclass(frozen=True)
-class Claim:
+class VolumeClaimRef:
     """The claim that a volume is bound to."""
 
     key: bytes = b""  # empty if the volume can't be read, for instance because it is encrypted
@@ -53,7 +53,7 @@ class Claim:
     released: bool = False  # whether Kubernetes is already deleting the disk
 
 
-def claim_of(key: bytes, value: bytes) -> Claim | None:
+def parse_volume_claim(key: bytes, value: bytes) -> VolumeClaimRef | None:
     """The claim of a volume; None if it has none, or if the key is not a volume."""
     place = _VOLUME.fullmatch(key)
     if not place:
@@ -62,12 +62,12 @@ def claim_of(key: bytes, value: bytes) -> Claim | None:
         uid, policy, phase = (_read(value, path) for path in (_CLAIM_UID, _POLICY, _PHASE))
         path = "/".join(_read(value, part) for part in (_CLAIM_NAMESPACE, _CLAIM_NAME))
     except (ValueError, AttributeError):
-        return Claim()
+        return VolumeClaimRef()
     if not uid:
         return None
     deletes = policy not in ("", "Retain")
     released = deletes and phase in ("Released", "Failed")
-    return Claim(b"%bpersistentvolumeclaims/%b" % (place[1], path.encode()), uid, deletes, released)
+    return VolumeClaimRef(b"%bpersistentvolumeclaims/%b" % (place[1], path.encode()), uid, deletes, released)
 
 
 def _read(value: bytes, path: Mapping[str, int]) -> str:
@@ -77,44 +77,44 @@ def _read(value: bytes, path: Mapping[str, int]) -> str:
         ValueError: The value is neither JSON nor protobuf.
         AttributeError: The JSON has another structure than expected.
     """
-    if not value.startswith(PROTOBUF):
+    if not value.startswith(KUBERNETES_PROTOBUF_MAGIC):
         found = json.loads(value)
         for name in path:
             found = found.get(name) or {}
         return str(found or "")
-    messages = [value[len(PROTOBUF) :]]
+    messages = [value[len(KUBERNETES_PROTOBUF_MAGIC) :]]
     for number in (2, *path.values()):
-        messages = [part for message in messages for part in parts(message, number)]
+        messages = [part for message in messages for part in iter_protobuf_fields(message, number)]
     return messages[-1].decode() if messages else ""
 
 
 @dataclass
-class Disks:
+class VolumeTracker:
     """Collects the volumes and claims of a plan, to find the disks that Kubernetes would delete because of it."""
 
-    volumes: dict[bytes, Claim] = field(default_factory=dict)  # volumes that are written and have a claim
+    volumes: dict[bytes, VolumeClaimRef] = field(default_factory=dict)  # volumes that are written and have a claim
     claims: dict[bytes, str] = field(default_factory=dict)  # UIDs of the snapshot's; empty if they will not exist
     _replaced: dict[bytes, bytes] = field(default_factory=dict)
 
-    def see(self, pair: Pair, what: Outcome) -> None:
+    def record_key(self, pair: OldAndNewKey, what: KeyOutcome) -> None:
         """Process one key and what was decided about it."""
         then, now = pair
-        if then is not None and what in ("add", "overwrite") and (claim := claim_of(then.key, then.value)):
+        if then is not None and what in ("add", "overwrite") and (claim := parse_volume_claim(then.key, then.value)):
             self.volumes[then.key] = claim
         key = then.key if then else now.key if now else b""
         if not _CLAIM.fullmatch(key):
             return
         same = _same_object(pair)
         if then is not None:
-            stays = same and now is not None and not read_object(now.value).terminating
+            stays = same and now is not None and not parse_kubernetes_metadata(now.value).terminating
             restored = stays or what in ("add", "overwrite")
-            self.claims[key] = (read_object(then.value).uid or _SAME) if restored else ""
+            self.claims[key] = (parse_kubernetes_metadata(then.value).uid or _SAME) if restored else ""
         if now is not None and not same and what in ("overwrite", "delete"):
             self._replaced[key] = now.value
 
-    def without_claim(
-        self, get: Callable[[bytes], bytes | None], chosen: Sequence[Span], deleted: Collection[bytes]
-    ) -> dict[bytes, Claim]:
+    def find_unclaimed_volumes(
+        self, get: Callable[[bytes], bytes | None], chosen: Sequence[KeyRange], deleted: Collection[bytes]
+    ) -> dict[bytes, VolumeClaimRef]:
         """Volumes to write whose disks Kubernetes would delete, because their claims will not exist.
 
         Args:
@@ -122,19 +122,19 @@ class Disks:
             deleted: Objects that Kubernetes will delete again after they are written.
         """
 
-        def exists(volume: bytes, claim: Claim) -> bool:
+        def exists(volume: bytes, claim: VolumeClaimRef) -> bool:
             if not claim.key:  # it may be any claim
-                claims = below(volume.rpartition(b"persistentvolumes/")[0] + b"persistentvolumeclaims/")
+                claims = prefix_key_range(volume.rpartition(b"persistentvolumes/")[0] + b"persistentvolumeclaims/")
                 return all(self.claims.values()) and any(_covers(span, claims) for span in chosen)
             uid = self.claims.get(claim.key)
             if uid is None:
-                found = read_object(get(claim.key) or b"")
+                found = parse_kubernetes_metadata(get(claim.key) or b"")
                 uid = "" if found.terminating else found.uid
             return uid in (claim.uid, _SAME) and claim.key not in deleted
 
         return {key: claim for key, claim in self.volumes.items() if claim.deletes and not exists(key, claim)}
 
-    def losing_claim(self, get: Callable[[bytes], bytes | None]) -> dict[bytes, bytes]:
+    def find_replaced_claims(self, get: Callable[[bytes], bytes | None]) -> dict[bytes, bytes]:
         """Claims that the plan deletes or replaces, with their volumes whose disks Kubernetes would then delete.
 
         The volume is empty if the claim can't be read.
@@ -147,19 +147,21 @@ class Disks:
                 found[key] = b""
                 continue
             volume = key.rpartition(b"persistentvolumeclaims/")[0] + b"persistentvolumes/" + name.encode()
-            claim = claim_of(volume, get(volume) or b"{}") if name else None
-            if claim and claim.deletes and claim.uid in ("", read_object(value).uid):
+            claim = parse_volume_claim(volume, get(volume) or b"{}") if name else None
+            if claim and claim.deletes and claim.uid in ("", parse_kubernetes_metadata(value).uid):
                 found[key] = volume
         return found
 
 
-def has_claim(claim: Claim, get: Callable[[bytes], bytes | None], unwritten: Collection[bytes]) -> bool:
+def is_volume_safe_to_write(
+    claim: VolumeClaimRef, get: Callable[[bytes], bytes | None], unwritten: Collection[bytes]
+) -> bool:
     """Whether a volume with this claim can be written now, so that Kubernetes keeps its disk."""
     if not claim.deletes:
         return True
     if not claim.key:
         return not any(_CLAIM.fullmatch(key) for key in unwritten)
-    found = read_object(get(claim.key) or b"")
+    found = parse_kubernetes_metadata(get(claim.key) or b"")
     stays = found.uid == claim.uid and not found.terminating
     return stays or bool(found.encrypted and claim.key not in unwritten)
 
@@ -168,10 +170,10 @@ def has_claim(claim: Claim, get: Callable[[bytes], bytes | None], unwritten: Col
 _NAMED = 10
 
 
-def refusals(
-    disks: Disks,
+def volume_deletion_errors(
+    disks: VolumeTracker,
     get: Callable[[bytes], bytes | None],
-    chosen: Sequence[Span],
+    chosen: Sequence[KeyRange],
     orphans: Mapping[bytes, bytes],
     source: str,
     words: Sequence[str],
@@ -184,15 +186,17 @@ def refusals(
         words: The options that select keys and set the rules.
     """
     found = []
-    if unclaimed := disks.without_claim(get, chosen, orphans):
+    if unclaimed := disks.find_unclaimed_volumes(get, chosen, orphans):
         volume, claims = next(iter(unclaimed)), unclaimed.values()
         missing = sorted({orphans.get(claim.key, claim.key) for claim in claims})
-        again = [key for key in missing if key not in orphans.values() and read_object(get(key) or b"").uid]
-        options, restore = _options(again or missing, volume), partial(for_cluster, "restore-keys", "--from", source)
+        again = [
+            key for key in missing if key not in orphans.values() and parse_kubernetes_metadata(get(key) or b"").uid
+        ]
+        options, restore = _options(again or missing, volume), partial(format_command, "restore-keys", "--from", source)
         why = "do not exist and are not restored"
         selected = {claim.key for claim in claims if claim.key and any(claim.key in span for span in chosen)}
         if absent := sorted(selected - disks.claims.keys()):
-            history = for_cluster("history", *map(_text, absent[:_NAMED]))
+            history = format_command("history", *map(_text, absent[:_NAMED]))
             remedy = f"first restore the claims from an earlier state; this prints the command: {history}"
         elif again:
             why = "were deleted or created again since the snapshot"
@@ -206,7 +210,7 @@ def refusals(
                 remedy=remedy,
             )
         )
-    if losing := disks.losing_claim(get):
+    if losing := disks.find_replaced_claims(get):
         names = [volume.rpartition(b"/")[2].decode(errors="replace") for volume in losing.values() if volume]
         keep = ["kubectl", "patch", "pv", *names[:_NAMED], "-p", _RETAIN]
         found.append(
@@ -232,17 +236,17 @@ def _options(keys: Sequence[bytes], volume: bytes) -> list[str]:
 
 
 def _text(key: bytes) -> str:
-    return visible(key.decode(errors="backslashreplace"))
+    return replace_unprintable(key.decode(errors="backslashreplace"))
 
 
-def _same_object(pair: Pair) -> bool:
+def _same_object(pair: OldAndNewKey) -> bool:
     """Whether the cluster still has the object of the snapshot, perhaps changed; a re-created one has another UID."""
     then, now = pair
     if then is None or now is None:
         return False
-    uids = {read_object(item.value).uid for item in (then, now)}
+    uids = {parse_kubernetes_metadata(item.value).uid for item in (then, now)}
     return len(uids) == 1 and (uids != {""} or then.create_revision == now.create_revision)
 
 
-def _covers(span: Span, other: Span) -> bool:
+def _covers(span: KeyRange, other: KeyRange) -> bool:
     return other.start in span and (span.end is None or (other.end is not None and other.end <= span.end))

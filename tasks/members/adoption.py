@@ -1,7 +1,7 @@
 """Moves members from the systemd units of another tool to the setup of etcd-flows (rule 53). Pure.
 
 Until its turn, a member is observed and changed as with ``etcd.existing``. So there are two kinds of facts here: those
-of :class:`Situation` are of the setup that runs each member now, the others of the setup that etcd-flows writes.
+of :class:`ClusterState` are of the setup that runs each member now, the others of the setup that etcd-flows writes.
 """
 
 from __future__ import annotations
@@ -14,51 +14,56 @@ from urllib.parse import urlsplit
 
 import yaml
 
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.config.etcd import MANAGED_SETTINGS
-from tasks.errors import CommandFailed, EtcdFlowsError, Refused, refuse
-from tasks.etcd import bootstrap, foreign
+from tasks.errors import CommandFailed, EtcdFlowsError, Refused, raise_if_errors
+from tasks.etcd import bootstrap, unmanaged
 from tasks.etcd.actions import StartMember, WriteConfig
-from tasks.etcd.config import config_dirs, config_files, render_env
-from tasks.etcd.identity import identity_conflict
+from tasks.etcd.config import member_config_dirs, render_config_files, render_etcd_env
+from tasks.etcd.identity import member_identity_error
 from tasks.etcd.install import InstallRelease
-from tasks.etcd.members import auth_remedy, etcdctl, last_line, remedy_for
-from tasks.etcd.previous import (
+from tasks.etcd.members import auth_remedy, auth_remedy_or, etcdctl_command, last_error_line
+from tasks.etcd.previous_setup import (
+    DisablePreviousUnit,
     PreviousSetup,
-    PutAside,
-    WriteRecord,
-    as_before,
-    drop_in_dirs,
-    is_ours,
-    keep_step,
-    previous_setup,
-    put_back,
-    start_previous,
+    SavePreviousSetup,
+    has_managed_config,
+    plan_on_previous_setup,
+    plan_restore_previous_setup,
+    plan_save_previous_setup,
+    plan_start_previous_unit,
+    read_previous_setup,
+    unit_drop_in_dirs,
 )
-from tasks.etcd.versions import NEWEST
-from tasks.hosts.envfile import parse_env
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.reported import reading, typed
-from tasks.hosts.shell import Shell
-from tasks.members.bootstrap import Fresh, plan_data
-from tasks.members.membership import LEAD, MoveLeadership
-from tasks.members.refusals import once
-from tasks.members.rolling import interruption_notes, left_drained, refuse_unlisted, with_neighbours
-from tasks.members.situation import Situation
-from tasks.members.space import quota_refusals
-from tasks.pki.authority import Authority
-from tasks.pki.certificates import LEAF_NAMES, fingerprint, host_sans, issued_by, sans_of
-from tasks.pki.judge import cert_path, certificates_of, key_path
-from tasks.pki.plan import NO_CERTIFICATES, PkiPlan, plan_pki
-from tasks.plan import Materials, Phase, PlainAction, Plan, Step, make_plan
-from tasks.reporting.human import hosts as names_of
+from tasks.members.bootstrap import ClusterIdentity, plan_data_dir_assignment
+from tasks.members.checks import merge_identical_errors
+from tasks.members.defragment import quota_too_low_errors
+from tasks.members.membership import MOVE_LEADERSHIP_SUMMARY, MoveLeadership
+from tasks.members.rolling import (
+    plan_pending_restart_hooks,
+    restart_downtime_notes,
+    unlisted_member_errors,
+    wrap_in_restart_hooks,
+)
+from tasks.output.units import format_host_names as names_of
+from tasks.pki.authority import CertificateAuthority
+from tasks.pki.certificates import HOST_CERT_NAMES, certificate_fingerprint, certificate_sans, host_sans, is_issued_by
+from tasks.pki.plan import EMPTY_PKI_PLAN, PkiPlan, plan_certificates
+from tasks.pki.renewal import host_cert_path, host_key_path, read_host_certificates
+from tasks.plans.model import Phase, PlainAction, Plan, RunContext, Step, make_plan
+from tasks.ssh.shell import Shell
+from tasks.ssh.validation import build_validated, translate_parse_errors
 from tasks.timelines import rules
 
 FLOW = "adopt-cluster"
 _PEER_NAME = "ETCD_PEER_CERT_ALLOWED_HOSTNAME"
 
 
-def previous_units(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, str]:
+def find_previous_units(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, str]:
     """The unit of another tool that runs each member which does not have our setup yet, by host name.
 
     Raises:
@@ -67,18 +72,18 @@ def previous_units(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str
     units, reasons = dict[str, str](), list[EtcdFlowsError]()
     for host in cluster.hosts:
         seen = facts[host.name]
-        setup, users = previous_setup(host, seen), seen.data_dir.users
-        if is_ours(host, seen) or host.service != "systemd":
+        setup, users = read_previous_setup(host, seen), seen.data_dir.users
+        if has_managed_config(host, seen) or host.service != "systemd":
             continue
-        if unit := setup.unit if setup else foreign.unit_of(users[0]) if users else "":
+        if unit := setup.unit if setup else unmanaged.systemd_unit_of_process(users[0]) if users else "":
             units[host.name] = unit
         elif users:
-            reasons += foreign.in_use(host, seen)[:1]
+            reasons += unmanaged.data_dir_in_use_errors(host, seen)[:1]
         else:
             message = f"no etcd is running with data in {host.paths.data_dir}"
             remedy = f"correct data_dir, or start the member. To repair it, {_with_existing(cluster)}"
             reasons.append(Refused(message, host=host.name, remedy=remedy))
-    refuse(reasons)
+    raise_if_errors(reasons)
     return units
 
 
@@ -87,42 +92,56 @@ def _with_existing(cluster: Cluster) -> str:
 
 
 def plan_adoption(
-    cluster: Cluster, facts: Mapping[str, HostFacts], found: Situation, authority: Authority | None, fresh: Fresh
+    cluster: Cluster,
+    facts: Mapping[str, HostFacts],
+    found: ClusterState,
+    authority: CertificateAuthority | None,
+    fresh: ClusterIdentity,
 ) -> tuple[PkiPlan, Plan]:
     """Plan to give all members the setup of the cluster file, or what is left of that after an interruption.
 
     Args:
-        found: Of the cluster with the units of :func:`previous_units`.
+        found: Of the cluster with the units of :func:`find_previous_units`.
 
     Raises:
         Refused: A member is not healthy, its CA is not available, or its clients would lose something.
     """
     theirs = [host for host in found.cluster.hosts if host.existing]
     running = [host for host in theirs if found.facts[host.name].service.running]
-    kept = {host.name: one for host in cluster.hosts if (one := previous_setup(host, facts[host.name]))}
+    kept = {host.name: one for host in cluster.hosts if (one := read_previous_setup(host, facts[host.name]))}
     if not theirs and all(one.state == "adopted" for one in kept.values()):
-        return NO_CERTIFICATES, make_plan(FLOW, cluster.name, ())
+        return EMPTY_PKI_PLAN, make_plan(FLOW, cluster.name, ())
     new = [host for host in theirs if host.name not in kept]
-    refuse([*_unfit(cluster, found, new), *_without_data(cluster, facts, kept)])
-    refuse(once(one for host in running for one in _lost(cluster, host, found.facts[host.name], authority)))
+    raise_if_errors([*_unfit(cluster, found, new), *_without_data(cluster, facts, kept)])
+    raise_if_errors(
+        merge_identical_errors(
+            one for host in running for one in _lost(cluster, host, found.facts[host.name], authority)
+        )
+    )
     setups = kept | {host.name: _setup(host, found.facts[host.name]) for host in new}
-    pki = plan_pki(cluster, facts, authority, now=datetime.now(UTC))
+    pki = plan_certificates(cluster, facts, authority, now=datetime.now(UTC))
     hosts = [host for host in cluster.hosts if host.name in setups and setups[host.name].state != "adopted"]
     hosts.sort(key=lambda host: host.name in found.statuses and found.statuses[host.name].is_leader)
     # An interrupted run has stopped these, or given them settings that do not work.
     down = [host for host in hosts if not found.facts[host.name].service.running or _is_stuck(found, host)]
     left = [host for host in hosts if host not in down and found.cluster.host(host.name).existing]
-    data, then = plan_data(found, fresh) if left else ([], found.now)
-    if not down and rules.advise(then) != "healthy":
+    data, then = plan_data_dir_assignment(found, fresh) if left else ([], found.observed)
+    if not down and rules.advise_recovery(then) != "healthy":
         raise Refused("the members do not all have current data", remedy=_with_existing(cluster))
     moves = {host.name: _Move(cluster, host, setups[host.name], found.facts[host.name]) for host in hosts}
     prepare = (*(step for host in (*down, *left) for step in moves[host.name].prepare(facts[host.name])), *pki.steps)
     phases = [
-        Phase("keep the previous setup", tuple(keep_step(one, setups[one.name], _pairs(cluster, one)) for one in new)),
-        *(replace(phase, steps=tuple(as_before(setups[step.host], step) for step in phase.steps)) for phase in data),
+        Phase(
+            "keep the previous setup",
+            tuple(plan_save_previous_setup(one, setups[one.name], _pairs(cluster, one)) for one in new),
+        ),
+        *(
+            replace(phase, steps=tuple(plan_on_previous_setup(setups[step.host], step) for step in phase.steps))
+            for phase in data
+        ),
         Phase("prepare the hosts", prepare),
         Phase("finish an interrupted change", tuple(step for host in down for step in moves[host.name].switch())),
-        left_drained(cluster, facts),
+        plan_pending_restart_hooks(cluster, facts),
         Phase("verify that all members are healthy", tuple(_read_step(host) for host in cluster.hosts)),
         *(moves[host.name].phase() for host in left),
         *(moves[host.name].restrict() for host in hosts if host in (*down, *left) or _is_open(host, found)),
@@ -133,33 +152,40 @@ def plan_adoption(
 
 def _without_data(cluster: Cluster, facts: Mapping[str, HostFacts], names: Iterable[str]) -> list[EtcdFlowsError]:
     """Refuse to continue with members that have lost their data meanwhile."""
-    lost = (cluster.host(name) for name in names if not facts[name].data_dir.log)
-    return [one for host in lost for one in foreign.between_setups(cluster, host, facts[host.name])]
+    lost = (cluster.host(name) for name in names if not facts[name].data_dir.has_wal)
+    return [one for host in lost for one in unmanaged.adoption_state_errors(cluster, host, facts[host.name])]
 
 
-def _is_stuck(found: Situation, host: Host) -> bool:
-    return found.seen is not None and host.name not in found.seen.healthy
+def _is_stuck(found: ClusterState, host: Host) -> bool:
+    return found.quorum is not None and host.name not in found.quorum.healthy
 
 
-def _is_open(host: Host, found: Situation) -> bool:
+def _is_open(host: Host, found: ClusterState) -> bool:
     """Whether a member of ours still accepts every certificate of the CA from a peer."""
     return not (found.facts[host.name].service.environ or {}).get(_PEER_NAME)
 
 
 def _pairs(cluster: Cluster, host: Host) -> tuple[str, ...]:
     """Certificates and keys that may be replaced. No copy of the CA's key is made without need."""
-    keys = (*LEAF_NAMES, *(["ca"] if cluster.pki.ca_key == "hosts" else []))
-    return *(cert_path(host, name) for name in ("ca", *LEAF_NAMES)), *(key_path(host, name) for name in keys)
+    keys = (*HOST_CERT_NAMES, *(["ca"] if cluster.pki.ca_key == "hosts" else []))
+    return *(host_cert_path(host, name) for name in ("ca", *HOST_CERT_NAMES)), *(
+        host_key_path(host, name) for name in keys
+    )
 
 
 def _setup(host: Host, facts: HostFacts) -> PreviousSetup:
-    ca, *leaves = (certificates_of(host, facts, name)[0] for name in ("ca", "server", "peer"))
+    ca, *leaves = (read_host_certificates(host, facts, name)[0] for name in ("ca", "server", "peer"))
     expires = int(min(one.not_valid_after_utc for one in (ca, *leaves)).timestamp())
     files = (value for name, value in (facts.service.environ or {}).items() if name.endswith("_FILE"))
     needs = tuple(dict.fromkeys(path for path in (facts.service.program, *files) if path.startswith("/")))
-    known = {"owner": facts.data_dir.base_owner, "version": facts.etcd_version, "ca": fingerprint(ca), "needs": needs}
-    with reading(host.name):
-        return typed(PreviousSetup, unit=host.existing, peer_url=host.peer_url, expires=expires, **known)
+    known = {
+        "owner": facts.data_dir.base_owner,
+        "version": facts.etcd_version,
+        "ca": certificate_fingerprint(ca),
+        "needs": needs,
+    }
+    with translate_parse_errors(host.name):
+        return build_validated(PreviousSetup, unit=host.existing, peer_url=host.peer_url, expires=expires, **known)
 
 
 @dataclass(frozen=True)
@@ -177,7 +203,7 @@ class _Move:
 
     def prepare(self, ours: HostFacts) -> Iterator[Step]:
         host, version = self.host, self.cluster.release.version
-        if account := bootstrap.plan_account(self.cluster, host, ours):
+        if account := bootstrap.plan_system_user(self.cluster, host, ours):
             yield account
         summary = f"install etcd {version} in {host.paths.install_dir}"
         yield Step(host.name, "release", summary, InstallRelease(version, ours.arch))
@@ -185,45 +211,53 @@ class _Move:
     def switch(self) -> tuple[Step, ...]:
         """Replace the unit. The other members may still have certificates without the name of peers."""
         cluster, host, unit, user = self.cluster, self.host, self.setup.unit, self.cluster.etcd.user
-        extra = {_PEER_NAME: ""} if cluster.etcd.peer_names else {}
+        extra = {_PEER_NAME: ""} if cluster.etcd.allowed_peer_names else {}
         between = replace(cluster, etcd=cluster.etcd.model_copy(update={"extra": cluster.etcd.extra | extra}))
-        aside = tuple(f"- {path}" for path in self.facts.service.drop_ins if path.startswith(drop_in_dirs(host, unit)))
-        stop = Step(host.name, "stop", f"stop and disable {unit}", PutAside(), changes=aside, destructive=True)
-        write = WriteConfig(config_dirs(host), config_files(between, host))
-        start = StartMember(restart=False, data_dir=host.paths.data_dir, give_to=f"{user}:{user}")
+        aside = tuple(
+            f"- {path}" for path in self.facts.service.drop_ins if path.startswith(unit_drop_in_dirs(host, unit))
+        )
+        stop = Step(
+            host.name, "stop", f"stop and disable {unit}", DisablePreviousUnit(), changes=aside, destructive=True
+        )
+        write = WriteConfig(member_config_dirs(host), render_config_files(between, host))
+        start = StartMember(restart=False, data_dir=host.paths.data_dir, new_owner=f"{user}:{user}")
         return (
-            as_before(self.setup, stop),
+            plan_on_previous_setup(self.setup, stop),
             Step(host.name, "config", "write settings, unit and etcdctl wrapper", write),
             Step(host.name, "start", f"give the data to the user {user}, and start etcd", start),
-            bootstrap.plan_gate(cluster, host),
+            bootstrap.plan_readiness_check(cluster, host),
         )
 
     def phase(self) -> Phase:
         cluster, host = self.cluster, self.host
-        steps = with_neighbours(cluster, host, (Step(host.name, "leadership", LEAD, MoveLeadership()), *self.switch()))
-        undo = (put_back(host, self.setup), *start_previous(cluster, host, self.setup))
-        return Phase(f"adopt {host.name}", steps, (*undo, *with_neighbours(cluster, host, (), after=True)))
+        steps = wrap_in_restart_hooks(
+            cluster, host, (Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership()), *self.switch())
+        )
+        undo = (plan_restore_previous_setup(host, self.setup), *plan_start_previous_unit(cluster, host, self.setup))
+        return Phase(f"adopt {host.name}", steps, (*undo, *wrap_in_restart_hooks(cluster, host, (), after=True)))
 
     def restrict(self) -> Phase:
         """Refuse clients' certificates on the peer port (rule 28), which is possible once all members have ours."""
         cluster, host = self.cluster, self.host
         steps = (
-            Step(host.name, "leadership", LEAD, MoveLeadership()),
-            Step(host.name, "restrict", f"set {_PEER_NAME}", WriteConfig((), config_files(cluster, host))),
+            Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership()),
+            Step(host.name, "restrict", f"set {_PEER_NAME}", WriteConfig((), render_config_files(cluster, host))),
             Step(host.name, "restart", "restart etcd", StartMember(restart=True), destructive=True),
-            bootstrap.plan_gate(cluster, host),
+            bootstrap.plan_readiness_check(cluster, host),
         )
         name = f"let {host.name} accept only members as peers"
-        return Phase(name, with_neighbours(cluster, host, steps) if cluster.etcd.peer_names else ())
+        return Phase(name, wrap_in_restart_hooks(cluster, host, steps) if cluster.etcd.allowed_peer_names else ())
 
     def finish(self) -> Step:
-        return Step(self.host.name, "finish", "record the adoption", WriteRecord(replace(self.setup, state="adopted")))
+        return Step(
+            self.host.name, "finish", "record the adoption", SavePreviousSetup(replace(self.setup, state="adopted"))
+        )
 
 
 def _changes(cluster: Cluster, host: Host, facts: HostFacts) -> list[str]:
     """Settings of a member that get another value; not those that only say where files are, or how it first started."""
-    now, then = facts.service.environ or {}, parse_env(render_env(cluster, host))
-    names = sorted(name for name in now if not name.endswith("_FILE") and name not in bootstrap.FIRST_START_ONLY)
+    now, then = facts.service.environ or {}, parse_env_file(render_etcd_env(cluster, host))
+    names = sorted(name for name in now if not name.endswith("_FILE") and name not in bootstrap.FIRST_START_SETTINGS)
     names = [name for name in names if now[name].lower() != then.get(name, "").lower()]
     return [f"{name}: {now[name]} -> {then.get(name, 'not set')}" for name in names]
 
@@ -232,15 +266,15 @@ def _changes(cluster: Cluster, host: Host, facts: HostFacts) -> list[str]:
 class ReadAsOperator(PlainAction):
     """Read through a member with the certificate that etcd-flows has issued, whichever unit runs it."""
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Read a key; that needs a quorum."""
-        out = shell.run(f"{etcdctl(host, timeout=15)} get / >/dev/null\n", check=False)
+        out = shell.run(f"{etcdctl_command(host, timeout=15)} get / >/dev/null\n", check=False)
         if not out.ok:
             raise CommandFailed(
-                f"could not read through {host.client_url}: {last_line(out.stderr)}",
+                f"could not read through {host.client_url}: {last_error_line(out.stderr)}",
                 host=host.name,
                 state="this run has stopped no member that was running",
-                remedy=remedy_for(out.stderr, "see the member's log, correct the cause, and run this again"),
+                remedy=auth_remedy_or(out.stderr, "see the member's log, correct the cause, and run this again"),
             )
 
 
@@ -248,8 +282,8 @@ def _read_step(host: Host) -> Step:
     return Step(host.name, "read", "read with the new client certificate", ReadAsOperator())
 
 
-def _notes(cluster: Cluster, found: Situation) -> Iterator[str]:
-    yield from interruption_notes(found.seen) if found.seen else ()
+def _notes(cluster: Cluster, found: ClusterState) -> Iterator[str]:
+    yield from restart_downtime_notes(found.quorum) if found.quorum else ()
     yield "data, member ids and the CA stay the same, so clients keep their certificates"
     changed = dict[str, list[str]]()
     for host in (host for host in found.cluster.hosts if host.existing):
@@ -266,15 +300,19 @@ def _notes(cluster: Cluster, found: Situation) -> Iterator[str]:
     yield f"to return to the previous setup: {cluster.command('destroy-cluster', '--plan')}"
 
 
-def _unfit(cluster: Cluster, found: Situation, new: list[Host]) -> list[EtcdFlowsError]:
+def _unfit(cluster: Cluster, found: ClusterState, new: list[Host]) -> list[EtcdFlowsError]:
     """Why these members, which no run has changed yet, can't be moved now."""
-    seen, facts = found.seen, found.facts
-    reasons = [*foreign.other_clusters(found.statuses), *quota_refusals(cluster, facts, found.statuses)]
-    reasons += refuse_unlisted(cluster, seen, "all members are adopted together") if seen else ()
+    seen, facts = found.quorum, found.facts
+    reasons = [*unmanaged.mixed_cluster_errors(found.statuses), *quota_too_low_errors(cluster, facts, found.statuses)]
+    reasons += unlisted_member_errors(cluster, seen, "all members are adopted together") if seen else ()
     for host in new:
-        mine, entry = facts[host.name], seen.entry(host) if seen else None
-        conflict = identity_conflict(cluster, host, mine)
-        if first := (conflict,) if conflict else foreign.hazards(cluster, host, mine) or tuple(_unsafe(host, mine)):
+        mine, entry = facts[host.name], seen.membership_of(host) if seen else None
+        conflict = member_identity_error(cluster, host, mine)
+        if (
+            first := (conflict,)
+            if conflict
+            else unmanaged.unmanageable_data_errors(cluster, host, mine) or tuple(_unsafe(host, mine))
+        ):
             reasons += first
         elif seen is None or entry is None or host.name not in seen.healthy:
             reasons.append(Refused("this member is not healthy", host=host.name, remedy=_with_existing(cluster)))
@@ -282,7 +320,9 @@ def _unfit(cluster: Cluster, found: Situation, new: list[Host]) -> list[EtcdFlow
             message = f"the member list has {', '.join(entry.peer_urls)}, the cluster file {host.peer_url}"
             reasons.append(Refused(message, host=host.name, remedy="correct peer_address or peer_port of this host"))
         elif mine.etcd_version != cluster.release.version:
-            remedy = f"with the current tool, give all members the same version of etcd {', '.join(NEWEST)}"
+            remedy = (
+                f"with the current tool, give all members the same version of etcd {', '.join(NEWEST_ETCD_VERSIONS)}"
+            )
             reasons.append(Refused(f"the member runs etcd {mine.etcd_version}", host=host.name, remedy=remedy))
     return reasons
 
@@ -292,16 +332,19 @@ def _unsafe(host: Host, facts: HostFacts) -> Iterator[Refused]:
     env = facts.service.environ or {}
     listen = ("ETCD_LISTEN_CLIENT_URLS", "ETCD_LISTEN_PEER_URLS")
     loose = [f"http in {name}" for name in listen if "http://" in env.get(name, "http://localhost")]
-    loose += [name for name in ("ETCD_AUTO_TLS", "ETCD_PEER_AUTO_TLS") if foreign.is_true(env.get(name))]
+    loose += [name for name in ("ETCD_AUTO_TLS", "ETCD_PEER_AUTO_TLS") if unmanaged.is_setting_true(env.get(name))]
     # etcd asks for client certificates as soon as it has a CA for them (ServerConfig in client/pkg/transport).
     if loose := loose or ([] if env.get("ETCD_TRUSTED_CA_FILE") else ["no ETCD_TRUSTED_CA_FILE"]):
         yield Refused(
             f"etcd accepts connections without certificates ({', '.join(loose)}), which etcd-flows does not support",
             host=host.name,
-            remedy=f"once all clients have certificates, require them with its own tool. Or, {foreign.how_to_move()}",
+            remedy=(
+                "once all clients have certificates, require them with its own tool. Or, "
+                f"{unmanaged.migrate_data_remedy()}"
+            ),
         )
     for name, (why, first) in _UNSAFE.items():
-        if foreign.is_true(env.get(name)):
+        if unmanaged.is_setting_true(env.get(name)):
             remedy = f"{first}remove this setting with the current tool, and restart the member"
             yield Refused(f"etcd runs with {name}: {why}", host=host.name, remedy=remedy)
 
@@ -321,11 +364,11 @@ _TUNING = {
 }
 
 
-def _lost(cluster: Cluster, host: Host, facts: HostFacts, authority: Authority | None) -> Iterator[Refused]:
+def _lost(cluster: Cluster, host: Host, facts: HostFacts, authority: CertificateAuthority | None) -> Iterator[Refused]:
     """What clients or peers have now, and would not have with the cluster file."""
     env, where = facts.service.environ or {}, cluster.pki.state_dir
-    trusted, server, peer = (certificates_of(host, facts, name) for name in ("ca", "server", "peer"))
-    if not all(chain and issued_by(chain[-1], trusted[:1]) for chain in (server, peer)):
+    trusted, server, peer = (read_host_certificates(host, facts, name) for name in ("ca", "server", "peer"))
+    if not all(chain and is_issued_by(chain[-1], trusted[:1]) for chain in (server, peer)):
         message = f"the member's certificates are not all signed by the first CA in {env.get('ETCD_TRUSTED_CA_FILE')}"
         remedy = f"etcd-flows uses one CA for everything. To keep the setup, {_with_existing(cluster)}"
         yield Refused(message, host=host.name, remedy=remedy)
@@ -338,7 +381,7 @@ def _lost(cluster: Cluster, host: Host, facts: HostFacts, authority: Authority |
             "it (directory 0700, key 0600)",
         )
     known = {name for each in cluster.hosts for name in host_sans(each, cluster.pki.extra_sans)}
-    names = [name for name in sans_of(server[0]) if name not in known]
+    names = [name for name in certificate_sans(server[0]) if name not in known]
     missing = {"etcd": _settings(cluster, env), "pki": {"extra_sans": names} if names else {}}
     if others := _listens_elsewhere(host, env):
         message = f"etcd also listens for clients on {', '.join(others)}"

@@ -10,39 +10,39 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError, Refused, refuse
-from tasks.etcd.bootstrap import refuse_unmounted
-from tasks.etcd.foreign import conflicts
-from tasks.etcd.identity import identity_conflict
-from tasks.etcd.previous import (
+from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
+from tasks.etcd.bootstrap import unmounted_disk_errors
+from tasks.etcd.identity import member_identity_error
+from tasks.etcd.previous_setup import (
+    CheckPreviousFilesExist,
     PreviousSetup,
-    RemoveRecord,
-    RequireFiles,
-    WriteRecord,
-    is_ours,
-    previous_setup,
-    put_back,
-    start_previous,
+    RemovePreviousSetup,
+    SavePreviousSetup,
+    has_managed_config,
+    plan_restore_previous_setup,
+    plan_start_previous_unit,
+    read_previous_setup,
 )
-from tasks.etcd.removal import plan_remove, plan_stop
-from tasks.etcd.versions import line_of
+from tasks.etcd.removal import plan_stop_member, plan_uninstall_member
+from tasks.etcd.unmanaged import member_conflict_errors
+from tasks.etcd.versions import minor_version_of
 from tasks.hosts.facts import HostFacts
-from tasks.members.refusals import once
-from tasks.pki.certificates import fingerprint, when
-from tasks.pki.judge import certificates_of
-from tasks.pki.plan import removable
-from tasks.plan import Phase, Step
+from tasks.members.checks import merge_identical_errors
+from tasks.pki.certificates import certificate_fingerprint, format_utc_minute
+from tasks.pki.plan import removable_pki_files
+from tasks.pki.renewal import read_host_certificates
+from tasks.plans.model import Phase, Step
 
 #: The safety check to override to put a previous setup back without starting it.
 NO_RESTART = "no-restart"
 
 
-def setups_of(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[Host, PreviousSetup]:
+def previous_setups_by_host(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[Host, PreviousSetup]:
     """The previous setup of each host that was adopted."""
-    return {host: one for host in cluster.hosts if (one := previous_setup(host, facts[host.name]))}
+    return {host: one for host in cluster.hosts if (one := read_previous_setup(host, facts[host.name]))}
 
 
-def plan_return(
+def plan_adoption_rollback(
     cluster: Cluster, facts: Mapping[str, HostFacts], *, delete_data: bool, start: bool
 ) -> tuple[list[Phase], list[str]]:
     """Phases and notes of a plan that removes the setup of etcd-flows, and puts the previous one back.
@@ -53,31 +53,41 @@ def plan_return(
     Raises:
         Refused: A host belongs to another cluster, or the previous setup would not work.
     """
-    setups = setups_of(cluster, facts)
-    ours = [host for host in cluster.hosts if is_ours(host, facts[host.name])]
+    setups = previous_setups_by_host(cluster, facts)
+    ours = [host for host in cluster.hosts if has_managed_config(host, facts[host.name])]
     # An interrupted adoption has not reached the others, or an interrupted return has finished them.
     hosts = [host for host in cluster.hosts if host in setups or host in ours]
-    refuse([one for host in hosts for one in _refusals(cluster, host, facts[host.name], delete_data=delete_data)])
-    refuse(_outdated(cluster, facts) if start else ())
-    started = {host: one for host, one in setups.items() if start and facts[host.name].data_dir.log}
-    with_data = sum(facts[host.name].data_dir.log for host in cluster.hosts)
-    starts = [start_previous(cluster, host, one, gate=with_data >= cluster.quorum) for host, one in started.items()]
+    raise_if_errors(
+        [one for host in hosts for one in _refusals(cluster, host, facts[host.name], delete_data=delete_data)]
+    )
+    raise_if_errors(_outdated(cluster, facts) if start else ())
+    started = {host: one for host, one in setups.items() if start and facts[host.name].data_dir.has_wal}
+    with_data = sum(facts[host.name].data_dir.has_wal for host in cluster.hosts)
+    starts = [
+        plan_start_previous_unit(cluster, host, one, gate=with_data >= cluster.quorum) for host, one in started.items()
+    ]
     summary = "check that the previous program and certificates are still there"
-    checks = [Step(host.name, "check", summary, RequireFiles(one.needs)) for host, one in started.items()]
+    checks = [Step(host.name, "check", summary, CheckPreviousFilesExist(one.needs)) for host, one in started.items()]
     marks = [
-        Step(host.name, "note", "record that the return has started", WriteRecord(replace(one, state="returning")))
+        Step(
+            host.name, "note", "record that the return has started", SavePreviousSetup(replace(one, state="returning"))
+        )
         for host, one in setups.items()
     ]
-    stops = tuple(step for host in ours if (step := plan_stop(host, facts[host.name])))
+    stops = tuple(step for host in ours if (step := plan_stop_member(host, facts[host.name])))
     removals = (_remove(cluster, host, facts[host.name], delete_data, adopted=host in setups) for host in hosts)
     phases = [
         Phase("check the previous setup", tuple(checks)),
         Phase("start the return to the previous setup", tuple(marks)),
         Phase("stop the members", stops),
         Phase("remove etcd's files", tuple(step for step in removals if step)),
-        Phase("put the previous setup back", tuple(put_back(host, one) for host, one in setups.items())),
+        Phase(
+            "put the previous setup back", tuple(plan_restore_previous_setup(host, one) for host, one in setups.items())
+        ),
         Phase("start the previous setup", tuple(step for steps in starts for step in steps)),
-        Phase("finish", tuple(Step(host.name, "forget", "remove the copies", RemoveRecord()) for host in setups)),
+        Phase(
+            "finish", tuple(Step(host.name, "forget", "remove the copies", RemovePreviousSetup()) for host in setups)
+        ),
     ]
     unit, left = next(iter(setups.values())).unit, ", ".join(host.name for host in setups if host not in started)
     notes = [
@@ -91,23 +101,25 @@ def plan_return(
 def _remove(cluster: Cluster, host: Host, facts: HostFacts, delete_data: bool, *, adopted: bool) -> Step | None:
     if adopted and not delete_data:
         facts = replace(facts, state="")  # the state file stays, as with etcd.existing
-    return plan_remove(cluster, host, facts, removable(cluster, host, facts), delete_data=delete_data)
+    return plan_uninstall_member(
+        cluster, host, facts, removable_pki_files(cluster, host, facts), delete_data=delete_data
+    )
 
 
 def _refusals(cluster: Cluster, host: Host, facts: HostFacts, *, delete_data: bool) -> Iterator[EtcdFlowsError]:
-    yield from refuse_unmounted(host, facts)
-    if previous_setup(host, facts) is None:
-        yield from conflicts(cluster, host, facts)
-    elif facts.state and (conflict := identity_conflict(cluster, host, facts)):
+    yield from unmounted_disk_errors(host, facts)
+    if read_previous_setup(host, facts) is None:
+        yield from member_conflict_errors(cluster, host, facts)
+    elif facts.state and (conflict := member_identity_error(cluster, host, facts)):
         yield conflict
-    elif delete_data and facts.data_dir.users and not is_ours(host, facts):
+    elif delete_data and facts.data_dir.users and not has_managed_config(host, facts):
         remedy = f"return to it first, without --delete-data: {cluster.command('destroy-cluster', '--plan')}"
         yield Refused("the previous setup is running with this data", host=host.name, remedy=remedy)
 
 
 def _outdated(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]:
     """Refuse to start previous setups that no longer fit the cluster."""
-    return once(
+    return merge_identical_errors(
         Refused(
             f"the previous setup would not work: {why}",
             host=host.name,
@@ -121,18 +133,21 @@ def _outdated(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]
 
 def _changed(cluster: Cluster, host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
     """What has changed since the adoption, and how to undo that."""
-    setup, keep = previous_setup(host, facts), "keep the current setup"
-    if setup is None and is_ours(host, facts):
-        yield "this host has none", f"remove such members first: {cluster.change_member('remove-member', host.name)}"
+    setup, keep = read_previous_setup(host, facts), "keep the current setup"
+    if setup is None and has_managed_config(host, facts):
+        yield (
+            "this host has none",
+            f"remove such members first: {cluster.member_change_command('remove-member', host.name)}",
+        )
     if setup is None or setup.state != "adopted":
         return
-    if facts.etcd_version and line_of(facts.etcd_version) != line_of(setup.version):
+    if facts.etcd_version and minor_version_of(facts.etcd_version) != minor_version_of(setup.version):
         undo = f'set `version: "{setup.version}"` below `etcd`, and run: '
         undo += cluster.command("upgrade-cluster", "--downgrade", "--plan")
         yield f"it has etcd {setup.version}, the members {facts.etcd_version}", undo
     if setup.peer_url != host.peer_url:
         yield f"it has the address {setup.peer_url}", keep
-    if setup.ca not in map(fingerprint, certificates_of(host, facts, "ca")[:1]):
+    if setup.ca not in map(certificate_fingerprint, read_host_certificates(host, facts, "ca")[:1]):
         yield "the CA was replaced", keep
     if (end := datetime.fromtimestamp(setup.expires, UTC)) < datetime.now(UTC):
-        yield f"its certificates expired on {when(end)}", keep
+        yield f"its certificates expired on {format_utc_minute(end)}", keep

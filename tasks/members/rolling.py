@@ -6,27 +6,27 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import CommandFailed, Refused, refuse
+from tasks.errors import CommandFailed, Refused, raise_if_errors
 from tasks.etcd import bootstrap
-from tasks.etcd.bootstrap import drained_path
-from tasks.etcd.foreign import other_users
-from tasks.etcd.members import after_loss
+from tasks.etcd.bootstrap import drained_marker_path
+from tasks.etcd.members import lost_member_remedy
+from tasks.etcd.unmanaged import user_change_errors
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.shell import Shell
-from tasks.members.cluster_state import ClusterState
-from tasks.members.membership import LEAD, MoveLeadership
-from tasks.pki.plan import VerifyHandshake
-from tasks.plan import Materials, Phase, PlainAction, Step
-from tasks.reporting.human import plural
+from tasks.members.membership import MOVE_LEADERSHIP_SUMMARY, MoveLeadership
+from tasks.output.units import plural
+from tasks.pki.plan import VerifyServedCertificates
+from tasks.plans.model import Phase, PlainAction, RunContext, Step
+from tasks.ssh.shell import Shell
 
 #: Timeout in seconds for a command in the cluster file; a kube-apiserver with open watches takes a minute or more to
 #: stop.
-COMMAND_SECONDS = 300.0
+RESTART_HOOK_TIMEOUT_SECONDS = 300.0
 
 
 @dataclass(frozen=True)
-class RunCommand(PlainAction):
+class RunRestartHook(PlainAction):
     """Run a command from the cluster file's ``maintenance`` section on a member's host.
 
     Args:
@@ -36,11 +36,13 @@ class RunCommand(PlainAction):
     key: str
     command: str
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Run the command. A marker file shows a later run that the second command is still to be run."""
-        mark, command = shlex.quote(drained_path(host)), f"sh -ec {shlex.quote(self.command)}"
+        mark, command = shlex.quote(drained_marker_path(host)), f"sh -ec {shlex.quote(self.command)}"
         script = f": >{mark}\n{command}\n" if self.key == "before_restart" else f"{command}\nrm -f -- {mark}\n"
-        out = shell.run(f"set -e\n{script}", timeout=COMMAND_SECONDS, check=False, what=f"maintenance.{self.key}")
+        out = shell.run(
+            f"set -e\n{script}", timeout=RESTART_HOOK_TIMEOUT_SECONDS, check=False, what=f"maintenance.{self.key}"
+        )
         if out.code != 0:
             raise CommandFailed(
                 f"maintenance.{self.key} failed with exit code {out.code}: {out.stderr.strip()[-500:] or 'no output'}",
@@ -51,7 +53,9 @@ class RunCommand(PlainAction):
             )
 
 
-def with_neighbours(cluster: Cluster, host: Host, steps: Sequence[Step], *, after: bool = False) -> tuple[Step, ...]:
+def wrap_in_restart_hooks(
+    cluster: Cluster, host: Host, steps: Sequence[Step], *, after: bool = False
+) -> tuple[Step, ...]:
     """Put the cluster file's commands for clients that only know this member around the steps that restart it.
 
     Args:
@@ -60,25 +64,29 @@ def with_neighbours(cluster: Cluster, host: Host, steps: Sequence[Step], *, afte
     before, then = cluster.maintenance.before_restart, cluster.maintenance.after_restart
 
     def command(key: str, text: str | None) -> tuple[Step, ...]:
-        return (Step(host.name, key, f"run maintenance.{key}", RunCommand(key, text), changes=(text,)),) if text else ()
+        return (
+            (Step(host.name, key, f"run maintenance.{key}", RunRestartHook(key, text), changes=(text,)),)
+            if text
+            else ()
+        )
 
     return (*command("before_restart", None if after else before), *steps, *command("after_restart", then))
 
 
-def left_drained(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Phase:
+def plan_pending_restart_hooks(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Phase:
     """Run ``after_restart`` where an interrupted run did not."""
     steps = [
-        with_neighbours(cluster, host, (), after=True)[0]
+        wrap_in_restart_hooks(cluster, host, (), after=True)[0]
         for host in cluster.hosts
-        if cluster.maintenance.after_restart and facts[host.name].file(drained_path(host)).present
+        if cluster.maintenance.after_restart and facts[host.name].file(drained_marker_path(host)).present
     ]
     return Phase("finish an interrupted restart: run maintenance.after_restart", tuple(steps))
 
 
-def rolling_restart(
+def plan_rolling_restart(
     cluster: Cluster,
     facts: Mapping[str, HostFacts],
-    seen: ClusterState,
+    seen: Quorum,
     leader: str,
     steps: Mapping[str, Sequence[Step]],
     undo: Mapping[str, Sequence[Step]] | None = None,
@@ -94,31 +102,31 @@ def rolling_restart(
     Raises:
         Refused: A member is not healthy: the restart of another one might cost the quorum.
     """
-    left = left_drained(cluster, facts)
+    left = plan_pending_restart_hooks(cluster, facts)
     if not steps:
         return [left]
-    refuse(
+    raise_if_errors(
         (
             *_unhealthy(cluster, seen),
-            *unlisted_refusals(cluster, seen),
-            *(() if undo else upgrade_refusals(cluster, facts, seen, steps)),
+            *unlisted_quorum_risk_errors(cluster, seen),
+            *(() if undo else unintended_upgrade_errors(cluster, facts, seen, steps)),
         )
     )
     hosts = sorted((host for host in cluster.hosts if host.name in steps), key=lambda host: host.name == leader)
 
     def gate(host: Host) -> Step:
-        return bootstrap.plan_gate(cluster, host, facts[host.name])
+        return bootstrap.plan_readiness_check(cluster, host, facts[host.name])
 
     phases = [left, Phase("verify that all members are healthy", tuple(gate(host) for host in cluster.hosts))]
     for host in hosts:
-        lead = Step(host.name, "leadership", LEAD, MoveLeadership())
-        restart = with_neighbours(cluster, host, (lead, *steps[host.name], gate(host)))
-        back = (*undo[host.name], *with_neighbours(cluster, host, (), after=True)) if undo else ()
+        lead = Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership())
+        restart = wrap_in_restart_hooks(cluster, host, (lead, *steps[host.name], gate(host)))
+        back = (*undo[host.name], *wrap_in_restart_hooks(cluster, host, (), after=True)) if undo else ()
         phases.append(Phase(f"restart {host.name}", restart, back))
     return phases
 
 
-def _unhealthy(cluster: Cluster, seen: ClusterState) -> list[Refused]:
+def _unhealthy(cluster: Cluster, seen: Quorum) -> list[Refused]:
     return [
         Refused(
             f"{host.name} is not healthy, so no other member may be restarted",
@@ -130,7 +138,7 @@ def _unhealthy(cluster: Cluster, seen: ClusterState) -> list[Refused]:
     ]
 
 
-def issue_certificates(
+def plan_certificate_rollout(
     cluster: Cluster, facts: Mapping[str, HostFacts], steps: Sequence[Step], *, quorum: bool, heals: bool = True
 ) -> list[Phase]:
     """Issue certificates on one host after the other, so that an invalid one stops the run at the first member.
@@ -144,15 +152,19 @@ def issue_certificates(
     Raises:
         Refused: A member runs as another user than the cluster file's, so it could not read its new keys.
     """
-    refuse(other_users(cluster, facts))
+    raise_if_errors(user_change_errors(cluster, facts))
 
     def check(name: str) -> Step:
         summary = "check that etcd serves the certificates on its disk"
-        return Step(name, "verify", summary, VerifyHandshake(serves=quorum))
+        return Step(name, "verify", summary, VerifyServedCertificates(serves_clients=quorum))
 
     running = [step.host for step in steps if facts[step.host].service.running]
     if not quorum:
-        gates = [bootstrap.plan_gate(cluster, cluster.host(name), facts[name]) for name in running] if heals else []
+        gates = (
+            [bootstrap.plan_readiness_check(cluster, cluster.host(name), facts[name]) for name in running]
+            if heals
+            else []
+        )
         ready = Phase("wait until the members are ready", tuple(gates or map(check, running)))
         return [Phase("issue the certificates", tuple(steps)), ready]
     phases = []
@@ -162,16 +174,16 @@ def issue_certificates(
     return phases
 
 
-def interruption_notes(seen: ClusterState) -> tuple[str, ...]:
+def restart_downtime_notes(seen: Quorum) -> tuple[str, ...]:
     """A note on restarts during which the other members have no quorum."""
-    if seen.tolerates(1):
+    if seen.tolerates_failures(1):
         return ()
     voters = plural(len(seen.voters), "voting member")
     return (f"clients can't write while a member restarts: the cluster has only {voters}",)
 
 
-def upgrade_refusals(
-    cluster: Cluster, facts: Mapping[str, HostFacts], seen: ClusterState, names: Iterable[str]
+def unintended_upgrade_errors(
+    cluster: Cluster, facts: Mapping[str, HostFacts], seen: Quorum, names: Iterable[str]
 ) -> list[Refused]:
     """Refuse to restart members that would then run another version than now: only upgrade-cluster does that safely."""
     return [
@@ -186,20 +198,20 @@ def upgrade_refusals(
     ]
 
 
-def unlisted_refusals(cluster: Cluster, seen: ClusterState) -> list[Refused]:
+def unlisted_quorum_risk_errors(cluster: Cluster, seen: Quorum) -> list[Refused]:
     """Refuse if members that are not in the cluster file may be down, and one more restart would cost the quorum."""
-    if seen.tolerates(len(seen.unlisted) + 1):
+    if seen.tolerates_failures(len(seen.unlisted_voters) + 1):
         return []
-    return refuse_unlisted(cluster, seen, "if it is down, clients can't write while another member restarts")
+    return unlisted_member_errors(cluster, seen, "if it is down, clients can't write while another member restarts")
 
 
-def refuse_unlisted(cluster: Cluster, seen: ClusterState, why: str) -> list[Refused]:
+def unlisted_member_errors(cluster: Cluster, seen: Quorum, why: str) -> list[Refused]:
     """One refusal for each voting member that is not in the cluster file."""
     return [
         Refused(
             f"{member.name} is a member, but not in the cluster file: {why}",
             remedy=f"add {member.name} to the cluster file again. If its host is permanently lost, then "
-            f"{after_loss(cluster, member.name, len(seen.voters))}",
+            f"{lost_member_remedy(cluster, member.name, len(seen.voters))}",
         )
-        for member in seen.unlisted
+        for member in seen.unlisted_voters
     ]

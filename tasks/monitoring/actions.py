@@ -9,13 +9,21 @@ import shlex
 from dataclasses import dataclass, field
 
 from tasks.config.cluster import Host
-from tasks.config.secrets import SecretRef, resolve
+from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.errors import CommandFailed, HostError, Refused, ReleaseError
-from tasks.hosts.scripts import assignments
-from tasks.hosts.shell import FileWrite, Shell
-from tasks.monitoring.facts import STARTED_FROM
-from tasks.monitoring.programs import ALERTMANAGER, NODE_EXPORTER, NOTES, PROMETHEUS, Program, note, program
-from tasks.plan import Materials, PlainAction
+from tasks.monitoring.facts import UNIT_MARKER_SHELL_FUNCTION
+from tasks.monitoring.programs import (
+    ALERTMANAGER,
+    MONITORING_STATE_DIR,
+    NODE_EXPORTER,
+    PROMETHEUS,
+    MonitoringProgram,
+    get_monitoring_program,
+    pending_reload_path,
+)
+from tasks.plans.model import PlainAction, RunContext
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import FileWrite, Shell
 
 _SLACK = 64 << 20  # bytes that must remain free
 _REFUSED = 60  # exit code: the program's own tool rejected the new configuration
@@ -48,25 +56,25 @@ sync -- "$top"
 
 
 @dataclass(frozen=True)
-class InstallProgram(PlainAction):
+class InstallMonitoringProgram(PlainAction):
     """Install a release next to those already installed."""
 
     name: str
     version: str
     arch: str
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Install the release in its own directory.
 
         Raises:
             ReleaseError: The tarball was damaged in transfer.
             HostError: The disk is full or read-only, or the installation failed for another reason.
         """
-        local, one = materials.releases[self.name], program(self.name)
-        size, home = local.tarball.stat().st_size, one.home(self.version)
+        local, one = materials.releases[self.name], get_monitoring_program(self.name)
+        size, home = local.tarball.stat().st_size, one.release_dir(self.version)
         unpacked = sum(info.size for info in local.binaries.values())
         sums = {name: info.sha256 for name, info in sorted(local.binaries.items())}
-        values = assignments(
+        values = shell_assignments(
             top=posixpath.dirname(home),
             home=home,
             size=str(size),
@@ -75,7 +83,7 @@ class InstallProgram(PlainAction):
             strip=str(next(iter(local.binaries.values())).member.count("/")),
             receipt=json.dumps({"version": local.version, "tarball_sha256": local.sha256, "binaries": sums}),
         )
-        programs = shlex.join(posixpath.relpath(one.binary(self.version, name), home) for name in sums)
+        programs = shlex.join(posixpath.relpath(one.binary_path(self.version, name), home) for name in sums)
         what = f"installing {one.title} {self.version}"
         with local.tarball.open("rb") as tarball:
             script = f"{values}set -- {programs}\n{_INSTALL}"
@@ -84,7 +92,7 @@ class InstallProgram(PlainAction):
             raise _not_installed(output.code, output.text or output.stderr, host, one, what)
 
 
-def _not_installed(code: int, said: str, host: Host, one: Program, what: str) -> HostError | ReleaseError:
+def _not_installed(code: int, said: str, host: Host, one: MonitoringProgram, what: str) -> HostError | ReleaseError:
     detail = (said.strip().splitlines() or ["no error message"])[0][:300]
     state = "the previous installation is unchanged"
     if code in (43, 44) and "No space left" not in said:
@@ -104,7 +112,7 @@ def _not_installed(code: int, said: str, host: Host, one: Program, what: str) ->
 
 
 @dataclass(frozen=True)
-class ConfigFile:
+class MonitoringConfigFile:
     """A file to write, owned by root. Without ``content``, it contains ``secret``."""
 
     path: str
@@ -119,13 +127,13 @@ class ConfigFile:
         return f"{self.path} {self.mode:o} {self.group} {what}"
 
 
-def secret_file(one: Program, path: str, secret: SecretRef) -> ConfigFile:
+def secret_config_file(one: MonitoringProgram, path: str, secret: SecretRef) -> MonitoringConfigFile:
     """A file with a secret that only root and the program can read."""
-    return ConfigFile(path, None, 0o640, one.service, secret)
+    return MonitoringConfigFile(path, None, 0o640, one.service, secret)
 
 
 @dataclass(frozen=True)
-class Configure:
+class ConfigureMonitoringProgram:
     """Check a program's new configuration with its own tool, then replace the old one.
 
     Args:
@@ -137,40 +145,40 @@ class Configure:
     name: str
     main: str
     tool: str
-    files: tuple[ConfigFile, ...]
+    files: tuple[MonitoringConfigFile, ...]
     remove: tuple[str, ...]
     dirs: tuple[tuple[str, str], ...]
 
     def fingerprint(self) -> str:
-        """See :class:`tasks.plan.Action`."""
+        """See :class:`tasks.plans.model.Action`."""
         files = "\0".join(file.fingerprint() for file in self.files)
         return f"configure {self.name} {self.tool} {files} {self.remove} {self.dirs}"
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Write the new files to a staging directory, check them with the program's tool, then replace the old files.
 
         Raises:
             Refused: The tool rejects them; the program keeps its previous configuration.
             InputError: A secret is not available; nothing was changed.
         """
-        one = program(self.name)
-        stage = f"{one.etc}.etcd-flows-new"
+        one = get_monitoring_program(self.name)
+        stage = f"{one.config_dir}.etcd-flows-new"
         places = [(_staged(stage, one, file.path), file) for file in self.files]
         writes = [FileWrite(at, _content(file), file.mode, "root", file.group) for at, file in places]
         begin = (
             f"rm -rf -- {stage}\numask 077\nmkdir -p -- {stage}/clusters\n"
-            f"if [ -d {one.etc} ]; then cp -a -- {one.etc}/. {stage}/; fi\n"
+            f"if [ -d {one.config_dir} ]; then cp -a -- {one.config_dir}/. {stage}/; fi\n"
         )
         gone = [_staged(stage, one, path) for path in self.remove]
-        ours = [] if one is NODE_EXPORTER else [one.etc, one.clusters]  # it has no configuration files
+        ours = [] if one is NODE_EXPORTER else [one.config_dir, one.clusters_dir]  # it has no configuration files
         begin += f"rm -rf -- {shlex.join(gone)}\n" if gone else ""
         end = [
             *_check(one, stage, self),
             "umask 022",
             *(f"install -d -m 0755 -o {owner} -g {owner} -- {shlex.quote(path)}" for path, owner in self.dirs),
-            f"install -d -m 0755 -- {shlex.join([*ours, NOTES])}",
-            f": >{note(one)}",
-            f"sync -- {note(one)}",
+            f"install -d -m 0755 -- {shlex.join([*ours, MONITORING_STATE_DIR])}",
+            f": >{pending_reload_path(one)}",
+            f"sync -- {pending_reload_path(one)}",
             *(line for at, file in places for line in _move(at, file.path)),
             *([f"rm -rf -- {shlex.join(self.remove)}"] if self.remove else []),
             *([f"sync -- {shlex.join(ours)}"] if ours else []),
@@ -184,27 +192,27 @@ class Configure:
             if not refused:
                 raise
             raise Refused(
-                f"{one.title} rejects its new configuration: {said.replace(f'{stage}/', f'{one.etc}/')}",
+                f"{one.title} rejects its new configuration: {said.replace(f'{stage}/', f'{one.config_dir}/')}",
                 host=host.name,
                 state=f"{one.title} keeps its previous configuration",
                 remedy="correct the rule file or setting, then run again",
             ) from error
 
 
-def _staged(stage: str, one: Program, path: str) -> str:
-    inside = path.removeprefix(f"{one.etc}/")
+def _staged(stage: str, one: MonitoringProgram, path: str) -> str:
+    inside = path.removeprefix(f"{one.config_dir}/")
     return f"{stage}/{inside}" if inside != path else f"{stage}/.outside/{path.rpartition('/')[2]}"
 
 
-def _content(file: ConfigFile) -> bytes:
+def _content(file: MonitoringConfigFile) -> bytes:
     if file.content is not None:
         return file.content
     if file.secret is None:
         raise AssertionError(f"{file.path} has neither content nor secret")
-    return resolve(file.secret).reveal().encode()
+    return resolve_secret(file.secret).reveal().encode()
 
 
-def _check(one: Program, stage: str, action: Configure) -> list[str]:
+def _check(one: MonitoringProgram, stage: str, action: ConfigureMonitoringProgram) -> list[str]:
     """Commands that check the files with the program's own tool, if it has one; rejected files are deleted."""
     main = _staged(stage, one, action.main)
     commands = {
@@ -229,7 +237,7 @@ def _move(at: str, path: str) -> list[str]:
 
 
 @dataclass(frozen=True)
-class RemovePrograms(PlainAction):
+class RemoveMonitoringPrograms(PlainAction):
     """Stop programs and remove the files that etcd-flows installed for them.
 
     Args:
@@ -242,7 +250,7 @@ class RemovePrograms(PlainAction):
     homes: tuple[str, ...]
     folders: tuple[str, ...]
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Stop the programs, then remove their files. Missing units and files are ignored.
 
         Raises:
@@ -266,7 +274,7 @@ rmdir --ignore-fail-on-non-empty -- {shlex.join(self.folders)} 2>/dev/null || tr
 
 
 @dataclass(frozen=True)
-class RunProgram(PlainAction):
+class StartOrReloadProgram(PlainAction):
     """Start, reload or restart a program so that it runs with its current configuration.
 
     Args:
@@ -280,17 +288,17 @@ class RunProgram(PlainAction):
     marker: str
     ready: tuple[str, ...]
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Start, restart or reload the program, and wait until it is ready. The verification step removes its note.
 
         Raises:
             CommandFailed: The program does not start.
         """
-        one = program(self.name)
+        one = get_monitoring_program(self.name)
         ready = f"{shlex.join(self.ready)} >/dev/null 2>&1 </dev/null" if self.ready else ":"
-        script = f"""{STARTED_FROM}
-mkdir -p -- {NOTES}
-: >{note(one)}
+        script = f"""{UNIT_MARKER_SHELL_FUNCTION}
+mkdir -p -- {MONITORING_STATE_DIR}
+: >{pending_reload_path(one)}
 systemctl daemon-reload
 systemctl -q enable {one.unit}
 pid=$(systemctl show -p MainPID {one.unit})
@@ -311,7 +319,7 @@ until {ready} && systemctl -q is-active {one.unit}; do
   fi
   sleep 0.5
 done
-for old in {one.home("*")}; do [ "$old" = {shlex.quote(self.home)} ] || rm -rf -- "$old"; done
+for old in {one.release_dir("*")}; do [ "$old" = {shlex.quote(self.home)} ] || rm -rf -- "$old"; done
 """
         output = shell.run(script, timeout=_START_SECONDS, check=False, what=f"starting {one.title}")
         if output.code:

@@ -11,15 +11,22 @@ from collections.abc import Mapping
 from typing import Any
 
 from tasks.config.cluster import Cluster, MonitoringHost
-from tasks.config.monitoring import Email, Opsgenie, PagerDuty, Receiver, Slack, Webhook
+from tasks.config.monitoring import (
+    AlertReceiver,
+    EmailSettings,
+    OpsgenieSettings,
+    PagerDutySettings,
+    SlackSettings,
+    WebhookSettings,
+)
 from tasks.config.secrets import SecretRef
-from tasks.monitoring.actions import ConfigFile, secret_file
-from tasks.monitoring.programs import ALERTMANAGER, yaml_file
-from tasks.monitoring.shared_host import host_settings, read_part
+from tasks.monitoring.actions import MonitoringConfigFile, secret_config_file
+from tasks.monitoring.programs import ALERTMANAGER, render_managed_yaml
+from tasks.monitoring.shared_host import parse_alertmanager_fragment, shared_host_settings
 
 #: Label of test alerts: the name of the receiver under test.
-TEST_LABEL = "etcd_flows_test"
-TEST_ALERT = "EtcdFlowsTest"
+TEST_ALERT_LABEL = "etcd_flows_test"
+TEST_ALERT_NAME = "EtcdFlowsTest"
 
 _SEVERITIES = ("info", "warning", "critical")
 #: Alerts that follow from a lost quorum; they are inhibited while it lasts.
@@ -30,45 +37,45 @@ _FOLLOWS = (
 
 
 #: Labels that identify an alert's subject. A critical alert inhibits only warnings about the same subject.
-ABOUT = ("member", "store", "certificate", "grpc_service", "grpc_method", "To")
+ALERT_SUBJECT_LABELS = ("member", "store", "certificate", "grpc_service", "grpc_method", "To")
 
 
-def part_path(cluster: str) -> str:
+def alertmanager_fragment_path(cluster: str) -> str:
     """Path of a cluster's part on the monitoring host."""
-    return f"{ALERTMANAGER.clusters}/etcd-{cluster}.json"
+    return f"{ALERTMANAGER.clusters_dir}/etcd-{cluster}.json"
 
 
-def receiver_name(cluster: str, receiver: Receiver) -> str:
+def qualified_receiver_name(cluster: str, receiver: AlertReceiver) -> str:
     """The receiver's name in Alertmanager, unique among all clusters."""
     return f"etcd-{cluster}-{receiver.name}"
 
 
-def secret_files(cluster: Cluster, watch: MonitoringHost) -> tuple[ConfigFile, ...]:
+def receiver_secret_files(cluster: Cluster, watch: MonitoringHost) -> tuple[MonitoringConfigFile, ...]:
     """Files with the secrets of a cluster's receivers."""
     return tuple(
-        secret_file(ALERTMANAGER, _secret(cluster.name, receiver, name.removeprefix("secret_")), ref)
+        secret_config_file(ALERTMANAGER, _secret(cluster.name, receiver, name.removeprefix("secret_")), ref)
         for receiver in watch.receivers
         for name, ref in receiver.integration
         if isinstance(ref, SecretRef)
     )
 
 
-def _secret(cluster: str, receiver: Receiver, what: str) -> str:
-    return f"{ALERTMANAGER.clusters}/etcd-{cluster}.{receiver.name}.{what}"
+def _secret(cluster: str, receiver: AlertReceiver, what: str) -> str:
+    return f"{ALERTMANAGER.clusters_dir}/etcd-{cluster}.{receiver.name}.{what}"
 
 
-def part(cluster: Cluster, watch: MonitoringHost) -> str:
+def render_alertmanager_fragment(cluster: Cluster, watch: MonitoringHost) -> str:
     """A cluster's part: routes, receivers, and host settings for :mod:`tasks.monitoring.shared_host`."""
     data = {
         "cluster": cluster.name,
         "routes": _routes(cluster.name, watch),
-        "receivers": receivers(cluster, watch),
-        "settings": host_settings(watch),
+        "receivers": build_receiver_configs(cluster, watch),
+        "settings": shared_host_settings(watch),
     }
     return json.dumps(data, indent=1, sort_keys=True) + "\n"
 
 
-def receivers(cluster: Cluster, watch: MonitoringHost) -> list[dict[str, Any]]:
+def build_receiver_configs(cluster: Cluster, watch: MonitoringHost) -> list[dict[str, Any]]:
     """The cluster's receivers in Alertmanager's format."""
     return [_receiver(cluster.name, receiver) for receiver in watch.receivers]
 
@@ -77,8 +84,8 @@ def _routes(cluster: str, watch: MonitoringHost) -> list[dict[str, Any]]:
     ours, settings = f'cluster="{cluster}"', watch.alertmanager
     tests = [
         {
-            "receiver": receiver_name(cluster, receiver),
-            "matchers": [ours, f'{TEST_LABEL}="{receiver.name}"'],
+            "receiver": qualified_receiver_name(cluster, receiver),
+            "matchers": [ours, f'{TEST_ALERT_LABEL}="{receiver.name}"'],
             "group_by": ["..."],
             "group_wait": "0s",
             "group_interval": "10s",
@@ -94,8 +101,8 @@ def _routes(cluster: str, watch: MonitoringHost) -> list[dict[str, Any]]:
     }
     told = [
         {
-            "receiver": receiver_name(cluster, receiver),
-            "matchers": [ours, f'{TEST_LABEL}=""', f'severity=~"{_wanted(receiver)}"'],
+            "receiver": qualified_receiver_name(cluster, receiver),
+            "matchers": [ours, f'{TEST_ALERT_LABEL}=""', f'severity=~"{_wanted(receiver)}"'],
             "group_by": ["cluster", "alertname"],
             **(heartbeat if receiver.heartbeat else usual),
             "continue": True,
@@ -105,43 +112,43 @@ def _routes(cluster: str, watch: MonitoringHost) -> list[dict[str, Any]]:
     return [*tests, *told]
 
 
-def _wanted(receiver: Receiver) -> str:
+def _wanted(receiver: AlertReceiver) -> str:
     """Regular expression of the severities that a receiver gets. Only EtcdWatchdog has the severity ``none``."""
     return "none" if receiver.heartbeat else "|".join(_SEVERITIES[_SEVERITIES.index(receiver.severity) :])
 
 
-def _receiver(cluster: str, receiver: Receiver) -> dict[str, Any]:
+def _receiver(cluster: str, receiver: AlertReceiver) -> dict[str, Any]:
     way, told = receiver.integration, {"send_resolved": not receiver.heartbeat}
-    if isinstance(way, Webhook):
+    if isinstance(way, WebhookSettings):
         hook: dict[str, Any] = {**told}
         hook |= {"url": way.url} if way.url else {"url_file": _secret(cluster, receiver, "url")}
         if way.token:
             hook["http_config"] = {"authorization": {"credentials_file": _secret(cluster, receiver, "token")}}
         configs: dict[str, Any] = {"webhook_configs": [hook]}
-    elif isinstance(way, Slack):
+    elif isinstance(way, SlackSettings):
         url = {"api_url_file": _secret(cluster, receiver, "url")}
         configs = {"slack_configs": [{**told, **url, "channel": way.channel}]}
-    elif isinstance(way, PagerDuty):
+    elif isinstance(way, PagerDutySettings):
         severity = "{{ with .CommonLabels.severity }}{{ . }}{{ else }}critical{{ end }}"
         key = {"routing_key_file": _secret(cluster, receiver, "key")}
         configs = {"pagerduty_configs": [{**told, **key, "url": way.url, "severity": severity}]}
-    elif isinstance(way, Opsgenie):
+    elif isinstance(way, OpsgenieSettings):
         priority = '{{ if eq .CommonLabels.severity "warning" "info" }}P3{{ else }}P1{{ end }}'
         key = {"api_key_file": _secret(cluster, receiver, "key")}
         configs = {"opsgenie_configs": [{**told, **key, "api_url": way.url, "priority": priority}]}
     else:
         configs = {"email_configs": [{**told, **_mail(cluster, receiver, way)}]}
-    return {"name": receiver_name(cluster, receiver), **configs}
+    return {"name": qualified_receiver_name(cluster, receiver), **configs}
 
 
-def _mail(cluster: str, receiver: Receiver, mail: Email) -> dict[str, Any]:
+def _mail(cluster: str, receiver: AlertReceiver, mail: EmailSettings) -> dict[str, Any]:
     config = {"to": mail.to, "from": mail.sender, "smarthost": mail.server, "require_tls": mail.tls}
     if mail.user:
         config |= {"auth_username": mail.user, "auth_password_file": _secret(cluster, receiver, "password")}
     return config
 
 
-def main_file(parts: Mapping[str, str]) -> str:
+def render_alertmanager_config(parts: Mapping[str, str]) -> str:
     """``alertmanager.yml``, generated from the parts of all clusters.
 
     Raises:
@@ -150,7 +157,7 @@ def main_file(parts: Mapping[str, str]) -> str:
     routes: list[Any] = []
     told: list[Any] = [{"name": "nobody"}]
     for path in sorted(parts):
-        read = read_part(path, parts[path])
+        read = parse_alertmanager_fragment(path, parts[path])
         routes += read["routes"]
         told += read["receivers"]
     data = {
@@ -158,7 +165,7 @@ def main_file(parts: Mapping[str, str]) -> str:
         "receivers": told,
         "inhibit_rules": _inhibit_rules(),
     }
-    return yaml_file(data)
+    return render_managed_yaml(data)
 
 
 def _inhibit_rules() -> list[dict[str, Any]]:
@@ -173,12 +180,12 @@ def _inhibit_rules() -> list[dict[str, Any]]:
         {
             "source_matchers": ['severity="critical"', 'alertname=~"Etcd.+"', ours],
             "target_matchers": ['severity=~"warning|info"', 'alertname=~"Etcd.+"', ours],
-            "equal": ["cluster", "alertname", *ABOUT],
+            "equal": ["cluster", "alertname", *ALERT_SUBJECT_LABELS],
         },
     ]
 
 
-def inhibit_file() -> str:
+def render_inhibit_rules() -> str:
     """Only the inhibit rules, for your own Alertmanager."""
     how = "Add these to inhibit_rules in the configuration of your Alertmanager."
-    return yaml_file({"inhibit_rules": _inhibit_rules()}, how)
+    return render_managed_yaml({"inhibit_rules": _inhibit_rules()}, how)

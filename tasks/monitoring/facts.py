@@ -7,32 +7,32 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tasks.config.cluster import MonitoringHost
-from tasks.hosts import observe
+from tasks.hosts import gather
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.observe import FactQuery, Lines
-from tasks.hosts.observe import script_for as script_for_host
-from tasks.hosts.reported import reading
-from tasks.hosts.shell import Shell
+from tasks.hosts.gather import FactLines, FactQuery
+from tasks.hosts.gather import build_facts_script as script_for_host
 from tasks.monitoring.programs import (
     ALERTMANAGER,
-    INSTALLED,
-    MARKER,
-    PROGRAMS,
-    Program,
-    settings_of,
+    MONITORING_INSTALL_DIR,
+    MONITORING_PROGRAMS,
+    UNIT_MARKER_VARIABLE,
+    MonitoringProgram,
+    program_settings,
 )
-from tasks.preflight.probe import Socket, ports_script, sockets_of
+from tasks.preflight.probe import ListeningSocket, listening_sockets_script, parse_listening_sockets
+from tasks.ssh.shell import Shell
+from tasks.ssh.validation import translate_parse_errors
 
 #: Shell function: prints the marker of the unit that a process was started from.
-STARTED_FROM = f"""
+UNIT_MARKER_SHELL_FUNCTION = f"""
 started_from() {{
   [ "$1" != 0 ] && [ -r "/proc/$1/environ" ] || return 0
   tr '\\000' '\\n' <"/proc/$1/environ" 2>/dev/null | while IFS='=' read -r name value; do
-    [ "$name" != {MARKER} ] || printf %s "$value"
+    [ "$name" != {UNIT_MARKER_VARIABLE} ] || printf %s "$value"
   done
 }}
 """
-_EXTRA = f"""{STARTED_FROM}
+_EXTRA = f"""{UNIT_MARKER_SHELL_FUNCTION}
 look_unit() {{
   states=$(systemctl show -p LoadState -p ActiveState -p UnitFileState -p MainPID -p FragmentPath -- "$1") || return 0
   pid=$(systemctl show -p MainPID -- "$1")
@@ -60,7 +60,7 @@ look_parts() {{
 
 
 @dataclass(frozen=True)
-class UnitFact:
+class MonitoringUnitFact:
     """A unit on the monitoring host.
 
     Args:
@@ -78,7 +78,7 @@ class UnitFact:
 
 
 @dataclass(frozen=True)
-class WatchFacts:
+class MonitoringFacts:
     """All facts about a monitoring host.
 
     Args:
@@ -89,56 +89,61 @@ class WatchFacts:
     """
 
     host: HostFacts
-    units: Mapping[str, UnitFact] = field(default_factory=dict)
+    units: Mapping[str, MonitoringUnitFact] = field(default_factory=dict)
     accounts: frozenset[str] = frozenset()
     below: frozenset[str] = frozenset()
     parts: Mapping[str, str] = field(default_factory=dict)
-    sockets: tuple[Socket, ...] = ()
+    sockets: tuple[ListeningSocket, ...] = ()
 
 
-def script_for(query: FactQuery, watch: MonitoringHost) -> str:
+def monitoring_facts_script(query: FactQuery, watch: MonitoringHost) -> str:
     """The complete script."""
     calls = [_EXTRA]
-    calls.append(f"look_below {shlex.quote(INSTALLED)}")
-    for one in PROGRAMS:
-        calls += [f"look_unit {one.unit}", f"look_account {one.service}", f"look_below {shlex.quote(one.clusters)}"]
-    calls.append(f"look_parts {shlex.quote(ALERTMANAGER.clusters)}")
-    calls.append(ports_script(settings_of(watch, one).port for one in PROGRAMS))
+    calls.append(f"look_below {shlex.quote(MONITORING_INSTALL_DIR)}")
+    for one in MONITORING_PROGRAMS:
+        calls += [f"look_unit {one.unit}", f"look_account {one.service}", f"look_below {shlex.quote(one.clusters_dir)}"]
+    calls.append(f"look_parts {shlex.quote(ALERTMANAGER.clusters_dir)}")
+    calls.append(listening_sockets_script(program_settings(watch, one).port for one in MONITORING_PROGRAMS))
     return script_for_host(query) + "\n".join([*calls, ""])
 
 
-def look(shell: Shell, query: FactQuery, watch: MonitoringHost) -> WatchFacts:
+def gather_monitoring_facts(shell: Shell, query: FactQuery, watch: MonitoringHost) -> MonitoringFacts:
     """Read the state of the host.
 
     Raises:
         HostError: The host is unreachable, or its output is damaged.
     """
-    return parse(query, shell.run(script_for(query, watch), what="checking the monitoring host").stdout)
+    return parse_monitoring_facts(
+        query, shell.run(monitoring_facts_script(query, watch), what="checking the monitoring host").stdout
+    )
 
 
-def parse(query: FactQuery, stdout: bytes) -> WatchFacts:
+def parse_monitoring_facts(query: FactQuery, stdout: bytes) -> MonitoringFacts:
     """Parse the output of the script.
 
     Raises:
         CommandFailed: The output is damaged.
     """
-    host = observe.parse(query, stdout)
-    with reading(query.host):
-        lines = Lines(stdout)
+    host = gather.parse_host_facts(query, stdout)
+    with translate_parse_errors(query.host):
+        lines = FactLines(stdout)
         units = lines.rows("unit", 4)
-        return WatchFacts(
+        return MonitoringFacts(
             host,
-            {name: _unit(lines.text(states), marker, lines.text(at)) for name, states, marker, at in units},
+            {
+                name: _unit(lines.decode_text(states), marker, lines.decode_text(at))
+                for name, states, marker, at in units
+            },
             frozenset(name for (name,) in lines.rows("account", 1)),
-            frozenset(lines.text(path) for (path,) in lines.rows("below", 1)),
-            {lines.text(path): lines.text(content) for path, content in lines.rows("part", 2)},
-            sockets_of(lines, big_endian=host.machine == "s390x"),
+            frozenset(lines.decode_text(path) for (path,) in lines.rows("below", 1)),
+            {lines.decode_text(path): lines.decode_text(content) for path, content in lines.rows("part", 2)},
+            parse_listening_sockets(lines, big_endian=host.machine == "s390x"),
         )
 
 
-def _unit(states: str, marker: str, program: str) -> UnitFact:
+def _unit(states: str, marker: str, program: str) -> MonitoringUnitFact:
     found = dict(line.partition("=")[::2] for line in states.splitlines())
-    return UnitFact(
+    return MonitoringUnitFact(
         loaded=found.get("LoadState") == "loaded",
         active=found.get("ActiveState") == "active",
         enabled=found.get("UnitFileState", "").startswith("enabled"),
@@ -148,6 +153,6 @@ def _unit(states: str, marker: str, program: str) -> UnitFact:
     )
 
 
-def unit_of(facts: WatchFacts, one: Program) -> UnitFact:
+def program_unit_fact(facts: MonitoringFacts, one: MonitoringProgram) -> MonitoringUnitFact:
     """The fact about a program's unit."""
-    return facts.units.get(one.unit, UnitFact())
+    return facts.units.get(one.unit, MonitoringUnitFact())

@@ -12,57 +12,57 @@ from datetime import UTC, datetime
 import yaml
 
 from tasks.config.cluster import Cluster, MonitoringHost
-from tasks.config.etcd import common_name
+from tasks.config.etcd import build_common_name
 from tasks.config.monitoring import TEXTFILE_DIRECTORY
-from tasks.config.secrets import resolve
+from tasks.config.secrets import resolve_secret
 from tasks.errors import InputError
-from tasks.etcd.unit import HEAD
+from tasks.etcd.unit import MANAGED_FILE_HEADER
 from tasks.hosts.facts import FileFact, HostFacts
-from tasks.hosts.observe import FactQuery
-from tasks.hosts.services import confined
+from tasks.hosts.gather import FactQuery
+from tasks.hosts.services import systemd_hardening_settings
 from tasks.monitoring import alertmanager, prometheus
-from tasks.monitoring.actions import ConfigFile
-from tasks.monitoring.facts import WatchFacts
-from tasks.monitoring.own_metrics import textfile_path
+from tasks.monitoring.actions import MonitoringConfigFile
+from tasks.monitoring.facts import MonitoringFacts
+from tasks.monitoring.flow_metrics import metrics_textfile_path
 from tasks.monitoring.programs import (
     ALERTMANAGER,
-    MARKER,
+    MONITORING_PROGRAMS,
+    MONITORING_STATE_DIR,
     NODE_EXPORTER,
-    NOTES,
-    PAGES,
-    PROGRAMS,
     PROMETHEUS,
-    RELOADING,
-    Program,
-    arguments,
-    executable,
-    note,
-    release_of,
+    PROMETHEUS_PAGES_DIR,
+    RELOADABLE_PROGRAMS,
+    UNIT_MARKER_VARIABLE,
+    MonitoringProgram,
+    pending_reload_path,
+    program_arguments,
+    program_binary_path,
+    program_release,
 )
-from tasks.monitoring.prometheus import tls_directory
-from tasks.monitoring.rules import RUNBOOK
-from tasks.pki.authority import Authority
-from tasks.pki.certificates import LeafSpec
-from tasks.pki.judge import HALF, Verdict, judge_leaf
-from tasks.pki.judge import MARKER as WRITING
-from tasks.pki.plan import WritePki
-from tasks.plan import Action, Step
+from tasks.monitoring.prometheus import scrape_tls_dir_name
+from tasks.monitoring.rules import ALERT_RUNBOOK_FILE
+from tasks.pki.authority import CertificateAuthority
+from tasks.pki.certificates import CertificateSpec
+from tasks.pki.plan import WriteCertificates
+from tasks.pki.renewal import PKI_WRITE_MARKER as WRITING
+from tasks.pki.renewal import RENEW_AT_HALF_LIFETIME, CertificateDecision, decide_cert_renewal
+from tasks.plans.model import Action, Step
 
 #: Programs with a configuration and a command-line client.
-SERVERS = (PROMETHEUS, ALERTMANAGER)
+CONFIGURABLE_PROGRAMS = (PROMETHEUS, ALERTMANAGER)
 
 
 #: Main configuration files.
-MAINS = tuple(one.config for one in SERVERS)
+MAIN_CONFIG_PATHS = tuple(one.config_file for one in CONFIGURABLE_PROGRAMS)
 
 
-def ours(seen: FileFact) -> bool:
+def has_managed_header(seen: FileFact) -> bool:
     """Whether etcd-flows wrote the file, according to its header."""
     return seen.content is not None and b"Written by etcd-flows" in seen.content
 
 
 @dataclass(frozen=True)
-class Inputs:
+class MonitoringInputs:
     """Inputs of the plan, in addition to the cluster file and the facts.
 
     Args:
@@ -74,104 +74,110 @@ class Inputs:
     secrets: Mapping[str, str]
 
 
-def watch_of(cluster: Cluster) -> MonitoringHost:
+def monitoring_host(cluster: Cluster) -> MonitoringHost:
     """The settings of the monitoring host.
 
     Raises:
         InputError: The cluster file has no monitoring host.
     """
-    if cluster.watch is None:
+    if cluster.monitoring_host is None:
         raise InputError(
             f"{cluster.name} has no monitoring host: its cluster file has no `monitoring.host`",
             remedy="add `monitoring: {host: {machine: ADDRESS}}`; for your own Prometheus, run: "
             f"{cluster.command('monitoring')}",
         )
-    return cluster.watch
+    return cluster.monitoring_host
 
 
-def client_folder(cluster: Cluster) -> str | None:
+def prometheus_client_cert_dir(cluster: Cluster) -> str | None:
     """Directory with Prometheus's client certificate, its key and the members' CA; None without TLS."""
-    folder = tls_directory(cluster)
-    return f"{PROMETHEUS.clusters}/{folder}" if folder else None
+    folder = scrape_tls_dir_name(cluster)
+    return f"{PROMETHEUS.clusters_dir}/{folder}" if folder else None
 
 
-def record_path(cluster: Cluster) -> str:
+def receiver_test_record_path(cluster: Cluster) -> str:
     """Path of the file that records a successful test of the receivers."""
-    return f"{NOTES}/etcd-{cluster.name}.told"
+    return f"{MONITORING_STATE_DIR}/etcd-{cluster.name}.told"
 
 
-def record_text(cluster: Cluster, watch: MonitoringHost, inputs: Inputs) -> str:
+def receiver_test_digest(cluster: Cluster, watch: MonitoringHost, inputs: MonitoringInputs) -> str:
     """Content of that file after a successful test. It changes with the receivers and their secrets."""
-    text = hashlib.sha256(json.dumps(alertmanager.receivers(cluster, watch), sort_keys=True).encode())
-    for path in sorted(secret.path for secret in alertmanager.secret_files(cluster, watch)):
+    text = hashlib.sha256(json.dumps(alertmanager.build_receiver_configs(cluster, watch), sort_keys=True).encode())
+    for path in sorted(secret.path for secret in alertmanager.receiver_secret_files(cluster, watch)):
         text.update(f"\0{path}\0{inputs.secrets[path]}".encode())
     return f"{text.hexdigest()}\n"
 
 
-def fact_paths(cluster: Cluster) -> tuple[frozenset[str], frozenset[str]]:
+def monitoring_fact_paths(cluster: Cluster) -> tuple[frozenset[str], frozenset[str]]:
     """Paths to check on the host: (existence and checksum only, content too)."""
-    watch = watch_of(cluster)
+    watch = monitoring_host(cluster)
     own_rules = dict.fromkeys(map(str, watch.rules), "")  # only the names matter here
-    contents = {*MAINS, record_path(cluster)}
-    contents.add(alertmanager.part_path(cluster.name))
-    contents |= {f"{PROMETHEUS.clusters}/{name}" for name in prometheus.cluster_files(cluster, own_rules)}
-    stat = {textfile_path(cluster.name), f"{PAGES}/{RUNBOOK}"}
-    stat |= {secret.path for secret in alertmanager.secret_files(cluster, watch)}
-    contents |= {one.unit_file for one in PROGRAMS}
-    for one in PROGRAMS:
-        version = release_of(watch, one).version
-        contents.add(one.receipt(version))
-        stat |= {note(one), one.data, *(one.binary(version, name) for name in one.product.programs)}
-    if client := client_folder(cluster):
+    contents = {*MAIN_CONFIG_PATHS, receiver_test_record_path(cluster)}
+    contents.add(alertmanager.alertmanager_fragment_path(cluster.name))
+    contents |= {
+        f"{PROMETHEUS.clusters_dir}/{name}" for name in prometheus.render_all_prometheus_files(cluster, own_rules)
+    }
+    stat = {metrics_textfile_path(cluster.name), f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}"}
+    stat |= {secret.path for secret in alertmanager.receiver_secret_files(cluster, watch)}
+    contents |= {one.unit_file for one in MONITORING_PROGRAMS}
+    for one in MONITORING_PROGRAMS:
+        version = program_release(watch, one).version
+        contents.add(one.receipt_path(version))
+        stat |= {
+            pending_reload_path(one),
+            one.data_dir,
+            *(one.binary_path(version, name) for name in one.product.programs),
+        }
+    if client := prometheus_client_cert_dir(cluster):
         stat.add(f"{client}/client.key")
         contents |= {f"{client}/{name}" for name in ("client.crt", "ca.crt", WRITING)}
     return frozenset(stat), frozenset(contents)
 
 
-def fact_query(cluster: Cluster) -> FactQuery:
+def monitoring_fact_query(cluster: Cluster) -> FactQuery:
     """The query for the facts of the monitoring host."""
-    host, (stat, contents) = watch_of(cluster).host, fact_paths(cluster)
+    host, (stat, contents) = monitoring_host(cluster).host, monitoring_fact_paths(cluster)
     etcd, user = f"{host.paths.install_dir}/etcd", PROMETHEUS.service
-    return FactQuery(host.name, stat - contents, contents, PROMETHEUS.data, etcd, user, "systemd")
+    return FactQuery(host.name, stat - contents, contents, PROMETHEUS.data_dir, etcd, user, "systemd")
 
 
-def files_of(
-    cluster: Cluster, one: Program, inputs: Inputs, parts: Mapping[str, str], ca: bytes | None
-) -> tuple[ConfigFile, ...]:
+def render_program_files(
+    cluster: Cluster, one: MonitoringProgram, inputs: MonitoringInputs, parts: Mapping[str, str], ca: bytes | None
+) -> tuple[MonitoringConfigFile, ...]:
     """All files of a program that this run manages.
 
     Args:
         parts: The parts of Alertmanager's configuration, by path on the host, including this cluster's.
         ca: CA certificate with which Prometheus verifies the members' metrics over https.
     """
-    watch = watch_of(cluster)
-    unit = ConfigFile(one.unit_file, render_unit(watch, one).encode())
+    watch = monitoring_host(cluster)
+    unit = MonitoringConfigFile(one.unit_file, render_monitoring_unit(watch, one).encode())
     if one is PROMETHEUS:
-        own = prometheus.cluster_files(cluster, inputs.own_rules)
-        named = {f"{one.clusters}/{name}": text for name, text in own.items()}
-        named[one.config] = prometheus.main_file(watch)
-        found = [ConfigFile(path, text.encode()) for path, text in named.items()]
-        page = importlib.resources.files("tasks.monitoring").joinpath(RUNBOOK).read_bytes()
-        found.append(ConfigFile(f"{PAGES}/{RUNBOOK}", page))
-        client = client_folder(cluster)
+        own = prometheus.render_all_prometheus_files(cluster, inputs.own_rules)
+        named = {f"{one.clusters_dir}/{name}": text for name, text in own.items()}
+        named[one.config_file] = prometheus.render_prometheus_config(watch)
+        found = [MonitoringConfigFile(path, text.encode()) for path, text in named.items()]
+        page = importlib.resources.files("tasks.monitoring").joinpath(ALERT_RUNBOOK_FILE).read_bytes()
+        found.append(MonitoringConfigFile(f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}", page))
+        client = prometheus_client_cert_dir(cluster)
         if client and ca:
-            found.append(ConfigFile(f"{client}/ca.crt", ca))
+            found.append(MonitoringConfigFile(f"{client}/ca.crt", ca))
         return (*found, unit)
     if one is ALERTMANAGER:
-        path = alertmanager.part_path(cluster.name)
-        whole = alertmanager.main_file(parts)
+        path = alertmanager.alertmanager_fragment_path(cluster.name)
+        whole = alertmanager.render_alertmanager_config(parts)
         group = one.service
         return (
-            *alertmanager.secret_files(cluster, watch),
-            ConfigFile(path, parts[path].encode(), 0o640, group),
-            ConfigFile(one.config, whole.encode(), 0o640, group),
+            *alertmanager.receiver_secret_files(cluster, watch),
+            MonitoringConfigFile(path, parts[path].encode(), 0o640, group),
+            MonitoringConfigFile(one.config_file, whole.encode(), 0o640, group),
             unit,
         )
     return (unit,)
 
 
 @dataclass(frozen=True)
-class PlanInputs:
+class MonitoringPlanInputs:
     """Everything that the plan is computed from.
 
     Args:
@@ -181,28 +187,28 @@ class PlanInputs:
 
     cluster: Cluster
     watch: MonitoringHost
-    facts: WatchFacts
-    inputs: Inputs
-    authority: Authority | None
+    facts: MonitoringFacts
+    inputs: MonitoringInputs
+    authority: CertificateAuthority | None
 
     @property
     def host(self) -> str:
         """Name of the monitoring host."""
         return self.watch.host.name
 
-    def step(self, name: str, summary: str, action: Action, why: str = "") -> Step:
+    def make_step(self, name: str, summary: str, action: Action, why: str = "") -> Step:
         """A step on the monitoring host."""
         return Step(self.host, name, summary, action, why)
 
 
-def render_unit(watch: MonitoringHost, one: Program) -> str:
+def render_monitoring_unit(watch: MonitoringHost, one: MonitoringProgram) -> str:
     """The systemd unit. The program has no privileges and can write only to its data directory."""
-    command = " ".join((executable(watch, one, one.service), *arguments(watch, one)))
-    writable = one.data if one is not NODE_EXPORTER else ""
-    reads = TEXTFILE_DIRECTORY if one is NODE_EXPORTER else one.data
+    command = " ".join((program_binary_path(watch, one, one.service), *program_arguments(watch, one)))
+    writable = one.data_dir if one is not NODE_EXPORTER else ""
+    reads = TEXTFILE_DIRECTORY if one is NODE_EXPORTER else one.data_dir
     # node_exporter does not reload anything.
-    reload = "ExecReload=/bin/kill -HUP $MAINPID\n" if one in RELOADING else ""
-    text = f"""# {HEAD}
+    reload = "ExecReload=/bin/kill -HUP $MAINPID\n" if one in RELOADABLE_PROGRAMS else ""
+    text = f"""# {MANAGED_FILE_HEADER}
 [Unit]
 Description={one.title}, set up by etcd-flows
 Wants=network-online.target
@@ -214,7 +220,7 @@ StartLimitIntervalSec=0
 Type=exec
 User={one.service}
 Group={one.service}
-Environment={MARKER}=
+Environment={UNIT_MARKER_VARIABLE}=
 ExecStart={command}
 {reload}Restart=on-failure
 RestartSec=5s
@@ -222,32 +228,32 @@ TimeoutStopSec=60s
 LimitNOFILE=65536
 
 UMask=0027
-{confined(writable)}
+{systemd_hardening_settings(writable)}
 [Install]
 WantedBy=multi-user.target
 """
     digest = hashlib.sha256(text.encode()).hexdigest()[:16]
-    return text.replace(f"Environment={MARKER}=\n", f"Environment={MARKER}={digest}\n")
+    return text.replace(f"Environment={UNIT_MARKER_VARIABLE}=\n", f"Environment={UNIT_MARKER_VARIABLE}={digest}\n")
 
 
-def marker_in(unit: str) -> str:
-    """The value of :data:`MARKER` in a unit."""
-    return unit.partition(f"Environment={MARKER}=")[2].partition("\n")[0]
+def parse_unit_marker(unit: str) -> str:
+    """The value of :data:`UNIT_MARKER_VARIABLE` in a unit."""
+    return unit.partition(f"Environment={UNIT_MARKER_VARIABLE}=")[2].partition("\n")[0]
 
 
 _LARGEST = 1 << 20  # maximum size of an operator's rule file, in bytes
 
 
-def read_inputs(cluster: Cluster) -> Inputs:
+def read_monitoring_inputs(cluster: Cluster) -> MonitoringInputs:
     """Read the inputs. Only checksums of secrets are kept, to compare them with the files on the monitoring host.
 
     Raises:
         InputError: A rule file or a secret can't be read; nothing was changed.
     """
-    watch = watch_of(cluster)
+    watch = monitoring_host(cluster)
     secrets = {
-        file.path: hashlib.sha256(resolve(file.secret).reveal().encode()).hexdigest()
-        for file in alertmanager.secret_files(cluster, watch)
+        file.path: hashlib.sha256(resolve_secret(file.secret).reveal().encode()).hexdigest()
+        for file in alertmanager.receiver_secret_files(cluster, watch)
         if file.secret
     }
     rules = {}
@@ -261,7 +267,7 @@ def read_inputs(cluster: Cluster) -> Inputs:
         if not isinstance(groups, dict) or "groups" not in groups or len(text) > _LARGEST:
             raise _unusable(str(path), "it is not a Prometheus rule file")
         rules[str(path)] = text
-    return Inputs(rules, secrets)
+    return MonitoringInputs(rules, secrets)
 
 
 def _unusable(path: str, reason: str) -> InputError:
@@ -271,21 +277,27 @@ def _unusable(path: str, reason: str) -> InputError:
     )
 
 
-def client_step(cluster: Cluster, facts: HostFacts, authority: Authority | None, renew_at: float = HALF) -> Step | None:
+def plan_prometheus_client_cert(
+    cluster: Cluster, facts: HostFacts, authority: CertificateAuthority | None, renew_at: float = RENEW_AT_HALF_LIFETIME
+) -> Step | None:
     """The step that issues Prometheus's client certificate; None if the current one can stay or none is needed.
 
     Prometheus reads the files at each new connection and needs no reload (prometheus/common, config/http_config.go).
     """
-    folder = client_folder(cluster)
+    folder = prometheus_client_cert_dir(cluster)
     if folder is None or authority is None:
         return None
-    host, pki = watch_of(cluster).host, cluster.pki
-    name, group = common_name(host.name, "-prometheus"), PROMETHEUS.service
-    leaf = LeafSpec("client", name, None, ("client",), (), pki.key_type, pki.leaf_days, 0o640, group)
+    host, pki = monitoring_host(cluster).host, cluster.pki
+    name, group = build_common_name(host.name, "-prometheus"), PROMETHEUS.service
+    leaf = CertificateSpec("client", name, None, ("client",), (), pki.key_type, pki.leaf_days, 0o640, group)
     place = replace(host, paths=replace(host.paths, pki_dir=folder))
-    verdict = judge_leaf(place, leaf, facts, authority.trusted or (authority.cert,), datetime.now(UTC), renew_at)
-    if isinstance(verdict, Verdict) and verdict.keep:
+    verdict = decide_cert_renewal(
+        place, leaf, facts, authority.trusted or (authority.cert,), datetime.now(UTC), renew_at
+    )
+    if isinstance(verdict, CertificateDecision) and verdict.keep:
         return None
-    why = verdict.reason if isinstance(verdict, Verdict) else "another CA has signed it, or it can't be read"
-    action = WritePki(host.name, folder, authority.fingerprint, (leaf,), False, False, (), False)
+    why = (
+        verdict.reason if isinstance(verdict, CertificateDecision) else "another CA has signed it, or it can't be read"
+    )
+    action = WriteCertificates(host.name, folder, authority.fingerprint, (leaf,), False, False, (), False)
     return Step(host.name, "prometheus-client", "issue Prometheus's client certificate", action, why)

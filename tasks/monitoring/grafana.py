@@ -6,27 +6,27 @@ import importlib.resources
 from urllib.parse import urlsplit
 
 from tasks.errors import InputError
-from tasks.monitoring.programs import yaml_file
+from tasks.monitoring.programs import render_managed_yaml
 
 #: Grafana version of the dashboards' format; newer versions convert it automatically.
-OLDEST_GRAFANA = "11.6"
+MIN_GRAFANA_VERSION = "11.6"
 #: Scrape interval if it is not known: Grafana's default. The dashboards work with intervals of up to a minute.
-GUESSED_INTERVAL = "15s"
+DEFAULT_SCRAPE_INTERVAL = "15s"
 #: Name and uid of the data source in Grafana.
-DATASOURCE = "etcd-flows"
+GRAFANA_DATASOURCE_UID = "etcd-flows"
 #: Paths relative to the output directory.
 _EXPORTED_DASHBOARDS = "grafana/dashboards"
-EXPORTED = "grafana/provisioning"
+GRAFANA_PROVISIONING_DIR = "grafana/provisioning"
 
 
-def dashboards() -> dict[str, str]:
+def read_grafana_dashboards() -> dict[str, str]:
     """All dashboards, by file name."""
     folder = importlib.resources.files("tasks.monitoring").joinpath("dashboards")
     found = {each.name: each.read_text(encoding="utf-8") for each in folder.iterdir() if each.name.endswith(".json")}
     return dict(sorted(found.items()))
 
 
-def grafana_files(directory: str, prometheus: str | None, interval: str) -> dict[str, str]:
+def render_grafana_files(directory: str, prometheus: str | None, interval: str) -> dict[str, str]:
     """Dashboards and provisioning files, by path relative to the output directory.
 
     Args:
@@ -36,14 +36,18 @@ def grafana_files(directory: str, prometheus: str | None, interval: str) -> dict
     Raises:
         InputError: The URL is invalid, or contains a password.
     """
-    found = {f"{_EXPORTED_DASHBOARDS}/{name}": text for name, text in dashboards().items()}
-    found[f"{EXPORTED}/dashboards/etcd-flows.yaml"] = provider(f"{directory}/{_EXPORTED_DASHBOARDS}")
+    found = {f"{_EXPORTED_DASHBOARDS}/{name}": text for name, text in read_grafana_dashboards().items()}
+    found[f"{GRAFANA_PROVISIONING_DIR}/dashboards/etcd-flows.yaml"] = render_dashboard_provider(
+        f"{directory}/{_EXPORTED_DASHBOARDS}"
+    )
     if prometheus is not None:
-        found[f"{EXPORTED}/datasources/{DATASOURCE}.yaml"] = datasource(_checked(prometheus), interval)
+        found[f"{GRAFANA_PROVISIONING_DIR}/datasources/{GRAFANA_DATASOURCE_UID}.yaml"] = render_grafana_datasource(
+            _checked(prometheus), interval
+        )
     return found
 
 
-def provider(directory: str) -> str:
+def render_dashboard_provider(directory: str) -> str:
     """The provisioning file for the dashboards."""
     entry = {
         "name": "etcd-flows",
@@ -53,7 +57,7 @@ def provider(directory: str) -> str:
         # Grafana expands environment variables after a dollar sign
         "options": {"path": directory.replace("$", "$$")},
     }
-    return yaml_file({"apiVersion": 1, "providers": [entry]}, "Where the dashboards are.")
+    return render_managed_yaml({"apiVersion": 1, "providers": [entry]}, "Where the dashboards are.")
 
 
 def _checked(url: str) -> str:
@@ -68,14 +72,14 @@ def _checked(url: str) -> str:
     return url
 
 
-def datasource(url: str, interval: str) -> str:
+def render_grafana_datasource(url: str, interval: str) -> str:
     """The provisioning file for the Prometheus data source."""
     entry = {
-        "name": DATASOURCE,
-        "uid": DATASOURCE,
+        "name": GRAFANA_DATASOURCE_UID,
+        "uid": GRAFANA_DATASOURCE_UID,
         "type": "prometheus",
         "access": "proxy",
         "url": url.replace("$", "$$"),
         "jsonData": {"timeInterval": interval, "httpMethod": "POST"},
     }
-    return yaml_file({"apiVersion": 1, "datasources": [entry]}, "The Prometheus that scrapes the members.")
+    return render_managed_yaml({"apiVersion": 1, "datasources": [entry]}, "The Prometheus that scrapes the members.")

@@ -9,24 +9,30 @@ from urllib.parse import urlsplit
 
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import InputError
-from tasks.monitoring.programs import ALERTMANAGER, NODE_EXPORTER, PROMETHEUS, reached, yaml_file
-from tasks.monitoring.rules import JOB, OWN_JOB, rule_file
+from tasks.monitoring.programs import (
+    ALERTMANAGER,
+    NODE_EXPORTER,
+    PROMETHEUS,
+    program_local_address,
+    render_managed_yaml,
+)
+from tasks.monitoring.rules import ETCD_SCRAPE_JOB, FLOWS_SCRAPE_JOB, render_alert_rules
 
 #: Jobs with which Prometheus monitors the programs on its own host.
-OWN_JOBS = {PROMETHEUS: "prometheus", ALERTMANAGER: "alertmanager", NODE_EXPORTER: OWN_JOB}
+SELF_MONITORING_JOBS = {PROMETHEUS: "prometheus", ALERTMANAGER: "alertmanager", NODE_EXPORTER: FLOWS_SCRAPE_JOB}
 
 
-def main_file(watch: MonitoringHost) -> str:
+def render_prometheus_config(watch: MonitoringHost) -> str:
     """``prometheus.yml``; clusters have their own files."""
     jobs: list[dict[str, Any]] = []
-    for one, job in OWN_JOBS.items():
-        entry: dict[str, Any] = {"job_name": job, "static_configs": [{"targets": [reached(watch, one)]}]}
+    for one, job in SELF_MONITORING_JOBS.items():
+        entry: dict[str, Any] = {"job_name": job, "static_configs": [{"targets": [program_local_address(watch, one)]}]}
         if one is NODE_EXPORTER:
             entry["honor_labels"] = True  # the flows' metrics have their own cluster label
         else:
             entry["scrape_interval"] = "5s"  # reloads and test alerts are verified by these metrics
         jobs.append(entry)
-    told = {"static_configs": [{"targets": [reached(watch, ALERTMANAGER)]}]}
+    told = {"static_configs": [{"targets": [program_local_address(watch, ALERTMANAGER)]}]}
     interval = watch.prometheus.interval
     data = {
         "global": {"scrape_interval": interval, "evaluation_interval": interval},
@@ -35,7 +41,7 @@ def main_file(watch: MonitoringHost) -> str:
         "scrape_config_files": ["clusters/*.scrape.yml"],
         "scrape_configs": jobs,
     }
-    return yaml_file(data)
+    return render_managed_yaml(data)
 
 
 # The scrape configuration of a cluster: its targets and their job, as files. Pure.
@@ -44,17 +50,17 @@ def main_file(watch: MonitoringHost) -> str:
 # anywhere. Prometheus reloads changed targets automatically (``file_sd_configs``).
 
 
-def cluster_files(cluster: Cluster, own_rules: Mapping[str, str]) -> dict[str, str]:
+def render_all_prometheus_files(cluster: Cluster, own_rules: Mapping[str, str]) -> dict[str, str]:
     """The files of one cluster, by name; all names start with ``etcd-NAME.``."""
     own = {f"etcd-{cluster.name}.own-{number}.rules.yml": text for number, text in enumerate(own_rules.values(), 1)}
-    return {**files(cluster), **own}
+    return {**render_prometheus_files(cluster), **own}
 
 
 #: Oldest Prometheus version with ``scrape_config_files`` (changelog of Prometheus, 2.43).
-OLDEST_PROMETHEUS = "2.43"
+MIN_PROMETHEUS_VERSION = "2.43"
 
 
-def files(cluster: Cluster) -> dict[str, str]:
+def render_prometheus_files(cluster: Cluster) -> dict[str, str]:
     """The files that Prometheus needs for a cluster, by name.
 
     Raises:
@@ -73,13 +79,15 @@ def files(cluster: Cluster) -> dict[str, str]:
         )
     name = f"etcd-{cluster.name}"
     return {
-        f"{name}.rules.yml": rule_file(cluster),
+        f"{name}.rules.yml": render_alert_rules(cluster),
         f"{name}.scrape.yml": _scrape(cluster, name),
-        f"{name}.targets.yml": yaml_file(target_groups(cluster), f"The members of etcd cluster {cluster.name}."),
+        f"{name}.targets.yml": render_managed_yaml(
+            scrape_target_groups(cluster), f"The members of etcd cluster {cluster.name}."
+        ),
     }
 
 
-def tls_directory(cluster: Cluster) -> str | None:
+def scrape_tls_dir_name(cluster: Cluster) -> str | None:
     """Directory next to those files for Prometheus's client certificate; None without TLS."""
     over_tls = any(member.metrics_scheme == "https" for member in cluster.members)
     return f"etcd-{cluster.name}.tls" if over_tls else None
@@ -87,22 +95,22 @@ def tls_directory(cluster: Cluster) -> str | None:
 
 def _scrape(cluster: Cluster, name: str) -> str:
     job: dict[str, object] = {"job_name": name, "scheme": cluster.members[0].metrics_scheme}
-    folder = tls_directory(cluster)
+    folder = scrape_tls_dir_name(cluster)
     if folder:
         pair = {"cert_file": f"{folder}/client.crt", "key_file": f"{folder}/client.key"}
         job["tls_config"] = {"ca_file": f"{folder}/ca.crt", **pair}
     job["file_sd_configs"] = [{"files": [f"{name}.targets.yml"]}]
-    jobs = [job, *flows_jobs(cluster, name)]
+    jobs = [job, *flow_metrics_scrape_jobs(cluster, name)]
     what = "The job" if len(jobs) == 1 else "The jobs"
-    return yaml_file({"scrape_configs": jobs}, f"{what} of etcd cluster {cluster.name}.")
+    return render_managed_yaml({"scrape_configs": jobs}, f"{what} of etcd cluster {cluster.name}.")
 
 
-def flows_jobs(cluster: Cluster, name: str) -> list[dict[str, Any]]:
+def flow_metrics_scrape_jobs(cluster: Cluster, name: str) -> list[dict[str, Any]]:
     """The job for the flows' metrics: scrapes node_exporter and keeps only the metrics of this cluster."""
     settings = cluster.monitoring
     if settings is None or settings.textfile_directory is None or settings.host is not None:
         return []
-    labels = {"job": OWN_JOB, "cluster": cluster.name}
+    labels = {"job": FLOWS_SCRAPE_JOB, "cluster": cluster.name}
     ours = {"source_labels": ["cluster", "__name__"], "regex": f"{re.escape(cluster.name)};etcd_flows_.+"}
     return [
         {
@@ -115,12 +123,12 @@ def flows_jobs(cluster: Cluster, name: str) -> list[dict[str, Any]]:
     ]
 
 
-def target_groups(cluster: Cluster) -> list[dict[str, Any]]:
+def scrape_target_groups(cluster: Cluster) -> list[dict[str, Any]]:
     """The members' addresses and labels."""
     return [
         {
             "targets": [urlsplit(member.scrape_url).netloc],
-            "labels": {"job": JOB, "cluster": cluster.name, "instance": member.name},
+            "labels": {"job": ETCD_SCRAPE_JOB, "cluster": cluster.name, "instance": member.name},
         }
         for member in cluster.members
     ]

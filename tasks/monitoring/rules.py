@@ -15,50 +15,56 @@ from typing import Any
 import yaml
 
 from tasks.config.cluster import Cluster
-from tasks.etcd.checks import LOW_FREE
-from tasks.monitoring.own_metrics import backup_age
-from tasks.monitoring.programs import PROMETHEUS, external_url, yaml_file
-from tasks.preflight.checks import CLOCK_WARNING
-from tasks.reporting.human import duration
-from tasks.snapshots.retention import TOLERATED
+from tasks.etcd.health import DISK_FREE_WARNING_BYTES
+from tasks.monitoring.flow_metrics import max_backup_age_seconds
+from tasks.monitoring.programs import PROMETHEUS, program_external_url, render_managed_yaml
+from tasks.output.units import format_duration
+from tasks.preflight.checks import CLOCK_WARNING_SECONDS
+from tasks.snapshots.catalog.retention import CLOCK_SKEW_TOLERANCE
 
 #: The job under which members are scraped. Series of different members differ in ``instance`` only, the member's name:
 #: etcd's own rules (contrib/mixin) aggregate ``without (instance)`` over all jobs whose names contain "etcd".
-JOB = "etcd"
+ETCD_SCRAPE_JOB = "etcd"
 #: The job of the flows' metrics, read by node_exporter's textfile collector; not "etcd", for the same reason.
-OWN_JOB = "flows"
+FLOWS_SCRAPE_JOB = "flows"
 #: Runbook for all alerts, generated from docs/alerts.md; Prometheus on the monitoring host serves it.
-RUNBOOK = "alerts.html"
+ALERT_RUNBOOK_FILE = "alerts.html"
 
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
 _DAY = 86400
 
 
-def selector(cluster: str, *matchers: str, job: str = JOB) -> str:
+def promql_selector(cluster: str, *matchers: str, job: str = ETCD_SCRAPE_JOB) -> str:
     """Label selector, with braces, for the series of a cluster's members. Cluster names need no escaping in PromQL."""
     return "{" + ", ".join((f'job="{job}"', f'cluster="{cluster}"', *matchers)) + "}"
 
 
-def runbooks_of(cluster: Cluster) -> str:
+def alert_runbook_url(cluster: Cluster) -> str:
     """Path or URL of the runbook."""
     if cluster.monitoring and cluster.monitoring.runbooks:
         return cluster.monitoring.runbooks
-    return f"{external_url(cluster.watch, PROMETHEUS)}/user/{RUNBOOK}" if cluster.watch else "docs/alerts.md"
+    return (
+        f"{program_external_url(cluster.monitoring_host, PROMETHEUS)}/user/{ALERT_RUNBOOK_FILE}"
+        if cluster.monitoring_host
+        else "docs/alerts.md"
+    )
 
 
-def rule_file(cluster: Cluster) -> str:
+def render_alert_rules(cluster: Cluster) -> str:
     """The rule file."""
-    return yaml_file({"groups": rule_groups(cluster)}, f"Alerts about etcd cluster {cluster.name}.")
+    return render_managed_yaml(
+        {"groups": build_alert_rule_groups(cluster)}, f"Alerts about etcd cluster {cluster.name}."
+    )
 
 
-def rule_groups(cluster: Cluster) -> list[dict[str, Any]]:
+def build_alert_rule_groups(cluster: Cluster) -> list[dict[str, Any]]:
     """The groups of the rule file, as Prometheus reads them."""
-    published = cluster.monitoring is not None and cluster.monitoring.publishes
+    published = cluster.monitoring is not None and cluster.monitoring.exports_flow_metrics
     continuous = cluster.snapshots.continuous.interval is not None
     applies = {  # groups and alerts that not every cluster has
         "backups": published and bool(cluster.snapshots.stores),
         "hosts": published,
-        "watchdog": cluster.watch is not None,
+        "watchdog": cluster.monitoring_host is not None,
         "EtcdCaEnds": not cluster.endpoints,
         "EtcdClockDrift": not cluster.endpoints,
         "EtcdDiskFull": not cluster.endpoints,
@@ -93,11 +99,11 @@ def _templates() -> dict[str, list[dict[str, Any]]]:
 
 def _values(cluster: Cluster) -> dict[str, object]:
     """The values of the placeholders in ``rules.yaml``."""
-    name, pki, backups, rto = cluster.name, cluster.pki, backup_age(cluster), cluster.drill.rto_seconds or 0
+    name, pki, backups, rto = cluster.name, cluster.pki, max_backup_age_seconds(cluster), cluster.drill.rto_seconds or 0
     drills = cluster.monitoring.alerts.drill_age.total_seconds() if cluster.monitoring else 0
     return {
-        "etcd": selector(name).strip("{}"),
-        "flows": selector(name, job=OWN_JOB).strip("{}"),
+        "etcd": promql_selector(name).strip("{}"),
+        "flows": promql_selector(name, job=FLOWS_SCRAPE_JOB).strip("{}"),
         "name": name,
         "members": len(cluster.members),
         "spare": (len(cluster.members) - 1) // 2,
@@ -106,22 +112,22 @@ def _values(cluster: Cluster) -> dict[str, object]:
         "backup_age": f"{backups:.0f}",
         "backup_age_critical": f"{3 * backups:.0f}",
         "backup_age_minutes": max(1, round(backups / 60)),
-        "backup_age_words": duration(backups),
-        "tolerated": f"{TOLERATED.total_seconds():.0f}",
+        "backup_age_words": format_duration(backups),
+        "tolerated": f"{CLOCK_SKEW_TOLERANCE.total_seconds():.0f}",
         "drill_age": f"{drills:.0f}",
-        "drill_age_words": duration(drills),
+        "drill_age_words": format_duration(drills),
         "rto": f"{rto:g}",
-        "rto_words": duration(rto),
+        "rto_words": format_duration(rto),
         # The same limits as in check-cluster; shorter if certificates are issued for a short time.
         "certificate_warning": f"{min(30, pki.leaf_days / 3) * _DAY:.0f}",
         "certificate_critical": f"{min(7, pki.leaf_days / 10) * _DAY:.0f}",
         "ca_warning": f"{min(180, pki.ca_days / 5) * _DAY:.0f}",
         "ca_critical": f"{min(30, pki.ca_days / 20) * _DAY:.0f}",
         "renewal": "Renew it with the tool that manages the cluster."
-        if cluster.keeps_setup
+        if cluster.is_externally_managed
         else f"The daily renewal has failed: renew-certificates {name} shows the reason.",
-        "clock_offset": f"{CLOCK_WARNING:g}",
-        "low_free": LOW_FREE,
+        "clock_offset": f"{CLOCK_WARNING_SECONDS:g}",
+        "low_free": DISK_FREE_WARNING_BYTES,
     }
 
 
@@ -146,7 +152,7 @@ def _rules(cluster: Cluster, template: Mapping[str, Any], values: Mapping[str, o
             "annotations": {
                 "summary": filled(template["summary"]),
                 "description": filled(template["description"]),
-                "runbook_url": f"{runbooks_of(cluster)}#{template['alert'].lower()}",
+                "runbook_url": f"{alert_runbook_url(cluster)}#{template['alert'].lower()}",
             },
         }
 

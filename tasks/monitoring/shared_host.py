@@ -16,12 +16,12 @@ from packaging.version import Version
 
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import Refused
-from tasks.monitoring.programs import PROGRAMS, Program, settings_of
+from tasks.monitoring.programs import MONITORING_PROGRAMS, MonitoringProgram, program_settings
 
 _KEYS = ("cluster", "routes", "receivers", "settings")
 
 
-def read_part(path: str, text: str) -> dict[str, Any]:
+def parse_alertmanager_fragment(path: str, text: str) -> dict[str, Any]:
     """Parse a cluster's part.
 
     Raises:
@@ -39,9 +39,9 @@ def read_part(path: str, text: str) -> dict[str, Any]:
     )
 
 
-def host_settings(watch: MonitoringHost) -> dict[str, str]:
+def shared_host_settings(watch: MonitoringHost) -> dict[str, str]:
     """The host settings in a cluster's file, for its part."""
-    programs = [(one.product.name, settings_of(watch, one)) for one in PROGRAMS]
+    programs = [(one.product.name, program_settings(watch, one)) for one in MONITORING_PROGRAMS]
     return {
         "listen_address": watch.listen_address,
         "retention": f"{watch.prometheus.retention_time} {watch.prometheus.retention_size or ''}".strip(),
@@ -50,39 +50,43 @@ def host_settings(watch: MonitoringHost) -> dict[str, str]:
     }
 
 
-def merge_versions(
+def with_newest_program_versions(
     cluster: Cluster, watch: MonitoringHost, parts: Mapping[str, str], installed: Collection[str]
 ) -> Cluster:
     """The cluster with the versions that will run on the host, given all clusters' parts and the installed releases."""
-    others = [read_part(path, text) for path, text in sorted(parts.items())]
+    others = [parse_alertmanager_fragment(path, text) for path, text in sorted(parts.items())]
     found = watch
-    for one in PROGRAMS:
+    for one in MONITORING_PROGRAMS:
         version = _newest(watch, one, [read for read in others if read["cluster"] != cluster.name], installed)
-        settings: Any = settings_of(watch, one).replace(version=version)
+        settings: Any = program_settings(watch, one).replace(version=version)
         found = replace(found, **{one.product.name: settings})
-    return replace(cluster, watch=found)
+    return replace(cluster, monitoring_host=found)
 
 
-def _newest(watch: MonitoringHost, one: Program, others: list[dict[str, Any]], installed: Collection[str]) -> str:
-    found = settings_of(watch, one).version
+def _newest(
+    watch: MonitoringHost, one: MonitoringProgram, others: list[dict[str, Any]], installed: Collection[str]
+) -> str:
+    found = program_settings(watch, one).version
     for read in others:
         version = str(read["settings"].get(one.product.name, "")).partition(" ")[0]
-        if version and one.home(version) in installed and Version(version) > Version(found):
+        if version and one.release_dir(version) in installed and Version(version) > Version(found):
             found = version
     return found
 
 
-def notes(cluster: Cluster, watch: MonitoringHost, kept: MonitoringHost, parts: Mapping[str, str]) -> tuple[str, ...]:
+def shared_host_conflict_notes(
+    cluster: Cluster, watch: MonitoringHost, kept: MonitoringHost, parts: Mapping[str, str]
+) -> tuple[str, ...]:
     """Notes about kept versions, and other clusters' settings that differ from this cluster's file (``watch``)."""
     lines = [
-        f"{one.title} {settings_of(kept, one).version} is kept, since another cluster monitored here requires it; "
-        f"this cluster file has {settings_of(watch, one).version}"
-        for one in PROGRAMS
-        if settings_of(kept, one).version != settings_of(watch, one).version
+        f"{one.title} {program_settings(kept, one).version} is kept, since another cluster monitored here requires it; "
+        f"this cluster file has {program_settings(watch, one).version}"
+        for one in MONITORING_PROGRAMS
+        if program_settings(kept, one).version != program_settings(watch, one).version
     ]
-    wanted = host_settings(watch)
+    wanted = shared_host_settings(watch)
     for path, text in sorted(parts.items()):
-        read = read_part(path, text)
+        read = parse_alertmanager_fragment(path, text)
         said = {key: value for key, value in sorted(read["settings"].items()) if wanted.get(key, value) != value}
         if read["cluster"] != cluster.name and (differing := [f"{key} {value}" for key, value in said.items()]):
             lines.append(

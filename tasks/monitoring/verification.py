@@ -11,30 +11,35 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import for_cluster
-from tasks.errors import AccessDenied, CommandFailed, HostUnreachable, refuse
-from tasks.hosts.scripts import FileWrite
-from tasks.hosts.shell import Shell
-from tasks.hosts.tunnel import client_through
-from tasks.monitoring.alertmanager import TEST_ALERT, TEST_LABEL
-from tasks.monitoring.own_metrics import change_by_shell, edited, file_update, textfile_path
-from tasks.monitoring.programs import ALERTMANAGER, PROMETHEUS, Access
-from tasks.monitoring.prometheus import OWN_JOBS
-from tasks.monitoring.rules import JOB, OWN_JOB, selector
-from tasks.pki.client import ClientFiles
-from tasks.plan import Materials, PlainAction
+from tasks.config.commands import format_command
+from tasks.errors import AccessDenied, CommandFailed, HostUnreachable, raise_if_errors
+from tasks.monitoring.alertmanager import TEST_ALERT_LABEL, TEST_ALERT_NAME
+from tasks.monitoring.flow_metrics import (
+    configured_limit_metrics,
+    edit_remote_file,
+    metrics_textfile_path,
+    update_metrics_text,
+)
+from tasks.monitoring.programs import ALERTMANAGER, PROMETHEUS, ProgramCli
+from tasks.monitoring.prometheus import SELF_MONITORING_JOBS
+from tasks.monitoring.rules import ETCD_SCRAPE_JOB, FLOWS_SCRAPE_JOB, promql_selector
+from tasks.pki.client import ClientCertPaths
+from tasks.plans.model import PlainAction, RunContext
+from tasks.ssh.scripts import FileWrite
+from tasks.ssh.shell import Shell
+from tasks.ssh.tunnel import open_http_client_via_host
 
 _PAUSE = 2.0  # seconds between two checks
 _SCRAPED_SECONDS = 120.0  # a target is scraped within one interval; a busy host takes longer
-_TOLD_SECONDS = 90.0
+_DELIVERY_SECONDS = 90.0
 _RELOADED = {
-    OWN_JOBS[PROMETHEUS]: "prometheus_config_last_reload_success_timestamp_seconds",
-    OWN_JOBS[ALERTMANAGER]: "alertmanager_config_last_reload_success_timestamp_seconds",
+    SELF_MONITORING_JOBS[PROMETHEUS]: "prometheus_config_last_reload_success_timestamp_seconds",
+    SELF_MONITORING_JOBS[ALERTMANAGER]: "alertmanager_config_last_reload_success_timestamp_seconds",
 }
 
 
 @dataclass(frozen=True)
-class Target:
+class ScrapeTarget:
     """A member as Prometheus sees it.
 
     Args:
@@ -50,25 +55,27 @@ class Target:
     @property
     def good(self) -> bool:
         """Whether the member is scraped and, if it was queried, healthy."""
-        return self.state == "up" and self.health in (None, HEALTHY)
+        return self.state == "up" and self.health in (None, HEALTH_OK)
 
 
 #: Maximum seconds until Prometheus scrapes changed targets (discovery manager, ``updatert``).
 _DISCOVERED = 5
 
 
-def targets_query(cluster: str, since: float = 0) -> str:
-    """The PromQL expression for :func:`targets_of`.
+def scrape_targets_query(cluster: str, since: float = 0) -> str:
+    """The PromQL expression for :func:`parse_scrape_targets`.
 
     Args:
         since: Unix time of Prometheus's last reload. Members not scraped since then are left out, since an older value
             may be from a previous address.
     """
-    up = f"up{selector(cluster)}"
+    up = f"up{promql_selector(cluster)}"
     return f"({up} and timestamp({up}) > {since + _DISCOVERED:.0f})" if since else up
 
 
-def targets_of(members: Sequence[tuple[str, str]], samples: Sequence[Sample]) -> tuple[Target, ...]:
+def parse_scrape_targets(
+    members: Sequence[tuple[str, str]], samples: Sequence[PromqlSample]
+) -> tuple[ScrapeTarget, ...]:
     """All members, and whether Prometheus gets their metrics. Pure."""
     seen = {one.labels.get("instance"): one.value for one in samples}
 
@@ -76,15 +83,15 @@ def targets_of(members: Sequence[tuple[str, str]], samples: Sequence[Sample]) ->
         value = seen.get(name)
         return "unknown" if value is None else "up" if value == 1 else "down"
 
-    return tuple(Target(name, url, state(name)) for name, url in members)
+    return tuple(ScrapeTarget(name, url, state(name)) for name, url in members)
 
 
 #: Written by each run; shows that Prometheus scrapes the node_exporter that publishes the flows' metrics.
 _WRITTEN = "etcd_flows_written_timestamp_seconds"
 
 
-def missing(
-    action: VerifyTargets, samples: Sequence[Sample], since: Mapping[str, float], written: float
+def scrape_problems(
+    action: VerifyScrapeTargets, samples: Sequence[PromqlSample], since: Mapping[str, float], written: float
 ) -> tuple[str, ...]:
     """The problems found, as text; empty if everything is verified. Pure.
 
@@ -93,7 +100,7 @@ def missing(
         written: Unix time that this run wrote to the flows' metrics; 0 if it wrote none.
     """
     found = []
-    for job in OWN_JOBS.values():
+    for job in SELF_MONITORING_JOBS.values():
         mine = [one for one in samples if one.labels.get("job") == job]
         if not any(one.labels.get("__name__") == "up" and one.value == 1 for one in mine):
             found.append(f"the job {job} is not scraped")
@@ -103,60 +110,65 @@ def missing(
             found.append(f"{job} has not loaded its new configuration")
     if written and not any(one.labels.get("__name__") == _WRITTEN and one.value >= int(written) for one in samples):
         found.append("metrics from the flows do not arrive: Prometheus may be scraping a different node_exporter")
-    members = [one for one in samples if one.labels.get("job") == JOB]
-    bad = [one for one in targets_of(action.members, members) if one.state != "up"]
+    members = [one for one in samples if one.labels.get("job") == ETCD_SCRAPE_JOB]
+    bad = [one for one in parse_scrape_targets(action.members, members) if one.state != "up"]
     said = {"down": "can't scrape", "unknown": "has not yet scraped"}
     return (*found, *(f"Prometheus {said[one.state]} {one.member} at {one.url}/metrics" for one in bad))
 
 
 @dataclass(frozen=True)
-class VerifyTargets(PlainAction):
+class VerifyScrapeTargets(PlainAction):
     """Verify that Prometheus has loaded its configuration and gets metrics from all members, given by name and URL."""
 
     cluster: str
     members: tuple[tuple[str, str], ...]
-    prometheus: Access
+    prometheus: ProgramCli
     notes: tuple[str, ...]
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Wait until everything is verified, then remove the notes.
 
         Raises:
             CommandFailed: The verification timed out.
         """
-        jobs, names = "|".join(OWN_JOBS.values()), "|".join(("up", *_RELOADED.values()))
+        jobs, names = "|".join(SELF_MONITORING_JOBS.values()), "|".join(("up", *_RELOADED.values()))
         since, written = _since(shell, self), 0.0
         if self.members:
             written = time.time()
-            update = file_update(materials.cluster, datetime.fromtimestamp(written, UTC))
-            path = textfile_path(self.cluster)
-            change_by_shell(shell, path, lambda text: edited(materials.cluster, text, (update,), lambda _: None))
+            update = configured_limit_metrics(materials.cluster, datetime.fromtimestamp(written, UTC))
+            path = metrics_textfile_path(self.cluster)
+            edit_remote_file(
+                shell, path, lambda text: update_metrics_text(materials.cluster, text, (update,), lambda _: None)
+            )
         # One selector for the programs: `or` ignores names when it compares labels, and would drop a second metric.
         expr = f'{{__name__=~"{names}", job=~"{jobs}"}} or '
-        expr += targets_query(self.cluster, since.get(OWN_JOBS[PROMETHEUS], 0))
-        expr += f" or {_WRITTEN}{selector(self.cluster, job=OWN_JOB)}"
-        left = wait(_SCRAPED_SECONDS, lambda: missing(self, ask(shell, self.prometheus, expr), since, written))
+        expr += scrape_targets_query(self.cluster, since.get(SELF_MONITORING_JOBS[PROMETHEUS], 0))
+        expr += f" or {_WRITTEN}{promql_selector(self.cluster, job=FLOWS_SCRAPE_JOB)}"
+        left = poll_until_no_problems(
+            _SCRAPED_SECONDS,
+            lambda: scrape_problems(self, query_prometheus(shell, self.prometheus, expr), since, written),
+        )
         if left:
             raise CommandFailed(
                 "verification failed: " + "; ".join(left),
                 host=shell.host.name,
                 state="Prometheus and Alertmanager are running and configured",
                 remedy="members: make sure that they serve metrics on that address "
-                f"(`{for_cluster('bootstrap-cluster')}`) and that no firewall "
+                f"(`{format_command('bootstrap-cluster')}`) and that no firewall "
                 "blocks the monitoring host. Other problems: see journalctl on that host. Then run again",
             )
         shell.run(f"rm -f -- {shlex.join(self.notes)}\n", what="recording the verification")
 
 
-def _since(shell: Shell, action: VerifyTargets) -> dict[str, float]:
+def _since(shell: Shell, action: VerifyScrapeTargets) -> dict[str, float]:
     """When each program was last started or reloaded, from its note. Programs without a note were not changed."""
     script = "".join(f"stat -c '%n %Y' -- {shlex.quote(note)} 2>/dev/null || true\n" for note in action.notes)
     read = dict(line.rsplit(" ", 1) for line in shell.run(script, what="reading notes").text.splitlines())
     names = {note.rpartition("/")[2].partition(".")[0]: float(at) for note, at in read.items()}
-    return {job: names[one.service] for one, job in OWN_JOBS.items() if one.service in names}
+    return {job: names[one.service] for one, job in SELF_MONITORING_JOBS.items() if one.service in names}
 
 
-def wait(seconds: float, look: Callable[[], tuple[str, ...]]) -> tuple[str, ...]:
+def poll_until_no_problems(seconds: float, look: Callable[[], tuple[str, ...]]) -> tuple[str, ...]:
     """Poll until nothing is missing; returns what is still missing after the timeout."""
     end = time.monotonic() + seconds
     while left := look():
@@ -174,7 +186,7 @@ _OFTEN = 4  # failed attempts, some seconds apart, after which the test has fail
 _Counts = Mapping[tuple[str, str], float]
 
 
-def _counts(samples: Sequence[Sample]) -> _Counts:
+def _counts(samples: Sequence[PromqlSample]) -> _Counts:
     return {(one.labels.get("__name__", ""), one.labels.get("receiver_name", "")): one.value for one in samples}
 
 
@@ -193,15 +205,15 @@ def _taken(receiver: str, before: _Counts, now: _Counts) -> bool:
     return _more(_TRIED, receiver, before, now) > _more(_FAILED, receiver, before, now)
 
 
-def _test_alert(action: VerifyReceivers, receiver: str) -> str:
-    words = [*action.alertmanager.orders("alert", "add"), f"alertname={TEST_ALERT}"]
-    words += [f"cluster={action.cluster}", f"{TEST_LABEL}={receiver}", "severity=info"]
+def _test_alert(action: VerifyAlertReceivers, receiver: str) -> str:
+    words = [*action.alertmanager.amtool_command("alert", "add"), f"alertname={TEST_ALERT_NAME}"]
+    words += [f"cluster={action.cluster}", f"{TEST_ALERT_LABEL}={receiver}", "severity=info"]
     words += [
         f'--annotation=summary="test alert from etcd-flows to {receiver}; nothing is wrong with {action.cluster}"'
     ]
     # A unique label for each run: Alertmanager repeats a known alert only after hours.
     return (
-        f'{shlex.join(words)} "{TEST_LABEL}_at=$(date +%s)" '
+        f'{shlex.join(words)} "{TEST_ALERT_LABEL}_at=$(date +%s)" '
         '--end="$(date -u -d "@$(($(date +%s) + 60))" +%Y-%m-%dT%H:%M:%SZ)" </dev/null\n'
     )
 
@@ -220,7 +232,7 @@ def _not_delivered(shell: Shell, receiver: str, *, tried: bool) -> CommandFailed
 
 
 @dataclass(frozen=True)
-class VerifyReceivers(PlainAction):
+class VerifyAlertReceivers(PlainAction):
     """Send a test alert to each receiver, and verify that it is accepted.
 
     Args:
@@ -231,12 +243,12 @@ class VerifyReceivers(PlainAction):
 
     cluster: str
     receivers: tuple[tuple[str, str], ...]
-    prometheus: Access
-    alertmanager: Access
+    prometheus: ProgramCli
+    alertmanager: ProgramCli
     record: str
     proven: str
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Send a separate test alert to each receiver, and wait until it is accepted.
 
         Alertmanager counts requests and failed requests per receiver; Prometheus scrapes these counters.
@@ -247,26 +259,26 @@ class VerifyReceivers(PlainAction):
         names = "|".join(full for _, full in self.receivers)
         counted = "|".join(_COUNTERS)
         expr = f'sum by (__name__, receiver_name) ({{__name__=~"{counted}", receiver_name=~"{names}"}})'
-        before = _counts(ask(shell, self.prometheus, expr))
+        before = _counts(query_prometheus(shell, self.prometheus, expr))
         shell.run("".join(_test_alert(self, name) for name, _ in self.receivers), what="sending test alerts")
 
         def left() -> tuple[str, ...]:
-            now = _counts(ask(shell, self.prometheus, expr))
+            now = _counts(query_prometheus(shell, self.prometheus, expr))
             return tuple(name for name, full in self.receivers if not _judged(full, before, now))
 
-        wait(_TOLD_SECONDS, left)
-        now = _counts(ask(shell, self.prometheus, expr))
+        poll_until_no_problems(_DELIVERY_SECONDS, left)
+        now = _counts(query_prometheus(shell, self.prometheus, expr))
         errors = [
             _not_delivered(shell, name, tried=_more(_FAILED, full, before, now) > 0)
             for name, full in self.receivers
             if not _taken(full, before, now)
         ]
-        refuse(errors, "test alerts did not arrive")
+        raise_if_errors(errors, "test alerts did not arrive")
         shell.write_files([FileWrite(self.record, self.proven.encode(), 0o644)])
 
 
-HEALTHY = "healthy"
-SILENT = "no response"
+HEALTH_OK = "healthy"
+HEALTH_NO_RESPONSE = "no response"
 _TIMEOUT = 10.0
 _PATHS = ("health", "livez", "readyz")
 
@@ -277,14 +289,14 @@ _PATHS = ("health", "livez", "readyz")
 # ``/livez`` and ``/readyz`` exist only in newer versions (etcd.io/docs, operations guide, monitoring).
 
 
-def member_health(answers: Mapping[str, tuple[int, str]]) -> str:
-    """Summary of a member's responses: :data:`HEALTHY`, or the failed endpoints with their reasons. Pure.
+def summarize_health_responses(answers: Mapping[str, tuple[int, str]]) -> str:
+    """Summary of a member's responses: :data:`HEALTH_OK`, or the failed endpoints with their reasons. Pure.
 
     Versions before 3.5.11 have no ``/livez`` and ``/readyz``.
     """
     known = {path: answer for path, answer in answers.items() if answer[0] != 404 or path == "health"}
     bad = [f"/{path}: {_reason(text) or status}" for path, (status, text) in known.items() if status != 200]
-    return "; ".join(bad) or HEALTHY
+    return "; ".join(bad) or HEALTH_OK
 
 
 def _reason(text: str) -> str:
@@ -294,51 +306,53 @@ def _reason(text: str) -> str:
         return " ".join(text.split())[:200]
 
 
-def check_health(cluster: Cluster, watcher: Host, files: ClientFiles) -> dict[str, str | None]:
+def probe_health_endpoints(cluster: Cluster, watcher: Host, files: ClientCertPaths) -> dict[str, str | None]:
     """The health of each member, by name; None if the host's sshd does not allow forwarding."""
     return {host.name: _health(host, watcher, files) for host in cluster.hosts}
 
 
-def _health(host: Host, watcher: Host, files: ClientFiles) -> str | None:
+def _health(host: Host, watcher: Host, files: ClientCertPaths) -> str | None:
     import httpx
 
     url = host.scrape_url
     try:
         verify = _trust(files) if url.startswith("https:") else False  # member certificates are valid for loopback, too
-        with client_through(watcher, url, verify, _TIMEOUT) as client:
+        with open_http_client_via_host(watcher, url, verify, _TIMEOUT) as client:
             answers = {path: client.get(f"/{path}") for path in _PATHS}
     except AccessDenied:
         return None
     except (HostUnreachable, httpx.TransportError, OSError) as error:
-        return f"{SILENT} ({type(error).__name__})"
-    return member_health({path: (answer.status_code, answer.text) for path, answer in answers.items()})
+        return f"{HEALTH_NO_RESPONSE} ({type(error).__name__})"
+    return summarize_health_responses({path: (answer.status_code, answer.text) for path, answer in answers.items()})
 
 
-def _trust(files: ClientFiles) -> ssl.SSLContext:
+def _trust(files: ClientCertPaths) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=str(files.ca))
     context.load_cert_chain(files.cert, files.key)
     return context
 
 
 @dataclass(frozen=True)
-class Sample:
+class PromqlSample:
     """The current value of a series."""
 
     labels: Mapping[str, str]
     value: float
 
 
-def ask(shell: Shell, prometheus: Access, expr: str) -> tuple[Sample, ...]:
+def query_prometheus(shell: Shell, prometheus: ProgramCli, expr: str) -> tuple[PromqlSample, ...]:
     """Evaluate a PromQL expression.
 
     Raises:
         CommandFailed: Prometheus does not respond.
     """
-    words = shlex.join([*prometheus.words("query", "instant"), "-o", "json", prometheus.url, expr])
+    words = shlex.join([*prometheus.build_command("query", "instant"), "-o", "json", prometheus.url, expr])
     output = shell.run(f"{words} </dev/null\n", what="querying Prometheus")
     try:
         rows = json.loads(output.stdout or b"[]")
-        return tuple(Sample({str(k): str(v) for k, v in row["metric"].items()}, float(row["value"][1])) for row in rows)
+        return tuple(
+            PromqlSample({str(k): str(v) for k, v in row["metric"].items()}, float(row["value"][1])) for row in rows
+        )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         raise CommandFailed(
             "unexpected response from Prometheus",

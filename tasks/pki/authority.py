@@ -20,36 +20,36 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.config.etcd import PkiSettings
-from tasks.config.secrets import resolve
+from tasks.config.secrets import resolve_secret
 from tasks.errors import PkiError
-from tasks.pki import store
+from tasks.pki import state_dir
 from tasks.pki.certificates import (
-    CLOCK_SKEW,
-    KEY_MAKERS,
-    USAGES,
-    LeafSpec,
+    CERT_BACKDATE,
+    EXTENDED_KEY_USAGES,
+    KEY_GENERATORS,
+    CertificateSpec,
     PrivateKey,
-    authority_problem,
-    builder,
-    fingerprint,
-    general_name,
-    is_rsa,
-    key_pem,
-    key_usage,
-    pem_of,
-    read_certificates,
-    self_signed,
-    sign,
-    subject,
-    when,
+    build_key_usage,
+    build_san_entry,
+    build_x509_subject,
+    ca_certificate_error,
+    certificate_fingerprint,
+    certificate_to_pem,
+    create_ca_certificate,
+    format_utc_minute,
+    is_rsa_key,
+    new_certificate_builder,
+    parse_pem_certificates,
+    private_key_to_pem,
+    sign_certificate,
 )
-from tasks.pki.store import unusable
+from tasks.pki.state_dir import unusable_pki_file_error
 
 
 @dataclass(frozen=True)
-class IssuedLeaf:
+class IssuedCertificate:
     """A new certificate and its private key (PKCS #8, PEM, not encrypted: etcd can't ask for a passphrase)."""
 
     cert_pem: bytes
@@ -57,7 +57,7 @@ class IssuedLeaf:
 
 
 @dataclass(frozen=True)
-class Authority:
+class CertificateAuthority:
     """A CA."""
 
     cert: x509.Certificate  # the signing certificate
@@ -65,17 +65,17 @@ class Authority:
     # Private key; None if it is kept elsewhere or was not loaded. Without it, nothing can be issued.
     key: PrivateKey | None = field(default=None, repr=False)
     trusted: tuple[x509.Certificate, ...] = ()  # all certificates of ca.crt
-    key_here: bool = False  # whether ca.key is in the state directory, loaded or not
+    has_key_file: bool = False  # whether ca.key is in the state directory, loaded or not
 
     @property
     def can_issue(self) -> bool:
-        """Whether the key is available, even if :func:`load_authority` has not loaded it yet."""
-        return self.key_here or self.key is not None
+        """Whether the key is available, even if :func:`load_ca` has not loaded it yet."""
+        return self.has_key_file or self.key is not None
 
     @property
     def fingerprint(self) -> str:
         """SHA-256 of the certificate in hexadecimal."""
-        return fingerprint(self.cert)
+        return certificate_fingerprint(self.cert)
 
     def key_pem(self) -> bytes:
         """The private key without encryption, for ``pki.ca_key: hosts``. Never log it.
@@ -83,36 +83,38 @@ class Authority:
         Raises:
             PkiError: The key is not available.
         """
-        return key_pem(self._demand_key(), None)
+        return private_key_to_pem(self._demand_key(), None)
 
-    def issue(self, leaf: LeafSpec, now: datetime) -> IssuedLeaf:
+    def issue(self, leaf: CertificateSpec, now: datetime) -> IssuedCertificate:
         """Sign a new certificate with a new key.
 
         It is valid from five minutes ago (clock skew), but never outside the CA's own validity period. The serial
         number has 159 random bits (RFC 5280, 4.1.2.2).
 
         Raises:
-            PkiError: The CA's key is not available, or see :meth:`demand_valid`.
+            PkiError: The CA's key is not available, or see :meth:`check_validity_period`.
         """
         signer = self._demand_key()
         now = now.replace(microsecond=0)
-        self.demand_valid(now)
-        begin = max(now - CLOCK_SKEW, self.cert.not_valid_before_utc)
+        self.check_validity_period(now)
+        begin = max(now - CERT_BACKDATE, self.cert.not_valid_before_utc)
         end = min(now + timedelta(days=leaf.days), self.cert.not_valid_after_utc)
-        key = KEY_MAKERS[leaf.key_type]()
+        key = KEY_GENERATORS[leaf.key_type]()
         unsigned = (
-            builder(subject(leaf.common_name, leaf.organization), self.cert.subject, key, begin, end)
+            new_certificate_builder(
+                build_x509_subject(leaf.common_name, leaf.organization), self.cert.subject, key, begin, end
+            )
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(key_usage(key_encipherment=is_rsa(key)), critical=True)
-            .add_extension(x509.ExtendedKeyUsage([USAGES[usage] for usage in leaf.usages]), critical=False)
+            .add_extension(build_key_usage(key_encipherment=is_rsa_key(key)), critical=True)
+            .add_extension(x509.ExtendedKeyUsage([EXTENDED_KEY_USAGES[usage] for usage in leaf.usages]), critical=False)
             .add_extension(self._key_identifier(), critical=False)
         )
         if leaf.sans:
-            names = x509.SubjectAlternativeName([general_name(name) for name in leaf.sans])
+            names = x509.SubjectAlternativeName([build_san_entry(name) for name in leaf.sans])
             unsigned = unsigned.add_extension(names, critical=False)
-        return IssuedLeaf(pem_of(sign(unsigned, signer)), key_pem(key, None))
+        return IssuedCertificate(certificate_to_pem(sign_certificate(unsigned, signer)), private_key_to_pem(key, None))
 
-    def demand_valid(self, now: datetime) -> None:
+    def check_validity_period(self, now: datetime) -> None:
         """Raise an error if no certificates can be issued now. An expired CA can still be replaced.
 
         Raises:
@@ -120,19 +122,20 @@ class Authority:
         """
         begin, end = self.cert.not_valid_before_utc, self.cert.not_valid_after_utc
         if end <= now:
-            raise unusable(
-                f"the CA expired on {when(end)}, so no certificate can be issued",
+            raise unusable_pki_file_error(
+                f"the CA expired on {format_utc_minute(end)}, so no certificate can be issued",
                 f"replace the CA first: {_replace_ca()}",
             )
         if begin > now:
-            raise unusable(
-                f"the CA is not valid before {when(begin)}, but the clock of this machine shows {when(now)}",
+            raise unusable_pki_file_error(
+                f"the CA is not valid before {format_utc_minute(begin)}, but the clock of this machine shows "
+                f"{format_utc_minute(now)}",
                 "correct that clock (`timedatectl set-ntp true`), then run again",
             )
 
     def _demand_key(self) -> PrivateKey:
         if self.key is None:
-            raise unusable(
+            raise unusable_pki_file_error(
                 "the private key of the CA is not in the state directory: certificates can be checked, not issued",
                 "put ca.key (mode 0600) next to ca.crt in pki.state_dir for this run",
             )
@@ -147,7 +150,7 @@ class Authority:
         return make.from_issuer_subject_key_identifier(identifier)
 
 
-def load_authority(settings: PkiSettings, *, with_key: bool = True) -> Authority | None:
+def load_ca(settings: PkiSettings, *, with_key: bool = True) -> CertificateAuthority | None:
     """The CA in the state directory, or None if there is none yet.
 
     Args:
@@ -161,46 +164,46 @@ def load_authority(settings: PkiSettings, *, with_key: bool = True) -> Authority
     directory = settings.state_dir
     if not directory.exists():
         return None
-    store.check_directory(directory)
+    state_dir.check_state_dir_private(directory)
     cert_path, key_path = directory / "ca.crt", directory / "ca.key"
-    cert_pem = store.read(cert_path, private=False)
-    private = store.read(key_path, private=True)
+    cert_pem = state_dir.read_local_file(cert_path, private=False)
+    private = state_dir.read_local_file(key_path, private=True)
     if cert_pem is None:
         if private is None or (directory / "ca.crt.new").exists():
             return None
-        raise unusable(
+        raise unusable_pki_file_error(
             f"{key_path} has no certificate next to it",
             f"put the CA's certificate at {cert_path}, or move the key away to create a new CA",
         )
-    authority = parse_authority(cert_pem, str(cert_path))
+    authority = parse_ca(cert_pem, str(cert_path))
     if private is None or not with_key:
-        return replace(authority, key_here=private is not None)
+        return replace(authority, has_key_file=private is not None)
     key = _load_key(private, key_path, settings)
     # While the CA is being replaced, the key may belong to the second certificate (tasks.pki.rotation).
     signer = next((each for each in authority.trusted if each.public_key() == key.public_key()), authority.cert)
     authority = replace(authority, cert=signer)
     remedy = f"put the key of ca.crt there; if it is lost, replace the CA: {_replace_ca()}"
     _demand_pair(authority, key, key_path, cert_path, remedy)
-    return replace(authority, key=key, key_here=True)
+    return replace(authority, key=key, has_key_file=True)
 
 
-def parse_authority(cert_pem: bytes, where: str) -> Authority:
+def parse_ca(cert_pem: bytes, where: str) -> CertificateAuthority:
     """Parse a CA file without its key. The first certificate of a bundle is the signing one.
 
     Raises:
         PkiError: The file can't be read, or its certificate can't serve as a CA.
     """
     try:
-        trusted = read_certificates(cert_pem)
-        problem = authority_problem(trusted[0])
+        trusted = parse_pem_certificates(cert_pem)
+        problem = ca_certificate_error(trusted[0])
     except ValueError as error:
         problem = str(error)
     if problem:
-        raise unusable(f"{where} can't serve as the CA: {problem}", "put a valid CA certificate there")
-    return Authority(trusted[0], cert_pem, None, trusted)
+        raise unusable_pki_file_error(f"{where} can't serve as the CA: {problem}", "put a valid CA certificate there")
+    return CertificateAuthority(trusted[0], cert_pem, None, trusted)
 
 
-def create_authority(settings: PkiSettings, cluster_name: str, now: datetime) -> Authority:
+def create_ca(settings: PkiSettings, cluster_name: str, now: datetime) -> CertificateAuthority:
     """Create the CA, or complete an interrupted creation. Processes that run in parallel get the same CA.
 
     Raises:
@@ -208,22 +211,24 @@ def create_authority(settings: PkiSettings, cluster_name: str, now: datetime) ->
         InputError: The passphrase can't be read from the source in the cluster file.
     """
     directory = settings.state_dir
-    store.prepare_directory(directory)
+    state_dir.ensure_state_dir(directory)
     staged, key_path = directory / "ca.crt.new", directory / "ca.key"
-    with store.locked(directory):
-        if load_authority(settings, with_key=False) is None:
+    with state_dir.lock_directory(directory):
+        if load_ca(settings, with_key=False) is None:
             if not key_path.exists():
-                key = KEY_MAKERS[settings.key_type]()
-                store.write(staged, pem_of(self_signed(key, cluster_name, settings.ca_days, now)), 0o644)
-                store.write(key_path, key_pem(key, passphrase_of(settings)), 0o600)
+                key = KEY_GENERATORS[settings.key_type]()
+                state_dir.write_file_atomically(
+                    staged, certificate_to_pem(create_ca_certificate(key, cluster_name, settings.ca_days, now)), 0o644
+                )
+                state_dir.write_file_atomically(key_path, private_key_to_pem(key, read_ca_passphrase(settings)), 0o600)
             else:
                 # Interrupted between the writes: nothing was signed yet, but check that key and certificate match.
-                made = parse_authority(staged.read_bytes(), str(staged))
+                made = parse_ca(staged.read_bytes(), str(staged))
                 key = _load_key(key_path.read_bytes(), key_path, settings)
                 _demand_pair(made, key, key_path, staged, "move both away, and run again to create a new CA")
             staged.rename(directory / "ca.crt")
-            store.sync_directory(directory)
-        authority = load_authority(settings)
+            state_dir.fsync_directory(directory)
+        authority = load_ca(settings)
     if authority is None:
         raise PkiError(
             f"the CA in {directory} disappeared while it was created",
@@ -232,27 +237,27 @@ def create_authority(settings: PkiSettings, cluster_name: str, now: datetime) ->
     return authority
 
 
-def adopt_authority(settings: PkiSettings, cert_pem: bytes) -> Authority:
+def import_ca_certificate(settings: PkiSettings, cert_pem: bytes) -> CertificateAuthority:
     """Store the CA certificate from the hosts in the state directory. The key is not changed.
 
     Raises:
         PkiError: It can't serve as a CA, or the state directory contains another CA or a key without a certificate.
     """
-    parse_authority(cert_pem, "the hosts' ca.crt")
+    parse_ca(cert_pem, "the hosts' ca.crt")
     directory = settings.state_dir
-    store.prepare_directory(directory)
-    with store.locked(directory):
-        present = load_authority(settings)
+    state_dir.ensure_state_dir(directory)
+    with state_dir.lock_directory(directory):
+        present = load_ca(settings)
         if present is None:
             if (directory / "ca.key").exists():
-                raise unusable(
+                raise unusable_pki_file_error(
                     f"{directory / 'ca.key'} was created for a new CA, but the hosts already have one",
                     "move it away (it has signed nothing) and run again",
                 )
-            store.write(directory / "ca.crt", cert_pem, 0o644)
-            present = load_authority(settings)
+            state_dir.write_file_atomically(directory / "ca.crt", cert_pem, 0o644)
+            present = load_ca(settings)
     if present is None or present.cert_pem != cert_pem:
-        raise unusable(
+        raise unusable_pki_file_error(
             f"{directory} contains a different CA than the hosts",
             "correct pki.state_dir or its content, then run again",
         )
@@ -260,21 +265,23 @@ def adopt_authority(settings: PkiSettings, cert_pem: bytes) -> Authority:
 
 
 def _replace_ca() -> str:
-    return for_cluster("rotate-ca", "--stage", "trust", "--plan")
+    return format_command("rotate-ca", "--stage", "trust", "--plan")
 
 
-def _demand_pair(authority: Authority, key: PrivateKey, key_path: Path, cert_path: Path, remedy: str) -> None:
+def _demand_pair(
+    authority: CertificateAuthority, key: PrivateKey, key_path: Path, cert_path: Path, remedy: str
+) -> None:
     if key.public_key() != authority.cert.public_key():
-        raise unusable(f"{key_path} is not the key of {cert_path}", remedy)
+        raise unusable_pki_file_error(f"{key_path} is not the key of {cert_path}", remedy)
 
 
-def passphrase_of(settings: PkiSettings) -> bytes | None:
+def read_ca_passphrase(settings: PkiSettings) -> bytes | None:
     """The passphrase of the CA's key, None if it has none."""
-    return resolve(settings.passphrase).reveal().encode() if settings.passphrase else None
+    return resolve_secret(settings.passphrase).reveal().encode() if settings.passphrase else None
 
 
 def _load_key(pem: bytes, path: Path, settings: PkiSettings) -> PrivateKey:
-    passphrase = passphrase_of(settings)
+    passphrase = read_ca_passphrase(settings)
     try:
         key = load_pem_private_key(pem, passphrase)
     except TypeError as error:
@@ -284,14 +291,16 @@ def _load_key(pem: bytes, path: Path, settings: PkiSettings) -> PrivateKey:
         else:
             what = "is not encrypted, although pki.passphrase is set"
             remedy = f"encrypt it: openssl pkcs8 -topk8 -v2 aes-256-cbc -in {path} -out NEW, then put NEW in its place"
-        raise unusable(f"{path} {what}", remedy) from error
+        raise unusable_pki_file_error(f"{path} {what}", remedy) from error
     except (ValueError, UnsupportedAlgorithm):
         if passphrase is not None and b"ENCRYPTED" in pem:
             what, remedy = "can't be decrypted: wrong passphrase", f"check {settings.passphrase}"
         else:
             what, remedy = "is not a readable PEM private key", "put the CA's key there"
         # The library's message might quote the input, so the cause is suppressed.
-        raise unusable(f"{path} {what}", remedy) from None
+        raise unusable_pki_file_error(f"{path} {what}", remedy) from None
     if not isinstance(key, PrivateKey):
-        raise unusable(f"{path} is neither an EC, an RSA nor an Ed25519 key", "use a key of one of these types")
+        raise unusable_pki_file_error(
+            f"{path} is neither an EC, an RSA nor an Ed25519 key", "use a key of one of these types"
+        )
     return key

@@ -21,13 +21,13 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.etcd import ETCDCTL, OPERATOR, PkiSettings, common_name
+from tasks.config.etcd import ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME, PkiSettings, build_common_name
 
 KeyType = Literal["ec-p256", "rsa-2048", "rsa-3072", "rsa-4096"]
-USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsageOID.CLIENT_AUTH}
+EXTENDED_KEY_USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsageOID.CLIENT_AUTH}
 
 
-def read_certificates(pem: bytes) -> tuple[x509.Certificate, ...]:
+def parse_pem_certificates(pem: bytes) -> tuple[x509.Certificate, ...]:
     """All certificates of a PEM file, in order (a CA file may be a bundle).
 
     Raises:
@@ -39,19 +39,22 @@ def read_certificates(pem: bytes) -> tuple[x509.Certificate, ...]:
         raise ValueError("it contains no readable PEM certificate") from error
 
 
-def pem_of(certificate: x509.Certificate) -> bytes:
+def certificate_to_pem(certificate: x509.Certificate) -> bytes:
     """The certificate as PEM."""
     return certificate.public_bytes(Encoding.PEM)
 
 
-def fingerprint(certificate: x509.Certificate) -> str:
+def certificate_fingerprint(certificate: x509.Certificate) -> str:
     """SHA-256 of the DER bytes in hexadecimal, the same as ``openssl x509 -fingerprint -sha256`` without colons."""
     return certificate.fingerprint(hashes.SHA256()).hex()
 
 
-def describe(certificate: x509.Certificate) -> str:
+def describe_certificate(certificate: x509.Certificate) -> str:
     """Subject and the start of the fingerprint, for messages."""
-    return f"{certificate.subject.rfc4514_string() or '(no subject)'} [SHA-256 {fingerprint(certificate)[:16]}]"
+    return (
+        f"{certificate.subject.rfc4514_string() or '(no subject)'} [SHA-256 "
+        f"{certificate_fingerprint(certificate)[:16]}]"
+    )
 
 
 def canonical_san(name: str) -> str:
@@ -62,7 +65,7 @@ def canonical_san(name: str) -> str:
         return name.rstrip(".").lower()
 
 
-def general_name(name: str) -> x509.GeneralName:
+def build_san_entry(name: str) -> x509.GeneralName:
     """A SAN entry: IPs as iPAddress, everything else as dNSName (RFC 5280, 4.2.1.6).
 
     Names with an underscore are allowed, as in Go's verifier (crypto/x509, validHostname).
@@ -77,7 +80,7 @@ def general_name(name: str) -> x509.GeneralName:
         return x509.DNSName(canonical)
 
 
-def sans_of(certificate: x509.Certificate) -> tuple[str, ...]:
+def certificate_sans(certificate: x509.Certificate) -> tuple[str, ...]:
     """The names and addresses in a certificate, in its order; empty for client certificates."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -86,20 +89,20 @@ def sans_of(certificate: x509.Certificate) -> tuple[str, ...]:
     return tuple(canonical_san(str(n.value)) for n in names if isinstance(n, x509.DNSName | x509.IPAddress))
 
 
-def usages_of(certificate: x509.Certificate) -> frozenset[str]:
+def certificate_usages(certificate: x509.Certificate) -> frozenset[str]:
     """The allowed uses, ``server`` and ``client``; both if the certificate has no restriction (RFC 5280, 4.2.1.12)."""
     try:
         stated = set(certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
     except x509.ExtensionNotFound:
-        return frozenset(USAGES)
+        return frozenset(EXTENDED_KEY_USAGES)
     except ValueError:
         return frozenset()
     if ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in stated:
-        return frozenset(USAGES)
-    return frozenset(usage for usage, oid in USAGES.items() if oid in stated)
+        return frozenset(EXTENDED_KEY_USAGES)
+    return frozenset(usage for usage, oid in EXTENDED_KEY_USAGES.items() if oid in stated)
 
 
-def issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certificate]) -> bool:
+def is_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certificate]) -> bool:
     """Whether one of the authorities signed it; issuer name and signature are both checked."""
     for authority in authorities:
         try:
@@ -110,7 +113,7 @@ def issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certific
     return False
 
 
-def authority_problem(certificate: x509.Certificate) -> str | None:
+def ca_certificate_error(certificate: x509.Certificate) -> str | None:
     """Why a certificate can't serve as a CA, whatever its dates; None if it can (RFC 5280, 4.2.1.9 and 4.2.1.3)."""
     try:
         extensions = certificate.extensions
@@ -128,26 +131,26 @@ def authority_problem(certificate: x509.Certificate) -> str | None:
     return None
 
 
-def renewal_due(certificate: x509.Certificate, now: datetime, threshold: timedelta) -> bool:
+def is_expiring_soon(certificate: x509.Certificate, now: datetime, threshold: timedelta) -> bool:
     """Whether less than ``threshold`` of its lifetime is left, or less than a third for short-lived certificates."""
     life = certificate.not_valid_after_utc - certificate.not_valid_before_utc
     return certificate.not_valid_after_utc - now < min(threshold, life / 3)
 
 
-def is_rsa(key: object) -> bool:
+def is_rsa_key(key: object) -> bool:
     """Whether it is an RSA key; only those encrypt key material in TLS."""
     return isinstance(key, rsa.RSAPublicKey | rsa.RSAPrivateKey)
 
 
-def when(moment: datetime) -> str:
+def format_utc_minute(moment: datetime) -> str:
     """A time in UTC, to the minute, for messages."""
     return moment.astimezone(UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey
 
-CLOCK_SKEW = timedelta(minutes=5)  # hosts whose clocks are this far behind still accept a new certificate
-KEY_MAKERS: dict[KeyType, Callable[[], PrivateKey]] = {
+CERT_BACKDATE = timedelta(minutes=5)  # hosts whose clocks are this far behind still accept a new certificate
+KEY_GENERATORS: dict[KeyType, Callable[[], PrivateKey]] = {
     "ec-p256": lambda: ec.generate_private_key(ec.SECP256R1()),
     "rsa-2048": lambda: rsa.generate_private_key(65537, 2048),
     "rsa-3072": lambda: rsa.generate_private_key(65537, 3072),
@@ -155,31 +158,31 @@ KEY_MAKERS: dict[KeyType, Callable[[], PrivateKey]] = {
 }
 
 
-def self_signed(key: PrivateKey, cluster_name: str, days: int, now: datetime) -> x509.Certificate:
+def create_ca_certificate(key: PrivateKey, cluster_name: str, days: int, now: datetime) -> x509.Certificate:
     """The certificate of a new CA: CN=etcd as in etcdadm, the cluster's name in O, no intermediate CAs."""
-    name, now = authority_subject(cluster_name), now.replace(microsecond=0)
+    name, now = build_ca_subject(cluster_name), now.replace(microsecond=0)
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     unsigned = (
-        builder(name, name, key, now - CLOCK_SKEW, now + timedelta(days=days))
+        new_certificate_builder(name, name, key, now - CERT_BACKDATE, now + timedelta(days=days))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(key_usage(ca=True), critical=True)
+        .add_extension(build_key_usage(ca=True), critical=True)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False)
     )
-    return sign(unsigned, key)
+    return sign_certificate(unsigned, key)
 
 
-def authority_subject(cluster_name: str) -> x509.Name:
+def build_ca_subject(cluster_name: str) -> x509.Name:
     """The subject of a CA that etcd-flows creates for a cluster."""
-    return subject("etcd", cluster_name[:64])
+    return build_x509_subject("etcd", cluster_name[:64])
 
 
-def subject(common_name: str, organization: str | None) -> x509.Name:
+def build_x509_subject(common_name: str, organization: str | None) -> x509.Name:
     """A subject with O and CN, each if given."""
     parts = ((NameOID.ORGANIZATION_NAME, organization), (NameOID.COMMON_NAME, common_name))
     return x509.Name([x509.NameAttribute(oid, text) for oid, text in parts if text])
 
 
-def builder(
+def new_certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: PrivateKey, begin: datetime, end: datetime
 ) -> x509.CertificateBuilder:
     """Common parts of all certificates: names, key, dates, 159-bit random serial number, subject key identifier."""
@@ -195,12 +198,12 @@ def builder(
     )
 
 
-def sign(builder: x509.CertificateBuilder, key: PrivateKey) -> x509.Certificate:
+def sign_certificate(builder: x509.CertificateBuilder, key: PrivateKey) -> x509.Certificate:
     """Sign with SHA-256 (Ed25519 has its hash built in)."""
     return builder.sign(key, None if isinstance(key, ed25519.Ed25519PrivateKey) else hashes.SHA256())
 
 
-def key_usage(*, ca: bool = False, key_encipherment: bool = False) -> x509.KeyUsage:
+def build_key_usage(*, ca: bool = False, key_encipherment: bool = False) -> x509.KeyUsage:
     """The key usage extension: a CA signs certificates and revocation lists, others sign handshakes."""
     return x509.KeyUsage(
         digital_signature=not ca,
@@ -215,18 +218,18 @@ def key_usage(*, ca: bool = False, key_encipherment: bool = False) -> x509.KeyUs
     )
 
 
-def key_pem(key: PrivateKey, passphrase: bytes | None) -> bytes:
+def private_key_to_pem(key: PrivateKey, passphrase: bytes | None) -> bytes:
     """A private key as PKCS #8 PEM, which Go reads; encrypted if a passphrase is given."""
     encryption = BestAvailableEncryption(passphrase) if passphrase else NoEncryption()
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, encryption)
 
 
-Usage = Literal["server", "client"]
+CertificateUsage = Literal["server", "client"]
 
-LEAF_NAMES = ("server", "peer", "etcdctl-etcd-client", "apiserver-etcd-client", "metrics-etcd-client")
+HOST_CERT_NAMES = ("server", "peer", "etcdctl-etcd-client", "apiserver-etcd-client", "metrics-etcd-client")
 #: Certificates for external clients; members don't need them.
-FOR_OTHERS = frozenset({"apiserver-etcd-client", "metrics-etcd-client"})
-ADMINS = "system:masters"
+EXTERNAL_CLIENT_CERT_NAMES = frozenset({"apiserver-etcd-client", "metrics-etcd-client"})
+ADMIN_ORGANIZATION = "system:masters"
 
 
 # The certificates that a host needs, and their content. Pure.
@@ -238,13 +241,13 @@ ADMINS = "system:masters"
 
 
 @dataclass(frozen=True)
-class LeafSpec:
+class CertificateSpec:
     """Specification of one certificate."""
 
     name: str  # file name without ``.crt`` and ``.key``
     common_name: str
     organization: str | None  # O in its subject; None for none
-    usages: tuple[Usage, ...]
+    usages: tuple[CertificateUsage, ...]
     sans: tuple[str, ...]  # names and addresses in canonical spelling, without duplicates
     key_type: KeyType
     days: int  # lifetime, limited by the CA's expiry
@@ -252,8 +255,8 @@ class LeafSpec:
     key_group: str = "root"  # group of the key file; root owns it
 
 
-def leaves_for(host: Host, cluster: Cluster, previous: tuple[str, ...] = ()) -> tuple[LeafSpec, ...]:
-    """The certificates of one host, in the order of :data:`LEAF_NAMES`.
+def host_cert_specs(host: Host, cluster: Cluster, previous: tuple[str, ...] = ()) -> tuple[CertificateSpec, ...]:
+    """The certificates of one host, in the order of :data:`HOST_CERT_NAMES`.
 
     Args:
         previous: Addresses that the running member uses now. A rollback to its previous settings needs them.
@@ -262,28 +265,36 @@ def leaves_for(host: Host, cluster: Cluster, previous: tuple[str, ...] = ()) -> 
     mode, group = (0o640, cluster.etcd.user) if host.service == "systemd" else (0o600, "root")
     sans = host_sans(host, (*pki.extra_sans, *previous))
 
-    def member(name: str, sans: tuple[str, ...]) -> LeafSpec:
-        return LeafSpec(
-            name, common_name(host.name), None, ("server", "client"), sans, pki.key_type, pki.leaf_days, mode, group
+    def member(name: str, sans: tuple[str, ...]) -> CertificateSpec:
+        return CertificateSpec(
+            name,
+            build_common_name(host.name),
+            None,
+            ("server", "client"),
+            sans,
+            pki.key_type,
+            pki.leaf_days,
+            mode,
+            group,
         )
 
-    def client(name: str, suffix: str, organization: str | None) -> LeafSpec:
-        return LeafSpec(
-            name, common_name(host.name, suffix), organization, ("client",), (), pki.key_type, pki.leaf_days
+    def client(name: str, suffix: str, organization: str | None) -> CertificateSpec:
+        return CertificateSpec(
+            name, build_common_name(host.name, suffix), organization, ("client",), (), pki.key_type, pki.leaf_days
         )
 
     return (
         member("server", sans),
-        member("peer", (*sans, *cluster.etcd.peer_names)),
-        client("etcdctl-etcd-client", ETCDCTL, ADMINS),
-        client("apiserver-etcd-client", "-kube-apiserver-etcd-client", ADMINS),
+        member("peer", (*sans, *cluster.etcd.allowed_peer_names)),
+        client("etcdctl-etcd-client", ETCDCTL_CN_SUFFIX, ADMIN_ORGANIZATION),
+        client("apiserver-etcd-client", "-kube-apiserver-etcd-client", ADMIN_ORGANIZATION),
         client("metrics-etcd-client", "-metrics", None),
     )
 
 
-def operator_leaf(pki: PkiSettings) -> LeafSpec:
+def operator_cert_spec(pki: PkiSettings) -> CertificateSpec:
     """The operator's own client certificate; it stays in the state directory."""
-    return LeafSpec("client", OPERATOR, None, ("client",), (), pki.key_type, pki.leaf_days)
+    return CertificateSpec("client", OPERATOR_COMMON_NAME, None, ("client",), (), pki.key_type, pki.leaf_days)
 
 
 def host_sans(host: Host, extra: tuple[str, ...]) -> tuple[str, ...]:
@@ -299,13 +310,13 @@ def host_sans(host: Host, extra: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(canonical_san(name) for name in wanted))
 
 
-def essential_sans(host: Host, name: str, extra: tuple[str, ...]) -> tuple[str, ...]:
+def required_sans(host: Host, name: str, extra: tuple[str, ...]) -> tuple[str, ...]:
     """The part of :func:`host_sans` that a certificate must contain: addresses that are dialed, and ``extra``.
 
     An existing certificate that lacks only others (``::1``, ``localhost``, the member's name) is kept.
     """
     wanted = {
-        "server": (host.address, host.listen_address, host.loopback, *_metrics_over_tls(host)),
+        "server": (host.address, host.listen_address, host.loopback_address, *_metrics_over_tls(host)),
         "peer": (host.peer_address, host.peer_listen_address),
     }.get(name)
     if wanted is None:

@@ -11,15 +11,22 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from tasks.config.etcd import PkiSettings
 from tasks.errors import Refused
-from tasks.pki import store
-from tasks.pki.authority import Authority
-from tasks.pki.certificates import LeafSpec, describe, issued_by, operator_leaf, read_certificates, renewal_due
+from tasks.pki import state_dir
+from tasks.pki.authority import CertificateAuthority
+from tasks.pki.certificates import (
+    CertificateSpec,
+    describe_certificate,
+    is_expiring_soon,
+    is_issued_by,
+    operator_cert_spec,
+    parse_pem_certificates,
+)
 
-RENEW_BEFORE = timedelta(days=30)
+CLIENT_CERT_RENEW_BEFORE = timedelta(days=30)
 
 
 @dataclass(frozen=True)
-class ClientFiles:
+class ClientCertPaths:
     """The files that a client of the cluster needs to log in."""
 
     ca: Path
@@ -27,20 +34,20 @@ class ClientFiles:
     key: Path
 
 
-def client_files(settings: PkiSettings, name: str = "client") -> ClientFiles:
+def client_cert_paths(settings: PkiSettings, name: str = "client") -> ClientCertPaths:
     """Paths of a client certificate's files, by default the operator's. The files may not exist."""
     directory = settings.state_dir
-    return ClientFiles(directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")
+    return ClientCertPaths(directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")
 
 
-def prometheus_leaf(settings: PkiSettings) -> LeafSpec:
+def prometheus_cert_spec(settings: PkiSettings) -> CertificateSpec:
     """The certificate with which your own Prometheus reads metrics over TLS."""
-    return replace(operator_leaf(settings), name="prometheus-client", common_name="prometheus")
+    return replace(operator_cert_spec(settings), name="prometheus-client", common_name="prometheus")
 
 
-def ensure_client(
-    settings: PkiSettings, authority: Authority, now: datetime, leaf: LeafSpec | None = None
-) -> ClientFiles:
+def ensure_client_certificate(
+    settings: PkiSettings, authority: CertificateAuthority, now: datetime, leaf: CertificateSpec | None = None
+) -> ClientCertPaths:
     """Make sure that a client certificate exists. It is issued if it is missing or has less than 30 days left.
 
     A key and certificate that do not match, because a run was killed, are issued again.
@@ -52,19 +59,24 @@ def ensure_client(
         PkiError: It has to be issued but the CA's key is not available, or the files can't be read or written.
         Refused: Another CA signed the existing certificate.
     """
-    leaf = leaf or operator_leaf(settings)
-    directory, files = settings.state_dir, client_files(settings, leaf.name)
-    store.prepare_directory(directory)
-    with store.locked(directory):
-        cert, key = store.read(files.cert, private=False), store.read(files.key, private=True)
-        if client_due(files, cert, key, authority, now):
+    leaf = leaf or operator_cert_spec(settings)
+    directory, files = settings.state_dir, client_cert_paths(settings, leaf.name)
+    state_dir.ensure_state_dir(directory)
+    with state_dir.lock_directory(directory):
+        cert, key = (
+            state_dir.read_local_file(files.cert, private=False),
+            state_dir.read_local_file(files.key, private=True),
+        )
+        if needs_new_client_cert(files, cert, key, authority, now):
             made = authority.issue(leaf, now)
-            store.write(files.key, made.key_pem, 0o600)
-            store.write(files.cert, made.cert_pem, 0o600)
+            state_dir.write_file_atomically(files.key, made.key_pem, 0o600)
+            state_dir.write_file_atomically(files.cert, made.cert_pem, 0o600)
     return files
 
 
-def client_due(files: ClientFiles, cert: bytes | None, key: bytes | None, authority: Authority, now: datetime) -> bool:
+def needs_new_client_cert(
+    files: ClientCertPaths, cert: bytes | None, key: bytes | None, authority: CertificateAuthority, now: datetime
+) -> bool:
     """Whether the client certificate has to be issued. Pure.
 
     Raises:
@@ -73,20 +85,24 @@ def client_due(files: ClientFiles, cert: bytes | None, key: bytes | None, author
     if cert is None:
         return True
     try:
-        certificate = read_certificates(cert)[0]
+        certificate = parse_pem_certificates(cert)[0]
         problem = (
             None
-            if issued_by(certificate, authority.trusted or (authority.cert,))
-            else (f"{describe(certificate)} was not signed by {describe(authority.cert)}")
+            if is_issued_by(certificate, authority.trusted or (authority.cert,))
+            else (f"{describe_certificate(certificate)} was not signed by {describe_certificate(authority.cert)}")
         )
     except ValueError as error:
         problem = str(error)
     if problem:
         raise Refused(f"{files.cert}: {problem}", remedy=f"move it and {files.key} away, then run again")
-    if key is None or not issued_by(certificate, (authority.cert,)):
+    if key is None or not is_issued_by(certificate, (authority.cert,)):
         return True
     try:
         fits = load_pem_private_key(key, None).public_key() == certificate.public_key()
     except (ValueError, TypeError, UnsupportedAlgorithm):
         fits = False
-    return not fits or certificate.not_valid_before_utc > now or renewal_due(certificate, now, RENEW_BEFORE)
+    return (
+        not fits
+        or certificate.not_valid_before_utc > now
+        or is_expiring_soon(certificate, now, CLIENT_CERT_RENEW_BEFORE)
+    )

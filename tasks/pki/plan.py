@@ -12,42 +12,42 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import GateFailed, PkiError, Refused, refuse
+from tasks.errors import HealthCheckFailed, PkiError, Refused, raise_if_errors
 from tasks.hosts.facts import FileFact, HostFacts
-from tasks.hosts.reported import reading
-from tasks.hosts.services import log_location
-from tasks.hosts.shell import FileWrite, Shell
-from tasks.hosts.tunnel import connection_through
-from tasks.pki.authority import Authority, IssuedLeaf, load_authority
+from tasks.hosts.services import describe_log_location
+from tasks.output.units import format_age, plural
+from tasks.pki.authority import CertificateAuthority, IssuedCertificate, load_ca
 from tasks.pki.certificates import (
-    CLOCK_SKEW,
-    FOR_OTHERS,
-    LEAF_NAMES,
-    LeafSpec,
-    describe,
-    fingerprint,
-    issued_by,
-    read_certificates,
-    when,
+    CERT_BACKDATE,
+    EXTERNAL_CLIENT_CERT_NAMES,
+    HOST_CERT_NAMES,
+    CertificateSpec,
+    certificate_fingerprint,
+    describe_certificate,
+    format_utc_minute,
+    is_issued_by,
+    parse_pem_certificates,
 )
-from tasks.pki.client import client_files
-from tasks.pki.judge import (
-    MARKER,
-    MISSING,
-    CaVerdict,
-    Verdict,
-    cert_path,
-    certificates_of,
-    judge_authority,
-    judge_leaves,
-    key_path,
-    marker_path,
-    read_marker,
-    render_marker,
-    trusted_path,
+from tasks.pki.client import client_cert_paths
+from tasks.pki.renewal import (
+    PKI_WRITE_MARKER,
+    REASON_CERT_MISSING,
+    CaDecision,
+    CertificateDecision,
+    decide_cluster_ca,
+    decide_host_cert_renewals,
+    host_cert_path,
+    host_key_path,
+    loaded_ca_checksum_path,
+    parse_pki_write_marker,
+    pki_write_marker_path,
+    read_host_certificates,
+    render_pki_write_marker,
 )
-from tasks.plan import Materials, PlainAction, Step
-from tasks.reporting.human import age, plural
+from tasks.plans.model import PlainAction, RunContext, Step
+from tasks.ssh.shell import FileWrite, Shell
+from tasks.ssh.tunnel import open_socket_via_host
+from tasks.ssh.validation import translate_parse_errors
 
 
 @dataclass(frozen=True)
@@ -61,16 +61,16 @@ class PkiPlan:
 
 
 #: Smallest value of ``renew_at``: the checks are as strict as for renewals, but nothing is renewed early.
-ANY = 1e-9
+RENEW_AT_STRICT_CHECK_ONLY = 1e-9
 
 #: For plans that don't change certificates.
-NO_CERTIFICATES = PkiPlan(False, None, ())
+EMPTY_PKI_PLAN = PkiPlan(False, None, ())
 
 
-def plan_pki(
+def plan_certificates(
     cluster: Cluster,
     facts: Mapping[str, HostFacts],
-    authority: Authority | None,
+    authority: CertificateAuthority | None,
     *,
     now: datetime,
     renew_at: float = 0.0,
@@ -78,49 +78,57 @@ def plan_pki(
     """Plan the certificates of all hosts. The CA's key is required only if something has to be signed or copied.
 
     Args:
-        facts: Facts of all hosts, with the paths of :func:`tasks.pki.judge.fact_paths`.
-        authority: From :func:`tasks.pki.authority.load_authority`; its key need not be loaded.
+        facts: Facts of all hosts, with the paths of :func:`tasks.pki.renewal.pki_fact_paths`.
+        authority: From :func:`tasks.pki.authority.load_ca`; its key need not be loaded.
 
     Raises:
         Refused: A file on a host is not ours to replace, or the CA's key is required but not available.
         PkiError: Something has to be signed, but the CA has expired or is not valid yet.
     """
-    if cluster.keeps_setup:
-        return NO_CERTIFICATES
-    ca = judge_authority(cluster, facts, authority)
+    if cluster.is_externally_managed:
+        return EMPTY_PKI_PLAN
+    ca = decide_cluster_ca(cluster, facts, authority)
     conflicts = list(ca.conflicts)
-    create = authority is None and ca.adopt is None
+    create = authority is None and ca.pem_to_import is None
     key_here = create or (authority is not None and authority.can_issue)
     steps = []
     left_out: dict[str, list[str]] = {}
     if not conflicts:
         for host in cluster.hosts:
-            judged = judge_leaves(host, cluster, facts[host.name], ca.trusted, now, renew_at)
+            judged = decide_host_cert_renewals(host, cluster, facts[host.name], ca.trusted, now, renew_at)
             conflicts += [verdict for verdict in judged if isinstance(verdict, Refused)]
-            verdicts = [verdict for verdict in judged if isinstance(verdict, Verdict)]
+            verdicts = [verdict for verdict in judged if isinstance(verdict, CertificateDecision)]
             if not key_here:
                 verdicts, names = _without_others(verdicts)
                 left_out |= {host.name: names} if names else {}
             step = _step(host, cluster, facts[host.name], ca, verdicts)
             steps += [step] if step else []
-    issues = any(isinstance(step.action, WritePki) and step.action.leaves for step in steps)
+    issues = any(isinstance(step.action, WriteCertificates) and step.action.leaves for step in steps)
     if issues and not renew_at and not conflicts:  # a new member has to trust the others, as with renewals
-        strictly = (judge_leaves(host, cluster, facts[host.name], ca.trusted, now, ANY) for host in cluster.hosts)
+        strictly = (
+            decide_host_cert_renewals(host, cluster, facts[host.name], ca.trusted, now, RENEW_AT_STRICT_CHECK_ONLY)
+            for host in cluster.hosts
+        )
         conflicts += [verdict for each in strictly for verdict in each if isinstance(verdict, Refused)]
-    refuse(conflicts, "certificates: some files can't be used")
+    raise_if_errors(conflicts, "certificates: some files can't be used")
     if not key_here:
         _refuse_without_key(cluster, facts, steps)
     if issues:
         _refuse_other_clocks(facts)
         if authority:
-            authority.demand_valid(now)
-    notes = (*_left_out(cluster, facts, left_out), *_notes(cluster, facts, key_here=key_here, adopt=bool(ca.adopt)))
-    return PkiPlan(create, ca.adopt, tuple(steps), notes)
+            authority.check_validity_period(now)
+    notes = (
+        *_left_out(cluster, facts, left_out),
+        *_notes(cluster, facts, key_here=key_here, adopt=bool(ca.pem_to_import)),
+    )
+    return PkiPlan(create, ca.pem_to_import, tuple(steps), notes)
 
 
-def _without_others(verdicts: Sequence[Verdict]) -> tuple[list[Verdict], list[str]]:
+def _without_others(verdicts: Sequence[CertificateDecision]) -> tuple[list[CertificateDecision], list[str]]:
     """Leave out missing certificates that no member needs, so that the plan is not refused for lack of the CA's key."""
-    names = [v.leaf.name for v in verdicts if v.reason == MISSING and v.leaf.name in FOR_OTHERS]
+    names = [
+        v.leaf.name for v in verdicts if v.reason == REASON_CERT_MISSING and v.leaf.name in EXTERNAL_CLIENT_CERT_NAMES
+    ]
     return [v for v in verdicts if v.leaf.name not in names], names
 
 
@@ -137,10 +145,10 @@ def _left_out(cluster: Cluster, facts: Mapping[str, HostFacts], left_out: Mappin
 
 def _how_to_get_the_key(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
     directory = cluster.pki.state_dir
-    holders = [host for host in cluster.hosts if facts[host.name].file(key_path(host, "ca")).kind == "file"]
+    holders = [host for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).kind == "file"]
     if not holders:
         said = f"put the CA's ca.crt and ca.key into {directory} (directory 0700, ca.key 0600) and run again"
-        if any(facts[host.name].file(cert_path(host, "ca")).present for host in cluster.hosts):
+        if any(facts[host.name].file(host_cert_path(host, "ca")).present for host in cluster.hosts):
             rotate = cluster.command("rotate-ca", "--stage", "trust", "--plan")
             return f"{said}. If the key is lost, replace the CA: {rotate}"
         return (
@@ -151,7 +159,7 @@ def _how_to_get_the_key(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str
 
 
 def _refuse_without_key(cluster: Cluster, facts: Mapping[str, HostFacts], steps: Sequence[Step]) -> None:
-    wanting = [step for step in steps if isinstance(step.action, WritePki) and step.action.needs_ca_key]
+    wanting = [step for step in steps if isinstance(step.action, WriteCertificates) and step.action.needs_ca_key]
     if wanting:
         what = "; ".join(f"{step.host}: {step.summary}" for step in wanting)
         raise Refused(
@@ -162,38 +170,43 @@ def _refuse_without_key(cluster: Cluster, facts: Mapping[str, HostFacts], steps:
 
 #: Seconds that a host's clock may be behind or ahead of the worker's, which sets the dates in certificates. On a host
 #: further behind, a new certificate would not be valid yet; on one further ahead, it might already have expired.
-BEHIND, AHEAD = (CLOCK_SKEW - timedelta(minutes=1)).total_seconds(), timedelta(days=1).total_seconds()
+MAX_CLOCK_BEHIND_SECONDS, MAX_CLOCK_AHEAD_SECONDS = (
+    (CERT_BACKDATE - timedelta(minutes=1)).total_seconds(),
+    timedelta(days=1).total_seconds(),
+)
 
 
 def _refuse_other_clocks(facts: Mapping[str, HostFacts]) -> None:
     offsets = {name: seen.clock_offset for name, seen in facts.items() if seen.clock_offset is not None}
-    for side, sign, most in (("ahead of", -1, BEHIND), ("behind", 1, AHEAD)):
+    for side, sign, most in (("ahead of", -1, MAX_CLOCK_BEHIND_SECONDS), ("behind", 1, MAX_CLOCK_AHEAD_SECONDS)):
         wrong = {name: sign * seconds for name, seconds in offsets.items()}
         wrong = {name: seconds for name, seconds in wrong.items() if seconds - facts[name].clock_error > most}
         if wrong:
             raise Refused(
-                f"the clock of this machine is {age(max(wrong.values()))} {side} {', '.join(wrong)}: new "
+                f"the clock of this machine is {format_age(max(wrong.values()))} {side} {', '.join(wrong)}: new "
                 "certificates would get dates that are wrong there",
                 remedy="synchronize these clocks with a time server (`timedatectl set-ntp true`), then run again",
             )
 
 
-def _step(host: Host, cluster: Cluster, facts: HostFacts, ca: CaVerdict, verdicts: Sequence[Verdict]) -> Step | None:
+def _step(
+    host: Host, cluster: Cluster, facts: HostFacts, ca: CaDecision, verdicts: Sequence[CertificateDecision]
+) -> Step | None:
     issue = [verdict for verdict in verdicts if not verdict.keep]
     # Always copied with new certificates: the existing key may belong to another CA, and keys are never read.
-    copy_key = cluster.pki.ca_key == "hosts" and (bool(issue) or not facts.file(key_path(host, "ca")).present)
+    copy_key = cluster.pki.ca_key == "hosts" and (bool(issue) or not facts.file(host_key_path(host, "ca")).present)
     modes, mode_changes = _wrong_modes(host, facts, [verdict.leaf for verdict in verdicts if verdict.keep])
-    action = WritePki(
+    action = WriteCertificates(
         host=host.name,
         pki_dir=host.paths.pki_dir,
-        ca=fingerprint(ca.trusted[0]) if ca.trusted else None,
+        ca=certificate_fingerprint(ca.trusted[0]) if ca.trusted else None,
         leaves=tuple(verdict.leaf for verdict in issue),
-        write_ca=not facts.file(cert_path(host, "ca")).present,
+        write_ca=not facts.file(host_cert_path(host, "ca")).present,
         copy_ca_key=copy_key,
         modes=modes,
-        clear_marker=facts.file(marker_path(host)).present,
+        clear_marker=facts.file(pki_write_marker_path(host)).present,
     )
-    names = "all certificates" if len(issue) == len(LEAF_NAMES) else ", ".join(one.leaf.name for one in issue)
+    names = "all certificates" if len(issue) == len(HOST_CERT_NAMES) else ", ".join(one.leaf.name for one in issue)
     parts = [
         (bool(issue), f"issue {names}"),
         (action.write_ca, "write ca.crt"),
@@ -209,37 +222,37 @@ def _step(host: Host, cluster: Cluster, facts: HostFacts, ca: CaVerdict, verdict
     return Step(host.name, "pki", summary, action, _why(issue), changes)
 
 
-def _why(issue: Sequence[Verdict]) -> str:
+def _why(issue: Sequence[CertificateDecision]) -> str:
     names: dict[str, list[str]] = {}
     for verdict in issue:
         names.setdefault(verdict.reason, []).append(verdict.leaf.name)
-    if len(names) == 1 and len(issue) == len(LEAF_NAMES):
+    if len(names) == 1 and len(issue) == len(HOST_CERT_NAMES):
         return issue[0].reason
     return "; ".join(f"{', '.join(leaves)}: {reason}" for reason, leaves in names.items())
 
 
 def _wrong_modes(
-    host: Host, facts: HostFacts, kept: Sequence[LeafSpec]
-) -> tuple[tuple[FileMode, ...], tuple[str, ...]]:
+    host: Host, facts: HostFacts, kept: Sequence[CertificateSpec]
+) -> tuple[tuple[FilePermissions, ...], tuple[str, ...]]:
     """Kept files, and the directory, with a wrong owner or mode; and a line about each for the plan."""
     as_root = facts.login_user == "root" or host.ssh.sudo != "none"
-    wanted = [(cert_path(host, "ca"), 0o644, "root"), (key_path(host, "ca"), 0o600, "root")]
+    wanted = [(host_cert_path(host, "ca"), 0o644, "root"), (host_key_path(host, "ca"), 0o600, "root")]
     for leaf in kept:
         wanted += [
-            (cert_path(host, leaf.name), 0o644, "root"),
-            (key_path(host, leaf.name), leaf.key_mode, leaf.key_group),
+            (host_cert_path(host, leaf.name), 0o644, "root"),
+            (host_key_path(host, leaf.name), leaf.key_mode, leaf.key_group),
         ]
     modes, changes = [], []
     for path, mode, group in wanted:
         found = facts.file(path)
         owner = f"root:{group}" if as_root else None
         if found.kind == "file" and (found.mode != mode or (owner and _owner(found) != owner)):
-            modes.append(FileMode(path, mode, owner))
+            modes.append(FilePermissions(path, mode, owner))
             changes.append(f"~ {path}: {found.mode:04o} {_owner(found)} -> {mode:04o} {owner or _owner(found)}")
     directory = facts.file(host.paths.pki_dir)
     # The etcd user must be able to enter the directory, and only the owner may write to it.
     if directory.kind == "dir" and (directory.mode & 0o022 or not directory.mode & 0o001):
-        modes.append(FileMode(host.paths.pki_dir, 0o755, "root:root" if as_root else None))
+        modes.append(FilePermissions(host.paths.pki_dir, 0o755, "root:root" if as_root else None))
         changes.append(f"~ {host.paths.pki_dir}: {directory.mode:04o} -> 0755")
     return tuple(modes), tuple(changes)
 
@@ -252,7 +265,7 @@ def _notes(cluster: Cluster, facts: Mapping[str, HostFacts], *, key_here: bool, 
     if cluster.pki.ca_key == "hosts":
         return ()
     where = cluster.pki.state_dir
-    holders = [host.name for host in cluster.hosts if facts[host.name].file(key_path(host, "ca")).present]
+    holders = [host.name for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).present]
     if not holders:
         copy = "copy that directory from the machine that created the cluster"
         return (f"the CA's private key is not in {where}, so no certificate can be renewed: {copy}",) if adopt else ()
@@ -266,7 +279,7 @@ def _notes(cluster: Cluster, facts: Mapping[str, HostFacts], *, key_here: bool, 
 
 
 @dataclass(frozen=True)
-class FileMode:
+class FilePermissions:
     """Required mode and owner of a file that is kept."""
 
     path: str
@@ -275,16 +288,16 @@ class FileMode:
 
 
 @dataclass(frozen=True)
-class WritePki:
+class WriteCertificates:
     """Write certificates to one host."""
 
     host: str
     pki_dir: str
     ca: str | None  # fingerprint of the CA in the plan; None if this run creates the CA
-    leaves: tuple[LeafSpec, ...]
+    leaves: tuple[CertificateSpec, ...]
     write_ca: bool
     copy_ca_key: bool
-    modes: tuple[FileMode, ...]  # kept files whose owner or mode is wrong
+    modes: tuple[FilePermissions, ...]  # kept files whose owner or mode is wrong
     clear_marker: bool
 
     @property
@@ -296,20 +309,22 @@ class WritePki:
         """The whole action as text; it contains no secret."""
         return json.dumps(asdict(self), sort_keys=True)
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
-        """See :func:`write_pki`."""
-        if not isinstance(materials.authority, Authority):
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """See :func:`issue_and_write_certificates`."""
+        if not isinstance(materials.authority, CertificateAuthority):
             where = materials.cluster.pki.state_dir
             raise PkiError(f"the CA was removed from {where} after the plan was made", remedy="run again")
-        write_pki(shell, self, materials.authority, now=datetime.now(UTC))
+        issue_and_write_certificates(shell, self, materials.authority, now=datetime.now(UTC))
 
 
-def issues_peer(step: Step) -> bool:
+def is_issuing_peer_cert(step: Step) -> bool:
     """Whether the step issues a certificate that members show to each other."""
-    return isinstance(step.action, WritePki) and any(leaf.name == "peer" for leaf in step.action.leaves)
+    return isinstance(step.action, WriteCertificates) and any(leaf.name == "peer" for leaf in step.action.leaves)
 
 
-def write_pki(shell: Shell, action: WritePki, authority: Authority, *, now: datetime) -> None:
+def issue_and_write_certificates(
+    shell: Shell, action: WriteCertificates, authority: CertificateAuthority, *, now: datetime
+) -> None:
     """Issue and write certificates. Can be interrupted at any time and run again.
 
     One round trip: marker, keys and certificates, in this order (each is synced to disk before the next), then file
@@ -327,16 +342,18 @@ def write_pki(shell: Shell, action: WritePki, authority: Authority, *, now: date
             remedy="run again: the plan will be recomputed",
         )
     issued = [(leaf, authority.issue(leaf, now)) for leaf in action.leaves]
-    shell.write_files(files_of(action, authority, issued), after=finish_script(action))
+    shell.write_files(pki_files_to_write(action, authority, issued), after=finish_pki_write_script(action))
 
 
-def files_of(action: WritePki, authority: Authority, issued: list[tuple[LeafSpec, IssuedLeaf]]) -> list[FileWrite]:
+def pki_files_to_write(
+    action: WriteCertificates, authority: CertificateAuthority, issued: list[tuple[CertificateSpec, IssuedCertificate]]
+) -> list[FileWrite]:
     """The files to write, in order."""
     directory = action.pki_dir
     files = []
     if issued:
-        marker = render_marker({leaf.name: made.cert_pem for leaf, made in issued})
-        files.append(FileWrite(f"{directory}/{MARKER}", marker, 0o644))
+        marker = render_pki_write_marker({leaf.name: made.cert_pem for leaf, made in issued})
+        files.append(FileWrite(f"{directory}/{PKI_WRITE_MARKER}", marker, 0o644))
     if action.copy_ca_key:
         files.append(FileWrite(f"{directory}/ca.key", authority.key_pem(), 0o600))
     if action.write_ca:
@@ -348,7 +365,7 @@ def files_of(action: WritePki, authority: Authority, issued: list[tuple[LeafSpec
     return files
 
 
-def finish_script(action: WritePki) -> str:
+def finish_pki_write_script(action: WriteCertificates) -> str:
     """Script that corrects owners and modes and removes the marker; empty if there is nothing to do."""
     lines = []
     for wanted in action.modes:
@@ -360,80 +377,87 @@ def finish_script(action: WritePki) -> str:
         lines += [f"chown -- {shlex.quote(user)} {path}"] if user else []
     if action.leaves or action.clear_marker:
         directory = shlex.quote(action.pki_dir)
-        lines += [f"rm -f -- {directory}/{MARKER}", f"sync -- {directory}"]
+        lines += [f"rm -f -- {directory}/{PKI_WRITE_MARKER}", f"sync -- {directory}"]
     return "\n".join(lines)
 
 
-def removable(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str, ...]:
+def removable_pki_files(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str, ...]:
     """Files to remove: pairs signed by the host's CA, incomplete pairs of an interrupted run, the marker, and ca.crt.
 
     ca.crt is the last path. Certificates of other CAs and keys without a certificate are kept. The copy of the CA's key
     from ``pki.ca_key: hosts`` is removed only if the state directory contains the key of that CA. Any other ca.key may
     be the only copy, so it is kept, with its ca.crt.
     """
-    trusted = certificates_of(host, facts, "ca")
-    marker = read_marker(facts.file(marker_path(host)).content)
+    trusted = read_host_certificates(host, facts, "ca")
+    marker = parse_pki_write_marker(facts.file(pki_write_marker_path(host)).content)
     paths: list[str] = []
-    for name in LEAF_NAMES:
-        cert, key = facts.file(cert_path(host, name)), facts.file(key_path(host, name))
-        found = certificates_of(host, facts, name)
-        if issued_by(found[0], trusted) if found else name in marker and not cert.present:
+    for name in HOST_CERT_NAMES:
+        cert, key = facts.file(host_cert_path(host, name)), facts.file(host_key_path(host, name))
+        found = read_host_certificates(host, facts, name)
+        if is_issued_by(found[0], trusted) if found else name in marker and not cert.present:
             paths += [fact.path for fact in (key, cert) if fact.kind == "file"]
-    paths += [path for path in (marker_path(host), trusted_path(host)) if facts.file(path).kind == "file"]
-    key_there = facts.file(key_path(host, "ca")).present
+    paths += [
+        path for path in (pki_write_marker_path(host), loaded_ca_checksum_path(host)) if facts.file(path).kind == "file"
+    ]
+    key_there = facts.file(host_key_path(host, "ca")).present
     if key_there and not (cluster.pki.ca_key == "hosts" and _kept(cluster, trusted)):
         return tuple(paths)
-    paths += [key_path(host, "ca")] if key_there else []
-    return (*paths, cert_path(host, "ca")) if trusted else tuple(paths)
+    paths += [host_key_path(host, "ca")] if key_there else []
+    return (*paths, host_cert_path(host, "ca")) if trusted else tuple(paths)
 
 
 def _kept(cluster: Cluster, trusted: tuple[x509.Certificate, ...]) -> bool:
     try:
-        authority = load_authority(cluster.pki, with_key=False)
+        authority = load_ca(cluster.pki, with_key=False)
     except PkiError:
         return False
-    return authority is not None and authority.key_here and authority.cert in trusted
+    return authority is not None and authority.has_key_file and authority.cert in trusted
 
 
 @dataclass(frozen=True)
-class VerifyHandshake(PlainAction):
+class VerifyServedCertificates(PlainAction):
     """Verify the certificates on the client port and the peer port of a running member."""
 
-    serves: bool = True  # whether it serves clients: without a quorum, it completes no TLS handshake with them
+    serves_clients: bool = True  # whether it serves clients: without a quorum, it completes no TLS handshake with them
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Compare the certificates in use with the files, which etcd reads again for each connection.
 
         Raises:
             GateFailed: The member uses another certificate, or one that the CA did not sign.
         """
-        ca = client_files(materials.cluster.pki).ca
+        ca = client_cert_paths(materials.cluster.pki).ca
         for name, address, port in (
-            *([("server", host.loopback, host.client_port)] if self.serves else []),
+            *([("server", host.loopback_address, host.client_port)] if self.serves_clients else []),
             ("peer", host.peer_listen_address, host.peer_port),
         ):
-            path = cert_path(host, name)
-            with reading(host.name, path):
-                wanted = read_certificates(shell.run(f"cat -- {shlex.quote(path)}\n", what=f"reading {path}").stdout)[0]
+            path = host_cert_path(host, name)
+            with translate_parse_errors(host.name, path):
+                wanted = parse_pem_certificates(
+                    shell.run(f"cat -- {shlex.quote(path)}\n", what=f"reading {path}").stdout
+                )[0]
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.load_verify_locations(ca)
             context.check_hostname = False  # the certificate is compared below
             try:
-                with connection_through(host, address, port, 20) as way, context.wrap_socket(way) as link:
+                with open_socket_via_host(host, address, port, 20) as way, context.wrap_socket(way) as link:
                     served = x509.load_der_x509_certificate(link.getpeercert(binary_form=True) or b"")
             except OSError as error:
                 raise self._failed(host, f"a TLS handshake with port {port} failed: {error}") from error
-            if fingerprint(served) != fingerprint(wanted):
-                end = when(served.not_valid_after_utc)
-                what = f"port {port} still serves {describe(served)} (expires on {end}), not the certificate in {path}"
+            if certificate_fingerprint(served) != certificate_fingerprint(wanted):
+                end = format_utc_minute(served.not_valid_after_utc)
+                what = (
+                    f"port {port} still serves {describe_certificate(served)} (expires on {end}), not the "
+                    f"certificate in {path}"
+                )
                 raise self._failed(host, what)
 
-    def _failed(self, host: Host, what: str) -> GateFailed:
-        others = "later hosts were not changed" if self.serves else "the other hosts have theirs, too"
-        return GateFailed(
+    def _failed(self, host: Host, what: str) -> HealthCheckFailed:
+        others = "later hosts were not changed" if self.serves_clients else "the other hosts have theirs, too"
+        return HealthCheckFailed(
             what,
             host=host.name,
             state=f"the new certificates are on this host; {others}",
-            remedy=f"{log_location(host)} show the reason. If etcd can't read the new files, correct that before you "
+            remedy=f"{describe_log_location(host)} show the reason. If etcd can't read the new files, correct that before you "
             "restart etcd, or it won't start. Then run this again",
         )

@@ -9,64 +9,64 @@ from dataclasses import replace
 from statistics import median
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, InputError, Refused
-from tasks.findings import Finding, Level
-from tasks.hosts.facts import HostFacts, purge_warnings
-from tasks.preflight.connect import ConnectionTest
-from tasks.preflight.network import check_connectivity, check_names, check_network
+from tasks.findings import Finding, FindingLevel
+from tasks.hosts.facts import HostFacts, package_purge_findings
+from tasks.preflight.connectivity import ConnectionResult
+from tasks.preflight.network import connectivity_findings, name_resolution_findings, port_and_address_findings
 from tasks.preflight.probe import HostProbe, PathProbe
 
 #: Check name of an unreachable host; it can't be waived.
-REACHABLE = "reachable"
+REACHABLE_CHECK = "reachable"
 
 #: Names of all checks whose errors can be waived.
-CHECKS = (
+WAIVABLE_CHECKS = (
     *("connectivity", "ports", "addresses", "names", "clock", "disk-space", "disk-speed", "data-dir", "paths"),
     *("cpu", "memory", "architecture", "systemd", "tools", "sudo", "os"),
 )
 
 
-def check_all(
+def preflight_findings(
     cluster: Cluster,
     facts: Mapping[str, HostFacts],
     probes: Mapping[str, HostProbe],
-    knocks: Mapping[str, Sequence[ConnectionTest]],
+    knocks: Mapping[str, Sequence[ConnectionResult]],
     errors: Mapping[str, EtcdFlowsError],
 ) -> Iterator[Finding]:
     """Findings about all hosts, including those that could not be checked."""
     for host in cluster.hosts:
         if host.name in errors:
             error = errors[host.name]
-            yield Finding("error", REACHABLE, error.message, host.name, error.remedy or "")
+            yield Finding("error", REACHABLE_CHECK, error.message, host.name, error.remedy or "")
         elif host.name in probes:
             seen, probe = facts[host.name], probes[host.name]
-            yield from check_machine(cluster, host, seen, probe)
-            yield from check_storage(cluster, host, seen, probe)
-            yield from check_network(host, seen, probe)
-    yield from check_clocks(cluster, facts, probes)
-    yield from check_names(cluster, probes)
-    yield from check_connectivity(cluster, knocks)
+            yield from machine_findings(cluster, host, seen, probe)
+            yield from host_disk_findings(cluster, host, seen, probe)
+            yield from port_and_address_findings(host, seen, probe)
+    yield from clock_skew_findings(cluster, facts, probes)
+    yield from name_resolution_findings(cluster, probes)
+    yield from connectivity_findings(cluster, knocks)
 
 
 #: Seconds that a clock may differ from the others (etcd's peer prober warns from 1 s; half of it allows for drift).
-CLOCK_WARNING = 0.5
+CLOCK_WARNING_SECONDS = 0.5
 #: A clock that is this many seconds off uses no time service at all. Certificates are valid from five minutes before
 #: their issue, so TLS still works, but logs can't be compared, and the clock keeps drifting.
-CLOCK_ERROR = 10.0
+CLOCK_ERROR_SECONDS = 10.0
 #: etcd's hardware guide: two to four cores for typical clusters.
-CPUS = 2
+RECOMMENDED_CPUS = 2
 #: etcd's hardware guide: 8 GB are typical. Below 2 GiB, the page cache is too small for a few hundred MB of database.
-MEMORY = 2 << 30
+RECOMMENDED_MEMORY_BYTES = 2 << 30
 #: Oldest systemd that supports every setting of the unit (ProtectProc, 247); older versions ignore unknown settings.
-SYSTEMD = 247
+RECOMMENDED_SYSTEMD_VERSION = 247
 #: Architectures with official release tarballs (github.com/etcd-io/etcd releases, 3.5 to 3.7).
-RELEASED = ("amd64", "arm64", "ppc64le", "s390x")
+OFFICIAL_ARCHITECTURES = ("amd64", "arm64", "ppc64le", "s390x")
 
 GIB, MIB = 1 << 30, 1 << 20
 
 
-def check_machine(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
+def machine_findings(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     """Checks of one host, except for disks and network."""
     yield _cpu(host, facts)
     yield _memory(cluster, host, facts)
@@ -81,8 +81,8 @@ def check_machine(cluster: Cluster, host: Host, facts: HostFacts, probe: HostPro
 def _cpu(host: Host, facts: HostFacts) -> Finding:
     if facts.cpus < 1:
         return Finding("warning", "cpu", "the number of CPUs is unknown", host.name)
-    if facts.cpus < CPUS:
-        text = f"{facts.cpus} CPU; etcd's hardware guide asks for {CPUS} to 4"
+    if facts.cpus < RECOMMENDED_CPUS:
+        text = f"{facts.cpus} CPU; etcd's hardware guide asks for {RECOMMENDED_CPUS} to 4"
         return Finding("warning", "cpu", text, host.name, "add CPUs, or keep the load low")
     return Finding("ok", "cpu", f"{facts.cpus} CPUs", host.name)
 
@@ -92,8 +92,8 @@ def _memory(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
     if total < 1:
         return Finding("warning", "memory", "the amount of memory is unknown", host.name)
     text = f"{total / GIB:.1f} GiB"
-    if total < MEMORY:
-        text += f"; less than {MEMORY // GIB} GiB (etcd's hardware guide: 8 GB are typical)"
+    if total < RECOMMENDED_MEMORY_BYTES:
+        text += f"; less than {RECOMMENDED_MEMORY_BYTES // GIB} GiB (etcd's hardware guide: 8 GB are typical)"
         return Finding("warning", "memory", text, host.name, "add memory, or keep etcd.quota low")
     if cluster.etcd.quota > total:
         text += f"; less than the database may grow to (etcd.quota is {cluster.etcd.quota / GIB:.1f} GiB)"
@@ -104,8 +104,8 @@ def _memory(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
 
 def _architecture(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
     # A mirror or a directory may contain custom builds.
-    if cluster.release.source == "official" and facts.arch not in RELEASED:
-        text = f"{facts.machine or 'unknown'}: etcd is released only for {', '.join(RELEASED)}"
+    if cluster.release.source == "official" and facts.arch not in OFFICIAL_ARCHITECTURES:
+        text = f"{facts.machine or 'unknown'}: etcd is released only for {', '.join(OFFICIAL_ARCHITECTURES)}"
         remedy = "build etcd for it, and set etcd.release.source to the directory of the tarball"
         return Finding("error", "architecture", text, host.name, remedy)
     return Finding("ok", "architecture", facts.arch, host.name)
@@ -133,9 +133,11 @@ def _systemd(host: Host, facts: HostFacts) -> Finding:
     if facts.systemd is None:
         text = "systemd is not running there"
         return Finding("error", "systemd", text, host.name, "use a host with systemd")
-    if facts.systemd < SYSTEMD:
+    if facts.systemd < RECOMMENDED_SYSTEMD_VERSION:
         text = f"systemd {facts.systemd} supports only some security settings of the unit and ignores the others"
-        return Finding("warning", "systemd", text, host.name, f"{SYSTEMD} or newer supports all of them")
+        return Finding(
+            "warning", "systemd", text, host.name, f"{RECOMMENDED_SYSTEMD_VERSION} or newer supports all of them"
+        )
     return Finding("ok", "systemd", f"systemd {facts.systemd}", host.name)
 
 
@@ -146,7 +148,7 @@ def _os(host: Host, facts: HostFacts, probe: HostProbe) -> Finding:
     return Finding("ok", "os", f"{facts.os_id} {facts.os_version}, Linux {facts.kernel}{selinux}".strip(), host.name)
 
 
-def check_clocks(
+def clock_skew_findings(
     cluster: Cluster, facts: Mapping[str, HostFacts], probes: Mapping[str, HostProbe]
 ) -> Iterator[Finding]:
     """Compare each clock with the median of all hosts' clocks, and the median with the worker's clock."""
@@ -162,7 +164,7 @@ def check_clocks(
         probe = probes.get(name) if cluster.host(name).connection != "local" else None
         yield _clock(name, (seen.clock_offset or 0.0) - middle, seen.clock_error, probe)
     away = abs(middle) - max((seen.clock_error for seen in known.values()), default=0.0)
-    if len(votes) > 2 and away > CLOCK_WARNING:
+    if len(votes) > 2 and away > CLOCK_WARNING_SECONDS:
         side = "behind" if middle > 0 else "ahead of"
         text = f"the clock of this machine is {abs(middle):.1f} s {side} that of the hosts"
         yield Finding(
@@ -173,10 +175,10 @@ def check_clocks(
 def _clock(name: str, off: float, error: float, probe: HostProbe | None) -> Finding:
     sure = abs(off) - error
     remedy = "synchronize all hosts with the same time servers (chrony, systemd-timesyncd), then run again"
-    if sure > CLOCK_WARNING:
+    if sure > CLOCK_WARNING_SECONDS:
         text = f"{abs(off):.1f} s {'ahead of' if off > 0 else 'behind'} the others (accurate to {error:.2f} s)"
-        return Finding("error" if sure > CLOCK_ERROR else "warning", "clock", text, name, remedy)
-    if error > CLOCK_WARNING:
+        return Finding("error" if sure > CLOCK_ERROR_SECONDS else "warning", "clock", text, name, remedy)
+    if error > CLOCK_WARNING_SECONDS:
         text = f"could be measured only to within {error:.1f} s: the connection is too slow"
         return Finding("warning", "clock", text, name, "check the time service on the host")
     if probe is not None and not probe.container and not probe.timesync:
@@ -186,20 +188,20 @@ def _clock(name: str, off: float, error: float, probe: HostProbe | None) -> Find
 
 
 #: etcd's tuning guide: the 99th percentile of WAL fsyncs should be below 10 ms.
-FSYNC_GOOD_MS = 10.0
+RECOMMENDED_FSYNC_P99_MS = 10.0
 #: Minimum free bytes: etcd preallocates two WAL segments of 64 MiB (server/wal), and the database needs space too.
-DATA_MIN = 512 << 20
+MIN_DATA_FREE_BYTES = 512 << 20
 #: Free bytes for the programs of a release, next to the old ones (etcd, etcdctl, etcdutl of 3.7: about 70 MiB).
-INSTALL_MIN = 160 << 20
+MIN_INSTALL_FREE_BYTES = 160 << 20
 
 
-def check_storage(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
+def host_disk_findings(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     """Checks of one host's disks."""
     yield _room(cluster, host, facts)
     yield from _install_room(cluster, host, facts, probe)
     yield _speed(cluster, host, facts, probe)
     yield _data_dir(host, facts)
-    yield from purge_warnings(host.paths.data_dir, facts)
+    yield from package_purge_findings(host.paths.data_dir, facts)
     yield from _paths(host, probe)
 
 
@@ -211,13 +213,13 @@ def _room(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
     quota = cluster.etcd.quota
     text = f"{free / GIB:.1f} GiB free for {data}" if free >= GIB else f"{free / MIB:.0f} MiB free for {data}"
     more = f"use a larger disk for {data}, or lower etcd.quota"
-    if free < DATA_MIN:
+    if free < MIN_DATA_FREE_BYTES:
         # Only a warning for an existing member: the change to be made may be the one that frees up space.
-        level: Level = "warning" if facts.data_dir.kind == "etcd" else "error"
+        level: FindingLevel = "warning" if facts.data_dir.kind == "etcd" else "error"
         return Finding(
             level,
             "disk-space",
-            f"{text}; less than {DATA_MIN // MIB} MiB",
+            f"{text}; less than {MIN_DATA_FREE_BYTES // MIB} MiB",
             host.name,
             "free up disk space there, or use a larger disk",
         )
@@ -239,8 +241,8 @@ def _install_room(cluster: Cluster, host: Host, facts: HostFacts, probe: HostPro
         return
     if free is None:
         yield Finding("warning", "disk-space", f"free space for {path} is unknown", host.name)
-    elif free < INSTALL_MIN:
-        text = f"{free / MIB:.0f} MiB free for {path}; the release needs {INSTALL_MIN // MIB} MiB"
+    elif free < MIN_INSTALL_FREE_BYTES:
+        text = f"{free / MIB:.0f} MiB free for {path}; the release needs {MIN_INSTALL_FREE_BYTES // MIB} MiB"
         yield Finding("error", "disk-space", text, host.name, "free up disk space there, or set install_dir")
 
 
@@ -273,8 +275,10 @@ def _speed(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> 
     if worst > cluster.etcd.heartbeat_ms:
         text += f"; above etcd.heartbeat_ms ({cluster.etcd.heartbeat_ms}): expect leader changes under load"
         return Finding("warning", "disk-speed", text, host.name, remedy)
-    if worst > FSYNC_GOOD_MS:
-        return Finding("warning", "disk-speed", f"{text}; etcd's guide: below {FSYNC_GOOD_MS:g} ms", host.name, remedy)
+    if worst > RECOMMENDED_FSYNC_P99_MS:
+        return Finding(
+            "warning", "disk-speed", f"{text}; etcd's guide: below {RECOMMENDED_FSYNC_P99_MS:g} ms", host.name, remedy
+        )
     return Finding("ok", "disk-speed", text, host.name)
 
 
@@ -328,27 +332,27 @@ def _obstacle(seen: PathProbe) -> tuple[str, str] | None:
     return None
 
 
-def check_waivers(names: Iterable[str]) -> frozenset[str]:
+def validate_waiver_names(names: Iterable[str]) -> frozenset[str]:
     """Check the names of the checks to waive.
 
     Raises:
         InputError: There is no check with one of these names.
     """
     wanted = tuple(names)
-    wrong = [name for name in wanted if name not in CHECKS]
-    if REACHABLE in wrong:
+    wrong = [name for name in wanted if name not in WAIVABLE_CHECKS]
+    if REACHABLE_CHECK in wrong:
         raise InputError(
             "an unreachable host can't be waived",
             remedy="find out why it does not respond. If it is permanently lost, put a new machine in its place "
-            f"and run `{for_cluster('check-cluster')}`, which shows how to rebuild the member; a "
+            f"and run `{format_command('check-cluster')}`, which shows how to rebuild the member; a "
             "host that was never a member can be deleted from the cluster file",
         )
     if wrong:
-        near = difflib.get_close_matches(wrong[0].lower(), CHECKS, 1)
+        near = difflib.get_close_matches(wrong[0].lower(), WAIVABLE_CHECKS, 1)
         hint = f"did you mean {near[0]}? " if near else ""
         raise InputError(
             f"there is no check {', '.join(repr(name) for name in wrong)} to waive",
-            remedy=f"{hint}Checks are: {', '.join(CHECKS)}",
+            remedy=f"{hint}Checks are: {', '.join(WAIVABLE_CHECKS)}",
         )
     return frozenset(wanted)
 
@@ -359,14 +363,14 @@ def apply_waivers(findings: Iterable[Finding], names: Iterable[str]) -> tuple[Fi
     Raises:
         InputError: There is no check with one of these names.
     """
-    waived = check_waivers(names)
+    waived = validate_waiver_names(names)
     return tuple(
         replace(finding, level="waived") if finding.level == "error" and finding.check in waived else finding
         for finding in findings
     )
 
 
-def waived_notes(findings: Iterable[Finding]) -> tuple[str, ...]:
+def waived_check_notes(findings: Iterable[Finding]) -> tuple[str, ...]:
     """Notes about waived errors, for the plan."""
     return tuple(
         f"waived by the operator: {finding.check}: {finding.host + ': ' if finding.host else ''}{finding.text}"
@@ -375,7 +379,7 @@ def waived_notes(findings: Iterable[Finding]) -> tuple[str, ...]:
     )
 
 
-def refusals(findings: Iterable[Finding]) -> list[Refused]:
+def preflight_errors(findings: Iterable[Finding]) -> list[Refused]:
     """An exception for each error that was not waived."""
     return [
         Refused(
@@ -385,5 +389,5 @@ def refusals(findings: Iterable[Finding]) -> list[Refused]:
             remedy=f"{finding.remedy}; or --waive {finding.check}" if finding.remedy else f"--waive {finding.check}",
         )
         for finding in findings
-        if finding.level == "error" and finding.check != REACHABLE
+        if finding.level == "error" and finding.check != REACHABLE_CHECK
     ]

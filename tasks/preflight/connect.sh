@@ -1,5 +1,5 @@
 # Tests connections to other members. Prints one line for each: number, exit code, output (base64). Calls are appended
-# by tasks/preflight/connect.py. Without bash, it prints nothing.
+# by tasks/preflight/connectivity.py. Without bash, it prints nothing.
 
 by_bash='
 best= code=0

@@ -6,13 +6,13 @@ import ipaddress
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from tasks.config.cluster import Cluster, Host, bracket, is_ip
+from tasks.config.cluster import Cluster, Host, bracket_ipv6, is_ip_address
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.services import SYSTEMD_UNIT
-from tasks.preflight.connect import ConnectionTest, Target
-from tasks.preflight.probe import KINDS, HostProbe, Socket, listening_on
-from tasks.reporting.human import plural
+from tasks.output.units import plural
+from tasks.preflight.connectivity import ConnectionResult, MemberPort
+from tasks.preflight.probe import PORT_KINDS, HostProbe, ListeningSocket, listen_address_and_port
 
 #: Maximum election timeout that etcd accepts (50 s, etcd's tuning guide).
 ELECTION_MAX_MS = 50_000
@@ -27,7 +27,7 @@ _WHY = {
 }
 
 
-def check_network(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
+def port_and_address_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     """Checks of one host that don't depend on the others."""
     yield from _ports(host, facts, probe)
     yield from _addresses(host, probe)
@@ -35,11 +35,11 @@ def check_network(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Fi
 
 def _bound(host: Host) -> list[tuple[str, str, int]]:
     """All addresses on which etcd will listen: purpose, address, port."""
-    found = [(_KIND[kind], *listening_on(host, kind)) for kind in KINDS]
-    metrics = dict.fromkeys((host.loopback, host.metrics_address or host.loopback))
+    found = [(_KIND[kind], *listen_address_and_port(host, kind)) for kind in PORT_KINDS]
+    metrics = dict.fromkeys((host.loopback_address, host.metrics_address or host.loopback_address))
     return [
         *found,
-        ("clients on the host", host.loopback, host.client_port),
+        ("clients on the host", host.loopback_address, host.client_port),
         *(("metrics", address, host.metrics_port) for address in metrics),
     ]
 
@@ -48,17 +48,17 @@ def _ports(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     if probe.sockets is None:
         yield Finding("warning", "ports", "/proc/net/tcp can't be read, so ports in use are unknown", host.name)
         return
-    taken: dict[Socket, list[str]] = {}
+    taken: dict[ListeningSocket, list[str]] = {}
     for what, address, port in _bound(host):
         for socket in probe.sockets:
-            if socket.blocks(address, port) and not _etcds(facts, socket):
+            if socket.conflicts_with(address, port) and not _etcds(facts, socket):
                 taken.setdefault(socket, []).append(what)
     if not taken:
         ports = ", ".join(str(port) for port in (host.client_port, host.peer_port, host.metrics_port))
         state = "used by the member" if facts.service.running else "free"
         yield Finding("ok", "ports", f"{ports}: {state}", host.name)
     for socket in taken:
-        where = f"{bracket(socket.address)}:{socket.port}"
+        where = f"{bracket_ipv6(socket.address)}:{socket.port}"
         text = f"{where} is in use by {socket.holder}"
         remedy = f"set {_port_key(host, socket.port)} for {host.name} to a free port"
         if socket.program == "etcd":
@@ -68,7 +68,7 @@ def _ports(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
         yield Finding("error", "ports", text, host.name, remedy)
 
 
-def _etcds(facts: HostFacts, socket: Socket) -> bool:
+def _etcds(facts: HostFacts, socket: ListeningSocket) -> bool:
     """Whether the socket is the member's own. If a member runs, a socket with an unknown owner counts as its own.
 
     If systemd was about to restart the member when the facts were read, it may be running now as another process.
@@ -88,7 +88,7 @@ def _addresses(host: Host, probe: HostProbe) -> Iterator[Finding]:
         return
     own = {ipaddress.ip_address(address) for address in probe.addresses}
     wrong: dict[str, list[str]] = {}
-    bound = [(_KEY[kind], listening_on(host, kind)[0]) for kind in KINDS]
+    bound = [(_KEY[kind], listen_address_and_port(host, kind)[0]) for kind in PORT_KINDS]
     if host.metrics_address:
         bound.append(("metrics_address", host.metrics_address))
     for key, text in bound:
@@ -103,11 +103,11 @@ def _addresses(host: Host, probe: HostProbe) -> Iterator[Finding]:
         yield Finding("ok", "addresses", "all are on the host", host.name)
 
 
-def check_names(cluster: Cluster, probes: Mapping[str, HostProbe]) -> Iterator[Finding]:
+def name_resolution_findings(cluster: Cluster, probes: Mapping[str, HostProbe]) -> Iterator[Finding]:
     """Whether every host resolves the names of all members correctly."""
     for name, probe in probes.items():
         found = [finding for host in cluster.hosts for finding in _names_of(host, name, probe, probes)]
-        used = {a for host in cluster.hosts for a in (host.address, host.peer_address) if not is_ip(a)}
+        used = {a for host in cluster.hosts for a in (host.address, host.peer_address) if not is_ip_address(a)}
         if used and not found:
             found.append(Finding("ok", "names", f"{', '.join(sorted(used))}: correct", name))
         yield from found
@@ -115,7 +115,7 @@ def check_names(cluster: Cluster, probes: Mapping[str, HostProbe]) -> Iterator[F
 
 def _names_of(host: Host, source: str, probe: HostProbe, probes: Mapping[str, HostProbe]) -> Iterator[Finding]:
     for name in dict.fromkeys((host.peer_address, host.address)):
-        if is_ip(name):
+        if is_ip_address(name):
             continue
         lookup = probe.names.get(name)
         remedy = f"correct {name} in DNS or in /etc/hosts of {source}, or use an IP address in the cluster file"
@@ -149,7 +149,7 @@ def _wrong(
         yield Finding("warning", "names", text, source, remedy)
 
 
-def check_connectivity(cluster: Cluster, knocks: Mapping[str, Sequence[ConnectionTest]]) -> Iterator[Finding]:
+def connectivity_findings(cluster: Cluster, knocks: Mapping[str, Sequence[ConnectionResult]]) -> Iterator[Finding]:
     """Check which members reach each other. Peer ports must be reachable; a blocked client port may be intended."""
     if len(cluster.hosts) < 2:
         return
@@ -161,7 +161,7 @@ def check_connectivity(cluster: Cluster, knocks: Mapping[str, Sequence[Connectio
 
 
 def _from(
-    cluster: Cluster, host: Host, knocks: Sequence[ConnectionTest], reached: Collection[Target]
+    cluster: Cluster, host: Host, knocks: Sequence[ConnectionResult], reached: Collection[MemberPort]
 ) -> Iterator[Finding]:
     # Members on the worker itself share one machine, so nothing can block their connections.
     others = [o for o in cluster.hosts if o != host and not (o.connection == host.connection == "local")]
@@ -169,7 +169,7 @@ def _from(
     for other in others:
         tried = [knock for knock in knocks if knock.target.host == other.name]
         failed = [knock for knock in tried if knock.outcome not in ("connected", "unknown")]
-        unknown = [kind for kind in KINDS if kind not in {k.target.kind for k in tried if k.outcome != "unknown"}]
+        unknown = [kind for kind in PORT_KINDS if kind not in {k.target.kind for k in tried if k.outcome != "unknown"}]
         if failed:
             found.append(_unreached(host, other, failed, reached))
         if unknown:
@@ -184,12 +184,12 @@ def _from(
     yield from found
 
 
-def _unreached(host: Host, other: Host, failed: Sequence[ConnectionTest], reached: Collection[Target]) -> Finding:
+def _unreached(host: Host, other: Host, failed: Sequence[ConnectionResult], reached: Collection[MemberPort]) -> Finding:
     reasons = dict.fromkeys(_WHY[knock.outcome] for knock in failed)
-    where = " and ".join(f"{knock.target.where} ({_KIND[knock.target.kind]})" for knock in failed)
+    where = " and ".join(f"{knock.target.address_and_port} ({_KIND[knock.target.kind]})" for knock in failed)
     text = f"does not reach {other.name} at {where}: {'; '.join(reasons)}"
     if any(knock.outcome == "failed" for knock in failed):
-        text += f" ({failed[-1].said[:120]})"
+        text += f" ({failed[-1].output[:120]})"
     # Only a running etcd is reported as `refused`. If it refuses all, it has stopped, and the next start reports why.
     blocked = [knock for knock in failed if knock.outcome != "refused" or knock.target in reached]
     peer = any(knock.target.kind == "peer" for knock in blocked)
@@ -200,7 +200,7 @@ def _unreached(host: Host, other: Host, failed: Sequence[ConnectionTest], reache
     return Finding("error" if peer else "warning", "connectivity", text, host.name, remedy)
 
 
-def _round_trips(cluster: Cluster, knocks: Sequence[ConnectionTest]) -> Iterator[Finding]:
+def _round_trips(cluster: Cluster, knocks: Sequence[ConnectionResult]) -> Iterator[Finding]:
     """Compare the slowest peer round trip with the timeouts: heartbeat 1, election 10 round trips (tuning guide)."""
     timed = [(knock.ms, knock) for knock in knocks if knock.ms is not None and knock.target.kind == "peer"]
     if not timed:

@@ -11,16 +11,16 @@ from typing import Literal
 
 from pydantic import FiniteFloat
 
-from tasks.config.cluster import Cluster, Host, is_ip
+from tasks.config.cluster import Cluster, Host, is_ip_address
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.observe import Lines
-from tasks.hosts.reported import reading, typed
-from tasks.hosts.shell import Shell
+from tasks.hosts.gather import FactLines
+from tasks.ssh.shell import Shell
+from tasks.ssh.validation import build_validated, translate_parse_errors
 
 #: Read at import, like the code that parses its output: an upgrade must not change running flows.
 _FUNCTIONS = importlib.resources.files("tasks.preflight").joinpath("probe.sh").read_text()
 #: Duration of the disk measurement in seconds, and its maximum if there are too few samples by then (rule 26).
-FSYNC_SECONDS, FSYNC_LONGEST = 0.5, 3.0
+FSYNC_PROBE_SECONDS, FSYNC_PROBE_MAX_SECONDS = 0.5, 3.0
 
 
 @dataclass(frozen=True)
@@ -30,18 +30,20 @@ class ProbeQuery:
     host: Host
     paths: tuple[str, ...]  # directories that will be written to
     names: tuple[str, ...]  # names to resolve
-    measure: bool  # whether to measure the disk: only if no etcd is running and there is no data
+    measure_fsync: bool  # whether to measure the disk: only if no etcd is running and there is no data
     big_endian: bool  # byte order of the host's CPU
 
     @classmethod
-    def of(cls, cluster: Cluster, host: Host, facts: HostFacts) -> ProbeQuery:
+    def for_host(cls, cluster: Cluster, host: Host, facts: HostFacts) -> ProbeQuery:
         """The query for a host. It contains nothing that could disturb a running member."""
-        names = {name for each in cluster.hosts for name in (each.address, each.peer_address) if not is_ip(name)}
+        names = {
+            name for each in cluster.hosts for name in (each.address, each.peer_address) if not is_ip_address(name)
+        }
         return cls(
             host,
-            written_paths(host),
+            dirs_to_be_written(host),
             tuple(sorted(names)),
-            measure=not facts.service.running and facts.data_dir.kind != "etcd",
+            measure_fsync=not facts.service.running and facts.data_dir.kind != "etcd",
             big_endian=facts.machine == "s390x",
         )
 
@@ -51,7 +53,7 @@ class ProbeQuery:
         return (self.host.client_port, self.host.peer_port, self.host.metrics_port)
 
 
-def written_paths(host: Host) -> tuple[str, ...]:
+def dirs_to_be_written(host: Host) -> tuple[str, ...]:
     """The directories to which files are written."""
     paths = host.paths
     files = (paths.env_file, paths.etcdctl_wrapper, *((paths.unit_file,) if host.service == "systemd" else ()))
@@ -59,14 +61,14 @@ def written_paths(host: Host) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*dirs, *(file.rpartition("/")[0] or "/" for file in files))))
 
 
-def listening_on(host: Host, kind: Kind) -> tuple[str, int]:
+def listen_address_and_port(host: Host, kind: PortKind) -> tuple[str, int]:
     """Address and port on which etcd will listen."""
     if kind == "peer":
         return host.peer_listen_address, host.peer_port
     return host.listen_address, host.client_port
 
 
-def script_for(query: ProbeQuery) -> str:
+def host_probe_script(query: ProbeQuery) -> str:
     """The script for a query."""
     calls = [
         f"look_ports {' '.join(_hex(port) for port in query.ports)}",
@@ -77,50 +79,55 @@ def script_for(query: ProbeQuery) -> str:
         "look_rest",
         *(f"look_name {n} {shlex.quote(name)}" for n, name in enumerate(query.names)),
     ]
-    if query.measure:
+    if query.measure_fsync:
         beside.append(_measuring(query.host))
     return "\n".join([_FUNCTIONS, *calls, *(f"{call} &" for call in beside), "wait", "plain end yes", ""])
 
 
-def ports_script(ports: Iterable[int]) -> str:
-    """A script that only reads which processes listen on these ports; :func:`sockets_of` parses its output."""
+def listening_sockets_script(ports: Iterable[int]) -> str:
+    """A script that only reads which processes listen on these ports; :func:`parse_listening_sockets` parses its
+    output.
+    """
     return f"(\n{_FUNCTIONS}\nlook_ports {' '.join(map(_hex, ports))}\n)\n"
 
 
 def _measuring(host: Host) -> str:
-    return f"look_fsync {shlex.quote(host.paths.data_dir)} {FSYNC_SECONDS * 100:.0f} {FSYNC_LONGEST * 100:.0f}"
+    return (
+        f"look_fsync {shlex.quote(host.paths.data_dir)} {FSYNC_PROBE_SECONDS * 100:.0f} "
+        f"{FSYNC_PROBE_MAX_SECONDS * 100:.0f}"
+    )
 
 
 def _hex(port: int) -> str:
     return f"{port:04X}"
 
 
-def probe(shell: Shell, query: ProbeQuery) -> HostProbe:
+def run_host_probe(shell: Shell, query: ProbeQuery) -> HostProbe:
     """Check a host.
 
     Raises:
         HostError: The host is unreachable, or did not respond in time.
     """
-    output = shell.run(script_for(query), timeout=45.0, what="the preflight")
-    return parse(query, output.stdout)
+    output = shell.run(host_probe_script(query), timeout=45.0, what="the preflight")
+    return parse_host_probe(query, output.stdout)
 
 
-def parse(query: ProbeQuery, stdout: bytes) -> HostProbe:
+def parse_host_probe(query: ProbeQuery, stdout: bytes) -> HostProbe:
     """Parse the output of the script.
 
     Raises:
         CommandFailed: The output is damaged.
     """
-    with reading(query.host.name):
-        lines = Lines(stdout)
+    with translate_parse_errors(query.host.name):
+        lines = FactLines(stdout)
         if lines.first("end") is None:
             raise ValueError("the end is missing")
         times, synced = lines.first("fsync"), lines.first("timesync")
-        return typed(
+        return build_validated(
             HostProbe,
             host=query.host.name,
             root=lines.first("uid") == "0",
-            sockets=sockets_of(lines, query.big_endian) if lines.first("sockets") else None,
+            sockets=parse_listening_sockets(lines, query.big_endian) if lines.first("sockets") else None,
             addresses=_addresses(lines) if lines.first("addresses") else None,
             paths=_paths(lines, query.paths),
             names=_names(lines, query.names),
@@ -132,18 +139,20 @@ def parse(query: ProbeQuery, stdout: bytes) -> HostProbe:
         )
 
 
-def sockets_of(lines: Lines, big_endian: bool) -> tuple[Socket, ...]:
+def parse_listening_sockets(lines: FactLines, big_endian: bool) -> tuple[ListeningSocket, ...]:
     """The listening sockets in the output."""
     holders = {row[0]: row[1:] for row in lines.rows("holder", 4)}
     found = []
     for address, port, inode in lines.rows("socket", 3):
         pid, program, unit = holders.get(inode, ["0", "", ""])
-        where = kernel_address(address, big_endian)
-        found.append(Socket(where, int(port, 16), int(pid), lines.text(program), lines.text(unit)))
+        where = parse_proc_net_address(address, big_endian)
+        found.append(
+            ListeningSocket(where, int(port, 16), int(pid), lines.decode_text(program), lines.decode_text(unit))
+        )
     return tuple(found)
 
 
-def kernel_address(text: str, big_endian: bool) -> str:
+def parse_proc_net_address(text: str, big_endian: bool) -> str:
     """Convert an address from /proc/net/tcp or tcp6: words of 32 bits, each in the byte order of the CPU."""
     raw = bytes.fromhex(text)
     if not big_endian:
@@ -153,15 +162,15 @@ def kernel_address(text: str, big_endian: bool) -> str:
     return str(mapped or address)
 
 
-def _addresses(lines: Lines) -> frozenset[str]:
+def _addresses(lines: FactLines) -> frozenset[str]:
     found: list[str | bytes] = [row[0] for row in lines.rows("address", 1)]
     found += [bytes.fromhex(row[0]) for row in lines.rows("address6", 1)]
     return frozenset(str(ipaddress.ip_address(one)) for one in found)
 
 
-def _paths(lines: Lines, paths: tuple[str, ...]) -> dict[str, PathProbe]:
-    near = lines.blob("near").splitlines()
-    disks = [line.split(None, 1) for line in lines.blob("disks").splitlines()[1:]]
+def _paths(lines: FactLines, paths: tuple[str, ...]) -> dict[str, PathProbe]:
+    near = lines.first_text("near").splitlines()
+    disks = [line.split(None, 1) for line in lines.first_text("disks").splitlines()[1:]]
     options = {point: frozenset(text.split(",")) for point, text in lines.rows("mount", 2)}
     found = {}
     for number, kind, write in lines.rows("path", 3):
@@ -179,20 +188,20 @@ def _paths(lines: Lines, paths: tuple[str, ...]) -> dict[str, PathProbe]:
     return found
 
 
-def _names(lines: Lines, names: tuple[str, ...]) -> dict[str, Lookup]:
+def _names(lines: FactLines, names: tuple[str, ...]) -> dict[str, NameLookup]:
     found = {}
     for number, code, text in lines.rows("name", 3):
-        addresses = dict.fromkeys(line.split()[0] for line in lines.text(text).splitlines() if line.strip())
-        found[names[int(number)]] = Lookup(tuple(addresses), int(code))
+        addresses = dict.fromkeys(line.split()[0] for line in lines.decode_text(text).splitlines() if line.strip())
+        found[names[int(number)]] = NameLookup(tuple(addresses), int(code))
     return found
 
 
-Kind = Literal["peer", "client"]
-KINDS: tuple[Kind, ...] = ("peer", "client")
+PortKind = Literal["peer", "client"]
+PORT_KINDS: tuple[PortKind, ...] = ("peer", "client")
 
 
 @dataclass(frozen=True)
-class Socket:
+class ListeningSocket:
     """A listening socket on one of the checked ports."""
 
     address: str
@@ -207,7 +216,7 @@ class Socket:
         unit = f", {self.unit}" if self.unit else ""
         return f"{self.program} (pid {self.pid}{unit})" if self.pid else "an unknown process"
 
-    def blocks(self, address: str, port: int) -> bool:
+    def conflicts_with(self, address: str, port: int) -> bool:
         """Whether it prevents another program from listening there."""
         if self.port != port:
             return False
@@ -229,7 +238,7 @@ class PathProbe:
 
 
 @dataclass(frozen=True)
-class Lookup:
+class NameLookup:
     """Result of resolving a name."""
 
     addresses: tuple[str, ...]  # in the resolver's order, without duplicates
@@ -242,10 +251,10 @@ class HostProbe:
 
     host: str
     root: bool
-    sockets: tuple[Socket, ...] | None  # on etcd's ports
+    sockets: tuple[ListeningSocket, ...] | None  # on etcd's ports
     addresses: frozenset[str] | None  # of its network interfaces
     paths: Mapping[str, PathProbe]
-    names: Mapping[str, Lookup]
+    names: Mapping[str, NameLookup]
     fsync_ms: tuple[FiniteFloat, ...] | None
     fsync_failed: str
     timesync: bool | None  # whether a time service is running

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from tasks.config.cluster import Host
-from tasks.hosts.classify import is_transient
-from tasks.hosts.shell import open_shell
-from tasks.preflight.connect import ConnectionTest, Target, connect
-from tasks.preflight.probe import HostProbe, ProbeQuery, probe
+from tasks.preflight.connectivity import ConnectionResult, MemberPort, probe_connections
+from tasks.preflight.probe import HostProbe, ProbeQuery, run_host_probe
 from tasks.run import task
+from tasks.ssh.errors import is_transient_host_error
+from tasks.ssh.shell import open_shell
 
 
-@task("probe-host", "probe-{query.host.name}", is_transient)
+@task("probe-host", "probe-{query.host.name}", is_transient_host_error)
 def probe_host(query: ProbeQuery) -> HostProbe:
     """Check one host before anything is changed there."""
     with open_shell(query.host) as shell:
-        return probe(shell, query)
+        return run_host_probe(shell, query)
 
 
-@task("reach-members", "reach-from-{host.name}", is_transient)
-def reach_members(host: Host, wanted: tuple[Target, ...]) -> tuple[ConnectionTest, ...]:
+@task("reach-members", "reach-from-{host.name}", is_transient_host_error)
+def probe_member_connectivity(host: Host, wanted: tuple[MemberPort, ...]) -> tuple[ConnectionResult, ...]:
     """Test the connections from one host to the other members."""
     with open_shell(host) as shell:
-        return connect(shell, wanted)
+        return probe_connections(shell, wanted)

@@ -27,16 +27,16 @@ _BARE_SUM = re.compile(r"[0-9a-fA-F]{64}")  # a checksum file for a single tarba
 _SUM_LINE = re.compile(r"([0-9a-fA-F]{64})[ \t]+[*]?(\S+)")
 
 #: Called with the bytes done and the total (None if the source does not report it).
-Progress = Callable[[int, int | None], None]
+ReleaseProgressCallback = Callable[[int, int | None], None]
 
 
-def silent(done: int, total: int | None) -> None:
+def ignore_progress(done: int, total: int | None) -> None:
     """Ignore the progress."""
     del done, total
 
 
 @dataclass(frozen=True)
-class Candidate:
+class TarballSource:
     """A place where a release may be."""
 
     tarball: str
@@ -50,12 +50,12 @@ class Candidate:
         return self.tarball.rpartition("/")[2]
 
     @property
-    def shown_tarball(self) -> str:
+    def redacted_tarball(self) -> str:
         """URL or path of the tarball, for messages."""
         return _shown(self.tarball)
 
     @property
-    def shown_sums(self) -> str:
+    def redacted_checksum_file(self) -> str:
         """URL or path of the checksum file, for messages."""
         return _shown(self.sums)
 
@@ -65,7 +65,7 @@ def _shown(place: str) -> str:
     return place.partition("?")[0]
 
 
-def candidates(product: Product, source: str, version: str, arch: str) -> tuple[Candidate, ...]:
+def list_release_sources(product: ReleaseProduct, source: str, version: str, arch: str) -> tuple[TarballSource, ...]:
     """Places to try, in order: the layout of the project's own site (``v3.6.16/<tarball>``), then a single directory.
 
     Args:
@@ -74,7 +74,7 @@ def candidates(product: Product, source: str, version: str, arch: str) -> tuple[
     Raises:
         ReleaseError: The path does not exist.
     """
-    name = product.tarball(version, arch)
+    name = product.tarball_name(version, arch)
     local = not source.startswith(_HTTP) and source != "official"
     base = product.page if source == "official" else source.rstrip("/") or "/"
     if local and not Path(base).exists():
@@ -85,12 +85,12 @@ def candidates(product: Product, source: str, version: str, arch: str) -> tuple[
         )
     if base.endswith((".tar.gz", ".tgz")):
         sums = f"{base.rpartition('/')[0]}/{product.sums}"
-        return (Candidate(base, sums, local, product.key),)
-    places = product.places(base, version)[: 1 if source == "official" else None]
-    return tuple(Candidate(f"{place}/{name}", f"{place}/{product.sums}", local, product.key) for place in places)
+        return (TarballSource(base, sums, local, product.key),)
+    places = product.search_locations(base, version)[: 1 if source == "official" else None]
+    return tuple(TarballSource(f"{place}/{name}", f"{place}/{product.sums}", local, product.key) for place in places)
 
 
-def read_sums(candidate: Candidate) -> dict[str, str] | None:
+def read_release_checksums(candidate: TarballSource) -> dict[str, str] | None:
     """SHA-256 by file name; None if there is no checksum file.
 
     Raises:
@@ -98,8 +98,8 @@ def read_sums(candidate: Candidate) -> dict[str, str] | None:
     """
     content = BytesIO()
     try:
-        copy(candidate.sums, candidate.key, content)
-    except MissingError:
+        download_release_file(candidate.sums, candidate.key, content)
+    except ReleaseFileMissing:
         return None
     lines = content.getvalue().decode(errors="replace").splitlines()
     if len(lines) == 1 and _BARE_SUM.fullmatch(lines[0].strip()):
@@ -108,7 +108,7 @@ def read_sums(candidate: Candidate) -> dict[str, str] | None:
     return {match[2].rpartition("/")[2]: match[1].lower() for match in matches if match}
 
 
-class MissingError(ReleaseError):
+class ReleaseFileMissing(ReleaseError):
     """The file does not exist at this place."""
 
 
@@ -116,19 +116,25 @@ class _PassingError(Exception):
     """A temporary error; the message is the reason."""
 
 
-def copy_tarball(
-    places: Sequence[Candidate], into: IO[bytes], progress: Progress = silent, *, probe: bool = False
-) -> Candidate:
-    """Copy the tarball from the first place that has it; see :func:`copy`."""
+def download_release_tarball(
+    places: Sequence[TarballSource],
+    into: IO[bytes],
+    progress: ReleaseProgressCallback = ignore_progress,
+    *,
+    probe: bool = False,
+) -> TarballSource:
+    """Copy the tarball from the first place that has it; see :func:`download_release_file`."""
     for place in places[:-1]:
-        with suppress(MissingError):
-            copy(place.tarball, place.key, into, progress, probe=probe)
+        with suppress(ReleaseFileMissing):
+            download_release_file(place.tarball, place.key, into, progress, probe=probe)
             return place
-    copy(places[-1].tarball, places[-1].key, into, progress, probe=probe)
+    download_release_file(places[-1].tarball, places[-1].key, into, progress, probe=probe)
     return places[-1]
 
 
-def copy(place: str, key: str, into: IO[bytes], progress: Progress = silent, *, probe: bool = False) -> None:
+def download_release_file(
+    place: str, key: str, into: IO[bytes], progress: ReleaseProgressCallback = ignore_progress, *, probe: bool = False
+) -> None:
     """Copy a file from a source. An interrupted download starts over.
 
     Args:
@@ -181,8 +187,8 @@ def _read(place: str, key: str) -> Iterator[tuple[bytes, int | None]]:
         ) from error
 
 
-def _missing(place: str, key: str) -> MissingError:
-    return MissingError(
+def _missing(place: str, key: str) -> ReleaseFileMissing:
+    return ReleaseFileMissing(
         f"{_shown(place)} does not exist",
         remedy=f"check {key}.version and {key}.release.source in the cluster file; put a tarball with that name there",
     )
@@ -239,7 +245,7 @@ def _trust() -> ssl.SSLContext:
 
 
 @dataclass(frozen=True)
-class Product:
+class ReleaseProduct:
     """A program, or several that are released in one tarball."""
 
     name: str
@@ -251,15 +257,15 @@ class Product:
     programs: tuple[str, ...]  # programs that the tarball must contain
     machines: Mapping[str, int]  # e_machine of the ELF header (elf.h), by released architecture
 
-    def top(self, version: str, arch: str) -> str:
+    def top_directory(self, version: str, arch: str) -> str:
         """The top-level directory in the tarball."""
         return self.stem.format(version=version, arch=arch)
 
-    def tarball(self, version: str, arch: str) -> str:
+    def tarball_name(self, version: str, arch: str) -> str:
         """File name of the tarball."""
-        return f"{self.top(version, arch)}.tar.gz"
+        return f"{self.top_directory(version, arch)}.tar.gz"
 
-    def places(self, base: str, version: str) -> tuple[str, ...]:
+    def search_locations(self, base: str, version: str) -> tuple[str, ...]:
         """Places to try below a mirror or directory, in order: the project's own layout, then the directory itself."""
         return f"{base}/{self.tree.format(version=version)}", base
 

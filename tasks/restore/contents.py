@@ -11,22 +11,22 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from tasks.config.cluster import Cluster
-from tasks.config.etcd import admin_names
-from tasks.config.values import size_setting
+from tasks.config.etcd import admin_common_names
+from tasks.config.values import format_size_setting
 from tasks.errors import Refused
 from tasks.etcd.members import ClusterView
-from tasks.reporting.human import duration, plural, size
-from tasks.restore.restoration import Restoration
-from tasks.restore.source import Source
-from tasks.snapshots.database import DatabaseChanges, DatabaseContents, Lease
-from tasks.snapshots.rebuild import UNKNOWN_TTL
+from tasks.output.units import format_duration, format_size, plural
+from tasks.restore.model import RestoredData
+from tasks.restore.source import RestoreSource
+from tasks.snapshots.database.contents import DatabaseContents, DatabaseEdits, DatabaseLease
+from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
 
 #: Seconds: leases up to this TTL are revoked by default; longer ones may protect data.
-SHORT = 7200
+SHORT_LEASE_TTL_SECONDS = 7200
 #: Seconds: the longest TTL that etcd grants (server/lease/lessor.go, MaxLeaseTTL).
-LONGEST = 9_000_000_000
+MAX_LEASE_TTL_SECONDS = 9_000_000_000
 #: TTL up to which leases are revoked, by the value of ``--leases``.
-REVOKED: Mapping[str, int] = {"": SHORT, "keep": 0, "drop": LONGEST}
+REVOKED_TTL_BY_LEASE_OPTION: Mapping[str, int] = {"": SHORT_LEASE_TTL_SECONDS, "keep": 0, "drop": MAX_LEASE_TTL_SECONDS}
 
 #: Share of the quota above which etcd would soon refuse writes.
 _FULL = 0.9
@@ -41,9 +41,9 @@ _KUBERNETES = (
 )
 
 
-def changes_of(
+def plan_database_changes(
     contents: DatabaseContents, revoked_ttl: int, names: Iterable[str], *, compacted: bool = False
-) -> DatabaseChanges:
+) -> DatabaseEdits:
     """The changes that prepare a snapshot for a restore.
 
     Args:
@@ -51,8 +51,8 @@ def changes_of(
         names: Members of the restored cluster, which need users if authentication is enabled.
         compacted: Whether to keep only the newest record of each key.
     """
-    users = admin_names(tuple(names)) if contents.auth_enabled else ()
-    return DatabaseChanges(
+    users = admin_common_names(tuple(names)) if contents.auth_enabled else ()
+    return DatabaseEdits(
         revoke=tuple(lease for lease in contents.leases if lease.ttl <= revoked_ttl),
         revision=contents.revision + 1,
         clear_alarms=bool(contents.alarms),
@@ -61,30 +61,30 @@ def changes_of(
     )
 
 
-def nearly_full(cluster: Cluster, db_bytes: int) -> bool:
+def is_near_quota(cluster: Cluster, db_bytes: int) -> bool:
     """Whether a cluster with a database of this size would soon refuse all writes."""
     return db_bytes > _FULL * cluster.etcd.quota
 
 
-def space_notes(cluster: Cluster, restoration: Restoration) -> tuple[str, ...]:
+def restored_quota_notes(cluster: Cluster, restoration: RestoredData) -> tuple[str, ...]:
     """Notes for the plan if the restored database will be nearly full, even without its history.
 
     Raises:
         Refused: It would be full: no client could write.
     """
-    if not (restoration.compacted and nearly_full(cluster, restoration.bytes)):
+    if not (restoration.compacted and is_near_quota(cluster, restoration.bytes)):
         return ()
     needs = (
-        f"{restoration.source.name} needs {size(restoration.bytes)} even without its history, and the quota is "
-        f"{size(cluster.etcd.quota)}: the restored cluster"
+        f"{restoration.source.name} needs {format_size(restoration.bytes)} even without its history, and the quota is "
+        f"{format_size(cluster.etcd.quota)}: the restored cluster"
     )
-    remedy = f"set etcd.quota to {size_setting(restoration.bytes / _FULL)} or more in the cluster file"
+    remedy = f"set etcd.quota to {format_size_setting(restoration.bytes / _FULL)} or more in the cluster file"
     if restoration.bytes > cluster.etcd.quota:
         raise Refused(f"{needs} would refuse all writes", remedy=f"{remedy}, then run this again")
     return (f"{needs} may soon refuse all writes: {remedy}",)
 
 
-def contents_refusals(source: Source, accept: Collection[str]) -> tuple[Refused, ...]:
+def corrupt_snapshot_errors(source: RestoreSource, accept: Collection[str]) -> tuple[Refused, ...]:
     """Refuse a snapshot with a CORRUPT alarm, unless the operator has accepted that."""
     if source.contents is None or "CORRUPT" not in source.contents.alarms or "corrupt" in accept:
         return ()
@@ -98,8 +98,8 @@ def contents_refusals(source: Source, accept: Collection[str]) -> tuple[Refused,
     )
 
 
-def contents_notes(
-    cluster: Cluster, restoration: Restoration, contents: DatabaseContents | None, views: Collection[ClusterView] = ()
+def snapshot_contents_notes(
+    cluster: Cluster, restoration: RestoredData, contents: DatabaseContents | None, views: Collection[ClusterView] = ()
 ) -> tuple[str, ...]:
     """Notes on the snapshot's leases, alarms and users, shown before approval.
 
@@ -110,24 +110,26 @@ def contents_notes(
     if contents is None:
         short = "keys with a lease of up to 2 h will not be restored, unless you add --leases keep"
         return (
-            *([short] if restoration.revoked_ttl == SHORT else []),
+            *([short] if restoration.revoked_ttl == SHORT_LEASE_TTL_SECONDS else []),
             "if Kubernetes or Patroni uses this cluster, read docs/kubernetes.md or docs/patroni.md BEFORE the restore",
             "the snapshot's leases, alarms and users are checked once it is stored, before any member is stopped",
         )
-    names = [name for name in restoration.names if name not in restoration.dead]
-    changes = changes_of(contents, restoration.revoked_ttl, names, compacted=restoration.compacted)
+    names = [name for name in restoration.member_names if name not in restoration.lost_hosts]
+    changes = plan_database_changes(contents, restoration.revoked_ttl, names, compacted=restoration.compacted)
     revoked = {lease.id for lease in changes.revoke}
     kept = tuple(lease for lease in contents.leases if lease.id not in revoked)
     notes = []
     if changes.revoke:
         notes.append(f"not restored: {_said(changes.revoke)}; clients have to create them again")
     if kept:
-        drop = "" if restoration.new else ". To leave them out, add --leases drop"
+        drop = "" if restoration.creates_cluster else ". To leave them out, add --leases drop"
         notes.append(f"restored with their full TTL: {_said(kept)}{drop}")
     if not restoration.timeline.clone:
-        unknown = "@" in restoration.source.name and any(lease.ttl == UNKNOWN_TTL for lease in contents.leases)
+        unknown = "@" in restoration.source.name and any(
+            lease.ttl == FALLBACK_LEASE_TTL_SECONDS for lease in contents.leases
+        )
         if unknown:
-            ttl = duration(UNKNOWN_TTL)
+            ttl = format_duration(FALLBACK_LEASE_TTL_SECONDS)
             notes.append(f"the original TTL of leases that ended after the chosen time is unknown: {ttl} is used")
         in_store = not restoration.source.name.startswith("file:") and restoration.source.cluster in (
             "",
@@ -173,7 +175,7 @@ def _patroni(leased: Collection[bytes]) -> list[str]:
 
 
 def _about_users(
-    restoration: Restoration, contents: DatabaseContents, changes: DatabaseChanges, views: Collection[ClusterView]
+    restoration: RestoredData, contents: DatabaseContents, changes: DatabaseEdits, views: Collection[ClusterView]
 ) -> Iterator[str]:
     """Notes on authentication after the restore, and on users that have changed since the snapshot."""
     if not contents.auth_enabled:
@@ -198,7 +200,7 @@ def _about_users(
         )
 
 
-def _said(leases: Iterable[Lease]) -> str:
+def _said(leases: Iterable[DatabaseLease]) -> str:
     """Leases in words: the number of keys and their TTLs, by prefix."""
     found, empty = defaultdict[str, list[int]](list), 0
     for lease in leases:
@@ -208,7 +210,7 @@ def _said(leases: Iterable[Lease]) -> str:
     most = sorted(found.items(), key=lambda item: -len(item[1]))
     said = []
     for where, ttls in most[:_SHOWN]:
-        span = " to ".join(map(duration, sorted({min(ttls), max(ttls)})))
+        span = " to ".join(map(format_duration, sorted({min(ttls), max(ttls)})))
         said.append(f"{plural(len(ttls), 'key')} {where} (TTL {span})")
     if rest := sum(len(ttls) for _, ttls in most[_SHOWN:]):
         said.append(f"{plural(rest, 'key')} elsewhere")

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tasks.errors import Refused
-from tasks.reporting.human import plural
-from tasks.restore.source import Source
+from tasks.output.units import plural
+from tasks.restore.source import RestoreSource
 
 
 @dataclass(frozen=True)
@@ -16,42 +16,46 @@ class LastKnownState:
     """The last known state of the cluster.
 
     Args:
-        newer: Revisions that it is ahead of the restored data.
-        what: In words: ``the state of the members``.
+        revisions_ahead: Revisions that it is ahead of the restored data.
+        description: In words: ``the state of the members``.
         complete: Whether every member was compared.
-        unread: Names of the members whose data could not be read.
+        unread_members: Names of the members whose data could not be read.
     """
 
-    newer: int
-    what: str
+    revisions_ahead: int
+    description: str
     complete: bool = False
-    unread: tuple[str, ...] = ()
+    unread_members: tuple[str, ...] = ()
 
 
-def data_loss(source: Source, last: LastKnownState | None, will: str = "will be") -> str:
+def describe_data_loss(source: RestoreSource, last: LastKnownState | None, will: str = "will be") -> str:
     """What clients lose, in revisions and time. What could not be compared is unknown, never "nothing".
 
     Args:
         last: None if nothing newer than the snapshot is known.
     """
     file = source.name.startswith("file:")  # its date may be that of a copy
-    then = "the file was saved" if file else f"{datetime.fromtimestamp(source.taken, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    then = "the file was saved" if file else f"{datetime.fromtimestamp(source.taken_at, UTC):%Y-%m-%d %H:%M:%S} UTC"
     since = f"everything written after {then} {will} lost"
-    if last is None or last.newer < 0:
+    if last is None or last.revisions_ahead < 0:
         return f"{since}; the amount is unknown"
-    if last.newer == 0 and last.complete:
-        return f"nothing {will} lost, according to {last.what}"
-    if last.newer == 0:
+    if last.revisions_ahead == 0 and last.complete:
+        return f"nothing {will} lost, according to {last.description}"
+    if last.revisions_ahead == 0:
         # The writes of hosts that could not be read have a note of their own.
-        return f"nothing else {will} lost" if last.unread else f"{since}; the amount is unknown"
-    many = plural(last.newer, "revision") if last.newer < LEAST else "an unknown number of revisions"
-    return f"{since}: {many}, compared with {last.what}"
+        return f"nothing else {will} lost" if last.unread_members else f"{since}; the amount is unknown"
+    many = (
+        plural(last.revisions_ahead, "revision")
+        if last.revisions_ahead < MIN_REVISION_BUMP
+        else "an unknown number of revisions"
+    )
+    return f"{since}: {many}, compared with {last.description}"
 
 
-LEAST = 1_000_000_000
-WEEK = 7 * 24 * 3600.0  # seconds
+MIN_REVISION_BUMP = 1_000_000_000
+WEEK_SECONDS = 7 * 24 * 3600.0  # seconds
 #: Revisions are signed 64-bit numbers; half of them are reserved for new writes.
-LARGEST = 1 << 62
+MAX_BUMPED_REVISION = 1 << 62
 
 
 # By how much a restore raises revisions. Pure.
@@ -62,7 +66,7 @@ LARGEST = 1 << 62
 # and start from scratch. etcd's documentation: 1e9 is enough for a week at 1500 writes a second.
 
 
-def decide_bump(snapshot_revision: int, newest_seen: int, age_seconds: float) -> int:
+def compute_revision_bump(snapshot_revision: int, newest_seen: int, age_seconds: float) -> int:
     """The amount that is added to the snapshot's newest revision, the same on every member.
 
     Args:
@@ -73,9 +77,9 @@ def decide_bump(snapshot_revision: int, newest_seen: int, age_seconds: float) ->
     Raises:
         Refused: There would be no revisions left for new writes.
     """
-    weeks = max(1, math.ceil(max(0.0, age_seconds) / WEEK))
-    bump = max(0, newest_seen - snapshot_revision) + LEAST * weeks
-    if snapshot_revision + bump > LARGEST:
+    weeks = max(1, math.ceil(max(0.0, age_seconds) / WEEK_SECONDS))
+    bump = max(0, newest_seen - snapshot_revision) + MIN_REVISION_BUMP * weeks
+    if snapshot_revision + bump > MAX_BUMPED_REVISION:
         raise Refused(
             f"raising revision {snapshot_revision} by {bump} would leave no revisions for new writes",
             remedy="restore into a new cluster: "

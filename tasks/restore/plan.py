@@ -2,7 +2,7 @@
 
 Everything that can be done while the old members run is done before that: the data is complete on every host before the
 first member is stopped. All members are stopped and held before the first one starts on the new data; they start one at
-a time. :func:`tasks.timelines.rules.restore` decides the order, and the first switch is the commit.
+a time. :func:`tasks.timelines.rules.next_restore_step` decides the order, and the first switch is the commit.
 """
 
 from __future__ import annotations
@@ -12,35 +12,35 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, Refused
 from tasks.etcd.actions import StartMember
-from tasks.etcd.bootstrap import plan_gate
-from tasks.etcd.data import WriteState, hold_step, state_for
-from tasks.etcd.members import last_line
-from tasks.etcd.service import stay_gate
-from tasks.hosts.reported import reading
-from tasks.hosts.scripts import assignments
-from tasks.hosts.shell import Shell
-from tasks.members.bootstrap import Fresh, adopt, timeline_now
-from tasks.members.situation import Situation
-from tasks.plan import Materials, Phase, PlainAction, Plan, Step, make_plan
-from tasks.reporting.human import plural, size
+from tasks.etcd.bootstrap import plan_readiness_check
+from tasks.etcd.data_dirs import WriteStateFile, build_state_file, plan_stop_and_hold
+from tasks.etcd.liveness import plan_liveness_check
+from tasks.etcd.members import last_error_line
+from tasks.members.bootstrap import ClusterIdentity, current_or_adopted_timeline, plan_first_timeline
+from tasks.output.units import format_size, plural
+from tasks.plans.model import Phase, PlainAction, Plan, RunContext, Step, make_plan
 from tasks.restore import hooks
-from tasks.restore.data import PushSnapshot, Unpack, copied_file
-from tasks.restore.restoration import Restoration
-from tasks.restore.verification import VerifyMember
+from tasks.restore.model import RestoredData
+from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
+from tasks.restore.verification import VerifyRestoredMember
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import Shell
+from tasks.ssh.validation import translate_parse_errors
 from tasks.timelines import rules
-from tasks.timelines.hosts import state_of
+from tasks.timelines.host_timelines import get_state_file
 from tasks.timelines.record import StateFile
 
 FLOW = "disaster-restore"
 
 
 def plan_restore(
-    found: Situation,
-    restoration: Restoration,
+    found: ClusterState,
+    restoration: RestoredData,
     file: Path,
     *,
     named: bool,
@@ -57,41 +57,51 @@ def plan_restore(
     """
     cluster, facts = found.cluster, found.facts
     source = (restoration.source.timeline, restoration.source.revision)
-    free = not any(one.held for one in found.now.hosts)
-    run = rules.Restore(restoration.number, source, named=named, free=free)
-    now = rules.started(found.now, run, all_members=len(restoration.names) == len(cluster.hosts))
-    steps, _ = rules.sequence(now._replace(store=(source,)), lambda seen: rules.restore(seen, run))
+    free = not any(one.held for one in found.observed.hosts)
+    run = rules.RestoreAttempt(restoration.timeline_number, source, named=named, free=free)
+    now = rules.state_at_restore_start(
+        found.observed, run, all_members=len(restoration.member_names) == len(cluster.hosts)
+    )
+    steps, _ = rules.sequence(now._replace(store=(source,)), lambda seen: rules.next_restore_step(seen, run))
     hosts = [cluster.host(step.host.name) for step in steps if step.what in ("commit", "switch")]
     adopted, states = previous_states(found, restoration)
-    holds = [hold_step(host, facts[host.name], states[host.name]) for host in hosts if host.name in states]
+    holds = [plan_stop_and_hold(host, facts[host.name], states[host.name]) for host in hosts if host.name in states]
     phases = [
         Phase("prepare the hosts", tuple(prepare)),
         *adopted,
         Phase("copy the data to all hosts, next to the data in use", tuple(_bring(hosts, restoration, file))),
-        *([] if restoration.new else [hooks.before_stop(cluster)]),
+        *([] if restoration.creates_cluster else [hooks.plan_before_stop_hooks(cluster)]),
         Phase("stop and hold all members", tuple(holds)),
         Phase("check that no member has newer data", () if named else tuple(_compare(found, hosts, source))),
         *_starts(found, hosts, restoration, states),
         Phase("verify the restored data", tuple(_verify(host, restoration) for host in hosts)),
-        *([] if restoration.new else [hooks.after_verification(cluster)]),
+        *([] if restoration.creates_cluster else [hooks.plan_post_verification_hooks(cluster)]),
     ]
     return make_plan(flow, cluster.name, phases, notes)
 
 
-def previous_states(found: Situation, restoration: Restoration) -> tuple[list[Phase], dict[str, StateFile]]:
+def previous_states(found: ClusterState, restoration: RestoredData) -> tuple[list[Phase], dict[str, StateFile]]:
     """The state file of each host before the switch, with the phases that write those that are missing."""
-    adopted, states = adopt(found, timeline_now(found, Fresh(restoration.number - 1, restoration.timeline.uuid, "")))
-    return adopted, states | {name: state for name, seen in found.facts.items() if (state := state_of(seen))}
+    adopted, states = plan_first_timeline(
+        found,
+        current_or_adopted_timeline(
+            found, ClusterIdentity(restoration.timeline_number - 1, restoration.timeline.uuid, "")
+        ),
+    )
+    return adopted, states | {name: state for name, seen in found.facts.items() if (state := get_state_file(seen))}
 
 
-def _bring(hosts: Iterable[Host], restoration: Restoration, file: Path) -> Iterator[Step]:
-    raised = f", revisions raised by {restoration.bump}" if restoration.bump else ""
+def _bring(hosts: Iterable[Host], restoration: RestoredData, file: Path) -> Iterator[Step]:
+    raised = f", revisions raised by {restoration.revision_bump}" if restoration.revision_bump else ""
     why = "clients must never see the same revision with different data" if raised else ""
     for host in hosts:
-        summary = f"copy {restoration.source.name} ({size(restoration.bytes)}) to {copied_file(host, restoration)}"
+        summary = (
+            f"copy {restoration.source.name} ({format_size(restoration.bytes)}) to "
+            f"{pushed_snapshot_path(host, restoration)}"
+        )
         yield Step(host.name, "push", summary, PushSnapshot(file, restoration))
         summary = f"unpack it into {restoration.data_dir(host)}{raised}"
-        yield Step(host.name, "unpack", summary, Unpack(restoration), why=why)
+        yield Step(host.name, "unpack", summary, UnpackSnapshot(restoration), why=why)
 
 
 @dataclass(frozen=True)
@@ -107,32 +117,32 @@ class CompareRevision(PlainAction):
     revision: int
 
     def fingerprint(self) -> str:
-        """See :class:`tasks.plan.Action`."""
+        """See :class:`tasks.plans.model.Action`."""
         return "compare"
 
-    def apply(self, shell: Shell, host: Host, materials: Materials) -> None:
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Read the revision with etcdutl.
 
         Raises:
             Refused: The member has accepted writes until it was stopped.
         """
-        values = assignments(etcdutl=f"{host.paths.install_dir}/etcdutl", database=self.database)
+        values = shell_assignments(etcdutl=f"{host.paths.install_dir}/etcdutl", database=self.database)
         out = shell.run(f'{values}"$etcdutl" snapshot status "$database" -w json\n', timeout=600, check=False)
         if not out.ok:
-            message = f"the revision of {self.database} can't be read: {last_line(out.stderr)}"
+            message = f"the revision of {self.database} can't be read: {last_error_line(out.stderr)}"
             raise CommandFailed(message, host=host.name, remedy="run it again")
-        with reading(host.name):
+        with translate_parse_errors(host.name):
             now = int(json.loads(out.text)["revision"])
         if now > self.revision:
             raise Refused(
                 f"the member accepted writes until it was stopped: it has revision {now}, but {self.revision} would be "
                 "restored",
                 host=host.name,
-                remedy=f"the members may work again; run: {for_cluster('check-cluster')}",
+                remedy=f"the members may work again; run: {format_command('check-cluster')}",
             )
 
 
-def _compare(found: Situation, hosts: Iterable[Host], source: rules.Copy) -> Iterator[Step]:
+def _compare(found: ClusterState, hosts: Iterable[Host], source: rules.DataVersion) -> Iterator[Step]:
     for host in hosts:
         member, facts = found.member(host.name), found.facts[host.name]
         if member.etcd and member.etcd == source[0]:
@@ -141,25 +151,25 @@ def _compare(found: Situation, hosts: Iterable[Host], source: rules.Copy) -> Ite
 
 
 def _starts(
-    found: Situation, hosts: Sequence[Host], restoration: Restoration, states: dict[str, StateFile]
+    found: ClusterState, hosts: Sequence[Host], restoration: RestoredData, states: dict[str, StateFile]
 ) -> Iterator[Phase]:
     """One phase per member, which ends with its gate."""
     for number, host in enumerate(hosts, 1):
         facts, new = found.facts[host.name], restoration.data_dir(host)
         held = states.get(host.name)
-        before = StateFile(**(vars(held) | {"held": True})).content().decode() if held else facts.state
-        state = state_for(host, facts, restoration.timeline.of(host.name))
+        before = StateFile(**(vars(held) | {"held": True})).to_bytes().decode() if held else facts.state
+        state = build_state_file(host, facts, restoration.timeline.for_member(host.name))
         kept = f"; {held.data_dir if held else facts.data_dir.path} is kept" if facts.data_dir.kind == "etcd" else ""
-        gate = plan_gate(found.cluster, host, full_passes=False)
+        gate = plan_readiness_check(found.cluster, host, full_passes=False)
         steps = (
-            Step(host.name, "switch", f"point etcd to {new}{kept}", WriteState(state, before)),
+            Step(host.name, "switch", f"point etcd to {new}{kept}", WriteStateFile(state, before)),
             Step(host.name, "start", "start etcd", StartMember(restart=False)),
-            gate if number >= restoration.quorum else stay_gate(found.cluster, host),
+            gate if number >= restoration.majority else plan_liveness_check(found.cluster, host),
         )
         yield Phase(f"start {host.name} ({number} of {len(hosts)})", steps)
 
 
-def _verify(host: Host, restoration: Restoration) -> Step:
+def _verify(host: Host, restoration: RestoredData) -> Step:
     counted = f", {plural(restoration.keys, 'key')}" if restoration.keys is not None else ""
     summary = f"read and write; equal hashes at revision {restoration.first_revision}{counted}; no alarms"
-    return Step(host.name, "verify", summary, VerifyMember(restoration.first_revision, restoration.keys))
+    return Step(host.name, "verify", summary, VerifyRestoredMember(restoration.first_revision, restoration.keys))

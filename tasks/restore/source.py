@@ -5,23 +5,23 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from tasks.snapshots.catalog import CatalogEntry
-from tasks.snapshots.database import DatabaseContents
-from tasks.snapshots.fetch import FetchedSnapshot
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.database.contents import DatabaseContents
+from tasks.snapshots.download.fetch import FetchedSnapshot
 
 
 @dataclass(frozen=True)
-class Source:
+class RestoreSource:
     """A snapshot to restore."""
 
     name: str  # its id, or ``file:NAME``
     path: Path | None  # the file; None if it was not fetched (a plan alone does not need it)
     bytes: int  # size of the database, trailer included
     sha256: str
-    trailer: bool  # whether it ends with etcd's own checksum, which was verified
+    has_checksum: bool  # whether it ends with etcd's own checksum, which was verified
     revision: int  # its newest revision; the lowest possible one if it was not opened
     keys: int | None  # live keys; None if they were not counted
-    taken: float  # Unix time; for a file, when it was written
+    taken_at: float  # Unix time; for a file, when it was written
     version: str = ""  # of etcd; empty if unknown
     cluster: str = ""  # name of its cluster; empty if unknown
     uuid: str = ""  # UUID of that cluster, which etcd-flows assigned; empty if unknown
@@ -29,9 +29,9 @@ class Source:
     contents: DatabaseContents | None = None  # what was read from the file; None without one
 
 
-def of_catalog(
+def source_from_catalog_entry(
     entry: CatalogEntry, fetched: FetchedSnapshot, contents: DatabaseContents, revision: int, timeline: int
-) -> Source:
+) -> RestoreSource:
     """A snapshot from the catalog, perhaps with stored changes.
 
     Args:
@@ -40,15 +40,15 @@ def of_catalog(
         timeline: Number of its timeline.
     """
     manifest = entry.manifest
-    return Source(
+    return RestoreSource(
         name=fetched.name,
         path=fetched.path,
         bytes=fetched.bytes,
         sha256=fetched.sha256,
-        trailer=fetched.has_trailer,
+        has_checksum=fetched.has_trailer,
         revision=revision,
         keys=contents.keys,
-        taken=(fetched.rebuilt and fetched.rebuilt.time) or entry.as_of,
+        taken_at=(fetched.rebuilt and fetched.rebuilt.time) or entry.as_of,
         version=manifest.etcd_version,
         cluster=manifest.cluster,
         uuid=manifest.cluster_uuid,

@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
-from tasks.config.cluster import Hook, Host
-from tasks.etcd.bootstrap import hooks_path
-from tasks.hosts.classify import is_transient
-from tasks.hosts.shell import FileWrite, Guard, open_shell
-from tasks.hosts.tasks import host_task
+from tasks.config.cluster import Host, RestoreHook
+from tasks.etcd.bootstrap import pending_hooks_path
+from tasks.hosts.tasks import make_host_task
 from tasks.restore.hooks import run_hook
-from tasks.restore.old_dirs import look as look_for_old
-from tasks.restore.verification import ask
+from tasks.restore.verification import query_restored_member
 from tasks.run import task
+from tasks.ssh.errors import is_transient_host_error
+from tasks.ssh.shell import FileWrite, ScriptGuard, open_shell
 
-prove_member = host_task("prove-member", ask)
-find_old_dirs = host_task("find-old-dirs", look_for_old)
+query_restored_member_task = make_host_task("prove-member", query_restored_member)
 
 
 @task("run-hook", "hook-{hook.name}")
-def run_one_hook(hook: Hook) -> None:
+def run_hook_task(hook: RestoreHook) -> None:
     """Run one hook, without retries: it may not be safe to repeat immediately."""
     with open_shell(hook.host) as shell:
         run_hook(shell, hook)
 
 
-@task("note-hooks", "note-hooks-{host.name}", is_transient)
-def note_hooks(host: Host, guard: Guard, content: bytes) -> None:
+@task("note-hooks", "note-hooks-{host.name}", is_transient_host_error)
+def record_pending_hooks(host: Host, guard: ScriptGuard, content: bytes) -> None:
     """Record on a member which hooks still have to run."""
     with open_shell(host, guard) as shell:
-        shell.write_files([FileWrite(hooks_path(host), content, 0o644)])
+        shell.write_files([FileWrite(pending_hooks_path(host), content, 0o644)])

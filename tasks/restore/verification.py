@@ -1,4 +1,5 @@
-"""Verify a restore: query each member through its own endpoint, and compare the answers. Pure except for :func:`ask`.
+"""Verify a restore: query each member through its own endpoint, and compare the answers. Pure except for
+:func:`query_restored_member`.
 
 Everything before the first revision of the restored cluster is compacted, and that revision never changes: its hash and
 number of keys are those of the snapshot, however much clients write in the meantime (seen with etcd 3.5 and 3.6). If
@@ -11,17 +12,25 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tasks.errors import CommandFailed, GateFailed
-from tasks.etcd.actions import pass_gate
-from tasks.etcd.members import COMPACTED, MemberStatus, ask_hash, cluster_view, etcdctl, hash_seconds, last_line
-from tasks.hosts.shell import Shell
-from tasks.plan import PlainAction
-from tasks.reporting.human import plural
+from tasks.errors import CommandFailed, HealthCheckFailed
+from tasks.etcd.actions import wait_until_ready
+from tasks.etcd.members import (
+    COMPACTED_ERROR_TEXT,
+    MemberStatus,
+    etcdctl_command,
+    get_hash_via_etcdctl,
+    get_view_via_etcdctl,
+    hashkv_timeout,
+    last_error_line,
+)
+from tasks.output.units import plural
+from tasks.plans.model import PlainAction
+from tasks.ssh.shell import Shell
 from tasks.timelines.record import Timeline
 
 
 @dataclass(frozen=True)
-class VerifyMember(PlainAction):
+class VerifyRestoredMember(PlainAction):
     """Read the hash and the number of the member's keys; the values of all members are compared."""
 
     base_revision: int
@@ -29,7 +38,7 @@ class VerifyMember(PlainAction):
 
 
 @dataclass(frozen=True)
-class MemberReport:
+class RestoredMemberStatus:
     """What one member reports."""
 
     status: MemberStatus
@@ -46,17 +55,17 @@ class MemberReport:
         return self.status.name
 
 
-def ask(shell: Shell, seconds: float, revision: int) -> MemberReport:
+def query_restored_member(shell: Shell, seconds: float, revision: int) -> RestoredMemberStatus:
     """Read and write through the member's own endpoint, then read the hash and the number of its keys.
 
     Args:
-        seconds: See :func:`tasks.etcd.actions.pass_gate`.
+        seconds: See :func:`tasks.etcd.actions.wait_until_ready`.
     """
-    slow = hash_seconds(pass_gate(shell, seconds=seconds).db_bytes)
-    view, held = cluster_view(shell), ask_hash(shell, revision, slow)
+    slow = hashkv_timeout(wait_until_ready(shell, seconds=seconds).db_bytes)
+    view, held = get_view_via_etcdctl(shell), get_hash_via_etcdctl(shell, revision, slow)
     keys = _count(shell, revision, slow) if held else None
     held = held if keys is not None else None  # compacted in between
-    return MemberReport(
+    return RestoredMemberStatus(
         status=view.status,
         revision=revision,
         hash=held.hash if held else None,
@@ -69,25 +78,29 @@ def ask(shell: Shell, seconds: float, revision: int) -> MemberReport:
 
 def _count(shell: Shell, revision: int, seconds: float) -> int | None:
     """How many keys there were at a revision; None if it has been compacted."""
-    command = f"{etcdctl(shell.host, timeout=seconds)} get '' --prefix --count-only --rev={revision} -w fields\n"
+    command = (
+        f"{etcdctl_command(shell.host, timeout=seconds)} get '' --prefix --count-only --rev={revision} -w fields\n"
+    )
     out = shell.run(command, timeout=seconds + 10, check=False, what="counting the keys")
-    if COMPACTED in out.stderr:
+    if COMPACTED_ERROR_TEXT in out.stderr:
         return None
     if not (found := re.search(r'^"Count" : (\d+)$', out.text, re.MULTILINE)):
         raise CommandFailed(
-            f"the member did not report the number of its keys: {last_line(out.stderr)}",
+            f"the member did not report the number of its keys: {last_error_line(out.stderr)}",
             host=shell.host.name,
             remedy="run it again to repeat the verification",
         )
     return int(found[1])
 
 
-def comparable(proofs: Sequence[MemberReport]) -> bool:
+def can_compare_restored_members(proofs: Sequence[RestoredMemberStatus]) -> bool:
     """Whether no member has compacted that revision."""
     return all(proof.hash is not None for proof in proofs)
 
 
-def judge(timeline: Timeline, wanted: VerifyMember, proofs: Sequence[MemberReport]) -> list[str]:
+def restore_verification_errors(
+    timeline: Timeline, wanted: VerifyRestoredMember, proofs: Sequence[RestoredMemberStatus]
+) -> list[str]:
     """Everything that is wrong with the restored cluster; empty if the verification succeeded.
 
     Lost hosts stay members, and have no name in the member list until they are rebuilt.
@@ -117,15 +130,17 @@ def judge(timeline: Timeline, wanted: VerifyMember, proofs: Sequence[MemberRepor
     return wrong
 
 
-def require_valid(timeline: Timeline, wanted: VerifyMember, proofs: Sequence[MemberReport]) -> None:
+def check_restored_cluster(
+    timeline: Timeline, wanted: VerifyRestoredMember, proofs: Sequence[RestoredMemberStatus]
+) -> None:
     """Verify that the restored cluster is as expected.
 
     Raises:
         GateFailed: It is not; the message lists everything that is wrong.
     """
-    wrong = judge(timeline, wanted, proofs)
+    wrong = restore_verification_errors(timeline, wanted, proofs)
     if wrong:
-        raise GateFailed(
+        raise HealthCheckFailed(
             "the restored cluster failed verification: " + "; ".join(wrong),
             state="the members run on the restored data",
             remedy="stop clients from writing; then restore another snapshot, or the previous data",

@@ -11,57 +11,61 @@ from datetime import datetime
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import StoreError
-from tasks.pki.client import ClientFiles
-from tasks.plan import Step
+from tasks.pki.client import ClientCertPaths
+from tasks.plans.model import Step
 from tasks.run import task
-from tasks.snapshots import prune
-from tasks.snapshots.backup import Backup, BackupRequest, UploadTarget, back_up
-from tasks.snapshots.catalog import Catalog, read_catalog
-from tasks.snapshots.prune import LONGEST_CAPTURE, StoreReview, review
-from tasks.snapshots.source import Sources, find_sources
-from tasks.snapshots.stores.base import Store
+from tasks.snapshots.backup.source_member import SnapshotSources, find_snapshot_sources
+from tasks.snapshots.backup.take_snapshot import BackupRequest, CompletedBackup, UploadTarget, take_and_store_snapshot
+from tasks.snapshots.catalog import prune
+from tasks.snapshots.catalog.listing import Catalog, read_catalog
+from tasks.snapshots.catalog.prune import MAX_CAPTURE_DURATION, RetentionReview, review_retention
+from tasks.snapshots.stores.base import SnapshotStore
 
 
-def store_may_recover(error: BaseException) -> bool:
+def is_transient_store_error(error: BaseException) -> bool:
     """Whether the store may respond the next time; the stores themselves retry single requests."""
     return isinstance(error, StoreError) and error.transient
 
 
 @task("find-sources", "ask-members")
-def ask_sources(cluster: Cluster, files: ClientFiles) -> Sources:
+def query_snapshot_sources(cluster: Cluster, files: ClientCertPaths) -> SnapshotSources:
     """Find the members that a snapshot can be read from."""
-    return find_sources(cluster, files)
+    return find_snapshot_sources(cluster, files)
 
 
 @task("capture-snapshot", "capture-{order.cluster.name}")
 def capture_snapshot(
-    order: BackupRequest, into: UploadTarget, sources: Sources, files: ClientFiles, tell: Callable[[str], None]
-) -> Backup:
+    order: BackupRequest,
+    into: UploadTarget,
+    sources: SnapshotSources,
+    files: ClientCertPaths,
+    tell: Callable[[str], None],
+) -> CompletedBackup:
     """Take one backup and write it to all stores; if a member fails, the next one is used automatically."""
-    return back_up(order, into, sources, files, tell)
+    return take_and_store_snapshot(order, into, sources, files, tell)
 
 
-@task("read-catalog", "catalog-{store.name}", store_may_recover)
-def read_store(store: Store, cluster: Cluster, trusted: str | None) -> Catalog:
+@task("read-catalog", "catalog-{store.name}", is_transient_store_error)
+def read_store_catalog(store: SnapshotStore, cluster: Cluster, trusted: str | None) -> Catalog:
     """Read the catalog of one store."""
     return read_catalog(store, cluster.name, trusted)
 
 
-@task("review-store", "review-{catalog.store}", store_may_recover)
-def review_store(
-    catalog: Catalog, store: Store, settings: RetentionSettings, now: datetime, named: Collection[str]
-) -> StoreReview:
+@task("review-store", "review-{catalog.store}", is_transient_store_error)
+def review_store_retention(
+    catalog: Catalog, store: SnapshotStore, settings: RetentionSettings, now: datetime, named: Collection[str]
+) -> RetentionReview:
     """Decide which snapshots of one store to remove."""
-    return review(store, catalog, settings, now, named)
+    return review_retention(store, catalog, settings, now, named)
 
 
-@task("prune-store", "prune-{store.name}", store_may_recover)
-def prune_store(store: Store, steps: tuple[Step, ...]) -> list[str]:
+@task("prune-store", "prune-{store.name}", is_transient_store_error)
+def prune_store(store: SnapshotStore, steps: tuple[Step, ...]) -> list[str]:
     """Remove snapshots from one store, one by one; returns their ids. A retry repeats all steps, which is harmless."""
-    return [step.name for step in steps if prune.apply_removal(store, step)]
+    return [step.name for step in steps if prune.apply_prune_step(store, step)]
 
 
-@task("sweep-store", "sweep-{store.name}", store_may_recover)
-def sweep_store(store: Store, now: datetime) -> tuple[str, ...]:
+@task("sweep-store", "sweep-{store.name}", is_transient_store_error)
+def remove_abandoned_uploads(store: SnapshotStore, now: datetime) -> tuple[str, ...]:
     """Remove uploads that were started before any capture could still be running."""
-    return store.sweep(now - LONGEST_CAPTURE)
+    return store.sweep(now - MAX_CAPTURE_DURATION)

@@ -16,22 +16,22 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, TypeAdapter, ValidationError
 
 from tasks.config.cluster import Cluster, Host
-from tasks.hosts.envfile import parse_env, render
-from tasks.hosts.reported import FilePath, Name, Text, Url, Word
+from tasks.hosts.env_file import parse_env_file, render_env_file
+from tasks.ssh.validation import AbsolutePathOrEmpty, MemberUrl, PrintableText, SafeName, SafeWord
 
 #: The record of a data directory that etcd has used, and of one that a restore has only prepared.
-RECORD, PREPARED = "timeline.json", "prepared.json"
+TIMELINE_RECORD_FILE, PREPARED_RECORD_FILE = "timeline.json", "prepared.json"
 #: Permits one start without data, for members that join and for new clusters.
-START_EMPTY = "start-empty"
+START_EMPTY_MARKER = "start-empty"
 #: Marks the data of a replaced member: it is used only if the operator names it.
-REPLACED = "replaced"
+REPLACED_MARKER = "replaced"
 
-Number = Annotated[int, Field(ge=0, le=99991231235959)]
+TimelineNumber = Annotated[int, Field(ge=0, le=99991231235959)]
 Revision = Annotated[int, Field(ge=0, lt=1 << 63)]
 
 
 @dataclass(frozen=True)
-class Source:
+class TimelineSource:
     """What a timeline was made from.
 
     Args:
@@ -42,8 +42,8 @@ class Source:
     """
 
     kind: Literal["empty", "adopted", "snapshot", "file", "directory"]
-    name: Text = ""
-    timeline: Number = 0
+    name: PrintableText = ""
+    timeline: TimelineNumber = 0
     revision: Revision = 0
 
 
@@ -63,25 +63,25 @@ class Timeline:
         clone: Whether it is a copy of another cluster, with a new identity.
     """
 
-    number: Number
-    cluster: Name
-    uuid: Word
-    token: Word
-    etcd_id: Word
-    member: Name
-    members: Annotated[tuple[tuple[Name, Url], ...], Field(min_length=1)]
-    source: Source
+    number: TimelineNumber
+    cluster: SafeName
+    uuid: SafeWord
+    token: SafeWord
+    etcd_id: SafeWord
+    member: SafeName
+    members: Annotated[tuple[tuple[SafeName, MemberUrl], ...], Field(min_length=1)]
+    source: TimelineSource
     first_revision: Revision = 0
-    version: Word = ""
+    version: SafeWord = ""
     clone: bool = False
-    requested_by: Text = ""
-    reason: Text = ""
+    requested_by: PrintableText = ""
+    reason: PrintableText = ""
 
-    def of(self, member: str) -> Timeline:
+    def for_member(self, member: str) -> Timeline:
         """The same for the directory of another member."""
         return replace(self, member=member)
 
-    def content(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Content of the file."""
         return (json.dumps(asdict(self), indent=2) + "\n").encode()
 
@@ -93,17 +93,17 @@ class Timeline:
     @property
     def started(self) -> datetime:
         """When it was created, UTC."""
-        return started(self.number)
+        return timeline_start_time(self.number)
 
 
-def new_timeline(cluster: Cluster, number: int, uuid: str, token: str, source: Source, **more: Any) -> Timeline:
+def new_timeline(cluster: Cluster, number: int, uuid: str, token: str, source: TimelineSource, **more: Any) -> Timeline:
     """A timeline whose members are all hosts of the cluster file; each host's record names its own member.
 
     Args:
         more: Further fields.
     """
     members = tuple((host.name, host.peer_url) for host in cluster.hosts)
-    etcd_id = etcd_cluster_id([url for _, url in members], token)
+    etcd_id = compute_etcd_cluster_id([url for _, url in members], token)
     given = {"etcd_id": etcd_id, "member": members[0][0], "version": cluster.release.version} | more
     return Timeline(number, cluster.name, uuid, token, members=members, source=source, **given)
 
@@ -115,7 +115,7 @@ def _format() -> TypeAdapter[Timeline]:
 
 @functools.lru_cache(maxsize=1000)
 def parse_timeline(text: str) -> Timeline | None:
-    """Read :meth:`Timeline.content`; None if it is missing, damaged or invalid."""
+    """Read :meth:`Timeline.to_bytes`; None if it is missing, damaged or invalid."""
     try:
         found = _format().validate_json(text, strict=True)
     except ValidationError:
@@ -123,7 +123,7 @@ def parse_timeline(text: str) -> Timeline | None:
     return found if found.number else None
 
 
-def started(number: int) -> datetime:
+def timeline_start_time(number: int) -> datetime:
     """The time in a timeline's number, UTC."""
     try:
         return datetime.strptime(str(number), "%Y%m%d%H%M%S").replace(tzinfo=UTC)
@@ -131,17 +131,21 @@ def started(number: int) -> datetime:
         return datetime.min.replace(tzinfo=UTC)
 
 
-def new_number(now: datetime, known: Iterable[int]) -> int:
+def new_timeline_number(now: datetime, known: Iterable[int]) -> int:
     """The number of a new timeline: the time, but at least one second later than every known number.
 
     Numbers more than a day in the future are ignored: a wrong clock must not use up all numbers.
     """
     limit = now + timedelta(days=1)
-    after = (started(number) + timedelta(seconds=1) for number in known if number and started(number) < limit)
+    after = (
+        timeline_start_time(number) + timedelta(seconds=1)
+        for number in known
+        if number and timeline_start_time(number) < limit
+    )
     return int(f"{max([now, *after]):%Y%m%d%H%M%S}")
 
 
-def etcd_cluster_id(peer_urls: Iterable[str], token: str) -> str:
+def compute_etcd_cluster_id(peer_urls: Iterable[str], token: str) -> str:
     """Id of an etcd cluster in hex, computed as etcd does (api/membership: computeMemberID, genID)."""
 
     def digest(data: bytes) -> bytes:
@@ -163,15 +167,15 @@ class StateFile:
         joins: Whether the member gets its data from the others when it starts for the first time.
     """
 
-    timeline: Number
+    timeline: TimelineNumber
     data_dir: Annotated[str, Field(pattern=r"^/[^\x00-\x1f]*$")]
     initial_cluster: Annotated[str, Field(pattern=r"^[A-Za-z0-9._:/=,\[\]-]*$")]
-    token: Word
+    token: SafeWord
     held: bool = False
-    data_mount: FilePath = ""
+    data_mount: AbsolutePathOrEmpty = ""
     joins: bool = False
 
-    def content(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Content of the file. systemd allows comments only on their own lines."""
         rows = [
             ("TIMELINE", str(self.timeline)),
@@ -183,7 +187,7 @@ class StateFile:
             ("ETCD_INITIAL_CLUSTER_STATE", "existing" if self.joins else "new"),
         ]
         head = "# Written by etcd-flows. TIMELINE: the data that this member may run. HELD=yes: nothing starts it.\n"
-        return (head + render(rows)).encode()
+        return (head + render_env_file(rows)).encode()
 
 
 @functools.cache
@@ -192,9 +196,9 @@ def _state_format() -> TypeAdapter[StateFile]:
 
 
 @functools.lru_cache(maxsize=1000)
-def parse_state(text: str) -> StateFile | None:
-    """Read :meth:`StateFile.content`; None if it is missing, damaged or invalid."""
-    values = parse_env(text)
+def parse_state_file(text: str) -> StateFile | None:
+    """Read :meth:`StateFile.to_bytes`; None if it is missing, damaged or invalid."""
+    values = parse_env_file(text)
     found = {
         "timeline": values.get("TIMELINE"),
         "data_dir": values.get("ETCD_DATA_DIR"),
@@ -210,7 +214,7 @@ def parse_state(text: str) -> StateFile | None:
         return None
 
 
-def data_dir(host: Host, timeline: int, joined: int = 0) -> str:
+def timeline_data_dir(host: Host, timeline: int, joined: int = 0) -> str:
     """The data directory of a timeline, inside the cluster file's data directory, which may be a mount point.
 
     Args:

@@ -6,8 +6,8 @@ prepares a data directory on every host, then holds and stops every member, then
 the new timeline. The first switch is the commit: before it, the old data is current; after it, the new data is.
 
 Every step is decided from what the hosts report, so resuming a command means running it again, and no command refuses
-what :func:`advise` recommends. ``tests/unit/timelines/model.py`` tries these functions in every order of faults,
-interruptions and commands; change them only together with it.
+what :func:`advise_recovery` recommends. ``tests/support/timelines/model.py`` tries these functions in every order of
+faults, interruptions and commands; change them only together with it.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Literal, NamedTuple, Protocol
 
 #: Data that can be read: its timeline and its newest revision.
-Copy = tuple[int, int]
+DataVersion = tuple[int, int]
 
 
-class Member(NamedTuple):
+class HostTimelineState(NamedTuple):
     """What is known about one host of the cluster file.
 
     Args:
@@ -39,22 +39,22 @@ class Member(NamedTuple):
     runs: int = 0
     held: bool = False
     etcd: int = 0
-    data: tuple[Copy, ...] = ()
+    data: tuple[DataVersion, ...] = ()
     ready: tuple[int, int, int] | tuple[()] = ()
     unsaved: int = 0
     votes: tuple[int, ...] = ()
     restore: int = 0
 
 
-class Situation(Protocol):
+class TimelineView(Protocol):
     """The hosts of a cluster, and its backups."""
 
     @property
-    def hosts(self) -> tuple[Member, ...]:
+    def hosts(self) -> tuple[HostTimelineState, ...]:
         """All hosts of the cluster file."""
 
     @property
-    def store(self) -> tuple[Copy, ...]:
+    def store(self) -> tuple[DataVersion, ...]:
         """All backups."""
 
     @property
@@ -62,15 +62,15 @@ class Situation(Protocol):
         """Whether the backups can be read."""
 
 
-class Observed(NamedTuple):
+class ObservedTimelines(NamedTuple):
     """A situation as a flow observes it."""
 
-    hosts: tuple[Member, ...]
-    store: tuple[Copy, ...] = ()
+    hosts: tuple[HostTimelineState, ...]
+    store: tuple[DataVersion, ...] = ()
     store_up: bool = True
 
 
-class Restore(NamedTuple):
+class RestoreAttempt(NamedTuple):
     """A restore.
 
     Args:
@@ -81,12 +81,12 @@ class Restore(NamedTuple):
     """
 
     number: int
-    source: Copy
+    source: DataVersion
     named: bool
     free: bool
 
 
-What = Literal[
+TimelineAction = Literal[
     "write the state file",  # of a reinstalled host
     "switch",  # to the prepared directory of the current timeline
     "lift the hold",
@@ -100,34 +100,34 @@ What = Literal[
 ]
 
 
-class Step(NamedTuple):
+class TimelineStep(NamedTuple):
     """The next step of a command: what happens to which host, and what is true afterwards."""
 
-    what: What
-    host: Member
-    then: Member
+    what: TimelineAction
+    host: HostTimelineState
+    then: HostTimelineState
 
 
-Advice = Literal["start", "replace", "healthy", "bring hosts back", "restore", "bring the store back"]
+RecoveryAdvice = Literal["start", "replace", "healthy", "bring hosts back", "restore", "bring the store back"]
 
 
-def quorum(now: Situation, timeline: int, without: Member | None = None) -> bool:
+def has_timeline_quorum(now: TimelineView, timeline: int, without: HostTimelineState | None = None) -> bool:
     """Whether the running members of a timeline (without one) are a majority of its voting members (without it)."""
     voters = [h for h in now.hosts if timeline in h.votes and h is not without]
     return 2 * sum(h.reach != "off" and h.etcd == timeline for h in voters) > len(voters)
 
 
-def serves(host: Member, timeline: int) -> bool:
+def is_serving_timeline(host: HostTimelineState, timeline: int) -> bool:
     """Whether the host's etcd runs as a voting member of a timeline."""
     return host.etcd == timeline and timeline in host.votes
 
 
-def revision(host: Member, timeline: int) -> int:
+def newest_revision_on_host(host: HostTimelineState, timeline: int) -> int:
     """The newest revision that a host has of a timeline."""
     return host.unsaved if host.unsaved and host.etcd == timeline else dict(host.data).get(timeline, 0)
 
 
-def copies(now: Situation) -> list[Copy]:
+def reachable_data_versions(now: TimelineView) -> list[DataVersion]:
     """All data that can be reached: in stores, on disks, or only in a running process.
 
     A prepared directory counts as what it was made from: the source itself may be gone by now.
@@ -141,70 +141,76 @@ def copies(now: Situation) -> list[Copy]:
     return found
 
 
-def majority(now: Situation) -> int:
+def majority_timeline(now: TimelineView) -> int:
     """The timeline that a majority of all hosts runs, without being held; 0 if there is none."""
     here = [host for host in now.hosts if host.reach == "on"]
     for timeline in {host.etcd for host in here} - {0}:
-        if 2 * sum(serves(h, timeline) and h.runs == timeline and not h.held for h in here) > len(now.hosts):
+        if 2 * sum(is_serving_timeline(h, timeline) and h.runs == timeline and not h.held for h in here) > len(
+            now.hosts
+        ):
             return timeline
     return 0
 
 
-def current(now: Situation) -> int:
+def find_current_timeline(now: TimelineView) -> int:
     """The current timeline: the one that a majority runs; otherwise the highest that any host has; 0 without any.
 
     Backups don't decide this: one test restore of a copy must not condemn a healthy cluster.
     """
     here = [host for host in now.hosts if host.reach == "on"]
-    known = [t for t, _ in copies(Observed(now.hosts))]
-    return majority(now) or max([0, *(host.runs for host in here), *known])
+    known = [t for t, _ in reachable_data_versions(ObservedTimelines(now.hosts))]
+    return majority_timeline(now) or max([0, *(host.runs for host in here), *known])
 
 
-def newest(now: Situation) -> Copy:
+def newest_data_version(now: TimelineView) -> DataVersion:
     """The newest data: of the highest timeline, that with the highest revision; (0, 0) if there is none."""
-    return max(copies(now), default=(0, 0))
+    return max(reachable_data_versions(now), default=(0, 0))
 
 
-def asks(now: Situation) -> bool:
+def needs_explicit_source(now: TimelineView) -> bool:
     """Whether the operator must name the source: unless most state files name the timeline of the newest data.
 
     An old disk or a test restore may have the highest number. After a total loss, there are no state files.
     """
     named = [host.runs for host in now.hosts if host.reach == "on" and host.runs]
-    return 2 * named.count(newest(now)[0]) <= len(named)
+    return 2 * named.count(newest_data_version(now)[0]) <= len(named)
 
 
-def advise(now: Situation) -> Advice:
+def advise_recovery(now: TimelineView) -> RecoveryAdvice:
     """What to do next."""
-    top, missing = current(now), any(host.reach != "on" for host in now.hosts)
-    if start(now):
+    top, missing = find_current_timeline(now), any(host.reach != "on" for host in now.hosts)
+    if next_start_step(now):
         return "start"
-    if top and any(host.reach == "on" and host.etcd == top for host in now.hosts) and quorum(now, top):
-        if replace(now):
+    if top and any(host.reach == "on" and host.etcd == top for host in now.hosts) and has_timeline_quorum(now, top):
+        if next_replace_step(now):
             return "replace"
-        if all(serves(host, top) and not host.unsaved for host in now.hosts if host.reach == "on"):
+        if all(is_serving_timeline(host, top) and not host.unsaved for host in now.hosts if host.reach == "on"):
             return "bring hosts back" if missing else "healthy"
     if missing:
         return "bring hosts back"  # they may have newer data; only if they are lost: "restore" without them
-    return "restore" if newest(now) != (0, 0) else "bring the store back"
+    return "restore" if newest_data_version(now) != (0, 0) else "bring the store back"
 
 
-def can_leave_out(now: Situation) -> bool:
+def can_skip_unreachable_hosts(now: TimelineView) -> bool:
     """Whether the newest data can be restored without the hosts that do not respond: no member reports a quorum."""
-    here, top = [host for host in now.hosts if host.reach == "on"], current(now)
-    return bool(here) and newest(now) != (0, 0) and not any(h.etcd == top and quorum(now, top) for h in here)
+    here, top = [host for host in now.hosts if host.reach == "on"], find_current_timeline(now)
+    return (
+        bool(here)
+        and newest_data_version(now) != (0, 0)
+        and not any(h.etcd == top and has_timeline_quorum(now, top) for h in here)
+    )
 
 
-def may_serve_elsewhere(now: Situation) -> bool:
+def has_split_brain_risk(now: TimelineView) -> bool:
     """Whether the hosts that do not respond could serve a timeline that the others don't know.
 
     That is so if at most half of the voters respond with a state file. These hosts must be wiped or fenced then.
     """
-    voters = [host for host in now.hosts if current(now) in host.votes]
+    voters = [host for host in now.hosts if find_current_timeline(now) in host.votes]
     return 2 * sum(host.reach == "on" and host.runs > 0 for host in voters) <= len(voters)
 
 
-def booted(host: Member) -> Member:
+def state_after_start(host: HostTimelineState) -> HostTimelineState:
     """The host after its service was started: it runs only the timeline in its state file, and never without data."""
     if host.runs and not host.etcd and not host.held and host.runs in host.votes:
         if host.runs in dict(host.data):
@@ -214,74 +220,80 @@ def booted(host: Member) -> Member:
     return host
 
 
-def start(now: Situation) -> Step | None:
+def next_start_step(now: TimelineView) -> TimelineStep | None:
     """bootstrap-cluster: start all members that have data of the current timeline, or have it prepared."""
-    top = current(now)
+    top = find_current_timeline(now)
     for host in (host for host in now.hosts if host.reach == "on" and top):
         if not host.runs and host.data and max(host.data)[0] == top:
             # If data is prepared, the host may have been held, and another host switched to that data.
-            return Step("write the state file", host, host._replace(runs=top, held=bool(host.ready)))
+            return TimelineStep("write the state file", host, host._replace(runs=top, held=bool(host.ready)))
         if host.runs < top and host.ready and host.ready[0] == top and top in host.votes:
-            return Step("switch", host, host._replace(runs=top, held=False))
-        if host.runs == top and host.held and quorum(now, top):
-            return Step("lift the hold", host, booted(host._replace(held=False)))  # no restore was committed
+            return TimelineStep("switch", host, host._replace(runs=top, held=False))
+        if host.runs == top and host.held and has_timeline_quorum(now, top):
+            return TimelineStep(
+                "lift the hold", host, state_after_start(host._replace(held=False))
+            )  # no restore was committed
         if host.runs == top and host.etcd not in (0, top):
-            return Step("stop", host, host._replace(etcd=0, unsaved=0))
-        if host.runs == top and not host.etcd and booted(host).etcd:
-            return Step("start", host, booted(host))
+            return TimelineStep("stop", host, host._replace(etcd=0, unsaved=0))
+        if host.runs == top and not host.etcd and state_after_start(host).etcd:
+            return TimelineStep("start", host, state_after_start(host))
     return None
 
 
-def replace(now: Situation) -> Step | None:
+def next_replace_step(now: TimelineView) -> TimelineStep | None:
     """add-member and replace-member: a broken member is removed, then joins without data. Its old data is put aside.
 
     A removed member comes first: two that are removed at the same time could leave a third one alone.
     """
-    top = current(now)
+    top = find_current_timeline(now)
     for host in sorted(now.hosts, key=lambda host: (top in host.votes, host.etcd == top)):
-        if host.reach == "on" and (not serves(host, top) or host.unsaved) and quorum(now, top):
+        if (
+            host.reach == "on"
+            and (not is_serving_timeline(host, top) or host.unsaved)
+            and has_timeline_quorum(now, top)
+        ):
             if top not in host.votes:
-                full = max(revision(other, top) for other in now.hosts if other.etcd == top)
-                joined = Member(host.name, "on", top, False, top, ((top, full),), (), 0, (*host.votes, top))
-                return Step("join", host, joined._replace(restore=host.restore))
-            if quorum(now, top, without=host) and any(top in o.votes for o in now.hosts if o is not host):
+                full = max(newest_revision_on_host(other, top) for other in now.hosts if other.etcd == top)
+                joined = HostTimelineState(host.name, "on", top, False, top, ((top, full),), (), 0, (*host.votes, top))
+                return TimelineStep("join", host, joined._replace(restore=host.restore))
+            if has_timeline_quorum(now, top, without=host) and any(top in o.votes for o in now.hosts if o is not host):
                 votes = tuple(timeline for timeline in host.votes if timeline != top)
-                return Step("remove", host, host._replace(votes=votes, etcd=0, unsaved=0))
+                return TimelineStep("remove", host, host._replace(votes=votes, etcd=0, unsaved=0))
     return None
 
 
-def restore(now: Situation, run: Restore) -> Step | None:
+def next_restore_step(now: TimelineView, run: RestoreAttempt) -> TimelineStep | None:
     """disaster-restore: the next step; None if the restore has ended, or has to start again.
 
     It starts again if the members have accepted writes until they were stopped, and if a host has stopped responding.
     """
     members = [host for host in now.hosts if host.restore == run.number]
     if any(host.runs == run.number for host in members):
-        return start(now)  # committed
+        return next_start_step(now)  # committed
     if any(host.reach != "on" for host in members):
         return _lift(members) if run.free else None
     for host in members:
         if host.ready[:2] != (run.number, run.source[1]):
-            return Step("prepare", host, host._replace(ready=(run.number, run.source[1], run.source[0])))
+            return TimelineStep("prepare", host, host._replace(ready=(run.number, run.source[1], run.source[0])))
     for host in members:
         if not host.held:
-            return Step("hold", host, host._replace(held=True))
+            return TimelineStep("hold", host, host._replace(held=True))
         if host.etcd:
-            return Step("stop", host, host._replace(etcd=0, unsaved=0))
-    if not run.named and newest(now) != run.source:
+            return TimelineStep("stop", host, host._replace(etcd=0, unsaved=0))
+    if not run.named and newest_data_version(now) != run.source:
         return None
-    return Step("commit", members[0], members[0]._replace(runs=run.number, held=False))
+    return TimelineStep("commit", members[0], members[0]._replace(runs=run.number, held=False))
 
 
-def _lift(members: Iterable[Member]) -> Step | None:
+def _lift(members: Iterable[HostTimelineState]) -> TimelineStep | None:
     """A restore that fails before its commit lifts its own holds."""
     for host in members:
-        if host.reach == "on" and booted(host._replace(held=False)) != host:
-            return Step("lift the hold", host, booted(host._replace(held=False)))
+        if host.reach == "on" and state_after_start(host._replace(held=False)) != host:
+            return TimelineStep("lift the hold", host, state_after_start(host._replace(held=False)))
     return None
 
 
-def started(now: Observed, run: Restore, *, all_members: bool) -> Observed:
+def state_at_restore_start(now: ObservedTimelines, run: RestoreAttempt, *, all_members: bool) -> ObservedTimelines:
     """The situation when a restore starts, on all hosts that respond.
 
     Args:
@@ -298,15 +310,17 @@ def started(now: Observed, run: Restore, *, all_members: bool) -> Observed:
     return now._replace(hosts=tuple(hosts))
 
 
-def sequence(now: Observed, following: Callable[[Observed], Step | None]) -> tuple[Sequence[Step], Observed]:
+def sequence(
+    now: ObservedTimelines, following: Callable[[ObservedTimelines], TimelineStep | None]
+) -> tuple[Sequence[TimelineStep], ObservedTimelines]:
     """All steps of a command in order, and the situation after them."""
-    steps = list[Step]()
+    steps = list[TimelineStep]()
     while step := following(now):
         steps.append(step)
-        now = now._replace(hosts=changed(now.hosts, step))
+        now = now._replace(hosts=apply_timeline_step(now.hosts, step))
     return steps, now
 
 
-def changed(hosts: Iterable[Member], step: Step) -> tuple[Member, ...]:
+def apply_timeline_step(hosts: Iterable[HostTimelineState], step: TimelineStep) -> tuple[HostTimelineState, ...]:
     """The hosts after a step."""
     return tuple(step.then if host is step.host else host for host in hosts)

@@ -23,22 +23,22 @@ from typing import Any
 import pyrage
 import pytest
 
-from tasks.etcd.client import connect
-from tasks.etcd.versions import DEFAULT_VERSION
-from tests.bench.measure import RUNS
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import ROOT, Product
+from tasks.etcd.client import connect_etcd
+from tasks.etcd.versions import DEFAULT_ETCD_VERSION
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import locked, outside
-from tests.s3.fixtures import running_s3
-from tests.s3.server import S3Server
+from tests.support.bench.measure import RUNS
+from tests.support.bench.values import MIB, json_value, random_value
+from tests.support.cli.cluster_cli import ROOT, ClusterCli
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.s3.fixtures import running_s3
+from tests.support.s3.server import S3Server
 
 __all__ = ["running_s3"]
 
-MIB = int(os.environ.get("BENCH_MIB", "1024"))
-FLOOR = (sys.executable, "-m", "tests.bench.backup_floor")
+FLOOR = (sys.executable, "-m", "tests.support.bench.backup_floor")
 
 
 def aws() -> Path:
@@ -55,7 +55,7 @@ def aws() -> Path:
 class Scene:
     """One member with data, a bucket, and the operator."""
 
-    product: Product
+    product: ClusterCli
     host: LabHost
     s3: S3Server
     cli: Path
@@ -102,7 +102,7 @@ class Scene:
         }
         self.product.write(self.content | {"snapshots": {"stores": [store], **snapshots}})
         code = (
-            "import resource, sys; from deployments.cli import main\ntry: main()\nfinally: print('peak', resource."
+            "import resource, sys; from deployments.cli.main import main\ntry: main()\nfinally: print('peak', resource."
             "getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024, file=sys.stderr)"
         )
         argv = [sys.executable, "-c", code, "snapshot-backup", str(self.product.file), "--json"]
@@ -139,7 +139,7 @@ class Writer:
 
     def __init__(self, scene: Scene) -> None:
         ca, cert, key = (Path(path) for path in scene.certificate)
-        self._client = connect(scene.endpoint, ca, cert, key, 30.0)
+        self._client = connect_etcd(scene.endpoint, ca, cert, key, 30.0)
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._write)
         self._error: Exception | None = None
@@ -165,27 +165,6 @@ class Writer:
             self._error = error
 
 
-def random_value(_number: int) -> bytes:
-    return os.urandom(1 << 20)
-
-
-def json_value(number: int) -> bytes:
-    """About 32 KiB of objects as an API server keeps them."""
-    pod = {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": "", "namespace": f"team-{number % 40}", "labels": {"app": f"service-{number % 300}"}},
-        "spec": {"containers": [{"name": "main", "image": "registry.example.com/app:1.2.3", "args": ["--serve"] * 8}]},
-        "status": {"phase": "Running", "conditions": [{"type": t, "status": "True"} for t in ("Ready", "Scheduled")]},
-    }
-    items = []
-    for index in range(60):
-        pod["metadata"]["name"] = f"service-{number}-{index}"  # type: ignore[index]
-        pod["metadata"]["uid"] = os.urandom(16).hex()  # type: ignore[index]
-        items.append(json.dumps(pod))
-    return "\n".join(items).encode()
-
-
 @pytest.mark.parametrize(
     ("kind", "make"), [("incompressible", random_value), ("Kubernetes-like", json_value)], ids=["random", "json"]
 )
@@ -200,7 +179,7 @@ def test_backup(
     product, (host,) = make_product(), lab.fresh(1)
     content = product.describe([host])
     product.bootstrap()
-    tools = outside(lambda: releases.binaries(DEFAULT_VERSION))
+    tools = outside(lambda: releases.binaries(DEFAULT_ETCD_VERSION))
     scene = Scene(product, host, running_s3, outside(aws), tools, content)
     _fill(scene, make)
     file = tmp_path / "snapshot.db"
@@ -232,7 +211,7 @@ def _url(scene: Scene) -> str:
 def _fill(scene: Scene, make: Callable[[int], bytes]) -> None:
     ca, cert, key = (Path(path) for path in scene.certificate)
     size = len(make(0))
-    with connect(scene.endpoint, ca, cert, key, 60.0) as client, ThreadPoolExecutor(4) as pool:
+    with connect_etcd(scene.endpoint, ca, cert, key, 60.0) as client, ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda number: client.put(b"/data/%d" % number, make(number)), range((MIB << 20) // size)))
 
 

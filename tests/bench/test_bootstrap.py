@@ -17,14 +17,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.ansible import Ansible, installed
-from tests.bench.measure import RUNS, Meter, Took, ratio, shown, steps
-from tests.e2e.conftest import MakeProduct, PrefectServer
-from tests.e2e.product import Product, assert_healthy
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import outside
+from tests.support.bench.ansible import Ansible, installed
+from tests.support.bench.measure import RUNS, Meter, Timing, format_timings, ratio, steps
+from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.prefect.server import PrefectServer
 
 #: Ansible needs Python on the hosts; all contestants get the same ones.
 IMAGES = (Image(more=("python3",)),)
@@ -63,9 +64,11 @@ def floor(lab: Lab, hosts: list[LabHost], release: Path, made: dict[str, bytes])
         list(pool.map(push, hosts))
 
 
-def timed(meter: Meter, product: Product, log: Path) -> Took:
+def timed(meter: Meter, product: ClusterCli, log: Path) -> Timing:
     """A bootstrap; where its time goes is written to the log."""
-    return meter.took(lambda: product.bootstrap(program=(sys.executable, "-m", "tests.bench.timed_run", str(log))))
+    return meter.took(
+        lambda: product.bootstrap(program=(sys.executable, "-m", "tests.support.bench.timed_run", str(log)))
+    )
 
 
 def head(text: str) -> None:
@@ -79,7 +82,7 @@ def test_bootstrap(
     product = make_product()
     release = next(product.mirror.glob("v3.6.*/*.tar.gz"))
     playbook = Ansible(lab, outside(installed), tmp_path, release)
-    bare = [sys.executable, "-m", "tests.bench.prefect_alone", str(PHASES), str(members)]
+    bare = [sys.executable, "-m", "tests.support.bench.prefect_overhead", str(PHASES), str(members)]
     ours, again, least, theirs, theirs_again, prefect = [], [], [], [], [], []
     for run in range(RUNS):
         hosts = lab.fresh(members, IMAGES)
@@ -100,14 +103,14 @@ def test_bootstrap(
         theirs.append(meter.took(playbook.play))
         theirs_again.append(meter.took(playbook.play))
     head(f"bootstrap of {members} bare hosts, with a running Prefect server")
-    print(shown("etcd-flows bootstrap-cluster", ours))
-    print(shown("floor: same bytes, parallel ssh, first read", least))
-    print(shown("plain Ansible", theirs))
-    print(shown("of etcd-flows, Prefect doing nothing", prefect))
+    print(format_timings("etcd-flows bootstrap-cluster", ours))
+    print(format_timings("floor: same bytes, parallel ssh, first read", least))
+    print(format_timings("plain Ansible", theirs))
+    print(format_timings("of etcd-flows, Prefect doing nothing", prefect))
     print(ratio("etcd-flows to floor", ours, least, "at most 2"))
     print(ratio("Ansible to etcd-flows", theirs, ours, "at least 5"))
-    print(shown("etcd-flows again, nothing to do", again) + "  target: at most 3 s")
-    print(shown("Ansible again, nothing to do", theirs_again))
+    print(format_timings("etcd-flows again, nothing to do", again) + "  target: at most 3 s")
+    print(format_timings("Ansible again, nothing to do", theirs_again))
     print("  where etcd-flows' time goes", *steps(tmp_path / f"first-{run}" for run in range(RUNS)), sep="\n")
     print("  where it goes with nothing to do", *steps(tmp_path / f"again-{run}" for run in range(RUNS)), sep="\n")
 
@@ -121,7 +124,7 @@ def test_four_clusters_at_once(lab: Lab, make_product: MakeProduct, prefect_serv
 
     def all_at_once() -> None:
         with ThreadPoolExecutor(4) as pool:
-            list(pool.map(Product.bootstrap, products[:4]))
+            list(pool.map(ClusterCli.bootstrap, products[:4]))
 
     together = Meter(hosts, prefect_server).took(all_at_once)
     for number in range(4):
@@ -130,5 +133,5 @@ def test_four_clusters_at_once(lab: Lab, make_product: MakeProduct, prefect_serv
     products[4].describe(hosts)
     alone = Meter(hosts, prefect_server).took(products[4].bootstrap)
     head("12 hosts as four clusters at once")
-    print(shown("four at once", [together]), shown("one alone", [alone]), sep="\n")
+    print(format_timings("four at once", [together]), format_timings("one alone", [alone]), sep="\n")
     print(ratio("four at once to one alone", [together], [alone], "below 4"))

@@ -14,14 +14,14 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from statistics import median
 
-from tasks.etcd.client import connect
-from tasks.etcd.members import etcdctl
-from tests.bench.measure import RUNS, Took
-from tests.bench.test_backup import json_value
-from tests.component.conftest import server
-from tests.e2e.conftest import PrefectServer
+from tasks.etcd.client import connect_etcd
+from tasks.etcd.members import etcdctl_command
 from tests.lab.releases import VERSIONS
-from tests.loopback import CLI, NAMES, Loopback, loopback
+from tests.support.bench.measure import RUNS, Timing
+from tests.support.bench.values import json_value
+from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, loopback
+from tests.support.prefect.fixtures import server
+from tests.support.prefect.server import PrefectServer
 
 __all__ = ["server"]
 
@@ -36,17 +36,17 @@ COMMANDS = (
 )
 
 
-def fill(members: Loopback) -> None:
+def fill(members: LoopbackCluster) -> None:
     pki = members.root / "operator"
     url = members.spec.host(NAMES[0]).client_url
-    with connect(url, pki / "ca.crt", pki / "client.crt", pki / "client.key", 30.0) as client:
+    with connect_etcd(url, pki / "ca.crt", pki / "client.crt", pki / "client.key", 30.0) as client:
         number = 0
         while number % 100 or client.status().db_bytes < BYTES:
             client.put(b"/registry/pods/%06d" % number, json_value(number))
             number += 1
 
 
-def took(argv: list[str], directory: Path, environ: Mapping[str, str]) -> Took:
+def took(argv: list[str], directory: Path, environ: Mapping[str, str]) -> Timing:
     def cpu() -> float:
         used = resource.getrusage(resource.RUSAGE_CHILDREN)
         return used.ru_utime + used.ru_stime
@@ -54,7 +54,7 @@ def took(argv: list[str], directory: Path, environ: Mapping[str, str]) -> Took:
     before, began = cpu(), time.monotonic()
     done = subprocess.run(argv, cwd=directory, env=environ, capture_output=True, text=True, check=False)
     assert done.returncode in (0, 2, 3), done.stderr
-    return Took(time.monotonic() - began, cpu() - before)
+    return Timing(time.monotonic() - began, cpu() - before)
 
 
 def test_commands(server: PrefectServer, etcd_release_dir: Path, tmp_path: Path) -> None:
@@ -64,14 +64,16 @@ def test_commands(server: PrefectServer, etcd_release_dir: Path, tmp_path: Path)
         alone = members.environment()
         shown = alone | {"PREFECT_API_URL": server.url}
         file = members.root / "stock.db"
-        stock = f"{etcdctl(members.spec.host(NAMES[0]), timeout=60)} snapshot save {file} && zstd -q -f -3 {file}"
+        stock = (
+            f"{etcdctl_command(members.spec.host(NAMES[0]), timeout=60)} snapshot save {file} && zstd -q -f -3 {file}"
+        )
         usual = "etcdctl snapshot save; zstd -3"
-        work: dict[str, Callable[[], Took]] = {usual: lambda: took(["sh", "-c", stock], members.root, alone)}
+        work: dict[str, Callable[[], Timing]] = {usual: lambda: took(["sh", "-c", stock], members.root, alone)}
         for words in COMMANDS:
             argv = [*CLI, words[0], str(members.file), *words[1:]]
             work[" ".join(words)] = lambda argv=argv: took(argv, members.root, alone)  # type: ignore[misc]
             work[f"{' '.join(words)}, with a server"] = lambda argv=argv: took(argv, members.root, shown)  # type: ignore[misc]
-        found: dict[str, list[Took]] = {name: [] for name in work}
+        found: dict[str, list[Timing]] = {name: [] for name in work}
         for _ in range(RUNS):
             for name, run in work.items():
                 found[name].append(run())

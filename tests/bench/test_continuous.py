@@ -18,17 +18,17 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-from tasks.etcd.client import Client
-from tasks.snapshots.catalog import CatalogEntry
-from tasks.snapshots.codec import Codec, encode
-from tasks.snapshots.continuous import Follower
-from tasks.snapshots.fetch import fetch
-from tasks.snapshots.moments import to_last_change
+from tasks.etcd.client import EtcdClient
+from tasks.snapshots.backup.continuous import ChangeWatcher
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.snapshots.download.fetch import download_snapshot
+from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.bench.measure import _cpu_of
-from tests.component.etcd.conftest import Member, make_members
-from tests.component.snapshots.test_opened import save
-from tests.unit.snapshots.shelf import catalog_of, shelve
+from tests.support.bench.measure import _cpu_of
+from tests.support.etcd.members import Member, make_members
+from tests.support.snapshots.etcd_tools import save
+from tests.support.snapshots.store_builder import add_stored_snapshot, catalog_of
 
 __all__ = ["make_members"]
 
@@ -39,11 +39,11 @@ FOLLOW = f"""
 import sys, time
 from pathlib import Path
 import flows.continuous_backup  # for its memory
-from tasks.etcd.client import connect
-from tasks.snapshots.continuous import Follower
-from tasks.snapshots.segments import SegmentWriter
+from tasks.etcd.client import connect_etcd as connect
+from tasks.snapshots.backup.continuous import ChangeWatcher as Follower
+from tasks.snapshots.catalog.segments import SegmentWriter
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.snapshots.shelf import KEY
+from tests.support.snapshots.store_builder import KEY
 url, folder, ca, cert, key = sys.argv[1:]
 stores = {{"local": DirectoryStore("local", Path(folder), "prod-a")}}
 writer = SegmentWriter(stores, None, KEY, Path(folder) / "waiting")
@@ -57,11 +57,11 @@ with connect(url, Path(ca), Path(cert), Path(key)) as client:
 """
 
 
-def write(clients: Sequence[Client]) -> list[float]:
+def write(clients: Sequence[EtcdClient]) -> list[float]:
     """Seconds that each write took, at a steady rate, or as fast as the member takes them."""
     begin = time.monotonic()
 
-    def one(client: Client) -> list[float]:
+    def one(client: EtcdClient) -> list[float]:
         took: list[float] = []
         while (began := time.monotonic()) < begin + SECONDS:
             client.put(b"/bench/%d" % (len(took) % 500), os.urandom(500))
@@ -84,7 +84,7 @@ def peak_memory(pid: int) -> int:
     return int(line.split()[1]) * 1024
 
 
-def cpu_of_changes(client: Client, pid: int, count: int) -> float:
+def cpu_of_changes(client: EtcdClient, pid: int, count: int) -> float:
     """CPU seconds that a member needs to send that many changes, at 1,000 a second."""
     used = 0.0
     for _ in range(count // 500):
@@ -92,15 +92,15 @@ def cpu_of_changes(client: Client, pid: int, count: int) -> float:
         for number in range(500):
             client.put(b"/bench/%d" % number, os.urandom(500))
         before = cpu_seconds(pid)
-        with Follower(client, "1", begin, time.time()) as follower:
-            follower.segment()
+        with ChangeWatcher(client, "1", begin, time.time()) as follower:
+            follower.next_segment()
         used += cpu_seconds(pid) - before
     return used
 
 
 def compressed(data: bytes) -> bytes:
     """As backups are stored."""
-    return encode(data, Codec("zstd"))
+    return compress_and_encrypt(data, SnapshotCodec("zstd"))
 
 
 def seconds_of(work: Callable[[], object]) -> tuple[float, float]:
@@ -133,7 +133,7 @@ def test_continuous_backup(make_members: Callable[..., list[Member]], tmp_path: 
         data = save(client, tmp_path / "base.db").read_bytes()
         for_snapshot = cpu_seconds(pid) - before
         facts: dict[str, Any] = {"revision_min": begin, "revision_max": begin, "etcd_cluster_id": "1"}
-        shelve(store, datetime.now(UTC), encode=compressed, compression="zstd", data=data, **facts)
+        add_stored_snapshot(store, datetime.now(UTC), encode=compressed, compression="zstd", data=data, **facts)
         size = len(data)
         del data
         follower_cpu = 0.0
@@ -163,10 +163,10 @@ def test_continuous_backup(make_members: Callable[..., list[Member]], tmp_path: 
                     run.wait()
     catalog = catalog_of(store)
     (entry,), segments = catalog.entries, catalog.segments
-    moment = to_last_change(entry, segments)
+    moment = extend_entry_to_last_change(entry, segments)
 
     def get(wanted: CatalogEntry) -> None:
-        fetch(wanted, store, None, tmp_path / "fetched.db").path.unlink()
+        download_snapshot(wanted, store, None, tmp_path / "fetched.db").path.unlink()
 
     plain, rebuilt = seconds_of(lambda: get(entry)), seconds_of(lambda: get(moment))
     without, with_it = median(p99[False]), median(p99[True])

@@ -22,18 +22,18 @@ import httpx
 import pytest
 import yaml
 
-from deployments.declared import POOL
-from deployments.registry import pages
+from deployments.server.register import iter_all_pages
+from deployments.server.specs import DEFAULT_WORK_POOL
 from flows.declarations.backups import SnapshotBackup
+from flows.runtime.prefect.run import OVERVIEW_ROW_KEY_PREFIX
 from flows.snapshot_backup import snapshot_backup
-from flows.steps.overview import Overview
-from flows.steps.prefect_run import LINE
-from tasks.etcd.versions import NEWEST
-from tasks.snapshots.source import operator_files
-from tests.bench.fleet import Fleet, fleet
-from tests.component.test_serve import free_ports
+from tasks.cluster.summary import ClusterOverview
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.snapshots.backup.source_member import get_operator_client_files
 from tests.lab.system import wait_until
-from tests.loopback import loopback
+from tests.support.bench.fleet import Fleet, fleet
+from tests.support.etcd.loopback import loopback
+from tests.support.ports import free_ports
 
 CLUSTERS = int(os.environ.get("BENCH_CLUSTERS", "50"))
 WORKERS = int(os.environ.get("BENCH_WORKERS", "2"))
@@ -81,14 +81,16 @@ def ask(site: Fleet, path: str, **body: Any) -> Any:
 
 def pause(site: Fleet, paused: bool) -> None:
     """Workers keep polling a paused pool, but get no runs."""
-    url = f"{site.environ['PREFECT_API_URL']}/work_pools/{POOL}"
+    url = f"{site.environ['PREFECT_API_URL']}/work_pools/{DEFAULT_WORK_POOL}"
     httpx.patch(url, json={"is_paused": paused}, timeout=120).raise_for_status()
 
 
 def due(site: Fleet, start: datetime, end: datetime) -> list[Run]:
     """The runs that are scheduled from ``start`` until before ``end``."""
     times = {"after_": start.isoformat(), "before_": (end - timedelta(seconds=1)).isoformat()}
-    return [*pages(lambda **page: ask(site, "/flow_runs/filter", flow_runs={"expected_start_time": times}, **page))]
+    return [
+        *iter_all_pages(lambda **page: ask(site, "/flow_runs/filter", flow_runs={"expected_start_time": times}, **page))
+    ]
 
 
 def cluster_of(run: Run) -> str:
@@ -145,10 +147,10 @@ def idle(site: Fleet) -> None:
 
 def add_lines(site: Fleet) -> None:
     """Give each cluster its line on the page with all clusters, as the checks of the last hour would have."""
-    cells = Overview("", "", "healthy").cells | {"needs attention": "-", "checked": "before"}
+    cells = ClusterOverview("", "", "healthy").cells | {"needs attention": "-", "checked": "before"}
     for name in NAMES:
         data = json.dumps([cells | {"cluster": name}])
-        ask(site, "/artifacts/", key=f"{LINE}-{name}", type="table", data=data)
+        ask(site, "/artifacts/", key=f"{OVERVIEW_ROW_KEY_PREFIX}-{name}", type="table", data=data)
 
 
 def report(runs: Sequence[Run], broken: dict[str, str], flows: dict[str, str]) -> None:
@@ -170,8 +172,8 @@ def test_deploy_with_hosts(site: Fleet) -> None:
 
 
 def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
-    etcd = site.stack.enter_context(loopback(etcd_release_dir, NEWEST["3.6"], {})).spec
-    login = operator_files(etcd)
+    etcd = site.stack.enter_context(loopback(etcd_release_dir, NEWEST_ETCD_VERSIONS["3.6"], {})).spec
+    login = get_operator_client_files(etcd)
     for name in NAMES:
         file = describe(
             site,
@@ -180,11 +182,11 @@ def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
             client_certificate={"ca": str(login.ca), "cert": str(login.cert), "key": str(login.key)},
             etcd={"release": {"source": str(etcd_release_dir), "cache": str(site.root / "releases")}},
         )
-        assert snapshot_backup(str(file), SnapshotBackup.of({})).exit_code == 0
+        assert snapshot_backup(str(file), SnapshotBackup.from_parameters({})).exit_code == 0
     deploy(site)
     pause(site, True)
     add_lines(site)
-    limit = ("work-queue", "set-concurrency-limit", "scheduled", str(10 * WORKERS), "--pool", POOL)
+    limit = ("work-queue", "set-concurrency-limit", "scheduled", str(10 * WORKERS), "--pool", DEFAULT_WORK_POOL)
     subprocess.run(["prefect", *limit], env=site.environ, check=True, capture_output=True)
     workers, before = site.start_workers(WORKERS), site.cpu()["server"]
     unready = "SELECT count(*) FROM deployment WHERE status = 'NOT_READY'"

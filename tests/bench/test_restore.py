@@ -24,16 +24,17 @@ from statistics import median
 
 import pytest
 
-from tests.bench.measure import RUNS, Meter, Took, ratio, shown, steps
-from tests.bench.restore_by_hand import ByHand
-from tests.bench.test_backup import MIB, json_value, random_value
-from tests.e2e.conftest import MakeProduct, PrefectServer
-from tests.e2e.product import Product, assert_healthy, etcdctl
 from tests.lab import releases
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import outside, wait_until
+from tests.support.bench.manual_restore import ManualRestore
+from tests.support.bench.measure import RUNS, Meter, Timing, format_timings, ratio, steps
+from tests.support.bench.values import MIB, json_value, random_value
+from tests.support.cli.cluster_cli import ClusterCli, assert_healthy, etcdctl
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.prefect.server import PrefectServer
 
 #: As hosts are set up by their distributions: Ubuntu's have zstd, since their initramfs is packed with it.
 IMAGES = (Image(more=("zstd",)),)
@@ -82,11 +83,11 @@ def snapshot_of(make: Callable[[int], bytes], tools: Path, directory: Path) -> t
 class Scene:
     """The cluster, the operator, and what has been measured."""
 
-    product: Product
+    product: ClusterCli
     hosts: list[LabHost]
     meter: Meter
     directory: Path
-    took: dict[str, list[Took]] = field(default_factory=dict)
+    took: dict[str, list[Timing]] = field(default_factory=dict)
     phases: dict[str, dict[str, list[float]]] = field(default_factory=dict)
     logs: list[Path] = field(default_factory=list)
 
@@ -119,7 +120,9 @@ class Scene:
             "other-cluster",
             *words,
         )
-        answer = self.product.must(*argv, program=(sys.executable, "-m", "tests.bench.timed_run", str(log))).json
+        answer = self.product.must(
+            *argv, program=(sys.executable, "-m", "tests.support.bench.timed_run", str(log))
+        ).json
         assert {proof["keys"] for proof in answer["verified_members"]} == {keys}
         self.logs.append(log)
         return {
@@ -156,7 +159,7 @@ def test_restore(
     product.describe(hosts)  # no store: what the old members hold is stored by nobody
     product.bootstrap()
     scene = Scene(product, hosts, Meter(hosts, prefect_server), tmp_path)
-    hand = ByHand(lab, hosts, file)
+    hand = ManualRestore(lab, hosts, file)
     hand.at_once()  # a gigabyte to lose, for the first one too
     for _ in range(RUNS):
         scene.measure(HAND, hand.in_sequence)
@@ -173,7 +176,7 @@ def _print(scene: Scene, kind: str, target: str, size: int, logs: list[Path]) ->
     machine = f"{os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}"
     print(f"\n\nrestore of {size / 1e9:.2f} GB onto 3 members, {kind} ({machine})")
     for name in (HAND, FLOOR, OURS, SAFE):
-        print(shown(name, took[name]), f"    {scene.medians(name)} s", sep="\n")
+        print(format_timings(name, took[name]), f"    {scene.medians(name)} s", sep="\n")
     print(ratio("by hand to ours", took[HAND], took[OURS], "at least 2"))
     print(ratio("ours to the floor", took[OURS], took[FLOOR], target))
     print("  where the time of ours goes", *steps(logs), sep="\n")

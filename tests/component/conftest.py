@@ -2,26 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from importlib.util import find_spec
+from tests.support.prefect.fixtures import server
 
-import pytest
-
-from deployments.prefect_server import SERVER_SETTINGS
-from tests.conftest import NOT_RUN
-from tests.e2e.conftest import PrefectServer
-
-
-@pytest.fixture(scope="package")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrefectServer]:
-    """Its API is at ``server.url``; it ends with the last of these tests, since it costs even when it is idle."""
-    if find_spec("supervisor") is None:
-        pytest.skip(f"{NOT_RUN}the extra [demo] is not installed")
-    # Nobody here asks for task runs; recording them is 40% of the server's CPU time.
-    without = {"PREFECT_SERVER_SERVICES_TASK_RUN_RECORDER_ENABLED": "false"}
-    made = PrefectServer(tmp_path_factory.mktemp("prefect"), **SERVER_SETTINGS, **without)
-    try:
-        made.wait_ready()
-        yield made
-    finally:
-        made.stop()
+__all__ = ["server"]

@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.etcd.versions import NEWEST
-from tests.component.etcd.conftest import binaries
-from tests.kubeadm import Kubeadm, kubeadm
-from tests.monitoring.servers import prometheus
-from tests.outputs import assert_as_published
-from tests.reader import ROOT, Reader, put_program
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tests.support.cli.docs_runner import ROOT, DocsRunner, put_program
+from tests.support.cli.outputs import assert_as_published
+from tests.support.etcd.members import binaries
+from tests.support.existing_clusters.kubeadm import Kubeadm, kubeadm
+from tests.support.monitoring.servers import prometheus
 
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -37,7 +37,7 @@ class Newcomer:
         self.here, self.cluster = here, cluster
         path = f"{put_program(here).parent}:{binaries(cluster.version)}:{os.environ['PATH']}"
         self.environ = {"HOME": str(here), "LC_ALL": "C.UTF-8", "PYTHONPATH": str(ROOT), "PATH": path}
-        self.readme, self.page = (Reader(page, TESTER, here, self.environ) for page in PAGES)
+        self.readme, self.page = (DocsRunner(page, TESTER, here, self.environ) for page in PAGES)
         for reader in (self.readme, self.page):
             for number, url in enumerate(cluster.endpoints, 1):
                 reader.replace(f"https://10.0.0.2{number}:2379", url)
@@ -50,7 +50,7 @@ class Newcomer:
 
     def start(self, command: str, *words: str) -> subprocess.Popen[str]:
         """Run a command that prints JSON."""
-        argv = [sys.executable, "-m", "deployments.cli", *command.split(), "kube-prod.yaml", *words, "--json"]
+        argv = [sys.executable, "-m", "deployments.cli.main", *command.split(), "kube-prod.yaml", *words, "--json"]
         return subprocess.Popen(argv, cwd=self.here, env=self.environ, stdout=subprocess.PIPE, text=True)
 
     def run(self, command: str, *words: str, code: int = 0) -> dict[str, Any]:
@@ -69,7 +69,7 @@ class Newcomer:
 @pytest.fixture(scope="module")
 def newcomer(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[Newcomer]:
     """Kubernetes 1.33 and older have etcd 3.5, whose status lacks the quota."""
-    with kubeadm(tmp_path_factory.mktemp("kubeadm"), NEWEST["3.5"]) as cluster:
+    with kubeadm(tmp_path_factory.mktemp("kubeadm"), NEWEST_ETCD_VERSIONS["3.5"]) as cluster:
         for number in range(3):
             cluster.ctl("put", f"{SHOP}/c{number}", f"value-{number}")
         yield Newcomer(tmp_path_factory.mktemp("newcomer"), cluster, etcd_release_dir)

@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from deployments.api import ServedPrefect
-from deployments.serve import READY
-from tests.component.etcd.conftest import free_ports
-from tests.component.test_without_prefect import CLUSTER, ROOT
+from deployments.cli.commands.serve import SERVE_READY_MESSAGE
+from deployments.server.api import LocalPrefectServer
 from tests.lab.system import wait_until
-from tests.outputs import as_written
-from tests.processes import family
+from tests.support.cli.outputs import as_written
+from tests.support.config.minimal_cluster import CLUSTER, ROOT
+from tests.support.ports import free_ports
+from tests.support.processes import family
+from tests.support.users import NOBODY
 
 pytestmark = [pytest.mark.component, pytest.mark.skipif(os.geteuid() != 0, reason="starts a process of another user")]
 
@@ -36,7 +37,6 @@ server = http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), Handler)
 print("listening", flush=True)
 server.serve_forever()
 """
-NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
 
 
 @contextmanager
@@ -60,8 +60,8 @@ def listening(port: int, *as_user: str) -> Iterator[list[str]]:
     ],
 )
 def test_who_listens_in_the_place_of_serve_gets_no_password(tmp_path: Path, words: tuple[str, ...], said: str) -> None:
-    served = ServedPrefect(tmp_path / "etcd-flows.server")
-    served.credentials()
+    served = LocalPrefectServer(tmp_path / "etcd-flows.server")
+    served.ensure_credentials()
     (port,) = free_ports(1)
     served.url_file.write_text(f"http://127.0.0.1:{port}/api\n")
     (tmp_path / "alone.yaml").write_text(CLUSTER.format(name="alone", store="."))
@@ -70,7 +70,7 @@ def test_who_listens_in_the_place_of_serve_gets_no_password(tmp_path: Path, word
     environ = {**clean, **places, "PYTHONPATH": str(ROOT), "PREFECT_CLIENT_MAX_RETRIES": "0"}
 
     def run() -> str:
-        argv = [sys.executable, "-m", "deployments.cli", *words]
+        argv = [sys.executable, "-m", "deployments.cli.main", *words]
         done = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
         return as_written(done.stderr)
 
@@ -87,12 +87,12 @@ def test_nobody_else_gets_the_port_or_the_files_of_serve(tmp_path: Path) -> None
     (port,) = free_ports(1)
     places = {"XDG_STATE_HOME": str(tmp_path), "HOME": str(tmp_path), "ETCD_FLOWS_CLUSTERS": str(tmp_path)}
     (tmp_path / "alone.yaml").write_text(CLUSTER.format(name="alone", store="."))
-    words = [sys.executable, "-m", "deployments.cli", "serve", "--port", str(port)]
+    words = [sys.executable, "-m", "deployments.cli.main", "serve", "--port", str(port)]
     log = tmp_path / "serve.log"
     with log.open("wb") as output:
         process = subprocess.Popen(words, cwd=ROOT, env=os.environ | places, stdout=output, umask=0o022)
     try:
-        wait_until("serve is ready", lambda: READY in log.read_text(), 240)
+        wait_until("serve is ready", lambda: SERVE_READY_MESSAGE in log.read_text(), 240)
         directory = tmp_path / "etcd-flows.server"
         written = [file for file in directory.rglob("*") if file.is_file() and "ui" not in file.parts]
         assert {"prefect.db", "server.log", "worker.log", "url", "auth"} <= {file.name for file in written}

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from flows import declarations
-from tests.wheel import build_wheel
+from tests.support.ci.wheel import build_wheel
 
 ROOT = Path(__file__).parents[2]
 
-FLOWS = sorted(each.flow.module for each in declarations.FLOWS)
+FLOWS = sorted(each.flow.module_name for each in declarations.FLOWS)
 
 LOAD = """
 import importlib, sys

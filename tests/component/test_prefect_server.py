@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.component.hosts.sshd import free_port
-from tests.e2e.conftest import PrefectServer
-from tests.outputs import as_written
-from tests.prefect_database import newer_database
+from tests.support.cli.outputs import as_written
+from tests.support.prefect.database import newer_database
+from tests.support.prefect.server import PrefectServer
+from tests.support.ssh.sshd import free_port
 
 pytestmark = pytest.mark.component
 
@@ -22,7 +22,7 @@ WRITERS = """
 import asyncio, sys
 import sqlalchemy
 from prefect.server.database.configurations import AioSqliteConfiguration
-from deployments.prefect_server import begin_immediately
+from deployments.server.process import use_immediate_transactions as begin_immediately
 
 async def write(config, engine):
     async with await config.session(engine) as session:
@@ -48,7 +48,7 @@ asyncio.run(main(AioSqliteConfiguration(f"sqlite+aiosqlite:///{sys.argv[1]}")))
 
 BLOCK = """
 from prefect.blocks.system import Secret
-from flows.steps.prepare import read_block
+from flows.runtime.load import read_secret_block as read_block
 from tasks.errors import InputError
 
 Secret(value="Canary").save("etcd-sudo")
@@ -89,7 +89,7 @@ def environment(server: PrefectServer) -> dict[str, str]:
     ],
 )
 def test_two_write_at_once_into_sqlite(how: str, said: list[str], tmp_path: Path) -> None:
-    """Should Prefect's own way be as good one day, deployments/prefect_server.py is not needed any more."""
+    """Should Prefect's own way be as good one day, deployments/server/process.py is not needed any more."""
     words = [sys.executable, "-c", WRITERS, str(tmp_path / "written.db"), how]
     done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
     printed = done.stdout.splitlines()
@@ -107,7 +107,7 @@ def test_serve_names_the_way_out_if_a_newer_prefect_has_migrated_its_database(tm
     """As after an upgrade that was undone: systemd starts it again and again, and no backup runs."""
     newer_database(tmp_path / "state/prefect")
     (tmp_path / "prod-a.yaml").write_text("name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\n")
-    words = [sys.executable, "-m", "deployments.cli", "serve", "--state", str(tmp_path / "state")]
+    words = [sys.executable, "-m", "deployments.cli.main", "serve", "--state", str(tmp_path / "state")]
     words += ["--port", str(free_port())]
     environ = {**os.environ, "ETCD_FLOWS_CLUSTERS": str(tmp_path)}
     done = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=200, check=False)
@@ -120,7 +120,7 @@ def test_the_doctor_asks_the_api(environment: dict[str, str], tmp_path: Path) ->
     """After the test above: one of the two blocks is there."""
     file = tmp_path / "prod-a.yaml"
     file.write_text(FILE)
-    words = [sys.executable, "-m", "deployments.cli", "doctor", str(file), "--json"]
+    words = [sys.executable, "-m", "deployments.cli.main", "doctor", str(file), "--json"]
     done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=120, check=False)
     found = json.loads(done.stdout)["findings"]
     told = [(each["level"], each["text"]) for each in found if each["check"] == "prefect api"]
@@ -139,7 +139,7 @@ def test_all_workers_share_the_keys_of_a_cluster(environment: dict[str, str], tm
 
     def key_of(worker: str, *, code: int = 0, shared: bool = True) -> str:
         file = tmp_path / ("prod-a.yaml" if shared else "alone.yaml")
-        words = [sys.executable, "-m", "deployments.cli", "snapshots", "key", str(file)]
+        words = [sys.executable, "-m", "deployments.cli.main", "snapshots", "key", str(file)]
         environ = environment | {"XDG_STATE_HOME": str(tmp_path / worker)}
         done = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=120, check=False)
         assert done.returncode == code, done.stderr

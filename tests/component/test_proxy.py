@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.component.etcd import pki
-from tests.component.hosts.sshd import free_port
+from tests.support.etcd import pki
+from tests.support.ssh.sshd import free_port
 
 pytestmark = pytest.mark.component
 

@@ -13,21 +13,21 @@ from pathlib import Path
 
 import pytest
 
-from flows.steps.observe import observe_all
-from tasks.config.cluster import DrillPlace
-from tasks.etcd.members import etcdctl
-from tasks.etcd.versions import NEWEST
-from tasks.upgrades.rehearsal import Rehearsal, rehearse
+from tasks.cluster.facts import gather_all_facts
+from tasks.config.cluster import DrillHost
+from tasks.etcd.members import etcdctl_command
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.upgrades.rehearsal import UpgradeRehearsal, rehearse_upgrade
 from tests.lab import releases
-from tests.loopback import NAMES, Loopback, loopback
+from tests.support.etcd.loopback import NAMES, LoopbackCluster, loopback
 
 pytestmark = pytest.mark.component
-OLD, NEXT, LAST = NEWEST.values()
+OLD, NEXT, LAST = NEWEST_ETCD_VERSIONS.values()
 COUNT = "  snapshot_count: 100\n"
 
 
 @pytest.fixture(scope="module")
-def members() -> Iterator[Loopback]:
+def members() -> Iterator[LoopbackCluster]:
     """Three members of the oldest version that we support; they still accept requests of its v2 API."""
     first = {COUNT: f'{COUNT}  extra: {{ETCD_ENABLE_V2: "true"}}\n'}
     with loopback(releases.mirror([OLD, NEXT, LAST]), OLD, {}, settings={"etcd": COUNT}, first=first) as made:
@@ -35,7 +35,7 @@ def members() -> Iterator[Loopback]:
 
 
 @contextmanager
-def written(members: Loopback) -> Iterator[list[str]]:
+def written(members: LoopbackCluster) -> Iterator[list[str]]:
     """Write one key after the other meanwhile; yields those that were acknowledged."""
     done, end = list[str](), threading.Event()
 
@@ -54,18 +54,18 @@ def written(members: Loopback) -> Iterator[list[str]]:
         thread.join()
 
 
-def rehearsed(members: Loopback, *versions: str, place: DrillPlace | None = None) -> Rehearsal:
+def rehearsed(members: LoopbackCluster, *versions: str, place: DrillHost | None = None) -> UpgradeRehearsal:
     spec = members.spec
-    return rehearse(spec, observe_all(spec), versions, place=place)
+    return rehearse_upgrade(spec, gather_all_facts(spec), versions, place=place)
 
 
-def test_all_members_through_all_versions(members: Loopback, tmp_path: Path) -> None:
+def test_all_members_through_all_versions(members: LoopbackCluster, tmp_path: Path) -> None:
     before = members.pids()
     with written(members) as keys:
-        done = rehearsed(members, OLD, NEXT, LAST, place=DrillPlace(members.spec.hosts[0], str(tmp_path)))
-    assert (done.failure, done.only_snapshot, done.machine) == ("", "", NAMES[0])
+        done = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], str(tmp_path)))
+    assert (done.failure, done.snapshot_only_reason, done.machine) == ("", "", NAMES[0])
     assert done.ok
-    assert [(each.version, sorted(name for name, _ in each.seconds)) for each in done.versions] == [
+    assert [(each.version, sorted(name for name, _ in each.restart_seconds)) for each in done.versions] == [
         (version, list(NAMES)) for version in (OLD, NEXT, LAST)
     ]
     assert members.pids() == before
@@ -74,18 +74,18 @@ def test_all_members_through_all_versions(members: Loopback, tmp_path: Path) -> 
     assert list(tmp_path.iterdir()) == []
 
 
-def test_only_a_snapshot(members: Loopback) -> None:
-    done = rehearsed(members, OLD, NEXT, LAST, place=DrillPlace(members.spec.hosts[0], "/proc"))
+def test_only_a_snapshot(members: LoopbackCluster) -> None:
+    done = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], "/proc"))
     assert done.ok
-    assert [(each.version, len(each.seconds)) for each in done.versions] == [(OLD, 1), (NEXT, 1), (LAST, 1)]
-    assert "/proc has 0 B free" in done.only_snapshot
+    assert [(each.version, len(each.restart_seconds)) for each in done.versions] == [(OLD, 1), (NEXT, 1), (LAST, 1)]
+    assert "/proc has 0 B free" in done.snapshot_only_reason
 
 
-def test_all_is_removed_after_a_kill(members: Loopback, tmp_path: Path) -> None:
+def test_all_is_removed_after_a_kill(members: LoopbackCluster, tmp_path: Path) -> None:
     """The watchdog acts once the last heartbeat is old."""
     program = f"""
 from tests.component.test_rehearsal import *
-members = Loopback(Path({str(members.root)!r}), {{}})
+members = LoopbackCluster(Path({str(members.root)!r}), {{}})
 rehearsed(members, OLD, NEXT, place=DrillPlace(members.spec.hosts[0], {str(tmp_path)!r}))
 """
     run = subprocess.Popen([sys.executable, "-c", program])
@@ -112,7 +112,7 @@ def until(found: Callable[[], bool], what: str, seconds: float) -> None:
 
 
 @pytest.mark.extended
-def test_entries_of_an_older_version(members: Loopback) -> None:
+def test_entries_of_an_older_version(members: LoopbackCluster) -> None:
     """They are still in the log, and etcd 3.7.3 can't read them (rule 43)."""
     releases.mirror(["3.7.3"])
     done = rehearsed(members, OLD, NEXT, "3.7.3")
@@ -120,11 +120,13 @@ def test_entries_of_an_older_version(members: Loopback) -> None:
     assert "does not work with etcd 3.7.3: execute job failed: unmarshal should never fail" in done.failure
 
 
-def test_a_history_that_breaks_the_upgrade(members: Loopback) -> None:
+def test_a_history_that_breaks_the_upgrade(members: LoopbackCluster) -> None:
     """A single key that was written through the v2 API, years ago."""
     host = members.spec.host(NAMES[0])
     files = [
-        word for word in etcdctl(host).replace("=", " ").split(" --") if word.startswith(("cacert", "cert", "key"))
+        word
+        for word in etcdctl_command(host).replace("=", " ").split(" --")
+        if word.startswith(("cacert", "cert", "key"))
     ]
     words = f"curl -sSf --{' --'.join(files)} {host.client_url}/v2/keys/old -XPUT -d value=x"
     subprocess.run(words.split(), check=True)

@@ -4,16 +4,13 @@ no secret where none belongs."""
 from __future__ import annotations
 
 import base64
-import http.server
 import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import urllib.error
 import urllib.request
@@ -25,33 +22,24 @@ from typing import Any
 import pytest
 import yaml
 
-from deployments import demo
-from deployments.automations import ALWAYS
-from deployments.serve import READY
-from tests.component.hunting import Secrets, readable_by_others, told_by, unexpected
-from tests.e2e.canaries import WorkerSampler, on_disk
+from deployments.cli.commands import demo
+from deployments.cli.commands.serve import SERVE_READY_MESSAGE
+from deployments.server.automations import EVENT_NOTIFICATIONS
 from tests.lab.system import wait_until
-from tests.outputs import as_written, assert_as_published
-from tests.prefect_database import copy_database
-from tests.processes import family
-from tests.starter import STARTER
+from tests.support.cli.fork_server import FORK_SERVER
+from tests.support.cli.outputs import as_written, assert_as_published
+from tests.support.leaks.canaries import WorkerSampler, on_disk
+from tests.support.leaks.server_scan import Secrets, find_secrets_in_api, readable_by_others, unexpected
+from tests.support.ports import free_ports
+from tests.support.prefect.database import copy_database
+from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
+from tests.support.processes import family
 
 pytestmark = [pytest.mark.component, pytest.mark.slow]
 
-PROGRAM = (sys.executable, "-m", "deployments.cli")
+PROGRAM = (sys.executable, "-m", "deployments.cli.main")
 START_SECONDS = 240.0
 ROOT = Path(__file__).parents[2]
-
-
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
-    finally:
-        for each in sockets:
-            each.close()
 
 
 @dataclass
@@ -89,7 +77,7 @@ class Site:
         }
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
-        return STARTER.run([*PROGRAM, *words], ROOT, self.environ)
+        return FORK_SERVER.run([*PROGRAM, *words], ROOT, self.environ)
 
     def python(self, script: str, *words: str, stdin: str = "") -> None:
         """Run a script with the API's credentials."""
@@ -112,7 +100,7 @@ class Site:
                 words, env=self.environ, stdout=log, stderr=subprocess.STDOUT, start_new_session=True
             )
         until = time.monotonic() + START_SECONDS
-        while READY not in self.said:
+        while SERVE_READY_MESSAGE not in self.said:
             assert self.process.poll() is None, self.said
             assert time.monotonic() < until, self.said
             time.sleep(0.2)
@@ -193,12 +181,6 @@ from prefect.blocks.system import Secret
 Secret(value=sys.stdin.read()).save("ca-passphrase")
 """
 
-SAVE_BLOCK = """
-import sys
-from prefect.blocks.notifications import CustomWebhookNotificationBlock
-told = {"subject": "{{subject}}", "body": "{{body}}"}
-CustomWebhookNotificationBlock(name="on-call", url=sys.argv[1], json_data=told).save("on-call")
-"""
 
 #: Sets the maximum number of scheduled runs at the same time.
 LIMIT_SCHEDULED = """
@@ -242,39 +224,10 @@ with get_client(sync_client=True) as client:
 MISS_SOON = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.automations import missed_backup, register_automations
+from deployments.server.automations import missed_backup_automation as missed_backup, register_automations
 with get_client(sync_client=True) as client:
     register_automations(client, (missed_backup("alpha", timedelta(seconds=15), "alpha"),), "custom-webhook/on-call")
 """
-
-
-class Webhook:
-    """Takes what is posted to it."""
-
-    def __init__(self) -> None:
-        self.bodies: list[dict[str, str]] = []
-        bodies = self.bodies
-
-        class Handler(http.server.BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                bodies.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
-                self.send_response(200)
-                self.end_headers()
-
-            def log_message(self, format: str, *args: Any) -> None:
-                pass
-
-        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.url = f"http://127.0.0.1:{self.server.server_address[1]}/"
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
-
-    def wait_for(self, subjects: set[str]) -> dict[str, str]:
-        """The bodies of these messages, as soon as all have come."""
-        until = time.monotonic() + 120
-        while not subjects <= {each["subject"] for each in self.bodies}:
-            assert time.monotonic() < until, self.bodies
-            time.sleep(0.2)
-        return {each["subject"]: each["body"] for each in self.bodies}
 
 
 @pytest.fixture
@@ -340,7 +293,7 @@ def test_a_restore_is_approved_by_plain_http(site: Site) -> None:
 
     assert "disaster-restore: alpha" in site.paused(run, 1)
     assert answer(cluster="alpha") == "REJECT", "the form wants a reason"
-    demo.kill(site.directory / "hosts/alpha")
+    demo.kill_processes_under(site.directory / "hosts/alpha")
     (data,) = (site.directory / "hosts/alpha/var/lib/etcd").glob("*/member")
     shutil.rmtree(data)
     assert answer(cluster="alpha", reason="first yes") == "ACCEPT"
@@ -351,7 +304,7 @@ def test_a_restore_is_approved_by_plain_http(site: Site) -> None:
     assert state["type"] == "COMPLETED", state
     record = json.loads(max((site.directory / "hosts/alpha/var/lib/etcd").glob("*/timeline.json")).read_text())
     assert (record["requested_by"], record["reason"]) == ("J. Doe", "second yes")
-    assert told_by(site.secrets, site.ask) == set()
+    assert find_secrets_in_api(site.secrets, site.ask) == set()
     assert site.stop() == 0, site.said
     assert not (site.directory / "state/etcd-flows.server/url").exists(), "later commands would warn of it"
 
@@ -440,7 +393,7 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     assert site.run("check-cluster", "beta").returncode == 1, "no member of it was ever built"
     # Of restores other tests see to it.
     failed = ("backup failed", "drill failed", "verification failed", "cluster unhealthy")
-    of_alpha = {subject: "alpha" for name, _, subject, _ in ALWAYS if name in failed}
+    of_alpha = {subject: "alpha" for name, _, subject, _ in EVENT_NOTIFICATIONS if name in failed}
     wanted = of_alpha | {"An etcd cluster is unhealthy": "beta"}
     assert len(wanted) == len(failed)
     subjects = told.wait_for({*wanted})
@@ -467,7 +420,7 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     plan = assert_as_published("deploy", site.run("deploy", "--plan", "--json").stdout)
     assert {each["change"] for each in plan["deployments"]} == {"keep"}
 
-    assert told_by(site.secrets, site.ask) == {"planted"}
+    assert find_secrets_in_api(site.secrets, site.ask) == {"planted"}
     leaks = unexpected(on_disk(site.secrets.canaries, site.directory), {"auth"})
     assert {leak.secret for leak in leaks} == {"planted"}, leaks
     assert site.process

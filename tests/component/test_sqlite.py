@@ -10,7 +10,7 @@ from pathlib import Path
 import aiosqlite
 import pytest
 
-from deployments.prefect_server import close_failed_cursors
+from deployments.server.process import close_failed_cursors
 
 pytestmark = pytest.mark.component
 

@@ -8,14 +8,14 @@ import subprocess
 
 import pytest
 
-from flows.steps.observe import observe_all
-from tasks.config.release import NEWEST
-from tasks.upgrades.rehearsal import rehearse
+from tasks.cluster.facts import gather_all_facts
+from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.upgrades.rehearsal import rehearse_upgrade
 from tests.lab.releases import mirror
-from tests.loopback import NAMES, loopback
+from tests.support.etcd.loopback import NAMES, loopback
 
 pytestmark = [pytest.mark.component, pytest.mark.extended]  # tests/e2e/test_upgrade.py is cheaper
-OLD, NEXT, _ = NEWEST.values()
+OLD, NEXT, _ = NEWEST_ETCD_VERSIONS.values()
 FAULTY = "3.5.19"
 
 
@@ -25,7 +25,7 @@ def test_members_that_an_old_version_has_promoted_keep_their_votes() -> None:
         for name in NAMES[1:]:
             made.run("remove-member", name, "--confirm", "demo")
             made.run("add-member", name, "--confirm", "demo")
-        direct = rehearse(made.spec, observe_all(made.spec), [FAULTY, NEXT], place=None)
+        direct = rehearse_upgrade(made.spec, gather_all_facts(made.spec), [FAULTY, NEXT], place=None)
         assert "too many learner members in cluster" in direct.failure
         members = json.loads(made.ctl(NAMES[0], "member list -w json"))["members"]
         first = next(one["ID"] for one in members if one["name"] == NAMES[0])

@@ -1,6 +1,7 @@
 """Commands run without Prefect unless a server will show the run; then they are Prefect's runs.
 
-Neither listens on a port, nor unpickles anything, like all runs that tests start: see tests/site/sitecustomize.py.
+Neither listens on a port, nor unpickles anything, like all runs that tests start: see
+tests/support/site/sitecustomize.py.
 """
 
 from __future__ import annotations
@@ -13,24 +14,18 @@ from pathlib import Path
 import httpx
 import pytest
 
-from flows.steps.prepare import read_block
+from flows.runtime.prefect.blocks import read_secret_block
 from tasks.errors import InputError
-from tests.e2e.conftest import PrefectServer
-from tests.outputs import as_written
-from tests.starter import STARTER
+from tests.support.cli.fork_server import FORK_SERVER
+from tests.support.cli.outputs import as_written
+from tests.support.config.minimal_cluster import CLUSTER, ROOT
+from tests.support.prefect.server import PrefectServer
 
 pytestmark = pytest.mark.component
 
-ROOT = Path(__file__).parents[2]
-CLUSTER = """\
-name: {name}
-hosts: [{{name: etcd-01, address: 192.0.2.11}}]
-pki: {{state_dir: ./state}}
-snapshots: {{stores: [{{name: local, directory: {store}}}]}}
-"""
 RUN = """
 import sys
-from deployments.cli import main
+from deployments.cli.main import main
 try:
     main(["prune-snapshots", sys.argv[1], "--plan"])
 finally:
@@ -44,7 +39,7 @@ def run(directory: Path, name: str, store: str = ".", **environ: str) -> subproc
     clean = {name: value for name, value in os.environ.items() if not name.startswith("PREFECT_")}
     env = {
         **clean,
-        "PYTHONPATH": f"{ROOT}/tests/site:{ROOT}",
+        "PYTHONPATH": f"{ROOT}/tests/support/site:{ROOT}",
         "XDG_STATE_HOME": str(directory),
         "HOME": str(directory),
         **environ,
@@ -62,7 +57,7 @@ def test_a_run_that_listens_or_unpickles_is_ended(tmp_path: Path, forked: bool, 
     """Each run that a test starts is watched like that."""
     (tmp_path / "bad.py").write_text(code)
     environ = {"PREFECT_HOME": str(tmp_path)} if forked else {}
-    done = STARTER.run([sys.executable, "-m", "bad"], tmp_path, environ, 60)
+    done = FORK_SERVER.run([sys.executable, "-m", "bad"], tmp_path, environ, 60)
     assert "a flow must not do this" in done.stderr
     assert done.returncode == 70
 
@@ -75,7 +70,7 @@ def test_nobody_would_see_the_run(tmp_path: Path) -> None:
 
 def test_a_secret_in_prefect_starts_no_server() -> None:
     with pytest.raises(InputError, match="no Prefect API is configured"):
-        read_block("secret/etcd-sudo")
+        read_secret_block("secret/etcd-sudo")
 
 
 def test_the_server_is_gone(tmp_path: Path) -> None:

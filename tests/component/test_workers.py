@@ -20,24 +20,24 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.component.test_serve import free_ports
-from tests.e2e.conftest import PrefectServer
-from tests.postgresql import postgresql
-from tests.processes import family
-from tests.starter import STARTER
+from tests.support.cli.fork_server import FORK_SERVER
+from tests.support.ports import free_ports
+from tests.support.prefect.postgresql import postgresql
+from tests.support.prefect.server import PrefectServer
+from tests.support.processes import family
 
 # Extended: test_outages.py kills a worker too; only this one has PostgreSQL and several workers.
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.extended]
 
 COUNT = 4
-CLI = (sys.executable, "-m", "deployments.cli")
+CLI = (sys.executable, "-m", "deployments.cli.main")
 ROOT = Path(__file__).parents[2]
 
 #: Prefect's shortest interval between heartbeats is 30 seconds.
 MARK_SOON = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.automations import crashes, register_automations
+from deployments.server.automations import crash_automations as crashes, register_automations
 with get_client(sync_client=True) as client:
     register_automations(client, crashes(timedelta(seconds=45)), "")
 """
@@ -46,11 +46,11 @@ with get_client(sync_client=True) as client:
 PLANNED = """
 import json, os
 from prefect.client.orchestration import get_client
-from deployments import registry
-from deployments.declared import declared
-from deployments.cluster_files import served_clusters
+from deployments.server import register as registry
+from deployments.server.specs import build_deployment_specs as declared
+from deployments.cli.cluster_files import load_all_clusters as served_clusters
 registry._PAGE = 2
-wanted = declared(served_clusters(os.environ))
+wanted = build_deployment_specs(load_all_clusters(os.environ))
 with get_client(sync_client=True) as client:
     plans = [registry.plan_registration(client, wanted, pool).changes for pool in ("etcd-flows", "others")]
 print(json.dumps(plans))
@@ -104,7 +104,7 @@ class Site:
         return names
 
     def run(self, *words: str) -> str:
-        done = STARTER.run(words, ROOT, self.environ, timeout=300)
+        done = FORK_SERVER.run(words, ROOT, self.environ, timeout=300)
         assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
         return done.stdout
 

@@ -9,14 +9,16 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.interruptions import (
+from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import ClusterCli, RunningCluster, form
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.interruptions.injection import (
     CUT,
     KILLED,
     KINDS,
     PASSED,
     POWER,
-    Kind,
+    InterruptionKind,
     Record,
     assert_converged,
     interrupt,
@@ -24,8 +26,6 @@ from tests.e2e.interruptions import (
     shape,
     then,
 )
-from tests.e2e.product import Formed, Product, form
-from tests.lab.lab import Lab
 
 #: Steps of each host in the order of the plan.
 STEPS = ("account", "release", "pki", "config", "directory", "state", "start", "gate")
@@ -38,7 +38,7 @@ class Reference(NamedTuple):
         shapes: What its hosts look like, by name.
     """
 
-    formed: Formed
+    formed: RunningCluster
     shapes: dict[str, str]
 
 
@@ -56,7 +56,7 @@ CHANGES = [(0, KILLED), (2, KILLED), (2, CUT), (2, POWER)]
 @pytest.mark.parametrize("step", ["config", "restart", "gate"])
 @pytest.mark.parametrize(("member", "kind"), CHANGES, ids=lambda value: getattr(value, "name", str(value)))
 def test_a_change(
-    reference: Reference, record_property: Record, member: int, step: str, kind: Kind, *, bad: bool
+    reference: Reference, record_property: Record, member: int, step: str, kind: InterruptionKind, *, bad: bool
 ) -> None:
     """Interrupted at a point, and run again; a bad one while the previous settings are restored."""
     formed, product = reference.formed, reference.formed.product
@@ -84,7 +84,13 @@ ARRIVALS = [(step, KINDS[n % len(KINDS)], 1 + 2 * (n % 2)) for n, step in enumer
 
 @pytest.mark.parametrize(("step", "kind", "arrival"), ARRIVALS, ids=lambda value: getattr(value, "name", str(value)))
 def test_a_bootstrap(
-    reference: Reference, lab: Lab, product: Product, record_property: Record, step: str, kind: Kind, arrival: int
+    reference: Reference,
+    lab: Lab,
+    product: ClusterCli,
+    record_property: Record,
+    step: str,
+    kind: InterruptionKind,
+    arrival: int,
 ) -> None:
     hosts = lab.fresh(3)
     product.describe(hosts, snapshots=product.snapshots)

@@ -9,12 +9,12 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.config.release import NEWEST
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.interruptions import KILLED, POWER, Interrupted, Record, interrupt, then
-from tests.e2e.product import Formed, assert_healthy, form, lose_data
-from tests.e2e.test_adoption import VERSION, Adoption, Binaries
+from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import RunningCluster, assert_healthy, form, lose_data
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.existing_clusters.adoption import VERSION, Adoption, Binaries
+from tests.support.interruptions.injection import KILLED, POWER, InterruptedRun, Record, interrupt, then
 
 SURE = ("--confirm", "prod-a")
 #: They only read, or are interrupted by :mod:`tests.e2e.every_interruption`.
@@ -31,7 +31,7 @@ ROUNDS = {
 
 
 @pytest.fixture(scope="module")
-def four(lab: Lab, make_product: MakeProduct) -> Formed:
+def four(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     """Three members, and a host that is not one yet."""
     hosts = lab.fresh(4)
     formed = form(make_product(), hosts[:3])
@@ -40,7 +40,7 @@ def four(lab: Lab, make_product: MakeProduct) -> Formed:
     return formed
 
 
-def steps(four: Formed, flow: str, *words: str) -> list[tuple[str, str]]:
+def steps(four: RunningCluster, flow: str, *words: str) -> list[tuple[str, str]]:
     """Host and name of each step to be interrupted that a flow would take now."""
     plan = four.product.must(flow, *words, "--plan").json["plan"]
     found = (step for phase in plan["phases"] for step in phase["steps"] if step["name"] not in LEFT_OUT)
@@ -48,7 +48,7 @@ def steps(four: Formed, flow: str, *words: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)
-def test_interrupted_at(four: Formed, record_property: Record, rounds: list[tuple[str, ...]]) -> None:
+def test_interrupted_at(four: RunningCluster, record_property: Record, rounds: list[tuple[str, ...]]) -> None:
     grows = rounds == ROUNDS["members"]
     members = four.hosts if grows else four.hosts[:3]
     four.product.describe(members, snapshots=four.product.snapshots, ssh={"connect_timeout": 3})
@@ -59,7 +59,7 @@ def test_interrupted_at(four: Formed, record_property: Record, rounds: list[tupl
             if flow == "replace-member":
                 lose_data(four.hosts[1])
             if flow == "upgrade-cluster":
-                four.change(version=NEWEST["3.6" if "--downgrade" in words else "3.7"])
+                four.change(version=NEWEST_ETCD_VERSIONS["3.6" if "--downgrade" in words else "3.7"])
             todo = steps(four, flow, *words)
             if number < len(todo):
                 left = True
@@ -91,7 +91,7 @@ def test_an_adoption_interrupted_at(
     one.set("ssh", connect_timeout=3)
     members = one.members()
 
-    def interrupted(flow: str, step: str, *, power: bool) -> Interrupted:
+    def interrupted(flow: str, step: str, *, power: bool) -> InterruptedRun:
         point = (f"start/etcd-02/{step}", POWER) if power else (f"done/etcd-02/{step}", KILLED)
         return interrupt(one.product, one.hosts, [point], *SURE, flow=flow)
 

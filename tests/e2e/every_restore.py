@@ -9,20 +9,20 @@ import time
 
 import pytest
 
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.interruptions import KILLED, PASSED, POWER, Kind, Record, interrupt, quiet
-from tests.e2e.product import data_dir, lose_data, state_of
-from tests.e2e.restoring import AFTER, BEFORE, Scene, assert_one_cluster, prepare
 from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import data_dir, lose_data, state_of
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.interruptions.injection import KILLED, PASSED, POWER, InterruptionKind, Record, interrupt, quiet
+from tests.support.restore.scenario import AFTER, BEFORE, RestoreScenario, assert_one_cluster, prepare
 
 
 @pytest.fixture(scope="module")
-def prepared(lab: Lab, make_product: MakeProduct) -> Scene:
+def prepared(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
     return prepare(make_product(), lab.fresh(3), ssh={"connect_timeout": 3})
 
 
 @pytest.fixture
-def scene(prepared: Scene) -> Scene:
+def scene(prepared: RestoreScenario) -> RestoreScenario:
     prepared.product.follow_advice()  # if the test before has failed
     return prepared
 
@@ -52,7 +52,9 @@ CASES = [
 
 
 @pytest.mark.parametrize(("point", "kind", "lost"), CASES, ids=lambda value: str(getattr(value, "name", value)))
-def test_interrupted_at(scene: Scene, record_property: Record, point: str, kind: Kind, lost: int) -> None:
+def test_interrupted_at(
+    scene: RestoreScenario, record_property: Record, point: str, kind: InterruptionKind, lost: int
+) -> None:
     scene.write_more()
     for machine in scene.hosts:  # there is no room for the data of all restores
         others = f"-mindepth 1 -maxdepth 1 ! -path {data_dir(machine)}"

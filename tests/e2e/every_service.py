@@ -15,14 +15,14 @@ from uuid import uuid4
 
 import pytest
 
-from tests.conftest import NOT_RUN
-from tests.e2e.operator_host import HOME, PACKAGES, OperatorHost
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.releases import cache
 from tests.lab.system import outside, wait_until
-from tests.wheel import build_wheel
+from tests.support.ci.wheel import build_wheel
+from tests.support.prefect.operator_host import HOME, PACKAGES, OperatorHost
+from tests.support.skips import NOT_RUN
 
 NAME = "prefect.example.com"
 LOGIN = "admin:of-the-server"

@@ -13,15 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e import monitored
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.monitored import Site, eventually
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import processes_in
-from tests.monitoring import sinks
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.monitoring import monitored_cluster, sinks
+from tests.support.monitoring.monitored_cluster import MonitoredCluster, eventually
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]  # tests/component/monitoring/cases.py has each rule
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]  # tests/support/monitoring/alert_cases.py has each rule
 
 #: Windows and limits of the rules, and what they are here, so that alerts end within the time of a test.
 SHORT = {"[1h]": "[1m]", "[15m]": "[90s]", "[5m]": "[40s]", "> 10800": "> 20"}
@@ -42,15 +41,15 @@ time.sleep(600)
 
 
 @pytest.fixture(scope="module")
-def site(lab: Lab, make_product: MakeProduct) -> Iterator[Site]:
-    with sinks.hook(monitored.HERE) as hook, monitored.site(lab, make_product, hook) as made:
+def site(lab: Lab, make_product: MakeProduct) -> Iterator[MonitoredCluster]:
+    with sinks.hook(monitored_cluster.HERE) as hook, monitored_cluster.site(lab, make_product, hook) as made:
         made.change(metrics={"scheme": "https", "detail": "extensive"})
         made.product.must("bootstrap-cluster")
         enable(made)
         yield made
 
 
-def enable(site: Site) -> None:
+def enable(site: MonitoredCluster) -> None:
     """Run enable-monitoring; then make the rules' times short."""
     site.enable()
     for shipped, short in SHORT.items():
@@ -59,19 +58,19 @@ def enable(site: Site) -> None:
     site.watcher.exec("systemctl reload prometheus")
 
 
-def firing(site: Site, alert: str) -> set[str]:
+def firing(site: MonitoredCluster, alert: str) -> set[str]:
     """Members and targets for which it fires; an empty name stands for the cluster."""
     found = [row["metric"] for row in site.query(f'ALERTS{{alertname="{alert}", alertstate="firing"}}')]
     return {labels.get(name, "") for labels in found for name in ("instance", "member")}
 
 
-def fires(site: Site, *alerts: str, member: str) -> None:
+def fires(site: MonitoredCluster, *alerts: str, member: str) -> None:
     """Each of them, for this member."""
     for alert in alerts:
         eventually(lambda alert=alert: member in firing(site, alert), f"{alert} fires")  # type: ignore[misc]
 
 
-def ended(site: Site, *alerts: str) -> None:
+def ended(site: MonitoredCluster, *alerts: str) -> None:
     """None of them fires for anyone, and Prometheus has data of all members."""
     for alert in alerts:
         eventually(lambda alert=alert: not firing(site, alert), f"{alert} is over")  # type: ignore[misc]
@@ -107,7 +106,7 @@ def slow_syncs(host: LabHost) -> Iterator[None]:
         tracer.wait()
 
 
-def test_a_slow_disk_is_exchanged(site: Site) -> None:
+def test_a_slow_disk_is_exchanged(site: MonitoredCluster) -> None:
     """As docs/alerts.md says under EtcdSyncSlow."""
     host = site.hosts[0]
     slow = ("EtcdSyncSlow", "EtcdCommitSlow", "EtcdRequestsSlow", "EtcdProposalsPending")
@@ -120,7 +119,7 @@ def test_a_slow_disk_is_exchanged(site: Site) -> None:
     ended(site, *slow)
 
 
-def test_a_member_that_is_cut_off_has_no_leader(site: Site) -> None:
+def test_a_member_that_is_cut_off_has_no_leader(site: MonitoredCluster) -> None:
     alone, *others = site.hosts
     for other in others:
         alone.cut_from(other)
@@ -130,7 +129,7 @@ def test_a_member_that_is_cut_off_has_no_leader(site: Site) -> None:
     ended(site, "EtcdNoLeader", "EtcdProposalsFail", "EtcdRequestsFail")
 
 
-def test_members_that_freeze_and_members_that_are_killed(site: Site) -> None:
+def test_members_that_freeze_and_members_that_are_killed(site: MonitoredCluster) -> None:
     """As virtual machines whose host is overloaded, and by the kernel when memory runs out."""
     for _ in range(5):
         leads = site.query('etcd_server_is_leader{cluster="prod-a"} == 1')[0]["metric"]["instance"]
@@ -144,7 +143,7 @@ def test_members_that_freeze_and_members_that_are_killed(site: Site) -> None:
     ended(site, "EtcdLeaderChangesOften", "EtcdRestartsOften")
 
 
-def test_connections_that_nobody_closes(site: Site) -> None:
+def test_connections_that_nobody_closes(site: MonitoredCluster) -> None:
     """``ss``, as docs/alerts.md has it, shows whose they are."""
     host = site.hosts[0]
     as_etcd = "setpriv --reuid etcd --regid etcd --clear-groups"
@@ -153,14 +152,14 @@ def test_connections_that_nobody_closes(site: Site) -> None:
     try:
         fires(site, "EtcdFewFileDescriptors", member=host.name)
         listed = host.exec("ss -tn state established '( sport = :2379 )'")
-        assert listed.count(monitored.HERE) >= 100, listed
+        assert listed.count(monitored_cluster.HERE) >= 100, listed
     finally:
         client.kill()
         client.wait()
     ended(site, "EtcdFewFileDescriptors")
 
 
-def test_a_clock_is_off_and_nobody_looks(site: Site) -> None:
+def test_a_clock_is_off_and_nobody_looks(site: MonitoredCluster) -> None:
     """All lab hosts share one clock, so the host's ``date`` is made to lie."""
     host = site.hosts[1]
     host.write("/usr/local/bin/date", '#!/bin/sh\nexec /usr/bin/date -d "40 seconds" "$@"\n', 0o755)
@@ -172,7 +171,7 @@ def test_a_clock_is_off_and_nobody_looks(site: Site) -> None:
     ended(site, "EtcdClockDrift", "EtcdFlowsStale")
 
 
-def test_members_far_apart_get_longer_intervals(site: Site) -> None:
+def test_members_far_apart_get_longer_intervals(site: MonitoredCluster) -> None:
     """Those of docs/alerts.md; the alert tells the round trip."""
     for host in site.hosts:
         host.slow_network(90)

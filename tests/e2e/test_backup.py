@@ -13,17 +13,17 @@ from typing import Any
 
 import pytest
 
-from tasks.snapshots.catalog import CatalogEntry, read_catalog
-from tasks.snapshots.fetch import fetch
-from tasks.snapshots.signing import trusted_key
-from tasks.snapshots.stores.base import Store
+from tasks.snapshots.catalog.listing import CatalogEntry, read_catalog
+from tasks.snapshots.download.fetch import download_snapshot
+from tasks.snapshots.format.signing import load_trusted_public_keys
+from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import Done, Product, etcdctl, main_pid, timeline
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.s3.fixtures import running_s3
-from tests.s3.server import S3Server
+from tests.support.cli.cluster_cli import CliResult, ClusterCli, etcdctl, main_pid, timeline
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.s3.fixtures import running_s3
+from tests.support.s3.server import S3Server
 
 __all__ = ["running_s3"]
 
@@ -34,7 +34,7 @@ KILLED = (sys.executable, "-m", "tests.e2e.killed_at_store")
 class Backed:
     """A cluster of three whose file names two stores."""
 
-    product: Product
+    product: ClusterCli
     hosts: list[LabHost]
     s3: S3Server
     bucket: str
@@ -45,11 +45,11 @@ class Backed:
         return self.product.directory / "backups"
 
     @property
-    def local(self) -> Store:
+    def local(self) -> SnapshotStore:
         return DirectoryStore("local", self.directory, "prod-a")
 
     @property
-    def remote(self) -> Store:
+    def remote(self) -> SnapshotStore:
         return self.s3.store(self.bucket)
 
     def describe(self, **snapshots: Any) -> None:
@@ -63,15 +63,17 @@ class Backed:
         keys = {"access_key": "env:KEY_ID", "secret_key": "env:KEY_SECRET"}
         return {"bucket": self.bucket, "endpoint": self.s3.tls_endpoint, "ca": str(self.s3.ca), **keys}
 
-    def backup(self, *words: str, code: int = 0, **options: Any) -> Done:
+    def backup(self, *words: str, code: int = 0, **options: Any) -> CliResult:
         done = self.product.run("snapshot-backup", *words, **options)
         assert done.code == code, done.output
         return done
 
-    def entries(self, store: Store) -> list[CatalogEntry]:
+    def entries(self, store: SnapshotStore) -> list[CatalogEntry]:
         from tasks.config.load import load_cluster
 
-        return list(read_catalog(store, "prod-a", trusted_key(load_cluster(self.product.file).cluster)).entries)
+        return list(
+            read_catalog(store, "prod-a", load_trusted_public_keys(load_cluster(self.product.file).cluster)).entries
+        )
 
 
 @pytest.fixture(scope="module")
@@ -124,7 +126,7 @@ def test_both_stores_hold_what_the_cluster_had(backed: Backed, tmp_path: Path) -
         assert (manifest.revision_min, manifest.revision_max) == (revision, revision)
         assert (manifest.requested_by, manifest.reason) == ("alice", "before the upgrade")
         assert manifest.cluster_uuid == timeline(backed.hosts[0])["uuid"]
-        got = fetch(entry, store, None, tmp_path / f"{store.name}.db")
+        got = download_snapshot(entry, store, None, tmp_path / f"{store.name}.db")
         assert got.has_trailer
     assert (tmp_path / "local.db").read_bytes() == (tmp_path / "offsite.db").read_bytes()
     assert [main_pid(host) for host in backed.hosts] == pids

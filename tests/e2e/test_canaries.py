@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.canaries import SAMPLES, Canaries, Leak, WorkerSampler, on_disk, on_host, sampled
-from tests.e2e.conftest import PrefectServer
-from tests.e2e.product import Done, Product, assert_healthy
 from tests.lab.hosts import LabHost
+from tests.support.cli.cluster_cli import CliResult, ClusterCli, assert_healthy
+from tests.support.leaks.canaries import SAMPLES, Canaries, Leak, WorkerSampler, on_disk, on_host, sampled
+from tests.support.prefect.server import PrefectServer
 
 PKI = "etc/etcd/pki"
 #: A block, a log line, an artifact and a parameter, each the way to Prefect's database.
@@ -37,7 +37,7 @@ leaky(sys.stdin.read())
 class Operator:
     """Someone who keeps each secret elsewhere."""
 
-    def __init__(self, product: Product, canaries: Canaries) -> None:
+    def __init__(self, product: ClusterCli, canaries: Canaries) -> None:
         self.product = product
         self.canaries = canaries
         self.values: dict[str, str] = {}
@@ -80,7 +80,7 @@ class Operator:
         argv, env = [sys.executable, "-c", code, *words], self.product.environment()
         subprocess.run(argv, input=word, env=env, check=True, text=True, timeout=60, capture_output=True)
 
-    def run(self, *words: str, as_json: bool = True, **environ: str) -> Done:
+    def run(self, *words: str, as_json: bool = True, **environ: str) -> CliResult:
         """A run that logs all it can."""
         options: dict[str, Any] = {**self.environ, **environ}
         return self.product.run(*words, "--verbose", as_json=as_json, **options)
@@ -121,7 +121,7 @@ def keys_on(canaries: Canaries, host: LabHost) -> set[Leak]:
 
 @pytest.mark.extended  # tests/component/test_serve.py looks for secrets too, without hosts
 def test_canaries(
-    fresh_hosts: Callable[[int], list[LabHost]], visible_product: Product, prefect_server: PrefectServer
+    fresh_hosts: Callable[[int], list[LabHost]], visible_product: ClusterCli, prefect_server: PrefectServer
 ) -> None:
     product = visible_product
     hosts, canaries = fresh_hosts(3), Canaries()

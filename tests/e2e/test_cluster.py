@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 
-from tasks.etcd.versions import DEFAULT_VERSION
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import (
+from tasks.etcd.versions import DEFAULT_ETCD_VERSION
+from tests.lab.hosts import LabHost
+from tests.lab.lab import Lab
+from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import (
     OURS,
-    Done,
-    Product,
+    CliResult,
+    ClusterCli,
     assert_healthy,
     assert_settled,
     cluster_id,
@@ -23,9 +25,7 @@ from tests.e2e.product import (
     timeline,
     tree,
 )
-from tests.lab.hosts import LabHost
-from tests.lab.lab import Lab
-from tests.lab.system import wait_until
+from tests.support.cli.fixtures import MakeProduct
 
 KEYS = {
     "server": ("root:etcd", "640"),
@@ -38,12 +38,12 @@ KEYS = {
 
 @dataclass
 class Built:
-    product: Product
+    product: ClusterCli
     hosts: list[LabHost]
-    planned: Done
+    planned: CliResult
     bare: list[str]
     after_plan: list[str]
-    done: Done
+    done: CliResult
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,7 @@ def test_three_members_are_one_healthy_cluster(built: Built) -> None:
     assert [member["name"] for member in answer["members"]] == ["etcd-01", "etcd-02", "etcd-03"]
     assert {member["cluster_id"] for member in answer["members"]} == {cluster_id(host) for host in built.hosts}
     assert sum(member["leader"] for member in answer["members"]) == 1
-    assert {member["version"] for member in answer["members"]} == {DEFAULT_VERSION}
+    assert {member["version"] for member in answer["members"]} == {DEFAULT_ETCD_VERSION}
     (uuid,) = {timeline(host)["uuid"] for host in built.hosts}
     assert uuid
 
@@ -145,7 +145,7 @@ def test_no_client_without_a_certificate(built: Built) -> None:
     ca = "--cacert /etc/etcd/pki/ca.crt"
     pair = "--cert /etc/etcd/pki/etcdctl-etcd-client.crt --key /etc/etcd/pki/etcdctl-etcd-client.key"
     assert host.exec_result(f"curl -sf {ca} https://{host.address}:2379/version").returncode != 0
-    assert DEFAULT_VERSION in host.exec(f"curl -sf {ca} {pair} https://{host.address}:2379/version")
+    assert DEFAULT_ETCD_VERSION in host.exec(f"curl -sf {ca} {pair} https://{host.address}:2379/version")
     assert host.exec_result(f"curl -sf {ca} https://{host.address}:2380/version").returncode != 0
 
 

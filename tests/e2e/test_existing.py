@@ -8,95 +8,20 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tasks.etcd.versions import NEWEST
-from tests import etcdadm, kubeadm, other_units
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import KILLED, SHA256, Product, leftovers
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.reader import Reader, put_program
+from tests.support.cli.cluster_cli import KILLED
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.existing_clusters import etcdadm, kubeadm, other_units
+from tests.support.existing_clusters.external_cluster import EMPTY, Theirs, files, init
 
 VERSION = "3.5.36"
-
-
-def files(host: LabHost, *paths: str) -> str:
-    """Files below some paths: mode, owner, time of the last change, content."""
-    return host.exec(
-        f"find {' '.join(paths)} -type f -printf '%p %m %u:%g %T@\\n' -exec {SHA256} {{}} + 2>/dev/null | LC_ALL=C sort"
-    )
-
-
-def init(product: Product, hosts: list[LabHost]) -> None:
-    """Have ``init`` write the cluster file, for someone whose SSH configuration has the lab's key."""
-    home = product.directory
-    program = put_program(home).with_name("ssh")
-    program.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F "$HOME/.ssh/config" "$@"\n')
-    program.chmod(0o755)
-    (home / ".ssh").mkdir()
-    (home / ".ssh/config").write_text(f"User root\nIdentityFile {hosts[0].place.client_key}\n")
-    (home / ".ssh/known_hosts").write_text("".join(host.known_hosts_lines() for host in hosts))
-    product.backups.mkdir()
-    environ = product.environment()
-    environ["PATH"] = f"{program.parent}:{environ['PATH']}"
-    reader = Reader("docs/existing-clusters.md", "tests/e2e/test_existing.py", home, environ)
-    reader.replace("kube-prod", "prod-a")
-    reader.replace("cp-1 cp-2 cp-3", " ".join(host.address for host in hosts))
-    reader.replace("/srv/backups", str(product.backups))
-    reader.follow("Restore and repair with SSH")
-    assert reader.passed_over() == []
-    content = yaml.safe_load((home / "prod-a.yaml").read_text())
-    content["etcd"]["release"] = {"source": str(product.mirror), "cache": str(product.cache)}
-    product.write(content)
-
-
-@dataclass
-class Theirs:
-    """A running cluster that another tool has set up.
-
-    Args:
-        ctl: etcdctl with a certificate of theirs, for the member with ``{name}`` and ``{address}``.
-        setup: Paths of what must never change.
-    """
-
-    product: Product
-    hosts: list[LabHost]
-    ctl: str
-    setup: tuple[str, ...]
-    before: list[str]
-
-    @classmethod
-    def found(cls, product: Product, hosts: list[LabHost], ctl: str, *setup: str) -> Theirs:
-        """A cluster that was just set up, and whose file ``init`` writes."""
-        before = [files(host, *setup) for host in hosts]
-        init(product, hosts)
-        return cls(product, hosts, ctl, setup, before)
-
-    def etcdctl(self, host: LabHost, command: str) -> str:
-        """Ask one member."""
-        return host.exec(f"{self.ctl.format(name=host.name, address=host.address)} {command}")
-
-    def wait(self, host: LabHost) -> None:
-        """Return when a member serves clients."""
-        host.exec(f"until {self.ctl.format(name=host.name, address=host.address)} endpoint health; do sleep 0.2; done")
-
-    def assert_as_before(self) -> None:
-        """All members have the same data, and nothing of their setup has changed; nothing is left to do."""
-        assert [files(host, *self.setup) for host in self.hosts] == self.before
-        checked = self.product.run("check-cluster").json
-        assert not checked["command"], checked
-        assert not [one for one in checked["findings"] if one["level"] == "error"], checked
-        assert len(self.hosts) == 1 or any("same data" in one["text"] for one in checked["findings"]), checked
-        assert [leftovers(host) for host in self.hosts] == [[]] * len(self.hosts)
-
-    def value(self, key: str) -> list[str]:
-        """The value of a key on each member."""
-        return [self.etcdctl(host, f"get {key} --print-value-only").strip() for host in self.hosts]
 
 
 @pytest.fixture(scope="module")
@@ -149,12 +74,12 @@ def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
 ) -> None:
     """An upgrade writes other manifests, one node after the other: to the same directory as always."""
     first, *others = pods.hosts
-    programs = etcd_binaries(NEWEST["3.6"])
-    kubeadm.upgrade(first, programs, NEWEST["3.6"])
+    programs = etcd_binaries(NEWEST_ETCD_VERSIONS["3.6"])
+    kubeadm.upgrade(first, programs, NEWEST_ETCD_VERSIONS["3.6"])
     pods.before[0] = files(first, *pods.setup)
     pods.assert_as_before()
     for host in others:
-        kubeadm.upgrade(host, programs, NEWEST["3.6"])
+        kubeadm.upgrade(host, programs, NEWEST_ETCD_VERSIONS["3.6"])
     first.power_cut()
     first.boot()
     pods.wait(first)
@@ -162,10 +87,6 @@ def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
     assert pods.value("kept") == ["before"] * 3
     pods.assert_as_before()
     pods.product.must("snapshot-backup")  # a backup of another version would need a decision
-
-
-#: The kubelet starts etcd again at once, which forms a cluster of its own, as its manifest says.
-EMPTY = "kill -9 $(pidof etcd); find /var/lib/etcd -mindepth 1 -delete; sleep 2"
 
 
 def test_an_emptied_host_is_rebuilt(pods: Theirs) -> None:
@@ -269,7 +190,7 @@ def test_an_existing_unit(
 ) -> None:
     """They differ in users, paths, certificates, flags and variables; Debian's enables no metrics."""
     hosts = lab.fresh(3)
-    other_units.cluster(layout, hosts, etcd_binaries(NEWEST["3.6"]))
+    other_units.cluster(layout, hosts, etcd_binaries(NEWEST_ETCD_VERSIONS["3.6"]))
     theirs = Theirs.found(make_product(), hosts, layout.ctl, *layout.setup)
     theirs.etcdctl(hosts[0], "put kept before")
     theirs.assert_as_before()

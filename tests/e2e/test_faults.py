@@ -16,14 +16,14 @@ from typing import Any
 
 import pytest
 
-from tasks.pki.authority import create_authority
-from tests import etcd_specs as specs
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import Product, footprint, tree
+from tasks.pki.authority import create_ca
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import ClusterCli, footprint, tree
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.config import etcd_specs as specs
 
 VERSION = releases.VERSIONS[0]
 
@@ -32,7 +32,7 @@ VERSION = releases.VERSIONS[0]
 class Bare:
     """Hosts on which nothing was ever done, for runs that must not do anything either."""
 
-    product: Product
+    product: ClusterCli
     hosts: list[LabHost]
 
     def refused(self, code: int) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def bare(lab: Lab, make_product: MakeProduct) -> Bare:
 # --- the release ------------------------------------------------------------------------------------------------------
 
 
-def release(product: Product, tmp_path: Path, source: str, **more: str) -> dict[str, Any]:
+def release(product: ClusterCli, tmp_path: Path, source: str, **more: str) -> dict[str, Any]:
     """The cluster file's ``etcd``, with a source and a cache that knows nothing yet."""
     return {"version": VERSION, "release": {"source": source, "cache": str(tmp_path / "cache"), **more}}
 
@@ -73,7 +73,7 @@ def test_a_wrong_checksum(bare: Bare, tmp_path: Path) -> None:
 def make_ca(directory: Path, *, days: int = 3650, ago: int = 0) -> bytes:
     """A CA of someone's own, made some days ago; its certificate."""
     settings = specs.cluster().pki.replace(state_dir=directory, ca_days=days)
-    return create_authority(settings, "elsewhere", datetime.now(UTC) - timedelta(days=ago)).cert_pem
+    return create_ca(settings, "elsewhere", datetime.now(UTC) - timedelta(days=ago)).cert_pem
 
 
 @pytest.fixture

@@ -7,9 +7,19 @@ from __future__ import annotations
 
 import signal
 
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.interruptions import CUT, KILLED, LOST, POWER, Record, assert_converged, interrupt, quiet, shapes_of
 from tests.lab.lab import Lab
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.interruptions.injection import (
+    CUT,
+    KILLED,
+    LOST,
+    POWER,
+    Record,
+    assert_converged,
+    interrupt,
+    quiet,
+    shapes_of,
+)
 
 #: For each run on the same hosts, what is done to the first host, and to the second, that is in the middle of a step.
 RUNS = (

@@ -8,18 +8,18 @@ from collections.abc import Callable
 import pytest
 import yaml
 
-from tasks.etcd.versions import NEWEST
-from tests.conftest import NOT_RUN
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import CLI, KILLED
-from tests.e2e.test_existing import EMPTY, Theirs, files
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab import kubernetes
 from tests.lab.hosts import LabHost
 from tests.lab.kubernetes import KUBECTL, Release
 from tests.lab.lab import Lab
 from tests.lab.releases import ReleaseUnavailable
 from tests.lab.system import outside, wait_until
-from tests.reader import ROOT, blocks
+from tests.support.cli.cluster_cli import CLI, KILLED
+from tests.support.cli.docs_runner import ROOT, blocks
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.existing_clusters.external_cluster import EMPTY, Theirs, files
+from tests.support.skips import NOT_RUN
 
 # In `make test`, test_existing.py has a stand-in for the kubelet.
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
@@ -29,7 +29,7 @@ RESTORE = ("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
 
 def release(version: str, etcd: str) -> Release:
     try:
-        return outside(lambda: kubernetes.release(version, NEWEST[etcd]))
+        return outside(lambda: kubernetes.release(version, NEWEST_ETCD_VERSIONS[etcd]))
     except (kubernetes.KubernetesUnavailable, ReleaseUnavailable) as error:
         pytest.skip(f"{NOT_RUN}{error}")
 
@@ -164,4 +164,4 @@ def test_kubeadm_upgrades_a_restored_cluster_which_is_restored_again(
     node.before = [files(host, *node.setup)]
     assert ask(host, "get configmap first-before")
     assert_restores(node, "upgraded", lambda: node.product.must(*RESTORE))
-    assert NEWEST["3.6"] in host.exec("/proc/$(pidof etcd)/exe --version")
+    assert NEWEST_ETCD_VERSIONS["3.6"] in host.exec("/proc/$(pidof etcd)/exe --version")

@@ -7,22 +7,32 @@ import ssl
 import pytest
 import yaml
 
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import CLI, KILLED, Formed, assert_healthy, cluster_id, etcdctl, form, leftovers, main_pid
-from tests.e2e.writer import Writer
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import (
+    CLI,
+    KILLED,
+    RunningCluster,
+    assert_healthy,
+    cluster_id,
+    etcdctl,
+    form,
+    leftovers,
+    main_pid,
+)
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.etcd.background_writer import BackgroundWriter
 
 COMMANDS = {"before_restart": "echo stopped >>/root/neighbour", "after_restart": "echo started >>/root/neighbour"}
 FILL = "head -c 1000000 /dev/urandom | base64 -w0 | head -c 1000000 >/tmp/value; for n in $(seq {}); do "
 
 
 @pytest.fixture(scope="module")
-def trio(lab: Lab, make_product: MakeProduct) -> Formed:
+def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     return form(make_product(), lab.fresh(3), etcd={"quota": "64MiB"}, maintenance=COMMANDS)
 
 
-def test_settings_change_member_by_member(trio: Formed) -> None:
+def test_settings_change_member_by_member(trio: RunningCluster) -> None:
     """Also the address of the metrics, which are served over TLS on the second network then."""
     product, hosts, before = trio.product, trio.hosts, [main_pid(host) for host in trio.hosts]
     identity, leader = cluster_id(hosts[0]), trio.leader()
@@ -36,7 +46,7 @@ def test_settings_change_member_by_member(trio: Formed) -> None:
     changes = [phase for phase in planned["phases"] if phase["name"].startswith("change ")]
     assert [phase["name"] for phase in changes][2:] == [f"change {leader.name}, the leader"]
     assert "- ETCD_HEARTBEAT_INTERVAL=100" in [line for step in changes[0]["steps"] for line in step["changes"]]
-    with Writer(product, hosts):
+    with BackgroundWriter(product, hosts):
         product.bootstrap()
     assert all(pid != old for pid, old in zip([main_pid(host) for host in hosts], before, strict=True))
     assert cluster_id(hosts[0]) == identity
@@ -61,7 +71,7 @@ def _metrics_are_shown_on_the_other_network(hosts: list[LabHost]) -> None:
         assert "etcd_server_has_leader 1" in host.exec("curl -sf http://127.0.0.1:2381/metrics")
 
 
-def test_a_bad_setting_stops_at_the_first_member_and_is_taken_back(trio: Formed) -> None:
+def test_a_bad_setting_stops_at_the_first_member_and_is_taken_back(trio: RunningCluster) -> None:
     hosts, good = trio.hosts, trio.product.file.read_text()
     paths = ("/etc/etcd/etcd.env", "/etc/systemd/system/etcd.service")
     contents = [[host.read(path) for path in paths] for host in hosts]
@@ -77,13 +87,13 @@ def test_a_bad_setting_stops_at_the_first_member_and_is_taken_back(trio: Formed)
     assert trio.product.bootstrap("--plan").json["plan"]["empty"]
 
 
-def test_defragmented_without_a_failed_write(trio: Formed) -> None:
+def test_defragmented_without_a_failed_write(trio: RunningCluster) -> None:
     product, hosts = trio.product, trio.hosts
     hosts[0].exec(FILL.format(40) + "etcdctl put fill/$n </tmp/value >/dev/null || exit 1; done")
     etcdctl(hosts[0], "del fill/ --prefix")
     hosts[0].exec("etcdctl compact --physical $(etcdctl get x -w json | sed 's/.*\"revision\":\\([0-9]*\\).*/\\1/')")
     assert product.must("maintain-cluster").json["plan"]["empty"], "not for 40 MB"
-    with Writer(product, hosts):
+    with BackgroundWriter(product, hosts):
         killed = product.run("maintain-cluster", "--all", program=(*KILLED, "done/etcd-02/defragment"))
         assert killed.code < 0, killed.output
         assert hosts[1].read("/root/neighbour").split()[-1] == "stopped"
@@ -96,7 +106,7 @@ def test_defragmented_without_a_failed_write(trio: Formed) -> None:
     assert product.bootstrap().json["plan"]["empty"]
 
 
-def test_a_full_database_accepts_writes_again(trio: Formed) -> None:
+def test_a_full_database_accepts_writes_again(trio: RunningCluster) -> None:
     product, host = trio.product, trio.hosts[0]
     full = host.exec_result(FILL.format(100) + "etcdctl put events/$((n % 3)) </tmp/value >/dev/null || exit 1; done")
     assert full.returncode == 1
@@ -115,7 +125,7 @@ def served(hosts: list[LabHost]) -> set[str]:
     return {ssl.get_server_certificate((host.address, port), timeout=10) for host in hosts for port in (2379, 2380)}
 
 
-def test_certificates_are_renewed_without_a_restart(trio: Formed) -> None:
+def test_certificates_are_renewed_without_a_restart(trio: RunningCluster) -> None:
     product, hosts = trio.product, trio.hosts
     assert product.must("renew-certificates").json["plan"]["empty"]
     before, pids = served(hosts), [main_pid(host) for host in hosts]
@@ -127,7 +137,7 @@ def test_certificates_are_renewed_without_a_restart(trio: Formed) -> None:
     assert_healthy(hosts)
 
 
-def test_a_member_that_does_not_read_the_new_files_is_noticed(trio: Formed) -> None:
+def test_a_member_that_does_not_read_the_new_files_is_noticed(trio: RunningCluster) -> None:
     product, (first, second, third) = trio.product, trio.hosts
     env = "/etc/etcd/etcd.env"
     second.exec(

@@ -8,10 +8,12 @@ from collections.abc import Iterator
 import pytest
 import yaml
 
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import (
+from tests.lab.hosts import LabHost
+from tests.lab.lab import Lab
+from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import (
     KILLED,
-    Formed,
+    RunningCluster,
     assert_healthy,
     assert_settled,
     cluster_id,
@@ -20,16 +22,14 @@ from tests.e2e.product import (
     form,
     lose_data,
 )
-from tests.e2e.writer import Writer
-from tests.lab.hosts import LabHost
-from tests.lab.lab import Lab
-from tests.lab.system import wait_until
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.etcd.background_writer import BackgroundWriter
 
 SURE = ("--confirm", "prod-a")
 
 
 @pytest.fixture(scope="module")
-def trio(lab: Lab, make_product: MakeProduct) -> Formed:
+def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     """Three members; there is a fourth host, which is no member yet."""
     hosts = lab.fresh(4)
     trio = form(make_product(), hosts[:3], ssh={"connect_timeout": 3})
@@ -38,9 +38,9 @@ def trio(lab: Lab, make_product: MakeProduct) -> Formed:
 
 
 @pytest.fixture
-def writer(trio: Formed) -> Iterator[Writer]:
+def writer(trio: RunningCluster) -> Iterator[BackgroundWriter]:
     """Writes all the time."""
-    with Writer(trio.product, trio.hosts) as writer:
+    with BackgroundWriter(trio.product, trio.hosts) as writer:
         yield writer
 
 
@@ -51,7 +51,7 @@ def ids(host: LabHost) -> dict[str, str]:
     return {member.get("name", ""): f"{member['ID']:x}" for member in members}
 
 
-def assert_rebuilt(trio: Formed, host: LabHost, before: dict[str, str], identity: str) -> None:
+def assert_rebuilt(trio: RunningCluster, host: LabHost, before: dict[str, str], identity: str) -> None:
     """A full member of the very same cluster with another id, which holds everything; nothing half-done is left."""
     assert_healthy(trio.hosts)
     assert cluster_id(host) == identity
@@ -63,7 +63,7 @@ def assert_rebuilt(trio: Formed, host: LabHost, before: dict[str, str], identity
     assert trio.product.bootstrap().json["plan"]["empty"]
 
 
-def test_a_follower_has_lost_its_data(trio: Formed, writer: Writer) -> None:
+def test_a_follower_has_lost_its_data(trio: RunningCluster, writer: BackgroundWriter) -> None:
     """Everybody points the same way; killed in the middle, the same command ends it."""
     product, host = trio.product, trio.others(trio.leader())[0]
     via, before, identity = trio.others(host)[0], ids(host), cluster_id(host)
@@ -83,7 +83,7 @@ def test_a_follower_has_lost_its_data(trio: Formed, writer: Writer) -> None:
     assert "is a healthy member" in product.must(*words).json["plan"]["notes"][0]
 
 
-def test_the_leaders_machine_is_swapped_for_a_bare_one(trio: Formed) -> None:
+def test_the_leaders_machine_is_swapped_for_a_bare_one(trio: RunningCluster) -> None:
     """Same name, same address, nothing on it: user, programs and certificates come first."""
     host = trio.leader()
     before, identity = ids(host), cluster_id(host)
@@ -95,7 +95,7 @@ def test_the_leaders_machine_is_swapped_for_a_bare_one(trio: Formed) -> None:
     assert_rebuilt(trio, host, before, identity)
 
 
-def test_damaged_data_and_the_alarm(trio: Formed) -> None:
+def test_damaged_data_and_the_alarm(trio: RunningCluster) -> None:
     """A value is changed in a follower's file; etcd's periodic check finds it, and serves nobody until it is cured."""
     product, before, identity = trio.product, ids(trio.hosts[0]), cluster_id(trio.hosts[0])
     trio.change(corruption_checks=False, extra={"ETCD_CORRUPT_CHECK_TIME": "2s"})
@@ -124,7 +124,7 @@ def renumber(host: LabHost, old: str, new: str) -> None:
     host.exec(f"ip address del {old}/24 dev eth0 && ip address add {new}/24 dev eth0")
 
 
-def test_an_address_changes(trio: Formed) -> None:
+def test_an_address_changes(trio: RunningCluster) -> None:
     """The member keeps its data and its id."""
     product, host = trio.product, trio.hosts[1]
     before, good = ids(host), product.file.read_text()
@@ -146,7 +146,7 @@ def test_an_address_changes(trio: Formed) -> None:
     assert_healthy(trio.hosts)
 
 
-def test_a_member_moves_to_another_host(trio: Formed, writer: Writer, lab: Lab) -> None:
+def test_a_member_moves_to_another_host(trio: RunningCluster, writer: BackgroundWriter, lab: Lab) -> None:
     """A fourth member is added, and the first is removed."""
     product, first, new = trio.product, trio.hosts[0], lab.hosts[3]
     hosts, good = [*trio.hosts, new], yaml.safe_load(trio.product.file.read_text())

@@ -11,30 +11,37 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e import monitored
-from tests.e2e.conftest import MakeProduct, PrefectServer
-from tests.e2e.monitored import ALERTMANAGER, PAGING_KEY, SLACK_KEY, TOKEN, Site, eventually
-from tests.e2e.product import leftovers, tree
 from tests.lab.lab import Lab
-from tests.monitoring import sinks
-from tests.monitoring.sinks import Hook
+from tests.support.cli.cluster_cli import leftovers, tree
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.monitoring import monitored_cluster, sinks
+from tests.support.monitoring.monitored_cluster import (
+    ALERTMANAGER,
+    PAGING_KEY,
+    SLACK_KEY,
+    TOKEN,
+    MonitoredCluster,
+    eventually,
+)
+from tests.support.monitoring.sinks import WebhookSink
+from tests.support.prefect.server import PrefectServer
 
 CONFIG = ("/etc/prometheus", "/etc/alertmanager", "/etc/systemd/system", "/var/lib/etcd-flows/monitoring")
 
 
 @pytest.fixture(scope="module")
-def hook(lab: Lab) -> Iterator[Hook]:
-    with sinks.hook(monitored.HERE) as running:
+def hook(lab: Lab) -> Iterator[WebhookSink]:
+    with sinks.hook(monitored_cluster.HERE) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def site(lab: Lab, make_product: MakeProduct, hook: Hook) -> Iterator[Site]:
-    with monitored.site(lab, make_product, hook) as made:
+def site(lab: Lab, make_product: MakeProduct, hook: WebhookSink) -> Iterator[MonitoredCluster]:
+    with monitored_cluster.site(lab, make_product, hook) as made:
         yield made
 
 
-def test_set_up_from_tarballs_and_proven(site: Site, hook: Hook) -> None:
+def test_set_up_from_tarballs_and_proven(site: MonitoredCluster, hook: WebhookSink) -> None:
     planned = site.product.must("enable-monitoring", "--plan").json["plan"]
     assert [phase["name"] for phase in planned["phases"]] == [
         "prepare the monitoring host",
@@ -66,7 +73,7 @@ def test_set_up_from_tarballs_and_proven(site: Site, hook: Hook) -> None:
     assert leftovers(site.watcher) == []
 
 
-def test_a_paused_cluster_has_one_silence(site: Site, prefect_server: PrefectServer) -> None:
+def test_a_paused_cluster_has_one_silence(site: MonitoredCluster, prefect_server: PrefectServer) -> None:
     seen = {"PREFECT_API_URL": prefect_server.url}  # which holds back the schedules
     assert site.product.must("pause", "--until", "2h", **seen).json["alerts_silenced"]
     site.product.must("pause", "--until", "1h", **seen)
@@ -77,7 +84,7 @@ def test_a_paused_cluster_has_one_silence(site: Site, prefect_server: PrefectSer
     assert json.loads(site.watcher.exec(f"$(echo /opt/etcd-flows/alertmanager-*/amtool) {query}")) == []
 
 
-def test_each_secret_is_in_closed_files_only(site: Site) -> None:
+def test_each_secret_is_in_closed_files_only(site: MonitoredCluster) -> None:
     for secret, receivers in ((TOKEN, 2), (SLACK_KEY, 1), (PAGING_KEY, 2), (site.mail.password, 1)):
         words = f"grep -rl {secret} /etc /var/lib/etcd-flows /opt/etcd-flows 2>/dev/null; true"
         found = site.watcher.exec(words).split()
@@ -88,7 +95,7 @@ def test_each_secret_is_in_closed_files_only(site: Site) -> None:
         assert secret not in said
 
 
-def test_members_answer_the_monitoring_host_and_nobody_without_a_certificate(site: Site) -> None:
+def test_members_answer_the_monitoring_host_and_nobody_without_a_certificate(site: MonitoredCluster) -> None:
     """Over https, by the certificate that was issued for Prometheus."""
     folder = "/etc/prometheus/clusters/etcd-prod-a.tls"
     assert site.watcher.exec(f"stat -c '%a %U:%G' {folder}/client.key").strip() == "640 root:prometheus"
@@ -105,7 +112,7 @@ def test_members_answer_the_monitoring_host_and_nobody_without_a_certificate(sit
     assert scraped == {host.name for host in site.hosts}
 
 
-def test_a_rerun_has_nothing_to_do(site: Site) -> None:
+def test_a_rerun_has_nothing_to_do(site: MonitoredCluster) -> None:
     before, pids = tree(site.watcher, *CONFIG), site.pids()
     done = site.enable()
     assert done.json["plan"]["empty"] is True
@@ -113,7 +120,7 @@ def test_a_rerun_has_nothing_to_do(site: Site) -> None:
     assert site.pids() == pids
 
 
-def test_what_the_flows_know_reaches_prometheus(site: Site) -> None:
+def test_what_the_flows_know_reaches_prometheus(site: MonitoredCluster) -> None:
     """check-cluster writes it on the monitoring host over SSH, where node_exporter reads it."""
     site.product.must("snapshot-backup")
     checked = site.product.must("check-cluster").json
@@ -129,7 +136,7 @@ def test_what_the_flows_know_reaches_prometheus(site: Site) -> None:
     assert leftovers(site.watcher) == []
 
 
-def test_another_node_exporter_on_the_port_is_named_before_anything_changes(site: Site) -> None:
+def test_another_node_exporter_on_the_port_is_named_before_anything_changes(site: MonitoredCluster) -> None:
     """With it on the port, ours would restart forever while Prometheus scrapes the wrong one."""
     theirs = "$(echo /opt/etcd-flows/node_exporter-*/node_exporter) --web.listen-address=:9111"
     site.watcher.exec(f"systemd-run -q --unit theirs {theirs}")
@@ -144,7 +151,7 @@ def test_another_node_exporter_on_the_port_is_named_before_anything_changes(site
     site.watcher.exec("systemctl stop theirs")
 
 
-def test_a_prometheus_that_is_down_is_noticed(site: Site) -> None:
+def test_a_prometheus_that_is_down_is_noticed(site: MonitoredCluster) -> None:
     def seen() -> str:
         checks = site.product.run("check-cluster").json["findings"]
         return next(str(one["text"]) for one in checks if one["check"] == "monitoring")
@@ -155,7 +162,9 @@ def test_a_prometheus_that_is_down_is_noticed(site: Site) -> None:
     eventually(lambda: seen() == "Prometheus has metrics from all members", "that it is back")
 
 
-def test_a_cluster_that_never_ran_pages_nobody(site: Site, make_product: MakeProduct, hook: Hook) -> None:
+def test_a_cluster_that_never_ran_pages_nobody(
+    site: MonitoredCluster, make_product: MakeProduct, hook: WebhookSink
+) -> None:
     keys = {name: site.content["monitoring"][name] for name in ("prometheus", "alertmanager", "node_exporter")}
     receivers = [{"name": "oncall", "webhook": {"url": f"{hook.url}/other"}}]
     other, before = make_product(), tree(site.watcher, *CONFIG)
@@ -168,7 +177,7 @@ def test_a_cluster_that_never_ran_pages_nobody(site: Site, make_product: MakePro
 
 
 @pytest.mark.parametrize("verb", ["bootstrap-cluster", pytest.param("replace-member", marks=pytest.mark.extended)])
-def test_targets_follow_a_member_that_moved(site: Site, verb: str) -> None:
+def test_targets_follow_a_member_that_moved(site: MonitoredCluster, verb: str) -> None:
     """As after a new address in the cluster file: Prometheus is not reloaded."""
     (moved, *_), pids = site.hosts, site.pids()
     path = "/etc/prometheus/clusters/etcd-prod-a.targets.yml"
@@ -186,7 +195,7 @@ def test_targets_follow_a_member_that_moved(site: Site, verb: str) -> None:
     assert site.enable().json["plan"]["empty"] is True
 
 
-def test_a_member_that_dies_is_told_and_so_is_its_return(site: Site, hook: Hook) -> None:
+def test_a_member_that_dies_is_told_and_so_is_its_return(site: MonitoredCluster, hook: WebhookSink) -> None:
     """And while a second one takes the quorum away, that is told, and no longer who else is down."""
     first, second = site.hosts[1:]
     first.power_cut()
@@ -219,14 +228,14 @@ def test_a_member_that_dies_is_told_and_so_is_its_return(site: Site, hook: Hook)
     eventually(lambda: hook.alerts("TeamMemberGone", "resolved"), "that the team's alert is over")
 
 
-def test_an_old_backup_is_told_until_there_is_a_new_one(site: Site) -> None:
+def test_an_old_backup_is_told_until_there_is_a_new_one(site: MonitoredCluster) -> None:
     """The last one was made some tests ago, and may be half a minute old."""
     eventually(lambda: site.told("EtcdBackupTooOld", "firing", store="local"), "that the backup is old")
     site.product.must("snapshot-backup")
     eventually(lambda: site.told("EtcdBackupTooOld", "resolved", store="local"), "that there is a new one")
 
 
-def test_the_last_cluster_takes_the_programs_with_it(site: Site) -> None:
+def test_the_last_cluster_takes_the_programs_with_it(site: MonitoredCluster) -> None:
     """What they have gathered stays."""
     planned = site.product.must("enable-monitoring", "--remove", "--plan").json["plan"]
     assert [phase["name"] for phase in planned["phases"]] == [f"stop monitoring prod-a on {site.watcher.address}"]

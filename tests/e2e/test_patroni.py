@@ -19,13 +19,13 @@ from urllib.request import Request, urlopen
 import pytest
 import yaml
 
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import Product, assert_healthy, lose_data
-from tests.e2e.restoring import fetch_snapshot
 from tests.lab.base import CACHE
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import outside, wait_until
+from tests.support.cli.cluster_cli import ClusterCli, assert_healthy, lose_data
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.restore.scenario import fetch_snapshot
 
 pytestmark = pytest.mark.extended  # test_members.py and test_maintenance.py, with a real client
 
@@ -186,7 +186,7 @@ def test_patroni_notices_nothing(lab: Lab, make_product: MakeProduct) -> None:
         shutil.rmtree(keys)
 
 
-def restore(product: Product, hosts: list[LabHost], postgres: Pair) -> None:
+def restore(product: ClusterCli, hosts: list[LabHost], postgres: Pair) -> None:
     """As docs/patroni.md says."""
     snapshot = fetch_snapshot(hosts[0], product.directory)
     postgres.ask("config", change={"pause": True})
@@ -197,14 +197,14 @@ def restore(product: Product, hosts: list[LabHost], postgres: Pair) -> None:
     postgres.start_both()
 
 
-def log_in(product: Product, keys: Path) -> None:
+def log_in(product: ClusterCli, keys: Path) -> None:
     """Give Patroni a new certificate, and the CAs of now."""
     product.must("client-certificate", "patroni", "--for", "patroni", "--dir", str(keys))
     for path in (keys, *keys.iterdir()):
         shutil.chown(path, "nobody", "nogroup")
 
 
-def work_on(product: Product, hosts: list[LabHost], keys: Path) -> None:
+def work_on(product: ClusterCli, hosts: list[LabHost], keys: Path) -> None:
     """All that is done to a cluster while it serves."""
     sure = ("--confirm", "prod-a")
     product.describe(hosts)

@@ -2,34 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import sys
-import urllib.request
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import PrefectServer
-from tests.e2e.product import Product, assert_healthy
 from tests.lab.hosts import LabHost
-
-
-def ask(server: PrefectServer, path: str, body: dict[str, Any]) -> list[dict[str, Any]]:
-    """Read from Prefect's API."""
-    request = urllib.request.Request(  # noqa: S310 - our own server
-        f"{server.url}{path}", json.dumps(body).encode(), {"content-type": "application/json"}
-    )
-    with urllib.request.urlopen(request, timeout=20) as answer:  # noqa: S310
-        found: list[dict[str, Any]] = json.load(answer)
-    return found
+from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
+from tests.support.prefect.api import ask
+from tests.support.prefect.server import PrefectServer
 
 
 @pytest.mark.extended  # tests/component/test_without_prefect.py
 def test_with_and_without_a_server(
-    fresh_hosts: Callable[[int], list[LabHost]], product: Product, prefect_server: PrefectServer
+    fresh_hosts: Callable[[int], list[LabHost]], product: ClusterCli, prefect_server: PrefectServer
 ) -> None:
     (host,) = fresh_hosts(1)
     product.describe([host], name="recorded-7")

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import MakeProduct, PrefectServer
-from tests.e2e.product import Done, Product, assert_healthy, footprint
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import CliResult, ClusterCli, assert_healthy, footprint
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.prefect.server import PrefectServer
 
 Fresh = Callable[[int], list[LabHost]]
 Found = dict[str, Any]
@@ -28,13 +29,13 @@ def traces(host: LabHost) -> str:
     return host.exec(_TRACES)
 
 
-def found(done: Done, check: str, *levels: str) -> list[Found]:
+def found(done: CliResult, check: str, *levels: str) -> list[Found]:
     """The findings of one check; only those of certain levels, if told."""
     findings = done.json["findings"]
     return [f for f in findings if f["check"] == check and (not levels or f["level"] in levels)]
 
 
-def test_bare_hosts_are_ready_and_stay_as_they_are(fresh_hosts: Fresh, product: Product) -> None:
+def test_bare_hosts_are_ready_and_stay_as_they_are(fresh_hosts: Fresh, product: ClusterCli) -> None:
     hosts = fresh_hosts(3)
     product.describe(hosts)
     wrong = product.run("bootstrap-cluster", "--waive", "disk-sped")
@@ -58,7 +59,7 @@ def test_bare_hosts_are_ready_and_stay_as_they_are(fresh_hosts: Fresh, product: 
 class Waived:
     """Three hosts with two faults, bootstrapped in spite of one of them."""
 
-    def __init__(self, product: Product, hosts: list[LabHost]) -> None:
+    def __init__(self, product: ClusterCli, hosts: list[LabHost]) -> None:
         self.product, self.hosts = product, hosts
         product.describe(hosts)
         hosts[0].small_disk(400)

@@ -11,32 +11,40 @@ from functools import partial
 
 import pytest
 
-from tasks.etcd.versions import DEFAULT_VERSION
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.interruptions import KILLED, POWER, Kind, interrupt, quiet
-from tests.e2e.product import STATE, assert_healthy, cluster_id, etcdctl, tree
-from tests.e2e.restoring import AFTER, BEFORE, Scene, assert_one_cluster, assert_restored, prepare, revision
+from tasks.etcd.versions import DEFAULT_ETCD_VERSION
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import STATE, assert_healthy, cluster_id, etcdctl, tree
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.interruptions.injection import KILLED, POWER, InterruptionKind, interrupt, quiet
+from tests.support.restore.scenario import (
+    AFTER,
+    BEFORE,
+    RestoreScenario,
+    assert_one_cluster,
+    assert_restored,
+    prepare,
+    revision,
+)
 
 
 @pytest.fixture(scope="module")
-def scene(lab: Lab, make_product: MakeProduct) -> Scene:
+def scene(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
     return prepare(make_product(), lab.fresh(3), ssh={"connect_timeout": 3})
 
 
-def untouched(scene: Scene) -> list[str]:
+def untouched(scene: RestoreScenario) -> list[str]:
     """What a restore changes, and which processes run."""
     look = "pidof etcd; ls -A /var/lib/etcd /var/lib/etcd-flows"
     return [tree(host, "/etc/etcd", "/etc/systemd/system", "/opt", STATE) + host.exec(look) for host in scene.hosts]
 
 
-def test_a_plan_and_refusals_change_nothing(scene: Scene) -> None:
+def test_a_plan_and_refusals_change_nothing(scene: RestoreScenario) -> None:
     before = untouched(scene)
     product, file = scene.product, str(scene.file)
     planned = product.must("disaster-restore", "--file", file, "--plan").json["plan"]
-    assert f"members afterwards: etcd-01, etcd-02, etcd-03, running etcd {DEFAULT_VERSION}" in planned["notes"]
+    assert f"members afterwards: etcd-01, etcd-02, etcd-03, running etcd {DEFAULT_ETCD_VERSION}" in planned["notes"]
 
     def refused(*words: str, code: int = 3) -> str:
         done = product.run("disaster-restore", *words)
@@ -81,7 +89,7 @@ class Watcher:
         return said
 
 
-def test_to_an_earlier_state_under_writes_and_back(scene: Scene) -> None:
+def test_to_an_earlier_state_under_writes_and_back(scene: RestoreScenario) -> None:
     """A client watches and others write all the time; the watch is told that it has to start from scratch."""
     writer, identity = scene.hosts[1], cluster_id(scene.hosts[0])
     writer.exec(
@@ -109,7 +117,7 @@ INTERRUPTIONS = [
 
 @pytest.mark.parametrize(("point", "kind", "said", "wanted"), INTERRUPTIONS, ids=["all kept", "all restored"])
 def test_interrupted_and_the_advice_followed(
-    scene: Scene, point: str, kind: Kind, said: str, wanted: dict[str, str]
+    scene: RestoreScenario, point: str, kind: InterruptionKind, said: str, wanted: dict[str, str]
 ) -> None:
     """Before the first member is switched, all data is kept; afterwards, the restore is finished."""
     scene.write_more()
@@ -120,7 +128,7 @@ def test_interrupted_and_the_advice_followed(
     assert_one_cluster(scene.hosts, wanted)
 
 
-def test_two_members_lose_their_data(scene: Scene) -> None:
+def test_two_members_lose_their_data(scene: RestoreScenario) -> None:
     """Power off, two empty data directories, and those two boot first: they form no new cluster."""
     scene.write_more()
     for host in scene.hosts:
@@ -139,7 +147,7 @@ def test_two_members_lose_their_data(scene: Scene) -> None:
     assert_one_cluster(scene.hosts, AFTER)
 
 
-def test_data_that_was_given_to_root_by_mistake(scene: Scene) -> None:
+def test_data_that_was_given_to_root_by_mistake(scene: RestoreScenario) -> None:
     """One run repairs it."""
     for host in scene.hosts:
         host.exec("systemctl stop etcd; chown -R root:root /var/lib/etcd; systemctl start --no-block etcd")
@@ -147,7 +155,7 @@ def test_data_that_was_given_to_root_by_mistake(scene: Scene) -> None:
     assert_one_cluster(scene.hosts, AFTER)
 
 
-def test_all_machines_are_replaced_by_new_ones(scene: Scene) -> None:
+def test_all_machines_are_replaced_by_new_ones(scene: RestoreScenario) -> None:
     """The store and the operator's files are left."""
     scene.product.must("snapshot-backup")
     newest = revision(scene.hosts[0])

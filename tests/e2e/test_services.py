@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from deployments.serve import READY
-from tests.e2e.operator_host import HOME, PACKAGES, OperatorHost
+from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from tests.lab.base import Image
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
-from tests.wheel import build_wheel
+from tests.support.ci.wheel import build_wheel
+from tests.support.prefect.operator_host import HOME, PACKAGES, OperatorHost
 
 #: Tests/component/test_serve.py serves, and test_cluster.py cuts the power.
 pytestmark = pytest.mark.extended
@@ -35,7 +35,7 @@ def test_serve_backs_up_by_schedule_before_and_after_a_power_cut(
     def journal() -> str:
         return host.exec(f"journalctl -b -u {UNIT} --no-pager")
 
-    wait_until("the journal has it", lambda: READY in journal(), 30)
+    wait_until("the journal has it", lambda: SERVE_READY_MESSAGE in journal(), 30)
     password = host.read(f"{HOME}/.local/state/etcd-flows.server/auth").strip().partition(":")[2]
     assert password not in journal(), "whoever may read the journal is not meant to have it"
     assert host.exec(f"ps -o user= -p $(systemctl show {UNIT} -p MainPID --value)").strip() == "etcd-flows"
@@ -45,7 +45,7 @@ def test_serve_backs_up_by_schedule_before_and_after_a_power_cut(
     before = machine.snapshots()
     listed = json.loads(machine.flows("snapshots", "list", "prod-a", "--json"))["snapshots"]
     assert [each["id"] for each in listed] == before
-    wait_until("it serves again", lambda: READY in journal(), 300, every=1)
+    wait_until("it serves again", lambda: SERVE_READY_MESSAGE in journal(), 300, every=1)
     wait_until("a backup by schedule", lambda: machine.snapshots()[0] not in before, 240, every=2)
 
     host.exec(f"systemctl stop {UNIT}", timeout=150)

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import Product, etcdctl
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.reader import Reader, put_program
-from tests.s3.fixtures import running_s3
-from tests.s3.server import S3Server
+from tests.support.cli.cluster_cli import ClusterCli, etcdctl
+from tests.support.cli.docs_runner import DocsRunner, put_program
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.s3.fixtures import running_s3
+from tests.support.s3.server import S3Server
 
 __all__ = ["running_s3"]
 
@@ -31,11 +31,11 @@ PAGES = ("README.md", "docs/tutorial.md", "docs/automation.md")
 class Newcomer:
     """Someone with a machine, three hosts, and the pages."""
 
-    product: Product
+    product: ClusterCli
     hosts: list[LabHost]
-    readme: Reader
-    tutorial: Reader
-    automation: Reader
+    readme: DocsRunner
+    tutorial: DocsRunner
+    automation: DocsRunner
 
     @property
     def here(self) -> Path:
@@ -57,7 +57,7 @@ def newcomer(lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_rel
     user = running_s3.owner
     keys = {"AWS_ACCESS_KEY_ID": user.access_key, "AWS_SECRET_ACCESS_KEY": user.secret_key}
     environ = product.environment(PATH=f"{put_program(here).parent}:/usr/local/bin:/usr/bin:/bin", **keys)
-    readers = [Reader(page, TESTER, here, environ) for page in PAGES]
+    readers = [DocsRunner(page, TESTER, here, environ) for page in PAGES]
     login = "ssh: {user: ubuntu}\n"
     bucket = f"bucket: {running_s3.make_bucket(lock=True)}, endpoint: {running_s3.tls_endpoint}, ca: {running_s3.ca}"
     for reader in readers:

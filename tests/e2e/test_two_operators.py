@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.interruptions import KILLED, Kind, interrupt, quiet
-from tests.e2e.product import Done, Product
-from tests.e2e.restoring import AFTER, BEFORE, Scene, assert_one_cluster, prepare
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import CliResult, ClusterCli
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.interruptions.injection import KILLED, InterruptionKind, interrupt, quiet
+from tests.support.restore.scenario import AFTER, BEFORE, RestoreScenario, assert_one_cluster, prepare
 
 
 @dataclass
@@ -24,8 +24,8 @@ class Colleague:
         told: How the commands ended that were run while the first operator was at work.
     """
 
-    product: Product
-    told: list[Done] = field(default_factory=list)
+    product: ClusterCli
+    told: list[CliResult] = field(default_factory=list)
 
     def interfere(self, pid: int, host: LabHost) -> None:
         """Do what somebody does who does not know of the other; then the other is killed."""
@@ -36,7 +36,7 @@ class Colleague:
 
 
 @pytest.fixture(scope="module")
-def scene(lab: Lab, make_product: MakeProduct) -> Scene:
+def scene(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
     return prepare(make_product(), lab.fresh(3))
 
 
@@ -48,13 +48,13 @@ def scene(lab: Lab, make_product: MakeProduct) -> Scene:
     ],
 )
 def test_a_restore_that_another_operator_continues(
-    scene: Scene, make_product: MakeProduct, step: str, data: dict[str, str]
+    scene: RestoreScenario, make_product: MakeProduct, step: str, data: dict[str, str]
 ) -> None:
     first, second = scene.product, make_product()
     second.describe(scene.hosts, snapshots=first.snapshots)
     shutil.copytree(first.state, second.state)
     colleague = Colleague(second)
-    point = (f"in/{step}", Kind("colleague", colleague.interfere))
+    point = (f"in/{step}", InterruptionKind("colleague", colleague.interfere))
     run = interrupt(first, scene.hosts, [point], *scene.words, flow="disaster-restore")
     assert run.done.code == -signal.SIGKILL
     for done in colleague.told:

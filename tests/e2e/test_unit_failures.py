@@ -8,25 +8,25 @@ import pytest
 
 from tasks.config.cluster import Host
 from tasks.config.load import load_cluster
-from tasks.hosts.classify import failure_reason, report_command
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import Product, main_pid
+from tasks.ssh.errors import explain_service_failure, service_report_script
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import ClusterCli, main_pid
+from tests.support.cli.fixtures import MakeProduct
 
 UNIT = "/etc/systemd/system/etcd.service"
 DROP_IN = f"{UNIT}.d/override.conf"
 
 
 @pytest.fixture(scope="module")
-def member(lab: Lab, make_product: MakeProduct) -> tuple[Product, LabHost, Host]:
+def member(lab: Lab, make_product: MakeProduct) -> tuple[ClusterCli, LabHost, Host]:
     product, (host,) = make_product(), lab.fresh(1)
     product.describe([host], etcd={"start_timeout": 30, "release": {"source": str(product.mirror)}})
     product.bootstrap()
     return product, host, load_cluster(product.file).cluster.hosts[0]
 
 
-def test_a_closed_directory_is_known_before_a_member_is_stopped(member: tuple[Product, LabHost, Host]) -> None:
+def test_a_closed_directory_is_known_before_a_member_is_stopped(member: tuple[ClusterCli, LabHost, Host]) -> None:
     product, host, _ = member
     before = main_pid(host)
     host.exec("chmod 750 /opt")
@@ -67,12 +67,12 @@ def test_a_closed_directory_is_known_before_a_member_is_stopped(member: tuple[Pr
         ),
     ],
 )
-def test_the_reason(member: tuple[Product, LabHost, Host], damage: str, repair: str, words: list[str]) -> None:
+def test_the_reason(member: tuple[ClusterCli, LabHost, Host], damage: str, repair: str, words: list[str]) -> None:
     _, host, spec = member
     host.exec(f"systemctl stop etcd; {damage}; systemctl daemon-reload; systemctl --no-block start etcd || :")
     try:
-        report = host.exec(f"sleep 2; {report_command(spec)}")
-        reason = failure_reason(report)
+        report = host.exec(f"sleep 2; {service_report_script(spec)}")
+        reason = explain_service_failure(report)
         assert [word for word in words if not re.search(word, reason)] == [], f"{reason}: {report}"
     finally:
         host.exec(f"systemctl stop etcd; {repair}; systemctl daemon-reload; systemctl start etcd")

@@ -9,37 +9,46 @@ from typing import Any
 
 import pytest
 
-from tasks.config.release import NEWEST
-from tests.component.snapshots.debian_etcd import VERSION as FIRST
-from tests.component.snapshots.debian_etcd import binaries_34
-from tests.e2e.conftest import MakeProduct
-from tests.e2e.product import KILLED, Formed, assert_healthy, assert_settled, data_dir, etcdctl, form, lose_data
-from tests.e2e.writer import Writer
+from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import (
+    KILLED,
+    RunningCluster,
+    assert_healthy,
+    assert_settled,
+    data_dir,
+    etcdctl,
+    form,
+    lose_data,
+)
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.etcd.background_writer import BackgroundWriter
+from tests.support.etcd.debian_etcd import VERSION as FIRST
+from tests.support.etcd.debian_etcd import binaries_34
 
-OLD, NEXT, NEW = NEWEST.values()
+OLD, NEXT, NEW = NEWEST_ETCD_VERSIONS.values()
 
 
 @pytest.fixture(scope="module")
-def trio(lab: Lab, make_product: MakeProduct) -> Formed:
+def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     """Three members of the oldest line."""
     return form(make_product(), lab.fresh(3), version=OLD)
 
 
 @pytest.fixture
-def writer(trio: Formed) -> Iterator[Writer]:
+def writer(trio: RunningCluster) -> Iterator[BackgroundWriter]:
     """Writes all the time: nothing is lost, and nobody has to try more than twice."""
     (status,) = json.loads(etcdctl(trio.hosts[0], "endpoint status -w json"))
     revision = status["Status"]["header"]["revision"]
     before = contents(trio, revision)
-    with Writer(trio.product, trio.hosts) as writer:
+    with BackgroundWriter(trio.product, trio.hosts) as writer:
         yield writer
     assert contents(trio, revision) == before
 
 
-def contents(trio: Formed, revision: int) -> tuple[int, list[dict[str, Any]]]:
+def contents(trio: RunningCluster, revision: int) -> tuple[int, list[dict[str, Any]]]:
     """Hash of the data at a revision, which all members have, and the member list."""
     for host in trio.hosts:
         etcdctl(host, "get probe")  # linearizable: the member has the revision
@@ -50,13 +59,13 @@ def contents(trio: Formed, revision: int) -> tuple[int, list[dict[str, Any]]]:
     return same, sorted(members, key=lambda one: str(one["name"]))
 
 
-def versions(trio: Formed) -> list[str]:
+def versions(trio: RunningCluster) -> list[str]:
     """What the members run."""
     found = (json.loads(etcdctl(host, "endpoint status -w json")) for host in trio.hosts)
     return [status["Status"]["version"] for (status,) in found]
 
 
-def test_a_member_that_does_not_start_takes_all_back(trio: Formed, writer: Writer) -> None:
+def test_a_member_that_does_not_start_takes_all_back(trio: RunningCluster, writer: BackgroundWriter) -> None:
     """The run is killed when one member has the new version; the next run finds a broken program on another."""
     product, leader = trio.product, trio.leader()
     first, second = trio.others(leader)
@@ -74,7 +83,7 @@ def test_a_member_that_does_not_start_takes_all_back(trio: Formed, writer: Write
     second.exec(f"mv /root/etcd {program}")
 
 
-def test_up_through_all_minor_versions(trio: Formed, writer: Writer) -> None:
+def test_up_through_all_minor_versions(trio: RunningCluster, writer: BackgroundWriter) -> None:
     trio.change(version=NEW)
     refused = trio.product.run("bootstrap-cluster")
     assert refused.code == 3, refused.output
@@ -84,7 +93,7 @@ def test_up_through_all_minor_versions(trio: Formed, writer: Writer) -> None:
     assert_healthy(trio.hosts)
 
 
-def test_down_again(trio: Formed, writer: Writer) -> None:
+def test_down_again(trio: RunningCluster, writer: BackgroundWriter) -> None:
     trio.change(version=NEXT)
     assert trio.product.run("upgrade-cluster").code == 3
     trio.product.must("upgrade-cluster", "--downgrade")
@@ -118,7 +127,7 @@ def test_a_cluster_with_a_history(lab: Lab, make_product: MakeProduct) -> None:
 
     def upgrade(version: str) -> None:
         old.change(version=version)
-        with Writer(old.product, old.hosts):
+        with BackgroundWriter(old.product, old.hosts):
             old.product.must("upgrade-cluster")
         assert versions(old) == [version] * 3
         assert {etcdctl(host, "get from --print-value-only") for host in old.hosts} == {"3.4\n"}

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from tasks.etcd.versions import NEWEST
-from tests.e2e.conftest import PrefectServer
-from tests.e2e.product import Product, assert_settled, etcdctl
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import ClusterCli, assert_settled, etcdctl
+from tests.support.prefect.server import PrefectServer
 
 #: All that a name may have, at each end and at its longest; also what YAML would take for a boolean.
 NAMES = ("_etcd.A-1", "NO", "m" * 63)
@@ -29,9 +29,9 @@ def assert_secret(host: LabHost, word: str, *places: Path) -> None:
     assert not [path for place in places for path in place.rglob("*") if holds(path, word)]
 
 
-def test_an_unusual_cluster(lab: Lab, visible_product: Product, prefect_server: PrefectServer) -> None:
+def test_an_unusual_cluster(lab: Lab, visible_product: ClusterCli, prefect_server: PrefectServer) -> None:
     product = visible_product
-    hosts, version = lab.fresh(3), NEWEST["3.7"]
+    hosts, version = lab.fresh(3), NEWEST_ETCD_VERSIONS["3.7"]
     for host in hosts:
         host.exec("for nic in eth0 eth1; do ip -4 addr flush dev $nic; done")
     first = hosts[0]

@@ -23,10 +23,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tasks.config.release import DEFAULT_VERSION, NEWEST
+from tasks.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tests.lab.system import locked
 
-VERSIONS = tuple(sorted(NEWEST.values(), key=lambda version: version != DEFAULT_VERSION))  # the default first
+VERSIONS = tuple(
+    sorted(NEWEST_ETCD_VERSIONS.values(), key=lambda version: version != DEFAULT_ETCD_VERSION)
+)  # the default first
 BINARIES = ("etcd", "etcdctl", "etcdutl")
 OFFICIAL = "https://github.com/etcd-io/etcd/releases/download"
 _MODULES = {"etcd": "server", "etcdctl": "etcdctl", "etcdutl": "etcdutl"}

@@ -20,31 +20,13 @@ import click
 import httpx
 import pytest
 
-from deployments import trigger
-from deployments.api import ApiError
-from deployments.cli import main
-from deployments.commands import Explained
-from deployments.runner import Terminal
-from tasks.reporting.progress import Event
-from tests.outputs import unwrapped
-
-CLI = [sys.executable, "-m", "deployments.cli"]
-ROOT = Path(__file__).parents[2]
-
-GOOD = """\
-name: prod-a
-hosts:
-  - {name: etcd-01, address: 192.0.2.11}
-  - {name: etcd-02, address: 192.0.2.12}
-  - {name: etcd-03, address: 192.0.2.13}
-"""
-
-
-def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedProcess[str]:
-    env = {**os.environ, "PYTHONPATH": str(ROOT), **environ}
-    done = subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
-    done.stderr = unwrapped(done.stderr)  # where it is wrapped depends on the length of temporary paths
-    return done
+from deployments.cli.command_builder import CommandWithExamples
+from deployments.cli.commands import trigger
+from deployments.cli.flow_runner import TerminalProgress
+from deployments.cli.main import main
+from deployments.server.api import PrefectApiError
+from tasks.output.progress import ProgressEvent
+from tests.support.cli.subprocess_runner import CLI, GOOD, ROOT, run
 
 
 @pytest.mark.parametrize(
@@ -55,7 +37,7 @@ def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedPr
 def test_help_version_and_completion_import_nothing_heavy(words: tuple[str, ...]) -> None:
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(
-        [sys.executable, "-X", "importtime", "-m", "deployments.cli", *words],
+        [sys.executable, "-X", "importtime", "-m", "deployments.cli.main", *words],
         env=env,
         capture_output=True,
         text=True,
@@ -102,7 +84,9 @@ def commands(group: click.Group) -> Iterator[click.Command]:
         yield from commands(command) if isinstance(command, click.Group) else (command,)
 
 
-EXAMPLES = [(each, example) for each in commands(main) if isinstance(each, Explained) for example in each.examples]
+EXAMPLES = [
+    (each, example) for each in commands(main) if isinstance(each, CommandWithExamples) for example in each.examples
+]
 
 
 @pytest.mark.parametrize(("command", "example"), EXAMPLES, ids=lambda value: getattr(value, "name", None))
@@ -210,7 +194,7 @@ def test_a_full_disk_behind_the_log_stops_no_run(monkeypatch: pytest.MonkeyPatch
         with pytest.raises(OSError, match="No space left"):
             full.write("a line\n")
         monkeypatch.setattr(sys, "stderr", full)
-        Terminal(verbose=False, quiet=False)(Event("warning", "a step was repeated"))
+        TerminalProgress(verbose=False, quiet=False)(ProgressEvent("warning", "a step was repeated"))
         monkeypatch.undo()
         with contextlib.suppress(OSError):
             full.close()
@@ -227,7 +211,7 @@ def test_another_package_of_our_names_is_refused(tmp_path: Path) -> None:
     (tmp_path / "tasks" / "__init__.py").write_text("")
     env = {**os.environ, "PYTHONPATH": f"{tmp_path}:{ROOT}"}
     done = subprocess.run(
-        [sys.executable, str(ROOT / "deployments" / "cli.py"), "version"],
+        [sys.executable, str(ROOT / "deployments" / "cli" / "main.py"), "version"],
         cwd=tmp_path,
         env=env,
         capture_output=True,
@@ -247,9 +231,9 @@ def test_the_schema_is_json() -> None:
 def test_a_run_that_can_no_longer_be_followed_was_started(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a second restore would be started."""
     monkeypatch.setattr("prefect.client.orchestration.get_client", MagicMock())
-    monkeypatch.setattr(trigger, "use_api", lambda: "http://127.0.0.1:4200/api")
+    monkeypatch.setattr(trigger, "configure_prefect_client", lambda: "http://127.0.0.1:4200/api")
     monkeypatch.setattr(trigger, "_start", Mock())
     monkeypatch.setattr(trigger, "_follow", Mock(side_effect=httpx.ConnectError("refused")))
-    with pytest.raises(ApiError) as failed:
+    with pytest.raises(PrefectApiError) as failed:
         trigger.run_trigger("disaster-restore", "prod-a", (), None, None, detach=False, as_json=False)
     assert failed.value.state == "the run was started, and may still be running"

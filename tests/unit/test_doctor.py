@@ -16,22 +16,28 @@ from types import SimpleNamespace
 import pyrage
 import pytest
 
-from deployments import doctor as machine
-from deployments import doctor_access as access
-from deployments.api import Api, configured
-from deployments.doctor import Question, answers, check_secrets, exit_code, read_clusters
-from tasks.config.cluster import Cluster, secret_references
+from deployments.cli.commands import doctor as machine
+from deployments.cli.commands import doctor_access as access
+from deployments.cli.commands.doctor import (
+    DoctorCheck,
+    doctor_exit_code,
+    load_clusters_with_findings,
+    run_doctor_checks,
+    secret_findings,
+)
+from deployments.server.api import PrefectApi, find_prefect_api
+from tasks.config.cluster import Cluster, find_secret_references
 from tasks.config.load import parse_cluster
-from tasks.config.release import ARCHS, Release
+from tasks.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import S3Settings, StoreSettings
 from tasks.errors import StoreError
 from tasks.findings import Finding
-from tasks.hosts.shell import close_all
 from tasks.releases import sources
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.component.hosts.sshd import Sshd
-from tests.unit.snapshots.shelf import TRUSTED, catalog_of, shelve
+from tasks.ssh.shell import close_all_connections
+from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot, catalog_of
+from tests.support.ssh.sshd import Sshd
 
 ROOT = Path(__file__).parents[2]
 
@@ -42,7 +48,7 @@ hosts:
   - {name: etcd-02, address: 192.0.2.12}
   - {name: etcd-03, address: 192.0.2.13}
 """
-API = Api("https://prefect.example.com/api", "admin:Canary", "PREFECT_API_URL")
+API = PrefectApi("https://prefect.example.com/api", "admin:Canary", "PREFECT_API_URL")
 
 
 def cluster(tmp_path: Path, more: str = "") -> Cluster:
@@ -54,9 +60,9 @@ def levels(findings: list[Finding]) -> list[str]:
 
 
 def test_a_newer_prefect_than_the_tested_one_is_reported() -> None:
-    assert f"prefect=={machine.PREFECT}" in (ROOT / "constraints.txt").read_text().splitlines()
-    assert machine.newer_prefect(machine.PREFECT) == []
-    (found,) = machine.newer_prefect("3.99.0")
+    assert f"prefect=={machine.TESTED_PREFECT_VERSION}" in (ROOT / "constraints.txt").read_text().splitlines()
+    assert machine.prefect_version_findings(machine.TESTED_PREFECT_VERSION) == []
+    (found,) = machine.prefect_version_findings("3.99.0")
     assert found.level == "warning"
     assert "prefect 3.99.0 is not known to work" in found.text
     assert "constraints.txt" in found.remedy
@@ -65,9 +71,9 @@ def test_a_newer_prefect_than_the_tested_one_is_reported() -> None:
 def test_a_clock_that_nothing_synchronizes(monkeypatch: pytest.MonkeyPatch) -> None:
     for state, seen in ((0, []), (5, ["warning clock"])):
         monkeypatch.setattr(ctypes, "CDLL", lambda _, state=state: SimpleNamespace(adjtimex=lambda _: state))
-        assert levels(machine.check_clock()) == seen
+        assert levels(machine.local_clock_findings()) == seen
     monkeypatch.setattr(ctypes, "CDLL", lambda _: SimpleNamespace())
-    assert machine.check_clock() == []
+    assert machine.local_clock_findings() == []
 
 
 def test_cluster_files_are_found_and_judged(tmp_path: Path) -> None:
@@ -77,7 +83,7 @@ def test_cluster_files_are_found_and_judged(tmp_path: Path) -> None:
     open_file.write_text(FILE)
     open_file.chmod(0o646)
     environ = {"ETCD_FLOWS_CLUSTERS": f"{tmp_path}:{tmp_path / 'none'}", "HOME": str(tmp_path)}
-    clusters, found = read_clusters(None, environ)
+    clusters, found = load_clusters_with_findings(None, environ)
     assert set(clusters) == {"good", "open"}
     wrong = {(each.host, each.level) for each in found if each.level != "ok"}
     assert wrong == {(None, "error"), ("bad", "error"), ("open", "error")}
@@ -86,7 +92,7 @@ def test_cluster_files_are_found_and_judged(tmp_path: Path) -> None:
 
 
 def test_no_cluster_file_is_no_error(tmp_path: Path) -> None:
-    _, found = read_clusters(None, {"ETCD_FLOWS_CLUSTERS": str(tmp_path)})
+    _, found = load_clusters_with_findings(None, {"ETCD_FLOWS_CLUSTERS": str(tmp_path)})
     assert levels(found) == ["warning cluster file"]
 
 
@@ -97,7 +103,7 @@ def test_secrets_are_looked_up_and_not_shown(tmp_path: Path) -> None:
     spec = cluster(
         tmp_path, f"ssh: {{user: ops, password: file:{secret}, sudo_password: env:SUDO, key_passphrase: env:K}}\n"
     )
-    found = check_secrets("prod-a", spec, {"SUDO": "Canary"})
+    found = secret_findings("prod-a", spec, {"SUDO": "Canary"})
     assert levels(found) == ["error secrets", "warning secrets"] or levels(found) == [
         "warning secrets",
         "error secrets",
@@ -105,33 +111,35 @@ def test_secrets_are_looked_up_and_not_shown(tmp_path: Path) -> None:
     assert "K" in " ".join(each.text for each in found if each.level == "error")
     assert "Canary" not in str(found)
     secret.chmod(0o600)
-    (found_now,) = check_secrets("prod-a", spec, {"SUDO": "Canary", "K": "Canary"})
+    (found_now,) = secret_findings("prod-a", spec, {"SUDO": "Canary", "K": "Canary"})
     assert found_now.text == "3 references, all can be resolved"
-    assert len(list(secret_references(spec))) == 3, "what all hosts share is told once"
+    assert len(list(find_secret_references(spec))) == 3, "what all hosts share is told once"
 
 
 def test_it_logs_in_where_flows_do(tmp_path: Path) -> None:
     more = "drill: {machine: 192.0.2.31}\nmonitoring: {host: {machine: 192.0.2.21}}\n"
     more += "restore: {before_stop: [{name: a, machine: 192.0.2.41, command: b}, {name: c, command: d}]}\n"
-    names = [host.name for host in access.machines(cluster(tmp_path, more))]
+    names = [host.name for host in access.list_ssh_hosts(cluster(tmp_path, more))]
     assert names == ["etcd-01", "etcd-02", "etcd-03", "192.0.2.21", "192.0.2.31", "192.0.2.41"]
     sshd = Sshd(tmp_path / "sshd").start()
     try:
-        question = Question("logins", "prod-a etcd-01", lambda: access.check_login("prod-a", sshd.host()))
-        (found,) = machine.ask(question)
+        question = DoctorCheck("logins", "prod-a etcd-01", lambda: access.ssh_login_findings("prod-a", sshd.host()))
+        (found,) = machine.run_doctor_check(question)
         assert (found.level, found.host) == ("error", "prod-a etcd-01")
         assert "known_hosts" in found.remedy
         sshd.trust()
-        assert levels([*machine.ask(question)]) == ["ok logins"]
+        assert levels([*machine.run_doctor_check(question)]) == ["ok logins"]
     finally:
-        close_all()
+        close_all_connections()
         sshd.stop()
-    assert levels([*machine.ask(question)]) == ["warning logins"], "flows go on without a host that is down"
+    assert levels([*machine.run_doctor_check(question)]) == ["warning logins"], (
+        "flows go on without a host that is down"
+    )
     secret = SecretRef("block", "secret/pw")
     offsite = StoreSettings(name="offsite", s3=S3Settings(bucket="backups", access_key=secret, secret_key=secret))
     for unread in (
-        access.check_login("prod-a", sshd.host(password=secret)),
-        access.check_store("prod-a", cluster(tmp_path), offsite),
+        access.ssh_login_findings("prod-a", sshd.host(password=secret)),
+        access.store_access_findings("prod-a", cluster(tmp_path), offsite),
     ):
         assert [(found.level, "not checked" in found.text) for found in unread] == [("ok", True)]
 
@@ -144,7 +152,7 @@ def test_an_identity_has_to_open_what_is_encrypted(tmp_path: Path) -> None:
     stores = f"snapshots:\n  stores: [{{name: local, directory: {tmp_path}}}]\n"
 
     def finding(encryption: str) -> Finding:
-        return access.age_finding("prod-a", cluster(tmp_path, stores + encryption))
+        return access.encryption_key_finding("prod-a", cluster(tmp_path, stores + encryption))
 
     assert "not encrypted" in finding("").text
     both = "  encryption: {{recipients: [{}], identity: 'file:{}'}}\n"
@@ -162,10 +170,11 @@ def test_older_snapshots_keep_the_encryption_that_they_had(tmp_path: Path) -> No
     keys = [pyrage.x25519.Identity.generate() for _ in range(2)]
     before, now = (str(key.to_public()) for key in keys)
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
-    plain = shelve(store, number=1)
-    shelve(store, number=4, pinned=True)
+    plain = add_stored_snapshot(store, number=1)
+    add_stored_snapshot(store, number=4, pinned=True)
     locked, _ = (
-        shelve(store, number=2 + n, encryption="age", recipients=(key,)) for n, key in enumerate((before, now))
+        add_stored_snapshot(store, number=2 + n, encryption="age", recipients=(key,))
+        for n, key in enumerate((before, now))
     )
     file = tmp_path / "age.key"
 
@@ -175,7 +184,7 @@ def test_older_snapshots_keep_the_encryption_that_they_had(tmp_path: Path) -> No
         text = f"snapshots:\n  stores: [{{name: local, directory: {tmp_path}/backups}}]\n"
         text += f"  signing: {{public_key: '{TRUSTED}'}}\n"
         spec = cluster(tmp_path, f"{text}  encryption: {{recipients: [{now}], identity: 'file:{file}'}}\n")
-        findings = access.check_store("prod-a", spec, spec.snapshots.stores[0])
+        findings = access.store_access_findings("prod-a", spec, spec.snapshots.stores[0])
         return [each.text for each in findings if each.check == "encryption"]
 
     unencrypted = f"local: snapshots without encryption: 1, the newest is {plain.id}"
@@ -191,14 +200,14 @@ def test_the_keys_of_a_cluster_that_has_none_yet_and_of_one_whose_are_open(tmp_p
     spec = cluster(
         tmp_path, f"pki: {{state_dir: {state}}}\nsnapshots: {{stores: [{{name: a, directory: {tmp_path}}}]}}\n"
     )
-    assert levels(list(access.check_keys("prod-a", spec))) == [
+    assert levels(list(access.operator_key_findings("prod-a", spec))) == [
         "ok state directory",
         "warning signing key",
         "warning encryption",
     ]
     state.mkdir(mode=0o755)
     state.chmod(0o755)
-    found = list(access.check_keys("prod-a", spec))
+    found = list(access.operator_key_findings("prod-a", spec))
     assert levels(found)[0] == "error state directory"
     assert "chmod 0700" in found[0].remedy
 
@@ -206,14 +215,20 @@ def test_the_keys_of_a_cluster_that_has_none_yet_and_of_one_whose_are_open(tmp_p
 def test_stores_and_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = datetime(2026, 11, 24, 18, 0, tzinfo=UTC)
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
-    assert "no snapshot of this cluster yet" in access.store_finding("a", catalog_of(store), now).text
+    assert "no snapshot of this cluster yet" in access.store_catalog_finding("a", catalog_of(store), now).text
     for taken in (now - timedelta(hours=26), now - timedelta(hours=2, minutes=5)):
-        shelve(store, taken)
-    found = access.store_finding("a", catalog_of(store), now)
+        add_stored_snapshot(store, taken)
+    found = access.store_catalog_finding("a", catalog_of(store), now)
     assert found.text == f"local ({store.where}): 2 snapshots, the newest 2 h 5 min old"
 
-    def checked(release: Release) -> list[str]:
-        return levels([*machine.ask(Question("release", "prod-a", lambda: access.check_release("prod-a", release)))])
+    def checked(release: ReleaseSpec) -> list[str]:
+        return levels(
+            [
+                *machine.run_doctor_check(
+                    DoctorCheck("release", "prod-a", lambda: access.release_access_findings("prod-a", release))
+                )
+            ]
+        )
 
     release = replace(cluster(tmp_path).release, source=str(tmp_path), cache=tmp_path / "cache")
     assert checked(release) == ["error release"]
@@ -221,7 +236,7 @@ def test_stores_and_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     (release.cache / "v3.6.1/etcd-v3.6.1-linux-amd64.tar.gz").touch()
     assert checked(release) == ["warning release"], "an existing cluster keeps its own"
     assert checked(replace(release, version_set=True)) == ["error release"]
-    arch = ARCHS.get(os.uname().machine, os.uname().machine)
+    arch = RELEASE_ARCH_BY_MACHINE.get(os.uname().machine, os.uname().machine)
     tarball = tmp_path / f"etcd-v{release.version}-linux-{arch}.tar.gz"
     tarball.touch()
     (tmp_path / "SHA256SUMS").write_text(f"{'0' * 64}  another.tar.gz\n")
@@ -255,8 +270,8 @@ def test_stores_and_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         (replace(API, url="http://127.0.0.1:4200/api"), '"3.8.8"', 0, ["ok prefect api"]),
     ],
 )
-def test_what_an_api_answers(api: Api, version: str, ahead: float, seen: list[str]) -> None:
-    found = access.api_findings(api, version, ahead, installed="3.8.8")
+def test_what_an_api_answers(api: PrefectApi, version: str, ahead: float, seen: list[str]) -> None:
+    found = access.responding_api_findings(api, version, ahead, installed="3.8.8")
     assert levels(found) == seen
     assert "Canary" not in f"{found} {api!r}".replace(api.url, "")
 
@@ -266,25 +281,25 @@ def test_what_an_api_answers(api: Api, version: str, ahead: float, seen: list[st
     [("rejects these credentials (PREFECT_API_AUTH_STRING)", "error"), ("does not respond", "warning")],
 )
 def test_an_api_that_no_run_can_use(monkeypatch: pytest.MonkeyPatch, problem: str, level: str) -> None:
-    monkeypatch.setattr(Api, "problem", lambda *_: problem)
-    found = access.check_api(API, [SecretRef("block", "secret/pw")])
+    monkeypatch.setattr(PrefectApi, "probe_problem", lambda *_: problem)
+    found = access.prefect_api_findings(API, [SecretRef("block", "secret/pw")])
     assert levels(found) == [f"{level} prefect api", "error secrets"]
     assert "Canary" not in str(found)
 
 
 def test_which_api_is_meant(tmp_path: Path) -> None:
     home = {"HOME": str(tmp_path)}
-    assert configured(home, tmp_path) is None
+    assert find_prefect_api(home, tmp_path) is None
     served = tmp_path / ".local/state/etcd-flows.server"
     served.mkdir(parents=True)
     (served / "url").write_text("http://127.0.0.1:4200/api\n")
     (served / "auth").write_text("admin:Canary\n")
     (served / "auth").chmod(0o644)
-    found = configured(home, tmp_path)
+    found = find_prefect_api(home, tmp_path)
     assert found
     assert (found.url, found.auth) == ("http://127.0.0.1:4200/api", "admin:Canary")
-    assert levels(access.served_findings(home)) == ["error prefect api"]
-    told = configured({**home, "PREFECT_API_URL": "https://elsewhere/api"}, tmp_path)
+    assert levels(access.server_password_findings(home)) == ["error prefect api"]
+    told = find_prefect_api({**home, "PREFECT_API_URL": "https://elsewhere/api"}, tmp_path)
     assert told
     assert told.url == "https://elsewhere/api"
 
@@ -299,7 +314,10 @@ def test_commands_prefer_the_api_of_prefect_s_profile_to_a_served_one(tmp_path: 
     team = '[profiles.team]\nPREFECT_API_URL = "http://127.0.0.1:4201/api"\n[profiles.local]\n'
     (tmp_path / "profiles.toml").write_text(f'active = "{active}"\n{team}')
     environment = {"HOME": str(tmp_path), "PREFECT_HOME": str(tmp_path), "PATH": os.environ["PATH"]}
-    script = "from deployments.api import use_api; print(use_api())"
+    script = (
+        "from deployments.server.api import configure_prefect_client as configure_prefect_client; "
+        "print(configure_prefect_client())"
+    )
     words = [sys.executable, "-c", script]
     done = subprocess.run(words, capture_output=True, text=True, env=environment, cwd=tmp_path, timeout=120)
     assert done.stdout.strip() == f"http://127.0.0.1:{port}/api", done.stderr
@@ -315,7 +333,9 @@ def test_nobody_waits_without_end_and_errors_are_findings() -> None:
     def failing() -> list[Finding]:
         raise StoreError("it burns", remedy="put it out")
 
-    found = answers([Question("a", None, silent, "warning"), Question("b", "prod-a", failing)], seconds=1.0)
+    found = run_doctor_checks(
+        [DoctorCheck("a", None, silent, "warning"), DoctorCheck("b", "prod-a", failing)], seconds=1.0
+    )
     never.set()
     assert levels(found) == ["warning a", "error b"]
     assert (found[1].text, found[1].remedy) == ("it burns", "put it out")
@@ -323,10 +343,10 @@ def test_nobody_waits_without_end_and_errors_are_findings() -> None:
 
 def test_exit_codes() -> None:
     bad_file = Finding("error", "cluster file", "x", "prod-a")
-    assert exit_code(None, [Finding("warning", "clock", "x")]) == 0
-    assert exit_code(None, [bad_file]) == 1
-    assert exit_code("prod-a", [bad_file]) == 2
-    assert exit_code("prod-a", [Finding("error", "store", "x", "prod-a")]) == 1
+    assert doctor_exit_code(None, [Finding("warning", "clock", "x")]) == 0
+    assert doctor_exit_code(None, [bad_file]) == 1
+    assert doctor_exit_code("prod-a", [bad_file]) == 2
+    assert doctor_exit_code("prod-a", [Finding("error", "store", "x", "prod-a")]) == 1
 
 
 def test_the_command_changes_nothing_and_does_without_prefect(tmp_path: Path) -> None:
@@ -338,7 +358,7 @@ def test_the_command_changes_nothing_and_does_without_prefect(tmp_path: Path) ->
     file.write_text(FILE + f"etcd: {{release: {{source: {tmp_path}}}}}\n" + logins + stores)
     environ = {"HOME": str(tmp_path), "PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PASSWORD": "Canary"}
     before = sorted(tmp_path.rglob("*"))
-    words = [sys.executable, "-X", "importtime", "-m", "deployments.cli", "doctor", str(file), "--json"]
+    words = [sys.executable, "-X", "importtime", "-m", "deployments.cli.main", "doctor", str(file), "--json"]
     done = subprocess.run(words, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     answer = json.loads(done.stdout)
     assert done.returncode == 1, "no release is there"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import tasks.errors
-from deployments.terminal import show_failure
+from deployments.cli.output import print_command_failure
 from tasks.errors import EtcdFlowsError, Refused
 
 ROOT = Path(__file__).parents[2]
@@ -26,10 +26,10 @@ DEALT_WITH = {
 #: Where an error means that the program itself is wrong: names and settings were checked before.
 OF_THE_PROGRAM = {
     "tasks/etcd/client.py",
-    "tasks/hosts/envfile.py",
-    "tasks/hosts/scripts.py",
-    "tasks/hosts/transfer.py",
-    "tasks/snapshots/pipeline.py",
+    "tasks/hosts/env_file.py",
+    "tasks/ssh/scripts.py",
+    "tasks/ssh/transfer.py",
+    "tasks/snapshots/backup/pipeline.py",
     "tasks/snapshots/stores/directory.py",
     "tasks/snapshots/stores/base.py",
     "tasks/snapshots/stores/s3_upload.py",
@@ -53,7 +53,7 @@ def test_they_tell_the_next_step() -> None:
 
 
 def test_a_server_that_goes_away_is_no_bug_of_ours(capsys: pytest.CaptureFixture[str]) -> None:
-    assert show_failure(RuntimeError("Failed to reach API at http://127.0.0.1:4200/api/"), as_json=False) == 1
+    assert print_command_failure(RuntimeError("Failed to reach API at http://127.0.0.1:4200/api/"), as_json=False) == 1
     said = capsys.readouterr().err
     assert "the Prefect server became unavailable during this run" in said
     assert "report it" not in said

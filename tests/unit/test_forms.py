@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 
-from deployments.declared import form
-from deployments.registry import flow_object
+from deployments.server.register import import_prefect_flow
+from deployments.server.specs import build_parameter_schema
 from flows.declarations import FLOWS
 
 #: Its members and its stores.
@@ -16,7 +16,9 @@ OF_CLUSTER = (("etcd-01", "etcd-02"), ("local", "offsite"))
 
 
 def form_of(entrypoint: str) -> dict[str, Any]:
-    return form(flow_object(entrypoint).parameters.model_dump(exclude_unset=True), "prod-a", *OF_CLUSTER)
+    return build_parameter_schema(
+        import_prefect_flow(entrypoint).parameters.model_dump(exclude_unset=True), "prod-a", *OF_CLUSTER
+    )
 
 
 @pytest.mark.parametrize("entrypoint", [each.flow.entrypoint for each in FLOWS])

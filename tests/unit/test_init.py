@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from deployments.begin import Login, render
-from deployments.running import parse
+from deployments.cli.commands.init import SshConfigEntry, render_cluster_file
+from deployments.cli.discover import parse_discovered_etcd
 
 KUBEADM = """ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.21:2379
 ETCD_DATA_DIR=/var/lib/etcd
@@ -58,12 +58,14 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://etcd.example.com:4002
     ids=["kubeadm", "cgroupsPerQOS: false", "kubespray", "by hand", "rke2", "Docker"],
 )
 def test_the_file_describes_what_runs(seen: str, expected: list[str]) -> None:
-    found = parse(seen)
+    found = parse_discovered_etcd(seen)
     assert found
-    text = render("prod-a", {"cp-1": Login("10.0.0.21", "root")}, "/srv/backups", {"cp-1": found}, certificate=True)
+    text = render_cluster_file(
+        "prod-a", {"cp-1": SshConfigEntry("10.0.0.21", "root")}, "/srv/backups", {"cp-1": found}, certificate=True
+    )
     for line in [*expected, "client_certificate: {ca: prod-a-ca.crt, cert: prod-a-client.crt, key: prod-a-client.key}"]:
         assert line in text
 
 
 def test_without_an_etcd_there_is_nothing_to_describe() -> None:
-    assert parse("") is None
+    assert parse_discovered_etcd("") is None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from deployments.members import log_lines
+from deployments.cli.commands.members import parse_member_log
 
 ETCD = '{"level":"warn","ts":"2026-11-24T16:30:01.5+0200","caller":"a.go:1","msg":"slow","took":"2 s","count":3}'
 
@@ -32,4 +32,4 @@ ETCD = '{"level":"warn","ts":"2026-11-24T16:30:01.5+0200","caller":"a.go:1","msg
     ids=["file", "journal", "panic", "other JSON"],
 )
 def test_log_lines(text: str, found: list[tuple[str, str, str]]) -> None:
-    assert [(one["time"], one["level"], one["text"]) for one in log_lines("etcd-01", text)] == found
+    assert [(one["time"], one["level"], one["text"]) for one in parse_member_log("etcd-01", text)] == found

@@ -12,10 +12,10 @@ from pathlib import Path
 import click
 import pytest
 
-from deployments.cli import main
-from tasks.config.commands import for_cluster, set_cluster
-from tasks.threads import ContextPool
-from tests import etcd_specs
+from deployments.cli.main import main
+from tasks.config.commands import format_command, set_current_cluster
+from tasks.threads import ContextThreadPool
+from tests.support.config import etcd_specs
 
 ROOT = Path(__file__).parents[2]
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
@@ -152,8 +152,10 @@ def test_what_does_not_exist_is_found(text: str) -> None:
 def test_work_in_threads_is_about_the_cluster_of_its_caller() -> None:
     """`doctor` checks several clusters in parallel; a command for another one could do harm."""
     one, other = (replace(etcd_specs.cluster(), source=Path(name)) for name in ("one.yaml", "other.yaml"))
-    set_cluster(one)
+    set_current_cluster(one)
     caller = copy_context()
-    set_cluster(other)
-    with ContextPool(1) as pool:
-        assert caller.run(pool.submit, for_cluster, "prune-snapshots").result() == "etcd-flows prune-snapshots one.yaml"
+    set_current_cluster(other)
+    with ContextThreadPool(1) as pool:
+        assert (
+            caller.run(pool.submit, format_command, "prune-snapshots").result() == "etcd-flows prune-snapshots one.yaml"
+        )

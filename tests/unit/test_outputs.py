@@ -10,20 +10,20 @@ import click
 import pytest
 from jsonschema import Draft202012Validator
 
-from deployments.cli import main
-from deployments.outputs import names, output_schema, schema_of
+from deployments.cli.commands.schema import build_output_schema, output_schema_names, type_to_json_schema
+from deployments.cli.main import main
 from flows.bootstrap_cluster import BootstrapResult
 from flows.enable_monitoring import MonitoringResult
+from flows.reports.common import CheckResult, PlannedResult
+from flows.reports.restore import RestoreResult
 from flows.restoring.joining import JoinResult
-from flows.restoring.report import RestoreResult
-from flows.steps.results import CheckResult, PlannedResult
+from tasks.cluster.advice import Advice
 from tasks.etcd.members import HashKV, MemberStatus
 from tasks.findings import Finding
-from tasks.members.advice import Advice
-from tasks.monitoring.verification import Target
-from tasks.plan import Plan
-from tests.outputs import assert_as_published
-from tests.unit.test_cli import GOOD, run
+from tasks.monitoring.verification import ScrapeTarget
+from tasks.plans.model import Plan
+from tests.support.cli.outputs import assert_as_published
+from tests.support.cli.subprocess_runner import GOOD, run
 
 MEMBER = MemberStatus("a", "https://a:2379", "1f", "1f", "2e", "3.6.16", 9, 8, None, 7, 7, 2, False, 5, ("NOSPACE",))
 PLAN = Plan("replace-member", "prod-a", ())
@@ -43,12 +43,12 @@ def test_every_command_with_json_has_one() -> None:
             elif not command.hidden and any("--json" in parameter.opts for parameter in command.params):
                 yield "-".join((*words, name))
 
-    assert sorted(with_json(main)) == sorted(names())
+    assert sorted(with_json(main)) == sorted(output_schema_names())
 
 
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", output_schema_names())
 def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
-    schema = output_schema(name)
+    schema = build_output_schema(name)
     Draft202012Validator.check_schema(schema)
     assert '"type": "object"}' not in json.dumps(schema), "an object without keys describes nothing"
     refused = {
@@ -73,7 +73,7 @@ def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
         (
             "enable-monitoring",
             MonitoringResult(
-                PLAN, True, "10.0.0.21", (Target("a", "http://a", "up", "healthy"), Target("b", "", "up"))
+                PLAN, True, "10.0.0.21", (ScrapeTarget("a", "http://a", "up", "healthy"), ScrapeTarget("b", "", "up"))
             ),
         ),
         ("disaster-restore", RestoreResult(PLAN, applied=False)),
@@ -97,7 +97,7 @@ def test_results_fit(name: str, result: Any) -> None:
 
 
 def test_a_number_with_limits_is_a_number() -> None:
-    assert Draft202012Validator(schema_of(HashKV)).is_valid(vars(HashKV(8, -1, 2303943529)))
+    assert Draft202012Validator(type_to_json_schema(HashKV)).is_valid(vars(HashKV(8, -1, 2303943529)))
 
 
 def test_commands_print_what_is_published(tmp_path: Any) -> None:
@@ -112,7 +112,7 @@ def test_commands_print_what_is_published(tmp_path: Any) -> None:
 
 
 def test_the_command_prints_them() -> None:
-    assert json.loads(run("schema", "check-cluster").stdout) == output_schema("check-cluster")
+    assert json.loads(run("schema", "check-cluster").stdout) == build_output_schema("check-cluster")
     unknown = run("schema", "nonsense")
     assert unknown.returncode == 2
     assert "snapshots-list" in unknown.stderr

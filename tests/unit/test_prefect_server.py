@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from prefect.settings import Settings
 
-from deployments import serve
-from deployments.prefect_server import LOW_LOAD_SETTINGS, SERVER_SETTINGS
+from deployments.cli.commands import serve
+from deployments.server.process import LOW_LOAD_SETTINGS, SERVER_SETTINGS
 
 SETTINGS = SERVER_SETTINGS | LOW_LOAD_SETTINGS
 UNIT = Path(__file__).parents[2] / "docs/units/prefect-server.service"
@@ -20,8 +20,8 @@ def test_they_stand_in_the_unit() -> None:
 
 
 def test_logs_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serve, "LOG_BYTES", 8)
-    log, family = tmp_path / "worker.log", serve._Family()
+    monkeypatch.setattr(serve, "MAX_CHILD_LOG_BYTES", 8)
+    log, family = tmp_path / "worker.log", serve._ChildProcesses()
     family.started = {"server": ([], tmp_path / "deleted", ()), "worker": ([], log, ())}
     with log.open("ab", buffering=0) as child:
         child.write(b"12345678")

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from deployments.cli import main
+from deployments.cli.main import main
 from tasks.config.load import parse_cluster
-from tests.reader import blocks, put_program
+from tests.support.cli.docs_runner import blocks, put_program
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()

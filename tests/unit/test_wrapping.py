@@ -21,11 +21,11 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from deployments.cli import main
-from deployments.wrapping import Wrapper
-from tasks.reporting.tables import as_text, table
-from tests.conftest import not_run
-from tests.outputs import as_written, invoke
+from deployments.cli.main import main
+from deployments.cli.wrapping import Wrapper
+from tasks.output.tables import format_text_table, make_table
+from tests.support.cli.outputs import as_written, invoke
+from tests.support.skips import not_run
 
 WRAPPER = Wrapper(main.commands)
 RESTORE = [
@@ -96,13 +96,13 @@ def test_settings_stay_valid() -> None:
     ],
 )
 def test_a_table_whose_words_do_not_fit(width: int, lines: list[str]) -> None:
-    keys = table(("revision", "what", "key"), [(7, "deleted", f"/{'k' * 39}")])
-    assert as_text(keys, width=width).splitlines() == lines
+    keys = make_table(("revision", "what", "key"), [(7, "deleted", f"/{'k' * 39}")])
+    assert format_text_table(keys, width=width).splitlines() == lines
 
 
 def test_a_command_in_a_cell_stays_on_one_line() -> None:
-    found = table(("host", "result"), [("etcd-01", "its unit is masked: see `systemctl status etcd` there")])
-    assert "`systemctl status etcd`" in as_text(found, width=45)
+    found = make_table(("host", "result"), [("etcd-01", "its unit is masked: see `systemctl status etcd` there")])
+    assert "`systemctl status etcd`" in format_text_table(found, width=45)
 
 
 def _all_commands(group: click.Group) -> list[list[str]]:
@@ -121,7 +121,7 @@ def test_errors_fit_a_real_terminal_also_if_stdout_is_piped(piped: bool, tmp_pat
     ours, theirs = pty.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 24, 50, 0, 0))
     subprocess.run(
-        [sys.executable, "-m", "deployments.cli", "check-cluster", "nowhere"],
+        [sys.executable, "-m", "deployments.cli.main", "check-cluster", "nowhere"],
         cwd=tmp_path,
         env={"PYTHONPATH": str(Path(__file__).parents[2])},
         stdout=subprocess.DEVNULL if piped else theirs,

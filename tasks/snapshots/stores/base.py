@@ -19,11 +19,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 
 from tasks.errors import PkiError, StoreCorrupt, StoreError, StoreMissing
-from tasks.pki.store import inherit_owner, write
-from tasks.snapshots.manifest import is_id
+from tasks.pki.state_dir import inherit_owner, write_file_atomically
+from tasks.snapshots.format.manifest import is_snapshot_id
 
 if TYPE_CHECKING:
-    from tasks.snapshots.stores.s3 import FirstVersions
+    from tasks.snapshots.stores.s3 import OriginalObjectVersions
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ _KEY_BYTES = 700  # S3 allows 1024, including the bucket's prefix and the cluste
 _UNFIT = re.compile(r"[\x00-\x1f\x7f\\\ud800-\udfff]")
 
 
-def check_key(key: str) -> str:
+def check_object_key(key: str) -> str:
     """Return the key if a store accepts it: parts between single slashes, none hidden (``.``), no control characters.
 
     Raises:
@@ -48,28 +48,28 @@ def check_key(key: str) -> str:
     return key
 
 
-def fits(key: str) -> bool:
+def is_valid_object_key(key: str) -> bool:
     """Whether the key is valid. Objects with other names were not written by a store."""
     with suppress(StoreError):
-        return bool(check_key(key))
+        return bool(check_object_key(key))
     return False
 
 
 #: Maximum number of objects in one listing: a hundred thousand snapshots, or changes of two months.
-MOST_OBJECTS = 500_000
+MAX_LISTED_OBJECTS = 500_000
 
 
-def collect(entries: Iterable[ObjectInfo]) -> list[ObjectInfo]:
+def collect_listing(entries: Iterable[ObjectInfo]) -> list[ObjectInfo]:
     """A whole listing.
 
     Raises:
-        StoreCorrupt: It has more than :data:`MOST_OBJECTS` entries.
+        StoreCorrupt: It has more than :data:`MAX_LISTED_OBJECTS` entries.
     """
-    found = list(islice(entries, MOST_OBJECTS + 1))
-    if len(found) > MOST_OBJECTS:
+    found = list(islice(entries, MAX_LISTED_OBJECTS + 1))
+    if len(found) > MAX_LISTED_OBJECTS:
         folder = found[0].key.partition("/")[0]
         raise StoreCorrupt(
-            f"the store has more than {MOST_OBJECTS} objects in {folder}/",
+            f"the store has more than {MAX_LISTED_OBJECTS} objects in {folder}/",
             state="nothing was changed",
             remedy="find out what else writes to the store, and remove that",
         )
@@ -77,10 +77,10 @@ def collect(entries: Iterable[ObjectInfo]) -> list[ObjectInfo]:
 
 
 #: Maximum bytes of an object that is read into memory, unless its reader allows more.
-SMALL = 1 << 20
+MAX_SMALL_OBJECT_BYTES = 1 << 20
 
 
-def join(key: str, pieces: Iterable[bytes], limit: int) -> bytes:
+def join_object_chunks(key: str, pieces: Iterable[bytes], limit: int) -> bytes:
     """All bytes of an object.
 
     Raises:
@@ -104,7 +104,7 @@ def _refusal(key: str, why: str) -> StoreError:
 
 
 @dataclass(frozen=True)
-class KnownSnapshot:
+class LastSeenSnapshot:
     """The newest snapshot that this machine has seen in a store."""
 
     where: str  # the store's location at that time
@@ -112,7 +112,7 @@ class KnownSnapshot:
     mount: str = ""  # of a directory: its mount point; empty if that is / or unknown
 
 
-class StoreRecord:
+class LastSeenRecord:
     """The newest snapshot that this machine has listed in a store, recorded in a file.
 
     Retention never removes that snapshot. So if the store has neither it nor a newer one, the store was emptied, or it
@@ -129,29 +129,29 @@ class StoreRecord:
         self._file, self._store, self._where, self._mount = file, store, where, ""
 
     @property
-    def newest(self) -> KnownSnapshot | None:
+    def newest(self) -> LastSeenSnapshot | None:
         """The recorded snapshot; from an earlier location if the cluster file has changed since."""
         with suppress(OSError, UnicodeDecodeError):
             lines = self._file.read_text().split("\n") if self._file else [""]
-            return KnownSnapshot(*lines[:3]) if len(lines) > 2 else None
+            return LastSeenSnapshot(*lines[:3]) if len(lines) > 2 else None
         return None
 
-    def missing(self, listed: Iterable[str]) -> KnownSnapshot | None:
+    def find_missing_snapshot(self, listed: Iterable[str]) -> LastSeenSnapshot | None:
         """The recorded snapshot if neither it nor a newer one is among the listed ids, else None."""
-        known, newest = self.newest, max(filter(is_id, listed), default="")
+        known, newest = self.newest, max(filter(is_snapshot_id, listed), default="")
         if known and (known.id > newest or (not newest and known.where == self._where)):
             return known
         return None
 
-    def keep(self, snapshot: str) -> None:
+    def remember(self, snapshot: str) -> None:
         """Record a snapshot unless a newer one is recorded. Never raises: other code reports a read-only directory."""
-        known, new = self.newest, KnownSnapshot(self._where, snapshot, self._mount)
+        known, new = self.newest, LastSeenSnapshot(self._where, snapshot, self._mount)
         if self._file is None or not snapshot or known == new or (known and known.id > snapshot):
             return
         with suppress(OSError, PkiError):
             self._file.parent.mkdir(mode=0o700, exist_ok=True)
             inherit_owner(self._file.parent, self._file.parent.parent)
-            write(self._file, f"{self._where}\n{snapshot}\n{self._mount}\n".encode(), 0o600)
+            write_file_atomically(self._file, f"{self._where}\n{snapshot}\n{self._mount}\n".encode(), 0o600)
 
     def forget(self, snapshot: str) -> None:
         """Remove the record of a snapshot that is deleted on purpose."""
@@ -159,7 +159,7 @@ class StoreRecord:
             with suppress(OSError):
                 self._file.unlink()
 
-    def demand(self) -> None:
+    def check_directory_mounted(self) -> None:
         """Check that the directory has the recorded snapshot or a newer one, or is on another disk with snapshots.
 
         Raises:
@@ -177,7 +177,7 @@ class StoreRecord:
             return
         with suppress(FileNotFoundError, NotADirectoryError):
             listed = [path.stem for path in (place / "manifests").iterdir()]
-        if self.missing(listed) and not (listed and self._mount and self._mount == known.mount):
+        if self.find_missing_snapshot(listed) and not (listed and self._mount and self._mount == known.mount):
             raise StoreMissing(
                 f"store {self._store}: earlier snapshots are missing from {self._where}; the newest was {known.id}",
                 state="nothing was read or written",
@@ -196,7 +196,7 @@ class ObjectInfo:
     locked_until: datetime | None = None  # UTC; None if it is not locked, or that is unknown
 
 
-class Upload(Protocol):
+class ObjectUpload(Protocol):
     """An object that is being written; it does not exist before :meth:`commit`.
 
     As a context manager, it is aborted if the block ends without a commit.
@@ -244,15 +244,15 @@ class Upload(Protocol):
         self.abort()
 
 
-class Store(Protocol):
+class SnapshotStore(Protocol):
     """A place for snapshots. All methods raise :class:`tasks.errors.StoreError` and nothing else."""
 
     name: str
     #: For messages: ``/srv/backups/prod-a`` or ``s3://etcd-backups/prod-a``.
     where: str
-    record: StoreRecord
+    record: LastSeenRecord
 
-    def upload(self, key: str, *, size_hint: int | None = None) -> Upload:
+    def upload(self, key: str, *, size_hint: int | None = None) -> ObjectUpload:
         """Start writing a large object.
 
         Args:
@@ -267,7 +267,7 @@ class Store(Protocol):
                 the same time the last one may win, so names must be unique (design rule 49).
         """
 
-    def get(self, key: str, limit: int = SMALL) -> bytes:
+    def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
         """Return an object of limited size.
 
         Raises:
@@ -290,7 +290,7 @@ class Store(Protocol):
     def sweep(self, older_than: datetime) -> tuple[str, ...]:
         """Remove the remains of uploads that started before that time and never ended; returns their names."""
 
-    def originals(self) -> FirstVersions | None:
+    def originals(self) -> OriginalObjectVersions | None:
         """The objects as they were first written; None for stores that keep no earlier versions."""
 
     def in_time(self, work: Callable[[], T]) -> T:

@@ -26,11 +26,19 @@ from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import Concatenate, ParamSpec, TypeVar
 
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
-from tasks.pki.store import sync
-from tasks.snapshots.stores.base import SMALL, ObjectInfo, StoreRecord, Upload, check_key, fits, join
-from tasks.snapshots.stores.tree import Tree, inherit_owner
+from tasks.pki.state_dir import fsync_directory_fd
+from tasks.snapshots.stores.base import (
+    MAX_SMALL_OBJECT_BYTES,
+    LastSeenRecord,
+    ObjectInfo,
+    ObjectUpload,
+    check_object_key,
+    is_valid_object_key,
+    join_object_chunks,
+)
+from tasks.snapshots.stores.no_symlink_tree import NoSymlinkTree, inherit_descriptor_owner
 
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _ABSENT = {errno.ENOENT, errno.ENOTDIR}
@@ -44,7 +52,7 @@ def _full_remedy(code: int | None, root: Path) -> str:
     what = "free up space, or enlarge the file system"
     if code == errno.EDQUOT:
         what = "raise the disk quota of the user that runs etcd-flows"
-    return f"{what}; `{for_cluster('prune-snapshots')}` removes what the retention rules no longer keep"
+    return f"{what}; `{format_command('prune-snapshots')}` removes what the retention rules no longer keep"
 
 
 def _room(root: Path) -> str:
@@ -55,13 +63,13 @@ def _room(root: Path) -> str:
     return "the free space is unknown"
 
 
-PIECE = 1 << 20
+FILE_CHUNK_BYTES = 1 << 20
 _WRITE_BACK = 32 << 20  # bytes after which the kernel starts writing them: otherwise the last fsync writes everything
 _SYNC = 256 << 20  # bytes after which to wait for the disk: otherwise a hanging file server is noticed only at the end
 
 
-class DirectoryUpload(Upload):
-    """See :class:`tasks.snapshots.stores.base.Upload`.
+class DirectoryUpload(ObjectUpload):
+    """See :class:`tasks.snapshots.stores.base.ObjectUpload`.
 
     The file is verified by reading it back. Before that its pages are dropped from the kernel's cache (posix_fadvise(2)
     drops those that fsync(2) has written), so that the hash is that of the data on the disk or the file server, not in
@@ -89,7 +97,7 @@ class DirectoryUpload(Upload):
                 os.fdatasync(self._file.fileno())
         except OSError as error:
             self.abort()
-            raise self._store.explain(f"write {self._key} after {self.sent} bytes", error) from error
+            raise self._store.to_store_error(f"write {self._key} after {self.sent} bytes", error) from error
         self.sent += len(data)
         if self.sent - self._flushed >= _WRITE_BACK:
             # For pages that are not on the disk yet, this only starts writing them (mm/fadvise.c) and does not wait.
@@ -107,7 +115,7 @@ class DirectoryUpload(Upload):
                 self._check(sha256)
                 name = self._key.rpartition("/")[2]
                 os.replace(self._part, name, src_dir_fd=self._folder, dst_dir_fd=self._folder)
-                sync(self._folder)
+                fsync_directory_fd(self._folder)
         finally:
             self.abort()
         return "read back"
@@ -121,7 +129,7 @@ class DirectoryUpload(Upload):
             with suppress(OSError):
                 os.unlink(self._part, dir_fd=self._folder)
             os.close(self._folder)
-            self._store.remove_empty(self._key)
+            self._store.remove_empty_parents(self._key)
 
     def _check(self, ours: str) -> None:
         descriptor = os.open(self._part, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._folder)
@@ -129,7 +137,7 @@ class DirectoryUpload(Upload):
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_SEQUENTIAL)
             found = hashlib.sha256()
-            while piece := file.read(PIECE):
+            while piece := file.read(FILE_CHUNK_BYTES):
                 found.update(piece)
                 self.progress()
             theirs, size = found.hexdigest(), file.tell()
@@ -147,7 +155,7 @@ _ATTEMPTS = 5
 
 #: Seconds for the file system to respond. A call to a network file system whose server is gone may never return, and
 #: can't be interrupted, so each call has its own thread.
-DEADLINE = 60.0
+FILESYSTEM_TIMEOUT_SECONDS = 60.0
 #: Calls that have not returned yet, by directory; until they do, further calls fail immediately.
 _stuck: dict[Path, threading.Thread] = {}
 _ENTRIES = 1000  # listed by one call
@@ -180,15 +188,15 @@ class DirectoryStore:
 
     Args:
         base: Must exist, or its parent must; created with the first object.
-        used: File of the :class:`tasks.snapshots.stores.base.StoreRecord`; None to keep no record.
+        used: File of the :class:`tasks.snapshots.stores.base.LastSeenRecord`; None to keep no record.
     """
 
     def __init__(self, name: str, base: Path, folder: str, used: Path | None = None) -> None:
         self.name = name
         self._base = base
-        self._tree, self._top = Tree(base), PurePosixPath(folder)
+        self._tree, self._top = NoSymlinkTree(base), PurePosixPath(folder)
         self.where = str(base / folder)
-        self.record = StoreRecord(used, name, self.where)
+        self.record = LastSeenRecord(used, name, self.where)
 
     @contextmanager
     def translate_errors(self, doing: str) -> Iterator[None]:
@@ -196,13 +204,14 @@ class DirectoryStore:
         try:
             yield
         except OSError as error:
-            raise self.explain(doing, error) from error
+            raise self.to_store_error(doing, error) from error
 
     def in_time(self, work: Callable[[], T]) -> T:
         """Run work on the file system in its own thread and return the result.
 
         Raises:
-            StoreUnavailable: The work takes longer than :data:`DEADLINE`, or earlier work has not returned yet.
+            StoreUnavailable: The work takes longer than :data:`FILESYSTEM_TIMEOUT_SECONDS`, or earlier work has not
+                returned yet.
         """
         if isinstance(threading.current_thread(), _Call):
             return work()
@@ -213,12 +222,13 @@ class DirectoryStore:
                 target=copy_context().run, args=(_fulfil, result, work), name=f"store-{self.name}", daemon=True
             )
             call.start()
-            call.join(DEADLINE)
+            call.join(FILESYSTEM_TIMEOUT_SECONDS)
             if result.done():
                 return result.result()
             _stuck[self._base] = call
         raise StoreUnavailable(
-            f"store {self.name}: {self._base} does not respond (a call has not returned within {DEADLINE:.0f} s)",
+            f"store {self.name}: {self._base} does not respond (a call has not returned within "
+            f"{FILESYSTEM_TIMEOUT_SECONDS:.0f} s)",
             remedy=f"check the file server or mount of {self._base}, then run again",
         )
 
@@ -228,14 +238,14 @@ class DirectoryStore:
 
     @_bounded
     def upload(self, key: str, *, size_hint: int | None = None) -> DirectoryUpload:
-        """Start writing a file; see :class:`tasks.snapshots.stores.base.Store`."""
+        """Start writing a file; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
         path = self._path(key)
         with self.translate_errors(f"start writing {key}"):
             return DirectoryUpload(self, key, *self._begin(path))
 
     @_bounded
     def put(self, key: str, content: bytes, *, only_new: bool = False) -> None:
-        """Write a small file; see :class:`tasks.snapshots.stores.base.Store`."""
+        """Write a small file; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
         if only_new and self.head(key) is not None:
             raise StoreConflict(f"store {self.name}: {key} exists already", state="the existing object is unchanged")
         with self.upload(key) as upload:
@@ -243,9 +253,9 @@ class DirectoryStore:
             upload.commit(hashlib.sha256(content).hexdigest())
 
     @_bounded
-    def get(self, key: str, limit: int = SMALL) -> bytes:
+    def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
         """Return a file of limited size."""
-        return join(key, self.read(key), limit)
+        return join_object_chunks(key, self.read(key), limit)
 
     def read(self, key: str, start: int = 0) -> Iterator[bytes]:
         """The bytes of a file from an offset on."""
@@ -263,7 +273,7 @@ class DirectoryStore:
                 left = os.fstat(file.fileno()).st_size - start
                 file.seek(start)
                 while left > 0:
-                    piece = file.read(min(PIECE, left))
+                    piece = file.read(min(FILE_CHUNK_BYTES, left))
                     if not piece:
                         raise StoreCorrupt(
                             f"store {self.name}: {key} became shorter while it was read (missing bytes: {left})",
@@ -289,10 +299,10 @@ class DirectoryStore:
     def _files(self, prefix: str) -> Iterator[ObjectInfo]:
         with self.translate_errors(f"list {self.where}"):
             self._base.parent.stat()  # otherwise an unmounted file system would look like an empty store
-            self.record.demand()
+            self.record.check_directory_mounted()
 
             def enter(key: str) -> bool:
-                return (key.startswith(prefix) or prefix.startswith(f"{key}/")) and fits(key)
+                return (key.startswith(prefix) or prefix.startswith(f"{key}/")) and is_valid_object_key(key)
 
             # Of a snapshot that another user took, the data may be unreadable; so is its manifest then.
             for key, status in self._tree.walk(self._top, enter, lambda key: key.startswith("data/")):
@@ -311,7 +321,7 @@ class DirectoryStore:
         """Remove the remains of interrupted uploads: hidden files and empty directories not modified since then."""
         before, swept = older_than.timestamp(), list[str]()
         absent = suppress(FileNotFoundError, NotADirectoryError)
-        with self.translate_errors(f"clean up {self.where}"), absent, self._tree.folder(self._top) as top:
+        with self.translate_errors(f"clean up {self.where}"), absent, self._tree.open_directory(self._top) as top:
             for name, _, files, folder in os.fwalk(topdown=False, onerror=_unless_absent, dir_fd=top):
                 inner = PurePosixPath(name)
                 unused = os.fstat(folder).st_mtime < before
@@ -321,10 +331,10 @@ class DirectoryStore:
                             os.unlink(file, dir_fd=folder)
                         swept.append(str(inner / file))
                 if unused:
-                    self._tree.remove_empty(self._top / inner)
+                    self._tree.remove_empty_directories(self._top / inner)
         return tuple(sorted(swept))
 
-    def explain(self, doing: str, error: OSError) -> StoreError:
+    def to_store_error(self, doing: str, error: OSError) -> StoreError:
         """Translate an error of the operating system, with a remedy."""
         root, text = self._base, f"store {self.name}: can't {doing}: {error.strerror or error}"
         if error.errno in _FULL:
@@ -362,26 +372,26 @@ class DirectoryStore:
     def close(self) -> None:
         """Nothing is open between calls."""
 
-    def remove_empty(self, key: str) -> None:
+    def remove_empty_parents(self, key: str) -> None:
         """Remove the directories of a key that are empty. Never raises."""
-        self._tree.remove_empty(self._path(key).parent)
+        self._tree.remove_empty_directories(self._path(key).parent)
 
     def _path(self, key: str) -> PurePosixPath:
-        return self._top / check_key(key)
+        return self._top / check_object_key(key)
 
     def _begin(self, path: PurePosixPath) -> tuple[int, str, int]:
         """Create the file for an upload: descriptor of its directory, its name, and its descriptor."""
         part = f".{path.name}.{secrets.token_hex(6)}{_SUFFIX}"
-        self.record.demand()
+        self.record.check_directory_mounted()
         for _ in range(_ATTEMPTS):
             with suppress(FileNotFoundError):  # another process removed the directory as empty in between
                 return self._create(path.parent, part)
         return self._create(path.parent, part)
 
     def _create(self, folder: PurePosixPath, part: str) -> tuple[int, str, int]:
-        with self._tree.folder(folder, create=True) as found:
+        with self._tree.open_directory(folder, create=True) as found:
             descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=found)
-            inherit_owner(descriptor, found)
+            inherit_descriptor_owner(descriptor, found)
             return os.dup(found), part, descriptor
 
 

@@ -16,20 +16,27 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tasks.config.snapshots import ARCHIVE_CLASSES, S3Settings
+from tasks.config.snapshots import S3_ARCHIVE_CLASSES, S3Settings
 from tasks.errors import StoreConflict, StoreError, StoreMissing, StoreUnavailable
-from tasks.snapshots.stores.base import SMALL, ObjectInfo, StoreRecord, check_key, fits, join
-from tasks.snapshots.stores.s3_bucket import Bucket, read
-from tasks.snapshots.stores.s3_errors import error_response
-from tasks.snapshots.stores.s3_upload import S3Upload, put_whole
+from tasks.snapshots.stores.base import (
+    MAX_SMALL_OBJECT_BYTES,
+    LastSeenRecord,
+    ObjectInfo,
+    check_object_key,
+    is_valid_object_key,
+    join_object_chunks,
+)
+from tasks.snapshots.stores.s3_bucket import S3Bucket, read_s3_object
+from tasks.snapshots.stores.s3_errors import parse_s3_error_response
+from tasks.snapshots.stores.s3_upload import S3Upload, put_single_part_object
 
 T = TypeVar("T")
 
 #: Entries of a listing: operation, element of the answer, prefix, parameters that continue the listing.
-Pages = Callable[..., Iterator[dict[str, Any]]]
+S3Paginator = Callable[..., Iterator[dict[str, Any]]]
 
 
-class FirstVersions:
+class OriginalObjectVersions:
     """The objects of a store as they were first written, deleted and overwritten ones included. Read-only except for
     :meth:`recover`, which deletes nothing.
 
@@ -37,7 +44,9 @@ class FirstVersions:
         entry: Converts an element of a listing; returns None for objects that no store has written.
     """
 
-    def __init__(self, bucket: Bucket, pages: Pages, entry: Callable[[dict[str, Any]], ObjectInfo | None]) -> None:
+    def __init__(
+        self, bucket: S3Bucket, pages: S3Paginator, entry: Callable[[dict[str, Any]], ObjectInfo | None]
+    ) -> None:
         self._bucket, self._pages, self._entry = bucket, pages, entry
         self._versions: dict[str, str] = {}
         self.name, self.where = bucket.store, bucket.where
@@ -61,7 +70,9 @@ class FirstVersions:
 
     def get(self, key: str) -> bytes:
         """Return a small object; raises :class:`tasks.errors.StoreMissing` if no version of it is left."""
-        return join(key, read(self._bucket, key, version=self._version(key)), SMALL)
+        return join_object_chunks(
+            key, read_s3_object(self._bucket, key, version=self._version(key)), MAX_SMALL_OBJECT_BYTES
+        )
 
     def in_time(self, work: Callable[[], T]) -> T:
         """Run work; each request has its own time limit."""
@@ -69,12 +80,12 @@ class FirstVersions:
 
     def recover(self, key: str) -> None:
         """Make the first version of an object the current one again. May be repeated."""
-        given = self._bucket.new_object(data=key.startswith("data/"))
+        given = self._bucket.new_object_params(data=key.startswith("data/"))
         if "Tagging" in given:
             given["TaggingDirective"] = "REPLACE"
         source = {
             "Bucket": self._bucket.settings.bucket,
-            "Key": self._bucket.name(key),
+            "Key": self._bucket.full_key(key),
             "VersionId": self._version(key),
         }
         with self._bucket.translate_errors(f"recover {key}"):
@@ -93,24 +104,24 @@ class S3Store:
     noncurrent versions. With object lock, versions can't be removed before the lock ends.
 
     Args:
-        used: File of the :class:`tasks.snapshots.stores.base.StoreRecord`; None to keep no record.
+        used: File of the :class:`tasks.snapshots.stores.base.LastSeenRecord`; None to keep no record.
     """
 
     def __init__(self, name: str, settings: S3Settings, folder: str, used: Path | None = None) -> None:
         self.name = name
-        self._bucket = Bucket(name, settings, folder)
+        self._bucket = S3Bucket(name, settings, folder)
         self.where = self._bucket.where
-        self.record = StoreRecord(used, name, self.where)
+        self.record = LastSeenRecord(used, name, self.where)
 
     def upload(self, key: str, *, size_hint: int | None = None) -> S3Upload:
-        """Start writing a large object; see :class:`tasks.snapshots.stores.base.Store`."""
-        return S3Upload(self._bucket, check_key(key), size_hint)
+        """Start writing a large object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
+        return S3Upload(self._bucket, check_object_key(key), size_hint)
 
     def put(self, key: str, content: bytes, *, only_new: bool = False) -> None:
-        """Write a small object; see :class:`tasks.snapshots.stores.base.Store`."""
+        """Write a small object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
         if only_new and self._exists(key):
             raise StoreConflict(f"store {self.name}: {key} exists already", state="the existing object is unchanged")
-        put_whole(self._bucket, check_key(key), content, large=False)
+        put_single_part_object(self._bucket, check_object_key(key), content, large=False)
 
     def _exists(self, key: str) -> bool:
         """Whether the object exists. False if the credentials can't read; names are unique anyway (design rule 49)."""
@@ -121,17 +132,17 @@ class S3Store:
         except StoreError:
             return False
 
-    def get(self, key: str, limit: int = SMALL) -> bytes:
+    def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
         """Return an object of limited size."""
-        return join(key, self.read(key), limit)
+        return join_object_chunks(key, self.read(key), limit)
 
     def read(self, key: str, start: int = 0) -> Iterator[bytes]:
         """The bytes of an object from an offset on."""
-        return read(self._bucket, check_key(key), start)
+        return read_s3_object(self._bucket, check_object_key(key), start)
 
     def head(self, key: str) -> ObjectInfo | None:
         """The object's size, its time and, if these credentials may read that, the end of its lock."""
-        found = self._bucket.head(check_key(key))
+        found = self._bucket.head(check_object_key(key))
         if found is None:
             return None
         return ObjectInfo(key, found["ContentLength"], _utc(found["LastModified"]), _locked_until(found))
@@ -144,14 +155,14 @@ class S3Store:
                 yield entry
 
     def _listed(self, found: dict[str, Any]) -> ObjectInfo | None:
-        key = found["Key"].removeprefix(self._bucket.top)
-        if not fits(key):
+        key = found["Key"].removeprefix(self._bucket.key_prefix)
+        if not is_valid_object_key(key):
             return None
         return ObjectInfo(key, found["Size"], _utc(found["LastModified"]))
 
     def delete(self, key: str) -> None:
         """Remove an object."""
-        self._bucket.ask("delete_object", check_key(key), "remove")
+        self._bucket.call_on_object("delete_object", check_object_key(key), "remove")
 
     def sweep(self, older_than: datetime) -> tuple[str, ...]:
         """Abort uploads that were started before that time."""
@@ -160,27 +171,27 @@ class S3Store:
         for found in list(self._pages("list_multipart_uploads", "Uploads", "", **following)):
             upload = found["UploadId"]
             if found["Initiated"] < older_than:
-                key = found["Key"].removeprefix(self._bucket.top)
-                self._bucket.ask("abort_multipart_upload", key, "abort the upload of", UploadId=upload)
+                key = found["Key"].removeprefix(self._bucket.key_prefix)
+                self._bucket.call_on_object("abort_multipart_upload", key, "abort the upload of", UploadId=upload)
                 swept.append(f"upload of {key}")
         return tuple(sorted(swept))
 
-    def lifecycle_problem(self) -> str:
+    def describe_lifecycle_problem(self) -> str:
         """See :func:`find_lifecycle_problem`; empty also if these credentials can't read the rules."""
         try:
             with self._bucket.translate_errors("read the lifecycle rules"):
                 rules = self._bucket.call("get_bucket_lifecycle_configuration").get("Rules", ())
         except StoreError as error:
-            answer = error_response(error.__cause__)
+            answer = parse_s3_error_response(error.__cause__)
             if answer is None or answer.code != "NoSuchLifecycleConfiguration":
                 return ""
             rules = ()
         settings = self._bucket.settings
-        return find_lifecycle_problem(rules, self._bucket.top, settings.tags, versions=settings.lock != "none")
+        return find_lifecycle_problem(rules, self._bucket.key_prefix, settings.tags, versions=settings.lock != "none")
 
-    def originals(self) -> FirstVersions:
+    def originals(self) -> OriginalObjectVersions:
         """The first version of every object."""
-        return FirstVersions(self._bucket, self._pages, self._listed)
+        return OriginalObjectVersions(self._bucket, self._pages, self._listed)
 
     def in_time(self, work: Callable[[], T]) -> T:
         """Run work; each request has its own time limit."""
@@ -198,10 +209,10 @@ class S3Store:
         Args:
             following: For each parameter that continues the listing, the element of the response with its value.
         """
-        params: dict[str, Any] = {"KeyMarker": self._bucket.name(after)} if after else {}
+        params: dict[str, Any] = {"KeyMarker": self._bucket.full_key(after)} if after else {}
         while True:
             with self._bucket.translate_errors(f"list {self.where}"):
-                answer = self._bucket.call(operation, Prefix=self._bucket.name(prefix), **params)
+                answer = self._bucket.call(operation, Prefix=self._bucket.full_key(prefix), **params)
             yield from answer.get(part, ())
             if not answer.get("IsTruncated"):
                 return
@@ -243,7 +254,7 @@ def find_lifecycle_problem(
             continue
         if rule.get("Expiration", {}).keys() & {"Days", "Date"}:
             return f"its lifecycle rule {rule.get('ID', '')!r} deletes snapshots by age, even those that must be kept"
-        if any(one.get("StorageClass") in ARCHIVE_CLASSES for one in rule.get("Transitions", ())):
+        if any(one.get("StorageClass") in S3_ARCHIVE_CLASSES for one in rule.get("Transitions", ())):
             return f"its lifecycle rule {rule.get('ID', '')!r} archives snapshots, so that restores take hours longer"
         versions = versions and "NoncurrentVersionExpiration" not in rule
     return "no lifecycle rule removes noncurrent versions: deleted snapshots take up space forever" if versions else ""

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
-from tasks.config.secrets import resolve
+from tasks.config.secrets import resolve_secret
 from tasks.config.snapshots import S3Settings
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
-from tasks.snapshots.stores.s3_errors import error_response, translate_errors
+from tasks.snapshots.stores.s3_errors import parse_s3_error_response, translate_s3_errors
 
 _REQUEST_ATTEMPTS = 6  # with waits of up to 1, 2, 4, 8, 16 s (botocore's standard mode); about 15 s on average
 _CONNECT_TIMEOUT = 5.0
@@ -34,7 +34,7 @@ _BUNDLES = (
 )
 
 
-def read_credentials(settings: S3Settings) -> dict[str, str]:
+def read_s3_credentials(settings: S3Settings) -> dict[str, str]:
     """The configured credentials, as boto3 calls them; empty if boto3 finds them (environment, profile, instance role).
 
     Raises:
@@ -45,14 +45,14 @@ def read_credentials(settings: S3Settings) -> dict[str, str]:
         "aws_secret_access_key": settings.secret_key,
         "aws_session_token": settings.session_token,
     }
-    return {name: resolve(ref).reveal() for name, ref in given.items() if ref}
+    return {name: resolve_secret(ref).reveal() for name, ref in given.items() if ref}
 
 
-def make_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
+def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
     """Create a client, which threads may share. Sends no request.
 
     Args:
-        credentials: See :func:`read_credentials`.
+        credentials: See :func:`read_s3_credentials`.
 
     Raises:
         StoreError: The CA file can't be used.
@@ -63,7 +63,7 @@ def make_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
     from botocore.config import Config
 
     inner = botocore.session.Session(profile=settings.profile)
-    inner.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
+    inner.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_s3_timestamp)
     _forget_other_services(inner)
     session = boto3.session.Session(botocore_session=inner, region_name=settings.region)
     secure = settings.endpoint is None or settings.endpoint.startswith("https")
@@ -81,7 +81,7 @@ def make_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
         s3={"addressing_style": "path" if settings.path_style else "virtual", "payload_signing_enabled": not secure},
         user_agent_extra="etcd-flows",
     )
-    ca = trusted(settings.ca)
+    ca = find_s3_ca_bundle(settings.ca)
     return session.client("s3", endpoint_url=settings.endpoint, verify=ca, config=config, **credentials)
 
 
@@ -93,7 +93,7 @@ def _forget_other_services(session: Any) -> None:
             del services[name]
 
 
-def parse_time(value: Any) -> datetime:
+def parse_s3_timestamp(value: Any) -> datetime:
     """Parse a time in a response. botocore's own parser takes two seconds for a listing of 10,000 objects."""
     from botocore.utils import parse_timestamp
 
@@ -104,7 +104,7 @@ def parse_time(value: Any) -> datetime:
     return found
 
 
-def trusted(ca: Path | None) -> str | None:
+def find_s3_ca_bundle(ca: Path | None) -> str | None:
     """The file with the CAs that are trusted to sign the server's certificate.
 
     Returns:
@@ -131,26 +131,26 @@ def trusted(ca: Path | None) -> str | None:
 
 
 @dataclass
-class Bucket:
+class S3Bucket:
     """Requests to one bucket. Threads may share it."""
 
     store: str
     settings: S3Settings
     folder: str  # the cluster's name; names in the bucket are PREFIX + FOLDER/ + KEY
-    checksums: bool | None = None  # whether the server supports checksums other than MD5; None: unknown
+    supports_checksums: bool | None = None  # whether the server supports checksums other than MD5; None: unknown
     _made: Any = None
     _used: int = 0  # hash of the client's credentials
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
     @property
-    def top(self) -> str:
+    def key_prefix(self) -> str:
         """The prefix of every key in the bucket; ends with a slash."""
         return f"{self.settings.prefix}{self.folder}/"
 
     @property
     def where(self) -> str:
         """URL of the store, for messages."""
-        return f"s3://{self.settings.bucket}/{self.top.rstrip('/')}"
+        return f"s3://{self.settings.bucket}/{self.key_prefix.rstrip('/')}"
 
     @property
     def is_amazon(self) -> bool:
@@ -162,7 +162,7 @@ class Bucket:
         """Turn boto3's exceptions into a :class:`tasks.errors.StoreError` that names this bucket."""
         bucket, region = self.settings.bucket, self.settings.region
         endpoint = self.settings.endpoint or f"AWS ({region})"
-        with translate_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), doing):
+        with translate_s3_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), doing):
             yield
 
     def call(self, operation: str, **params: Any) -> dict[str, Any]:
@@ -180,23 +180,23 @@ class Bucket:
             answer: dict[str, Any] = getattr(client, operation)(Bucket=self.settings.bucket, **params)
             return answer
         except ClientError as error:
-            refusal = error_response(error)
+            refusal = parse_s3_error_response(error)
             if not refusal or refusal.status not in (400, 401, 403) or self._client(refused=client) is client:
                 raise
         return self.call(operation, **params)
 
-    def ask(self, operation: str, key: str, doing: str, **params: Any) -> dict[str, Any]:
+    def call_on_object(self, operation: str, key: str, doing: str, **params: Any) -> dict[str, Any]:
         """Send a request for one of the store's objects and return the response.
 
         Args:
             doing: The operation, as in "can't DOING KEY".
         """
         with self.translate_errors(f"{doing} {key}"):
-            return self.call(operation, Key=self.name(key), **params)
+            return self.call(operation, Key=self.full_key(key), **params)
 
     def copy(self, source: dict[str, str], key: str, given: dict[str, Any]) -> None:
         """Copy an object, or a version of one, to a key of the store: on the server, and in parts if it is large."""
-        self._client().copy(source, self.settings.bucket, self.name(key), ExtraArgs=given)
+        self._client().copy(source, self.settings.bucket, self.full_key(key), ExtraArgs=given)
 
     def head(self, key: str) -> dict[str, Any] | None:
         """The response to HeadObject, None if the object does not exist."""
@@ -204,20 +204,20 @@ class Bucket:
 
         with self.translate_errors(f"check {key}"):
             try:
-                return self.call("head_object", Key=self.name(key))
+                return self.call("head_object", Key=self.full_key(key))
             except ClientError as error:
-                answer = error_response(error)
+                answer = parse_s3_error_response(error)
                 if answer is None or answer.status == 404:
                     return None
                 # A response to HEAD has no body, so it gives no reason. A listing with the same credentials does.
-                self.call("list_objects_v2", Prefix=self.name(key), MaxKeys=1)
+                self.call("list_objects_v2", Prefix=self.full_key(key), MaxKeys=1)
                 raise
 
-    def name(self, key: str) -> str:
+    def full_key(self, key: str) -> str:
         """An object's name in the bucket."""
-        return f"{self.top}{key}"
+        return f"{self.key_prefix}{key}"
 
-    def new_object(self, *, data: bool) -> dict[str, Any]:
+    def new_object_params(self, *, data: bool) -> dict[str, Any]:
         """Parameters of a new object: content type, encryption, storage class, tags and lock.
 
         Args:
@@ -233,10 +233,10 @@ class Bucket:
             found["Tagging"] = urlencode(settings.tags, quote_via=quote)  # only AWS decodes + as a space
         if settings.lock != "none":
             found["ObjectLockMode"] = settings.lock.upper()
-            found["ObjectLockRetainUntilDate"] = self.lock_end()
+            found["ObjectLockRetainUntilDate"] = self.object_lock_expiry()
         return found
 
-    def lock_end(self) -> datetime:
+    def object_lock_expiry(self) -> datetime:
         """When the lock of an object that is completed now ends, UTC."""
         return datetime.now(UTC).replace(microsecond=0) + self.settings.lock_for
 
@@ -251,25 +251,25 @@ class Bucket:
         """The client; a new one if the server rejected this one and the credentials have changed since."""
         with self._lock:
             if self._made is None or self._made is refused:
-                credentials = read_credentials(self.settings)
+                credentials = read_s3_credentials(self.settings)
                 used = hash(frozenset(credentials.items()))
                 if self._made is None or used != self._used:
-                    self._made, self._used = make_client(self.settings, credentials), used
+                    self._made, self._used = make_s3_client(self.settings, credentials), used
             return self._made
 
 
-def b64(digest: bytes) -> str:
+def encode_checksum_header(digest: bytes) -> str:
     """Encode a checksum for a header."""
     return base64.b64encode(digest).decode()
 
 
-PIECE = 1 << 20
+S3_READ_CHUNK_BYTES = 1 << 20
 _ATTEMPTS = 6  # in a row, without receiving a byte
 _FIRST_WAIT = 0.5  # seconds; doubled each time
 
 
-def read(bucket: Bucket, key: str, start: int = 0, version: str = "") -> Iterator[bytes]:
-    """The bytes of an object from an offset on; see :class:`tasks.snapshots.stores.base.Store`.
+def read_s3_object(bucket: S3Bucket, key: str, start: int = 0, version: str = "") -> Iterator[bytes]:
+    """The bytes of an object from an offset on; see :class:`tasks.snapshots.stores.base.SnapshotStore`.
 
     ``If-Match`` makes sure that a resumed read continues with the same object.
 
@@ -285,7 +285,7 @@ def read(bucket: Bucket, key: str, start: int = 0, version: str = "") -> Iterato
                     return
                 etag = answer["ETag"]
                 with closing(answer["Body"]) as body:
-                    for piece in body.iter_chunks(PIECE):
+                    for piece in body.iter_chunks(S3_READ_CHUNK_BYTES):
                         position += len(piece)
                         failures = 0
                         yield piece
@@ -303,7 +303,7 @@ def read(bucket: Bucket, key: str, start: int = 0, version: str = "") -> Iterato
             time.sleep(_FIRST_WAIT * 2 ** (failures - 1) * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
 
 
-def _get(bucket: Bucket, key: str, position: int, etag: str, version: str) -> dict[str, Any] | None:
+def _get(bucket: S3Bucket, key: str, position: int, etag: str, version: str) -> dict[str, Any] | None:
     """Request the rest of an object; None if nothing is left."""
     from botocore.exceptions import ClientError
 
@@ -313,9 +313,9 @@ def _get(bucket: Bucket, key: str, position: int, etag: str, version: str) -> di
     if position:
         params["Range"] = f"bytes={position}-"
     try:
-        return bucket.call("get_object", Key=bucket.name(key), **params)
+        return bucket.call("get_object", Key=bucket.full_key(key), **params)
     except ClientError as error:
-        answer = error_response(error)
+        answer = parse_s3_error_response(error)
         if position and answer is not None and answer.status == 416:
             return None
         raise

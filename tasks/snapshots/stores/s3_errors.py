@@ -14,12 +14,12 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any
 
-from tasks.config.commands import for_cluster
+from tasks.config.commands import format_command
 from tasks.errors import InputError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 
 
 @dataclass(frozen=True)
-class ErrorResponse:
+class S3ErrorResponse:
     """A server's error response."""
 
     code: str  # S3's name for the error, or the status if there is none (responses to HEAD have no body)
@@ -30,7 +30,7 @@ class ErrorResponse:
 
 
 #: Codes or patterns of an error, its class, its meaning, and the remedy. Words in braces: see :func:`_facts`.
-Explanation = tuple[str, type[StoreError], str, str]
+S3ErrorExplanation = tuple[str, type[StoreError], str, str]
 
 _KEYS = "check access_key and secret_key of this store (or the profile, environment or role that boto3 takes them from)"
 _NO_S3 = (
@@ -46,7 +46,7 @@ _TOO_LARGE = (
 )
 
 #: By the codes of error responses.
-_ANSWERS: tuple[Explanation, ...] = (
+_ANSWERS: tuple[S3ErrorExplanation, ...] = (
     (
         "AccessDenied AllAccessDisabled 403",
         StoreError,
@@ -122,7 +122,7 @@ _ANSWERS: tuple[Explanation, ...] = (
 )
 
 #: Without a response: by patterns in the messages and class names of the exceptions; the first match applies.
-_FAILURES: tuple[Explanation, ...] = (
+_FAILURES: tuple[S3ErrorExplanation, ...] = (
     (
         "CredentialsError|CredentialRetrievalError",
         StoreError,
@@ -208,7 +208,7 @@ _MORE_RIGHTS = {
 
 
 @contextmanager
-def translate_errors(place: dict[str, str], doing: str) -> Iterator[None]:
+def translate_s3_errors(place: dict[str, str], doing: str) -> Iterator[None]:
     """Turn boto3's exceptions, and those of a missing secret, into a :class:`tasks.errors.StoreError`.
 
     Args:
@@ -224,7 +224,7 @@ def translate_errors(place: dict[str, str], doing: str) -> Iterator[None]:
     except InputError as error:
         raise StoreError(f"store {place['store']}: can't {doing}: {error.message}", remedy=error.remedy) from error
     except (BotoCoreError, ClientError, ResponseParserError, HTTPError, OSError, ValueError) as error:
-        answer = error_response(error)
+        answer = parse_s3_error_response(error)
         kind, why, remedy = _without_answer(error) if answer is None else _of_answer(answer)
         facts = place | (_facts(answer) if answer else {"error": error})
         raise kind(
@@ -232,7 +232,7 @@ def translate_errors(place: dict[str, str], doing: str) -> Iterator[None]:
         ) from error
 
 
-def error_response(error: BaseException | None) -> ErrorResponse | None:
+def parse_s3_error_response(error: BaseException | None) -> S3ErrorResponse | None:
     """The server's response in an exception, None if there was none."""
     response = getattr(error, "response", None)
     if not isinstance(response, dict) or "Error" not in response:
@@ -241,10 +241,10 @@ def error_response(error: BaseException | None) -> ErrorResponse | None:
     facts = response["Error"]
     operation = getattr(error, "operation_name", "")
     status = int(meta.get("HTTPStatusCode", 0))
-    return ErrorResponse(str(facts.get("Code", status)), status, operation, facts, meta.get("HTTPHeaders", {}))
+    return S3ErrorResponse(str(facts.get("Code", status)), status, operation, facts, meta.get("HTTPHeaders", {}))
 
 
-def _of_answer(answer: ErrorResponse) -> tuple[type[StoreError], str, str]:
+def _of_answer(answer: S3ErrorResponse) -> tuple[type[StoreError], str, str]:
     """Class, meaning and remedy of an error response."""
     if answer.status == 413:
         return StoreError, *_TOO_LARGE
@@ -271,14 +271,14 @@ def _of_answer(answer: ErrorResponse) -> tuple[type[StoreError], str, str]:
     )
 
 
-def _facts(answer: ErrorResponse) -> dict[str, str]:
+def _facts(answer: S3ErrorResponse) -> dict[str, str]:
     """The facts of a response that explanations may contain."""
     message = str(answer.facts.get("Message") or "")
     named = re.search(r"\bs3:\w+", message)  # Amazon names what is missing
     right = named[0] if named else _RIGHTS.get(answer.operation, f"s3:{answer.operation}")
     return {
         "code": answer.code,
-        "prune": for_cluster("prune-snapshots"),
+        "prune": format_command("prune-snapshots"),
         "right": right,
         "also": "" if named else _MORE_RIGHTS.get(right, ""),
         "other_region": answer.facts.get("Region") or answer.headers.get("x-amz-bucket-region") or "another one",

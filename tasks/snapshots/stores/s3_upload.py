@@ -18,75 +18,82 @@ from typing import Any
 import tenacity
 
 from tasks.errors import StoreCorrupt, StoreError, StoreUnavailable
-from tasks.snapshots.stores.base import Upload
-from tasks.snapshots.stores.s3_bucket import Bucket, b64, read
-from tasks.snapshots.stores.s3_errors import error_response
+from tasks.snapshots.stores.base import ObjectUpload
+from tasks.snapshots.stores.s3_bucket import S3Bucket, encode_checksum_header, read_s3_object
+from tasks.snapshots.stores.s3_errors import parse_s3_error_response
 
-LEAST = 5 << 20
-MAX_PARTS = 10_000
-THREADS = 3  # parts in transfer; more need more memory, and are no faster as Python can't supply more data
+MIN_PART_BYTES = 5 << 20
+MAX_UPLOAD_PARTS = 10_000
+PARALLEL_UPLOAD_PARTS = (
+    3  # parts in transfer; more need more memory, and are no faster as Python can't supply more data
+)
 _PATIENCE = 180.0  # seconds to retry a part while the server does not respond, or receives damaged bytes
 _ATTEMPTS = 3  # minimum, however long they take
 _WAIT = tenacity.wait_exponential_jitter(1, 20)  # seconds between two attempts
 _GRACE = 20.0  # seconds to wait for parts in transfer when the upload is aborted
 
 
-def part_bytes(hint: int | None) -> int:
+def choose_upload_part_size(hint: int | None) -> int:
     """Size of all parts but the last; some servers require equal parts (S3 API: at least 5 MiB, at most 10,000 parts).
 
     Args:
         hint: Expected bytes of the object, which may grow by a quarter. None if unknown: up to 48 GiB fit.
     """
-    return max(LEAST, -(-(hint or 0) * 5 // (4 * MAX_PARTS)))
+    return max(MIN_PART_BYTES, -(-(hint or 0) * 5 // (4 * MAX_UPLOAD_PARTS)))
 
 
-def md5(data: bytes) -> bytes:
+def md5_digest(data: bytes) -> bytes:
     """MD5 for Content-MD5 and ETags."""
     return hashlib.md5(data, usedforsecurity=False).digest()
 
 
-def put_whole(bucket: Bucket, key: str, data: bytes, *, large: bool) -> dict[str, Any]:
+def put_single_part_object(bucket: S3Bucket, key: str, data: bytes, *, large: bool) -> dict[str, Any]:
     """Write an object with one request and return the response.
 
     The object is sent with its CRC32, which the server returns whenever the object is read; with its MD5 if the server
     does not support CRC32.
 
     Args:
-        large: Whether it is one of the large objects; see :meth:`Bucket.new_object`.
+        large: Whether it is one of the large objects; see :meth:`S3Bucket.new_object_params`.
     """
-    given = bucket.new_object(data=large) | {"Body": data}
-    if bucket.checksums is not False:
+    given = bucket.new_object_params(data=large) | {"Body": data}
+    if bucket.supports_checksums is not False:
         # radosgw compares the checksum only if the algorithm is named, too (seen with 20.2).
-        checksum = {"ChecksumCRC32": b64(zlib.crc32(data).to_bytes(4, "big")), "ChecksumAlgorithm": "CRC32"}
+        checksum = {
+            "ChecksumCRC32": encode_checksum_header(zlib.crc32(data).to_bytes(4, "big")),
+            "ChecksumAlgorithm": "CRC32",
+        }
         try:
-            answer = bucket.ask("put_object", key, "write", **given, **checksum)
-            bucket.checksums = "ChecksumCRC32" in answer
+            answer = bucket.call_on_object("put_object", key, "write", **given, **checksum)
+            bucket.supports_checksums = "ChecksumCRC32" in answer
             return answer
         except StoreError as error:
-            refusal = error_response(error.__cause__)
-            if bucket.checksums or refusal is None or refusal.status not in (400, 501):
+            refusal = parse_s3_error_response(error.__cause__)
+            if bucket.supports_checksums or refusal is None or refusal.status not in (400, 501):
                 raise
-    answer = bucket.ask("put_object", key, "write", **given, ContentMD5=b64(md5(data)))
-    bucket.checksums = False
+    answer = bucket.call_on_object(
+        "put_object", key, "write", **given, ContentMD5=encode_checksum_header(md5_digest(data))
+    )
+    bucket.supports_checksums = False
     return answer
 
 
-class S3Upload(Upload):
-    """See :class:`tasks.snapshots.stores.base.Upload`.
+class S3Upload(ObjectUpload):
+    """See :class:`tasks.snapshots.stores.base.ObjectUpload`.
 
-    Needs memory for the part that is being filled and at most :data:`THREADS` parts in transfer.
+    Needs memory for the part that is being filled and at most :data:`PARALLEL_UPLOAD_PARTS` parts in transfer.
     """
 
-    def __init__(self, bucket: Bucket, key: str, hint: int | None) -> None:
+    def __init__(self, bucket: S3Bucket, key: str, hint: int | None) -> None:
         self._bucket = bucket
         self._key = key
         self._bytes = 0
-        self._part_bytes = self._room = part_bytes(hint)
+        self._part_bytes = self._room = choose_upload_part_size(hint)
         self._filling: list[memoryview] = []
         self._id: str | None = None
         self._counting = threading.Lock()
-        self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix=f"s3-{bucket.store}")
-        self._free = threading.Semaphore(THREADS)
+        self._pool = ThreadPoolExecutor(PARALLEL_UPLOAD_PARTS, thread_name_prefix=f"s3-{bucket.store}")
+        self._free = threading.Semaphore(PARALLEL_UPLOAD_PARTS)
         self._sent: list[Future[tuple[str, bytes]]] = []
         self._failed: BaseException | None = None
         self._stop = threading.Event()
@@ -120,8 +127,11 @@ class S3Upload(Upload):
             etag, answer = self._put_all(sha256) if self._id is None else self._complete()
             if self._bucket.settings.lock != "none":
                 # The lock period starts now, at the end of the upload.
-                lock = {"Mode": self._bucket.settings.lock.upper(), "RetainUntilDate": self._bucket.lock_end()}
-                self._bucket.ask("put_object_retention", self._key, "lock", Retention=lock)
+                lock = {
+                    "Mode": self._bucket.settings.lock.upper(),
+                    "RetainUntilDate": self._bucket.object_lock_expiry(),
+                }
+                self._bucket.call_on_object("put_object_retention", self._key, "lock", Retention=lock)
             return self._verify(sha256, etag, answer)
         finally:
             self.abort()
@@ -137,7 +147,9 @@ class S3Upload(Upload):
             # A part that arrives after the abort would stay (S3 API, AbortMultipartUpload).
             wait(self._sent, timeout=_GRACE)
             with suppress(StoreError):  # if the server does not respond, a later sweep aborts the upload
-                self._bucket.ask("abort_multipart_upload", self._key, "abort the upload of", UploadId=self._id)
+                self._bucket.call_on_object(
+                    "abort_multipart_upload", self._key, "abort the upload of", UploadId=self._id
+                )
 
     def _check_open(self) -> None:
         if self._failed is not None:
@@ -149,14 +161,16 @@ class S3Upload(Upload):
     # --- parts ---
 
     def _send(self) -> None:
-        """Send the collected bytes as the next part, once fewer than :data:`THREADS` parts are in transfer."""
+        """Send the collected bytes as the next part, once fewer than :data:`PARALLEL_UPLOAD_PARTS` parts are in
+        transfer.
+        """
         data, self._filling, self._room = b"".join(self._filling), [], self._part_bytes
         self._free.acquire()
         self._check_open()
         if self._id is None:
-            given = self._bucket.new_object(data=True)
+            given = self._bucket.new_object_params(data=True)
             try:
-                answer = self._bucket.ask("create_multipart_upload", self._key, "start uploading", **given)
+                answer = self._bucket.call_on_object("create_multipart_upload", self._key, "start uploading", **given)
             except StoreError as error:
                 self._failed = error
                 raise
@@ -166,9 +180,9 @@ class S3Upload(Upload):
     def _send_part(self, number: int, data: bytes) -> tuple[str, bytes]:
         """Upload a part and return its ETag and MD5."""
         try:
-            found, what = md5(data), f"upload part {number} of"
-            part = {"UploadId": self._id, "PartNumber": number, "ContentMD5": b64(found)}
-            answer = self._patiently(self._bucket.ask, "upload_part", self._key, what, Body=data, **part)
+            found, what = md5_digest(data), f"upload part {number} of"
+            part = {"UploadId": self._id, "PartNumber": number, "ContentMD5": encode_checksum_header(found)}
+            answer = self._patiently(self._bucket.call_on_object, "upload_part", self._key, what, Body=data, **part)
             with self._counting:
                 self.sent += len(data)
             return str(answer["ETag"]), found
@@ -188,9 +202,9 @@ class S3Upload(Upload):
                 state="it was not stored",
                 remedy="run the backup again; if it persists, test this machine's memory",
             )
-        answer = put_whole(self._bucket, self._key, data, large=True)
+        answer = put_single_part_object(self._bucket, self._key, data, large=True)
         self.sent = len(data)
-        return md5(data).hex(), answer
+        return md5_digest(data).hex(), answer
 
     def _complete(self) -> tuple[str, dict[str, Any]]:
         self._send()
@@ -200,14 +214,14 @@ class S3Upload(Upload):
         listed = {"Parts": [{"PartNumber": number, "ETag": etag} for number, (etag, _) in enumerate(parts, 1)]}
         asked = ("complete_multipart_upload", self._key, "complete")
         try:
-            answer = self._patiently(self._bucket.ask, *asked, UploadId=self._id, MultipartUpload=listed)
+            answer = self._patiently(self._bucket.call_on_object, *asked, UploadId=self._id, MultipartUpload=listed)
         except StoreError as error:
-            refusal = error_response(error.__cause__)
+            refusal = parse_s3_error_response(error.__cause__)
             if refusal is None or refusal.code != "NoSuchUpload":
                 raise
             answer = {}  # completed by an attempt whose response was lost, or aborted: _verify() finds out
         self._id = None  # nothing left to abort
-        return f"{md5(b''.join(found for _, found in parts)).hex()}-{len(parts)}", answer
+        return f"{md5_digest(b''.join(found for _, found in parts)).hex()}-{len(parts)}", answer
 
     def _verify(self, sha256: str, etag: str, answer: dict[str, Any]) -> str:
         """Verify that the bucket contains what was sent, and return how; remove the object if it does not."""
@@ -219,7 +233,7 @@ class S3Upload(Upload):
         if "kms" in str(found.get("ServerSideEncryption", "")) and self._bucket.is_amazon:
             return "checksum"  # Amazon has compared each part's MD5; with a KMS key, the ETag is not an MD5
         theirs = hashlib.sha256()
-        for piece in read(self._bucket, self._key):
+        for piece in read_s3_object(self._bucket, self._key):
             theirs.update(piece)
             self.progress()
         if theirs.hexdigest() != sha256:
@@ -242,7 +256,7 @@ class S3Upload(Upload):
 
     def _corrupt(self, why: str) -> StoreCorrupt:
         with suppress(StoreError):
-            self._bucket.ask("delete_object", self._key, "remove")
+            self._bucket.call_on_object("delete_object", self._key, "remove")
         return StoreCorrupt(
             f"store {self._bucket.store}: {self._bucket.where} has a damaged copy of {self._key}: {why}",
             state="it was removed",

@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import HostError, HostUnreachable, InputError, PkiError, TransientHostError
-from tasks.etcd.checks import list_members
-from tasks.etcd.client import connect, range_end
-from tasks.etcd.versions import NEWEST
-from tests.component.etcd import pki
-from tests.component.etcd.conftest import Member, free_ports
+from tasks.etcd.client import connect_etcd, prefix_range_end
+from tasks.etcd.health import list_members_via_peer_port
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab.system import wait_until
+from tests.support.etcd import pki
+from tests.support.etcd.members import Member
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
@@ -26,7 +27,7 @@ def test_etcd3_is_imported_without_a_warning() -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_requests(version: str, make_members: Make) -> None:
     (member,) = make_members(version)
     member.start()
@@ -38,7 +39,7 @@ def test_requests(version: str, make_members: Make) -> None:
         assert status.raft_applied == status.raft_index > 0
         assert not status.learner
         assert status.errors == ()
-        (listed,) = client.members()
+        (listed,) = client.list_members()
         assert (listed.member_id, listed.name, listed.peer_urls) == (status.member_id, "m1", (member.host.peer_url,))
         assert listed.client_urls == (member.host.client_url,)
         revision = client.put(b"/a/1", b"one")
@@ -48,18 +49,18 @@ def test_requests(version: str, make_members: Make) -> None:
         assert found is not None
         assert (found.value, found.mod_revision, found.version) == (b"one", revision, 1)
         assert client.get(b"/none") is None
-        assert [kv.key for kv in client.prefix(b"/a/")] == [b"/a/1", b"/a/2"]
-        assert len(client.prefix(b"")) == 3
-        assert len(client.prefix(b"", limit=2)) == 2
+        assert [kv.key for kv in client.get_prefix(b"/a/")] == [b"/a/1", b"/a/2"]
+        assert len(client.get_prefix(b"")) == 3
+        assert len(client.get_prefix(b"", limit=2)) == 2
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_a_lone_member_of_three_takes_no_writes_but_knows_the_others(version: str, make_members: Make) -> None:
     members = make_members(version, members=3)
     members[0].start(ready=False)
     here = replace(members[0].host, connection="local")
-    wait_until("it lists them", lambda: list_members([here]) != (), 20)
-    listed = {(one.name, one.peer_urls, one.learner) for one in list_members([here])}
+    wait_until("it lists them", lambda: list_members_via_peer_port([here]) != (), 20)
+    listed = {(one.name, one.peer_urls, one.learner) for one in list_members_via_peer_port([here])}
     assert listed == {(member.host.name, (member.host.peer_url,), False) for member in members}
     with members[0].client(timeout=1.0) as client:
         with pytest.raises(TransientHostError) as caught:
@@ -87,7 +88,7 @@ def test_nobody_there(tmp_path: Path) -> None:
     folder = pki.make(tmp_path)
     pair = folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key"
     (port,) = free_ports(1)
-    with connect(f"https://127.0.0.1:{port}", folder / "ca.crt", *pair, 2.0, host="m9") as client:
+    with connect_etcd(f"https://127.0.0.1:{port}", folder / "ca.crt", *pair, 2.0, host="m9") as client:
         with pytest.raises(HostUnreachable, match=f"127.0.0.1:{port}") as caught:
             client.status()
         assert caught.value.host == "m9"
@@ -99,10 +100,10 @@ def test_a_foreign_ca_on_either_side(make_members: Make, tmp_path: Path) -> None
     mine, other = Path(member.host.paths.pki_dir), pki.make(tmp_path / "other")
     name = "etcdctl-etcd-client"
     endpoint = member.host.client_url
-    client = connect(endpoint, other / "ca.crt", mine / f"{name}.crt", mine / f"{name}.key", 3.0)
+    client = connect_etcd(endpoint, other / "ca.crt", mine / f"{name}.crt", mine / f"{name}.key", 3.0)
     with client, pytest.raises(PkiError):
         client.status()
-    client = connect(endpoint, mine / "ca.crt", other / f"{name}.crt", other / f"{name}.key", 3.0)
+    client = connect_etcd(endpoint, mine / "ca.crt", other / f"{name}.crt", other / f"{name}.key", 3.0)
     with client, pytest.raises((PkiError, HostUnreachable)):
         client.status()
 
@@ -111,13 +112,13 @@ def test_what_is_no_endpoint(tmp_path: Path) -> None:
     folder = pki.make(tmp_path)
     for endpoint in ("127.0.0.1:2379", "https://127.0.0.1", ""):
         with pytest.raises(InputError):
-            connect(endpoint, folder / "ca.crt", folder / "peer.crt", folder / "peer.key")
+            connect_etcd(endpoint, folder / "ca.crt", folder / "peer.crt", folder / "peer.key")
     with pytest.raises(PkiError, match=r"none\.crt"):
-        connect("https://127.0.0.1:1", folder / "none.crt", folder / "peer.crt", folder / "peer.key")
+        connect_etcd("https://127.0.0.1:1", folder / "none.crt", folder / "peer.crt", folder / "peer.key")
 
 
 @pytest.mark.parametrize(
     ("prefix", "end"), [(b"a", b"b"), (b"/a/", b"/a0"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")]
 )
 def test_range_end(prefix: bytes, end: bytes) -> None:
-    assert range_end(prefix) == end
+    assert prefix_range_end(prefix) == end

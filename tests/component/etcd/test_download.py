@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import Release
+from tasks.config.release import ReleaseSpec
 from tasks.errors import ReleaseError
-from tasks.etcd.worker_tools import fetch
+from tasks.etcd.worker_tools import fetch_etcd_release
 from tasks.releases import sources
-from tests.component.etcd.conftest import free_ports
-from tests.unit.etcd.test_release import NAME, VERSION, pack, release_files, sha
+from tests.support.etcd.release_archives import NAME, VERSION, pack, release_files, sha
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.component
 Answer = Callable[[BaseHTTPRequestHandler, bytes], None]
@@ -97,40 +97,40 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sources, "_FIRST_WAIT", 0.01)
 
 
-def release(url: str, tmp_path: Path, sha256: str | None = None) -> Release:
-    return Release(VERSION, url, sha256, tmp_path / "cache")
+def release(url: str, tmp_path: Path, sha256: str | None = None) -> ReleaseSpec:
+    return ReleaseSpec(VERSION, url, sha256, tmp_path / "cache")
 
 
 def test_a_mirror_and_then_nobody(server: Server, tmp_path: Path) -> None:
     seen: list[tuple[int, int | None]] = []
-    got = fetch(release(server.url, tmp_path), "amd64", lambda done, total: seen.append((done, total)))
+    got = fetch_etcd_release(release(server.url, tmp_path), "amd64", lambda done, total: seen.append((done, total)))
     size = len(server.files[f"/v{VERSION}/{NAME}"])
     assert seen[-1] == (size, size)
     server.files.clear()
     server.asked.clear()
-    assert fetch(release(server.url, tmp_path), "amd64") == got
+    assert fetch_etcd_release(release(server.url, tmp_path), "amd64") == got
     assert server.asked == []
 
 
 def test_a_flat_mirror(server: Server, tmp_path: Path) -> None:
     server.files = {f"/x/{path.rpartition('/')[2]}": body for path, body in server.files.items()}
-    assert fetch(release(f"{server.url}/x/", tmp_path), "amd64").version == VERSION
+    assert fetch_etcd_release(release(f"{server.url}/x/", tmp_path), "amd64").version == VERSION
     pinned = sha(tmp_path / "made" / NAME)
     server.files.pop("/x/SHA256SUMS")
-    other = Release(VERSION, f"{server.url}/x", pinned, tmp_path / "cache2")
-    assert fetch(other, "amd64").sha256 == pinned
+    other = ReleaseSpec(VERSION, f"{server.url}/x", pinned, tmp_path / "cache2")
+    assert fetch_etcd_release(other, "amd64").sha256 == pinned
 
 
 def test_it_tries_again_when_that_may_help(server: Server, tmp_path: Path) -> None:
     server.faults = [status(503), cut, cut, status(429)]
-    assert fetch(release(server.url, tmp_path), "amd64").binaries.keys() == {"etcd", "etcdctl", "etcdutl"}
+    assert fetch_etcd_release(release(server.url, tmp_path), "amd64").binaries.keys() == {"etcd", "etcdctl", "etcdutl"}
     assert server.faults == []
 
 
 def test_it_gives_up_with_advice(server: Server, tmp_path: Path) -> None:
     server.faults = [status(502)] * 9
     with pytest.raises(ReleaseError, match=r"HTTP status 502 \(5 attempts\)") as caught:
-        fetch(release(server.url, tmp_path), "amd64")
+        fetch_etcd_release(release(server.url, tmp_path), "amd64")
     assert "HTTPS_PROXY" in str(caught.value)
     assert len(server.faults) == 4
 
@@ -138,40 +138,40 @@ def test_it_gives_up_with_advice(server: Server, tmp_path: Path) -> None:
 def test_it_does_not_try_again_when_that_can_not_help(server: Server, tmp_path: Path) -> None:
     server.faults = [status(403), status(403)]
     with pytest.raises(ReleaseError, match="403"):
-        fetch(release(server.url, tmp_path), "amd64")
+        fetch_etcd_release(release(server.url, tmp_path), "amd64")
     assert len(server.faults) == 1
 
 
 def test_a_tarball_called_gzip_encoded_is_taken_as_it_is(server: Server, tmp_path: Path) -> None:
     server.faults = [lambda request, body: whole(request, body, content_encoding="x-gzip")]
-    fetch(release(server.url, tmp_path), "amd64")
+    fetch_etcd_release(release(server.url, tmp_path), "amd64")
     assert server.faults == []
 
 
 def test_redirects_are_followed(server: Server, tmp_path: Path) -> None:
     server.files["/elsewhere"] = server.files[f"/v{VERSION}/{NAME}"]
     server.faults = [status(302, location="/elsewhere")]
-    fetch(release(server.url, tmp_path), "amd64")
+    fetch_etcd_release(release(server.url, tmp_path), "amd64")
     assert server.asked[-1] == "/elsewhere"
 
 
 def test_wrong_content_is_thrown_away(server: Server, tmp_path: Path) -> None:
     server.files[f"/v{VERSION}/{NAME}"] += b"x"
     with pytest.raises(ReleaseError, match="has the wrong SHA-256"):
-        fetch(release(server.url, tmp_path), "amd64")
+        fetch_etcd_release(release(server.url, tmp_path), "amd64")
     assert not list((tmp_path / "cache").rglob("*.gz"))
 
 
 def test_no_server(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     with pytest.raises(ReleaseError, match=f"127.0.0.1:{port}/v{VERSION}/SHA256SUMS can't be downloaded"):
-        fetch(release(f"http://127.0.0.1:{port}", tmp_path), "amd64")
+        fetch_etcd_release(release(f"http://127.0.0.1:{port}", tmp_path), "amd64")
 
 
 def test_a_version_that_is_not_there(server: Server, tmp_path: Path) -> None:
     server.files.pop(f"/v{VERSION}/{NAME}")
     with pytest.raises(ReleaseError, match="does not exist") as caught:
-        fetch(release(server.url, tmp_path), "amd64")
+        fetch_etcd_release(release(server.url, tmp_path), "amd64")
     assert "etcd.version" in str(caught.value)
 
 
@@ -181,5 +181,5 @@ def test_a_proxy_is_used(server: Server, tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.delenv("NO_PROXY", raising=False)
     files = {f"http://mirror.invalid{path}": body for path, body in server.files.items()}
     server.files = files
-    fetch(release("http://mirror.invalid", tmp_path), "amd64")
+    fetch_etcd_release(release("http://mirror.invalid", tmp_path), "amd64")
     assert server.asked[-1] == f"http://mirror.invalid/v{VERSION}/{NAME}"

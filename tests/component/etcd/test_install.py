@@ -15,45 +15,51 @@ from pathlib import Path
 import pytest
 
 from tasks.config.cluster import Host
-from tasks.config.release import Release
+from tasks.config.release import ReleaseSpec
 from tasks.errors import CommandFailed, ReleaseError
-from tasks.etcd.install import InstallRelease, UseRelease, apply_install, binary_paths, install_paths
-from tasks.etcd.versions import DEFAULT_VERSION, NEWEST
-from tasks.etcd.worker_tools import fetch
-from tasks.hosts.observe import FactQuery, observe
-from tasks.hosts.shell import close_all, open_shell
-from tasks.releases.fetch import LocalRelease
-from tests import etcd_specs as specs
-from tests.component.etcd.conftest import binaries
+from tasks.etcd.install import (
+    ActivateRelease,
+    InstallRelease,
+    etcd_binary_paths,
+    install_etcd_release,
+    install_fact_paths,
+)
+from tasks.etcd.versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.etcd.worker_tools import fetch_etcd_release
+from tasks.hosts.gather import FactQuery, read_host_facts
+from tasks.releases.fetch import CachedRelease
+from tasks.ssh.shell import close_all_connections, open_shell
+from tests.support.config import etcd_specs as specs
+from tests.support.etcd.members import binaries
 
 pytestmark = pytest.mark.component
 NAMES = ("etcd", "etcdctl", "etcdutl")
 
 
-def local_release(version: str, folder: Path) -> LocalRelease:
+def local_release(version: str, folder: Path) -> CachedRelease:
     name = f"etcd-v{version}-linux-amd64"
     folder.mkdir(parents=True, exist_ok=True)
     with tarfile.open(folder / f"{name}.tar.gz", "w:gz", compresslevel=1) as archive:
         for program in NAMES:
             archive.add(binaries(version) / program, f"{name}/{program}")
     pinned = hashlib.sha256((folder / f"{name}.tar.gz").read_bytes()).hexdigest()
-    return fetch(Release(version, str(folder), pinned, folder / "cache"), "amd64")
+    return fetch_etcd_release(ReleaseSpec(version, str(folder), pinned, folder / "cache"), "amd64")
 
 
 @pytest.fixture(scope="module")
-def local(tmp_path_factory: pytest.TempPathFactory) -> LocalRelease:
-    return local_release(DEFAULT_VERSION, tmp_path_factory.mktemp("release"))
+def local(tmp_path_factory: pytest.TempPathFactory) -> CachedRelease:
+    return local_release(DEFAULT_ETCD_VERSION, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Host]:
     yield specs.host(ssh=specs.LOCAL.replace(sudo="none"), paths=specs.paths(str(tmp_path / "the host")))
-    close_all()
+    close_all_connections()
 
 
-def install(host: Host, local: LocalRelease) -> None:
+def install(host: Host, local: CachedRelease) -> None:
     with open_shell(host) as shell:
-        apply_install(shell, InstallRelease(local.version, local.arch), host, local)
+        install_etcd_release(shell, InstallRelease(local.version, local.arch), host, local)
 
 
 def folder(host: Host) -> Path:
@@ -66,11 +72,11 @@ def sums(host: Host) -> dict[str, str]:
     return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in programs}
 
 
-def wanted(local: LocalRelease) -> dict[str, str]:
+def wanted(local: CachedRelease) -> dict[str, str]:
     return {name: info.sha256 for name, info in local.binaries.items()}
 
 
-def test_install_and_again(host: Host, local: LocalRelease) -> None:
+def test_install_and_again(host: Host, local: CachedRelease) -> None:
     stale = folder(host) / ".etcd-flows-0123456789"
     stale.mkdir(parents=True)
     (stale / "etcd").write_text("half")
@@ -78,17 +84,17 @@ def test_install_and_again(host: Host, local: LocalRelease) -> None:
         install(host, local)
         assert sums(host) == wanted(local)
         assert {path.stat().st_mode & 0o7777 for path in folder(host).iterdir()} == {0o755}
-        assert {path.name for path in folder(host).iterdir()} == {*NAMES, f"etcd-v{DEFAULT_VERSION}"}
+        assert {path.name for path in folder(host).iterdir()} == {*NAMES, f"etcd-v{DEFAULT_ETCD_VERSION}"}
     receipt = json.loads((Path(host.paths.record_dir) / "release.json").read_text())
     assert receipt == {
-        "version": DEFAULT_VERSION,
+        "version": DEFAULT_ETCD_VERSION,
         "arch": "amd64",
         "tarball_sha256": local.sha256,
         "binaries": wanted(local),
     }
 
 
-def test_a_running_program_keeps_running(host: Host, local: LocalRelease) -> None:
+def test_a_running_program_keeps_running(host: Host, local: CachedRelease) -> None:
     folder(host).mkdir(parents=True)
     (folder(host) / "etcd").write_bytes(Path("/bin/sleep").read_bytes())
     (folder(host) / "etcd").chmod(0o755)
@@ -102,35 +108,41 @@ def test_a_running_program_keeps_running(host: Host, local: LocalRelease) -> Non
         running.wait()
 
 
-def test_going_back_to_the_programs_of_another_tool(host: Host, local: LocalRelease, tmp_path: Path) -> None:
+def test_going_back_to_the_programs_of_another_tool(host: Host, local: CachedRelease, tmp_path: Path) -> None:
     """A second version is installed next to the one in use; both ways are a change of links."""
-    old = next(version for version in NEWEST.values() if version != DEFAULT_VERSION)
+    old = next(version for version in NEWEST_ETCD_VERSIONS.values() if version != DEFAULT_ETCD_VERSION)
     folder(host).mkdir(parents=True)
     for name in NAMES:
         shutil.copy(binaries(old) / name, folder(host) / name)
     before = sums(host)
     with open_shell(host) as shell:
-        apply_install(shell, InstallRelease(local.version, local.arch, use=False), host, local)
+        install_etcd_release(shell, InstallRelease(local.version, local.arch, activate=False), host, local)
         assert sums(host) == before
-        assert seen(host) == (old, {old, DEFAULT_VERSION})
-        for version, expected in ((DEFAULT_VERSION, wanted(local)), (old, before), (DEFAULT_VERSION, wanted(local))):
-            UseRelease(version).apply(shell, host, None)  # type: ignore[arg-type]
+        assert seen(host) == (old, {old, DEFAULT_ETCD_VERSION})
+        for version, expected in (
+            (DEFAULT_ETCD_VERSION, wanted(local)),
+            (old, before),
+            (DEFAULT_ETCD_VERSION, wanted(local)),
+        ):
+            ActivateRelease(version).apply(shell, host, None)  # type: ignore[arg-type]
             assert sums(host) == expected
-            assert seen(host) == (version, {old, DEFAULT_VERSION})
+            assert seen(host) == (version, {old, DEFAULT_ETCD_VERSION})
         with pytest.raises(CommandFailed, match=r"etcd-v3\.6\.1 is missing"):
-            UseRelease("3.6.1").apply(shell, host, None)  # type: ignore[arg-type]
+            ActivateRelease("3.6.1").apply(shell, host, None)  # type: ignore[arg-type]
     assert sums(host) == wanted(local)
 
 
 def seen(host: Host) -> tuple[str | None, set[str]]:
     """The current version as the product observes it, and all that are installed."""
     with open_shell(host) as shell:
-        facts = observe(shell, FactQuery.for_host(host, user="root", stat=install_paths(host)[0], contents=()))
-    assert {facts.file(path).sha256 for path in binary_paths(host)} == set(sums(host).values())
+        facts = read_host_facts(
+            shell, FactQuery.for_host(host, user="root", stat=install_fact_paths(host)[0], contents=())
+        )
+    assert {facts.file(path).sha256 for path in etcd_binary_paths(host)} == set(sums(host).values())
     return facts.etcd_version, set(facts.etcd_kept)
 
 
-def test_damaged_on_the_way(host: Host, local: LocalRelease, tmp_path: Path) -> None:
+def test_damaged_on_the_way(host: Host, local: CachedRelease, tmp_path: Path) -> None:
     install(host, local)
     content = bytearray(local.tarball.read_bytes())
     content[len(content) // 2] ^= 1
@@ -142,7 +154,7 @@ def test_damaged_on_the_way(host: Host, local: LocalRelease, tmp_path: Path) -> 
     assert sums(host) == wanted(local)
 
 
-def test_cut_short_on_the_way(host: Host, local: LocalRelease, tmp_path: Path) -> None:
+def test_cut_short_on_the_way(host: Host, local: CachedRelease, tmp_path: Path) -> None:
     short = tmp_path / "short.tar.gz"
     short.write_bytes(local.tarball.read_bytes()[:1_000_000])
     with pytest.raises(ReleaseError, match="was damaged in transfer"):
@@ -150,19 +162,19 @@ def test_cut_short_on_the_way(host: Host, local: LocalRelease, tmp_path: Path) -
     assert list(folder(host).iterdir()) == []
 
 
-def test_a_program_that_says_another_version(host: Host, local: LocalRelease) -> None:
-    with open_shell(host) as shell, pytest.raises(ReleaseError, match=f"does not run.* {DEFAULT_VERSION}"):
-        apply_install(shell, InstallRelease("3.6.15", "amd64"), host, replace(local, version="3.6.15"))
+def test_a_program_that_says_another_version(host: Host, local: CachedRelease) -> None:
+    with open_shell(host) as shell, pytest.raises(ReleaseError, match=f"does not run.* {DEFAULT_ETCD_VERSION}"):
+        install_etcd_release(shell, InstallRelease("3.6.15", "amd64"), host, replace(local, version="3.6.15"))
     assert list(folder(host).iterdir()) == []
 
 
-def test_another_release_than_planned(host: Host, local: LocalRelease) -> None:
+def test_another_release_than_planned(host: Host, local: CachedRelease) -> None:
     with open_shell(host) as shell, pytest.raises(ReleaseError, match="the plan needs"):
-        apply_install(shell, InstallRelease("3.5.35", "amd64"), host, local)
+        install_etcd_release(shell, InstallRelease("3.5.35", "amd64"), host, local)
     assert not folder(host).exists()
 
 
-def test_a_directory_that_cannot_be_made(host: Host, local: LocalRelease) -> None:
+def test_a_directory_that_cannot_be_made(host: Host, local: CachedRelease) -> None:
     blocked = Path(host.paths.prefix)
     blocked.mkdir()
     (blocked / "opt").write_text("a file")
@@ -198,7 +210,7 @@ def mount(host: Host, options: str) -> None:
     ],
 )
 def test_disks_that_will_not_do(
-    options: str, error: type[Exception], sentence: str, host: Host, local: LocalRelease, mounted: list[str]
+    options: str, error: type[Exception], sentence: str, host: Host, local: CachedRelease, mounted: list[str]
 ) -> None:
     del mounted
     mount(host, options)

@@ -14,32 +14,32 @@ from pathlib import Path
 
 import pytest
 
-from tasks.errors import AccessDenied, GateFailed, TransientHostError
-from tasks.etcd.actions import pass_gate
-from tasks.etcd.checks import check_members
-from tasks.etcd.client import Client
-from tasks.etcd.members import cluster_view
-from tasks.etcd.versions import NEWEST
+from tasks.errors import AccessDenied, HealthCheckFailed, TransientHostError
+from tasks.etcd.actions import wait_until_ready
+from tasks.etcd.client import EtcdClient
+from tasks.etcd.health import member_health_findings
+from tasks.etcd.members import get_view_via_etcdctl
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tasks.findings import Finding
-from tasks.hosts.lock import acquire, new_owner
-from tasks.hosts.shell import Shell, close_all, open_shell
-from tasks.members.membership import AddLearner, Promote, RemoveMember, members_of
-from tasks.plan import Materials
-from tasks.snapshots.database import DatabaseChanges, edit
-from tasks.snapshots.scratch import DATABASE
-from tests.component.etcd.conftest import Member, raw
+from tasks.hosts.lock import acquire_cluster_lock, new_lock_owner
+from tasks.members.membership import AddLearner, PromoteLearner, RemoveFromMemberList, read_member_list
+from tasks.plans.model import RunContext
+from tasks.snapshots.database.contents import DatabaseEdits, edit_database
+from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tasks.ssh.shell import Shell, close_all_connections, open_shell
+from tests.support.etcd.members import Member, raw
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
 
 
-def fill(client: Client, megabytes: int) -> None:
+def fill(client: EtcdClient, megabytes: int) -> None:
     """Values that can't be compressed, so that many pieces are sent."""
     for number in range(megabytes):
         client.put(b"/big/%d" % number, os.urandom(1 << 20))
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_snapshot_hash_and_count(version: str, make_members: Make) -> None:
     (member,) = make_members(version)
     member.start()
@@ -47,7 +47,7 @@ def test_snapshot_hash_and_count(version: str, make_members: Make) -> None:
         fill(client, 3)
         client.put(b"/gone", b"x")
         raw(client).delete(b"/gone")
-        assert client.count() == 3
+        assert client.count_keys() == 3
         found = client.hash_kv()
         assert found.revision == client.status().revision == 6
         (said,) = json.loads(member.etcdctl("endpoint", "hashkv", "-w", "json").stdout)
@@ -55,11 +55,11 @@ def test_snapshot_hash_and_count(version: str, make_members: Make) -> None:
         client.put(b"/later", b"x")
         assert client.hash_kv(6) == found
         assert client.hash_kv().hash != found.hash
-        with client.snapshot() as stream:
-            assert stream.remaining is None
+        with client.stream_snapshot() as stream:
+            assert stream.remaining_bytes is None
             content = b"".join(stream)
-        assert stream.remaining == 0
-        assert stream.received == len(content) > 3 << 20
+        assert stream.remaining_bytes == 0
+        assert stream.received_bytes == len(content) > 3 << 20
         assert len(content) % 512 == 32
         assert hashlib.sha256(content[:-32]).digest() == content[-32:]
 
@@ -70,10 +70,10 @@ def test_a_slow_reader_is_waited_for_and_a_silent_member_is_not(make_members: Ma
     assert member.process is not None
     with member.client() as client:
         fill(client, 12)
-        pieces = iter(stream := client.snapshot(idle_timeout=1.0))
+        pieces = iter(stream := client.stream_snapshot(idle_timeout=1.0))
         assert next(pieces)
         time.sleep(2.5)
-        while stream.received < 2 << 20:
+        while stream.received_bytes < 2 << 20:
             assert next(pieces)
         member.process.send_signal(signal.SIGSTOP)
         started = time.monotonic()
@@ -100,13 +100,13 @@ def test_closing_early_ends_the_members_work_and_a_dead_member_is_told(make_memb
     member.start()
     with member.client() as client:
         fill(client, 12)
-        with client.snapshot() as stream:
+        with client.stream_snapshot() as stream:
             assert next(iter(stream))
         end = time.monotonic() + 10
         while not (handled(member, "Canceled") or handled(member, "Unavailable") or handled(member, "Unknown")):
             assert time.monotonic() < end, "the member still sends"
             time.sleep(0.05)
-        pieces = iter(client.snapshot())
+        pieces = iter(client.stream_snapshot())
         assert next(pieces)
         member.stop()
         with pytest.raises(TransientHostError) as caught:
@@ -117,14 +117,14 @@ def test_closing_early_ends_the_members_work_and_a_dead_member_is_told(make_memb
 def refusals(member: Member, *, users: bool) -> list[Finding]:
     try:
         with open_shell(member.host) as shell:
-            view = cluster_view(shell)
+            view = get_view_via_etcdctl(shell)
     finally:
-        close_all()
+        close_all_connections()
     assert view.auth_enabled == users
-    return [one for one in check_members(member.cluster, {"m1": view}, {}) if one.check == "access"]
+    return [one for one in member_health_findings(member.cluster, {"m1": view}, {}) if one.check == "access"]
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_its_own_authentication_is_told_as_what_it_is(version: str, make_members: Make) -> None:
     """Status, members and alarms are answered all the same: a cluster that lets nothing be read looked healthy."""
     (member,) = make_members(version)
@@ -136,21 +136,21 @@ def test_its_own_authentication_is_told_as_what_it_is(version: str, make_members
     with (
         member.client() as client,
         pytest.raises(AccessDenied, match=r"user (name )?not found") as caught,
-        client.snapshot() as stream,
+        client.stream_snapshot() as stream,
     ):
         list(stream)
     assert 'etcdctl user add "$user" --no-password' in (caught.value.remedy or "")
     (found,) = refusals(member, users=True)
     assert (found.level, found.host, found.remedy) == ("error", "m1", caught.value.remedy)
     assert "permission denied" in found.text
-    with open_shell(member.host) as shell, pytest.raises(GateFailed) as gate:
-        pass_gate(shell, seconds=1)
+    with open_shell(member.host) as shell, pytest.raises(HealthCheckFailed) as gate:
+        wait_until_ready(shell, seconds=1)
     assert gate.value.remedy == found.remedy
     member.stop()
-    edit(Path(member.host.paths.data_dir) / DATABASE, DatabaseChanges(admins=("etcdctl-etcd-client",)))
+    edit_database(Path(member.host.paths.data_dir) / MEMBER_DB_PATH, DatabaseEdits(admins=("etcdctl-etcd-client",)))
     member.start()
     assert refusals(member, users=True) == []
-    with member.client() as client, client.snapshot() as stream:
+    with member.client() as client, client.stream_snapshot() as stream:
         assert list(stream)
     programs, folder = member.host.paths.install_dir, member.host.paths.pki_dir
     words = f"--endpoints={member.host.client_url} --cacert={folder}/ca.crt --cert={folder}/root.crt"
@@ -177,18 +177,18 @@ def test_a_learner_is_promoted_through_a_follower_while_authentication_is_enable
     (follower,) = (member for one, member in by_id.items() if one not in (old, leader))
     new, hosts = by_id[old], [by_id[leader].host, follower.host]
     new.stop()
-    lock, _ = acquire(hosts, new_owner("run", "replace-member", "prod-a"))
+    lock, _ = acquire_cluster_lock(hosts, new_lock_owner("run", "replace-member", "prod-a"))
     try:
         shell = Shell(follower.host, lock.guard(follower.host))
-        materials = Materials(replace(new.cluster, hosts=tuple(hosts)), {}, None, lock)
-        RemoveMember(old).apply(shell, follower.host, materials)
+        materials = RunContext(replace(new.cluster, hosts=tuple(hosts)), {}, None, lock)
+        RemoveFromMemberList(old).apply(shell, follower.host, materials)
         AddLearner(new.host.name, new.host.peer_url).apply(shell, follower.host, materials)
         shutil.rmtree(new.host.paths.data_dir)
         with Path(new.host.paths.state_file).open("a") as env:
             env.write("ETCD_INITIAL_CLUSTER_STATE=existing\n")
         new.start()
-        Promote(new.host.name, new.host.peer_url).apply(shell, follower.host, materials)
-        assert not any(member.learner for member in members_of(shell))
+        PromoteLearner(new.host.name, new.host.peer_url).apply(shell, follower.host, materials)
+        assert not any(member.learner for member in read_member_list(shell))
     finally:
         lock.release()
-        close_all()
+        close_all_connections()

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from tasks.etcd.versions import NEWEST
-from tasks.timelines.record import START_EMPTY
-from tests.component.etcd.conftest import Member
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.timelines.record import START_EMPTY_MARKER
+from tests.support.etcd.members import Member
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_etcd_starts_and_knows_every_setting(version: str, make_members: Make) -> None:
     where = {"metrics_address": "127.0.0.2", "metrics_scheme": "https"}
     (member,) = make_members(version, where=where, tls_min_version="TLS1.3", snapshot_count=20000, metrics="extensive")
@@ -49,7 +49,7 @@ def _metrics_over_tls_want_a_certificate(member: Member) -> None:
             assert words in answer.read()
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_etcdctl_just_works(version: str, make_members: Make) -> None:
     (member,) = make_members(version)
     member.start()
@@ -92,7 +92,7 @@ def test_supervisor_keeps_a_member_running(make_members: Make) -> None:
     for name in ("run", "var/log", "etc"):
         (member.root / name).mkdir(parents=True, exist_ok=True)
     Path(member.host.paths.data_dir).mkdir(parents=True, exist_ok=True)
-    (Path(member.host.paths.data_dir) / START_EMPTY).touch()
+    (Path(member.host.paths.data_dir) / START_EMPTY_MARKER).touch()
     conf = str(member.root / "etc/supervisord.conf")
     env = {"PATH": "/usr/bin:/bin", "ETCD_QUOTA_BACKEND_BYTES": "nonsense from outside"}
     daemon = subprocess.Popen([sys.executable, "-m", "supervisor.supervisord", "-n", "-c", conf], env=env)

@@ -5,26 +5,26 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import Release
-from tasks.etcd.versions import NEWEST
-from tasks.etcd.worker_tools import release_for, worker_tools
+from tasks.config.release import ReleaseSpec
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
 
 pytestmark = pytest.mark.component
 
 
 def test_tools_are_unpacked_once_and_again_when_they_have_decayed(etcd_release_dir: Path, tmp_path: Path) -> None:
-    release = Release(NEWEST["3.6"], str(etcd_release_dir), None, tmp_path)
-    tools = worker_tools(release)
+    release = ReleaseSpec(NEWEST_ETCD_VERSIONS["3.6"], str(etcd_release_dir), None, tmp_path)
+    tools = ensure_local_etcd_binaries(release)
     said = subprocess.run([tools.etcdutl, "version"], capture_output=True, text=True, check=True).stdout
     assert f"etcdutl version: {tools.version}" in said
     before = tools.etcd.stat().st_ino
-    assert worker_tools(release) == tools
+    assert ensure_local_etcd_binaries(release) == tools
     assert tools.etcd.stat().st_ino == before
     size = tools.etcd.stat().st_size
     with tools.etcd.open("r+b") as file:
         file.seek(size // 2)
         file.write(b"decayed")
-    assert worker_tools(release) == tools
+    assert ensure_local_etcd_binaries(release) == tools
     assert b"decayed" not in tools.etcd.read_bytes()[size // 2 : size // 2 + 10]
 
 
@@ -32,18 +32,20 @@ def test_tools_are_unpacked_once_and_again_when_they_have_decayed(etcd_release_d
     ("snapshot", "tool"),
     [
         ("3.6.1", "3.6.10"),
-        ("3.5.9", NEWEST["3.5"]),
-        ("3.7.0", NEWEST["3.7"]),
-        ("3.4.30", NEWEST["3.5"]),
+        ("3.5.9", NEWEST_ETCD_VERSIONS["3.5"]),
+        ("3.7.0", NEWEST_ETCD_VERSIONS["3.7"]),
+        ("3.4.30", NEWEST_ETCD_VERSIONS["3.5"]),
         ("3.8.0", "3.6.10"),
         ("", "3.6.10"),
         ("?", "3.6.10"),
     ],
 )
 def test_the_tools_of_the_snapshots_own_minor(snapshot: str, tool: str) -> None:
-    release = Release("3.6.10", "official", "ab", Path("/cache"))
-    assert release_for(release, snapshot).version == tool
-    assert release_for(release, snapshot).sha256 == ("ab" if tool == "3.6.10" else None)
-    unset = Release(NEWEST["3.6"], "official", None, Path("/cache"), version_set=False)
-    own = snapshot if snapshot[:3] in NEWEST else tool.replace("3.6.10", NEWEST["3.6"])
-    assert release_for(unset, snapshot).version == own, "the release that the cluster has run, wherever that was from"
+    release = ReleaseSpec("3.6.10", "official", "ab", Path("/cache"))
+    assert release_for_snapshot(release, snapshot).version == tool
+    assert release_for_snapshot(release, snapshot).sha256 == ("ab" if tool == "3.6.10" else None)
+    unset = ReleaseSpec(NEWEST_ETCD_VERSIONS["3.6"], "official", None, Path("/cache"), version_set=False)
+    own = snapshot if snapshot[:3] in NEWEST_ETCD_VERSIONS else tool.replace("3.6.10", NEWEST_ETCD_VERSIONS["3.6"])
+    assert release_for_snapshot(unset, snapshot).version == own, (
+        "the release that the cluster has run, wherever that was from"
+    )

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.hosts.shell import close_all
-from tests.component.hosts.sshd import BINARY, Sshd
+from tasks.ssh.shell import close_all_connections
+from tests.support.ssh.sshd import BINARY, Sshd
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def make_sshd(tmp_path: Path) -> Iterator[Callable[..., Sshd]]:
         return server.start()
 
     yield make
-    close_all()
+    close_all_connections()
     for server in started:
         server.stop()
 

@@ -9,8 +9,8 @@ import pytest
 
 from tasks.config.cluster import Host
 from tasks.errors import CommandFailed
-from tasks.hosts.shell import Shell
-from tests import etcd_specs
+from tasks.ssh.shell import Shell
+from tests.support.config import etcd_specs
 
 OLD, NEW = "20261222093949", "20261222093950"
 

@@ -26,27 +26,27 @@ from unittest.mock import Mock
 import pytest
 
 from flows.declarations import backups, clusters
-from flows.options import FlowOptions
-from flows.steps.prepare import fetch_releases
+from flows.declarations.options import FlowOptions
+from tasks.cluster.facts import member_fact_query
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
-from tasks.errors import CommandFailed, EtcdFlowsError, clean, refuse
-from tasks.etcd.members import ask_hash, cluster_view, member_status
-from tasks.hosts.classify import classify
+from tasks.errors import CommandFailed, EtcdFlowsError, raise_if_errors, replace_control_chars
+from tasks.etcd.members import get_hash_via_etcdctl, get_status_via_etcdctl, get_view_via_etcdctl
+from tasks.etcd.releases import fetch_etcd_releases
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.lock import HeldLock, acquire, holders, new_owner
-from tasks.hosts.observe import observe
-from tasks.hosts.runner import Result
-from tasks.hosts.shell import Output, Shell
-from tasks.members.bootstrap import fact_query
-from tasks.pki.authority import load_authority
-from tasks.plan import HostAction, Materials, Plan
-from tasks.preflight.probe import ProbeQuery, probe
-from tasks.reporting.progress import listening
-from tasks.snapshots.raw_data import inspect_on_host
-from tests.component.test_other_users import NOBODY
+from tasks.hosts.gather import read_host_facts
+from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
+from tasks.output.progress import subscribe_to_progress
+from tasks.pki.authority import load_ca
+from tasks.plans.model import HostAction, Plan, RunContext
+from tasks.preflight.probe import ProbeQuery, run_host_probe
+from tasks.snapshots.backup.data_dir_copy import list_remote_data_dir
+from tasks.ssh.errors import classify_ssh_error
+from tasks.ssh.runner import ProcessResult
+from tasks.ssh.shell import ScriptOutput, Shell
 from tests.lab.releases import VERSIONS
-from tests.loopback import NAMES, Loopback, loopback
+from tests.support.etcd.loopback import NAMES, LoopbackCluster, loopback
+from tests.support.users import NOBODY
 
 pytestmark = [pytest.mark.component, pytest.mark.timeout(900)]
 
@@ -126,14 +126,14 @@ class Sent(NamedTuple):
 class Wire:
     """Stands in for the connections to all hosts."""
 
-    real: Callable[..., Result]
-    recorded: dict[Sent, Result] = field(default_factory=dict)
+    real: Callable[..., ProcessResult]
+    recorded: dict[Sent, ProcessResult] = field(default_factory=dict)
     replay: bool = False
     lie: tuple[Sent, str] | None = None
     otherwise: int = 1  # exit code of scripts that were not recorded
     suspects: set[str] = field(default_factory=set)  # scripts with hostile text
 
-    def send(self, shell: Shell, entry: Any, command: str, sent: Any, timeout: float) -> Result:
+    def send(self, shell: Shell, entry: Any, command: str, sent: Any, timeout: float) -> ProcessResult:
         """In the place of ``Shell._send``."""
         if shell._connection:  # a lock, which is held meanwhile
             return self.real(shell, entry, command, sent, timeout)
@@ -143,13 +143,13 @@ class Wire:
         key = Sent(shell.host.name, re.sub(r"[0-9a-f]{32}|\d{9,}", "N", script))
         if not self.replay:
             done = self.real(shell, entry, command, sent, timeout)
-            self.recorded[key] = Result(done.code, done.stdout.split(mark, 2)[2], done.stderr)
+            self.recorded[key] = ProcessResult(done.code, done.stdout.split(mark, 2)[2], done.stderr)
             return done
         if ":>$P" in script:
             self.suspects.add(script)
-        found = self.recorded.get(key, Result(self.otherwise, b"", b""))
+        found = self.recorded.get(key, ProcessResult(self.otherwise, b"", b""))
         stdout = self.lie[1].encode() if self.lie and self.lie[0] == key else found.stdout
-        return Result(found.code, mark * 2 + stdout, found.stderr)
+        return ProcessResult(found.code, mark * 2 + stdout, found.stderr)
 
     def lies(self, step: int) -> Iterator[None]:
         """Replace one value in the reports of the bad host each time.
@@ -165,7 +165,7 @@ class Wire:
 
 
 @pytest.fixture(scope="module")
-def members(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Loopback]:
+def members(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LoopbackCluster]:
     """Three members with a snapshot, and data from before a restore."""
     environ = {"PREFECT_API_URL": "", "PREFECT_HOME": str(tmp_path_factory.mktemp("prefect"))}
     with loopback(etcd_release_dir, VERSIONS[0], environ) as made:
@@ -177,7 +177,7 @@ def members(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
 
 
 @pytest.fixture
-def wire(members: Loopback, monkeypatch: pytest.MonkeyPatch) -> Wire:
+def wire(members: LoopbackCluster, monkeypatch: pytest.MonkeyPatch) -> Wire:
     for name, value in members.environ.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("HOME", str(members.root))
@@ -215,16 +215,20 @@ def test_the_hostile_text_is_executed_where_it_is_not_quoted() -> None:
 
 
 def read_locks(spec: Cluster, shell: Shell, facts: HostFacts) -> Any:
-    seen, errors = holders([shell.host])
-    refuse(errors)
+    seen, errors = read_lock_owners([shell.host])
+    raise_if_errors(errors)
     return seen
 
 
 READERS: dict[str, Callable[[Cluster, Shell, HostFacts], Any]] = {
-    "facts": lambda spec, shell, facts: observe(shell, fact_query(spec, shell.host)),
-    "members": lambda spec, shell, facts: (cluster_view(shell), member_status(shell), ask_hash(shell, 2, 5.0)),
+    "facts": lambda spec, shell, facts: read_host_facts(shell, member_fact_query(spec, shell.host)),
+    "members": lambda spec, shell, facts: (
+        get_view_via_etcdctl(shell),
+        get_status_via_etcdctl(shell),
+        get_hash_via_etcdctl(shell, 2, 5.0),
+    ),
     "locks": read_locks,
-    "preflight": lambda spec, shell, facts: probe(shell, ProbeQuery.of(spec, shell.host, facts)),
+    "preflight": lambda spec, shell, facts: run_host_probe(shell, ProbeQuery.for_host(spec, shell.host, facts)),
 }
 
 
@@ -241,11 +245,11 @@ def strings(value: Any) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("name", READERS)
-def test_each_value_is_valid_or_refused(members: Loopback, wire: Wire, name: str) -> None:
+def test_each_value_is_valid_or_refused(members: LoopbackCluster, wire: Wire, name: str) -> None:
     spec, shell, refused = members.spec, Shell(members.spec.host(BAD)), 0
-    facts = observe(shell, fact_query(spec, shell.host))
+    facts = read_host_facts(shell, member_fact_query(spec, shell.host))
     wire.recorded.clear()
-    lock, _ = acquire([shell.host], new_owner("run", "a-flow", "demo"))
+    lock, _ = acquire_cluster_lock([shell.host], new_lock_owner("run", "a-flow", "demo"))
     try:
         wire.recorded.clear()
         READERS[name](spec, shell, facts)
@@ -257,21 +261,21 @@ def test_each_value_is_valid_or_refused(members: Loopback, wire: Wire, name: str
         except EtcdFlowsError as error:
             assert error.host == BAD, error  # noqa: PT017 - some values are accepted
             found, refused = str(error), refused + 1
-        assert all(clean(text) == text for text in strings(found)), wire.lie
+        assert all(replace_control_chars(text) == text for text in strings(found)), wire.lie
     assert refused or name == "locks"  # an owner that can't be read is called unknown
 
 
-def test_no_file_is_written_outside_of_a_copied_data_directory(members: Loopback) -> None:
+def test_no_file_is_written_outside_of_a_copied_data_directory(members: LoopbackCluster) -> None:
     """The host chooses the names of the files that are copied from it."""
     for path in ("../../../etc/cron.d/db", "/etc/cron.d/db", "snap/../../../db", "snap/$(reboot)/db", ".ssh/db"):
-        listed = Output(0, f"/data/member\n7\t1797922060.5\t{path}\n".encode(), "", 0.1)
+        listed = ScriptOutput(0, f"/data/member\n7\t1797922060.5\t{path}\n".encode(), "", 0.1)
         with pytest.raises(CommandFailed, match="the list of files in etcd-02:/data is damaged"):
-            inspect_on_host(Mock(host=members.spec.host(BAD), run=Mock(return_value=listed)), "/data")
+            list_remote_data_dir(Mock(host=members.spec.host(BAD), run=Mock(return_value=listed)), "/data")
 
 
 #: Flows with their options. The cluster file was changed, so that bootstrap-cluster has something to do.
 FLOWS: tuple[FlowOptions, ...] = tuple(
-    kind.of(dict(options))
+    kind.from_parameters(dict(options))
     for kind, options in (
         (clusters.CheckCluster, {}),
         (clusters.BootstrapCluster, {"plan_only": True}),
@@ -287,10 +291,10 @@ FLOWS: tuple[FlowOptions, ...] = tuple(
 
 def apply_steps(plan: Plan, cluster: Cluster) -> Iterator[EtcdFlowsError]:
     """Apply all steps on the recording; yields the errors of those whose scripts would have had to print something."""
-    lock = HeldLock(cluster.hosts, new_owner("run", plan.flow, cluster.name))
+    lock = ClusterLock(cluster.hosts, new_lock_owner("run", plan.flow, cluster.name))
     for host in cluster.hosts:
         lock.guard(host)._holding.set()
-    materials = Materials(cluster, fetch_releases(cluster, plan), load_authority(cluster.pki, with_key=True), lock)
+    materials = RunContext(cluster, fetch_etcd_releases(cluster, plan), load_ca(cluster.pki, with_key=True), lock)
     for step in plan.steps:
         host = cluster.host(step.host)
         if isinstance(step.action, HostAction):
@@ -302,22 +306,22 @@ def apply_steps(plan: Plan, cluster: Cluster) -> Iterator[EtcdFlowsError]:
 
 @pytest.mark.parametrize("options", FLOWS, ids=lambda options: options.flow.name)
 def test_no_flow_executes_or_prints_it(
-    members: Loopback, wire: Wire, options: FlowOptions, monkeypatch: pytest.MonkeyPatch
+    members: LoopbackCluster, wire: Wire, options: FlowOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    module = options.flow.module
+    module = options.flow.module_name
     flow, foreign = getattr(import_module(f"flows.{module}"), module), list[BaseException]()
 
     def noted(error: BaseException, *args: Any, **more: Any) -> EtcdFlowsError:
         """An error of another class becomes one of ours where the results of all hosts are gathered."""
         if not isinstance(error, EtcdFlowsError):
             foreign.append(error)
-        return classify(error, *args, **more)
+        return classify_ssh_error(error, *args, **more)
 
     # Other values are refused before a flow sees them.
     monkeypatch.setitem(globals(), "TEXTS", ())
     monkeypatch.setitem(globals(), "OTHERS", ())
-    monkeypatch.setattr("flows.steps.observe.classify", noted)
-    monkeypatch.setattr("tasks.hosts.parallel.classify", noted)
+    monkeypatch.setattr("tasks.cluster.facts.classify_ssh_error", noted)
+    monkeypatch.setattr("tasks.ssh.parallel.classify_ssh_error", noted)
     file = members.root / "changed.yaml"
     file.write_text(members.file.read_text().replace("\netcd:\n", "\netcd:\n  heartbeat_ms: 200\n"))
     flow(str(file), options)
@@ -325,7 +329,7 @@ def test_no_flow_executes_or_prints_it(
         printed = list[str]()
         wire.otherwise = 1
         try:
-            with listening(lambda event: printed.append(event.text)):  # noqa: B023 - it ends with the block
+            with subscribe_to_progress(lambda event: printed.append(event.text)):  # noqa: B023 - it ends with the block
                 result = flow(str(file), options)
                 printed.append(result.as_text())
                 wire.otherwise = 0
@@ -334,5 +338,5 @@ def test_no_flow_executes_or_prints_it(
         except EtcdFlowsError as error:
             printed.append(str(error))
         assert not foreign, wire.lie
-        assert all(clean(text) == text for text in printed), wire.lie
+        assert all(replace_control_chars(text) == text for text in printed), wire.lie
     assert executed(wire.suspects) == []

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from click.testing import Result
 
-from deployments.begin import Login, render
+from deployments.cli.commands.init import SshConfigEntry, render_cluster_file
 from tasks.config.load import load_cluster
-from tests.component.hosts.sshd import Sshd
-from tests.outputs import invoke
+from tests.support.cli.outputs import invoke
+from tests.support.ssh.sshd import Sshd
 
 pytestmark = pytest.mark.component
 
@@ -52,15 +52,15 @@ def test_one_host(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     [
         (
             {
-                "10.0.0.11": Login("10.0.0.11", "ubuntu"),
-                "10.0.0.12": Login("10.0.0.12", "ubuntu"),
+                "10.0.0.11": SshConfigEntry("10.0.0.11", "ubuntu"),
+                "10.0.0.12": SshConfigEntry("10.0.0.12", "ubuntu"),
             },
             ["{name: etcd-01, address: 10.0.0.11}", "{name: etcd-02, address: 10.0.0.12}", "ssh: {user: ubuntu}"],
         ),
         (
             {
-                "a.example.com": Login("10.0.0.11", "ops", "2222", jump=Login("gate", "x", "23")),
-                "b": Login("10.0.0.12", "root", key="~/.ssh/b"),
+                "a.example.com": SshConfigEntry("10.0.0.11", "ops", "2222", jump=SshConfigEntry("gate", "x", "23")),
+                "b": SshConfigEntry("10.0.0.12", "root", key="~/.ssh/b"),
             },
             [
                 "{name: a, address: 10.0.0.11, ssh: {user: ops, port: 2222, jump: {address: gate, user: x, port: 23}}}",
@@ -70,8 +70,8 @@ def test_one_host(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     ],
     ids=["the same login", "different logins"],
 )
-def test_render(logins: dict[str, Login], expected: list[str], tmp_path: Path) -> None:
-    text = render("prod-a", logins, "s3://backups/etcd/")
+def test_render(logins: dict[str, SshConfigEntry], expected: list[str], tmp_path: Path) -> None:
+    text = render_cluster_file("prod-a", logins, "s3://backups/etcd/")
     for line in expected:
         assert line in text
     (tmp_path / "prod-a.yaml").write_text(text)

@@ -17,9 +17,9 @@ import pytest
 from tasks.config.cluster import Host
 from tasks.errors import CommandFailed, LockHeld, LockLost
 from tasks.hosts import lock
-from tasks.hosts.lock import HeldLock, acquire, holders, new_owner
-from tasks.hosts.shell import Shell, close_all
-from tests.component.hosts.sshd import Sshd, local_host, make_host
+from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
+from tasks.ssh.shell import Shell, close_all_connections
+from tests.support.ssh.sshd import Sshd, local_host, make_host
 
 pytestmark = pytest.mark.component
 
@@ -29,7 +29,7 @@ import sys
 from pathlib import Path
 from tasks.errors import EtcdFlowsError
 from tasks.hosts import lock
-from tasks.hosts.shell import Shell
+from tasks.ssh.shell import Shell
 from tests.component.hosts.test_lock import hosts_in
 lock.LEASE, lock.BEAT = float(sys.argv[2]), float(sys.argv[2]) / 8
 hosts = hosts_in(Path(sys.argv[1]))
@@ -52,13 +52,13 @@ def hosts_in(directory: Path, count: int = 3) -> list[Host]:
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[list[Host]]:
     yield hosts_in(tmp_path)
-    close_all()
+    close_all_connections()
 
 
 class Run(subprocess.Popen[str]):
     """Another run, in its own process; it has the lock."""
 
-    def __init__(self, directory: Path, lease: float = lock.LEASE) -> None:
+    def __init__(self, directory: Path, lease: float = lock.LOCK_LEASE_SECONDS) -> None:
         super().__init__(
             [sys.executable, "-c", RUN, str(directory), str(lease)],
             stdin=subprocess.PIPE,
@@ -82,7 +82,7 @@ class Run(subprocess.Popen[str]):
 def other(tmp_path: Path) -> Iterator[Callable[..., Run]]:
     runs = list[Run]()
 
-    def start(lease: float = lock.LEASE) -> Run:
+    def start(lease: float = lock.LOCK_LEASE_SECONDS) -> Run:
         runs.append(Run(tmp_path, lease))
         return runs[-1]
 
@@ -92,8 +92,8 @@ def other(tmp_path: Path) -> Iterator[Callable[..., Run]]:
         run.communicate()
 
 
-def take(hosts: list[Host], run: str = "run-1", flow: str = "a-flow") -> HeldLock:
-    return acquire(hosts, new_owner(run, flow, "prod-a"))[0]
+def take(hosts: list[Host], run: str = "run-1", flow: str = "a-flow") -> ClusterLock:
+    return acquire_cluster_lock(hosts, new_lock_owner(run, flow, "prod-a"))[0]
 
 
 def wait_for(path: Path) -> None:
@@ -107,7 +107,7 @@ def test_taken_and_released_without_a_trace(hosts: list[Host]) -> None:
     record = Path(hosts[0].paths.record_dir)
     record.mkdir(parents=True)
     (record / "release.json").touch()
-    held, outputs = acquire(hosts, new_owner("run-1", "a-flow", "prod-a"), then={"h2": "echo seen"})
+    held, outputs = acquire_cluster_lock(hosts, new_lock_owner("run-1", "a-flow", "prod-a"), then={"h2": "echo seen"})
     assert [outputs[host.name].text for host in hosts] == ["", "seen", ""]
     assert all((Path(host.paths.record_dir) / "lock").stat().st_mode & 0o777 == 0o600 for host in hosts)
     held.release()
@@ -121,13 +121,13 @@ def test_a_second_run_is_told_who_holds_it_until_that_one_is_killed(
     run = other()
     with pytest.raises(LockHeld, match=rf"a-flow of .*@.* \(pid {run.pid}, run run-of-ada\).*https://prefect/runs/7"):
         take(hosts)
-    assert {owner.run for owner in holders(hosts)[0].values() if owner} == {"run-of-ada"}
+    assert {owner.run for owner in read_lock_owners(hosts)[0].values() if owner} == {"run-of-ada"}
     run.kill()
     began = time.monotonic()
     held = take(hosts)
     assert time.monotonic() - began < 5
     held.release()
-    assert holders(hosts)[0] == dict.fromkeys(["h1", "h2", "h3"])
+    assert read_lock_owners(hosts)[0] == dict.fromkeys(["h1", "h2", "h3"])
 
 
 def test_the_last_command_of_a_killed_run_is_waited_for(
@@ -145,7 +145,7 @@ def test_the_last_command_of_a_killed_run_is_waited_for(
 def test_a_command_that_does_not_end_keeps_others_out(
     hosts: list[Host], tmp_path: Path, other: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock, "_BEGIN", lock._BEGIN.replace(f"-w {lock.COMMAND_PATIENCE}", "-w 1"))
+    monkeypatch.setattr(lock, "_BEGIN", lock._BEGIN.replace(f"-w {lock.EARLIER_COMMAND_WAIT_SECONDS}", "-w 1"))
     run = other()
     run.do(f"touch {tmp_path}/began; sleep 6; touch {tmp_path}/ended")
     wait_for(tmp_path / "began")
@@ -216,12 +216,12 @@ def test_a_run_waits_for_a_backup(hosts: list[Host], monkeypatch: pytest.MonkeyP
     backup = take(hosts, "run-1", "snapshot-backup")
     with pytest.raises(LockHeld, match="snapshot-backup"):
         take(hosts, "run-2", "snapshot-backup")
-    monkeypatch.setattr(lock, "BACKUP_PATIENCE", 0.5)
+    monkeypatch.setattr(lock, "BACKUP_LOCK_WAIT_SECONDS", 0.5)
     with pytest.raises(LockHeld, match="snapshot-backup"):
         take(hosts)
-    monkeypatch.setattr(lock, "BACKUP_PATIENCE", 60.0)
+    monkeypatch.setattr(lock, "BACKUP_LOCK_WAIT_SECONDS", 60.0)
     threading.Timer(3.0, backup.release).start()
-    held, _ = acquire(hosts, new_owner("run-3", "a-flow", "prod-a"), tell=said.append)
+    held, _ = acquire_cluster_lock(hosts, new_lock_owner("run-3", "a-flow", "prod-a"), tell=said.append)
     assert said == ["waiting until snapshot-backup releases the cluster's lock"]
     held.release()
 
@@ -233,7 +233,7 @@ def test_of_runs_that_start_together_one_gets_it(hosts: list[Host], same: bool) 
     for count in (2, 20):
         start = threading.Barrier(count)
 
-        def run(number: int, start: threading.Barrier = start) -> HeldLock | None:
+        def run(number: int, start: threading.Barrier = start) -> ClusterLock | None:
             start.wait()
             try:
                 return take(hosts if same else order[number % 5], f"run-{number}")
@@ -262,7 +262,7 @@ def sshd(tmp_path: Path) -> Iterator[Sshd]:
     server = Sshd(tmp_path / "sshd").start()
     server.trust()
     yield server
-    close_all()
+    close_all_connections()
     server.stop()
 
 
@@ -271,8 +271,8 @@ def test_a_host_may_be_away_for_a_while(
     sshd: Sshd, hosts: list[Host], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     """The run goes on as soon as the host is back, unless another one has had it."""
-    monkeypatch.setattr(lock, "LEASE", 2.0)
-    monkeypatch.setattr(lock, "BEAT", 0.25)
+    monkeypatch.setattr(lock, "LOCK_LEASE_SECONDS", 2.0)
+    monkeypatch.setattr(lock, "LOCK_HEARTBEAT_SECONDS", 0.25)
     away = make_host(sshd.host().ssh, "away", str(tmp_path / "away"))
     held = take([away, hosts[0]])
     for last in (False, True):
@@ -280,7 +280,7 @@ def test_a_host_may_be_away_for_a_while(
             sshd.cut(signal.SIGSTOP)
             time.sleep(3)
         sshd.stop()
-        assert holders([hosts[0]])[0]["h1"]
+        assert read_lock_owners([hosts[0]])[0]["h1"]
         if last:
             Path(away.paths.record_dir, "lock.run").write_text(f"{'0' * 32}\n")
         sshd.start()

@@ -15,9 +15,9 @@ import pytest
 from tasks.config.cluster import Host
 from tasks.config.secrets import SecretRef
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, InputError
-from tasks.hosts.classify import is_transient
-from tasks.hosts.shell import open_shell
-from tests.component.hosts.sshd import Sshd, free_port, keygen
+from tasks.ssh.errors import is_transient_host_error
+from tasks.ssh.shell import open_shell
+from tests.support.ssh.sshd import Sshd, free_port, keygen
 
 pytestmark = pytest.mark.component
 
@@ -35,7 +35,7 @@ def refused(host: Host, kind: type[EtcdFlowsError], *words: str) -> EtcdFlowsErr
         assert word in text
     assert text.startswith("etcd-01")
     assert caught.value.remedy
-    assert not is_transient(caught.value) or issubclass(kind, HostUnreachable)
+    assert not is_transient_host_error(caught.value) or issubclass(kind, HostUnreachable)
     return caught.value
 
 

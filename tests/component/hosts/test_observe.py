@@ -17,10 +17,10 @@ import pytest
 from tasks.config.cluster import Host
 from tasks.errors import AccessDenied
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.observe import FactQuery, observe, parse, script_for
-from tasks.hosts.services import manager, supervisor_client, supervisor_program
-from tasks.hosts.shell import open_shell
-from tests.component.hosts.sshd import Sshd, local_host
+from tasks.hosts.gather import FactQuery, build_facts_script, parse_host_facts, read_host_facts
+from tasks.hosts.services import get_service_manager, supervisor_program_path, supervisorctl_command
+from tasks.ssh.shell import open_shell
+from tests.support.ssh.sshd import Sshd, local_host
 
 pytestmark = pytest.mark.component
 
@@ -35,7 +35,7 @@ def wait_for(condition: Callable[[], object], seconds: float = 10.0) -> None:
 def look(host: Host, *stat: str, contents: tuple[str, ...] = (), **changes: str) -> HostFacts:
     query = FactQuery.for_host(host, user="daemon", stat=stat, contents=contents)
     with open_shell(host) as shell:
-        return observe(shell, replace(query, **changes))  # type: ignore[arg-type]
+        return read_host_facts(shell, replace(query, **changes))  # type: ignore[arg-type]
 
 
 def test_host(sshd: Sshd) -> None:
@@ -135,7 +135,7 @@ def test_data_directories_and_the_one_in_use(tmp_path: Path) -> None:
             (data / name / file).parent.mkdir(parents=True, exist_ok=True)
             (data / name / file).write_text(name)
     seen = look(host).data_dir
-    assert (seen.path, seen.kind, seen.log) == (str(data / "2"), "etcd", True)
+    assert (seen.path, seen.kind, seen.has_wal) == (str(data / "2"), "etcd", True)
     found = {Path(one.path).name: (one.log, one.prepared, one.start_empty, one.replaced) for one in seen.all}
     assert found == {
         "1": (True, False, False, False),
@@ -158,7 +158,7 @@ def test_what_cannot_be_seen_is_not_absent(tmp_path: Path) -> None:
     query = FactQuery.for_host(host, user="nobody", stat=(f"{closed}/file",), contents=())
     if os.getuid() != 0:
         with pytest.raises(AccessDenied, match="can't be read without root"), open_shell(host) as shell:
-            observe(shell, query)
+            read_host_facts(shell, query)
         return
     tmp_path.chmod(0o755)
     for parent in tmp_path.parents:
@@ -170,14 +170,14 @@ def test_what_cannot_be_seen_is_not_absent(tmp_path: Path) -> None:
         replace(query, data_dir=str(closed)),
     ):
         done = subprocess.run(
-            ["sh", "-c", script_for(wanted)],
+            ["sh", "-c", build_facts_script(wanted)],
             capture_output=True,
             check=True,
             user="nobody",
             env={"PATH": "/usr/bin:/bin"},
         )
         with pytest.raises(AccessDenied, match="can't be read without root"):
-            parse(wanted, done.stdout)
+            parse_host_facts(wanted, done.stdout)
 
 
 def test_etcd_version_and_missing_tools(tmp_path: Path) -> None:
@@ -218,14 +218,14 @@ def assert_answers_as_supervisorctl(host: Host) -> None:
     for command in ("pid", "pid etcd", "status etcd", "status nobody", "start etcd", "stop nobody"):
         ours, theirs = (
             subprocess.run([*program, *configuration, *command.split()], capture_output=True, text=True, check=False)
-            for program in (supervisor_client(host), (supervisor_program(host, "supervisorctl"),))
+            for program in (supervisorctl_command(host), (supervisor_program_path(host, "supervisorctl"),))
         )
         assert ours.stdout.partition("uptime")[0].split() == theirs.stdout.partition("uptime")[0].split()
         assert ours.returncode == theirs.returncode, command
 
 
 def test_supervisor(supervised: Host) -> None:
-    services = manager(supervised)
+    services = get_service_manager(supervised)
     assert not look(local_host("/nowhere")).service.known
     with open_shell(supervised) as shell:
         assert look(supervised).service.active == "inactive"

@@ -17,10 +17,10 @@ import pytest
 from tasks.config.cluster import Host
 from tasks.config.secrets import SecretRef
 from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, InputError, TransientHostError
-from tasks.hosts import pool, scripts
-from tasks.hosts.classify import is_transient
-from tasks.hosts.shell import FileWrite, Shell, close_all, open_shell
-from tests.component.hosts.sshd import Sshd, local_host
+from tasks.ssh import pool, scripts
+from tasks.ssh.errors import is_transient_host_error
+from tasks.ssh.shell import FileWrite, Shell, close_all_connections, open_shell
+from tests.support.ssh.sshd import Sshd, local_host
 
 pytestmark = pytest.mark.component
 
@@ -209,7 +209,7 @@ def test_connection_cut_in_the_middle_of_a_file(sshd: Sshd, tmp_path: Path) -> N
 def test_half_a_script_is_not_run(shell: Shell, tmp_path: Path) -> None:
 
     evidence = tmp_path / "ran"
-    real = scripts.payload("m", f"touch {evidence}\n" + "# filler\n" * 10, [], None)
+    real = scripts.build_script_stdin("m", f"touch {evidence}\n" + "# filler\n" * 10, [], None)
     whole = b"".join(real)
     for length in (0, 5, len(whole) // 2, len(whole) - 1):
 
@@ -217,7 +217,7 @@ def test_half_a_script_is_not_run(shell: Shell, tmp_path: Path) -> None:
             return iter([part.replace(b"m\n", mark.encode() + b"\n", 1)])
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(scripts, "payload", cut)
+            patch.setattr(scripts, "build_script_stdin", cut)
             with pytest.raises(TransientHostError, match="the script arrived incomplete"):
                 shell.run("unused")
     assert not evidence.exists()
@@ -261,15 +261,15 @@ def test_server_that_hangs_between_commands(sshd: Sshd) -> None:
 
 
 def test_server_that_hangs_during_a_command(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tasks.hosts.shell.GRACE", 1.0)
-    monkeypatch.setattr("tasks.hosts.runner._RESPONSE_SECONDS", 1.0)
+    monkeypatch.setattr("tasks.ssh.shell.TIMEOUT_GRACE_SECONDS", 1.0)
+    monkeypatch.setattr("tasks.ssh.runner._RESPONSE_SECONDS", 1.0)
     with open_shell(sshd.host()) as shell:
         shell.run("true")
         threading.Timer(0.7, sshd.cut, (signal.SIGSTOP,)).start()
         started = time.monotonic()
         with pytest.raises(TransientHostError, match="no response within 4 s") as caught:
             shell.run("sleep 1.501; echo done", timeout=3)
-        assert is_transient(caught.value), "it may have been the network"
+        assert is_transient_host_error(caught.value), "it may have been the network"
         assert time.monotonic() - started < 7
         assert shell.run("echo back").text == "back"
 
@@ -281,16 +281,16 @@ def test_a_command_that_hangs_is_not_repeated(
     """Not even the host can end a process that waits for a broken disk."""
     sshd = make_sshd(options=(f"MaxSessions {sessions}",))
     sshd.trust()
-    monkeypatch.setattr("tasks.hosts.shell.GRACE", -2.0)
+    monkeypatch.setattr("tasks.ssh.shell.TIMEOUT_GRACE_SECONDS", -2.0)
     with open_shell(sshd.host()) as shell, pytest.raises(CommandTimeout, match="did not end within 1 s") as caught:
         shell.run("sleep 3", timeout=3)
-    assert not is_transient(caught.value)
+    assert not is_transient_host_error(caught.value)
 
 
 def test_everything_can_be_closed_and_used_again(sshd: Sshd) -> None:
     with open_shell(sshd.host()) as shell:
         shell.run("true")
-        close_all()
+        close_all_connections()
         wait_for(lambda: not sshd.sessions())
         assert shell.run("echo back").text == "back"
 
@@ -314,7 +314,7 @@ def test_one_connection_one_session_shared_by_threads(make_sshd: Callable[..., S
 
 
 def test_a_connection_that_moved_much_is_renewed(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "RENEW_AFTER", 1 << 20)
+    monkeypatch.setattr(pool, "RECONNECT_AFTER_BYTES", 1 << 20)
     with open_shell(sshd.host()) as shell:
         shell.run("cat >/dev/null", stdin=[bytes(2 << 20)])
         shell.run("true")

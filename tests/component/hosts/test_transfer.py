@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import CommandFailed, HostError, HostUnreachable, InputError, TransientHostError
-from tasks.hosts import pool, transfer
-from tasks.hosts.compression import Packer, packed
-from tasks.hosts.shell import Shell, open_shell
-from tasks.hosts.transfer import pull_file, push_file
-from tests.component.hosts.sshd import Sshd, local_host
+from tasks.ssh import pool, transfer
+from tasks.ssh.compression import TransferCodec, compress_for_transfer
+from tasks.ssh.shell import Shell, open_shell
+from tasks.ssh.transfer import pull_file, push_file
+from tests.support.ssh.sshd import Sshd, local_host
 
 pytestmark = pytest.mark.component
 MIB = 1 << 20
@@ -25,9 +25,9 @@ SIZE = 3 * MIB + 77
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ranges of a size for tests."""
-    monkeypatch.setattr(transfer, "PUSH_RANGE", MIB)
-    monkeypatch.setattr(transfer, "PULL_RANGE", MIB)
-    monkeypatch.setattr(transfer, "PAUSES", (0.01,) * 5)
+    monkeypatch.setattr(transfer, "PUSH_RANGE_BYTES", MIB)
+    monkeypatch.setattr(transfer, "PULL_RANGE_BYTES", MIB)
+    monkeypatch.setattr(transfer, "TRANSFER_RETRY_DELAYS", (0.01,) * 5)
 
 
 @pytest.fixture
@@ -99,15 +99,15 @@ def lines(size: int) -> bytes:
 def test_what_packs_well_is_packed_on_its_way_and_still_resumed_anywhere(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, packer: str, sent: list[int]
 ) -> None:
-    monkeypatch.setattr(transfer, "PACKERS", (packer,))
+    monkeypatch.setattr(transfer, "TRANSFER_CODECS", (packer,))
     travelled: list[int] = []
 
-    def counted(source: transfer._Part, packer: Packer) -> Iterator[bytes]:
-        for piece in packed(source, packer):
+    def counted(source: transfer._Part, packer: TransferCodec) -> Iterator[bytes]:
+        for piece in compress_for_transfer(source, packer):
             travelled.append(len(piece))
             yield piece
 
-    monkeypatch.setattr(transfer, "packed", counted)
+    monkeypatch.setattr(transfer, "compress_for_transfer", counted)
     source, target, content = tmp_path / "source", tmp_path / "there", lines(SIZE)
     source.write_bytes(content)
     part_of(target, content).write_bytes(content[: MIB + 5])
@@ -120,7 +120,7 @@ def test_what_packs_well_is_packed_on_its_way_and_still_resumed_anywhere(
 def test_what_does_not_pack_well_goes_as_it_is(
     shell: Shell, source: Path, content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfer, "packed", lambda *_: pytest.fail("it was packed"))
+    monkeypatch.setattr(transfer, "compress_for_transfer", lambda *_: pytest.fail("it was packed"))
     push(shell, source, tmp_path / "there", pack=True)
     source.write_bytes(lines(SIZE))
     push(shell, source, tmp_path / "there")
@@ -211,8 +211,8 @@ def cut_when(sshd: Sshd, *moments: Callable[[], bool]) -> threading.Thread:
 def test_a_cut_connection_is_resumed_in_both_directions(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: list[int]
 ) -> None:
-    monkeypatch.setattr(transfer, "PUSH_RANGE", 8 * MIB)
-    monkeypatch.setattr(transfer, "PULL_RANGE", 8 * MIB)
+    monkeypatch.setattr(transfer, "PUSH_RANGE_BYTES", 8 * MIB)
+    monkeypatch.setattr(transfer, "PULL_RANGE_BYTES", 8 * MIB)
     content = os.urandom(24 * MIB)
     source, target = tmp_path / "source", tmp_path / "there"
     source.write_bytes(content)
@@ -240,7 +240,7 @@ def test_a_cut_connection_is_resumed_in_both_directions(
 def test_connections_are_renewed_before_they_have_moved_much(
     sshd: Sshd, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool, "RENEW_AFTER", MIB + MIB // 2)
+    monkeypatch.setattr(pool, "RECONNECT_AFTER_BYTES", MIB + MIB // 2)
     with open_shell(sshd.host()) as shell:
         push(shell, source, tmp_path / "there")
     assert (sshd.directory / "log").read_text().count("Accepted publickey") == 2  # after two of four

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import AccessDenied, HostUnreachable
-from tasks.hosts import tunnel as module
-from tasks.hosts.tunnel import tunnel
-from tests.component.hosts.sshd import Sshd, free_port
+from tasks.ssh import tunnel as module
+from tasks.ssh.tunnel import open_ssh_tunnel
+from tests.support.ssh.sshd import Sshd, free_port
 
 pytestmark = pytest.mark.component
 DATA = os.urandom(3 << 20)
@@ -54,14 +54,14 @@ def ask(path: Path) -> str:
 
 def test_bytes_pass_both_ways_and_a_broken_connection_is_made_anew(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
     wanted = hashlib.sha256(DATA).hexdigest()
-    with digests() as there, tunnel(sshd.host(), "127.0.0.1", there) as path:
+    with digests() as there, open_ssh_tunnel(sshd.host(), "127.0.0.1", there) as path:
         assert path.parent.stat().st_mode & 0o077 == 0, "other users could connect"
         assert ask(path) == wanted
         sshd.cut()
         with contextlib.suppress(OSError):  # it may not have been noticed yet
             ask(path)
         assert ask(path) == wanted
-        monkeypatch.setattr(module, "RENEW_AFTER", 1 << 20)
+        monkeypatch.setattr(module, "RECONNECT_AFTER_BYTES", 1 << 20)
         before = len(sshd.children())
         assert ask(path) == wanted
         assert len(sshd.children()) > before, "what has moved much gets no new streams"
@@ -71,11 +71,11 @@ def test_bytes_pass_both_ways_and_a_broken_connection_is_made_anew(sshd: Sshd, m
 def test_where_it_leads_nowhere_is_said_at_once(sshd: Sshd, make_sshd: Callable[..., Sshd]) -> None:
     with (
         pytest.raises(HostUnreachable, match="does not forward connections to"),
-        tunnel(sshd.host(), "127.0.0.1", free_port()),
+        open_ssh_tunnel(sshd.host(), "127.0.0.1", free_port()),
     ):
         pass
     strict = make_sshd("strict", options=("AllowTcpForwarding no",))
     strict.trust()
-    with digests() as there, pytest.raises(AccessDenied) as caught, tunnel(strict.host(), "127.0.0.1", there):
+    with digests() as there, pytest.raises(AccessDenied) as caught, open_ssh_tunnel(strict.host(), "127.0.0.1", there):
         pass
     assert "AllowTcpForwarding" in (caught.value.remedy or "")

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from tests.component.etcd.conftest import make_members
+from tests.support.etcd.members import make_members
 
 __all__ = ["make_members"]

@@ -7,24 +7,24 @@ from pathlib import Path
 
 import pytest
 
-from tests.component.keys.house import DATA, LEASED, PODS, House, furnish
+from tests.support.keys.seeded_cluster import DATA, LEASED, PODS, SeededCluster, create_seeded_cluster
 
 pytestmark = pytest.mark.component
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[House]:
-    made = furnish(tmp_path_factory.mktemp("keys"), etcd_release_dir)
+def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
+    made = create_seeded_cluster(tmp_path_factory.mktemp("keys"), etcd_release_dir)
     yield made
     made.member.stop()
 
 
 @pytest.fixture(scope="module")
-def first(house: House) -> str:
+def first(house: SeededCluster) -> str:
     return house.back_up()
 
 
-def test_the_tree_counts_every_key(house: House, first: str) -> None:
+def test_the_tree_counts_every_key(house: SeededCluster, first: str) -> None:
     found = house.json("browse", first)
     assert found["keys"] == len(DATA) + 1
     assert found["bytes"] == sum(len(key) + len(value) for key, value in {**DATA, LEASED: b"happened"}.items())
@@ -41,7 +41,7 @@ def test_the_tree_counts_every_key(house: House, first: str) -> None:
     ]
 
 
-def test_for_people(house: House, first: str) -> None:
+def test_for_people(house: SeededCluster, first: str) -> None:
     said = house.snapshots("browse", first).stdout
     for expected in ("13 keys", "/registry/pods/", "/registry/secrets/shop/token"):
         assert expected in said
@@ -52,7 +52,7 @@ def test_for_people(house: House, first: str) -> None:
 
 
 def test_etcdctl_reads_a_snapshot_while_the_cluster_is_down(
-    house: House, first: str, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    house: SeededCluster, first: str, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "of another cluster")
     house.member.stop()

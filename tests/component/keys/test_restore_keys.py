@@ -19,21 +19,21 @@ import pytest
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.errors import HostError, TransientHostError
-from tasks.etcd.rpc import Write
-from tasks.etcd.versions import NEWEST
-from tasks.keys.apply import Applied, Limits, MemberClients, apply, live
-from tasks.keys.compare import Comparison, compare
-from tasks.keys.keyspace import EVERYTHING, Keyspace, open_keyspace
-from tasks.keys.kubernetes import read_object
-from tasks.keys.plan import Header, Rules, plans_dir
-from tasks.keys.selection import Selection, select
-from tasks.snapshots.find import find
-from tasks.snapshots.library import open_library
-from tests.component.etcd.conftest import Member, raw
-from tests.component.keys.house import DATA, LEASED, PODS, House, furnish
-from tests.component.snapshots.test_backup import entries
-from tests.outputs import assert_as_published, invoke
-from tests.unit.keys.keys import json_object, protobuf_object
+from tasks.etcd.rpc import ConditionalWrite
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.keys.apply import KeyWriteProgress, MemberClients, TransactionLimits, apply_key_plan, connect_to_members
+from tasks.keys.compare import KeyComparison, compare_keyspaces
+from tasks.keys.keyspace import ALL_KEYS_RANGE, Keyspace, open_snapshot_keyspace
+from tasks.keys.kubernetes import parse_kubernetes_metadata
+from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, key_plans_dir
+from tasks.keys.selection import KeySelection, build_key_selection
+from tasks.snapshots.catalog.find import find_snapshot
+from tasks.snapshots.catalog.repository import open_repository
+from tests.support.cli.outputs import assert_as_published, invoke
+from tests.support.etcd.members import Member, raw
+from tests.support.keys.key_spaces import json_object, protobuf_object
+from tests.support.keys.seeded_cluster import DATA, LEASED, PODS, SeededCluster, create_seeded_cluster
+from tests.support.snapshots.backup_runner import entries
 
 pytestmark = pytest.mark.component
 ROOT = Path(__file__).parents[3]
@@ -41,8 +41,8 @@ MANY = {b"/many/%05d" % number: b"value %d " % number + b"x" * 200 for number in
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[House]:
-    made = furnish(tmp_path_factory.mktemp("keys"), etcd_release_dir)
+def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
+    made = create_seeded_cluster(tmp_path_factory.mktemp("keys"), etcd_release_dir)
     with made.client() as client:
         for key, value in MANY.items():
             client.put(key, value)
@@ -61,35 +61,39 @@ class Sides:
     snapshot: Keyspace
     live: MemberClients
 
-    def plan(self, selection: Selection, rules: Rules | None = None) -> Comparison:
-        return compare(
+    def plan(self, selection: KeySelection, rules: KeyRestorePolicy | None = None) -> KeyComparison:
+        return compare_keyspaces(
             self.snapshot,
-            self.live.keyspace(),
+            self.live.current_keyspace(),
             selection,
-            rules or Rules(),
-            Header("prod-a", self.live.cluster_id, self.snapshot.name, selection.words, selection.read),
-            plans_dir(self.spec.pki),
-            get=lambda key: found.value if (found := self.live.call(lambda client: client.get(key))) else None,
+            rules or KeyRestorePolicy(),
+            KeyPlanHeader(
+                "prod-a", self.live.cluster_id, self.snapshot.name, selection.words, selection.ranges_to_read
+            ),
+            key_plans_dir(self.spec.pki),
+            get=lambda key: (
+                found.value if (found := self.live.call_with_failover(lambda client: client.get(key))) else None
+            ),
         )
 
 
 @contextmanager
-def both(house: House, snapshot: str) -> Iterator[Sides]:
+def both(house: SeededCluster, snapshot: str) -> Iterator[Sides]:
     spec = load_cluster(house.file).cluster
-    with open_library(spec) as library:
-        entry = find(library.catalogs, snapshot)
+    with open_repository(spec) as library:
+        entry = find_snapshot(library.catalogs, snapshot)
         store = library.stores[entry.store]
-        with open_keyspace(spec, entry, store, house.root) as space, live(spec) as cluster:
+        with open_snapshot_keyspace(spec, entry, store, house.root) as space, connect_to_members(spec) as cluster:
             yield Sides(spec, space, cluster)
 
 
 @pytest.fixture(scope="module")
-def snapshot(house: House) -> str:
+def snapshot(house: SeededCluster) -> str:
     return house.back_up()
 
 
 @pytest.fixture(scope="module")
-def opened_sides(house: House, snapshot: str) -> Iterator[Sides]:
+def opened_sides(house: SeededCluster, snapshot: str) -> Iterator[Sides]:
     with both(house, snapshot) as found:
         yield found
 
@@ -98,28 +102,30 @@ def opened_sides(house: House, snapshot: str) -> Iterator[Sides]:
 def sides(opened_sides: Sides) -> Iterator[Sides]:
     """Afterwards the cluster is as in the snapshot again."""
     yield opened_sides
-    everything, rules = select(prefixes=[""]), Rules("overwrite", delete_extra=True)
-    apply(opened_sides.plan(everything, rules).plan, opened_sides.snapshot, opened_sides.live, Limits())
-    assert opened_sides.plan(everything, rules).plan.todos == 0
+    everything, rules = build_key_selection(prefixes=[""]), KeyRestorePolicy("overwrite", delete_extra=True)
+    apply_key_plan(
+        opened_sides.plan(everything, rules).plan, opened_sides.snapshot, opened_sides.live, TransactionLimits()
+    )
+    assert opened_sides.plan(everything, rules).plan.write_count == 0
 
 
-def test_what_was_deleted_comes_back_and_nothing_else_is_touched(house: House, sides: Sides) -> None:
+def test_what_was_deleted_comes_back_and_nothing_else_is_touched(house: SeededCluster, sides: Sides) -> None:
     with house.client() as client:
         for pod in PODS:
             raw(client).delete(pod)
         client.put(b"/registry/configmaps/shop/settings", b"newer")
         client.put(b"/registry/pods/shop/web-9", b"newest")
         before = client.status().revision
-        whole = sides.plan(select(namespaces=["shop"])).plan
+        whole = sides.plan(build_key_selection(namespaces=["shop"])).plan
         counts = {what: keys for what, (keys, _) in whole.counts.items() if keys}
         assert counts == {"controlled": 3, "unchanged": 6, "conflict": 1, "extra": 1}, "their ReplicaSet still exists"
-        chosen = select(resources=["pods", "configmaps"], namespaces=["shop"])
+        chosen = build_key_selection(resources=["pods", "configmaps"], namespaces=["shop"])
         found = sides.plan(chosen)
         assert client.status().revision == before, "a dry run writes nothing"
         counts = {what: keys for what, (keys, _) in found.plan.counts.items() if keys}
         assert counts == {"add": 3, "conflict": 1, "extra": 1}
         assert any("all owners exist or are restored" in text for text in found.plan.warnings)
-        applied = apply(found.plan, sides.snapshot, sides.live, Limits())
+        applied = apply_key_plan(found.plan, sides.snapshot, sides.live, TransactionLimits())
         assert applied.done == {"add": 3, "overwrite": 0, "delete": 0}
         assert client.status().revision == before + 1, "one transaction"
         for pod in PODS:
@@ -129,22 +135,22 @@ def test_what_was_deleted_comes_back_and_nothing_else_is_touched(house: House, s
         settings = client.get(b"/registry/configmaps/shop/settings")
         assert settings is not None
         assert settings.value == b"newer"
-        wider = sides.plan(chosen, Rules("overwrite", delete_extra=True))
+        wider = sides.plan(chosen, KeyRestorePolicy("overwrite", delete_extra=True))
         assert [(noted.change.key[-5:], noted.what) for noted in wider.noted] == [
             (b"tings", "overwrite"),
             (b"web-9", "delete"),
         ]
-        apply(wider.plan, sides.snapshot, sides.live, Limits())
+        apply_key_plan(wider.plan, sides.snapshot, sides.live, TransactionLimits())
         assert client.get(b"/registry/pods/shop/web-9") is None
 
 
-def test_a_writer_at_the_same_time_always_wins(house: House, sides: Sides) -> None:
+def test_a_writer_at_the_same_time_always_wins(house: SeededCluster, sides: Sides) -> None:
     """Every key that it has written since the dry run has its value at the end; all others have the snapshot's."""
     with house.client() as client:
         raw(client).delete_prefix(b"/many/")
         for key in list(MANY)[::2]:
             client.put(key, b"before the dry run")
-    plan = sides.plan(select(prefixes=["/many/"]), Rules("overwrite")).plan
+    plan = sides.plan(build_key_selection(prefixes=["/many/"]), KeyRestorePolicy("overwrite")).plan
     assert (plan.counts["add"][0], plan.counts["overwrite"][0]) == (500, 500)
     written: list[bytes] = []
     stop, going = threading.Event(), threading.Event()
@@ -161,47 +167,47 @@ def test_a_writer_at_the_same_time_always_wins(house: House, sides: Sides) -> No
     thread = threading.Thread(target=writer)
     thread.start()
     assert going.wait(10)
-    applied = apply(plan, sides.snapshot, sides.live, Limits(operations=10))
+    applied = apply_key_plan(plan, sides.snapshot, sides.live, TransactionLimits(operations=10))
     stop.set()
     thread.join()
-    assert applied.turned == len(MANY)
+    assert applied.processed == len(MANY)
     assert applied.left >= 1
     assert applied.left + sum(applied.done.values()) == len(MANY)
     with house.client() as client:
-        now = {item.key: item.value for item in client.prefix(b"/many/")}
+        now = {item.key: item.value for item in client.get_prefix(b"/many/")}
     assert now == {**MANY, **dict.fromkeys(written, b"theirs")}
     assert {key for key, _ in applied.first_left} <= set(written)
 
 
-def test_killed_between_batches_and_run_again(house: House, sides: Sides) -> None:
+def test_killed_between_batches_and_run_again(house: SeededCluster, sides: Sides) -> None:
     keys = 64
     with house.client() as client:
         raw(client).delete_prefix(b"/many/")
-    plan = sides.plan(select(prefixes=["/many/"])).plan
-    words = [sys.executable, "-m", "tests.component.keys.killed_between_batches", str(house.file), plan.short, "32"]
+    plan = sides.plan(build_key_selection(prefixes=["/many/"])).plan
+    words = [sys.executable, "-m", "tests.support.keys.killed_between_batches", str(house.file), plan.short, "32"]
     killed = subprocess.run([*words, str(keys)], cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
     assert killed.returncode == -signal.SIGKILL, killed.stderr
     with house.client() as client:
-        assert len(client.prefix(b"/many/")) == keys
+        assert len(client.get_prefix(b"/many/")) == keys
         client.put(b"/many/00999", b"somebody else, in the meantime")
-    halfway = sides.plan(select(prefixes=["/many/"])).plan
+    halfway = sides.plan(build_key_selection(prefixes=["/many/"])).plan
     assert (halfway.counts["unchanged"][0], halfway.counts["add"][0]) == (keys, 999 - keys)
     again = subprocess.run([*words, "-1"], cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
     assert again.stdout.split() == [str(999 - keys), str(keys), "1"], again.stderr
     with house.client() as client:
-        now = {item.key: item.value for item in client.prefix(b"/many/")}
+        now = {item.key: item.value for item in client.get_prefix(b"/many/")}
     assert now == {**MANY, b"/many/00999": b"somebody else, in the meantime"}
 
 
 @contextmanager
-def garbage_collector(house: House) -> Iterator[None]:
+def garbage_collector(house: SeededCluster) -> Iterator[None]:
     """Delete, as Kubernetes does, every object whose owners do not exist."""
     stop = threading.Event()
 
     def collect() -> None:
         with house.client() as client:
             while not stop.wait(0.01):
-                found = [(item.key, read_object(item.value)) for item in client.prefix(b"/registry/")]
+                found = [(item.key, parse_kubernetes_metadata(item.value)) for item in client.get_prefix(b"/registry/")]
                 there = {value.uid for _, value in found}
                 for key, value in found:
                     if value.owners and there.isdisjoint(owner.uid for owner in value.owners):
@@ -216,7 +222,7 @@ def garbage_collector(house: House) -> Iterator[None]:
         thread.join()
 
 
-def test_dependents_survive_the_garbage_collector(house: House, sides: Sides) -> None:
+def test_dependents_survive_the_garbage_collector(house: SeededCluster, sides: Sides) -> None:
     """Four levels, restored in a cluster where owners are missed at once; their keys sort before their owners'."""
     prefix = b"/registry/owned/"
     owner = {prefix + b"z": protobuf_object("z", "z-uid")}
@@ -231,62 +237,66 @@ def test_dependents_survive_the_garbage_collector(house: House, sides: Sides) ->
             client.put(key, value)
         with both(house, house.back_up()) as then:
             raw(client).delete_prefix(prefix)
-            plan = then.plan(select(prefixes=[prefix.decode()])).plan
+            plan = then.plan(build_key_selection(prefixes=[prefix.decode()])).plan
             unordered = replace(plan, waves={})
             with garbage_collector(house):
-                careless = apply(
-                    unordered, then.snapshot, then.live, Limits(operations=10), before_each=lambda _: time.sleep(0.05)
+                careless = apply_key_plan(
+                    unordered,
+                    then.snapshot,
+                    then.live,
+                    TransactionLimits(operations=10),
+                    before_each=lambda _: time.sleep(0.05),
                 )
                 assert careless.lost > 0, "in the order of their keys, most are deleted again, and that is reported"
                 assert "deleted again" in careless.first_left[0][1]
                 raw(client).delete_prefix(prefix)
                 time.sleep(0.1)
-                applied = apply(plan, then.snapshot, then.live, Limits(operations=10), pause=0.3)
+                applied = apply_key_plan(plan, then.snapshot, then.live, TransactionLimits(operations=10), pause=0.3)
                 assert (applied.done["add"], applied.lost) == (len(everything), 0)
-            assert {item.key: item.value for item in client.prefix(prefix)} == everything
+            assert {item.key: item.value for item in client.get_prefix(prefix)} == everything
         raw(client).delete_prefix(prefix)
 
 
-def test_keys_with_leases(house: House, sides: Sides) -> None:
+def test_keys_with_leases(house: SeededCluster, sides: Sides) -> None:
     with house.client() as client:
         raw(client).delete(LEASED)
         lock = b"/registry/leases/held"
         house.keep_leased(lock, "a lock that somebody holds now")
-        chosen = select(prefixes=["/registry/"])
-        careful = Rules("overwrite", delete_extra=True)
+        chosen = build_key_selection(prefixes=["/registry/"])
+        careful = KeyRestorePolicy("overwrite", delete_extra=True)
         left = sides.plan(chosen, careful)
         assert {noted.change.key for noted in left.noted if noted.what == "leased"} == {LEASED, lock}
-        assert left.plan.todos == 0
-        brave = sides.plan(chosen, Rules(with_leased=True)).plan
+        assert left.plan.write_count == 0
+        brave = sides.plan(chosen, KeyRestorePolicy(with_leased=True)).plan
         assert any("restored without their lease: 1 key" in text for text in brave.warnings)
-        apply(brave, sides.snapshot, sides.live, Limits())
+        apply_key_plan(brave, sides.snapshot, sides.live, TransactionLimits())
         back = client.get(LEASED)
         assert back is not None
         assert (back.value, back.lease) == (b"happened", 0)
         raw(client).delete(lock)
 
 
-def test_values_as_large_as_etcd_takes(house: House, sides: Sides) -> None:
+def test_values_as_large_as_etcd_takes(house: SeededCluster, sides: Sides) -> None:
     with house.client() as client:
         before = client.hash_kv().revision
         raw(client).delete(b"/large")
         raw(client).delete_prefix(b"/rather/")
-        plan = sides.plan(select(keys=["/large"], prefixes=["/rather/"])).plan
-        applied = apply(plan, sides.snapshot, sides.live, Limits())
+        plan = sides.plan(build_key_selection(keys=["/large"], prefixes=["/rather/"])).plan
+        applied = apply_key_plan(plan, sides.snapshot, sides.live, TransactionLimits())
         assert (applied.done["add"], applied.too_large) == (5, 0)
         assert client.status().revision - before == 2 + 3, "1.5 MB alone, 400 KB by two"
         raw(client).delete_prefix(b"/rather/")
-        careless = sides.plan(select(prefixes=["/rather/"])).plan
-        applied = apply(careless, sides.snapshot, sides.live, Limits(bytes=100 << 20))
+        careless = sides.plan(build_key_selection(prefixes=["/rather/"])).plan
+        applied = apply_key_plan(careless, sides.snapshot, sides.live, TransactionLimits(bytes=100 << 20))
         assert applied.done["add"] == 4, "what etcd finds too large is cut in two"
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_pages_and_writes_in_every_supported_etcd(version: str, make_members: Callable[..., list[Member]]) -> None:
     (member,) = make_members(version)
     member.start()
     with member.client() as client:
-        most = [Write(b"/most/%03d" % number, 0, b"x") for number in range(129)]
+        most = [ConditionalWrite(b"/most/%03d" % number, 0, b"x") for number in range(129)]
         with pytest.raises(HostError, match="too many operations"):
             client.write_if(most)
         assert client.write_if(most[:128])
@@ -295,7 +305,7 @@ def test_pages_and_writes_in_every_supported_etcd(version: str, make_members: Ca
         found = [item for item in asked if item]
         assert ([item.value for item in found], missing) == ([b"x"] * 127, None)
         assert client.read([b"/most/000"], keys_only=True) == (replace(found[0], value=b""),)
-        assert client.write_if([Write(b"/most/000", found[0].mod_revision, None)])
+        assert client.write_if([ConditionalWrite(b"/most/000", found[0].mod_revision, None)])
         now = client.page(b"", None, 2)
         assert ([item.key for item in now.items], now.more) == ([b"/most/001", b"/most/002"], True)
         before = client.page(b"/most/", b"/most/001", 9, revision=now.revision - 1)
@@ -303,7 +313,7 @@ def test_pages_and_writes_in_every_supported_etcd(version: str, make_members: Ca
         assert member.etcdctl("compact", str(now.revision)).returncode == 0
         space = Keyspace("now", now.revision - 1, client.page)
         with pytest.raises(TransientHostError, match="compacted"):
-            list(space.items([EVERYTHING]))
+            list(space.items([ALL_KEYS_RANGE]))
 
 
 def test_a_member_that_dies_in_the_middle_is_passed_over(
@@ -317,25 +327,25 @@ def test_a_member_that_dies_in_the_middle_is_passed_over(
         member.wait()
     with members[0].client() as first, members[1].client() as second, members[2].client() as third:
         target = Sides(sides.spec, sides.snapshot, MemberClients([first, second, third], "c1"))
-        plan = target.plan(select(prefixes=["/many/"])).plan
+        plan = target.plan(build_key_selection(prefixes=["/many/"])).plan
         assert plan.counts["add"][0] == len(MANY)
         killed: list[int] = []
 
-        def kill(applied: Applied) -> None:
-            if applied.turned >= 256 and not killed:
-                killed.append(applied.turned)
+        def kill(applied: KeyWriteProgress) -> None:
+            if applied.processed >= 256 and not killed:
+                killed.append(applied.processed)
                 members[0].stop()
 
-        applied = apply(plan, sides.snapshot, target.live, Limits(), before_each=kill)
+        applied = apply_key_plan(plan, sides.snapshot, target.live, TransactionLimits(), before_each=kill)
         assert killed
-        assert (applied.turned, applied.left) == (len(MANY), 0)
-        assert {item.key: item.value for item in third.prefix(b"/many/")} == MANY
+        assert (applied.processed, applied.left) == (len(MANY), 0)
+        assert {item.key: item.value for item in third.get_prefix(b"/many/")} == MANY
 
 
 class Runs:
     """``etcd-flows restore-keys`` of this cluster, in this process."""
 
-    def __init__(self, house: House) -> None:
+    def __init__(self, house: SeededCluster) -> None:
         self._file = str(house.file)
 
     def __call__(self, *words: str, code: int = 0) -> Any:
@@ -345,7 +355,7 @@ class Runs:
 
 
 @pytest.mark.slow
-def test_the_flow_from_dry_run_to_report(house: House, snapshot: str, sides: Sides) -> None:
+def test_the_flow_from_dry_run_to_report(house: SeededCluster, snapshot: str, sides: Sides) -> None:
     run = Runs(house)
     pods = ("--from", snapshot[:16], "--resource", "pods", "--namespace", "shop")
     with house.client() as client:
@@ -366,7 +376,7 @@ def test_the_flow_from_dry_run_to_report(house: House, snapshot: str, sides: Sid
         confirmed = ("--apply", planned["plan"], "--confirm", "prod-a")
         written = run(*confirmed, code=1)
         assert (written["done"]["add"], written["left"], written["keys_left"][0]["key"]) == (1, 1, PODS[1].decode())
-        assert [item.value for item in client.prefix(b"/registry/pods/shop/")] == [
+        assert [item.value for item in client.get_prefix(b"/registry/pods/shop/")] == [
             DATA[PODS[0]],
             b"somebody was faster",
             b"another",
@@ -379,7 +389,7 @@ def test_the_flow_from_dry_run_to_report(house: House, snapshot: str, sides: Sid
 
 
 @pytest.mark.slow
-def test_a_plan_can_be_applied_after_the_cluster_has_compacted_the_old_values(house: House) -> None:
+def test_a_plan_can_be_applied_after_the_cluster_has_compacted_the_old_values(house: SeededCluster) -> None:
     run = Runs(house)
     with house.client() as client:
         revision = client.put(b"/deleted", b"value")

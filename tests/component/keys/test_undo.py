@@ -17,19 +17,19 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks.config.load import load_cluster
-from tasks.etcd.client import Client
-from tasks.keys.apply import Limits, MemberClients, apply, live
-from tasks.keys.compare import compare
-from tasks.keys.plan import Header, Rules, plans_dir
-from tasks.keys.selection import all_keys, select
-from tasks.keys.undo import read_undo
-from tasks.snapshots.continuous import Follower
-from tasks.snapshots.segments import SegmentWriter
-from tests.component.etcd.conftest import raw
-from tests.component.keys.house import House, furnish
-from tests.component.snapshots.test_opened import save
-from tests.outputs import invoke
-from tests.unit.snapshots.shelf import KEY
+from tasks.etcd.client import EtcdClient
+from tasks.keys.apply import MemberClients, TransactionLimits, apply_key_plan, connect_to_members
+from tasks.keys.compare import compare_keyspaces
+from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, key_plans_dir
+from tasks.keys.selection import build_key_selection, select_all_keys
+from tasks.keys.undo import read_changes_to_undo
+from tasks.snapshots.backup.continuous import ChangeWatcher
+from tasks.snapshots.catalog.segments import SegmentWriter
+from tests.support.cli.outputs import invoke
+from tests.support.etcd.members import raw
+from tests.support.keys.seeded_cluster import SeededCluster, create_seeded_cluster
+from tests.support.snapshots.etcd_tools import save
+from tests.support.snapshots.store_builder import KEY
 
 pytestmark = pytest.mark.component
 
@@ -82,7 +82,7 @@ def accidents(draw: st.DrawFn) -> Accident:
     return Accident(history, draw(st.integers(0, last)), last)
 
 
-def write(client: Client, change: Change) -> int:
+def write(client: EtcdClient, change: Change) -> int:
     """Write a change in one transaction; returns the cluster's revision afterwards."""
     operations = raw(client).transactions
     does = [operations.delete(key) if value is None else operations.put(key, value) for key, value in change.items()]
@@ -91,8 +91,8 @@ def write(client: Client, change: Change) -> int:
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[House]:
-    made = furnish(tmp_path_factory.mktemp("undo"), etcd_release_dir)
+def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
+    made = create_seeded_cluster(tmp_path_factory.mktemp("undo"), etcd_release_dir)
     yield made
     made.member.stop()
 
@@ -101,13 +101,13 @@ def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> I
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None, max_examples=100
 )
 @given(accidents(), st.booleans(), st.booleans())
-def test_any_accident_in_any_history(house: House, accident: Accident, overwrite: bool, named: bool) -> None:
+def test_any_accident_in_any_history(house: SeededCluster, accident: Accident, overwrite: bool, named: bool) -> None:
     spec = load_cluster(house.file).cluster
-    with live(spec) as members:
+    with connect_to_members(spec) as members:
 
         def keys() -> State:
             with house.client() as client:
-                return {item.key.decode()[6:]: item.value.decode() for item in client.prefix(b"/undo/")}
+                return {item.key.decode()[6:]: item.value.decode() for item in client.get_prefix(b"/undo/")}
 
         with house.client() as client:
             raw(client).delete_prefix("/undo/")
@@ -121,24 +121,27 @@ def test_any_accident_in_any_history(house: House, accident: Accident, overwrite
         assert keys() == accident.undone(overwrite=overwrite)
 
 
-def undo(house: House, members: MemberClients, revisions: str, *, overwrite: bool, named: bool) -> None:
+def undo(house: SeededCluster, members: MemberClients, revisions: str, *, overwrite: bool, named: bool) -> None:
     """As the flow does it, without a run."""
-    spec, selection = load_cluster(house.file).cluster, select(prefixes=["/undo/"]) if named else all_keys("/registry")
-    found = read_undo(spec, selection, revisions)
+    spec, selection = (
+        load_cluster(house.file).cluster,
+        build_key_selection(prefixes=["/undo/"]) if named else select_all_keys("/registry"),
+    )
+    found = read_changes_to_undo(spec, selection, revisions)
     selection = replace(selection, among=found.keys)
-    snapshot = members.earlier(found.before)
+    snapshot = members.keyspace_at(found.before)
     assert snapshot
-    compared = compare(
+    compared = compare_keyspaces(
         snapshot,
-        members.keyspace(),
+        members.current_keyspace(),
         selection,
-        Rules("overwrite" if overwrite else "skip"),
-        Header("prod-a", members.cluster_id, snapshot.name, (), selection.read, str(found)),
-        plans_dir(spec.pki),
+        KeyRestorePolicy("overwrite" if overwrite else "skip"),
+        KeyPlanHeader("prod-a", members.cluster_id, snapshot.name, (), selection.ranges_to_read, str(found)),
+        key_plans_dir(spec.pki),
         get=members.get,
         undo=found,
     )
-    apply(compared.plan, snapshot, members, Limits())
+    apply_key_plan(compared.plan, snapshot, members, TransactionLimits())
 
 
 def run(*words: str) -> str:
@@ -147,7 +150,7 @@ def run(*words: str) -> str:
     return done.stdout
 
 
-def run_printed(house: House, prefix: str) -> str:
+def run_printed(house: SeededCluster, prefix: str) -> str:
     """Run the only command that ``history`` prints, and apply its plan; returns the list before it."""
     file = str(house.file)
     listed, command = run("history", file, "--prefix", prefix).split("etcd-flows ")
@@ -156,7 +159,7 @@ def run_printed(house: House, prefix: str) -> str:
     return listed
 
 
-def test_the_command_that_history_prints(house: House) -> None:
+def test_the_command_that_history_prints(house: SeededCluster) -> None:
     """Two mistakes in a row: a wrong value, and a deleted key."""
     before = {b"/config/shop/db_url": b"good", b"/config/shop/other": b"kept", b"/config/shop/replicas": b"3"}
     with house.client() as client:
@@ -165,22 +168,22 @@ def test_the_command_that_history_prints(house: House) -> None:
         client.put(b"/config/shop/db_url", b"wrong")
         raw(client).delete(b"/config/shop/replicas")
         run_printed(house, "/config/")
-        assert {item.key: item.value for item in client.prefix(b"/config/shop/")} == before
+        assert {item.key: item.value for item in client.get_prefix(b"/config/shop/")} == before
 
 
 @contextmanager
-def followed(house: House) -> Iterator[None]:
+def followed(house: SeededCluster) -> Iterator[None]:
     """Take a snapshot, and store the changes after it."""
     with house.client() as client:
         lineage, after, began = f"{client.status().cluster_id}.{house.back_up()}", client.newest_revision(), time.time()
-        with Follower(client, lineage, after, began) as follower:
+        with ChangeWatcher(client, lineage, after, began) as follower:
             yield
-            changes = follower.segment()
+            changes = follower.next_segment()
             assert changes
     SegmentWriter({"local": house.store}, None, KEY, house.root / "waiting").write(changes)
 
 
-def test_what_a_restore_of_the_cluster_has_deleted(house: House) -> None:
+def test_what_a_restore_of_the_cluster_has_deleted(house: SeededCluster) -> None:
     """The newest state before the restore counts, not one before an earlier deletion."""
     saved, host = house.root / "before.db", house.member.host
     with house.client() as client:
@@ -200,10 +203,10 @@ def test_what_a_restore_of_the_cluster_has_deleted(house: House) -> None:
     listed = run_printed(house, "svc/")
     assert "(before a restore)" in listed
     with house.client() as client:
-        assert {item.key: item.value for item in client.prefix(b"svc/")} == {b"svc/url": b"new"}
+        assert {item.key: item.value for item in client.get_prefix(b"svc/")} == {b"svc/url": b"new"}
 
 
-def test_an_accident_that_the_cluster_has_compacted(house: House) -> None:
+def test_an_accident_that_the_cluster_has_compacted(house: SeededCluster) -> None:
     """Its changes are stored, and the values before it."""
     file = str(house.file)
     with house.client() as client:
@@ -214,7 +217,7 @@ def test_an_accident_that_the_cluster_has_compacted(house: House) -> None:
         house.member.etcdctl("compact", str(client.newest_revision()))
         planned = json.loads(run("restore-keys", file, "--undo", str(wrong), "--json"))
         run("restore-keys", file, "--apply", planned["plan"], "--confirm", "prod-a")
-        assert {item.key: item.value for item in client.prefix(b"/compacted/")} == {
+        assert {item.key: item.value for item in client.get_prefix(b"/compacted/")} == {
             b"/compacted/a": b"good",
             b"/compacted/b": b"later",
         }

@@ -12,26 +12,26 @@ from typing import Any, cast
 import pytest
 
 from tasks.errors import Refused, ReleaseError
-from tasks.hosts.shell import Shell
 from tasks.monitoring import actions, programs
-from tasks.monitoring.actions import ConfigFile, Configure, InstallProgram
-from tasks.monitoring.programs import PROMETHEUS, Program
-from tasks.plan import Materials
-from tasks.releases.fetch import BinaryInfo, LocalRelease
-from tests.component.hosts.sshd import local_host
+from tasks.monitoring.actions import ConfigureMonitoringProgram, InstallMonitoringProgram, MonitoringConfigFile
+from tasks.monitoring.programs import PROMETHEUS, MonitoringProgram
+from tasks.plans.model import RunContext
+from tasks.releases.fetch import BinaryInfo, CachedRelease
+from tasks.ssh.shell import Shell
+from tests.support.ssh.sshd import local_host
 
 pytestmark = pytest.mark.component
 
 
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(programs, "INSTALLED", f"{tmp_path}/opt")
+    monkeypatch.setattr(programs, "MONITORING_INSTALL_DIR", f"{tmp_path}/opt")
     for module in (actions, programs):
         monkeypatch.setattr(module, "NOTES", f"{tmp_path}/notes")
-    monkeypatch.setattr(Program, "etc", property(lambda self: f"{tmp_path}/etc/{self.service}"))
+    monkeypatch.setattr(MonitoringProgram, "config_dir", property(lambda self: f"{tmp_path}/etc/{self.service}"))
 
 
-def release(path: Path, one: Program, top: str) -> LocalRelease:
+def release(path: Path, one: MonitoringProgram, top: str) -> CachedRelease:
     """A release with its programs below ``top`` in the tarball, which are not executable there."""
     names = [f"{top}{name}" for name in one.product.programs]
     with tarfile.open(path, "w:gz") as archive:
@@ -40,13 +40,13 @@ def release(path: Path, one: Program, top: str) -> LocalRelease:
             info.size = 5
             archive.addfile(info, io.BytesIO(b"hello"))
     inside = {name.rpartition("/")[2]: BinaryInfo(hashlib.sha256(b"hello").hexdigest(), 5, name) for name in names}
-    return LocalRelease("1.2.3", "amd64", path, hashlib.sha256(path.read_bytes()).hexdigest(), inside)
+    return CachedRelease("1.2.3", "amd64", path, hashlib.sha256(path.read_bytes()).hexdigest(), inside)
 
 
-def install(one: Program, local: LocalRelease) -> None:
-    materials = cast(Materials, type("M", (), {"releases": {one.product.name: local}}))
+def install(one: MonitoringProgram, local: CachedRelease) -> None:
+    materials = cast(RunContext, type("M", (), {"releases": {one.product.name: local}}))
     host = local_host()
-    InstallProgram(one.product.name, "1.2.3", "amd64").apply(Shell(host), host, materials)
+    InstallMonitoringProgram(one.product.name, "1.2.3", "amd64").apply(Shell(host), host, materials)
 
 
 @pytest.mark.parametrize("top", ["x-1/", "./", ""])
@@ -56,8 +56,8 @@ def test_programs_are_where_their_units_start_them(tmp_path: Path, top: str) -> 
     for _ in range(2):
         install(one, local)
     for name in one.product.programs:
-        assert Path(one.binary("1.2.3", name)).stat().st_mode & 0o777 == 0o755
-    assert local.sha256 in Path(one.receipt("1.2.3")).read_text()
+        assert Path(one.binary_path("1.2.3", name)).stat().st_mode & 0o777 == 0o755
+    assert local.sha256 in Path(one.receipt_path("1.2.3")).read_text()
     assert [path.name for path in (tmp_path / "opt").iterdir()] == [f"{one.product.name}-1.2.3"]
 
 
@@ -78,8 +78,8 @@ def test_a_configuration_that_its_tool_refuses_changes_nothing(tmp_path: Path) -
     host, none = local_host(), cast(Any, None)
 
     def configure(text: bytes) -> None:
-        file = ConfigFile(f"{etc}/prometheus.yml", text)
-        Configure("prometheus", file.path, str(tool), (file,), (), ()).apply(Shell(host), host, none)
+        file = MonitoringConfigFile(f"{etc}/prometheus.yml", text)
+        ConfigureMonitoringProgram("prometheus", file.path, str(tool), (file,), (), ()).apply(Shell(host), host, none)
 
     configure(b"good")
     with pytest.raises(Refused, match=f"rejects its new configuration: {etc}/prometheus.yml: bad\n"):

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.outputs import invoke
-from tests.unit.config.files import MINIMAL
+from tests.support.cli.outputs import invoke
+from tests.support.config.cluster_files import MINIMAL
 
 pytestmark = pytest.mark.component
 

@@ -12,16 +12,16 @@ from pathlib import Path
 import pytest
 import yaml
 
-from deployments.monitoring_files import write
+from deployments.cli.commands.monitoring import write_changed_files
 from tasks.config.cluster import Cluster
 from tasks.config.monitoring import MonitoringSettings
 from tasks.errors import EtcdFlowsError
-from tasks.etcd.client import Client
-from tasks.etcd.versions import DEFAULT_VERSION
-from tasks.monitoring.prometheus import files, tls_directory
-from tasks.monitoring.rules import rule_groups
-from tests.component.etcd.conftest import Member, build
-from tests.monitoring.servers import Prometheus, prometheus
+from tasks.etcd.client import EtcdClient
+from tasks.etcd.versions import DEFAULT_ETCD_VERSION
+from tasks.monitoring.prometheus import render_prometheus_files, scrape_tls_dir_name
+from tasks.monitoring.rules import build_alert_rule_groups
+from tests.support.etcd.members import Member, build
+from tests.support.monitoring.servers import Prometheus, prometheus
 
 pytestmark = pytest.mark.component
 
@@ -41,13 +41,13 @@ class Watched:
 def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     root = tmp_path_factory.mktemp("watched")
     where = {"metrics_address": "127.0.0.2", "metrics_scheme": "https"}
-    members = build(root, DEFAULT_VERSION, 3, where, quota=4 << 20)
+    members = build(root, DEFAULT_ETCD_VERSION, 3, where, quota=4 << 20)
     for member in members:
         member.start(ready=False)
     cluster = replace(members[0].cluster, monitoring=MonitoringSettings())
     folder = root / "prometheus"
-    write(folder / "etcd", files(cluster))
-    tls = folder / "etcd" / str(tls_directory(cluster))
+    write_changed_files(folder / "etcd", render_prometheus_files(cluster))
+    tls = folder / "etcd" / str(scrape_tls_dir_name(cluster))
     tls.mkdir()
     pki = Path(members[0].host.paths.pki_dir)
     shutil.copy(pki / "ca.crt", tls / "ca.crt")
@@ -83,7 +83,7 @@ def test_real_members_have_every_metric_that_a_rule_asks_for(watched: Watched) -
     server = watched.server
     asked = {
         name
-        for group in rule_groups(watched.cluster)
+        for group in build_alert_rule_groups(watched.cluster)
         for rule in group["rules"]
         for name in re.findall(r"([a-z][a-z_]+)\{", rule["expr"])
     }
@@ -94,7 +94,7 @@ def test_real_members_have_every_metric_that_a_rule_asks_for(watched: Watched) -
     server.eventually(lambda: not server.alerts())  # the first look at the rules can come before the first scrape
 
 
-def _fill(client: Client) -> None:
+def _fill(client: EtcdClient) -> None:
     for number in range(200):
         client.put(f"fill/{number}".encode(), b"x" * 100_000)
 

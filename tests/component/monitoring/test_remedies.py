@@ -1,6 +1,6 @@
 """Alerts that fire for a reason, and end when the command that docs/alerts.md names for them has run.
 
-Others are in test_remedies_of_data.py and tests/e2e/test_monitoring.py.
+Others are in test_data_remedies.py and tests/e2e/test_monitoring.py.
 """
 
 from __future__ import annotations
@@ -15,18 +15,19 @@ from pathlib import Path
 
 import pytest
 
-from deployments import demo
-from deployments.monitoring_files import write
-from tasks.monitoring.prometheus import files
-from tasks.snapshots.library import open_library
-from tasks.snapshots.signing import ensure_signing_key
-from tests.component.monitoring.conftest import Told, telling
-from tests.component.restore.deployed import data_dir
-from tests.e2e.conftest import PrefectServer
-from tests.loopback import NAMES
-from tests.unit.snapshots.shelf import shelve
+from deployments.cli.commands import demo
+from deployments.cli.commands.monitoring import write_changed_files
+from tasks.monitoring.prometheus import render_prometheus_files
+from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.format.signing import ensure_signing_key
+from tests.support.etcd.loopback import NAMES
+from tests.support.monitoring.alert_assertions import ended, fires
+from tests.support.monitoring.scraped_cluster import Told, telling
+from tests.support.prefect.restore_deployment import data_dir
+from tests.support.prefect.server import PrefectServer
+from tests.support.snapshots.store_builder import add_stored_snapshot
 
-# Extended: cases.py has each rule, and the commands have tests of their own.
+# Extended: alert_cases.py has each rule, and the commands have tests of their own.
 pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
 
 _AT_ONCE = """\
@@ -42,17 +43,6 @@ def told(server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest
     short = {"./operator}": "./operator, leaf_days: 20, ca_days: 100}"}
     with telling(server, etcd_release_dir, folder, _AT_ONCE, short) as made:
         yield made
-
-
-def fires(told: Told, *alerts: str) -> None:
-    """Each of them, within a minute."""
-    told.prometheus.eventually(lambda: {(alert, "firing") for alert in alerts} <= told.prometheus.alerts(), 60)
-
-
-def ended(told: Told, *alerts: str) -> None:
-    """None of them fires any more, and Prometheus still has data."""
-    told.prometheus.eventually(lambda: not {*alerts} & {name for name, _ in told.prometheus.alerts()}, 60)
-    assert told.prometheus.query("up")
 
 
 def test_nobody_has_looked_and_certificates_end(told: Told) -> None:
@@ -93,9 +83,9 @@ def test_a_backup_of_the_future(told: Told) -> None:
     """Taken while a clock was wrong, of the same cluster."""
     members = told.members
     members.run("snapshot-backup")
-    with open_library(members.spec) as library:
+    with open_repository(members.spec) as library:
         (store,), (catalog,) = library.stores.values(), library.catalogs
-        wrong = shelve(
+        wrong = add_stored_snapshot(
             store,
             datetime.now(UTC) + timedelta(hours=2),
             key=ensure_signing_key(members.spec),
@@ -116,7 +106,7 @@ def test_members_that_are_down(told: Told) -> None:
     members = told.members
     for names, alert in ((NAMES[:1], "EtcdMemberDown"), (NAMES[:2], "EtcdQuorumLost")):
         for name in names:
-            demo.kill(members.root / name)
+            demo.kill_processes_under(members.root / name)
         fires(told, alert)
         advised = members.run("check-cluster", code=1)["command"].split()
         assert advised[:2] == ["etcd-flows", "bootstrap-cluster"], advised
@@ -127,7 +117,7 @@ def test_members_that_are_down(told: Told) -> None:
 def test_a_member_without_its_data(told: Told) -> None:
     """Replaced as check-cluster says; then removed, and added again."""
     members, name = told.members, NAMES[2]
-    demo.kill(members.root / name)
+    demo.kill_processes_under(members.root / name)
     shutil.rmtree(data_dir(members, name) / "member")
     fires(told, "EtcdMemberDown")
     advised = members.run("check-cluster", code=1)["command"].split()
@@ -144,7 +134,7 @@ def test_targets_that_are_gone(told: Told) -> None:
     (targets,) = folder.glob("*targets*")
     targets.unlink()
     fires(told, "EtcdNotWatched")
-    write(folder, files(told.members.spec))
+    write_changed_files(folder, render_prometheus_files(told.members.spec))
     ended(told, "EtcdNotWatched")
 
 
@@ -184,7 +174,7 @@ def test_a_drill_that_takes_too_long(told: Told) -> None:
         members.ctl(NAMES[0], f"put grown/{number} <{value}")
     between = (before + drilled()) / 2
     members.file.write_text(f"{members.file.read_text()}drill: {{rto: {between:.0f}s}}\n")
-    write(told.folder / "etcd", files(members.spec))
+    write_changed_files(told.folder / "etcd", render_prometheus_files(members.spec))
     told.prometheus.reload()
     fires(told, "EtcdDrillSlow")
     members.ctl(NAMES[0], "del --prefix grown/")

@@ -14,12 +14,12 @@ import yaml
 
 from tasks.config.monitoring import AlertSettings, MetricsSettings, MonitoringSettings
 from tasks.config.restore import DrillSettings
-from tasks.config.snapshots import ContinuousSettings, StoreSettings
-from tasks.monitoring.rules import rule_file, rule_groups
-from tests import etcd_specs as specs
-from tests.component.monitoring.cases import CASES, Case, healthy
-from tests.monitoring.programs import program
-from tests.unit.monitoring.test_watch_plan import watched
+from tasks.config.snapshots import ContinuousBackupSettings, StoreSettings
+from tasks.monitoring.rules import build_alert_rule_groups, render_alert_rules
+from tests.support.config import etcd_specs as specs
+from tests.support.monitoring.alert_cases import CASES, AlertCase, healthy
+from tests.support.monitoring.plans import watched
+from tests.support.monitoring.programs import program
 
 pytestmark = pytest.mark.component
 ALERTS = Path(__file__).parents[3] / "docs" / "alerts.md"
@@ -28,9 +28,9 @@ CLUSTER = replace(
     _PLAIN,
     snapshots=_PLAIN.snapshots.replace(
         stores=(StoreSettings(name="local", directory=Path("/srv")), StoreSettings(name="offsite")),
-        continuous=ContinuousSettings(interval=timedelta(seconds=10)),
+        continuous=ContinuousBackupSettings(interval=timedelta(seconds=10)),
     ),
-    watch=watched().watch,
+    monitoring_host=watched().monitoring_host,
     drill=DrillSettings(rto=timedelta(minutes=1)),
     monitoring=MonitoringSettings(
         metrics=MetricsSettings(detail="extensive"),
@@ -47,18 +47,18 @@ def promtool(*words: str | Path) -> subprocess.CompletedProcess[str]:
 
 def written(folder: Path) -> Path:
     path = folder / "etcd-prod-a.rules.yml"
-    path.write_text(rule_file(CLUSTER))
+    path.write_text(render_alert_rules(CLUSTER))
     return path
 
 
-def firing(case: Case, at: int, count: int) -> dict[str, Any]:
+def firing(case: AlertCase, at: int, count: int) -> dict[str, Any]:
     """A question to promtool: how many are firing then."""
     labels = f'alertname="{case.alert}", severity="{case.severity}", alertstate="firing"'
     samples = [{"labels": "{}", "value": count}] if count else []
     return {"expr": f"count(ALERTS{{{labels}}})", "eval_time": f"{at}m", "exp_samples": samples}
 
 
-def question(case: Case) -> dict[str, Any]:
+def question(case: AlertCase) -> dict[str, Any]:
     series = {name: values for name, values in healthy().items() if not name.startswith(f"{case.without}{{")}
     questions = [firing(case, case.at, case.count)]
     if case.not_at is not None:
@@ -127,7 +127,11 @@ def test_rules_of_etcd_s_own_mixin_see_one_cluster_of_three(tmp_path: Path) -> N
 
 
 def test_every_alert_has_a_case_and_a_text() -> None:
-    known = {(rule["alert"], rule["labels"]["severity"]) for group in rule_groups(CLUSTER) for rule in group["rules"]}
+    known = {
+        (rule["alert"], rule["labels"]["severity"])
+        for group in build_alert_rule_groups(CLUSTER)
+        for rule in group["rules"]
+    }
     assert {(case.alert, case.severity) for case in CASES} == known
     headings = re.findall(r"^## (\w+)$", ALERTS.read_text(), re.MULTILINE)
     assert sorted(headings) == sorted({alert for alert, _ in known})

@@ -21,20 +21,20 @@ import pytest
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import CommandFailed
-from tasks.etcd.checks import list_members
-from tasks.etcd.config import render_env
-from tasks.etcd.versions import NEWEST
-from tasks.hosts.envfile import parse_env
+from tasks.etcd.config import render_etcd_env
+from tasks.etcd.health import list_members_via_peer_port
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.observe import FactQuery, observe
-from tasks.hosts.shell import FileWrite, Shell
-from tasks.pki.authority import Authority, create_authority, load_authority
-from tasks.pki.certificates import LEAF_NAMES
-from tasks.pki.client import ensure_client
-from tasks.pki.judge import fact_paths
-from tasks.pki.plan import PkiPlan, WritePki, plan_pki, write_pki
+from tasks.hosts.gather import FactQuery, read_host_facts
+from tasks.pki.authority import CertificateAuthority, create_ca, load_ca
+from tasks.pki.certificates import HOST_CERT_NAMES
+from tasks.pki.client import ensure_client_certificate
+from tasks.pki.plan import PkiPlan, WriteCertificates, issue_and_write_certificates, plan_certificates
+from tasks.pki.renewal import pki_fact_paths
+from tasks.ssh.shell import FileWrite, Shell
 from tasks.timelines.record import StateFile
-from tests.unit.pki.factory import make_cluster, make_host
+from tests.support.pki.factory import make_cluster, make_host
 
 pytestmark = pytest.mark.component
 GROUP = grp.getgrgid(os.getgid()).gr_name
@@ -69,24 +69,24 @@ def local_cluster(base: Path, key_type: str) -> Cluster:
 
 
 def look(host: Host) -> HostFacts:
-    stats, contents = fact_paths(host)
-    return observe(Shell(host), FactQuery.for_host(host, user=GROUP, stat=stats, contents=contents))
+    stats, contents = pki_fact_paths(host)
+    return read_host_facts(Shell(host), FactQuery.for_host(host, user=GROUP, stat=stats, contents=contents))
 
 
-def planned(cluster: Cluster, authority: Authority | None) -> PkiPlan:
-    return plan_pki(cluster, {host.name: look(host) for host in cluster.hosts}, authority, now=datetime.now(UTC))
-
-
-def converge(cluster: Cluster) -> Authority:
-    plan = planned(cluster, load_authority(cluster.pki, with_key=False))
-    now = datetime.now(UTC)
-    authority = (
-        create_authority(cluster.pki, cluster.name, now) if plan.create_authority else load_authority(cluster.pki)
+def planned(cluster: Cluster, authority: CertificateAuthority | None) -> PkiPlan:
+    return plan_certificates(
+        cluster, {host.name: look(host) for host in cluster.hosts}, authority, now=datetime.now(UTC)
     )
+
+
+def converge(cluster: Cluster) -> CertificateAuthority:
+    plan = planned(cluster, load_ca(cluster.pki, with_key=False))
+    now = datetime.now(UTC)
+    authority = create_ca(cluster.pki, cluster.name, now) if plan.create_authority else load_ca(cluster.pki)
     assert authority is not None
     for step in plan.steps:
-        assert isinstance(step.action, WritePki)
-        write_pki(Shell(cluster.host(step.host)), step.action, authority, now=now)
+        assert isinstance(step.action, WriteCertificates)
+        issue_and_write_certificates(Shell(cluster.host(step.host)), step.action, authority, now=now)
     return authority
 
 
@@ -102,8 +102,8 @@ def running(cluster: Cluster, binaries: Path) -> Iterator[None]:
 
 
 def _start(cluster: Cluster, host: Host, binaries: Path) -> subprocess.Popen[bytes]:
-    state = StateFile(1, host.paths.data_dir, cluster.initial_cluster, "test-token").content().decode()
-    settings = parse_env(render_env(cluster, host)) | parse_env(state)
+    state = StateFile(1, host.paths.data_dir, cluster.initial_cluster, "test-token").to_bytes().decode()
+    settings = parse_env_file(render_etcd_env(cluster, host)) | parse_env_file(state)
     with Path(host.paths.prefix, "log").open("wb") as log:
         return subprocess.Popen([binaries / "etcd"], stdout=log, stderr=log, env=settings)
 
@@ -127,7 +127,7 @@ def test_three_members_with_mutual_tls(tmp_path: Path, binaries: Path, key_type:
     cluster = local_cluster(tmp_path, key_type)
     authority = converge(cluster)
     assert planned(cluster, authority).steps == ()
-    mine = ensure_client(cluster.pki, authority, datetime.now(UTC))
+    mine = ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
     first, last = cluster.hosts[0], cluster.hosts[-1]
     pki = first.paths.pki_dir
     operator = (f"--cacert={mine.ca}", f"--cert={mine.cert}", f"--key={mine.key}")
@@ -137,9 +137,9 @@ def test_three_members_with_mutual_tls(tmp_path: Path, binaries: Path, key_type:
             login = (f"--cacert={pki}/ca.crt", f"--cert={pki}/{name}.crt", f"--key={pki}/{name}.key")
             assert etcdctl(binaries, last, login, "get", "--print-value-only", "greeting").stdout == "hello\n"
         assert etcdctl(binaries, last, (f"--cacert={mine.ca}",), "get", "greeting").returncode != 0
-        foreign = ensure_client(
+        foreign = ensure_client_certificate(
             cluster.pki.replace(state_dir=tmp_path / "f"),
-            create_authority(cluster.pki.replace(state_dir=tmp_path / "f"), "other", datetime.now(UTC)),
+            create_ca(cluster.pki.replace(state_dir=tmp_path / "f"), "other", datetime.now(UTC)),
             datetime.now(UTC),
         )
         stranger = (f"--cacert={mine.ca}", f"--cert={foreign.cert}", f"--key={foreign.key}")
@@ -153,7 +153,7 @@ def test_three_members_with_mutual_tls(tmp_path: Path, binaries: Path, key_type:
         assert "127.0.0.9" in _served(last, mine.ca, mine.cert, mine.key)
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_only_members_are_peers(tmp_path: Path, etcd_binaries: Callable[..., Path], version: str) -> None:
     """Clients have certificates of the same CA. With one, Prometheus could list members and open a raft stream."""
     cluster = local_cluster(tmp_path, "ec-p256")
@@ -165,11 +165,11 @@ def test_only_members_are_peers(tmp_path: Path, etcd_binaries: Callable[..., Pat
     programs = etcd_binaries(version)
     with running(cluster, programs):
         eventually(lambda: etcdctl(programs, last, login, "put", "greeting", "hello"))
-        found = {name: [_asked(first, name, path) for path in paths] for name in LEAF_NAMES}
-        assert len(list_members([first])) == 3
+        found = {name: [_asked(first, name, path) for path in paths] for name in HOST_CERT_NAMES}
+        assert len(list_members_via_peer_port([first])) == 3
     # 412: etcd would open the stream for a member's ID.
     assert found.pop("peer") == [200, 412]
-    assert found == {name: [0, 0] for name in LEAF_NAMES if name != "peer"}
+    assert found == {name: [0, 0] for name in HOST_CERT_NAMES if name != "peer"}
 
 
 def _asked(host: Host, name: str, path: str) -> int:
@@ -213,19 +213,19 @@ class CutShell(Shell):
 def test_cut_after_each_file_then_run_again(tmp_path: Path) -> None:
     cluster = local_cluster(tmp_path, "ec-p256")
     cluster = replace(cluster, hosts=cluster.hosts[:1])
-    authority = create_authority(cluster.pki, cluster.name, datetime.now(UTC))
+    authority = create_ca(cluster.pki, cluster.name, datetime.now(UTC))
     host, shell = cluster.hosts[0], CutShell(cluster.hosts[0])
     for left in range(13):  # marker, ca.crt, five keys, five certificates
         shutil.rmtree(host.paths.pki_dir, ignore_errors=True)
         (action,) = [step.action for step in planned(cluster, authority).steps]
-        assert isinstance(action, WritePki)
+        assert isinstance(action, WriteCertificates)
         shell.left = left
         with pytest.raises(Cut):
-            write_pki(shell, action, authority, now=datetime.now(UTC))
+            issue_and_write_certificates(shell, action, authority, now=datetime.now(UTC))
         (again,) = [step.action for step in planned(cluster, authority).steps]
-        assert isinstance(again, WritePki)
+        assert isinstance(again, WriteCertificates)
         assert again.leaves == action.leaves[max(0, left - 7) :]
-        write_pki(Shell(host), again, authority, now=datetime.now(UTC))
+        issue_and_write_certificates(Shell(host), again, authority, now=datetime.now(UTC))
         assert planned(cluster, authority).steps == ()
         assert not Path(host.paths.pki_dir, ".writing").exists()
 
@@ -244,9 +244,11 @@ def test_modes_on_a_real_disk_are_put_right(tmp_path: Path) -> None:
     (pki / "etcdctl-etcd-client.key").chmod(0o644)
     pki.chmod(0o777)
     (step,) = planned(cluster, authority).steps
-    assert isinstance(step.action, WritePki)
+    assert isinstance(step.action, WriteCertificates)
     assert not step.action.needs_ca_key
-    write_pki(Shell(cluster.hosts[1]), step.action, replace(authority, key=None), now=datetime.now(UTC))
+    issue_and_write_certificates(
+        Shell(cluster.hosts[1]), step.action, replace(authority, key=None), now=datetime.now(UTC)
+    )
     assert planned(cluster, authority).steps == ()
     modes = [path.stat().st_mode & 0o7777 for path in (pki, pki / "server.key", pki / "etcdctl-etcd-client.key")]
     assert modes == [0o755, 0o640, 0o600]
@@ -257,19 +259,19 @@ def test_ended_certificates_are_issued_anew(tmp_path: Path) -> None:
     authority = converge(cluster)
     later = datetime.now(UTC) + timedelta(days=400)
     facts = {host.name: look(host) for host in cluster.hosts}
-    plan = plan_pki(cluster, facts, authority, now=later)
+    plan = plan_certificates(cluster, facts, authority, now=later)
     assert all("expired on" in step.why for step in plan.steps)
     assert len(plan.steps) == 3
 
 
 def test_key_never_leaves_through_messages(tmp_path: Path) -> None:
     cluster = local_cluster(tmp_path, "ec-p256")
-    authority = create_authority(cluster.pki, cluster.name, datetime.now(UTC))
+    authority = create_ca(cluster.pki, cluster.name, datetime.now(UTC))
     Path(cluster.hosts[0].paths.prefix).mkdir()
     action = planned(cluster, authority).steps[0].action
-    assert isinstance(action, WritePki)
+    assert isinstance(action, WriteCertificates)
     Path(cluster.hosts[0].paths.pki_dir, "peer.key").mkdir(parents=True)  # makes the write fail on the way
     with pytest.raises(CommandFailed) as caught:
-        write_pki(Shell(cluster.hosts[0]), action, authority, now=datetime.now(UTC))
+        issue_and_write_certificates(Shell(cluster.hosts[0]), action, authority, now=datetime.now(UTC))
     assert "PRIVATE" not in str(caught.value)
     assert "peer.key" in str(caught.value)

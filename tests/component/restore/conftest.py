@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.component.restore.deployed import Deployed
-from tests.e2e.conftest import PrefectServer
 from tests.lab.releases import VERSIONS
-from tests.loopback import NAMES, Loopback, loopback
+from tests.support.etcd.loopback import NAMES, LoopbackCluster, loopback
+from tests.support.prefect.restore_deployment import RestoreDeployment
+from tests.support.prefect.server import PrefectServer
 
 
 @pytest.fixture(scope="module")
-def members(server: PrefectServer, etcd_release_dir: Path) -> Iterator[Loopback]:
+def members(server: PrefectServer, etcd_release_dir: Path) -> Iterator[LoopbackCluster]:
     """Three members; what they run is recorded by the server."""
     environ = {"PREFECT_API_URL": server.url, "PREFECT_HOME": str(server.home / "client")}
     with loopback(etcd_release_dir, VERSIONS[0], environ) as made:
@@ -22,12 +22,12 @@ def members(server: PrefectServer, etcd_release_dir: Path) -> Iterator[Loopback]
 
 
 @pytest.fixture(scope="module")
-def deployed(server: PrefectServer, members: Loopback) -> Iterator[Deployed]:
+def deployed(server: PrefectServer, members: LoopbackCluster) -> Iterator[RestoreDeployment]:
     """The cluster's deployments with a worker; ``kept`` is ``before`` in the newest snapshot, and ``after`` now."""
     members.ctl(NAMES[0], "put kept before")
     members.run("snapshot-backup")
     members.ctl(NAMES[0], "put kept after")
-    made = Deployed(server, members)
+    made = RestoreDeployment(server, members)
     made.start_worker()
     try:
         yield made

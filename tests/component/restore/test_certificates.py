@@ -12,28 +12,28 @@ from pathlib import Path
 
 import pytest
 
-from tasks.pki.authority import load_authority
-from tasks.pki.certificates import leaves_for
+from tasks.pki.authority import load_ca
+from tasks.pki.certificates import host_cert_specs
 from tests.lab.system import wait_until
-from tests.loopback import NAMES, Loopback
+from tests.support.etcd.loopback import NAMES, LoopbackCluster
 
 pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 
-def expire(members: Loopback) -> tuple[str, ...]:
+def expire(members: LoopbackCluster) -> tuple[str, ...]:
     """Give all members certificates that have just expired."""
     spec = members.spec
-    authority = load_authority(spec.pki)
+    authority = load_ca(spec.pki)
     assert authority
     for host in spec.hosts:
-        for leaf in leaves_for(host, spec)[:2]:
+        for leaf in host_cert_specs(host, spec)[:2]:
             made = authority.issue(replace(leaf, days=0), datetime.now(UTC))
             for suffix, pem in (("crt", made.cert_pem), ("key", made.key_pem)):
                 (Path(host.paths.pki_dir) / f"{leaf.name}.{suffix}").write_bytes(pem)
     return NAMES
 
 
-def copy(members: Loopback) -> tuple[str, ...]:
+def copy(members: LoopbackCluster) -> tuple[str, ...]:
     """Give all members the certificates of the first."""
     first, *others = (Path(host.paths.pki_dir) for host in members.spec.hosts)
     for folder in others:
@@ -47,7 +47,7 @@ def copy(members: Loopback) -> tuple[str, ...]:
     [(expire, "have expired", "expired on "), (copy, "are for other hosts", "is not valid for 127.")],
 )
 def test_members_that_refuse_each_other(
-    members: Loopback, spoil: Callable[[Loopback], tuple[str, ...]], headline: str, finding: str
+    members: LoopbackCluster, spoil: Callable[[LoopbackCluster], tuple[str, ...]], headline: str, finding: str
 ) -> None:
     spoiled = spoil(members)
     before = set(members.pids().values())

@@ -10,31 +10,31 @@ from pathlib import Path
 
 import pytest
 
-from deployments import demo
-from tasks.config.release import NEWEST
-from tasks.etcd.client import Client, connect
-from tests.component.etcd.conftest import free_ports
-from tests.component.restore.deployed import data_dir
+from deployments.cli.commands import demo
+from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.etcd.client import EtcdClient, connect_etcd
 from tests.lab.releases import binaries
 from tests.lab.system import wait_until
-from tests.loopback import NAMES, Loopback
+from tests.support.etcd.loopback import NAMES, LoopbackCluster
+from tests.support.ports import free_ports
+from tests.support.prefect.restore_deployment import data_dir
 
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-def client(members: Loopback) -> Client:
+def client(members: LoopbackCluster) -> EtcdClient:
     host = members.spec.host(NAMES[0])
     folder = Path(host.paths.pki_dir)
     pair = folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key"
-    return connect(host.client_url, folder / "ca.crt", *pair, 10.0)
+    return connect_etcd(host.client_url, folder / "ca.crt", *pair, 10.0)
 
 
-def notes(members: Loopback) -> str:
+def notes(members: LoopbackCluster) -> str:
     return "\n".join(members.run("disaster-restore", "--snapshot", "latest", "--plan")["plan"]["notes"])
 
 
 @pytest.mark.extended  # tests/unit/restore/test_contents.py has the leases, test_drill.py a full quota
-def test_a_former_leader_and_a_full_quota_do_not_come_back(members: Loopback) -> None:
+def test_a_former_leader_and_a_full_quota_do_not_come_back(members: LoopbackCluster) -> None:
     """Patroni's leader key was served again; a NOSPACE alarm kept the restored cluster down."""
     with client(members) as one:
         raw = one._raw
@@ -89,22 +89,24 @@ def foreign_snapshot(directory: Path, version: str, *, auth: bool = False) -> Pa
     return file
 
 
-def test_a_snapshot_that_would_not_serve_is_refused_before_members_stop(members: Loopback, tmp_path: Path) -> None:
+def test_a_snapshot_that_would_not_serve_is_refused_before_members_stop(
+    members: LoopbackCluster, tmp_path: Path
+) -> None:
     """A storage version that this etcd can't read. Users that none of our certificates is are no obstacle."""
     before = members.pids()
-    file = foreign_snapshot(tmp_path, NEWEST["3.6"], auth=True)
+    file = foreign_snapshot(tmp_path, NEWEST_ETCD_VERSIONS["3.6"], auth=True)
     (error,) = members.run("disaster-restore", "--file", str(file), "--plan", code=3)["errors"]
     assert "--accept other-cluster" in error["remedy"], error
     accept = ("--accept", "other-cluster")
     planned = members.run("disaster-restore", "--file", str(file), *accept, "--plan")["plan"]
     assert any("added for etcd-flows: etcd-flows-operator" in note for note in planned["notes"]), planned["notes"]
-    newer = foreign_snapshot(tmp_path, NEWEST["3.7"])
+    newer = foreign_snapshot(tmp_path, NEWEST_ETCD_VERSIONS["3.7"])
     (error,) = members.run("disaster-restore", "--file", str(newer), *accept, "--plan", code=3)["errors"]
     assert "3.7" in error["message"], error
     assert members.pids() == before
 
 
-def test_the_command_line_starts_clients_again_when_no_member_was_stopped(members: Loopback) -> None:
+def test_the_command_line_starts_clients_again_when_no_member_was_stopped(members: LoopbackCluster) -> None:
     """They are also started after a restore that skips the hook that failed: a run before it may have stopped them."""
     members.run("snapshot-backup")
     stopped, before = members.root / "clients-stopped", members.pids()
@@ -129,13 +131,13 @@ restore:
         members.file.write_text(plain)
 
 
-def test_a_survivor_whose_authentication_refuses_snapshots(members: Loopback) -> None:
+def test_a_survivor_whose_authentication_refuses_snapshots(members: LoopbackCluster) -> None:
     """Users for etcd-flows can't be created without a quorum."""
     members.ctl(NAMES[0], "put kept newest")
     for command in ("user add root --no-password", "user grant-role root root", "auth enable"):
         members.ctl(NAMES[0], command)
     for name in NAMES[1:]:
-        demo.kill(members.root / name)
+        demo.kill_processes_under(members.root / name)
         shutil.rmtree(data_dir(members, name) / "member")
     wait_until("it has no leader", lambda: '"leader"' not in members.ctl(NAMES[0], "endpoint status -w json"), 30)
     (error,) = members.run("snapshot-backup", code=1)["errors"]
@@ -145,11 +147,11 @@ def test_a_survivor_whose_authentication_refuses_snapshots(members: Loopback) ->
 
 
 @pytest.mark.extended  # tests/unit/restore/test_notes.py
-def test_what_was_written_since_the_snapshot_is_lost_with_the_members(members: Loopback) -> None:
+def test_what_was_written_since_the_snapshot_is_lost_with_the_members(members: LoopbackCluster) -> None:
     """``nothing was written in the 1 s since`` was said of 50 keys: a snapshot's own begin and end were compared."""
     members.run("snapshot-backup")
     members.ctl(NAMES[0], "put later x")
     for name in NAMES:
-        demo.kill(members.root / name)
+        demo.kill_processes_under(members.root / name)
         shutil.rmtree(data_dir(members, name) / "member")
     assert "UTC will be lost; the amount is unknown" in notes(members)

@@ -7,27 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.config.cluster import Hook
+from tasks.config.cluster import RestoreHook
 from tasks.config.secrets import SecretRef
 from tasks.errors import CommandFailed, InputError, TransientHostError
-from tasks.hosts.shell import Shell, close_all
-from tasks.reporting.progress import Event, listening
-from tasks.restore.hooks import check_secrets, run_hook
-from tests import etcd_specs as specs
+from tasks.restore.hooks import check_hook_secrets
+from tests.support.config import etcd_specs as specs
+from tests.support.restore.hook_runner import run
 
 pytestmark = pytest.mark.component
-
-
-def run(command: str, timeout: float = 30.0, secrets: tuple[tuple[str, SecretRef], ...] = ()) -> list[str]:
-    """Run a hook; what it showed."""
-    here = replace(specs.host("local"), ssh=specs.LOCAL.replace(sudo="none"))
-    said: list[Event] = []
-    try:
-        with listening(said.append):
-            run_hook(Shell(here), Hook("a-hook", here, command, timeout, secrets))
-    finally:
-        close_all()
-    return [event.text.strip() for event in said]
 
 
 def test_it_runs_as_people_write_sh() -> None:
@@ -57,7 +44,7 @@ def test_its_secrets_are_on_no_command_line_and_in_no_output(monkeypatch: pytest
     look = "echo is $TOKEN; [ ${#TOKEN} = 14 ]; ! tr '\\0' ' ' </proc/$$/cmdline | grep hunter2"
     assert run(look, secrets=secrets) == ["a-hook: is (hidden)"]
     monkeypatch.delenv("MY_TOKEN")
-    hook = Hook("a-hook", specs.host("local"), "true", 1.0, secrets)
+    hook = RestoreHook("a-hook", specs.host("local"), "true", 1.0, secrets)
     cluster = specs.cluster()
     with pytest.raises(InputError, match="MY_TOKEN"):
-        check_secrets(replace(cluster, restore=replace(cluster.restore, after_verification=(hook,))))
+        check_hook_secrets(replace(cluster, restore=replace(cluster.restore, after_verification=(hook,))))

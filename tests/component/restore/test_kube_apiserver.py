@@ -12,23 +12,23 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.component.kubernetes import MAPS, TOKEN, ApiServer, api_server
-from tests.component.restore.test_hooks import run
-from tests.conftest import NOT_RUN
-from tests.loopback import NAMES, ROOT, Loopback
-from tests.reader import blocks
+from tests.support.cli.docs_runner import blocks
+from tests.support.etcd.loopback import NAMES, ROOT, LoopbackCluster
+from tests.support.kubernetes.apiserver import MAPS, TOKEN, ApiServer, api_server
+from tests.support.restore.hook_runner import run
+from tests.support.skips import NOT_RUN
 
 # In `make test`, tests/e2e/test_maintenance.py has other clients.
 pytestmark = [pytest.mark.component, pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
-def api(members: Loopback, tmp_path: Path) -> Iterator[ApiServer]:
+def api(members: LoopbackCluster, tmp_path: Path) -> Iterator[ApiServer]:
     with api_server(members, tmp_path) as made:
         yield made
 
 
-def test_maintenance_goes_unnoticed(members: Loopback, api: ApiServer) -> None:
+def test_maintenance_goes_unnoticed(members: LoopbackCluster, api: ApiServer) -> None:
     writer, watcher = threading.Thread(target=api.write), threading.Thread(target=api.watch)
     watcher.start()
     writer.start()
@@ -46,7 +46,7 @@ def test_maintenance_goes_unnoticed(members: Loopback, api: ApiServer) -> None:
     assert [name for name in api.seen if name in api.written] == api.written, "the watch has missed or repeated some"
 
 
-def test_it_agrees_with_the_cluster_after_a_restore(members: Loopback, api: ApiServer) -> None:
+def test_it_agrees_with_the_cluster_after_a_restore(members: LoopbackCluster, api: ApiServer) -> None:
     api.create("before")
     members.run("snapshot-backup")
     api.create("after")

@@ -12,12 +12,12 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.component.restore.deployed import Deployed, locked, values
-from tests.component.test_serve import SAVE_BLOCK, Webhook
-from tests.e2e.conftest import PrefectServer
 from tests.lab.system import wait_until
-from tests.loopback import CLI, NAMES, Loopback
-from tests.processes import family
+from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster
+from tests.support.prefect.restore_deployment import RestoreDeployment, locked, values
+from tests.support.prefect.server import PrefectServer
+from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
+from tests.support.processes import family
 
 # Extended: each waits for minutes.
 pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -28,13 +28,13 @@ OUTAGE = 60
 MARK_SOON = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.automations import crashes, register_automations
+from deployments.server.automations import crash_automations as crashes, register_automations
 with get_client(sync_client=True) as client:
     register_automations(client, crashes(timedelta(seconds=45)), "custom-webhook/on-call")
 """
 
 
-def test_cancelled_before_its_approval(deployed: Deployed) -> None:
+def test_cancelled_before_its_approval(deployed: RestoreDeployment) -> None:
     members = deployed.members
     before = members.pids()
     run = deployed.begin(snapshot="latest", requested_by="night shift")
@@ -44,7 +44,7 @@ def test_cancelled_before_its_approval(deployed: Deployed) -> None:
     assert members.pids() == before
 
 
-def test_cancelled_when_all_are_stopped(deployed: Deployed) -> None:
+def test_cancelled_when_all_are_stopped(deployed: RestoreDeployment) -> None:
     members = deployed.members
     deployed.stop_at(f"done/{NAMES[1]}/hold")
     run = deployed.restore()
@@ -60,7 +60,7 @@ def test_cancelled_when_all_are_stopped(deployed: Deployed) -> None:
     assert values(members) == {"before"}
 
 
-def test_paused_when_all_are_stopped(deployed: Deployed) -> None:
+def test_paused_when_all_are_stopped(deployed: RestoreDeployment) -> None:
     """Prefect ends its process after the current step, and calls no hook by itself."""
     members = deployed.members
     deployed.stop_at(f"done/{NAMES[1]}/hold")
@@ -80,7 +80,7 @@ def test_paused_when_all_are_stopped(deployed: Deployed) -> None:
 
 
 @pytest.fixture(scope="module")
-def soon(deployed: Deployed) -> Webhook:
+def soon(deployed: RestoreDeployment) -> Webhook:
     """Silent runs count as crashed after 45 seconds; who is on call."""
     webhook = Webhook()
     deployed.python(f"{SAVE_BLOCK}{MARK_SOON}", webhook.url)
@@ -89,7 +89,7 @@ def soon(deployed: Deployed) -> Webhook:
 
 @pytest.mark.parametrize("what", ["server killed", "all suspended"])
 @pytest.mark.usefixtures("soon")
-def test_an_outage_in_the_middle(deployed: Deployed, server: PrefectServer, what: str) -> None:
+def test_an_outage_in_the_middle(deployed: RestoreDeployment, server: PrefectServer, what: str) -> None:
     """For longer than a run may be silent. A backup and a restore still end, and are recorded as they ended."""
     suspended = what == "all suspended"
     members = deployed.members
@@ -116,19 +116,19 @@ def test_an_outage_in_the_middle(deployed: Deployed, server: PrefectServer, what
     assert serves(members, "before")
 
 
-def recorded(deployed: Deployed, run: str) -> None:
+def recorded(deployed: RestoreDeployment, run: str) -> None:
     """Its end, even if it was marked as crashed before."""
     wait_until(f"{run} is completed", lambda: deployed.state(run)[0] == "COMPLETED", 180)
 
 
-def ended(deployed: Deployed, run: str) -> str:
+def ended(deployed: RestoreDeployment, run: str) -> str:
     """Wait until a lost run is marked; returns its message. One that was being cancelled may end either way."""
     wait_until(f"{run} has ended", lambda: deployed.state(run)[0] in ("CRASHED", "CANCELLED"), 240)
     return deployed.state(run)[1]
 
 
 @contextmanager
-def outage(deployed: Deployed, server: PrefectServer, what: str) -> Iterator[None]:
+def outage(deployed: RestoreDeployment, server: PrefectServer, what: str) -> Iterator[None]:
     """The server is killed, and started again later; or it, the worker and its runs are stopped, and continued."""
     assert deployed.worker
     stopped = [*family(server.pid), *family(deployed.worker.pid)] if what == "all suspended" else []
@@ -148,7 +148,7 @@ def outage(deployed: Deployed, server: PrefectServer, what: str) -> Iterator[Non
             server.wait_ready()
 
 
-def test_a_worker_is_killed(deployed: Deployed, soon: Webhook) -> None:
+def test_a_worker_is_killed(deployed: RestoreDeployment, soon: Webhook) -> None:
     """In the middle, before the run began, and before it is cancelled. check-cluster shows how to continue."""
     members = deployed.members
     waiting = deployed.begin(snapshot="latest", again=True, accept=["no-safety-snapshot"])
@@ -180,7 +180,7 @@ def test_a_worker_is_killed(deployed: Deployed, soon: Webhook) -> None:
     assert values(members) == {"before"}
 
 
-def serves(members: Loopback, value: str) -> bool:
+def serves(members: LoopbackCluster, value: str) -> bool:
     """Whether all members answer, with this value."""
     try:
         return values(members) == {value}
@@ -188,7 +188,7 @@ def serves(members: Loopback, value: str) -> bool:
         return False
 
 
-def test_the_server_dies_under_the_command_line(deployed: Deployed, server: PrefectServer) -> None:
+def test_the_server_dies_under_the_command_line(deployed: RestoreDeployment, server: PrefectServer) -> None:
     """The result is printed, and the command does not wait for the server."""
     members = deployed.members
     members.ctl(NAMES[0], "put kept after")

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.component.etcd.conftest import make_members
-from tests.s3.fixtures import make_s3_store, running_s3, s3_proxy, s3_server, s3_store, spoiled_store
+from tests.support.etcd.members import make_members
+from tests.support.s3.fixtures import make_s3_store, running_s3, s3_proxy, s3_server, s3_store, spoiled_store
 
 __all__ = ["make_members", "make_s3_store", "running_s3", "s3_proxy", "s3_server", "s3_store", "spoiled_store"]
 

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from tasks.config.secrets import Secret
-from tasks.snapshots.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.codec import Codec
-from tasks.snapshots.pipeline import transfer
+from tasks.snapshots.backup.pipeline import stream_snapshot_to_stores
+from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.snapshots.format.codec import SnapshotCodec
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.conftest import not_run
-from tests.unit.snapshots.test_age import CHUNK, decrypted, encrypted, plain
-from tests.unit.snapshots.test_bundle import bundle, cluster_with_ca
-from tests.unit.snapshots.test_pipeline import snapshot, stream
+from tests.support.skips import not_run
+from tests.support.snapshots.bundles import bundle, cluster_with_ca
+from tests.support.snapshots.encryption import CHUNK, decrypted, encrypted, plain
+from tests.support.snapshots.streams import snapshot, stream
 
 TOOLS = ("age", "age-keygen", "zstd", "bash", "tar")
 
@@ -46,18 +46,18 @@ def keys(key_file: Path) -> DecryptionKeys:
 
 
 def test_keys_are_read_alike(key_file: Path, keys: DecryptionKeys) -> None:
-    assert (run("age-keygen", "-y", key_file).decode().strip(),) == keys.public
+    assert (run("age-keygen", "-y", key_file).decode().strip(),) == keys.public_keys
 
 
 @pytest.mark.parametrize("size", SIZES)
 def test_files_for_a_key_both_ways(size: int, key_file: Path, keys: DecryptionKeys) -> None:
-    recipient = keys.public[0]
+    recipient = keys.public_keys[0]
     assert run("age", "-d", "-i", key_file, stdin=encrypted(plain(size), EncryptionKeys((recipient,)))) == plain(size)
     assert decrypted(run("age", "-r", recipient, stdin=plain(size)), keys) == plain(size)
 
 
 def test_stock_age_refuses_what_we_refuse(key_file: Path, keys: DecryptionKeys) -> None:
-    whole = encrypted(plain(3 * CHUNK), EncryptionKeys(keys.public))
+    whole = encrypted(plain(3 * CHUNK), EncryptionKeys(keys.public_keys))
     for data in (whole[:-1], whole + b"x", whole[: -(CHUNK + 16)], b"x" + whole[1:]):
         with pytest.raises(subprocess.CalledProcessError):
             run("age", "-d", "-i", key_file, stdin=data)
@@ -66,13 +66,15 @@ def test_stock_age_refuses_what_we_refuse(key_file: Path, keys: DecryptionKeys) 
 def test_a_whole_backup_is_opened_by_stock_tools(key_file: Path, keys: DecryptionKeys, tmp_path: Path) -> None:
     data, key = snapshot(9 * 1024 * 1024), "data/x/snapshot.db.zst.age"
     store = DirectoryStore("local", tmp_path, "prod-a")
-    transfer(stream(data), Codec("zstd", EncryptionKeys(keys.public)), {"local": store.upload(key)})
+    stream_snapshot_to_stores(
+        stream(data), SnapshotCodec("zstd", EncryptionKeys(keys.public_keys)), {"local": store.upload(key)}
+    )
     opened = f"set -o pipefail; age -d -i {key_file} {tmp_path}/prod-a/{key} | zstd -dc"
     assert run("bash", "-c", opened) == data
 
 
 def test_a_bundle_is_opened_by_stock_tools(key_file: Path, keys: DecryptionKeys, tmp_path: Path) -> None:
     path = tmp_path / "bundle.age"
-    path.write_bytes(bundle(cluster_with_ca(tmp_path), EncryptionKeys(keys.public)))
+    path.write_bytes(bundle(cluster_with_ca(tmp_path), EncryptionKeys(keys.public_keys)))
     names = run("bash", "-c", f"set -o pipefail; age -d -i {key_file} {path} | tar t").decode().split()
     assert names == ["README.txt", "bundle.json", "ca.crt", "ca.key", "cluster.yaml"]

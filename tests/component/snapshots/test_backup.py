@@ -6,45 +6,33 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import pyrage
 import pytest
 
 from tasks.config.secrets import Secret
 from tasks.errors import SnapshotError, StoreError
-from tasks.etcd.versions import DEFAULT_VERSION
-from tasks.pki.client import ClientFiles
-from tasks.snapshots.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.backup import Backup, BackupRequest, UploadTarget, back_up
-from tasks.snapshots.bundle import bundle_key, open_bundle
-from tasks.snapshots.catalog import CatalogEntry, read_catalog
-from tasks.snapshots.fetch import fetch
-from tasks.snapshots.pipeline import Progress
-from tasks.snapshots.signing import public_key_text
-from tasks.snapshots.source import find_sources
-from tasks.snapshots.stores.base import ObjectInfo, Store, Upload
+from tasks.etcd.versions import DEFAULT_ETCD_VERSION
+from tasks.snapshots.backup.pipeline import UploadProgress
+from tasks.snapshots.backup.source_member import find_snapshot_sources
+from tasks.snapshots.catalog.recovery_bundle import open_recovery_bundle, recovery_bundle_key
+from tasks.snapshots.download.fetch import download_snapshot
+from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.snapshots.stores.base import ObjectInfo, ObjectUpload, SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.component.etcd.conftest import Member
-from tests.unit.snapshots.shelf import KEY
+from tests.support.etcd.members import Member
+from tests.support.snapshots.backup_runner import entries, files_of, run
 
-RUN_ID = "00000000-0000-4000-8000-000000000001"
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
-TRUSTED = public_key_text(KEY)
-
-
-def files_of(member: Member) -> ClientFiles:
-    folder = Path(member.host.paths.pki_dir)
-    return ClientFiles(folder / "ca.crt", folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key")
 
 
 class Wrapped:
     """A real store, with something put in the way."""
 
-    def __init__(self, store: Store, *, name: str = "", put: Callable[[str], None] = lambda key: None) -> None:
+    def __init__(self, store: SnapshotStore, *, name: str = "", put: Callable[[str], None] = lambda key: None) -> None:
         self._store, self._put = store, put
         self.name = name or store.name
 
@@ -59,11 +47,11 @@ class Wrapped:
 class Disturbed(Wrapped):
     """A store whose uploads call something when so many bytes have come."""
 
-    def __init__(self, store: Store, at: int, act: Callable[[], None], **more: Any) -> None:
+    def __init__(self, store: SnapshotStore, at: int, act: Callable[[], None], **more: Any) -> None:
         super().__init__(store, **more)
         self._at, self._act = at, act
 
-    def upload(self, key: str, *, size_hint: int | None = None) -> Upload:
+    def upload(self, key: str, *, size_hint: int | None = None) -> ObjectUpload:
         upload = self._store.upload(key, size_hint=size_hint)
         write, seen = upload.write, 0
 
@@ -78,39 +66,14 @@ class Disturbed(Wrapped):
         return upload
 
 
-def run(
-    members: list[Member],
-    *stores: Any,
-    locks: EncryptionKeys | None = None,
-    compression: Literal["auto", "none"] = "auto",
-    told: list[str] | None = None,
-    seen: list[Progress] | None = None,
-) -> Backup:
-    cluster = members[0].cluster
-    snapshots = cluster.snapshots.replace(compression=compression)
-    order = BackupRequest(replace(cluster, snapshots=snapshots), None, "manual", RUN_ID, "ops", "a test")
-    into = UploadTarget(
-        stores={store.name: store for store in stores},
-        locks=locks,
-        key=KEY,
-        progress=(seen if seen is not None else []).append,
-    )
-    files = files_of(members[0])
-    return back_up(order, into, find_sources(cluster, files), files, (told if told is not None else []).append)
-
-
-def entries(store: Store) -> list[CatalogEntry]:
-    return list(read_catalog(store, "prod-a", TRUSTED).entries)
-
-
-def objects(store: Store) -> list[ObjectInfo]:
+def objects(store: SnapshotStore) -> list[ObjectInfo]:
     return list(store.list(""))
 
 
 @contextmanager
 def three(make_members: Make, mib: int = 0) -> Iterator[list[Member]]:
     """Three members of 3.6 that hold so much data."""
-    members = make_members(DEFAULT_VERSION, members=3)
+    members = make_members(DEFAULT_ETCD_VERSION, members=3)
     for member in members:
         member.start(ready=False)
     for member in members:
@@ -140,7 +103,7 @@ def test_what_the_manifest_says_is_what_comes_back(make_members: Make, tmp_path:
     assert (manifest.revision_min, manifest.revision_max) == (last, last)
     assert (manifest.etcd_cluster_id, manifest.etcd_version, manifest.cluster_uuid) == (
         cluster_id,
-        DEFAULT_VERSION,
+        DEFAULT_ETCD_VERSION,
         "",  # no host could report it
     )
     assert {m.name: m.client_urls for m in manifest.members} == {m.host.name: (m.host.client_url,) for m in members}
@@ -151,11 +114,11 @@ def test_what_the_manifest_says_is_what_comes_back(make_members: Make, tmp_path:
         (entry,) = entries(store)
         assert (entry.manifest, entry.level, entry.unsound) == (made.manifests[store.name], "stored", "")
         keys = DecryptionKeys(identity=Secret(str(identity)))
-        fetched = fetch(entry, store, keys, tmp_path / f"{store.name}.db")
+        fetched = download_snapshot(entry, store, keys, tmp_path / f"{store.name}.db")
         assert (fetched.bytes, fetched.sha256, fetched.has_trailer) == (manifest.db_bytes, manifest.db_sha256, True)
         assert b"/key/199" in fetched.path.read_bytes()
         assert entry.bundle
-        bundle = open_bundle(store.get(bundle_key(entry.id)), entry.manifest.bundle_sha256, keys)
+        bundle = open_recovery_bundle(store.get(recovery_bundle_key(entry.id)), entry.manifest.bundle_sha256, keys)
         assert (bundle.facts["cluster_uuid"], bundle.facts["snapshot"]) == ("", entry.id)
     stored = b"".join(path.read_bytes() for path in (tmp_path / "first").rglob("*") if path.is_file())
     assert b"/key/1" not in stored
@@ -165,7 +128,7 @@ def test_a_member_that_dies_on_the_way_is_given_up_for_the_next(make_members: Ma
     told: list[str] = []
     with three(make_members, mib=40) as members:
         by_name = {member.host.name: member for member in members}
-        first = find_sources(members[0].cluster, files_of(members[0])).choices[0].name
+        first = find_snapshot_sources(members[0].cluster, files_of(members[0])).choices[0].name
         plain = DirectoryStore("local", tmp_path / "backups", "prod-a")
         store = Disturbed(plain, 4 << 20, by_name[first].stop)
         made = run(members, store, told=told)
@@ -175,11 +138,11 @@ def test_a_member_that_dies_on_the_way_is_given_up_for_the_next(make_members: Ma
         assert told[0].startswith(f"{first}: the stream from the member ended after")
     (entry,) = entries(plain)
     assert {o.key for o in objects(plain)} == {f"manifests/{entry.id}.json", entry.manifest.object}, "nothing spliced"
-    assert fetch(entry, plain, None, tmp_path / "db").has_trailer
+    assert download_snapshot(entry, plain, None, tmp_path / "db").has_trailer
 
 
 def test_when_no_member_is_left_there_is_no_snapshot(make_members: Make, tmp_path: Path) -> None:
-    members = make_members(DEFAULT_VERSION)
+    members = make_members(DEFAULT_ETCD_VERSION)
     members[0].start()
     with members[0].client(timeout=20) as client:
         for number in range(20):
@@ -193,7 +156,7 @@ def test_when_no_member_is_left_there_is_no_snapshot(make_members: Make, tmp_pat
 
 @pytest.mark.parametrize("when", ["at the beginning", "in the middle", "at the manifest"])
 def test_a_store_that_fails_does_not_keep_the_others_from_it(make_members: Make, tmp_path: Path, when: str) -> None:
-    members = make_members(DEFAULT_VERSION)
+    members = make_members(DEFAULT_ETCD_VERSION)
     members[0].start()
     with members[0].client(timeout=20) as client:
         for number in range(8):
@@ -223,13 +186,13 @@ def test_a_store_that_fails_does_not_keep_the_others_from_it(make_members: Make,
 
 
 def test_progress_is_told_and_two_backups_do_not_mix(make_members: Make, tmp_path: Path) -> None:
-    members = make_members(DEFAULT_VERSION)
+    members = make_members(DEFAULT_ETCD_VERSION)
     members[0].start()
     with members[0].client(timeout=20) as client:
         for number in range(30):
             client.put(b"/big/%d" % number, os.urandom(1 << 20))
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
-    seen: list[Progress] = []
+    seen: list[UploadProgress] = []
     threads = [threading.Thread(target=run, args=(members, store), kwargs={"seen": seen}) for _ in range(2)]
     for thread in threads:
         thread.start()
@@ -237,5 +200,5 @@ def test_progress_is_told_and_two_backups_do_not_mix(make_members: Make, tmp_pat
         thread.join()
     first, second = entries(store)
     assert first.id != second.id
-    assert seen[-1].released
+    assert seen[-1].capture_finished
     assert seen[-1].captured == first.manifest.db_bytes

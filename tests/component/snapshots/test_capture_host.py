@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import SnapshotError
-from tasks.etcd.versions import NEWEST
-from tasks.snapshots.capture import STALE, capture_host
-from tests.component.etcd.conftest import Member
-from tests.component.snapshots.test_source import revision_in
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.snapshots.backup.capture import STALE_CAPTURE_SECONDS, capture_snapshot_over_ssh
+from tests.support.etcd.members import Member
+from tests.support.snapshots.revisions import revision_in
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
@@ -21,7 +21,7 @@ def records(member: Member) -> Path:
     return Path(member.host.paths.record_dir)
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_taken_read_and_removed(version: str, make_members: Make, tmp_path: Path) -> None:
     (member,) = make_members(version)
     member.start()
@@ -29,7 +29,9 @@ def test_taken_read_and_removed(version: str, make_members: Make, tmp_path: Path
         for number in range(3):
             client.put(b"/a/%d" % number, os.urandom(1 << 20))
         status, live = client.status(), client.hash_kv()
-    with capture_host(member.cluster, member.host, "20261124T120000Z-00000001", status.db_bytes) as capture:
+    with capture_snapshot_over_ssh(
+        member.cluster, member.host, "20261124T120000Z-00000001", status.db_bytes
+    ) as capture:
         (place,) = records(member).glob("capture-*")
         assert place.stat().st_mode & 0o777 == 0o700
         assert (place / "snapshot.db").stat().st_mode & 0o777 == 0o600
@@ -56,8 +58,8 @@ def test_what_others_have_left_is_removed_when_it_is_old(make_members: Make) -> 
         place.mkdir(parents=True)
         (place / "snapshot.db.part").write_bytes(b"x")
     for path in (old / "snapshot.db.part", old):
-        os.utime(path, (0, path.stat().st_mtime - STALE - 60))
-    with capture_host(member.cluster, member.host, "new", 1 << 20) as capture:
+        os.utime(path, (0, path.stat().st_mtime - STALE_CAPTURE_SECONDS - 60))
+    with capture_snapshot_over_ssh(member.cluster, member.host, "new", 1 << 20) as capture:
         assert b"".join(capture)
     assert list(records(member).glob("capture-*")) == [recent]
 
@@ -67,14 +69,14 @@ def test_no_room_and_no_member(make_members: Make) -> None:
     member.start()
     with (
         pytest.raises(SnapshotError, match="not enough disk space") as caught,
-        capture_host(member.cluster, member.host, "one", 1 << 45),
+        capture_snapshot_over_ssh(member.cluster, member.host, "one", 1 << 45),
     ):
         raise AssertionError("not reached")
     assert member.host.client_url in str(caught.value.remedy)
     member.stop()
     with (
         pytest.raises(SnapshotError, match="could not save"),
-        capture_host(member.cluster, member.host, "two", 1 << 20),
+        capture_snapshot_over_ssh(member.cluster, member.host, "two", 1 << 20),
     ):
         raise AssertionError("not reached")
     assert list(records(member).glob("capture-*")) == []
@@ -92,7 +94,7 @@ def test_without_quorum(make_members: Make) -> None:
         while client.status().leader_id != "0":
             pass
     first = members[0]
-    with capture_host(first.cluster, first.host, "one", 1 << 20) as capture:
+    with capture_snapshot_over_ssh(first.cluster, first.host, "one", 1 << 20) as capture:
         content, facts = b"".join(capture), capture.facts()
     assert hashlib.sha256(content[:-32]).digest() == content[-32:]
     assert facts.revision_min == facts.revision_max == newest

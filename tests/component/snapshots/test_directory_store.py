@@ -15,8 +15,8 @@ import pytest
 
 from tasks.errors import StoreCorrupt, StoreError, StoreMissing
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.conftest import not_run
-from tests.unit.snapshots import shelf
+from tests.support.skips import not_run
+from tests.support.snapshots import store_builder
 
 MIB = 1 << 20
 needs_root = [] if os.geteuid() == 0 else [not_run("mounting a small disk needs root")]
@@ -27,7 +27,7 @@ def file_of(descriptor: int) -> Path:
 
 
 def write(store: DirectoryStore, key: str, mebibytes: int) -> None:
-    shelf.upload(store, key, os.urandom(mebibytes * MIB))
+    store_builder.upload(store, key, os.urandom(mebibytes * MIB))
 
 
 def everything(folder: Path) -> set[str]:
@@ -39,7 +39,7 @@ def test_private_whatever_the_umask(directory_store: DirectoryStore, tmp_path: P
     try:
         directory_store.put("manifests/a.json", b"{}")
         directory_store.put("marks/1/a.json", b"{}", only_new=True)
-        shelf.upload(directory_store, "data/1/x", b"x")
+        store_builder.upload(directory_store, "data/1/x", b"x")
     finally:
         os.umask(old)
     for path in (tmp_path / "backups", *(tmp_path / "backups").rglob("*")):
@@ -64,7 +64,7 @@ def test_order_of_what_reaches_the_disk(
     directory_store.put("data/1/y", b"makes the directories")
     monkeypatch.setattr(os, "fsync", sync)
     monkeypatch.setattr(os, "replace", rename)
-    shelf.upload(directory_store, "data/1/x", b"x")
+    store_builder.upload(directory_store, "data/1/x", b"x")
     directory_store.put("data/1/z", b"z")
     assert done == ["fsync part", "rename", "fsync 1"] * 2
 
@@ -150,7 +150,7 @@ def test_a_disk_that_is_not_mounted_is_no_store_without_snapshots(_: int, tmp_pa
             pass  # one that failed
         assert list(opened().list("")) == []
         opened().put("manifests/20261124T143000Z-00000000.json", b"{}")
-        opened().record.keep("20261124T143000Z-00000000")
+        opened().record.remember("20261124T143000Z-00000000")
     finally:
         subprocess.run(["umount", str(place)], check=True)
     for call in (lambda: opened().put("a", b""), lambda: opened().upload("a"), lambda: list(opened().list("data/"))):

@@ -10,26 +10,30 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from tasks.config.release import Release
+from tasks.config.release import ReleaseSpec
 from tasks.config.secrets import Secret
 from tasks.errors import DecryptionError, EtcdFlowsError
-from tasks.etcd.client import Client
-from tasks.etcd.versions import DEFAULT_VERSION, NEWEST
-from tasks.snapshots.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.catalog import CatalogEntry
-from tasks.snapshots.drill import DrillOutcome, drill
+from tasks.etcd.client import EtcdClient
+from tasks.etcd.versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify import record_verification
-from tests.component.etcd.conftest import Member, raw
-from tests.component.snapshots.test_backup import entries, run
-from tests.unit.snapshots.shelf import KEY
+from tasks.snapshots.verify.drill import DrillOutcome, run_local_drill
+from tasks.snapshots.verify.integrity import record_verification
+from tests.support.etcd.members import Member, raw
+from tests.support.snapshots.backup_runner import entries, run
+from tests.support.snapshots.store_builder import KEY
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
 
 
 @pytest.mark.parametrize(
-    "version", [*(pytest.param(NEWEST[minor], marks=pytest.mark.extended) for minor in ("3.5", "3.6")), NEWEST["3.7"]]
+    "version",
+    [
+        *(pytest.param(NEWEST_ETCD_VERSIONS[minor], marks=pytest.mark.extended) for minor in ("3.5", "3.6")),
+        NEWEST_ETCD_VERSIONS["3.7"],
+    ],
 )
 def test_from_the_store_and_the_key_alone(
     version: str, make_members: Make, etcd_release_dir: Path, tmp_path: Path
@@ -37,13 +41,13 @@ def test_from_the_store_and_the_key_alone(
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
     identity = pyrage.x25519.Identity.generate()
     entry, last = backed_up(make_members, version, store, EncryptionKeys(recipients=(str(identity.to_public()),)))
-    release = Release(DEFAULT_VERSION, str(etcd_release_dir), None, tmp_path / "cache")
+    release = ReleaseSpec(DEFAULT_ETCD_VERSION, str(etcd_release_dir), None, tmp_path / "cache")
     place = tmp_path / "scratch"
     told: list[str] = []
 
     def held(keys: DecryptionKeys) -> DrillOutcome:
         told.clear()
-        return drill(entry, store, keys, release, where=place, tell=lambda name, _seconds: told.append(name))
+        return run_local_drill(entry, store, keys, release, where=place, tell=lambda name, _seconds: told.append(name))
 
     keys = DecryptionKeys(identity=Secret(str(identity)))
     done = held(keys)
@@ -91,7 +95,7 @@ def backed_up(
     return entry, last
 
 
-def fill(client: Client) -> None:
+def fill(client: EtcdClient) -> None:
     """Write until the quota is reached."""
     for number in range(40):
         client.put(b"/key/%02d" % number, os.urandom(1 << 20))
@@ -115,8 +119,8 @@ def test_users_and_a_full_quota_do_not_matter(make_members: Make, etcd_release_d
     run([member], store)
     member.stop()
     (entry,) = entries(store)
-    release = Release(DEFAULT_VERSION, str(etcd_release_dir), None, tmp_path / "cache")
-    done = drill(entry, store, None, release, where=tmp_path / "scratch")
+    release = ReleaseSpec(DEFAULT_ETCD_VERSION, str(etcd_release_dir), None, tmp_path / "cache")
+    done = run_local_drill(entry, store, None, release, where=tmp_path / "scratch")
     assert done.bad == ""
     assert done.contents is not None
     assert done.contents.keys

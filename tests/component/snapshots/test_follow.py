@@ -12,11 +12,11 @@ import pytest
 
 from tasks.errors import EtcdFlowsError
 from tasks.etcd import watch
-from tasks.etcd.rpc import load_etcd3
-from tasks.etcd.watch import ChangeStream, Compacted
-from tasks.snapshots.continuous import Follower
-from tasks.snapshots.segments import Changes, gap
-from tests.component.etcd.conftest import Member, raw
+from tasks.etcd.rpc import import_etcd3
+from tasks.etcd.watch import ChangeStream, RevisionCompacted
+from tasks.snapshots.backup.continuous import ChangeWatcher
+from tasks.snapshots.catalog.segments import SegmentContents, describe_revision_gap
+from tests.support.etcd.members import Member, raw
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
@@ -31,11 +31,11 @@ USERS = (
 )
 
 
-def complete(changes: Changes | None, after: int) -> Changes:
+def complete(changes: SegmentContents | None, after: int) -> SegmentContents:
     """The segment, if nothing is missing in it."""
     assert changes
     assert changes.after == after
-    assert gap(changes.after, changes.until, changes.records) == ""
+    assert describe_revision_gap(changes.after, changes.until, changes.records) == ""
     return changes
 
 
@@ -50,21 +50,21 @@ def test_a_new_leader_and_thousands_of_deletes(make_members: Make) -> None:
         with member.client() as client:
             statuses[client.status().is_leader] = member
     followed, leader = statuses[False], statuses[True]
-    with followed.client(20) as client, Follower(client, "1", client.newest_revision(), time.time()) as follower:
+    with followed.client(20) as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
         after = client.newest_revision()
         for batch in range(50):
             puts = [raw(client).transactions.put(f"/many/{batch}/{number}", "x" * 1000) for number in range(100)]
             raw(client).transaction(compare=[], success=puts, failure=[])
-        after = complete(follower.segment(), after).until
+        after = complete(follower.next_segment(), after).until
         leader.stop()
         end = time.monotonic() + 30
         while True:  # no leader for a moment
             try:
                 raw(client).delete_prefix(b"/many/")
                 break
-            except load_etcd3().exceptions.Etcd3Exception:
+            except import_etcd3().exceptions.Etcd3Exception:
                 assert time.monotonic() < end
-        deleted = complete(follower.segment(), after)
+        deleted = complete(follower.next_segment(), after)
         assert deleted.until == after + 1
         assert len(deleted.records) == 5000
 
@@ -73,7 +73,7 @@ def test_what_dead_members_have_sent_is_kept(make_members: Make) -> None:
     """The follower asks for a segment only after the last member has died."""
     (member,) = make_members()
     member.start()
-    with member.client() as client, Follower(client, "1", client.newest_revision(), time.time()) as follower:
+    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
         after, lease = client.newest_revision(), raw(client).lease(5000)
         raw(client).put("/leased", "x", lease)
         follower.wait(1.5)
@@ -85,13 +85,13 @@ def test_what_dead_members_have_sent_is_kept(make_members: Make) -> None:
         stopper.join()
         follower.wait(60)
         assert time.time() - at < 5, "it does not wait until the end of the interval"
-        found = complete(follower.segment(), after)
+        found = complete(follower.next_segment(), after)
         missing = [at for at, revision in found.marks if revision <= acknowledged][-1]
         assert at - missing < 1
         assert found.until > after + 10
         assert found.leases == {lease.id: 5000}
         with pytest.raises(EtcdFlowsError):
-            follower.segment()
+            follower.next_segment()
 
 
 def test_many_changes_come_in_few_messages(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,20 +105,20 @@ def test_many_changes_come_in_few_messages(make_members: Make, monkeypatch: pyte
     monkeypatch.setattr(ChangeStream, "_add", counted)
     (member,) = make_members()
     member.start()
-    with member.client() as client, Follower(client, "1", client.newest_revision(), time.time()) as follower:
+    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
         after = client.newest_revision()
         for _ in range(300):
             client.put(b"/x", b"y")
             if client.newest_revision() % 100 == 0:
-                after = complete(follower.segment(), after).until
-        made = complete(follower.segment(), after).until
+                after = complete(follower.next_segment(), after).until
+        made = complete(follower.next_segment(), after).until
     assert len(messages) < made / 2
 
 
 @pytest.mark.extended  # the test before has few changes
 def test_after_a_long_time_changes_come_in_parts(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory is limited, however much has changed; when it was changed is unknown."""
-    monkeypatch.setattr(watch, "MOST_WAITING", 200_000)
+    monkeypatch.setattr(watch, "MAX_WATCH_BUFFER_BYTES", 200_000)
     (member,) = make_members()
     member.start()
     with member.client() as client:
@@ -126,14 +126,14 @@ def test_after_a_long_time_changes_come_in_parts(make_members: Make, monkeypatch
         for number in range(2500):
             client.put(b"/x/%d" % number, bytes(300))
         newest, after = client.newest_revision(), begin
-        with Follower(client, "1", begin, since) as follower:
+        with ChangeWatcher(client, "1", begin, since) as follower:
             while after < newest:
-                found = complete(follower.segment(), after)
+                found = complete(follower.next_segment(), after)
                 assert len(found.records) <= 1000, "a message has up to 1000 revisions"
                 assert found.unwatched == [(since, found.ended)], "any of them may be as old as the outage"
-                assert follower.behind == (found.until < newest)
+                assert follower.is_behind == (found.until < newest)
                 after = found.until
-        assert len(client.history((b"/x/", b"/x0"), lambda key: key != b"/x/7")[1]) == 2499
+        assert len(client.read_history((b"/x/", b"/x0"), lambda key: key != b"/x/7")[1]) == 2499
 
 
 def test_a_member_that_skips_changes_is_noticed(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,14 +147,14 @@ def test_a_member_that_skips_changes_is_noticed(make_members: Make, monkeypatch:
     monkeypatch.setattr(ChangeStream, "_add", forgetful)
     (member,) = make_members()
     member.start()
-    with member.client() as client, Follower(client, "1", client.newest_revision(), time.time()) as follower:
+    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
         after = client.newest_revision()
         for value in (b"first", b"skipped", b"last"):
             client.put(b"/x", value)
             time.sleep(0.3)
-        assert complete(follower.segment(), after).until == after + 1
+        assert complete(follower.next_segment(), after).until == after + 1
         with pytest.raises(EtcdFlowsError, match="skipped the changes"):
-            follower.segment()
+            follower.next_segment()
 
 
 def test_changes_that_are_sent_again(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,12 +169,12 @@ def test_changes_that_are_sent_again(make_members: Make, monkeypatch: pytest.Mon
     monkeypatch.setattr(ChangeStream, "_add", repeating)
     (member,) = make_members()
     member.start()
-    with member.client() as client, Follower(client, "1", client.newest_revision(), time.time()) as follower:
+    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
         after = client.newest_revision()
         for number in range(5):
             client.put(b"/x", b"%d" % number)
             time.sleep(0.1)
-        assert len(complete(follower.segment(), after).records) == 5
+        assert len(complete(follower.next_segment(), after).records) == 5
 
 
 def test_compaction_overtakes(make_members: Make) -> None:
@@ -185,8 +185,8 @@ def test_compaction_overtakes(make_members: Make) -> None:
         for number in range(9):
             client.put(b"/x", b"%d" % number)
         raw(client).compact(client.newest_revision())
-        with Follower(client, "1", begin, time.time()) as follower, pytest.raises(Compacted):
-            follower.segment()
+        with ChangeWatcher(client, "1", begin, time.time()) as follower, pytest.raises(RevisionCompacted):
+            follower.next_segment()
 
 
 def test_with_users(make_members: Make) -> None:
@@ -196,12 +196,12 @@ def test_with_users(make_members: Make) -> None:
         assert member.etcdctl(*words.split()).returncode == 0, words
     with member.client() as client:
         after = client.newest_revision()
-        with Follower(client, "1", after, time.time()) as follower:
+        with ChangeWatcher(client, "1", after, time.time()) as follower:
             client.put(b"/x", b"y")
-            complete(follower.segment(), after)
+            complete(follower.next_segment(), after)
         assert member.etcdctl("role", "add", "some").returncode == 0
         assert member.etcdctl("user", "grant-role", "etcdctl-etcd-client", "some").returncode == 0
         assert member.etcdctl("user", "revoke-role", "etcdctl-etcd-client", "root").returncode == 0
-        with pytest.raises(EtcdFlowsError) as error, Follower(client, "1", after, time.time()) as follower:
-            follower.segment()
+        with pytest.raises(EtcdFlowsError) as error, ChangeWatcher(client, "1", after, time.time()) as follower:
+            follower.next_segment()
     assert "role root" in f"{error.value.message} {error.value.remedy}", error.value

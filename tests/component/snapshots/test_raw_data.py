@@ -7,12 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from tasks.etcd.versions import DEFAULT_VERSION
-from tasks.etcd.worker_tools import WorkerTools
-from tasks.snapshots.database import TrailerCheck, read_contents
-from tasks.snapshots.raw_data import RawCapture, copy_data_dir, forced_member, inspect_here
-from tasks.snapshots.scratch import DATABASE
-from tests.component.etcd.conftest import Member
+from tasks.etcd.versions import DEFAULT_ETCD_VERSION
+from tasks.etcd.worker_tools import LocalEtcdBinaries
+from tasks.snapshots.backup.data_dir_copy import (
+    DataDirSnapshotCapture,
+    copy_data_dir,
+    list_local_data_dir,
+    run_force_new_cluster_member,
+)
+from tasks.snapshots.database.contents import SnapshotHasher, read_database_contents
+from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tests.support.etcd.members import Member
 
 pytestmark = pytest.mark.component
 
@@ -25,15 +30,15 @@ def test_users_do_not_keep_us_from_reading_a_copy(make_members: Callable[..., li
         assert member.etcdctl(*words.split()).returncode == 0
     member.stop()
     programs = Path(member.host.paths.install_dir)
-    data, saved = inspect_here(Path(member.host.paths.data_dir)), tmp_path / "saved.db"
+    data, saved = list_local_data_dir(Path(member.host.paths.data_dir)), tmp_path / "saved.db"
     copy = copy_data_dir(data, tmp_path / "copy", None)
-    with forced_member(copy, WorkerTools(DEFAULT_VERSION, programs)) as client:
-        check = TrailerCheck()
+    with run_force_new_cluster_member(copy, LocalEtcdBinaries(DEFAULT_ETCD_VERSION, programs)) as client:
+        check = SnapshotHasher()
         with saved.open("wb") as file:
-            for piece in RawCapture(client, member.cluster, member.host, data, tmp_path / "locked.db"):
+            for piece in DataDirSnapshotCapture(client, member.cluster, member.host, data, tmp_path / "locked.db"):
                 check.feed(piece)
                 file.write(piece)
-    assert check.finish().ok
-    for database in (saved, copy / DATABASE):
-        found = read_contents(database)
+    assert check.finish().trailer_matches
+    for database in (saved, copy / MEMBER_DB_PATH):
+        found = read_database_contents(database)
         assert (found.keys, found.auth_enabled, found.root_users) == (1, True, ("root",))

@@ -7,22 +7,22 @@ from pathlib import Path
 
 import pytest
 
-from tasks.etcd.client import Client
-from tasks.etcd.versions import NEWEST
-from tasks.snapshots.continuous import Follower
-from tasks.snapshots.database import append_checksum
-from tasks.snapshots.moments import Moment
-from tasks.snapshots.rebuild import cut, drop_history, extend
-from tasks.snapshots.scratch import scratch, temporary_member
-from tests.component.etcd.conftest import Member, raw
-from tests.component.snapshots.test_database import write
-from tests.component.snapshots.test_opened import save, tools_of
+from tasks.etcd.client import EtcdClient
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.snapshots.backup.continuous import ChangeWatcher
+from tasks.snapshots.catalog.recovery_target import RecoveryTarget
+from tasks.snapshots.database.contents import append_checksum
+from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
+from tasks.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
+from tests.support.etcd.members import Member, raw
+from tests.support.etcd.sample_writes import write
+from tests.support.snapshots.etcd_tools import save, tools_of
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
 
 
-def change(client: Client, chance: random.Random) -> None:
+def change(client: EtcdClient, chance: random.Random) -> None:
     """Puts, overwrites, deletes of ranges, leases, and several keys in one revision."""
     write(client, chance, 60)
     with_lease = raw(client).lease(chance.choice((600, 90_000)))
@@ -36,7 +36,11 @@ def change(client: Client, chance: random.Random) -> None:
 
 
 versions = pytest.mark.parametrize(
-    "version", [NEWEST["3.7"], *(pytest.param(NEWEST[minor], marks=pytest.mark.extended) for minor in ("3.5", "3.6"))]
+    "version",
+    [
+        NEWEST_ETCD_VERSIONS["3.7"],
+        *(pytest.param(NEWEST_ETCD_VERSIONS[minor], marks=pytest.mark.extended) for minor in ("3.5", "3.6")),
+    ],
 )
 
 
@@ -52,10 +56,10 @@ def test_a_live_member_agrees_at_any_revision(version: str, make_members: Make, 
         early = save(client, tmp_path / "early.db")
         begin = client.newest_revision()
         segments = []
-        with Follower(client, "1", begin, 0.0) as follower:
+        with ChangeWatcher(client, "1", begin, 0.0) as follower:
             for _ in range(5):
                 change(client, chance)
-                found = follower.segment()
+                found = follower.next_segment()
                 assert found
                 segments.append(found)
         late = save(client, tmp_path / "late.db")
@@ -64,15 +68,21 @@ def test_a_live_member_agrees_at_any_revision(version: str, make_members: Make, 
         for revision in moments:
             path = tmp_path / f"{revision}.db"
             shutil.copyfile(early if revision > begin else late, path)
-            moment = Moment(revision)
-            rebuilt = extend(path, moment, segments[:-1], segments[-1]) if revision > begin else cut(path, revision)
+            moment = RecoveryTarget(revision)
+            rebuilt = (
+                replay_changes_to_target(path, moment, segments[:-1], segments[-1])
+                if revision > begin
+                else truncate_to_revision(path, revision)
+            )
             assert rebuilt.revision == revision
             append_checksum(path)
-            with scratch(tmp_path) as place, temporary_member(path, tools, place) as copy:
+            with local_scratch_directory(tmp_path) as place, serve_snapshot_temporarily(path, tools, place) as copy:
                 assert copy.hash_kv(revision) == client.hash_kv(revision), revision
             path.unlink()
         # A manifest may put a snapshot before a revision that it has.
-        assert extend(late, Moment(begin + 1), segments[:-1], segments[-1]).revision == begin + 1
+        assert (
+            replay_changes_to_target(late, RecoveryTarget(begin + 1), segments[:-1], segments[-1]).revision == begin + 1
+        )
 
 
 @versions
@@ -87,12 +97,15 @@ def test_without_history_it_is_as_etcd_compacts_it(version: str, last: str, make
         raw(client).delete(b"/many/2") if last == "delete" else client.put(key, b"x")
         path, newest = save(client, tmp_path / "db"), client.newest_revision()
         large = path.stat().st_size
-        drop_history(path, path)
+        write_compacted_copy(path, path)
         append_checksum(path)
         raw(client).compact(newest, physical=True)
         assert path.stat().st_size < large
-        with scratch(tmp_path) as place, temporary_member(path, tools_of(version), place) as copy:
+        with (
+            local_scratch_directory(tmp_path) as place,
+            serve_snapshot_temporarily(path, tools_of(version), place) as copy,
+        ):
             assert copy.put(key, b"y") == client.put(key, b"y") == newest + 1
             assert copy.get(key) == client.get(key), "with the same version"
             assert copy.hash_kv() == client.hash_kv()
-            assert copy.count() == client.count()
+            assert copy.count_keys() == client.count_keys()

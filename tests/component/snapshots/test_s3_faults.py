@@ -13,8 +13,8 @@ import tenacity
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
 from tasks.snapshots.stores import s3_bucket, s3_upload
 from tasks.snapshots.stores.s3 import S3Store
-from tests.s3.proxy import FaultProxy, Request
-from tests.unit.snapshots import shelf
+from tests.support.s3.proxy import FaultProxy, Request
+from tests.support.snapshots import store_builder
 
 MIB = 1 << 20
 DATA = os.urandom(20 * MIB + 11)
@@ -30,7 +30,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def upload(store: S3Store, key: str = "data/x", data: bytes = DATA) -> str:
-    proof = shelf.upload(store, key, data)
+    proof = store_builder.upload(store, key, data)
     assert b"".join(store.read(key)) == data
     return proof
 
@@ -176,7 +176,7 @@ def test_an_object_replaced_while_it_is_read(
     pieces = spoiled_store.read("data/x")
     first = next(pieces)
     assert DATA.startswith(first)
-    shelf.upload(spoiled_store, "data/x", os.urandom(len(DATA)))
+    store_builder.upload(spoiled_store, "data/x", os.urandom(len(DATA)))
     with pytest.raises(StoreCorrupt, match="replaced"):
         b"".join(pieces)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from tests.s3.proxy import FaultProxy
-from tests.s3.server import S3Server
+from tests.support.s3.proxy import FaultProxy
+from tests.support.s3.server import S3Server
 
 BOUND = 40  # MiB: four parts of 5 MiB, and what boto3 needs for its requests
 
@@ -15,7 +15,7 @@ import sys
 from hashlib import sha256
 from pathlib import Path
 from tasks.snapshots.stores.s3 import S3Store
-from tests.s3.server import User, nowhere
+from tests.support.s3.server import User, nowhere
 
 def peak():
     return int(next(line for line in Path("/proc/self/status").open() if line.startswith("VmHWM")).split()[1]) // 1024

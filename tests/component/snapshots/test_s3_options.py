@@ -14,10 +14,10 @@ import pytest
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import StoreError
-from tasks.snapshots.library import open_store
+from tasks.snapshots.catalog.repository import create_store_client
 from tasks.snapshots.stores.s3 import S3Store
-from tests.s3.proxy import FaultProxy
-from tests.s3.server import S3Server
+from tests.support.s3.proxy import FaultProxy
+from tests.support.s3.server import S3Server
 
 BIG = os.urandom(9 << 20)
 
@@ -102,7 +102,7 @@ def clean(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPatch
 
 
 def works(settings: Any) -> None:
-    store = open_store(StoreSettings(name="offsite", s3=settings), "prod-a")
+    store = create_store_client(StoreSettings(name="offsite", s3=settings), "prod-a")
     try:
         store.put("a", b"1")
         assert store.get("a") == b"1"

@@ -17,12 +17,12 @@ import pytest
 from tasks.errors import StoreError, StoreMissing, StoreUnavailable
 from tasks.snapshots.stores import s3_bucket
 from tasks.snapshots.stores.s3 import S3Store
-from tests.component.etcd import pki
-from tests.component.hosts.sshd import free_port
-from tests.conftest import NOT_RUN
-from tests.s3.proxy import FaultProxy
-from tests.s3.server import S3Server, User, nowhere
-from tests.unit.snapshots import shelf
+from tests.support.etcd import pki
+from tests.support.s3.proxy import FaultProxy
+from tests.support.s3.server import S3Server, User, nowhere
+from tests.support.skips import NOT_RUN
+from tests.support.snapshots import store_builder
+from tests.support.ssh.sshd import free_port
 
 SECRET = "SKtheverysecretofthistest"
 #: With nginx's own limit, 1 MiB.
@@ -59,7 +59,7 @@ def head(store: S3Store) -> None:
 
 
 def upload(store: S3Store) -> None:
-    shelf.upload(store, "data/x", b"x" * (17 << 20))
+    store_builder.upload(store, "data/x", b"x" * (17 << 20))
 
 
 def refused(store: S3Store, by: Callable[[S3Store], None], *, kind: type[StoreError] = StoreError) -> str:
@@ -150,7 +150,7 @@ def test_credentials_that_may_only_write_are_enough_for_a_backup(
     s3_server.client().put_bucket_policy(Bucket=bucket, Policy=policy)
     store = make_s3_store(bucket, user=user)
     for size in (5, 17 << 20):
-        assert shelf.upload(store, f"data/{size}", b"x" * size) == "checksum"
+        assert store_builder.upload(store, f"data/{size}", b"x" * size) == "checksum"
     store.put("manifests/a.json", b"{}", only_new=True)
     assert "s3:GetObject is refused" in refused(store, lambda store: b"".join(store.read("data/5")))  # type: ignore[arg-type]
 

@@ -1,9 +1,7 @@
 """Snapshots read from real members: which one, its bounds, and a member that dies meanwhile."""
 
 import hashlib
-import json
 import os
-import subprocess
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -11,29 +9,23 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import SnapshotError
-from tasks.etcd.versions import NEWEST
-from tasks.pki.client import ClientFiles
-from tasks.snapshots.capture import capture_stream
-from tasks.snapshots.source import find_sources
-from tests.component.etcd.conftest import Member, binaries
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.pki.client import ClientCertPaths
+from tasks.snapshots.backup.capture import capture_snapshot_over_grpc
+from tasks.snapshots.backup.source_member import find_snapshot_sources
+from tests.support.etcd.members import Member
+from tests.support.snapshots.revisions import revision_in
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
 
 
-def files_of(member: Member) -> ClientFiles:
+def files_of(member: Member) -> ClientCertPaths:
     folder = Path(member.host.paths.pki_dir)
-    return ClientFiles(folder / "ca.crt", folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key")
+    return ClientCertPaths(folder / "ca.crt", folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key")
 
 
-def revision_in(snapshot: bytes, version: str, path: Path) -> int:
-    """What etcd's own tool finds in it."""
-    path.write_bytes(snapshot)
-    argv = [str(binaries(version) / "etcdutl"), "snapshot", "status", str(path), "-w", "json"]
-    return int(json.loads(subprocess.run(argv, capture_output=True, check=True).stdout)["revision"])
-
-
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_what_is_said_of_a_snapshot_holds_while_others_write(version: str, make_members: Make, tmp_path: Path) -> None:
     (member,) = make_members(version)
     member.start()
@@ -50,7 +42,7 @@ def test_what_is_said_of_a_snapshot_holds_while_others_write(version: str, make_
         with member.client() as client:
             while client.status().revision < 50:
                 done.wait(0.01)
-        with capture_stream(member.host, files_of(member)) as capture:
+        with capture_snapshot_over_grpc(member.host, files_of(member)) as capture:
             content = b"".join(capture)
             facts = capture.facts()
     finally:
@@ -78,7 +70,7 @@ def test_a_quiet_cluster_gives_the_exact_revision(make_members: Make) -> None:
     member.start()
     with member.client() as client:
         newest = client.put(b"/a", b"1")
-    with capture_stream(member.host, files_of(member)) as capture:
+    with capture_snapshot_over_grpc(member.host, files_of(member)) as capture:
         assert list(capture)
         facts = capture.facts()
     assert facts.revision_min == facts.revision_max == newest
@@ -95,12 +87,12 @@ def test_a_follower_first_and_when_it_dies_the_next_from_the_start(make_members:
         for number in range(12):
             client.put(b"/big/%d" % number, os.urandom(1 << 20))
         leader_id = client.status().leader_id
-        (leader,) = (listed.name for listed in client.members() if listed.member_id == leader_id)
-    sources = find_sources(cluster, files)
-    assert (sources.way, sources.troubles) == ("stream", {})
+        (leader,) = (listed.name for listed in client.list_members() if listed.member_id == leader_id)
+    sources = find_snapshot_sources(cluster, files)
+    assert (sources.way, sources.member_errors) == ("stream", {})
     assert sources.choices[2].name == leader
     first = next(member for member in members if member.host.name == sources.choices[0].name)
-    with capture_stream(first.host, files) as capture:
+    with capture_snapshot_over_grpc(first.host, files) as capture:
         pieces = iter(capture)
         next(pieces)
         first.stop()
@@ -109,11 +101,11 @@ def test_a_follower_first_and_when_it_dies_the_next_from_the_start(make_members:
     assert caught.value.host == first.host.name
     assert "check-cluster" in str(caught.value.remedy)
 
-    left = find_sources(cluster, files)
-    assert list(left.troubles) == [first.host.name]
+    left = find_snapshot_sources(cluster, files)
+    assert list(left.member_errors) == [first.host.name]
     assert [choice.name for choice in left.choices] == [sources.choices[1].name, leader]
     second = next(member for member in members if member.host.name == left.choices[0].name)
-    with capture_stream(second.host, files) as capture:
+    with capture_snapshot_over_grpc(second.host, files) as capture:
         content = b"".join(capture)
         assert capture.facts().source == second.host.name
     assert hashlib.sha256(content[:-32]).digest() == content[-32:]
@@ -124,10 +116,10 @@ def test_a_follower_first_and_when_it_dies_the_next_from_the_start(make_members:
     with second.client() as client:
         while client.status().leader_id != "0":
             threading.Event().wait(0.05)
-    alone = find_sources(cluster, files)
+    alone = find_snapshot_sources(cluster, files)
     assert [choice.name for choice in alone.choices] == [second.host.name]
     assert "no leader" in alone.choices[0].why
-    with capture_stream(second.host, files) as capture:
+    with capture_snapshot_over_grpc(second.host, files) as capture:
         assert len(b"".join(capture)) == len(content)
         assert capture.facts().raft_term > 0
 
@@ -137,5 +129,5 @@ def test_nobody_answers(make_members: Make) -> None:
     with pytest.raises(
         SnapshotError, match=r"no member of prod-a can be read: m1: status on .* / over SSH: "
     ) as caught:
-        find_sources(member.cluster, files_of(member))
+        find_snapshot_sources(member.cluster, files_of(member))
     assert "check-cluster" in str(caught.value.remedy)

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import SnapshotError
-from tasks.snapshots.codec import MIB, Codec
-from tasks.snapshots.pipeline import transfer
-from tests.conftest import not_run
-from tests.unit.snapshots.test_pipeline import Memory
+from tasks.snapshots.backup.pipeline import stream_snapshot_to_stores
+from tasks.snapshots.format.codec import MIB, SnapshotCodec
+from tests.support.skips import not_run
+from tests.support.snapshots.streams import Memory
 
 pytestmark = [pytest.mark.component, *([] if os.geteuid() == 0 else [not_run("mounting a small disk needs root")])]
 
@@ -31,6 +31,6 @@ def test_no_snapshot_is_stored_in_part(small_disk: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv("TMPDIR", str(small_disk))
     upload = Memory()
     with pytest.raises(SnapshotError, match="No space left on device"):
-        transfer((bytes(MIB) for _ in range(40)), Codec(), {"a": upload}, trailer="optional")
+        stream_snapshot_to_stores((bytes(MIB) for _ in range(40)), SnapshotCodec(), {"a": upload}, trailer="optional")
     assert upload.ended == "aborted"
     assert os.statvfs(small_disk).f_bfree == os.statvfs(small_disk).f_blocks

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing
-from tasks.snapshots.stores.base import Store
+from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.stores.s3 import S3Store
-from tasks.snapshots.stores.s3_upload import LEAST
-from tests.s3.server import nowhere
-from tests.unit.snapshots import shelf
+from tasks.snapshots.stores.s3_upload import MIN_PART_BYTES
+from tests.support.s3.server import nowhere
+from tests.support.snapshots import store_builder
 
 MIB = 1 << 20
 ODD = (
@@ -35,16 +35,16 @@ UNFIT = ("", "/a", "a/", "a//b", "../a", "a/../b", ".hidden", "a/.b", "a\nb", "a
 
 
 @pytest.fixture(params=["directory", "s3"])
-def store(request: pytest.FixtureRequest) -> Store:
-    found: Store = request.getfixturevalue(f"{request.param}_store")
+def store(request: pytest.FixtureRequest) -> SnapshotStore:
+    found: SnapshotStore = request.getfixturevalue(f"{request.param}_store")
     return found
 
 
-def keys(store: Store, prefix: str = "") -> list[str]:
+def keys(store: SnapshotStore, prefix: str = "") -> list[str]:
     return [entry.key for entry in store.list(prefix)]
 
 
-def test_small_objects_come_and_go(store: Store) -> None:
+def test_small_objects_come_and_go(store: SnapshotStore) -> None:
     assert keys(store) == []
     assert store.head("manifests/a.json") is None
     with pytest.raises(StoreMissing):
@@ -68,7 +68,7 @@ def test_small_objects_come_and_go(store: Store) -> None:
     assert keys(store) == ["empty"]
 
 
-def test_only_new(store: Store) -> None:
+def test_only_new(store: SnapshotStore) -> None:
     store.put("marks/1/a.json", b"first", only_new=True)
     with pytest.raises(StoreConflict, match="already"):
         store.put("marks/1/a.json", b"second", only_new=True)
@@ -79,7 +79,7 @@ def test_only_new(store: Store) -> None:
     assert store.sweep(datetime.now(UTC) + timedelta(hours=1)) == ()
 
 
-def test_listing_is_by_prefix_and_ordered_by_bytes(store: Store) -> None:
+def test_listing_is_by_prefix_and_ordered_by_bytes(store: SnapshotStore) -> None:
     made = ["a-b/c", "a/b", "a/b-c", "a/bc/d", "b", "manifests/2.json", "manifests/10.json", "é", "Z"]
     for key in made:
         store.put(key, key.encode())
@@ -89,7 +89,7 @@ def test_listing_is_by_prefix_and_ordered_by_bytes(store: Store) -> None:
     assert keys(store, "nothing/here") == keys(store, "../") == []
 
 
-def test_odd_keys(store: Store) -> None:
+def test_odd_keys(store: SnapshotStore) -> None:
     for key in ODD:
         store.put(key, key.encode())
     assert keys(store) == sorted(ODD, key=str.encode)
@@ -111,8 +111,8 @@ def test_keys_that_no_store_takes(key: str, tmp_path: Path) -> None:
             store.put(key, b"")
 
 
-def test_uploads_of_all_sizes(store: Store) -> None:
-    for size in (0, 1, LEAST, LEAST + 1, 13 * MIB + 5):
+def test_uploads_of_all_sizes(store: SnapshotStore) -> None:
+    for size in (0, 1, MIN_PART_BYTES, MIN_PART_BYTES + 1, 13 * MIB + 5):
         key = f"data/{size}/snapshot.db"
         data = os.urandom(size)
         sha256 = hashlib.sha256(data).hexdigest()
@@ -132,7 +132,7 @@ def test_uploads_of_all_sizes(store: Store) -> None:
         assert keys(store, f"data/{size}/") == [key]
 
 
-def test_a_hash_of_other_bytes_is_refused(store: Store) -> None:
+def test_a_hash_of_other_bytes_is_refused(store: SnapshotStore) -> None:
     with store.upload("data/1/snapshot.db") as upload:
         upload.write(b"one")
         with pytest.raises(StoreCorrupt):
@@ -140,33 +140,33 @@ def test_a_hash_of_other_bytes_is_refused(store: Store) -> None:
     assert keys(store) == []
 
 
-def aborted(store: Store) -> None:
+def aborted(store: SnapshotStore) -> None:
     upload = store.upload("data/1/snapshot.db")
     upload.write(b"x" * (20 * MIB))
     upload.abort()
     upload.abort()
 
 
-def left_by_a_failure(store: Store) -> None:
+def left_by_a_failure(store: SnapshotStore) -> None:
     with suppress(ZeroDivisionError), store.upload("data/1/snapshot.db") as upload:
         upload.write(b"x" * (20 * MIB))
         upload.write(b"x" * (1 // 0))
 
 
-def never_begun(store: Store) -> None:
+def never_begun(store: SnapshotStore) -> None:
     with store.upload("data/1/snapshot.db"):
         pass
 
 
 @pytest.mark.parametrize("end", [aborted, left_by_a_failure, never_begun])
-def test_what_is_not_committed_leaves_nothing(store: Store, end: Callable[[Store], None]) -> None:
+def test_what_is_not_committed_leaves_nothing(store: SnapshotStore, end: Callable[[SnapshotStore], None]) -> None:
     store.put("data/0", b"kept")
     end(store)
     assert keys(store) == ["data/0"]
     assert store.sweep(datetime.now(UTC) + timedelta(hours=1)) == ()
 
 
-def test_an_upload_replaces_only_at_its_end(store: Store) -> None:
+def test_an_upload_replaces_only_at_its_end(store: SnapshotStore) -> None:
     store.put("data/x", b"old")
     new = b"n" * (9 * MIB)
     with store.upload("data/x") as upload:
@@ -176,14 +176,14 @@ def test_an_upload_replaces_only_at_its_end(store: Store) -> None:
     assert store.get("data/x", 10 * MIB) == new
 
 
-def test_uploads_at_once_do_not_meet(store: Store) -> None:
+def test_uploads_at_once_do_not_meet(store: SnapshotStore) -> None:
     contents = {f"data/{number}": os.urandom(11 * MIB + number) for number in range(3)}
     with ThreadPoolExecutor(3) as pool:
-        list(pool.map(lambda key: shelf.upload(store, key, contents[key]), contents))
+        list(pool.map(lambda key: store_builder.upload(store, key, contents[key]), contents))
     assert {key: b"".join(store.read(key)) for key in keys(store)} == contents
 
 
-def test_the_sweep_takes_only_what_is_old(store: Store) -> None:
+def test_the_sweep_takes_only_what_is_old(store: SnapshotStore) -> None:
     store.put("data/0", b"kept")
     data = b"x" * (9 * MIB)
     upload = store.upload("data/1")
@@ -197,8 +197,8 @@ def test_the_sweep_takes_only_what_is_old(store: Store) -> None:
     assert keys(store) == ["data/0"]
 
 
-def test_reading_can_stop_early(store: Store) -> None:
-    shelf.upload(store, "data/x", os.urandom(20 * MIB))
+def test_reading_can_stop_early(store: SnapshotStore) -> None:
+    store_builder.upload(store, "data/x", os.urandom(20 * MIB))
     for _ in range(20):
         pieces = store.read("data/x")
         next(pieces)

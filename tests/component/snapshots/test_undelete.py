@@ -10,20 +10,26 @@ from typing import Any
 
 import pytest
 
-from deployments.doctor_access import store_finding
+from deployments.cli.commands.doctor_access import store_catalog_finding
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import InputError, Refused
-from tasks.snapshots.catalog import Catalog
-from tasks.snapshots.find import find
-from tasks.snapshots.latest import find_state
-from tasks.snapshots.manifest import manifest_key
-from tasks.snapshots.prune import apply_recovery, find_deleted, plan_prune, plan_undelete, review
-from tasks.snapshots.segments import merged, pack
+from tasks.snapshots.catalog.find import find_snapshot
+from tasks.snapshots.catalog.latest import find_stored_state
+from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.prune import (
+    apply_undelete_step,
+    find_snapshots_to_undelete,
+    plan_prune,
+    plan_undelete,
+    review_retention,
+)
+from tasks.snapshots.catalog.segments import encode_segment, merge_segments
+from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.s3 import S3Store
-from tests.outputs import assert_as_published, invoke
-from tests.s3.server import S3Server
-from tests.unit.snapshots.shelf import KEY, TRUSTED, catalog_of, shelve
-from tests.unit.snapshots.test_moments import MINUTE, changes
+from tests.support.cli.outputs import assert_as_published, invoke
+from tests.support.s3.server import S3Server
+from tests.support.snapshots.segments import MINUTE, changes
+from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, catalog_of
 
 pytestmark = pytest.mark.component
 
@@ -58,9 +64,11 @@ def writer_store(s3_server: S3Server, make_s3_store: Callable[..., S3Store]) -> 
 
 def undelete(store: S3Store, *named: str) -> list[str]:
     catalog = catalog_of(store)
-    plan = plan_undelete("prod-a", [find_deleted(store, catalog, "prod-a", KEEP_TWO, datetime.now(UTC), named)], named)
+    plan = plan_undelete(
+        "prod-a", [find_snapshots_to_undelete(store, catalog, "prod-a", KEEP_TWO, datetime.now(UTC), named)], named
+    )
     for step in plan.steps:
-        apply_recovery(store, step)
+        apply_undelete_step(store, step)
     return [step.name for step in plan.steps]
 
 
@@ -75,19 +83,19 @@ def facts(catalog: Catalog) -> list[tuple[Any, ...]]:
 
 def test_all_deleted_by_the_writer(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
-    made = [shelve(store, TODAY - age * DAY, level="opened", pinned=age == 2) for age in (3, 2, 1)]
+    made = [add_stored_snapshot(store, TODAY - age * DAY, level="opened", pinned=age == 2) for age in (3, 2, 1)]
     before = catalog_of(store)
     assert before.state == "present"
     delete_all(store)
     gone = catalog_of(store)
     assert (gone.state, gone.entries) == ("deleted", ())
     assert [entry.id for entry in gone.deleted] == [manifest.id for manifest in reversed(made)]
-    finding = store_finding("prod-a", gone, TODAY)
+    finding = store_catalog_finding("prod-a", gone, TODAY)
     assert finding.level == "error"
     assert "3 deleted or damaged snapshots can be recovered" in finding.text
     assert finding.remedy == "etcd-flows snapshots undelete prod-a --plan"
     with pytest.raises(InputError) as error:
-        find([gone], "latest")
+        find_snapshot([gone], "latest")
     assert "snapshots undelete prod-a" in str(error.value.remedy)
 
     assert undelete(store) == [made[2].id, made[1].id], "what retention keeps, the newest first"
@@ -103,11 +111,11 @@ def test_all_deleted_by_the_writer(writer_store: Callable[..., S3Store]) -> None
 
 def test_deleted_changes(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
-    made = shelve(store, TODAY - DAY, revision_min=10, revision_max=10)
+    made = add_stored_snapshot(store, TODAY - DAY, revision_min=10, revision_max=10)
     parts = [changes(10 * n, 10 * n + 10, TODAY - DAY + n * MINUTE) for n in range(1, 5)]
-    store.put(*pack(merged(parts[:2]), None, KEY))
+    store.put(*encode_segment(merge_segments(parts[:2]), None, KEY))
     for part in parts:
-        store.put(*pack(part, None, KEY))
+        store.put(*encode_segment(part, None, KEY))
     for segment in catalog_of(store).segments:
         if (segment.after, segment.until) in ((10, 20), (20, 30)):
             store.delete(segment.key)  # merged
@@ -119,21 +127,21 @@ def test_deleted_changes(writer_store: Callable[..., S3Store]) -> None:
                 store.delete(segment.key)
         damaged = catalog_of(store)
         assert damaged.state == "deleted", gone
-        assert "the newest changes" in store_finding("prod-a", damaged, TODAY).text
+        assert "the newest changes" in store_catalog_finding("prod-a", damaged, TODAY).text
         with pytest.raises(Refused, match=r"changes after .* were deleted"):
-            find([damaged], "latest")
-        assert find([damaged], made.id).id == made.id
+            find_snapshot([damaged], "latest")
+        assert find_snapshot([damaged], made.id).id == made.id
         assert undelete(store) == ["changes"]
         assert [one.key for one in catalog_of(store).segments] == [one.key for one in before.segments]
         assert undelete(store) == []
     delete_all(store)
     assert undelete(store) == [made.id, "changes"]
-    assert find_state([catalog_of(store)], "latest").revision == 50
+    assert find_stored_state([catalog_of(store)], "latest").revision == 50
 
 
 def test_damaged_and_partly_deleted(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
-    old, manifest_spoiled, data_gone, newest = (shelve(store, TODAY - age * DAY) for age in (4, 3, 2, 1))
+    old, manifest_spoiled, data_gone, newest = (add_stored_snapshot(store, TODAY - age * DAY) for age in (4, 3, 2, 1))
     before = catalog_of(store)
     store.put(manifest_key(manifest_spoiled.id), b"garbage")
     store.delete(data_gone.object)
@@ -141,9 +149,9 @@ def test_damaged_and_partly_deleted(writer_store: Callable[..., S3Store]) -> Non
     damaged = catalog_of(store)
     assert [entry.id for entry in damaged.deleted] == [newest.id, data_gone.id, manifest_spoiled.id]
     with pytest.raises(Refused, match="a newer snapshot"):
-        find([damaged], "latest")
-    assert find([damaged], old.id).id == old.id
-    reviewed = review(store, damaged, KEEP_TWO, TODAY + 9 * DAY)
+        find_snapshot([damaged], "latest")
+    assert find_snapshot([damaged], old.id).id == old.id
+    reviewed = review_retention(store, damaged, KEEP_TWO, TODAY + 9 * DAY)
     assert reviewed.orphans == {}, "data whose manifest was deleted"
     assert any("snapshots undelete prod-a" in note for note in plan_prune("prod-a", [reviewed]).notes)
     assert undelete(store, newest.id, data_gone.id, manifest_spoiled.id)
@@ -152,7 +160,7 @@ def test_damaged_and_partly_deleted(writer_store: Callable[..., S3Store]) -> Non
 
 def test_pruned_is_not_called_deleted(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
-    old, new = shelve(store, TODAY - 2 * DAY), shelve(store, TODAY - DAY)
+    old, new = add_stored_snapshot(store, TODAY - 2 * DAY), add_stored_snapshot(store, TODAY - DAY)
     for key in (manifest_key(old.id), old.object):  # as a prune does once the lock has ended
         store.delete(key)
     catalog = catalog_of(store)
@@ -161,8 +169,8 @@ def test_pruned_is_not_called_deleted(writer_store: Callable[..., S3Store]) -> N
 
 def test_one_of_the_future_that_was_removed_stays_removed(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
-    pruned, ahead = shelve(store, TODAY - 9 * DAY), shelve(store, TODAY + 60 * DAY)
-    kept = [shelve(store, datetime.now(UTC) + timedelta(seconds=after)) for after in (1, 2)]
+    pruned, ahead = add_stored_snapshot(store, TODAY - 9 * DAY), add_stored_snapshot(store, TODAY + 60 * DAY)
+    kept = [add_stored_snapshot(store, datetime.now(UTC) + timedelta(seconds=after)) for after in (1, 2)]
     for gone in (pruned, ahead):
         store.delete(manifest_key(gone.id))
     catalog = catalog_of(store)
@@ -174,19 +182,19 @@ def test_one_of_the_future_that_was_removed_stays_removed(writer_store: Callable
 
 def test_versions_that_may_not_be_listed(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*(action for action in WRITER if action != "ListBucketVersions"))
-    shelve(store)
+    add_stored_snapshot(store)
     assert catalog_of(store).state == "present"
     delete_all(store)
     catalog = catalog_of(store)
     assert catalog.state == "unknown"
-    assert "s3:ListBucketVersions" in catalog.unlisted
-    assert "unknown" in store_finding("prod-a", catalog, TODAY).text
+    assert "s3:ListBucketVersions" in catalog.version_listing_error
+    assert "unknown" in store_catalog_finding("prod-a", catalog, TODAY).text
 
 
 def test_the_command(s3_server: S3Server, make_s3_store: Callable[..., S3Store], tmp_path: Path) -> None:
     bucket = s3_server.make_bucket(lock=True)
     store = make_s3_store(bucket, lock="governance", lock_for="1d")
-    made = shelve(store, TODAY - DAY, level="opened")
+    made = add_stored_snapshot(store, TODAY - DAY, level="opened")
     delete_all(store)
     for name, text in (("access", s3_server.owner.access_key), ("secret", s3_server.owner.secret_key)):
         (tmp_path / name).write_text(text)

@@ -15,22 +15,22 @@ import yaml
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.snapshots.age_keys import EncryptionKeys
-from tasks.snapshots.catalog import read_catalog
-from tasks.snapshots.signing import public_key_text
-from tasks.snapshots.stores.base import Store
+from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.format.age_keys import EncryptionKeys
+from tasks.snapshots.format.signing import format_public_key
+from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify import single_run
-from tests.component.etcd.conftest import Member
-from tests.component.snapshots.test_backup import run
-from tests.outputs import assert_as_published
-from tests.s3.server import S3Server
-from tests.unit.snapshots.shelf import KEY
+from tasks.snapshots.verify.integrity import hold_local_command_lock
+from tests.support.cli.outputs import assert_as_published
+from tests.support.etcd.members import Member
+from tests.support.s3.server import S3Server
+from tests.support.snapshots.backup_runner import run
+from tests.support.snapshots.store_builder import KEY
 
 pytestmark = pytest.mark.component
 
 ROOT = Path(__file__).parents[3]
-TRUSTED = public_key_text(KEY)
+TRUSTED = format_public_key(KEY)
 PEM = Ed25519PrivateKey.from_private_bytes(bytes(range(32))).private_bytes(
     Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
 )
@@ -38,7 +38,7 @@ PEM = Ed25519PrivateKey.from_private_bytes(bytes(range(32))).private_bytes(
 #: All runs in one process; events are printed instead of sent.
 RUNS = """
 import sys
-from deployments.cli import main
+from deployments.cli.main import main
 from tasks.run import Run
 Run.send = lambda run, event, *more: print("event", event, file=sys.stderr)
 for words in sys.argv[2:]:
@@ -49,7 +49,7 @@ for words in sys.argv[2:]:
 """
 
 
-def levels(*stores: Store) -> list[list[str]]:
+def levels(*stores: SnapshotStore) -> list[list[str]]:
     """By store, the newest first; ``BAD`` for what is known to be bad."""
     return [
         ["BAD" if entry.unsound else entry.level for entry in read_catalog(store, "prod-a", TRUSTED).entries]
@@ -159,7 +159,7 @@ def test_nothing_is_green_that_was_not_looked_at(
     gone = {"name": "gone", "s3": {"bucket": "nowhere", "endpoint": "https://127.0.0.1:9", **keys}}
     stores: list[dict[str, Any]] = [{"name": "local", "directory": str(tmp_path / "backups")}, gone]
     site = Site(tmp_path, etcd_release_dir, stores, AGE_KEY=str(ours))
-    with single_run(tmp_path / "state/clusters/prod-a", "verify-snapshots"):
+    with hold_local_command_lock(tmp_path / "state/clusters/prod-a", "verify-snapshots"):
         ((held, answer),) = site.verify("--store local")
     assert (held, answer["error"]) == (3, "LockHeld")
     assert "event" not in site.said

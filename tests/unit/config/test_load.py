@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from tasks.config.load import ClusterFileError, find_cluster_file, load_cluster
-from tasks.config.release import DEFAULT_VERSION
+from tasks.config.release import DEFAULT_ETCD_VERSION
 from tasks.config.secrets import SecretRef
-from tasks.config.values import size_setting
+from tasks.config.values import format_size_setting
 from tasks.errors import InputError
-from tests.unit.config.files import EXAMPLES, MINIMAL, cluster, parse, problems, with_hosts
+from tests.support.config.cluster_files import EXAMPLES, MINIMAL, cluster, parse, problems, with_hosts
 
 
 def test_three_lines_of_hosts_are_enough() -> None:
@@ -30,7 +30,7 @@ def test_three_lines_of_hosts_are_enough() -> None:
     assert host.paths.env_file == "/etc/etcd/etcd.env"
     assert loaded.cluster.pki.state_dir == Path("/home/ops/.local/state/etcd-flows/prod-a")
     assert loaded.cluster.etcd.quota == 8 * 1024**3
-    assert loaded.cluster.release.version == DEFAULT_VERSION
+    assert loaded.cluster.release.version == DEFAULT_ETCD_VERSION
     assert not loaded.cluster.release.version_set
 
 
@@ -174,7 +174,7 @@ def test_sizes(text: str, size: int) -> None:
 
 @pytest.mark.parametrize(("count", "text"), [(2**34, "16GiB"), (2**34 + 1, "17GiB"), (1.5 * 2**20, "2MiB")])
 def test_sizes_in_remedies_can_be_set(count: float, text: str) -> None:
-    assert size_setting(count) == text
+    assert format_size_setting(count) == text
     assert cluster(f"{MINIMAL}etcd: {{quota: {text}}}\n").etcd.quota >= count
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.config.files import MINIMAL, cluster, parse, problems, with_hosts
+from tests.support.config.cluster_files import MINIMAL, cluster, parse, problems, with_hosts
 
 MONITORED = "monitoring: {}\n"
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from tasks.config.cluster import Cluster
 from tasks.config.load import ClusterFileError
-from tests.unit.config.files import EXAMPLES, MINIMAL, parse
+from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse
 
 SECRET = "Pa55/w0rd!x"
 OTHER_SECRET = "zQ9-geheim"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.config.files import MINIMAL, cluster, problems
+from tests.support.config.cluster_files import MINIMAL, cluster, problems
 
 HOOKS = """\
 ssh: {user: ops, port: 2222}
@@ -56,9 +56,9 @@ def test_what_is_refused(hook: str, said: str) -> None:
 
 def test_where_drills_restore() -> None:
     top = "ssh: {user: ops, port: 2222}\n"
-    assert cluster(MINIMAL + top).drill_place is None
+    assert cluster(MINIMAL + top).drill_host is None
     found = cluster(MINIMAL + top + "drill: {machine: 10.0.0.31, ssh: {user: drill}, directory: /srv/drills}\n")
-    place = found.drill_place
+    place = found.drill_host
     assert place is not None
     assert (place.host.name, place.host.ssh.address, place.directory) == ("10.0.0.31", "10.0.0.31", "/srv/drills")
     assert (place.host.ssh.user, place.host.ssh.port, place.host.ssh.sudo) == ("drill", 2222, "none")

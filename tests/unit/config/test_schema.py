@@ -9,15 +9,15 @@ import jsonschema
 import pytest
 import yaml
 
-from deployments.outputs import cluster_file_schema
+from deployments.cli.commands.schema import build_cluster_file_schema
 from docs.generate import reference_rows
+from tasks.config.cluster_file import ClusterFile
 from tasks.config.etcd import EtcdSettings
-from tasks.config.file import ClusterFile
 from tasks.config.hosts import ClientCertificate
-from tasks.config.load import sections
-from tests.unit.config.files import EXAMPLES, MINIMAL, parse
+from tasks.config.load import config_sections_by_path
+from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse
 
-SCHEMA = cluster_file_schema()
+SCHEMA = build_cluster_file_schema()
 VALIDATOR = jsonschema.Draft202012Validator(SCHEMA)
 
 
@@ -74,8 +74,8 @@ def _given(value: Any, path: list[str]) -> Iterator[dict[str, Any]]:
 
 def test_the_full_example_has_every_key() -> None:
     data = yaml.safe_load((EXAMPLES / "full.yaml").read_text())
-    missing = {(section, name) for section in sections().values() for name in section.model_fields}
-    for place, section in sections().items():
+    missing = {(section, name) for section in config_sections_by_path().values() for name in section.model_fields}
+    for place, section in config_sections_by_path().items():
         for given in _given(data, place.split(".") if place else []):
             missing -= {(section, name) for name in given}
     instead_of_hosts = {(ClusterFile, "endpoints"), (ClusterFile, "client_certificate")}

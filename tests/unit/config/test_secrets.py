@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.secrets import Secret, SecretRef, resolve, set_block_reader
+from tasks.config.secrets import Secret, SecretRef, resolve_secret, set_secret_block_reader
 from tasks.errors import InputError
-from tasks.reporting.human import visible
+from tasks.output.units import replace_unprintable
 
 VALUE = "S3cr3t-hunter2"
 
@@ -23,7 +23,7 @@ VALUE = "S3cr3t-hunter2"
 @pytest.fixture(autouse=True)
 def _no_block_reader() -> Iterator[None]:
     yield
-    set_block_reader(None)
+    set_secret_block_reader(None)
 
 
 def write(path: Path, data: bytes, mode: int = 0o600) -> SecretRef:
@@ -52,8 +52,8 @@ def test_it_shows_itself_only_when_asked() -> None:
 
 
 def test_from_the_environment() -> None:
-    assert resolve(SecretRef("env", "PW"), {"PW": VALUE}).reveal() == VALUE
-    assert resolve(SecretRef("env", "PW"), {"PW": VALUE + "\n"}).reveal() == VALUE + "\n"
+    assert resolve_secret(SecretRef("env", "PW"), {"PW": VALUE}).reveal() == VALUE
+    assert resolve_secret(SecretRef("env", "PW"), {"PW": VALUE + "\n"}).reveal() == VALUE + "\n"
 
 
 @pytest.mark.parametrize(
@@ -68,23 +68,23 @@ def test_from_the_environment() -> None:
     ],
 )
 def test_from_a_file_without_its_last_newline(tmp_path: Path, data: bytes, value: str) -> None:
-    assert resolve(write(tmp_path / "pw", data)).reveal() == value
+    assert resolve_secret(write(tmp_path / "pw", data)).reveal() == value
 
 
 def test_from_a_block() -> None:
     """In any thread, with the settings of Prefect that the run has."""
     context = ContextVar[dict[str, str]]("settings")
     context.set({"secret/pw": VALUE})
-    set_block_reader(lambda name: context.get()[name])
+    set_secret_block_reader(lambda name: context.get()[name])
     with ThreadPoolExecutor() as threads:
-        assert threads.submit(resolve, SecretRef("block", "secret/pw")).result().reveal() == VALUE
+        assert threads.submit(resolve_secret, SecretRef("block", "secret/pw")).result().reveal() == VALUE
 
 
 def test_refusals_name_the_reference_and_never_the_value(tmp_path: Path) -> None:
     def failing(name: str) -> str:
         raise RuntimeError(f"{name} holds {VALUE}")
 
-    set_block_reader(failing)
+    set_secret_block_reader(failing)
     os.mkfifo(tmp_path / "pipe")
     refused = {
         SecretRef("env", "PW_UNSET"): "not set",
@@ -101,8 +101,8 @@ def test_refusals_name_the_reference_and_never_the_value(tmp_path: Path) -> None
     }
     for ref, reason in refused.items():
         with pytest.raises(InputError, match=reason) as caught:
-            resolve(ref, {"PW_EMPTY": ""})
-        assert visible(str(ref)) in str(caught.value)
+            resolve_secret(ref, {"PW_EMPTY": ""})
+        assert replace_unprintable(str(ref)) in str(caught.value)
         assert caught.value.remedy
         assert VALUE not in str(caught.value)
         assert VALUE not in repr(caught.value.__cause__)
@@ -110,10 +110,10 @@ def test_refusals_name_the_reference_and_never_the_value(tmp_path: Path) -> None
 
 def test_blocks_need_a_reader() -> None:
     with pytest.raises(InputError, match="only within a flow run"):
-        resolve(SecretRef("block", "secret/pw"))
+        resolve_secret(SecretRef("block", "secret/pw"))
 
 
 def test_a_block_without_text_is_refused() -> None:
-    set_block_reader(lambda name: 5)  # type: ignore[arg-type,return-value]
+    set_secret_block_reader(lambda name: 5)  # type: ignore[arg-type,return-value]
     with pytest.raises(InputError, match="no text"):
-        resolve(SecretRef("block", "secret/pw"))
+        resolve_secret(SecretRef("block", "secret/pw"))

@@ -9,14 +9,14 @@ from unittest.mock import Mock
 import pytest
 
 from flows import check_cluster
+from tasks.cluster.advice import NewestBackup
 from tasks.errors import CommandFailed
-from tasks.etcd.checks import check_members
-from tasks.etcd.members import ClusterView, MemberStatus, cluster_view
-from tasks.hosts.shell import Output
-from tasks.members.advice import Backup
-from tests import etcd_specs as specs
-from tests.unit.flows.simulation import bare
-from tests.unit.members.scene import NOW, found
+from tasks.etcd.health import member_health_findings
+from tasks.etcd.members import ClusterView, MemberStatus, get_view_via_etcdctl
+from tasks.ssh.shell import ScriptOutput
+from tests.support.config import etcd_specs as specs
+from tests.support.hosts.simulation import bare
+from tests.support.members.member_facts import NOW, make_cluster_state
 
 MIB = 1 << 20
 CLUSTER = replace(specs.cluster(), source=None)
@@ -37,7 +37,7 @@ def test_a_full_database_gets_more_space_and_a_fragmented_one_less(
 ) -> None:
     name = CLUSTER.hosts[0].name
     status = MemberStatus(name, "", "1", "1", "c", "3.6.16", size * MIB, used * MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
-    findings = check_members(CLUSTER, {name: ClusterView(status, (), ())}, {})
+    findings = member_health_findings(CLUSTER, {name: ClusterView(status, (), ())}, {})
     assert [(one.level, one.remedy) for one in findings if one.check == "database"] == [(level, remedy)]
 
 
@@ -56,21 +56,25 @@ def test_the_oldest_version_counts_and_an_unknown_one_does_not_end_the_check(
         host.name: MemberStatus(host.name, "", "1", "1", "c", version, MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
         for host, version in zip(CLUSTER.hosts, versions, strict=False)
     }
-    findings = check_members(CLUSTER, {name: ClusterView(status, (), ()) for name, status in statuses.items()}, {})
+    findings = member_health_findings(
+        CLUSTER, {name: ClusterView(status, (), ()) for name, status in statuses.items()}, {}
+    )
     assert next(one.text for one in findings if one.check == "version").startswith(said)
 
 
 def test_certificates_that_end_with_their_ca_are_not_renewed_but_the_ca_is(monkeypatch: pytest.MonkeyPatch) -> None:
     ends = datetime.now(UTC) - timedelta(days=1)
-    monkeypatch.setattr(check_cluster, "expiries", lambda *_: {"apiserver-etcd-client": ends, "ca": ends})
-    findings = check_cluster.check_certificates(CLUSTER, {host.name: bare(CLUSTER, host) for host in CLUSTER.hosts})
+    monkeypatch.setattr(check_cluster, "host_cert_expiries", lambda *_: {"apiserver-etcd-client": ends, "ca": ends})
+    findings = check_cluster.host_certificate_findings(
+        CLUSTER, {host.name: bare(CLUSTER, host) for host in CLUSTER.hosts}
+    )
     assert {one.remedy for one in findings} == {"replace it: etcd-flows rotate-ca prod-a --stage trust --plan"}
 
 
 def test_a_member_that_refuses_its_hash_does_not_end_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     """Authentication is enabled, and its user is missing."""
     why = CommandFailed("etcdserver: user name not found", host="etcd-01", remedy="create the user")
-    monkeypatch.setattr(check_cluster, "hashes", Mock(side_effect=why))
+    monkeypatch.setattr(check_cluster, "get_member_hashes", Mock(side_effect=why))
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     views = {host.name: ClusterView(status, (), ()) for host in CLUSTER.hosts}
     (finding,) = check_cluster._same_data(CLUSTER, {}, views, deep=False)
@@ -80,9 +84,9 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(monkeypatch: pyte
 def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
     """Some releases report it only to users with the role root."""
     said = "Failed to get the status of endpoint https://10.0.0.11:2379 (etcdserver: user name not found)"
-    shell = Mock(host=CLUSTER.hosts[0], run=Mock(return_value=Output(1, b"", said, 0.1)))
+    shell = Mock(host=CLUSTER.hosts[0], run=Mock(return_value=ScriptOutput(1, b"", said, 0.1)))
     with pytest.raises(CommandFailed) as refused:
-        cluster_view(shell)
+        get_view_via_etcdctl(shell)
     assert "create users with the role root" in (refused.value.remedy or "")
     advice = check_cluster._denied(CLUSTER, {"etcd-01": refused.value})
     assert advice
@@ -93,7 +97,7 @@ def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
 def test_corrupt_data_come_before_a_full_database() -> None:
     name = CLUSTER.hosts[0].name
     status = MemberStatus(name, "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
-    findings = check_members(
+    findings = member_health_findings(
         CLUSTER, {name: ClusterView(status, (), ("memberID:1 alarm:CORRUPT", "alarm:NOSPACE"))}, {}
     )
     (remedy,) = (one.remedy for one in findings if one.check == "alarms")
@@ -104,21 +108,29 @@ def test_corrupt_data_come_before_a_full_database() -> None:
 @pytest.mark.parametrize(
     ("backup", "level", "said"),
     [
-        (Backup("2026", 60, verified=True, copy=(NOW.number, 4000)), "ok", "the newest is 1 min old, verified"),
-        (Backup("2026", 60, copy=(NOW.number, 9000)), "error", "may have been reset to an old state"),
-        (Backup("2026", 60, copy=(NOW.number + 1, 9)), "error", "may have been reset to an old state"),
-        (Backup("2026", 9e9, copy=(NOW.number, 4000)), "warning", "is overdue"),
-        (Backup("2026", 60, copy=(NOW.number, 4000), unread="s3 is down"), "warning", "there may be a newer one: s3"),
-        (Backup(problem="a newer snapshot was deleted"), "warning", "a newer snapshot was deleted"),
+        (
+            NewestBackup("2026", 60, verified=True, data_position=(NOW.number, 4000)),
+            "ok",
+            "the newest is 1 min old, verified",
+        ),
+        (NewestBackup("2026", 60, data_position=(NOW.number, 9000)), "error", "may have been reset to an old state"),
+        (NewestBackup("2026", 60, data_position=(NOW.number + 1, 9)), "error", "may have been reset to an old state"),
+        (NewestBackup("2026", 9e9, data_position=(NOW.number, 4000)), "warning", "is overdue"),
+        (
+            NewestBackup("2026", 60, data_position=(NOW.number, 4000), unreadable_reason="s3 is down"),
+            "warning",
+            "there may be a newer one: s3",
+        ),
+        (NewestBackup(problem="a newer snapshot was deleted"), "warning", "a newer snapshot was deleted"),
         (None, "warning", "no store is configured"),
     ],
 )
 def test_backups_are_compared_with_the_schedule_and_the_members(
-    monkeypatch: pytest.MonkeyPatch, backup: Backup | None, level: str, said: str
+    monkeypatch: pytest.MonkeyPatch, backup: NewestBackup | None, level: str, said: str
 ) -> None:
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", 1, 1, 1, 1, 1, 1, False, 5000, ())
-    monkeypatch.setattr(check_cluster, "answering", lambda *_: {host.name: status for host in CLUSTER.hosts})
-    monkeypatch.setattr(check_cluster, "newest_backup", lambda *_, **__: backup)
-    finding = check_cluster._backups(found("runs", "runs", "runs"))
+    monkeypatch.setattr(check_cluster, "get_member_statuses", lambda *_: {host.name: status for host in CLUSTER.hosts})
+    monkeypatch.setattr(check_cluster, "find_newest_backup", lambda *_, **__: backup)
+    finding = check_cluster._backups(make_cluster_state("runs", "runs", "runs"))
     assert (finding.level, said in finding.text) == (level, True), finding
     assert ("disaster-restore prod-a --snapshot 2026 --plan" in finding.remedy) == (level == "error")

@@ -1,9 +1,9 @@
 import pytest
 
 from tasks.errors import InputError
-from tasks.etcd.config import check_settings, config_files, render_env
-from tasks.hosts.envfile import parse_env
-from tests import etcd_specs as specs
+from tasks.etcd.config import render_config_files, render_etcd_env, unsupported_setting_errors
+from tasks.hosts.env_file import parse_env_file
+from tests.support.config import etcd_specs as specs
 
 ETCDADM_ORDER = [
     "ETCD_NAME",
@@ -25,18 +25,18 @@ ETCDADM_ORDER = [
 
 def env(version: str = "3.6.16", member: object = None, **changes: object) -> dict[str, str]:
     one = member or specs.host()
-    return parse_env(render_env(specs.cluster(one, version=version, **changes), one))  # type: ignore[arg-type]
+    return parse_env_file(render_etcd_env(specs.cluster(one, version=version, **changes), one))  # type: ignore[arg-type]
 
 
 def test_etcdadms_settings_come_first_in_its_order() -> None:
     cluster = specs.cluster()
-    names = list(parse_env(render_env(cluster, cluster.hosts[0])))
+    names = list(parse_env_file(render_etcd_env(cluster, cluster.hosts[0])))
     assert names[: len(ETCDADM_ORDER)] == ETCDADM_ORDER
 
 
 def test_a_member_of_three() -> None:
     cluster = specs.cluster()
-    got = parse_env(render_env(cluster, cluster.hosts[1]))
+    got = parse_env_file(render_etcd_env(cluster, cluster.hosts[1]))
     assert got["ETCD_NAME"] == "etcd-02"
     assert got["ETCD_LISTEN_CLIENT_URLS"] == "https://10.0.0.12:2379,https://127.0.0.1:2379"
     assert got["ETCD_LISTEN_PEER_URLS"] == "https://10.0.0.12:2380"
@@ -91,19 +91,19 @@ def test_extra_settings_come_last() -> None:
     ],
 )
 def test_settings_that_would_stop_etcd_are_reported(version: str, name: str, sentence: str) -> None:
-    problems = check_settings(specs.cluster(version=version, extra={name: "x", "ETCD_CORS": "*"}))
+    problems = unsupported_setting_errors(specs.cluster(version=version, extra={name: "x", "ETCD_CORS": "*"}))
     assert len(problems) == 1
     assert sentence in problems[0]
 
 
 def test_tls13_cannot_be_had_before_3_5_8() -> None:
-    assert check_settings(specs.cluster(version="3.5.7", tls_min_version="TLS1.3"))
-    assert not check_settings(specs.cluster(version="3.5.8", tls_min_version="TLS1.3"))
+    assert unsupported_setting_errors(specs.cluster(version="3.5.7", tls_min_version="TLS1.3"))
+    assert not unsupported_setting_errors(specs.cluster(version="3.5.8", tls_min_version="TLS1.3"))
 
 
 def test_files_owners_and_modes() -> None:
     cluster = specs.cluster()
-    files = {file.path: file for file in config_files(cluster, cluster.hosts[0])}
+    files = {file.path: file for file in render_config_files(cluster, cluster.hosts[0])}
     assert {path: (f"{f.mode:04o}", f.owner, f.group) for path, f in files.items()} == {
         "/etc/etcd/etcd.env": ("0640", "root", "etcd"),
         "/etc/etcd/etcdctl.env": ("0600", "root", "root"),
@@ -114,7 +114,7 @@ def test_files_owners_and_modes() -> None:
 
 def test_supervised_members_get_no_unit_and_no_owner() -> None:
     member = specs.host(service="supervisor", paths=specs.paths("/tmp/demo"))
-    files = {f.path: f for f in config_files(specs.cluster(member), member)}
+    files = {f.path: f for f in render_config_files(specs.cluster(member), member)}
     assert set(files) == {
         "/tmp/demo/etc/etcd/etcd.env",
         "/tmp/demo/etc/etcd/etcdctl.env",
@@ -129,12 +129,12 @@ def test_the_wrapper_never_overwrites_the_program() -> None:
 
     member = specs.host(paths=replace(specs.paths(), install_dir="/usr/local/bin"))
     with pytest.raises(InputError, match="overwrite"):
-        config_files(specs.cluster(member), member)
+        render_config_files(specs.cluster(member), member)
 
 
 def test_same_input_same_bytes() -> None:
     cluster = specs.cluster()
-    one, other = (config_files(cluster, host) for host in cluster.hosts[:1] * 2)
+    one, other = (render_config_files(cluster, host) for host in cluster.hosts[:1] * 2)
     assert one == other
 
 

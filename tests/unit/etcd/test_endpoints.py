@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 
 from flows.declarations import FLOWS
-from tasks.config.cluster import Endpoint
+from tasks.cluster.advice import advise_from_endpoints
+from tasks.config.cluster import MemberEndpoint
 from tasks.errors import HostUnreachable
-from tasks.etcd.endpoints import check_endpoints
-from tasks.etcd.members import ClusterView, Membership, MemberStatus
-from tasks.members.advice import advise_endpoints
-from tests import etcd_specs as specs
+from tasks.etcd.endpoints import endpoint_health_findings
+from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
+from tests.support.config import etcd_specs as specs
 
 MIB = 1 << 20
 URLS = [f"https://10.0.0.1{number}:2379" for number in (1, 2, 3)]
-CLUSTER = replace(specs.cluster(), hosts=(), endpoints=tuple(Endpoint(url, None, url) for url in URLS))
+CLUSTER = replace(specs.cluster(), hosts=(), endpoints=tuple(MemberEndpoint(url, None, url) for url in URLS))
 NAMES = [one.name for one in CLUSTER.endpoints]
-MEMBERS = tuple(Membership(str(number), f"cp-{number}", (), (url,), False) for number, url in enumerate(URLS, 1))
+MEMBERS = tuple(MemberListEntry(str(number), f"cp-{number}", (), (url,), False) for number, url in enumerate(URLS, 1))
 
 
 def view(number: int, **changes: Any) -> ClusterView:
@@ -46,7 +46,7 @@ def view(number: int, **changes: Any) -> ClusterView:
 def test_findings(changes: dict[str, Any], quota: int | None, endpoints: int, expected: dict[str, str]) -> None:
     cluster = replace(CLUSTER, endpoints=CLUSTER.endpoints[:endpoints])
     views = {NAMES[number - 1]: view(number, **changes) for number in range(1, endpoints + 1)}
-    findings = [*check_endpoints(cluster, views, {}, dict.fromkeys(views, quota))]
+    findings = [*endpoint_health_findings(cluster, views, {}, dict.fromkeys(views, quota))]
     assert {one.check: one.level for one in findings if one.level != "ok"} == expected
     for one in findings:
         assert (one.level == "ok") is not bool(one.remedy), one
@@ -65,7 +65,7 @@ def test_findings(changes: dict[str, Any], quota: int | None, endpoints: int, ex
 def test_advice(leaders: str, action: str, said: str) -> None:
     views = {NAMES[number]: view(number + 1, leader_id=leader) for number, leader in enumerate(leaders)}
     silent = {name: HostUnreachable("no response", host=name) for name in NAMES if name not in views}
-    advice = advise_endpoints(CLUSTER, views, tuple(silent))
+    advice = advise_from_endpoints(CLUSTER, views, tuple(silent))
     assert advice.action == action
     assert advice.headline.startswith(said)
     assert bool(advice.command) is (leaders == "0"), "the newest data may be lost with that member"

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tasks.errors import InputError
-from tasks.hosts.envfile import diff_env, parse_env, quote, render
+from tasks.hosts.env_file import diff_env_files, parse_env_file, quote_env_value, render_env_file
 
 NAMES = st.from_regex(r"\A[A-Z_][A-Z0-9_]{0,12}\Z")
 VALUES = st.text(
@@ -20,14 +20,14 @@ VALUES = st.text(
 
 @given(st.dictionaries(NAMES, VALUES))
 def test_what_is_written_is_read_again(values: dict[str, str]) -> None:
-    assert parse_env(render(values.items())) == values
+    assert parse_env_file(render_env_file(values.items())) == values
 
 
 @settings(max_examples=40)
 @given(st.lists(VALUES, min_size=1, max_size=30))
 def test_a_real_shell_reads_the_same(values: list[str]) -> None:
     named = {f"ETCD_X{n}": value for n, value in enumerate(values)}
-    script = "set -a\n" + render(named.items()) + "env -0\n"
+    script = "set -a\n" + render_env_file(named.items()) + "env -0\n"
     out = subprocess.run(["sh"], input=script.encode(), capture_output=True, check=True, env={"PATH": "/usr/bin:/bin"})
     pairs = (entry.decode().partition("=") for entry in out.stdout.split(b"\0") if entry)
     assert {name: value for name, _, value in pairs if name.startswith("ETCD_X")} == named
@@ -35,7 +35,7 @@ def test_a_real_shell_reads_the_same(values: list[str]) -> None:
 
 @given(st.text(alphabet=" \t\n\r'\"\\$`#;=Aa1_", max_size=60))
 def test_any_text_can_be_read(text: str) -> None:
-    parse_env(text)
+    parse_env_file(text)
 
 
 @pytest.mark.parametrize(
@@ -62,31 +62,32 @@ def test_any_text_can_be_read(text: str) -> None:
     ],
 )
 def test_systemds_rules(text: str, expected: dict[str, str]) -> None:
-    assert parse_env(text) == expected
+    assert parse_env_file(text) == expected
 
 
 @pytest.mark.parametrize("value", ["a\nb", "a\0b", "\x1b[0m", "a\rb", "\x7f"])
 def test_control_characters_are_refused(value: str) -> None:
     with pytest.raises(InputError):
-        quote(value)
+        quote_env_value(value)
 
 
 def test_plain_values_stay_unquoted() -> None:
     assert (
-        quote("a=https://[fd00::1]:2380,b=https://10.0.0.1:2380") == "a=https://[fd00::1]:2380,b=https://10.0.0.1:2380"
+        quote_env_value("a=https://[fd00::1]:2380,b=https://10.0.0.1:2380")
+        == "a=https://[fd00::1]:2380,b=https://10.0.0.1:2380"
     )
 
 
 def test_a_bad_name_is_refused() -> None:
     with pytest.raises(InputError):
-        render([("A B", "c")])
+        render_env_file([("A B", "c")])
 
 
 def test_diff_ignores_order_and_comments() -> None:
-    assert diff_env("# x\nA=1\nB=2\n", 'B="2"\n# y\nA=1\n') == ()
-    assert diff_env("A=1\nB=2\n", "B=3\nC=4\n") == ("- A=1", "- B=2", "+ B=3", "+ C=4")
+    assert diff_env_files("# x\nA=1\nB=2\n", 'B="2"\n# y\nA=1\n') == ()
+    assert diff_env_files("A=1\nB=2\n", "B=3\nC=4\n") == ("- A=1", "- B=2", "+ B=3", "+ C=4")
 
 
 def test_etcdadm_files_are_read(tmp_path: Path) -> None:
     text = "ETCD_NAME=node-1\n\n# Peer configuration\nETCD_INITIAL_CLUSTER=node-1=https://10.0.0.1:2380\nGOMAXPROCS=4\n"
-    assert parse_env(text)["ETCD_INITIAL_CLUSTER"] == "node-1=https://10.0.0.1:2380"
+    assert parse_env_file(text)["ETCD_INITIAL_CLUSTER"] == "node-1=https://10.0.0.1:2380"

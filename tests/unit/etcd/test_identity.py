@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tasks.etcd.identity import same_machine
-from tests import etcd_specs as specs
-from tests.unit.flows.simulation import bare
+from tasks.etcd.identity import same_machine_errors
+from tests.support.config import etcd_specs as specs
+from tests.support.hosts.simulation import bare
 
 CLUSTER = specs.cluster()
 
@@ -17,7 +17,7 @@ def test_only_one_running_system_is_one_machine() -> None:
     def collide(*boots: str, cluster: object = CLUSTER) -> list[str | None]:
         hosts = zip(CLUSTER.hosts, boots, strict=True)
         facts = {host.name: replace(bare(CLUSTER, host), boot=boot) for host, boot in hosts}
-        return [refusal.host for refusal in same_machine(cluster, facts)]  # type: ignore[arg-type]
+        return [refusal.host for refusal in same_machine_errors(cluster, facts)]  # type: ignore[arg-type]
 
     assert collide("a pid:[1]", "b pid:[1]", "a pid:[1]") == ["etcd-03"]
     assert collide("a pid:[1]", "a pid:[2]", "a pid:[3]") == []

@@ -7,17 +7,17 @@ from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.etcd.install import (
     InstallRelease,
-    as_installed,
-    binary_paths,
-    install_paths,
-    plan_install,
-    receipt_path,
-    settle_version,
+    etcd_binary_paths,
+    install_fact_paths,
+    install_receipt_path,
+    plan_install_etcd,
+    resolve_etcd_version,
+    with_member_version,
 )
 from tasks.hosts.facts import DataDir, DataDirFact, FileFact, HostFacts, ServiceFact
-from tasks.plan import Step
-from tasks.timelines.record import Source, new_timeline
-from tests import etcd_specs as specs
+from tasks.plans.model import Step
+from tasks.timelines.record import TimelineSource, new_timeline
+from tests.support.config import etcd_specs as specs
 
 HOST = specs.host()
 
@@ -27,9 +27,9 @@ def facts(
 ) -> HostFacts:
     files = {
         path: FileFact(path, "absent" if path in missing else "file", 0o755, "root", "root", 1, "aa")
-        for path in binary_paths(HOST)
+        for path in etcd_binary_paths(HOST)
     }
-    place = receipt_path(HOST)
+    place = install_receipt_path(HOST)
     content = receipt if isinstance(receipt, bytes) else json.dumps(receipt).encode()
     files[place] = FileFact(place, "file", content=content) if receipt is not None else FileFact(place, "absent")
     return HostFacts(
@@ -57,17 +57,19 @@ def facts(
 
 def of_version(version: str) -> DataDirFact:
     """Data whose record has this version."""
-    record = new_timeline(specs.cluster(HOST, version=version), 1, "u", "t", Source("empty")).content().decode()
+    record = (
+        new_timeline(specs.cluster(HOST, version=version), 1, "u", "t", TimelineSource("empty")).to_bytes().decode()
+    )
     every = (DataDir("/data", log=True, record=record),)
     return DataDirFact("etcd", ("member",), "etcd", 0o700, False, 1, "/data", all=every)
 
 
 def plan(seen: HostFacts) -> Step | Refused | None:
-    return plan_install(specs.cluster(HOST), HOST, seen)
+    return plan_install_etcd(specs.cluster(HOST), HOST, seen)
 
 
 def test_nothing_installed() -> None:
-    step = plan(facts(None, missing=binary_paths(HOST)))
+    step = plan(facts(None, missing=etcd_binary_paths(HOST)))
     assert isinstance(step, Step)
     assert step.action == InstallRelease("3.6.16", "arm64")
     assert step.why == "etcd is not installed"
@@ -125,12 +127,12 @@ def test_a_program_that_does_not_run() -> None:
 
 def test_paths_that_were_not_looked_at_are_never_taken_for_absent() -> None:
     seen = facts()
-    seen.files.pop(receipt_path(HOST))
+    seen.files.pop(install_receipt_path(HOST))
     with pytest.raises(KeyError):
         plan(seen)
-    hashed, contents = install_paths(HOST)
-    assert hashed == {*binary_paths(HOST), HOST.paths.programs}
-    assert contents == {receipt_path(HOST)}
+    hashed, contents = install_fact_paths(HOST)
+    assert hashed == {*etcd_binary_paths(HOST), HOST.paths.checksums_file}
+    assert contents == {install_receipt_path(HOST)}
 
 
 def unset(default: str = "3.6.17") -> Cluster:
@@ -162,21 +164,21 @@ COPIED = replace(facts("3.7.4", data="etcd"), service=ServiceFact(True, "active"
 def test_a_cluster_whose_file_sets_no_version_keeps_its_own(hosts: list[HostFacts], expected: str) -> None:
     cluster = unset()
     seen = {host.name: found for host, found in zip(cluster.hosts, hosts, strict=False)}
-    settled = settle_version(cluster, seen)
+    settled = resolve_etcd_version(cluster, seen)
     assert settled.release.version == expected
-    assert settle_version(settled, seen) == settled
+    assert resolve_etcd_version(settled, seen) == settled
     named = replace(cluster, release=replace(cluster.release, version_set=True))
-    assert settle_version(named, seen) == named
+    assert resolve_etcd_version(named, seen) == named
 
 
 def test_the_version_in_the_data_only_counts_if_all_systems_were_reinstalled() -> None:
     """It is the one from before the last upgrade."""
-    bare = facts(None, data="etcd", missing=binary_paths(HOST))
+    bare = facts(None, data="etcd", missing=etcd_binary_paths(HOST))
     bare = replace(bare, data_dir=of_version("3.5.35"))
     first, *others = unset().hosts
     for seen, wanted in (({}, "3.5.35"), ({others[0].name: facts("3.7.4", data="etcd")}, "3.7.4")):
-        cluster = settle_version(unset(), {first.name: bare} | seen)
-        found = plan_install(as_installed(cluster, first, bare), first, bare)
+        cluster = resolve_etcd_version(unset(), {first.name: bare} | seen)
+        found = plan_install_etcd(with_member_version(cluster, first, bare), first, bare)
         assert isinstance(found, Step)
         assert found.action == InstallRelease(wanted, "arm64")
     assert isinstance(plan(bare), Step), "the version that the cluster file sets"
@@ -185,8 +187,8 @@ def test_the_version_in_the_data_only_counts_if_all_systems_were_reinstalled() -
 def test_members_of_a_half_finished_upgrade_keep_their_versions() -> None:
     for others, own in (("3.7.4", "3.6.16"), ("3.6.16", "3.7.4")):
         cluster, seen = unset(others), facts(own, data="etcd")
-        assert plan_install(as_installed(cluster, HOST, seen), HOST, seen) is None
-        found = plan_install(cluster, HOST, seen, replaces_data=True)
+        assert plan_install_etcd(with_member_version(cluster, HOST, seen), HOST, seen) is None
+        found = plan_install_etcd(cluster, HOST, seen, replaces_data=True)
         assert isinstance(found, Step), "new data is written by the version of the others"
         assert found.action == InstallRelease(others, "arm64")
 
@@ -205,7 +207,9 @@ def test_members_of_a_half_finished_upgrade_keep_their_versions() -> None:
 def test_new_data_may_be_written_by_the_newer_version_that_the_file_sets(
     installed: str, named: str, allowed: bool
 ) -> None:
-    found = plan_install(specs.cluster(HOST, version=named), HOST, facts(installed, data="etcd"), replaces_data=True)
+    found = plan_install_etcd(
+        specs.cluster(HOST, version=named), HOST, facts(installed, data="etcd"), replaces_data=True
+    )
     assert isinstance(found, Step) == allowed
     if isinstance(found, Refused):
         if named == "3.7.3":
@@ -218,6 +222,6 @@ def test_new_data_may_be_written_by_the_newer_version_that_the_file_sets(
 @pytest.mark.parametrize("installed", ["3.4.23", "3.8.1"])
 def test_data_of_an_unsupported_version_is_never_installed_over(installed: str) -> None:
     seen = facts(installed, data="etcd")
-    cluster = settle_version(unset(), {HOST.name: seen})
-    assert isinstance(plan_install(as_installed(cluster, HOST, seen), HOST, seen), Refused)
-    assert isinstance(plan_install(cluster, HOST, seen, replaces_data=True), Refused)
+    cluster = resolve_etcd_version(unset(), {HOST.name: seen})
+    assert isinstance(plan_install_etcd(with_member_version(cluster, HOST, seen), HOST, seen), Refused)
+    assert isinstance(plan_install_etcd(cluster, HOST, seen, replaces_data=True), Refused)

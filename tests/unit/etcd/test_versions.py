@@ -1,18 +1,25 @@
 import pytest
 
 from tasks.errors import InputError, Refused
-from tasks.etcd.versions import DEFAULT_VERSION, NEWEST, parse_version, traits, upgrade_path, upgrade_problem
+from tasks.etcd.versions import (
+    DEFAULT_ETCD_VERSION,
+    NEWEST_ETCD_VERSIONS,
+    compute_upgrade_path,
+    direct_upgrade_error,
+    parse_version,
+    version_features,
+)
 
 
 def test_the_default_is_the_newest_3_6() -> None:
-    assert NEWEST["3.6"] == DEFAULT_VERSION
+    assert NEWEST_ETCD_VERSIONS["3.6"] == DEFAULT_ETCD_VERSION
 
 
-@pytest.mark.parametrize("version", NEWEST.values())
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_newest_of_each_line_has_no_known_faults(version: str) -> None:
-    assert traits(version).notes == ()
-    assert traits(version).tls_min_version
-    assert traits(version).bump_revision
+    assert version_features(version).known_bugs == ()
+    assert version_features(version).tls_min_version
+    assert version_features(version).bump_revision
 
 
 @pytest.mark.parametrize(
@@ -28,7 +35,7 @@ def test_newest_of_each_line_has_no_known_faults(version: str) -> None:
     ],
 )
 def test_corruption_checks_by_version(version: str, names: list[str]) -> None:
-    assert [name for name, _ in traits(version).corruption_checks] == names
+    assert [name for name, _ in version_features(version).corruption_checks] == names
 
 
 @pytest.mark.parametrize(
@@ -41,8 +48,8 @@ def test_corruption_checks_by_version(version: str, names: list[str]) -> None:
     ],
 )
 def test_feature_borders(feature: str, without: str, having: str) -> None:
-    assert not getattr(traits(without), feature)
-    assert getattr(traits(having), feature)
+    assert not getattr(version_features(without), feature)
+    assert getattr(version_features(having), feature)
 
 
 @pytest.mark.parametrize(
@@ -58,7 +65,7 @@ def test_feature_borders(feature: str, without: str, having: str) -> None:
     ],
 )
 def test_which_upgrades_are_possible(before: str, after: str, problem: str) -> None:
-    assert problem in (found := upgrade_problem(before, after))
+    assert problem in (found := direct_upgrade_error(before, after))
     assert bool(problem) == bool(found)
 
 
@@ -75,21 +82,21 @@ def test_which_upgrades_are_possible(before: str, after: str, problem: str) -> N
     ],
 )
 def test_the_way_to_a_version(before: str, after: str, path: tuple[str, ...]) -> None:
-    assert upgrade_path(before, after) == path
+    assert compute_upgrade_path(before, after) == path
 
 
 @pytest.mark.parametrize("before", ["3.5.36", "3.6.10", "3.6.17"])
 def test_a_version_that_may_not_start_is_no_target(before: str) -> None:
     with pytest.raises(Refused, match=r"etcd 3\.7\.3: .*may fail to start") as caught:
-        upgrade_path(before, "3.7.3")
+        compute_upgrade_path(before, "3.7.3")
     assert caught.value.remedy == 'set `version: "3.7.4"` below `etcd` in the cluster file'
 
 
 def test_bad_versions_are_noted_with_a_source() -> None:
-    assert any("13766" in note for note in traits("3.5.1").notes)
-    assert not any("13766" in note for note in traits("3.5.3").notes)
-    assert any("20650" in note for note in traits("3.6.4").notes)
-    assert not any("20650" in note for note in traits("3.6.5").notes)
+    assert any("13766" in note for note in version_features("3.5.1").known_bugs)
+    assert not any("13766" in note for note in version_features("3.5.3").known_bugs)
+    assert any("20650" in note for note in version_features("3.6.4").known_bugs)
+    assert not any("20650" in note for note in version_features("3.6.5").known_bugs)
 
 
 @pytest.mark.parametrize("text", ["", "3", "3.6", "3.6.x", "latest", "3.6.16 ", "３.6.1", "3.6.1\n", "99999.1.1"])
@@ -100,10 +107,10 @@ def test_what_is_no_version(text: str) -> None:
 
 def test_prefix_and_prerelease() -> None:
     assert parse_version("v3.7.0-rc.0") == (3, 7, 0)
-    assert traits("v3.6.16").version == "3.6.16"
+    assert version_features("v3.6.16").version == "3.6.16"
 
 
 @pytest.mark.parametrize("version", ["3.4.34", "3.8.0", "2.3.8"])
 def test_other_lines_are_refused_with_the_supported_ones(version: str) -> None:
     with pytest.raises(InputError, match=r"3\.5, 3\.6, 3\.7"):
-        traits(version)
+        version_features(version)

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from threading import Event
 from typing import Any
 
-from tasks.etcd.rpc import load_etcd3
+from tasks.etcd.rpc import import_etcd3
 from tasks.etcd.watch import ChangeStream
 
-_rpc = load_etcd3().etcdrpc
+_rpc = import_etcd3().etcdrpc
 
 
 class Call:

@@ -12,25 +12,30 @@ from typing import Any
 import pytest
 
 from flows.destroy_cluster import plan_destroy
+from tasks.cluster.advice import advise_next_step
 from tasks.config.cluster import Host
 from tasks.errors import EtcdFlowsError
-from tasks.etcd.previous import FORMAT, WriteRecord, record_path, with_previous
-from tasks.etcd.unit import HEAD
-from tasks.hosts.envfile import parse_env
-from tasks.hosts.facts import DataDir, DataDirFact, DataUser, ServiceFact
-from tasks.members.adoption import plan_adoption, previous_units
-from tasks.members.advice import advise
-from tasks.members.bootstrap import Fresh
-from tasks.pki.authority import parse_authority
-from tasks.plan import Plan
+from tasks.etcd.previous_setup import (
+    PREVIOUS_SETUP_FORMAT,
+    SavePreviousSetup,
+    cluster_with_previous_units,
+    previous_setup_path,
+)
+from tasks.etcd.unit import MANAGED_FILE_HEADER
+from tasks.hosts.env_file import parse_env_file
+from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, ServiceFact
+from tasks.members.adoption import find_previous_units, plan_adoption
+from tasks.members.bootstrap import ClusterIdentity
+from tasks.pki.authority import parse_ca
+from tasks.plans.model import Plan
 from tasks.timelines.record import StateFile
-from tests import etcd_specs as specs
-from tests import etcdadm
-from tests.unit.flows.simulation import FIRST, Hosts
+from tests.support.config import etcd_specs as specs
+from tests.support.existing_clusters import etcdadm
+from tests.support.hosts.simulation import FIRST, SimulatedHosts
 
 VERSION = "3.5.35"
 Files = dict[str, dict[str, tuple[bytes, int]]]
-Differ = Callable[[Hosts, Host], None]
+Differ = Callable[[SimulatedHosts, Host], None]
 authority = cache(etcdadm.Authority)
 
 
@@ -43,36 +48,36 @@ def material() -> Files:
 
 
 @pytest.fixture
-def hosts(material: Files, tmp_path: Path) -> Hosts:
+def hosts(material: Files, tmp_path: Path) -> SimulatedHosts:
     """etcdadm's cluster, whose CA and key the operator has."""
     plain = specs.cluster(version=VERSION)
     etcd = plain.etcd.model_validate({"auto_compaction": {"retention": "0"}})
-    ca = parse_authority(material["etcd-01"][f"{etcdadm.PKI}/ca.crt"][0], "ca.crt")
-    hosts = Hosts(replace(plain, etcd=etcd, pki=plain.pki.replace(state_dir=tmp_path)), ca)
-    hosts.authority = replace(ca, key_here=True)
+    ca = parse_ca(material["etcd-01"][f"{etcdadm.PKI}/ca.crt"][0], "ca.crt")
+    hosts = SimulatedHosts(replace(plain, etcd=etcd, pki=plain.pki.replace(state_dir=tmp_path)), ca)
+    hosts.authority = replace(ca, has_key_file=True)
     for host in hosts.cluster.hosts:
         for path, (content, mode) in material[host.name].items():
             hosts.put(host, path, content, mode)
         path = host.paths.data_dir
-        used: dict[str, Any] = {"users": (DataUser(3, "/opt/bin/etcd", "/system.slice/etcd.service", path),)}
+        used: dict[str, Any] = {"users": (DataDirProcess(3, "/opt/bin/etcd", "/system.slice/etcd.service", path),)}
         used |= {"base_owner": "root", "all": (DataDir(path, log=True, database=True),)}
         data = DataDirFact("etcd", ("member",), "root", 0o700, False, 1 << 40, path, **used)
-        running = parse_env(material[host.name][etcdadm.ENV][0].decode())
+        running = parse_env_file(material[host.name][etcdadm.ENV][0].decode())
         service = ServiceFact(True, "active", enabled=True, main_pid=3, environ=running, exe_replaced=False)
         change(hosts, host, etcd_version=VERSION, data_dir=data, service=service)
     hosts.answers("etcd-01", "etcd-02", "etcd-03", leader="etcd-01")
     return hosts
 
 
-def change(hosts: Hosts, host: Host, **changes: Any) -> None:
+def change(hosts: SimulatedHosts, host: Host, **changes: Any) -> None:
     hosts.facts[host.name] = replace(hosts.facts[host.name], **changes)
 
 
-def adoption(hosts: Hosts) -> Plan:
+def adoption(hosts: SimulatedHosts) -> Plan:
     cluster = hosts.cluster
-    hosts.cluster = with_previous(cluster, previous_units(cluster, hosts.facts))
+    hosts.cluster = cluster_with_previous_units(cluster, find_previous_units(cluster, hosts.facts))
     found, hosts.cluster = hosts.found(), cluster
-    return plan_adoption(cluster, hosts.facts, found, hosts.authority, Fresh(FIRST, "uuid", "token"))[1]
+    return plan_adoption(cluster, hosts.facts, found, hosts.authority, ClusterIdentity(FIRST, "uuid", "token"))[1]
 
 
 def refusal(plan: Callable[[], object]) -> str:
@@ -82,7 +87,7 @@ def refusal(plan: Callable[[], object]) -> str:
     return str(caught.value)
 
 
-def test_nothing_is_changed_before_it_is_kept_and_the_leader_is_last(hosts: Hosts) -> None:
+def test_nothing_is_changed_before_it_is_kept_and_the_leader_is_last(hosts: SimulatedHosts) -> None:
     plan = adoption(hosts)
     assert [step.name for step in plan.phases[0].steps] == ["keep"] * 3
     for name in ("stop", "restart"):
@@ -90,7 +95,7 @@ def test_nothing_is_changed_before_it_is_kept_and_the_leader_is_last(hosts: Host
 
 
 def setting(name: str, value: str) -> Differ:
-    def apply(hosts: Hosts, host: Host) -> None:
+    def apply(hosts: SimulatedHosts, host: Host) -> None:
         service = hosts.facts[host.name].service
         change(hosts, host, service=replace(service, environ=(service.environ or {}) | {name: value}))
 
@@ -98,33 +103,33 @@ def setting(name: str, value: str) -> Differ:
 
 
 def run_by(cgroup: str) -> Differ:
-    def apply(hosts: Hosts, host: Host) -> None:
+    def apply(hosts: SimulatedHosts, host: Host) -> None:
         data = hosts.facts[host.name].data_dir
-        change(hosts, host, data_dir=replace(data, users=(DataUser(77, "/usr/bin/etcd", cgroup, data.path),)))
+        change(hosts, host, data_dir=replace(data, users=(DataDirProcess(77, "/usr/bin/etcd", cgroup, data.path),)))
 
     return apply
 
 
-def stopped(hosts: Hosts, host: Host) -> None:
+def stopped(hosts: SimulatedHosts, host: Host) -> None:
     change(hosts, host, service=ServiceFact(True), data_dir=replace(hosts.facts[host.name].data_dir, users=()))
 
 
-def other_cluster(hosts: Hosts, host: Host) -> None:
+def other_cluster(hosts: SimulatedHosts, host: Host) -> None:
     assert hosts.statuses
     hosts.statuses[host.name] = replace(hosts.statuses[host.name], cluster_id="d")
 
 
-def silent(hosts: Hosts, host: Host) -> None:
+def silent(hosts: SimulatedHosts, host: Host) -> None:
     assert hosts.statuses
     del hosts.statuses[host.name]
 
 
-def without_the_key(hosts: Hosts, host: Host) -> None:
+def without_the_key(hosts: SimulatedHosts, host: Host) -> None:
     assert hosts.authority
-    hosts.authority = replace(hosts.authority, key_here=False)
+    hosts.authority = replace(hosts.authority, has_key_file=False)
 
 
-def with_other_names(hosts: Hosts, host: Host) -> None:
+def with_other_names(hosts: SimulatedHosts, host: Host) -> None:
     hosts.put(host, f"{etcdadm.PKI}/server.crt", authority().leaf("server", "vip", "10.9.9.9")[0], 0o644)
 
 
@@ -164,7 +169,7 @@ DOCKER = run_by(f"/system.slice/docker-{'ab' * 32}.scope")
         (setting("ETCD_WAL_DIR", "/srv/wal"), "write-ahead log in /srv/wal"),
     ],
 )
-def test_what_would_not_survive_is_refused(hosts: Hosts, differ: Differ, said: str) -> None:
+def test_what_would_not_survive_is_refused(hosts: SimulatedHosts, differ: Differ, said: str) -> None:
     differ(hosts, hosts.cluster.host("etcd-02"))
     assert said in refusal(lambda: adoption(hosts))
 
@@ -178,7 +183,7 @@ def test_what_would_not_survive_is_refused(hosts: Hosts, differ: Differ, said: s
         setting("ETCD_HEARTBEAT_INTERVAL", "100"),
     ],
 )
-def test_what_means_the_same_is_adopted(hosts: Hosts, same: Differ) -> None:
+def test_what_means_the_same_is_adopted(hosts: SimulatedHosts, same: Differ) -> None:
     same(hosts, hosts.cluster.host("etcd-02"))
     assert not adoption(hosts).empty
 
@@ -193,24 +198,24 @@ def test_what_means_the_same_is_adopted(hosts: Hosts, same: Differ) -> None:
         (run_by("/user.slice/user-0.slice/session-3.scope"), "in the unit session-3.scope"),
     ],
 )
-def test_no_other_flow_changes_it(hosts: Hosts, differ: Differ, said: str) -> None:
+def test_no_other_flow_changes_it(hosts: SimulatedHosts, differ: Differ, said: str) -> None:
     for host in hosts.cluster.hosts:
         differ(hosts, host)
     assert said in refusal(hosts.plan)
     assert said in refusal(lambda: plan_destroy(hosts.cluster, hosts.facts, delete_data=True))
 
 
-def keep(hosts: Hosts, **changes: Any) -> None:
+def keep(hosts: SimulatedHosts, **changes: Any) -> None:
     """Have the records that the adoption writes first."""
     for step in adoption(hosts).phases[0].steps:
-        assert isinstance(step.action, WriteRecord)
+        assert isinstance(step.action, SavePreviousSetup)
         host, setup = hosts.cluster.host(step.host), replace(step.action.setup, **changes)
-        hosts.put(host, record_path(host), FORMAT.to_json(setup), 0o600)
+        hosts.put(host, previous_setup_path(host), PREVIOUS_SETUP_FORMAT.to_json(setup), 0o600)
 
 
-def test_an_unfinished_adoption_is_finished_or_undone_first(hosts: Hosts) -> None:
+def test_an_unfinished_adoption_is_finished_or_undone_first(hosts: SimulatedHosts) -> None:
     keep(hosts)
-    assert "adopt-cluster" in advise(hosts.found()).command
+    assert "adopt-cluster" in advise_next_step(hosts.found()).command
     assert "is unfinished" in refusal(hosts.plan)
     assert "is running with this data" in refusal(lambda: plan_destroy(hosts.cluster, hosts.facts, delete_data=True))
     assert "stop" not in {step.name for step in plan_destroy(hosts.cluster, hosts.facts, delete_data=False).steps}
@@ -226,16 +231,18 @@ def test_an_unfinished_adoption_is_finished_or_undone_first(hosts: Hosts) -> Non
         ({}, "this host has none"),
     ],
 )
-def test_a_previous_setup_that_would_not_work_is_not_started(hosts: Hosts, then: dict[str, Any], said: str) -> None:
+def test_a_previous_setup_that_would_not_work_is_not_started(
+    hosts: SimulatedHosts, then: dict[str, Any], said: str
+) -> None:
     keep(hosts, state="adopted", **then)
     for host in hosts.cluster.hosts:
-        hosts.put(host, etcdadm.UNIT_FILE, HEAD.encode(), 0o644)
+        hosts.put(host, etcdadm.UNIT_FILE, MANAGED_FILE_HEADER.encode(), 0o644)
     if not then:
-        hosts.remove(host, record_path(host))
+        hosts.remove(host, previous_setup_path(host))
         change(
             hosts,
             host,
-            state=StateFile(FIRST, host.paths.data_dir, hosts.cluster.initial_cluster, "token").content().decode(),
+            state=StateFile(FIRST, host.paths.data_dir, hosts.cluster.initial_cluster, "token").to_bytes().decode(),
         )
     assert said in refusal(lambda: plan_destroy(hosts.cluster, hosts.facts, delete_data=False))
     plan = plan_destroy(hosts.cluster, hosts.facts, delete_data=False, accept=["no-restart"])

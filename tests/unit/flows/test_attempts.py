@@ -16,11 +16,12 @@ from prefect.states import Cancelled, Completed, Crashed, Failed, Paused, Runnin
 from flows.continuous_backup import continuous_backup
 from flows.maintain_cluster import maintain_cluster
 from flows.renew_certificates import renew_certificates
-from flows.steps import approval, schedules, suspend
-from flows.steps.cluster_flow import ClusterFlow
+from flows.runtime import approval
+from flows.runtime.cluster_flow import ClusterFlow
+from flows.runtime.prefect import schedules, suspend
 from tasks.errors import Refused
-from tasks.plan import make_plan
-from tests import etcd_specs
+from tasks.plans.model import make_plan
+from tests.support.config import etcd_specs
 
 DUE = datetime(2026, 12, 20, 3, tzinfo=UTC)
 Begin = Callable[..., None]
@@ -75,15 +76,15 @@ def begin(monkeypatch: pytest.MonkeyPatch) -> Begin:
 def test_a_confirmation_is_for_one_attempt_in_time(begin: Begin, states: list[State[Any]], why: str) -> None:
     begin(*states)
     cluster = etcd_specs.cluster()
-    asked = approval.asking(cluster.name, 60, "", "")
+    asked = approval.build_approval_request(cluster.name, 60, "", "")
     if not why:
         assert asked is None
-        approval.demand_confirmation(cluster, cluster.name)
+        approval.check_confirmation(cluster, cluster.name)
         return
     assert asked is not None, "a restore has to be approved"
-    assert why in asked.expired
+    assert why in asked.expiry_reason
     with pytest.raises(Refused, match=why):
-        approval.demand_confirmation(cluster, cluster.name)
+        approval.check_confirmation(cluster, cluster.name)
 
 
 @pytest.mark.parametrize(
@@ -106,38 +107,38 @@ def test_an_approval_is_for_now(
     given = None if rejected else {"cluster": "prod-a", "reason": "disks lost"}
     monkeypatch.setattr(suspend, "read_flow_run_input", lambda _: given)
     with pytest.raises(approval.ApprovalNeeded) as needed:
-        approval.approved(plan, question[0], approval.Asking(60, "", ""), question[1])
-    waits: State[Any] = Paused(name=suspend.AWAITING, timestamp=at(0.1), pause_key=needed.value.question)
+        approval.require_approval(plan, question[0], approval.ApprovalRequest(60, "", ""), question[1])
+    waits: State[Any] = Paused(name=suspend.AWAITING_APPROVAL_STATE, timestamp=at(0.1), pause_key=needed.value.question)
     waits.state_details.run_input_keyset = {"response": "key"}
     resumed: State[Any] = Scheduled(timestamp=at(0.2))
     begin(Running(timestamp=at(0)), waits, *ended, resumed, Running(timestamp=at(hours)))
-    asked = approval.asking("", 60, "", "")
+    asked = approval.build_approval_request("", 60, "", "")
     assert asked is not None
-    assert (expired in asked.expired) if expired else not asked.expired
+    assert (expired in asked.expiry_reason) if expired else not asked.expiry_reason
     if rejected or expired:
         assert (asked.answer, asked.snapshot) == (None, "")
         return
     assert asked.snapshot == question[1]
-    assert approval.approved(plan, question[0], asked, question[1]).reason == "disks lost"
+    assert approval.require_approval(plan, question[0], asked, question[1]).reason == "disks lost"
 
 
 def test_a_scheduled_run_may_be_skipped(begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedules, "load_cluster", lambda _: Mock(cluster=etcd_specs.cluster()))
     monkeypatch.setattr(schedules, "publish_event", Mock())
     begin(Running(timestamp=at(0.5)))
-    assert schedules.skipped() == ""
+    assert schedules.scheduled_run_skip_reason() == ""
     begin(Running(timestamp=at(9)))
-    assert "could not start until 9 h after" in schedules.skipped(), "it restarts members"
+    assert "could not start until 9 h after" in schedules.scheduled_run_skip_reason(), "it restarts members"
     begin(Running(timestamp=at(9)), flow=renew_certificates)
-    assert schedules.skipped() == ""
+    assert schedules.scheduled_run_skip_reason() == ""
     begin(Running(timestamp=at(0)), newer={"kind": "own"}, flow=renew_certificates)
-    assert schedules.skipped() == "", "of another schedule"
+    assert schedules.scheduled_run_skip_reason() == "", "of another schedule"
     begin(Running(timestamp=at(0)), newer={}, flow=renew_certificates)
-    assert "a newer run of the same schedule is already due" in schedules.skipped()
+    assert "a newer run of the same schedule is already due" in schedules.scheduled_run_skip_reason()
     begin(Running(timestamp=at(0)), Crashed(timestamp=at(0.1)), Running(timestamp=at(9)), newer={})
-    assert schedules.skipped() == "", "a person has selected Retry"
-    monkeypatch.setattr(schedules, "paused_until", lambda *_: DUE)
+    assert schedules.scheduled_run_skip_reason() == "", "a person has selected Retry"
+    monkeypatch.setattr(schedules, "read_pause_end", lambda *_: DUE)
     begin(Running(timestamp=at(0)))
-    assert schedules.skipped().startswith("skipped: prod-a is paused until ")
+    assert schedules.scheduled_run_skip_reason().startswith("skipped: prod-a is paused until ")
     begin(Running(timestamp=at(0)), flow=continuous_backup)
-    assert schedules.skipped() == "", "the next one would start up to an hour after the pause"
+    assert schedules.scheduled_run_skip_reason() == "", "the next one would start up to an hour after the pause"

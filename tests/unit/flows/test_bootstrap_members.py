@@ -13,52 +13,52 @@ import pytest
 
 from flows.check_cluster import _drained
 from flows.restoring import joining
-from flows.steps import members
 from flows.steps import snapshots as space
 from flows.steps.runner import Draft
+from tasks.cluster import member_status as members
+from tasks.cluster.facts import member_fact_query
+from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Host
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import GateFailed, MultipleErrors, Refused, SnapshotError, TransientHostError
+from tasks.errors import HealthCheckFailed, MultipleErrors, Refused, SnapshotError, TransientHostError
 from tasks.etcd import actions
-from tasks.etcd.actions import PassGate, StartMember
-from tasks.etcd.bootstrap import drained_path
-from tasks.etcd.members import Membership, etcdctl
-from tasks.etcd.service import StayUp
+from tasks.etcd.actions import StartMember, WaitUntilReady
+from tasks.etcd.bootstrap import drained_marker_path
+from tasks.etcd.liveness import WaitUntilLive
+from tasks.etcd.members import MemberListEntry, etcdctl_command
 from tasks.hosts.facts import FileFact, ServiceFact
-from tasks.hosts.lock import HeldLock, new_owner
-from tasks.hosts.shell import Output, Shell
-from tasks.members.bootstrap import fact_query
-from tasks.members.cluster_state import ClusterState
-from tasks.members.membership import AddLearner, Disarm, MoveLeadership, UpdateAddress
-from tasks.members.plan import compare_phase
-from tasks.members.rolling import rolling_restart
-from tasks.members.space import Compact, Defragment, StoreHistory
-from tasks.pki.plan import WritePki
-from tasks.plan import Action, HostAction, Materials, Phase, Step, make_plan
-from tests import etcd_specs as specs
-from tests.unit.flows.simulation import Hosts
-from tests.unit.flows.test_bootstrap_plan import changed_heartbeat, finish, new_hosts
+from tasks.hosts.lock import ClusterLock, new_lock_owner
+from tasks.members.defragment import CompactHistory, Defragment, SnapshotBeforeCompaction
+from tasks.members.membership import AddLearner, DisarmAlarm, MoveLeadership, UpdatePeerUrl
+from tasks.members.plan import plan_hash_comparison
+from tasks.members.rolling import plan_rolling_restart
+from tasks.pki.plan import WriteCertificates
+from tasks.plans.model import Action, HostAction, Phase, RunContext, Step, make_plan
+from tasks.ssh.shell import ScriptOutput, Shell
+from tests.support.config import etcd_specs as specs
+from tests.support.hosts.simulation import SimulatedHosts
+from tests.support.members.bootstrap_plans import changed_heartbeat, finish, new_hosts
 
 __all__ = ["new_hosts"]
 
 
-def formed(hosts: Hosts, *down: str, alarms: tuple[tuple[str, str], ...] = ()) -> Hosts:
+def formed(hosts: SimulatedHosts, *down: str, alarms: tuple[tuple[str, str], ...] = ()) -> SimulatedHosts:
     """A cluster that has formed; all but some members answer."""
     finish(hosts)
     up = [host.name for host in hosts.cluster.hosts if host.name not in down]
     hosts.answers(*up, leader=up[0])
     members = tuple(
-        Membership(h.name, h.name, (h.peer_url,), (h.client_url,), learner=False) for h in hosts.cluster.hosts
+        MemberListEntry(h.name, h.name, (h.peer_url,), (h.client_url,), learner=False) for h in hosts.cluster.hosts
     )
-    hosts.seen = ClusterState(members, tuple(up), alarms, ("3.6.16",), 1, {member.name: member for member in members})
+    hosts.seen = Quorum(members, tuple(up), alarms, ("3.6.16",), 1, {member.name: member for member in members})
     return hosts
 
 
-def stop(hosts: Hosts, name: str) -> None:
+def stop(hosts: SimulatedHosts, name: str) -> None:
     hosts.facts[name] = replace(hosts.facts[name], service=ServiceFact(True, "failed", enabled=True))
 
 
-def moved(hosts: Hosts, name: str) -> None:
+def moved(hosts: SimulatedHosts, name: str) -> None:
     """The cluster file has another address for this member."""
     there = [
         replace(
@@ -71,7 +71,9 @@ def moved(hosts: Hosts, name: str) -> None:
     hosts.cluster = replace(hosts.cluster, hosts=tuple(there))
 
 
-def test_a_changed_address_is_updated_before_the_member_starts_with_it(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_changed_address_is_updated_before_the_member_starts_with_it(
+    new_hosts: Callable[..., SimulatedHosts],
+) -> None:
     """Down or healthy, the member keeps its data; the others tell the cluster, and an undo puts the old one back."""
     hosts = formed(new_hosts(), "etcd-02")
     stop(hosts, "etcd-02")
@@ -86,13 +88,13 @@ def test_a_changed_address_is_updated_before_the_member_starts_with_it(new_hosts
     assert order.index("update the address of etcd-02") + 1 == order.index("change etcd-02")
     (back,) = [step for step in phases["change etcd-02"].undo if step.name == "address-etcd-02"]
     assert "+ https://10.0.0.12:2380" in back.changes
-    (pki,) = [step.action for step in phases["prepare the hosts"].steps if isinstance(step.action, WritePki)]
+    (pki,) = [step.action for step in phases["prepare the hosts"].steps if isinstance(step.action, WriteCertificates)]
     assert {"10.9.9.9", "10.0.0.12"} <= set(pki.leaves[0].sans), "the undo needs the old address"
 
 
 @pytest.mark.parametrize("running", [False, True])
 def test_a_member_that_runs_at_its_listed_address_is_not_started_elsewhere(
-    new_hosts: Callable[..., Hosts], monkeypatch: pytest.MonkeyPatch, running: bool
+    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch, running: bool
 ) -> None:
     """The cluster file is an old copy, and the machine that the member has left was started again."""
     hosts = formed(new_hosts(), "etcd-02")
@@ -101,11 +103,11 @@ def test_a_member_that_runs_at_its_listed_address_is_not_started_elsewhere(
         stop(hosts, "etcd-02")
     monkeypatch.setattr(members, "answering_at", lambda urls, _: urls)
     with nullcontext() if running else pytest.raises(Refused, match="etcd-02 runs at https://"):
-        members.refuse_running_elsewhere(hosts.found(), hosts.facts)
+        members.check_not_running_elsewhere(hosts.found(), hosts.facts)
 
 
 @pytest.mark.parametrize("running", [False, True])
-def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., Hosts], running: bool) -> None:
+def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., SimulatedHosts], running: bool) -> None:
     """etcd refuses to give a member the address that another one still has in the member list."""
     hosts = formed(new_hosts(), "etcd-02", "etcd-03")
     one, two, three = hosts.cluster.hosts
@@ -118,7 +120,7 @@ def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., Hosts
     hosts.cluster = replace(hosts.cluster, hosts=(one, *there))
     assert hosts.seen
     urls = {member.member_id: member.peer_urls[0] for member in hosts.seen.members}
-    updates = [step.action for step in hosts.plan().steps if isinstance(step.action, UpdateAddress)]
+    updates = [step.action for step in hosts.plan().steps if isinstance(step.action, UpdatePeerUrl)]
     for update in updates:
         assert update.peer_url not in urls.values()
         urls[update.member_id] = update.peer_url
@@ -135,12 +137,12 @@ def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., Hosts
     ],
 )
 def test_a_member_with_data_of_a_newer_version_names_the_way_out(said: dict[str, str]) -> None:
-    report = f"{actions.MARK}\n\n{json.dumps({'level': 'fatal', **said})}\n"
-    error = actions._gate_failed(specs.host(), Output(actions._FAILS, b"", report, 1.0), 1.0)
+    report = f"{actions.SERVICE_LOG_SEPARATOR}\n\n{json.dumps({'level': 'fatal', **said})}\n"
+    error = actions._not_ready_error(specs.host(), ScriptOutput(actions._FAILS, b"", report, 1.0), 1.0)
     assert "replace the programs in /opt/bin" in str(error.remedy)
 
 
-def test_a_disk_that_was_attached_to_the_wrong_host_is_refused(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_disk_that_was_attached_to_the_wrong_host_is_refused(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """Two processes would answer as one member."""
     hosts = new_hosts()
     finish(hosts)
@@ -149,7 +151,9 @@ def test_a_disk_that_was_attached_to_the_wrong_host_is_refused(new_hosts: Callab
         hosts.plan()
 
 
-def test_members_are_asked_as_they_run_until_new_settings_are_in_force(new_hosts: Callable[..., Hosts]) -> None:
+def test_members_are_asked_as_they_run_until_new_settings_are_in_force(
+    new_hosts: Callable[..., SimulatedHosts],
+) -> None:
     """Else a changed port or directory would make a healthy cluster look like one without a quorum."""
     hosts = formed(new_hosts())
     there = [
@@ -158,7 +162,7 @@ def test_members_are_asked_as_they_run_until_new_settings_are_in_force(new_hosts
     ]
     hosts.cluster = replace(hosts.cluster, hosts=tuple(there))
     for host in there:
-        seen, query = hosts.facts[host.name], fact_query(hosts.cluster, host)
+        seen, query = hosts.facts[host.name], member_fact_query(hosts.cluster, host)
         files = {path: FileFact(path, "absent") for path in query.stat | query.contents} | seen.files
         service = replace(seen.service, program="/opt/bin/etcd")
         hosts.facts[host.name] = replace(seen, files=files, service=service, etcd_version=None)
@@ -166,29 +170,31 @@ def test_members_are_asked_as_they_run_until_new_settings_are_in_force(new_hosts
     (before,) = phases["verify that the members are healthy before the first change"].of("etcd-02")
     change = phases["change etcd-02"]
     after, undone = ([step.action for step in steps if step.name == "gate"] for steps in (change.steps, change.undo))
-    assert isinstance(before.action, PassGate)
-    assert before.action.running
-    words = etcdctl(before.action.running)
+    assert isinstance(before.action, WaitUntilReady)
+    assert before.action.running_host
+    words = etcdctl_command(before.action.running_host)
     assert words.startswith("/opt/bin/etcdctl --endpoints=https://127.0.0.1:2379 --cacert=/etc/etcd/pki/ca.crt ")
     assert undone == [before.action]
-    assert after == [replace(before.action, running=None)]
+    assert after == [replace(before.action, running_host=None)]
 
 
-@pytest.mark.parametrize("action", [MoveLeadership(), AddLearner("", ""), Compact(), Disarm("NOSPACE", "")])
+@pytest.mark.parametrize("action", [MoveLeadership(), AddLearner("", ""), CompactHistory(), DisarmAlarm("NOSPACE", "")])
 def test_steps_ask_a_member_as_it_runs(
-    new_hosts: Callable[..., Hosts], monkeypatch: pytest.MonkeyPatch, action: HostAction
+    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch, action: HostAction
 ) -> None:
     hosts = formed(new_hosts())
     host = replace(hosts.cluster.hosts[0], client_port=12379)
     run = Mock(side_effect=TransientHostError("asked"))
-    monkeypatch.setattr(actions, "observe", lambda *_: hosts.facts[host.name])
+    monkeypatch.setattr(actions, "read_host_facts", lambda *_: hosts.facts[host.name])
     monkeypatch.setattr(Shell, "run", run)
     with pytest.raises(TransientHostError):
         action.apply(Shell(host), host, Mock())
     assert " --endpoints=https://127.0.0.1:2379 " in run.call_args.args[0]
 
 
-def test_flows_ask_members_as_they_run(new_hosts: Callable[..., Hosts], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flows_ask_members_as_they_run(
+    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Before they stop, remove or replace any."""
     hosts, asked = formed(new_hosts()), list[str]()
     cluster = replace(hosts.cluster, hosts=tuple(replace(host, client_port=12379) for host in hosts.cluster.hosts))
@@ -197,22 +203,24 @@ def test_flows_ask_members_as_they_run(new_hosts: Callable[..., Hosts], monkeypa
         asked.append(host.client_url)
         return Mock(result=Mock(side_effect=TransientHostError("asked")))
 
-    monkeypatch.setattr(members, "observe_all", lambda _: hosts.facts)
-    monkeypatch.setattr(members, "member_list", lambda *_: ())
+    monkeypatch.setattr(members, "gather_all_facts", lambda _: hosts.facts)
+    monkeypatch.setattr(members, "get_member_list", lambda *_: ())
     monkeypatch.setattr(
-        joining, "look", lambda some: (some, {host.name: hosts.facts[host.name] for host in some.hosts}, {})
+        joining, "gather_facts", lambda some: (some, {host.name: hosts.facts[host.name] for host in some.hosts}, {})
     )
-    monkeypatch.setattr(members, "ask_member", Mock(submit=submit))
-    monkeypatch.setattr(members, "view_member", Mock(submit=submit))
-    with pytest.raises(GateFailed, match="no quorum") as caught:
+    monkeypatch.setattr(members, "get_member_status", Mock(submit=submit))
+    monkeypatch.setattr(members, "get_cluster_view", Mock(submit=submit))
+    with pytest.raises(HealthCheckFailed, match="no quorum") as caught:
         joining._demand_quorum(cluster, cluster.hosts[0])
     assert "etcd on etcd-01 may be stopped" in str(caught.value.state), "by an earlier step of the run"
     with pytest.raises(MultipleErrors, match="querying the members"):
-        members.run_or_compare(compare_phase("", [host.name for host in cluster.hosts]), Mock(cluster=cluster))
+        members.run_phase_or_compare_data(
+            plan_hash_comparison("", [host.name for host in cluster.hosts]), Mock(cluster=cluster)
+        )
     assert asked == ["https://127.0.0.1:2379"] * 5
 
 
-def test_members_that_run_without_a_quorum_have_to_pass_the_gate(new_hosts: Callable[..., Hosts]) -> None:
+def test_members_that_run_without_a_quorum_have_to_pass_the_gate(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """With a plan without steps, neither a blocked port nor their logs would be reported."""
     hosts = formed(new_hosts(), "etcd-03")
     assert [step.key for step in hosts.plan().steps] == ["etcd-03/gate"]
@@ -220,7 +228,7 @@ def test_members_that_run_without_a_quorum_have_to_pass_the_gate(new_hosts: Call
     assert [step.key for step in hosts.plan().steps] == ["etcd-01/gate", "etcd-02/gate", "etcd-03/gate"]
 
 
-def test_no_restart_costs_the_quorum_because_of_a_member_that_is_down(new_hosts: Callable[..., Hosts]) -> None:
+def test_no_restart_costs_the_quorum_because_of_a_member_that_is_down(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """It was deleted from the cluster file, where etcd still counts it, or it runs and does not become ready."""
     hosts = formed(new_hosts(), "etcd-03")
     hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(quota=16 << 30))
@@ -228,46 +236,52 @@ def test_no_restart_costs_the_quorum_because_of_a_member_that_is_down(new_hosts:
         hosts.carry_out(step)
     phases = hosts.plan().phases
     assert phases[0].hosts == ("etcd-03",)
-    assert [type(step.action) for step in phases[0].steps] == [PassGate]
+    assert [type(step.action) for step in phases[0].steps] == [WaitUntilReady]
 
     assert hosts.seen is not None
     last = hosts.cluster.hosts[2]
     hosts.cluster = replace(hosts.cluster, hosts=hosts.cluster.hosts[:2])
-    hosts.seen = replace(hosts.seen, entries={n: m for n, m in hosts.seen.entries.items() if n != last.name})
+    hosts.seen = replace(
+        hosts.seen, membership_by_host={n: m for n, m in hosts.seen.membership_by_host.items() if n != last.name}
+    )
     with pytest.raises(Refused, match="etcd-03 is a member, but not in the cluster file") as refused:
         hosts.plan()
     assert "add etcd-03 to the cluster file again" in str(refused.value.remedy)
     assert "replace-member prod-a etcd-03 --confirm prod-a" in str(refused.value.remedy)
     restart = {"etcd-01": (Step("etcd-01", "restart", "", StartMember(restart=True)),)}
     with pytest.raises(Refused, match="etcd-03 is a member, but not in the cluster file"):
-        rolling_restart(hosts.cluster, hosts.facts, hosts.seen, "etcd-01", restart)
+        plan_rolling_restart(hosts.cluster, hosts.facts, hosts.seen, "etcd-01", restart)
     more = {str(n): replace(member, member_id=str(n)) for n, member in enumerate(hosts.seen.members[:2])}
-    five = replace(hosts.seen, members=(*hosts.seen.members, *more.values()), entries={**hosts.seen.entries, **more})
-    assert rolling_restart(hosts.cluster, hosts.facts, five, "etcd-01", restart), "four others are enough"
+    five = replace(
+        hosts.seen,
+        members=(*hosts.seen.members, *more.values()),
+        membership_by_host={**hosts.seen.membership_by_host, **more},
+    )
+    assert plan_rolling_restart(hosts.cluster, hosts.facts, five, "etcd-01", restart), "four others are enough"
     hosts.seen = replace(hosts.seen, members=hosts.seen.members[:2])
     assert "clients can't write while a member restarts: the cluster has only 2 voting members" in hosts.plan().notes
 
 
 def test_clients_that_an_interrupted_restart_left_stopped_are_started_first(
-    new_hosts: Callable[..., Hosts], monkeypatch: pytest.MonkeyPatch
+    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Before those of the next member are stopped. Until then the cluster is unhealthy, unless a run is at work."""
     hosts = formed(new_hosts())
     commands = hosts.cluster.maintenance.replace(before_restart="stop", after_restart="start")
     hosts.cluster = replace(hosts.cluster, maintenance=commands)
-    hosts.put(hosts.cluster.hosts[0], drained_path(hosts.cluster.hosts[0]), b"", 0o644)
+    hosts.put(hosts.cluster.hosts[0], drained_marker_path(hosts.cluster.hosts[0]), b"", 0o644)
     restart = {"etcd-02": (Step("etcd-02", "restart", "", StartMember(restart=True)),)}
     assert hosts.seen
     for steps in (restart, {}):
-        phases = rolling_restart(hosts.cluster, hosts.facts, hosts.seen, "etcd-01", steps)
+        phases = plan_rolling_restart(hosts.cluster, hosts.facts, hosts.seen, "etcd-01", steps)
         assert [step.key for step in phases[0].steps] == ["etcd-01/after_restart"]
     for flow, found in (("", [("etcd-01", "error")]), ("a-flow", []), ("snapshot-backup", [("etcd-01", "error")])):
-        owner = new_owner("run", flow, "prod-a") if flow else None
-        monkeypatch.setattr("flows.check_cluster.holders", lambda _, owner=owner: ({"etcd-02": owner}, []))
+        owner = new_lock_owner("run", flow, "prod-a") if flow else None
+        monkeypatch.setattr("flows.check_cluster.read_lock_owners", lambda _, owner=owner: ({"etcd-02": owner}, []))
         assert [(one.host, one.level) for one in _drained(hosts.cluster, hosts.facts)] == found
 
 
-def test_no_restart_starts_another_version(new_hosts: Callable[..., Hosts]) -> None:
+def test_no_restart_starts_another_version(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """An interrupted upgrade has installed it; only upgrade-cluster knows the way."""
     hosts = formed(new_hosts())
     assert hosts.seen
@@ -287,7 +301,7 @@ def test_no_restart_starts_another_version(new_hosts: Callable[..., Hosts]) -> N
     ids=["enough-space", "little-space", "still-full"],
 )
 def test_a_full_cluster_gets_its_quota_then_space_then_writes(
-    new_hosts: Callable[..., Hosts], size: int, roomy: bool, stores: bool
+    new_hosts: Callable[..., SimulatedHosts], size: int, roomy: bool, stores: bool
 ) -> None:
     """No gate before that demands a write; the alarm is cleared last, and only then a write is demanded.
 
@@ -300,7 +314,7 @@ def test_a_full_cluster_gets_its_quota_then_space_then_writes(
     snapshots = hosts.cluster.snapshots.replace(stores=(store,) * stores)
     hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(quota=16 << 30), snapshots=snapshots)
     steps = hosts.plan().steps
-    gates = [step.action.full_passes for step in steps if isinstance(step.action, PassGate)]
+    gates = [step.action.allow_nospace for step in steps if isinstance(step.action, WaitUntilReady)]
     assert gates == [True] * 6 + [False] * 3
     freed = [step for step in steps if step.name in ("store-history", "compact", "defragment", "disarm")]
     names = [] if roomy else [*["store-history"] * stores, "compact", "defragment", "defragment", "defragment"]
@@ -308,7 +322,7 @@ def test_a_full_cluster_gets_its_quota_then_space_then_writes(
     if not roomy:
         assert (freed[-2].host, freed[-2].name) == ("etcd-01", "defragment"), "the leader last"
         assert [step.why for step in freed if step.name == "compact"] == ["" if stores else NO_STORE]
-        needed = [step.action.needed for step in freed if isinstance(step.action, StoreHistory)]
+        needed = [step.action.needed for step in freed if isinstance(step.action, SnapshotBeforeCompaction)]
         assert needed == [size == 15 << 30] * stores, "else writes fit without the compaction"
 
 
@@ -329,27 +343,27 @@ def test_no_store_works(monkeypatch: pytest.MonkeyPatch, needed: bool, accept: l
     applied = list[str]()
     error = TransientHostError("no response", remedy="correct the firewall, then run again")
     monkeypatch.setattr(space, "run_phase", lambda phase, _: applied.append(phase.name))
-    monkeypatch.setattr(space, "current_timeline", Mock(side_effect=error))
+    monkeypatch.setattr(space, "read_current_timeline", Mock(side_effect=error))
     actions: dict[str, Action] = {
-        "store-history": StoreHistory(needed, "set etcd.quota"),
-        "compact": Compact(),
+        "store-history": SnapshotBeforeCompaction(needed, "set etcd.quota"),
+        "compact": CompactHistory(),
         "defragment": Defragment(1, "", ""),
-        "disarm": Disarm("NOSPACE", ""),
+        "disarm": DisarmAlarm("NOSPACE", ""),
     }
     phases = [Phase(name, (Step("etcd-01", name, "", action),)) for name, action in actions.items()]
     draft = Draft(make_plan("maintain-cluster", "prod-a", phases))
-    materials = Materials(specs.cluster(), {}, None, Mock(spec=HeldLock))
+    materials = RunContext(specs.cluster(), {}, None, Mock(spec=ClusterLock))
     if wanted:
-        space.run_with_history(draft, materials, accept)
+        space.run_plan_saving_history(draft, materials, accept)
     else:
         with pytest.raises(SnapshotError, match="could not be stored") as caught:
-            space.run_with_history(draft, materials, accept)
+            space.run_plan_saving_history(draft, materials, accept)
         assert "correct the firewall, then run again; or set etcd.quota; only if" in str(caught.value)
         assert "--accept no-safety-snapshot" in str(caught.value)
     assert applied == wanted
 
 
-def test_without_a_quorum_members_are_changed_until_there_is_one(new_hosts: Callable[..., Hosts]) -> None:
+def test_without_a_quorum_members_are_changed_until_there_is_one(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """A setting that keeps all members apart can be corrected: the first one changed can't serve yet."""
     hosts = new_hosts()
     hosts.statuses = {}
@@ -358,4 +372,9 @@ def test_without_a_quorum_members_are_changed_until_there_is_one(new_hosts: Call
         *((host.name,) for host in hosts.cluster.hosts),
         ("etcd-01", "etcd-02", "etcd-03"),
     ]
-    assert [type(phase.steps[-1].action) for phase in plan.phases] == [StayUp, StayUp, StayUp, PassGate]
+    assert [type(phase.steps[-1].action) for phase in plan.phases] == [
+        WaitUntilLive,
+        WaitUntilLive,
+        WaitUntilLive,
+        WaitUntilReady,
+    ]

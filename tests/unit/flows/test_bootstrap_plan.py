@@ -16,43 +16,26 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flows import destroy_cluster as destroying
-from flows.check_cluster import check_drift
+from flows.check_cluster import drift_findings
 from flows.declarations.clusters import DestroyCluster
-from flows.destroy_cluster import is_stored_first, plan_destroy
+from flows.destroy_cluster import needs_snapshot_before_destroy, plan_destroy
 from flows.steps.runner import Draft
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import EtcdFlowsError, LockHeld, MultipleErrors, Refused
-from tasks.etcd.install import settle_version
-from tasks.etcd.removal import RemoveFiles
+from tasks.etcd.install import resolve_etcd_version
+from tasks.etcd.removal import RemoveMemberFiles
 from tasks.hosts.facts import DataDirFact, FileFact, ServiceFact
-from tasks.members.bootstrap import plan_starts
-from tasks.pki.authority import Authority, create_authority
-from tasks.plan import Plan, make_plan
-from tasks.timelines.hosts import in_use
-from tests import etcd_specs as specs
-from tests.unit.flows.simulation import NOW, Hosts
+from tasks.members.bootstrap import plan_start_stopped_members
+from tasks.plans.model import make_plan
+from tasks.timelines.host_timelines import get_timeline_in_use
+from tests.support.config import etcd_specs as specs
+from tests.support.hosts.simulation import SimulatedHosts
+from tests.support.members.bootstrap_plans import changed_heartbeat, finish, new_hosts
+
+__all__ = ["new_hosts"]
 
 
-@pytest.fixture(scope="module")
-def new_hosts(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Hosts]:
-    pki = specs.cluster().pki.replace(state_dir=tmp_path_factory.mktemp("state") / "pki")
-    authority: Authority = create_authority(pki, "prod-a", NOW)
-
-    def make(**changes: Any) -> Hosts:
-        cluster = replace(specs.cluster(**changes), pki=pki)
-        return Hosts(cluster, authority)
-
-    return make
-
-
-def finish(hosts: Hosts) -> Plan:
-    plan = hosts.plan()
-    for step in plan.steps:
-        hosts.carry_out(step)
-    return plan
-
-
-def test_bare_hosts(new_hosts: Callable[..., Hosts]) -> None:
+def test_bare_hosts(new_hosts: Callable[..., SimulatedHosts]) -> None:
     plan = new_hosts().plan()
     assert [phase.name for phase in plan.phases] == [
         "prepare the hosts",
@@ -65,13 +48,13 @@ def test_bare_hosts(new_hosts: Callable[..., Hosts]) -> None:
     assert all(phase.hosts == ("etcd-01", "etcd-02", "etcd-03") for phase in plan.phases)
 
 
-def test_a_finished_cluster_needs_nothing(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_finished_cluster_needs_nothing(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     assert not finish(hosts).empty
     assert hosts.plan().empty
 
 
-def test_no_member_is_restarted_for_what_a_drop_in_sets(new_hosts: Callable[..., Hosts]) -> None:
+def test_no_member_is_restarted_for_what_a_drop_in_sets(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """`systemctl edit etcd`: a restart would not change it."""
     hosts = new_hosts()
     finish(hosts)
@@ -83,7 +66,7 @@ def test_no_member_is_restarted_for_what_a_drop_in_sets(new_hosts: Callable[...,
     assert hosts.plan().empty
 
 
-def test_equal_facts_give_equal_plans_and_the_digest_sees_a_change(new_hosts: Callable[..., Hosts]) -> None:
+def test_equal_facts_give_equal_plans_and_the_digest_sees_a_change(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     first = hosts.plan()
     hosts.runs = 0
@@ -95,7 +78,7 @@ def test_equal_facts_give_equal_plans_and_the_digest_sees_a_change(new_hosts: Ca
 
 @settings(max_examples=40)
 @given(cuts=st.lists(st.integers(0, 18), min_size=1, max_size=3), order=st.randoms(use_true_random=False))
-def test_it_converges_from_every_cut(new_hosts: Callable[..., Hosts], cuts: list[int], order: object) -> None:
+def test_it_converges_from_every_cut(new_hosts: Callable[..., SimulatedHosts], cuts: list[int], order: object) -> None:
     """Runs are killed after any number of steps, hosts of a phase advancing unevenly; the last run ends it."""
     hosts = new_hosts()
     for cut in cuts:
@@ -112,7 +95,7 @@ def test_it_converges_from_every_cut(new_hosts: Callable[..., Hosts], cuts: list
     finish(hosts)
     finish(hosts)  # removes data directories that interrupted runs have left
     assert hosts.plan().empty
-    timelines = [in_use(facts) for facts in hosts.facts.values()]
+    timelines = [get_timeline_in_use(facts) for facts in hosts.facts.values()]
     assert len({one and (one.number, one.uuid, one.token, one.members) for one in timelines}) == 1
     assert len({facts.state for facts in hosts.facts.values()}) == 1
 
@@ -124,18 +107,22 @@ def test_it_converges_from_every_cut(new_hosts: Callable[..., Hosts], cuts: list
         ({"member": "etcd-09"}, "is the member 'etcd-09'"),
     ],
 )
-def test_data_of_another_member_is_refused(new_hosts: Callable[..., Hosts], changes: dict[str, str], said: str) -> None:
+def test_data_of_another_member_is_refused(
+    new_hosts: Callable[..., SimulatedHosts], changes: dict[str, str], said: str
+) -> None:
     hosts = new_hosts()
     finish(hosts)
     data = hosts.facts["etcd-02"].data_dir
-    timeline = in_use(hosts.facts["etcd-02"])
+    timeline = get_timeline_in_use(hosts.facts["etcd-02"])
     assert timeline
-    other = replace(data.all[0], record=replace(timeline, **changes).content().decode())  # type: ignore[arg-type]
+    other = replace(data.all[0], record=replace(timeline, **changes).to_bytes().decode())  # type: ignore[arg-type]
     hosts.facts["etcd-02"] = replace(hosts.facts["etcd-02"], data_dir=replace(data, all=(other,)))
     assert said in str(refused(hosts))
 
 
-def test_a_member_without_data_is_refused_with_the_command_that_rebuilds_it(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_member_without_data_is_refused_with_the_command_that_rebuilds_it(
+    new_hosts: Callable[..., SimulatedHosts],
+) -> None:
     """Its directory was deleted, or the machine is new; those that have their data are started without it."""
     hosts = new_hosts()
     finish(hosts)
@@ -145,10 +132,10 @@ def test_a_member_without_data_is_refused_with_the_command_that_rebuilds_it(new_
         hosts.facts["etcd-03"] = lost
         assert refused(hosts).remedy == "etcd-flows replace-member prod-a etcd-03 --confirm prod-a"
     hosts.stop(hosts.cluster.hosts[1])
-    assert [step.key for step in plan_starts(hosts.found()).steps] == ["etcd-02/start", "etcd-02/gate"]
+    assert [step.key for step in plan_start_stopped_members(hosts.found()).steps] == ["etcd-02/start", "etcd-02/gate"]
 
 
-def test_a_damaged_or_lost_state_file_is_written_again(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_damaged_or_lost_state_file_is_written_again(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """The system was reinstalled, and the disk with the data was kept."""
     hosts = new_hosts()
     finish(hosts)
@@ -161,13 +148,7 @@ def test_a_damaged_or_lost_state_file_is_written_again(new_hosts: Callable[..., 
         assert hosts.plan().empty
 
 
-def changed_heartbeat(hosts: Hosts) -> Plan:
-    finish(hosts)
-    hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(heartbeat_ms=200))
-    return hosts.plan()
-
-
-def test_changed_settings_go_member_by_member_the_leader_last(new_hosts: Callable[..., Hosts]) -> None:
+def test_changed_settings_go_member_by_member_the_leader_last(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     hosts.answers("etcd-01", "etcd-02", "etcd-03", leader="etcd-01")
     plan = changed_heartbeat(hosts)
@@ -184,7 +165,9 @@ def test_changed_settings_go_member_by_member_the_leader_last(new_hosts: Callabl
     assert hosts.plan().empty
 
 
-def test_members_that_do_not_answer_are_changed_first_and_never_taken_back(new_hosts: Callable[..., Hosts]) -> None:
+def test_members_that_do_not_answer_are_changed_first_and_never_taken_back(
+    new_hosts: Callable[..., SimulatedHosts],
+) -> None:
     hosts = new_hosts()
     hosts.answers("etcd-01", "etcd-03", leader="etcd-01")
     plan = changed_heartbeat(hosts)
@@ -197,7 +180,7 @@ def test_members_that_do_not_answer_are_changed_first_and_never_taken_back(new_h
     assert [bool(phase.undo) for phase in plan.phases] == [False, False, True, True]
 
 
-def test_the_way_back_is_what_was_in_force(new_hosts: Callable[..., Hosts]) -> None:
+def test_the_way_back_is_what_was_in_force(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     hosts.answers("etcd-01", "etcd-02", "etcd-03", leader="etcd-01")
     plan = changed_heartbeat(hosts)
@@ -211,7 +194,7 @@ def test_the_way_back_is_what_was_in_force(new_hosts: Callable[..., Hosts]) -> N
     assert running["ETCD_HEARTBEAT_INTERVAL"] == "100"
 
 
-def test_a_changed_unit_is_a_reason_to_restart(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_changed_unit_is_a_reason_to_restart(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     finish(hosts)
     hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(memory_low="1G"))
@@ -219,7 +202,7 @@ def test_a_changed_unit_is_a_reason_to_restart(new_hosts: Callable[..., Hosts]) 
     assert (restart.why, *restart.changes) == ("unit: - MemoryLow=200M", "unit: + MemoryLow=1G")
 
 
-def test_a_change_that_was_written_but_not_restarted_is_noticed(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_change_that_was_written_but_not_restarted_is_noticed(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     finish(hosts)
     hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(heartbeat_ms=200))
@@ -229,7 +212,7 @@ def test_a_change_that_was_written_but_not_restarted_is_noticed(new_hosts: Calla
     assert "ETCD_HEARTBEAT_INTERVAL: 100 -> 200" in again[1].why
 
 
-def test_a_stopped_member_is_started(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_stopped_member_is_started(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     finish(hosts)
     facts = hosts.facts["etcd-02"]
@@ -239,14 +222,14 @@ def test_a_stopped_member_is_started(new_hosts: Callable[..., Hosts]) -> None:
     assert [step.key for step in hosts.plan().steps] == ["etcd-02/start", "etcd-02/gate"]
 
 
-def refused(hosts: Hosts) -> EtcdFlowsError:
+def refused(hosts: SimulatedHosts) -> EtcdFlowsError:
     with pytest.raises((Refused, MultipleErrors)) as caught:
         hosts.plan()
     assert caught.value.exit_code == 3
     return caught.value
 
 
-def test_foreign_data_is_refused(new_hosts: Callable[..., Hosts]) -> None:
+def test_foreign_data_is_refused(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     for name, kind, entries in (("etcd-01", "foreign", ("important.db",)), ("etcd-03", "etcd", ("member",))):
         data = DataDirFact(kind, entries, "root", 0o700, False, 1)  # type: ignore[arg-type]
@@ -257,7 +240,7 @@ def test_foreign_data_is_refused(new_hosts: Callable[..., Hosts]) -> None:
     assert "important.db" in str(error)
 
 
-def test_before_any_data_exists_a_corrected_file_may_be_used(new_hosts: Callable[..., Hosts]) -> None:
+def test_before_any_data_exists_a_corrected_file_may_be_used(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     for step in hosts.plan().phases[0].steps:
         hosts.carry_out(step)
@@ -267,7 +250,7 @@ def test_before_any_data_exists_a_corrected_file_may_be_used(new_hosts: Callable
     assert hosts.plan().empty
 
 
-def test_the_new_guard_of_the_unit_restarts_nobody(new_hosts: Callable[..., Hosts]) -> None:
+def test_the_new_guard_of_the_unit_restarts_nobody(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """Units that were written before there was a guard."""
     hosts = new_hosts()
     finish(hosts)
@@ -280,7 +263,7 @@ def test_the_new_guard_of_the_unit_restarts_nobody(new_hosts: Callable[..., Host
     assert hosts.plan().empty
 
 
-def test_data_of_another_version_is_not_installed_over(new_hosts: Callable[..., Hosts]) -> None:
+def test_data_of_another_version_is_not_installed_over(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     finish(hosts)
     hosts.facts["etcd-01"] = replace(hosts.facts["etcd-01"], etcd_version="3.5.35")
@@ -289,21 +272,23 @@ def test_data_of_another_version_is_not_installed_over(new_hosts: Callable[..., 
     assert "3.5.35" in str(error)
 
 
-def test_a_new_default_version_changes_nothing_where_the_file_sets_none(new_hosts: Callable[..., Hosts]) -> None:
+def test_a_new_default_version_changes_nothing_where_the_file_sets_none(
+    new_hosts: Callable[..., SimulatedHosts],
+) -> None:
     hosts = new_hosts()
     hosts.cluster = replace(hosts.cluster, release=replace(hosts.cluster.release, version_set=False))
     finish(hosts)
     newer = replace(hosts.cluster.release, version="3.7.4")
-    hosts.cluster = settle_version(replace(hosts.cluster, release=newer), hosts.facts)
+    hosts.cluster = resolve_etcd_version(replace(hosts.cluster, release=newer), hosts.facts)
     assert hosts.plan().empty
     hosts.facts["etcd-01"] = replace(hosts.facts["etcd-01"], etcd_version="3.6.20")
-    hosts.cluster = settle_version(hosts.cluster, hosts.facts)
+    hosts.cluster = resolve_etcd_version(hosts.cluster, hosts.facts)
     plan = hosts.plan()
     assert {step.name for step in plan.steps} <= {"config", "gate"}, "no member is restarted or given other programs"
     assert "etcd-02 keeps etcd 3.6.16, etcd-03 keeps etcd 3.6.16" in plan.notes[0]
 
 
-def test_the_state_directory_is_not_needed_when_nothing_is_issued(new_hosts: Callable[..., Hosts]) -> None:
+def test_the_state_directory_is_not_needed_when_nothing_is_issued(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     finish(hosts)
     hosts.authority = None
@@ -311,7 +296,7 @@ def test_the_state_directory_is_not_needed_when_nothing_is_issued(new_hosts: Cal
     assert hosts.plan().empty
 
 
-def test_unknown_is_not_absent(new_hosts: Callable[..., Hosts]) -> None:
+def test_unknown_is_not_absent(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     host = hosts.cluster.hosts[0]
     del hosts.facts[host.name].files[host.paths.env_file]
@@ -320,21 +305,21 @@ def test_unknown_is_not_absent(new_hosts: Callable[..., Hosts]) -> None:
     assert isinstance(FileFact("x", "absent").present, bool)
 
 
-def test_a_snapshot_is_stored_before_data_is_deleted(new_hosts: Callable[..., Hosts], tmp_path: Path) -> None:
+def test_a_snapshot_is_stored_before_data_is_deleted(new_hosts: Callable[..., SimulatedHosts], tmp_path: Path) -> None:
     hosts = new_hosts()
     finish(hosts)
-    assert not is_stored_first(hosts.cluster, hosts.facts), "there is no store"
+    assert not needs_snapshot_before_destroy(hosts.cluster, hosts.facts), "there is no store"
     store = StoreSettings(name="local", directory=tmp_path)
     hosts.cluster = replace(hosts.cluster, snapshots=hosts.cluster.snapshots.replace(stores=(store,)))
     assert "a snapshot is stored first" in plan_destroy(hosts.cluster, hosts.facts, delete_data=True).notes
     for name, seen in hosts.facts.items():
         hosts.facts[name] = replace(seen, service=ServiceFact(known=True))
-    assert not is_stored_first(hosts.cluster, hosts.facts), "the run that stopped them has stored it"
+    assert not needs_snapshot_before_destroy(hosts.cluster, hosts.facts), "the run that stopped them has stored it"
 
 
 @pytest.mark.parametrize("held", [True, False])
 def test_a_cluster_is_stored_before_it_is_destroyed_and_monitored_until_then(
-    new_hosts: Callable[..., Hosts], monkeypatch: pytest.MonkeyPatch, held: bool
+    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch, held: bool
 ) -> None:
     """Also if the data is kept: a later run that deletes it finds no member to read it from."""
     hosts, done, nothing = new_hosts(), list[str](), Draft(make_plan("destroy-cluster", "prod-a", ()))
@@ -349,14 +334,14 @@ def test_a_cluster_is_stored_before_it_is_destroyed_and_monitored_until_then(
             raise LockHeld("the cluster is locked")
         wanted.apply(wanted.shown, None)
 
-    monkeypatch.setattr(destroying, "load", lambda *_: hosts.cluster)
-    monkeypatch.setattr(destroying, "look", lambda _: (hosts.cluster, hosts.facts, {}))
+    monkeypatch.setattr(destroying, "load_flow_cluster", lambda *_: hosts.cluster)
+    monkeypatch.setattr(destroying, "gather_facts", lambda _: (hosts.cluster, hosts.facts, {}))
     monkeypatch.setattr(destroying, "publish_plan", lambda _: None)
-    monkeypatch.setattr(destroying, "plan_leaving", lambda *_, **_options: nothing)
-    monkeypatch.setattr(destroying, "apply_leaving", leave)
+    monkeypatch.setattr(destroying, "plan_monitoring_removal", lambda *_, **_options: nothing)
+    monkeypatch.setattr(destroying, "apply_monitoring_removal", leave)
     monkeypatch.setattr(destroying, "apply_change", change)
-    monkeypatch.setattr(destroying, "is_stored_first", lambda *_: True)
-    monkeypatch.setattr(destroying, "safety_snapshot", lambda *_: done.append("stored"))
+    monkeypatch.setattr(destroying, "needs_snapshot_before_destroy", lambda *_: True)
+    monkeypatch.setattr(destroying, "take_safety_snapshot", lambda *_: done.append("stored"))
     monkeypatch.setattr(destroying, "run_draft", lambda *_: done.append("destroyed"))
     with pytest.raises(LockHeld) if held else nullcontext():
         destroying.destroy_cluster("prod-a", DestroyCluster(confirm="prod-a", delete_data=False))
@@ -375,13 +360,13 @@ def test_an_interrupted_deletion_can_be_repeated(tmp_path: Path) -> None:
     scripts: list[str] = []
     shell: Any = SimpleNamespace(run=lambda script, **_: scripts.append(script))
     host = specs.host("etcd-01", "10.0.0.11", service="supervisor", paths=specs.paths(str(tmp_path)))
-    RemoveFiles((str(identity),), (), str(data)).apply(shell, host, None)  # type: ignore[arg-type]
+    RemoveMemberFiles((str(identity),), (), str(data)).apply(shell, host, None)  # type: ignore[arg-type]
     for path, left in ((f"{tmp_path}:{os.environ['PATH']}", True), (os.environ["PATH"], False)):
         code = subprocess.run(["sh", "-euc", scripts[0]], env={"PATH": path}, check=False).returncode
         assert (code != 0, identity.exists(), (data / "member").exists()) == (left, left, left)
 
 
-def test_drift_of_several_hosts_is_told_host_by_host(new_hosts: Callable[..., Hosts]) -> None:
+def test_drift_of_several_hosts_is_told_host_by_host(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     hosts.cluster = replace(hosts.cluster, pki=hosts.cluster.pki.replace(state_dir=Path("/nowhere")))
     names = [host.name for host in hosts.cluster.hosts[:2]]
@@ -389,15 +374,15 @@ def test_drift_of_several_hosts_is_told_host_by_host(new_hosts: Callable[..., Ho
         seen = hosts.facts[name]
         foreign = replace(seen.data_dir, kind="foreign", entries=("holiday.jpg",))
         hosts.facts[name] = replace(seen, data_dir=foreign)
-    found = check_drift(hosts.found())
+    found = drift_findings(hosts.found())
     assert [(finding.host, finding.level) for finding in found] == [(name, "error") for name in names]
     assert all("holiday.jpg" in finding.text and "data_dir" in finding.remedy for finding in found)
 
 
-def test_another_version_in_the_file_is_no_drift(new_hosts: Callable[..., Hosts]) -> None:
+def test_another_version_in_the_file_is_no_drift(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """check-cluster advises an upgrade then, and must not also advise to remove the version from the file."""
     hosts = new_hosts()
     finish(hosts)
     elsewhere = hosts.cluster.pki.replace(state_dir=Path("/nowhere"))
-    hosts.cluster = replace(hosts.cluster.at_version("3.7.4"), pki=elsewhere)
-    assert [finding.level for finding in check_drift(hosts.found())] == ["ok"]
+    hosts.cluster = replace(hosts.cluster.with_version("3.7.4"), pki=elsewhere)
+    assert [finding.level for finding in drift_findings(hosts.found())] == ["ok"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from flows.steps.results import CheckResult
+from flows.reports.common import CheckResult
+from tasks.cluster.advice import Advice
 from tasks.findings import Finding
-from tasks.members.advice import Advice
 
 STOPPED = Finding("error", "service", "etcd is inactive", "etcd-02", "read the log")
 OVERDUE = Finding("warning", "backups", "the backup is overdue", None, "take one")

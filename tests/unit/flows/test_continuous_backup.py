@@ -15,13 +15,13 @@ import pytest
 
 from flows.declarations.backups import ContinuousBackup
 from tasks.errors import LockHeld, SnapshotError, StoreUnavailable
-from tasks.snapshots import segments
-from tasks.snapshots.continuous import Follower, RestoredOtherwise, resume_point
-from tasks.snapshots.segments import pack
+from tasks.snapshots.backup.continuous import ChangeWatcher, RestoredExternally, find_resume_point
+from tasks.snapshots.catalog import segments
+from tasks.snapshots.catalog.segments import encode_segment
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.snapshots.shelf import KEY, NOW, TRUSTED, catalog_of, shelve
-from tests.unit.snapshots.test_follow import Member
-from tests.unit.snapshots.test_moments import LINEAGE, changes, snapshot
+from tests.support.snapshots.scripted_member import Member
+from tests.support.snapshots.segments import LINEAGE, changes, snapshot
+from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_snapshot, catalog_of
 
 flow: Any = importlib.import_module("flows.continuous_backup")
 
@@ -103,13 +103,13 @@ def test_what_waited_for_a_store_is_stored_before_the_run_resumes(
     waits = tmp_path / "clusters" / "prod-a" / "changes" / "local"
     waits.mkdir(parents=True)
     for after in range(10, 60, 10):
-        name, data = pack(changes(after, after + 10, NOW), None, KEY)
+        name, data = encode_segment(changes(after, after + 10, NOW), None, KEY)
         (waits / name.replace("/", "+")).write_bytes(data)
     monkeypatch.setattr(flow, "PATIENCE", 0.0)
     resumed, spec = list[Any](), prepare(monkeypatch, tmp_path, store, Member(60))
 
     def resume(*args: Any, **more: Any) -> None:
-        resumed.append(resume_point(*args, **more))
+        resumed.append(find_resume_point(*args, **more))
         raise KeyboardInterrupt
 
     if cluster == "down":
@@ -131,10 +131,10 @@ def test_the_stored_times_are_published_every_few_minutes(monkeypatch: pytest.Mo
     for name, value in values.items():
         monkeypatch.setattr(flow, name, value)
 
-    def wait(_: Follower, seconds: float) -> None:
+    def wait(_: ChangeWatcher, seconds: float) -> None:
         clock[0] += seconds
 
-    monkeypatch.setattr(Follower, "wait", wait)
+    monkeypatch.setattr(ChangeWatcher, "wait", wait)
     monkeypatch.setattr(Member, "now", lambda _: NOW.timestamp() + clock[0])
     flow._follow(spec, flow.ContinuousResult("prod-a"), None, 3600.0)
     assert published == [300.0 * number for number in range(13)]
@@ -145,17 +145,17 @@ def test_a_backlog_is_stored_without_a_pause(monkeypatch: pytest.MonkeyPatch, tm
     store, clock, pauses = DirectoryStore("local", tmp_path / "store", "prod-a"), [0.0], list[float]()
     snapshot(store, NOW, 10)
     spec = prepare(monkeypatch, tmp_path, store, Member(10))
-    waits = segments.waiting_folder(spec) / "local"
+    waits = segments.prepare_segment_backlog_dir(spec) / "local"
     waits.mkdir(parents=True)
     for minutes in range(9):
-        name, data = pack(changes(10, 10, NOW + timedelta(minutes=minutes)), None, KEY)
+        name, data = encode_segment(changes(10, 10, NOW + timedelta(minutes=minutes)), None, KEY)
         (waits / name.replace("/", "+")).write_bytes(data)
 
-    def wait(_: Follower, seconds: float) -> None:
+    def wait(_: ChangeWatcher, seconds: float) -> None:
         pauses.append(seconds)
         clock[0] += seconds
 
-    monkeypatch.setattr(Follower, "wait", wait)
+    monkeypatch.setattr(ChangeWatcher, "wait", wait)
     for module in (flow, segments):
         monkeypatch.setattr(module, "PATIENCE", 0.0)
     for name in ("publish", "publish_metrics"):
@@ -186,7 +186,7 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
         began = datetime.now(UTC)
         time.sleep(0.1)
         member.newest = 5000
-        return shelve(store, began, revision_min=110, revision_max=110)
+        return add_stored_snapshot(store, began, revision_min=110, revision_max=110)
 
     monkeypatch.setattr(flow, "_take_snapshot", take_snapshot)
     result, missing = flow.ContinuousResult("prod-a"), "changes before revision 90 were compacted"
@@ -196,10 +196,10 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
     assert not catalog_of(store).segments, "each attempt, every few seconds, would leave one"
     monkeypatch.setattr(flow, "capture_lock", lambda *_: nullcontext())
     if backlog:
-        monkeypatch.setattr(segments, "upload_waiting", lambda *_: time.sleep(0.01))
+        monkeypatch.setattr(segments, "upload_segment_backlog", lambda *_: time.sleep(0.01))
     flow._begin(spec, result, missing)
-    waiting = segments.waiting_changes(segments.waiting_folder(spec), ["local"])
-    point = resume_point([catalog_of(store)], LINEAGE, datetime.now(UTC), snapshot=result.base, waiting=waiting)
+    waiting = segments.list_backlog_segments(segments.prepare_segment_backlog_dir(spec), ["local"])
+    point = find_resume_point([catalog_of(store)], LINEAGE, datetime.now(UTC), snapshot=result.base, waiting=waiting)
     assert point
     assert (point.after, result.revision) == (5000, 0 if backlog else 5000)
 
@@ -208,7 +208,7 @@ def test_a_run_that_stored_many_changes_ends_with_a_snapshot(monkeypatch: pytest
     """Not if it stored none: until stores get what follows that snapshot, each run would take another one."""
     store, taken = DirectoryStore("local", tmp_path, "prod-a"), list[str]()
     base, began = snapshot(store, NOW - timedelta(days=2), 10), NOW - timedelta(days=2)
-    store.put(*pack(changes(10, 20, began, ended=NOW.timestamp()), None, KEY))
+    store.put(*encode_segment(changes(10, 20, began, ended=NOW.timestamp()), None, KEY))
     library = SimpleNamespace(stores={"local": store}, catalogs=[catalog_of(store)])
     monkeypatch.setattr(flow, "open_library", lambda _: nullcontext(library))
     monkeypatch.setattr(flow, "_take_snapshot", lambda _spec, _result, why: taken.append(why))
@@ -228,7 +228,7 @@ def test_members_that_were_rolled_back_are_reported(monkeypatch: pytest.MonkeyPa
     """A few seconds later, the new history is followed as if nothing had happened."""
     file, told = tmp_path / "prod-a.yaml", list[str]()
     file.write_text("name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\n")
-    error = RestoredOtherwise("revision 900 is stored, but the cluster is only at revision 301")
+    error = RestoredExternally("revision 900 is stored, but the cluster is only at revision 301")
     monkeypatch.setattr(flow, "publish_event", lambda event, *_more: told.append(event))
     monkeypatch.setattr(flow, "single_run", lambda *_: nullcontext())
     monkeypatch.setattr(flow, "_follow", Mock(side_effect=error))

@@ -9,11 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from deployments.automations import ALWAYS
+from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.declarations.backups import ContinuousBackup, SnapshotBackup
-from flows.options import FlowOptions
-from flows.steps.reporting import EVENTS, PREFIX
+from flows.declarations.options import FlowOptions
 from tasks.errors import InputError
+from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
 
 ROOT = Path(__file__).parents[3]
 
@@ -22,16 +22,16 @@ def test_each_is_declared_and_sent_by_a_flow() -> None:
     calls = "".join(path.read_text() for path in (ROOT / "flows").rglob("*.py"))
     events = re.findall(r"\bpublish_event\(\s*(.*?),", calls)
     sent = {name for event in events for name in re.findall(r'"([a-z.-]+)"', event)}
-    assert sent == set(EVENTS)
+    assert sent == set(EVENT_DESCRIPTIONS)
 
 
 def test_those_that_somebody_has_to_know_of_have_an_automation() -> None:
     bad = {
-        f"{PREFIX}{name}"
-        for name in EVENTS
+        f"{EVENT_NAME_PREFIX}{name}"
+        for name in EVENT_DESCRIPTIONS
         if name.endswith((".failed", ".interrupted", ".unhealthy", ".late", ".replaced"))
     }
-    assert {event for _, event, _, _ in ALWAYS} == bad
+    assert {event for _, event, _, _ in EVENT_NOTIFICATIONS} == bad
 
 
 STORE = "stores: [{name: local, directory: /srv/backups}]"
@@ -48,7 +48,7 @@ def test_a_run_that_can_not_start_is_told(
     options: FlowOptions, event: str, settings: str, why: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A worker was replaced without its secrets: no scheduled run stores anything, and nobody looks at each of them."""
-    name, told, file = options.flow.module, Mock(), tmp_path / "prod-a.yaml"
+    name, told, file = options.flow.module_name, Mock(), tmp_path / "prod-a.yaml"
     flow = importlib.import_module(f"flows.{name}")
     hosts = "hosts: [{name: etcd-01, address: 192.0.2.11}]"
     file.write_text(f"name: prod-a\npki: {{state_dir: {tmp_path}}}\n{hosts}\nsnapshots: {{{settings}}}\n")

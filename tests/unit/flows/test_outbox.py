@@ -19,7 +19,7 @@ from prefect.settings import (
     temporary_settings,
 )
 
-from flows.steps.prefect_run import Outbox, page_of
+from flows.runtime.prefect.run import ArtifactOutbox, render_overview_page
 
 
 class Api(http.server.ThreadingHTTPServer):
@@ -54,7 +54,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[Api]:
-    monkeypatch.setattr("flows.steps.prefect_run.RETRY", 0.05)
+    monkeypatch.setattr("flows.runtime.prefect.run.API_RETRY_SECONDS", 0.05)
     made = Api()
     threading.Thread(target=made.serve_forever, daemon=True).start()
     url = f"http://127.0.0.1:{made.server_address[1]}/api"
@@ -67,13 +67,13 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[Api]:
 
 def test_reports_are_sent_when_the_database_is_back(api: Api) -> None:
     api.database = False
-    outbox = Outbox()
+    outbox = ArtifactOutbox()
     began = time.monotonic()
-    outbox.put("progress", 10, "10 %")
-    outbox.put("plan", "# Plan", "the plan")
+    outbox.put_artifact("progress", 10, "10 %")
+    outbox.put_artifact("plan", "# Plan", "the plan")
     assert time.monotonic() - began < 0.1, "the work does not wait"
     time.sleep(0.2)
-    outbox.put("progress", 20, "20 %")
+    outbox.put_artifact("progress", 20, "20 %")
     api.database = True
     outbox.close(wait=False)
     # On a busy machine the first progress may still be sent, as the database comes back.
@@ -82,19 +82,19 @@ def test_reports_are_sent_when_the_database_is_back(api: Api) -> None:
 
 def test_a_report_that_is_refused_holds_up_no_other(api: Api) -> None:
     api.refusing.add("bad")
-    outbox = Outbox()
-    outbox.put("bad", "text", "")
-    outbox.put("good", "text", "")
+    outbox = ArtifactOutbox()
+    outbox.put_artifact("bad", "text", "")
+    outbox.put_artifact("good", "text", "")
     outbox.close(wait=False)
     assert [one["key"] for one in api.taken] == ["good"]
 
 
 def test_a_command_ends_without_the_api(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("flows.steps.prefect_run.PATIENCE", 0.5)
+    monkeypatch.setattr("flows.runtime.prefect.run.OUTBOX_FLUSH_SECONDS", 0.5)
     api.database = False
     began = time.monotonic()
-    outbox = Outbox()
-    outbox.put("plan", "# Plan", "the plan")
+    outbox = ArtifactOutbox()
+    outbox.put_artifact("plan", "# Plan", "the plan")
     outbox.close(wait=False)
     assert time.monotonic() - began < 5
     assert api.taken == []
@@ -102,7 +102,9 @@ def test_a_command_ends_without_the_api(api: Api, monkeypatch: pytest.MonkeyPatc
 
 def test_the_page_with_all_clusters_begins_with_those_that_need_attention() -> None:
     checks = [("a", "-", 0.5), ("b", "no quorum", 0.5), ("c", "-", 2), ("d", "no quorum", 2), ("e", "no quorum", 200)]
-    page = page_of([({"cluster": name, "needs attention": why}, timedelta(hours=old)) for name, why, old in checks])
+    page = render_overview_page(
+        [({"cluster": name, "needs attention": why}, timedelta(hours=old)) for name, why, old in checks]
+    )
     rows = [[" ".join(cell.split()) for cell in line.split("|")] for line in page.partition("\n\n")[0].splitlines()[2:]]
     assert [(row[1], row[3]) for row in rows] == [
         ("b", "no quorum"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
@@ -12,35 +11,16 @@ import pytest
 from flows import maintain_cluster, restore_keys
 from flows.declarations.backups import RestoreKeys
 from flows.declarations.clusters import MaintainCluster
-from flows.steps import runner as locking
 from flows.steps.runner import Change, Draft
-from tasks.config.cluster import Cluster, Host
-from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, LockHeld, Refused, refuse
-from tasks.members.membership import Disarm
-from tasks.plan import Phase, Step, make_plan
-from tests import etcd_specs as specs
+from tasks.cluster import locking
+from tasks.config.cluster import Cluster
+from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, LockHeld, Refused
+from tasks.members.membership import DisarmAlarm
+from tasks.plans.model import Phase, Step, make_plan
+from tests.support.config import etcd_specs as specs
+from tests.support.hosts.broken_hosts import break_hosts
 
 ALL = ("etcd-01", "etcd-02", "etcd-03")
-
-
-def break_hosts(monkeypatch: pytest.MonkeyPatch, broken: Sequence[str]) -> list[str]:
-    """Let the lock fail on these hosts; returns where it is released."""
-    released = list[str]()
-
-    def acquire(hosts: Sequence[Host], *_: Any, **_more: Any) -> Any:
-        names = [host.name for host in hosts]
-        refuse([CommandFailed("Read-only file system", host=name) for name in names if name in broken])
-
-        def release() -> list[Any]:
-            released.extend(names)
-            return []
-
-        return SimpleNamespace(hosts=hosts, release=release), dict.fromkeys(names, SimpleNamespace(stdout=b""))
-
-    monkeypatch.setattr(locking, "acquire", acquire)
-    for name in ("fact_query", "script_for", "parse"):
-        monkeypatch.setattr(locking, name, lambda *_: None)
-    return released
 
 
 @pytest.mark.parametrize("broken", [(), ALL[1:2], ALL[1:], ALL])
@@ -70,14 +50,14 @@ def test_a_majority_is_needed_to_change_keys(
         header=SimpleNamespace(cluster=spec.name, snapshot="", cluster_id=""), todos=1, counts=sizes
     )
     unreachable = {name: HostUnreachable("no response", host=name) for name in ALL if name not in reachable}
-    monkeypatch.setattr(restore_keys, "look", lambda _: (spec, dict.fromkeys(reachable), unreachable))
+    monkeypatch.setattr(restore_keys, "gather_facts", lambda _: (spec, dict.fromkeys(reachable), unreachable))
     monkeypatch.setattr(restore_keys, "_both_sides", lambda *_: nullcontext())
-    monkeypatch.setattr(restore_keys, "single_run", lambda *_: nullcontext())
+    monkeypatch.setattr(restore_keys, "hold_local_command_lock", lambda *_: nullcontext())
 
     def look_around(living: Cluster, _: object) -> None:
         raise Refused(f"{len(living.hosts)} locked")
 
-    monkeypatch.setattr(restore_keys, "look_around", look_around)
+    monkeypatch.setattr(restore_keys, "inspect_members", look_around)
     break_hosts(monkeypatch, broken)
     with pytest.raises(EtcdFlowsError, match=error or "2 locked"):
         restore_keys._apply(spec, plan, RestoreKeys(confirm=spec.name, accept=("no-safety-snapshot",)))
@@ -97,7 +77,9 @@ def test_a_full_disk_does_not_keep_clients_from_writing(
 ) -> None:
     """A majority is enough to free up space in the database, but not to restart members."""
     spec, held = specs.cluster(), list[str]()
-    plan = make_plan("", "", [Phase("", tuple(Step(h, step, "", Disarm("NOSPACE", "")) for h, step in steps.items()))])
+    plan = make_plan(
+        "", "", [Phase("", tuple(Step(h, step, "", DisarmAlarm("NOSPACE", "")) for h, step in steps.items()))]
+    )
 
     def apply(change: Change[Any, Any, Any]) -> None:
         assert change.lock
@@ -125,6 +107,6 @@ def test_other_reasons_are_not_passed_over(monkeypatch: pytest.MonkeyPatch, erro
     def acquire(*_: Any, **_more: Any) -> Any:
         raise error
 
-    monkeypatch.setattr(locking, "acquire", acquire)
+    monkeypatch.setattr(locking, "acquire_cluster_lock", acquire)
     with pytest.raises(type(error)), locking.capture_lock(specs.cluster(), "snapshot-backup"):
         pass

@@ -13,14 +13,14 @@ import pytest
 from flows.declarations.backups import RestoreKeys
 from tasks.errors import InputError, Refused
 from tasks.keys.keyspace import Keyspace
-from tasks.keys.plan import find_plan, plans_dir
-from tasks.keys.selection import select
+from tasks.keys.plan import key_plans_dir, load_key_plan
+from tasks.keys.selection import build_key_selection
 from tasks.keys.tasks import ComparedKeyspaces
-from tasks.snapshots.library import Library
+from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.etcd_specs import settings
-from tests.unit.keys.test_plan import of
-from tests.unit.snapshots.shelf import NOW, catalog_of, shelve
+from tests.support.config.etcd_specs import settings
+from tests.support.keys.plan_model import of
+from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
 
 flow: Any = importlib.import_module("flows.restore_keys")
 
@@ -31,8 +31,8 @@ def test_a_revision_from_before_a_rollback_is_read_from_its_snapshot(
     """The cluster has not reached it: a restore adds a billion to the revisions, and a rollback undoes that."""
     store, spec, cluster = DirectoryStore("local", tmp_path, "prod-a"), Mock(), of({b"/a": b"1"})
     cluster.newest_revision = lambda: 58_210  # type: ignore[attr-defined]
-    saved = shelve(store, NOW, kind="safety", revision_min=1_000_058_300, revision_max=1_000_058_300)
-    library = Library(spec, {"local": store}, (catalog_of(store),), {})
+    saved = add_stored_snapshot(store, NOW, kind="safety", revision_min=1_000_058_300, revision_max=1_000_058_300)
+    library = SnapshotRepository(spec, {"local": store}, (catalog_of(store),), {})
     opened = Mock(return_value=nullcontext(Keyspace(saved.id, 1_000_058_300, cluster.page)))
     monkeypatch.setattr(flow, "live", lambda _: nullcontext(cluster.live()))
     monkeypatch.setattr(flow, "open_library", lambda *_: nullcontext(library))
@@ -63,7 +63,7 @@ def test_old_values_are_stored_once_they_were_read(monkeypatch: pytest.MonkeyPat
     for name, value in {
         "compare_keys": compare,
         "_both_sides": both_sides,
-        "open_library": lambda _: nullcontext(Library(spec, {"local": store}, (catalog_of(store),), {})),
+        "open_library": lambda _: nullcontext(SnapshotRepository(spec, {"local": store}, (catalog_of(store),), {})),
         "capture_lock": lambda *_: nullcontext(lock),
         "take_snapshot": lambda *given: done.append(given[-1]),
         "current_timeline": Mock(),
@@ -73,13 +73,13 @@ def test_old_values_are_stored_once_they_were_read(monkeypatch: pytest.MonkeyPat
 
     def plan() -> list[Any]:
         done.clear()
-        flow._plan(spec, select(prefixes=["/"]), RestoreKeys(snapshot="at revision 2"))
+        flow._plan(spec, build_key_selection(prefixes=["/"]), RestoreKeys(snapshot="at revision 2"))
         return done
 
     assert plan() == ["read"], "there is nothing to restore"
     now = of({})
     assert plan() == ["read", lock], "which is released once a store has it"
-    shelve(store, NOW, etcd_cluster_id="c1", revision_min=5, hashkv=None)
+    add_stored_snapshot(store, NOW, etcd_cluster_id="c1", revision_min=5, hashkv=None)
     assert plan() == ["read"], "one snapshot is enough, also of a large database"
 
 
@@ -92,11 +92,11 @@ def test_a_revision_that_exists_twice(monkeypatch: pytest.MonkeyPatch, tmp_path:
     monkeypatch.setattr(flow, "compare_keys", flow.compare_keys.function)
     monkeypatch.setattr(flow, "_both_sides", lambda *_: nullcontext(sides))
     monkeypatch.setattr(flow, "open_library", lambda _: nullcontext(Mock(catalogs=(catalog_of(store),))))
-    old = shelve(store, NOW, revision_min=900, revision_max=900).id if stored != "new" else ""
+    old = add_stored_snapshot(store, NOW, revision_min=900, revision_max=900).id if stored != "new" else ""
     if stored != "old":
-        shelve(store, NOW, 1, revision_min=1000, revision_max=1000, etcd_cluster_id="c1")
+        add_stored_snapshot(store, NOW, 1, revision_min=1000, revision_max=1000, etcd_cluster_id="c1")
     options = RestoreKeys(snapshot="at revision 800")
-    warnings = flow._plan(spec, select(prefixes=["/"]), options).compared.plan.warnings
+    warnings = flow._plan(spec, build_key_selection(prefixes=["/"]), options).compared.plan.warnings
     assert [f"{old}@800" in text for text in warnings] == [True] * bool(old)
 
 
@@ -117,11 +117,11 @@ def test_restored_keys_never_fill_the_database(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr(flow, "look_around", lambda *_: Mock(now=Mock(hosts=())))
 
     def plan() -> Any:
-        return flow._plan(spec, select(prefixes=["/"]), RestoreKeys(snapshot="id")).compared.plan
+        return flow._plan(spec, build_key_selection(prefixes=["/"]), RestoreKeys(snapshot="id")).compared.plan
 
     (warning,) = plan().warnings
     assert "lose write access; before --apply, set etcd.quota to 4MiB or more" in warning
-    made = find_plan(plans_dir(spec.pki), plan().short)
+    made = load_key_plan(key_plans_dir(spec.pki), plan().short)
     with pytest.raises(Refused, match="lose write access") as refused:
         flow._apply(spec, made, RestoreKeys())
     assert refused.value.state == "nothing was changed"
@@ -133,4 +133,4 @@ def test_restored_keys_never_fill_the_database(monkeypatch: pytest.MonkeyPatch, 
     assert "bootstrap-cluster a.yaml" in (refused.value.remedy or "")
     spec.etcd = settings(quota="6656KiB")  # enough for the rest, but not for all keys once more
     assert flow._apply(spec, made, RestoreKeys()).applied.turned == 4
-    flow._plan(spec, select(prefixes=["/3"]), RestoreKeys(snapshot="id"))  # one small key fills nothing
+    flow._plan(spec, build_key_selection(prefixes=["/3"]), RestoreKeys(snapshot="id"))  # one small key fills nothing

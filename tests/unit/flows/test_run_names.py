@@ -6,9 +6,9 @@ import pytest
 
 from flows.declarations.backups import DisasterRestore, RestoreKeys, SnapshotBackup
 from flows.declarations.clusters import BootstrapCluster, ReplaceMember
-from flows.options import FlowOptions
-from flows.steps.cluster_flow import check_consents
-from flows.steps.prefect_flow import LONGEST_NAME, run_name
+from flows.declarations.options import FlowOptions
+from flows.runtime.cluster_flow import check_override_names
+from flows.runtime.prefect.flow import MAX_RUN_NAME_LENGTH, format_flow_run_name
 from tasks.errors import InputError
 
 
@@ -29,16 +29,16 @@ from tasks.errors import InputError
     ],
 )
 def test_names_of_runs(declared: type[FlowOptions], parameters: dict[str, object], name: str) -> None:
-    assert run_name(declared, parameters) == name
+    assert format_flow_run_name(declared, parameters) == name
 
 
 def test_a_long_name_is_shortened() -> None:
-    name = run_name(DisasterRestore, {"cluster": "prod-a", "snapshot": "before " + "x" * 500})
-    assert len(name) == LONGEST_NAME
+    name = format_flow_run_name(DisasterRestore, {"cluster": "prod-a", "snapshot": "before " + "x" * 500})
+    assert len(name) == MAX_RUN_NAME_LENGTH
     assert name.startswith("restore prod-a from before xx")
 
 
 def test_only_known_safety_checks_can_be_overridden() -> None:
-    check_consents(DisasterRestore(accept=("corrupt",)))
+    check_override_names(DisasterRestore(accept=("corrupt",)))
     with pytest.raises(InputError, match=r"there is no safety check 'quorum'.*corrupt"):
-        check_consents(DisasterRestore(accept=("quorum",)))
+        check_override_names(DisasterRestore(accept=("quorum",)))

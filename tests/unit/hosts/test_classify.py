@@ -19,12 +19,12 @@ from tasks.errors import (
     MultipleErrors,
     TransientHostError,
 )
-from tasks.hosts.classify import Target, classify, is_transient, retrying
-from tasks.hosts.runner import CommandTimedOut, ConnectionLost
-from tasks.hosts.shell import not_started
-from tests.component.hosts.sshd import local_host
+from tasks.ssh.errors import SshTarget, classify_ssh_error, is_transient_host_error, retry_transient_errors
+from tasks.ssh.runner import ConnectionLost, ProcessTimedOut
+from tasks.ssh.shell import script_not_started_error
+from tests.support.ssh.sshd import local_host
 
-TARGET = Target("etcd-02", "10.0.0.2:22", "ops", ("key /k", "password"))
+TARGET = SshTarget("etcd-02", "10.0.0.2:22", "ops", ("key /k", "password"))
 
 
 def os_error(number: int) -> OSError:
@@ -60,37 +60,37 @@ CASES: list[tuple[BaseException, type[EtcdFlowsError], str]] = [
     (paramiko.SSHException("SSH session not active"), TransientHostError, "connection ended"),
     (ConnectionLost("x"), TransientHostError, "connection ended"),
     (EOFError(), TransientHostError, "connection ended"),
-    (CommandTimedOut(60), CommandTimeout, "within 60 s"),
+    (ProcessTimedOut(60), CommandTimeout, "within 60 s"),
     (RuntimeError("surprise"), HostError, "RuntimeError: surprise"),
 ]
 
 
 @pytest.mark.parametrize(("error", "kind", "words"), CASES, ids=lambda value: str(value)[:40])
 def test_table(error: BaseException, kind: type[EtcdFlowsError], words: str) -> None:
-    found = classify(error, TARGET)
+    found = classify_ssh_error(error, TARGET)
     assert type(found) is kind
     assert words in found.message
     assert "10.0.0.2:22" in found.message
     assert (found.host, bool(found.remedy), bool(found.state)) == ("etcd-02", True, True)
-    assert is_transient(found) is (issubclass(kind, TransientHostError) and kind is not CommandTimeout)
+    assert is_transient_host_error(found) is (issubclass(kind, TransientHostError) and kind is not CommandTimeout)
     assert str(pickle.loads(pickle.dumps(found))) == str(found)  # noqa: S301 - made one line up
 
 
 def test_state_says_whether_anything_may_have_run() -> None:
-    assert "may have run" in str(classify(EOFError(), TARGET, running=True).state)
-    assert classify(EOFError(), TARGET).state == "nothing was run on the host"
+    assert "may have run" in str(classify_ssh_error(EOFError(), TARGET, running=True).state)
+    assert classify_ssh_error(EOFError(), TARGET).state == "nothing was run on the host"
 
 
 def test_ours_pass_through() -> None:
     mine = InputError("x")
-    assert classify(mine, TARGET) is mine
+    assert classify_ssh_error(mine, TARGET) is mine
 
 
 def test_several_are_transient_only_if_all_are() -> None:
     passing, lasting = HostUnreachable("a"), AccessDenied("b")
-    assert is_transient(MultipleErrors("x", [passing, passing]))
-    assert not is_transient(MultipleErrors("x", [passing, lasting]))
-    assert not is_transient(ValueError("bug"))
+    assert is_transient_host_error(MultipleErrors("x", [passing, passing]))
+    assert not is_transient_host_error(MultipleErrors("x", [passing, lasting]))
+    assert not is_transient_host_error(ValueError("bug"))
 
 
 def test_retrying() -> None:
@@ -102,7 +102,7 @@ def test_retrying() -> None:
             raise HostUnreachable("down")
         return "up"
 
-    assert retrying(flaky, attempts=4, base_seconds=0.001) == "up"
+    assert retry_transient_errors(flaky, attempts=4, base_seconds=0.001) == "up"
     assert len(calls) == 3
 
 
@@ -117,7 +117,7 @@ def test_retrying_gives_up(error: Exception, expected: int) -> None:
         raise error
 
     with pytest.raises(type(error)) as caught:
-        retrying(failing, attempts=3, base_seconds=0.001)
+        retry_transient_errors(failing, attempts=3, base_seconds=0.001)
     assert caught.value is error
     assert len(calls) == expected
 
@@ -140,13 +140,16 @@ SUDO_SAYS = [
 
 @pytest.mark.parametrize(("said", "kind", "remedy"), SUDO_SAYS)
 def test_sudo(said: str, kind: type[EtcdFlowsError], remedy: str) -> None:
-    found = not_started(local_host(), 1, said + "\n", sudo=True, password=False)
+    found = script_not_started_error(local_host(), 1, said + "\n", sudo=True, password=False)
     assert type(found) is kind
     assert remedy in str(found.remedy)
     assert said.splitlines()[0] in found.message
-    assert not is_transient(found)
+    assert not is_transient_host_error(found)
 
 
 def test_not_started_without_sudo() -> None:
-    assert is_transient(not_started(local_host(), 97, "", sudo=False, password=False))
-    assert type(not_started(local_host(), 127, "sh: timeout: not found", sudo=False, password=False)) is CommandFailed
+    assert is_transient_host_error(script_not_started_error(local_host(), 97, "", sudo=False, password=False))
+    assert (
+        type(script_not_started_error(local_host(), 127, "sh: timeout: not found", sudo=False, password=False))
+        is CommandFailed
+    )

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tasks.hosts.classify import failure_reason
+from tasks.ssh.errors import explain_service_failure
 
 LOADED = "LoadState=loaded\nActiveState=activating\nResult=exit-code\nExecMainStatus=203\nDropInPaths="
 NOISE = """Starting etcd.service - etcd member etcd-01 of cluster prod-a...
@@ -60,26 +60,26 @@ def said(level: str, msg: str, **more: str) -> str:
 )
 def test_the_line_that_tells(lines: list[str], reason: str) -> None:
     report = "\n".join([LOADED, "", *lines, NOISE])
-    assert failure_reason(report).startswith(reason)
+    assert explain_service_failure(report).startswith(reason)
 
 
 def test_what_was_before_a_clean_stop_is_over() -> None:
     old = said("fatal", "an old story")
     log = f"{old}\netcd.service: Deactivated successfully.\nStarting etcd.service...\n{said('warn', 'no leader')}"
-    assert failure_reason(f"{LOADED}\n\n{log}") == "no leader"
+    assert explain_service_failure(f"{LOADED}\n\n{log}") == "no leader"
 
 
 def test_the_unit_itself() -> None:
-    assert "masked" in failure_reason("LoadState=masked\nActiveState=inactive\n\nan old line: not found")
+    assert "masked" in explain_service_failure("LoadState=masked\nActiveState=inactive\n\nan old line: not found")
     bad = 'LoadState=bad-setting\nLoadError=org.freedesktop.systemd1.BadUnitSetting "Unit has a bad setting."\n\n'
-    assert "Unit has a bad setting" in failure_reason(bad)
+    assert "Unit has a bad setting" in explain_service_failure(bad)
     changed = (
         LOADED + "/etc/systemd/system/etcd.service.d/x.conf /etc/systemd/system/etcd.service.d/50-etcd-flows-hold.conf"
     )
-    assert failure_reason(f"{changed}\n\n").endswith(
+    assert explain_service_failure(f"{changed}\n\n").endswith(
         "(the unit is changed by /etc/systemd/system/etcd.service.d/x.conf)"
     )
 
 
 def test_a_client_is_asked_where_the_service_says_nothing() -> None:
-    assert failure_reason(f"\n\n{NOISE}", "context deadline exceeded") == "context deadline exceeded"
+    assert explain_service_failure(f"\n\n{NOISE}", "context deadline exceeded") == "context deadline exceeded"

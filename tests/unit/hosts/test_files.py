@@ -3,13 +3,13 @@ from __future__ import annotations
 import pytest
 
 from tasks.errors import InputError
-from tasks.hosts.scripts import FileWrite, script_for
+from tasks.ssh.scripts import FileWrite, build_write_files_script
 
 
 def test_content_is_neither_in_the_script_nor_in_the_repr() -> None:
     file = FileWrite("/etc/etcd/pki/server.key", b"canary", 0o640, "root", "etcd")
     assert "canary" not in repr(file)
-    script = script_for([file])
+    script = build_write_files_script([file])
     assert "canary" not in script
     assert "put /etc/etcd/pki server.key 6 0640 root:etcd\n" in script
 
@@ -17,8 +17,8 @@ def test_content_is_neither_in_the_script_nor_in_the_repr() -> None:
 @pytest.mark.parametrize("path", ["relative", "/", "/a/", "/a/../b", "/a//b", "/a\nb", "", "/a/."])
 def test_paths_that_are_refused(path: str) -> None:
     with pytest.raises(InputError):
-        script_for([FileWrite(path, b"", 0o600)])
+        build_write_files_script([FileWrite(path, b"", 0o600)])
 
 
 def test_odd_names_are_quoted() -> None:
-    assert "put '/a b' '$(x)' 0 0600 root:root\n" in script_for([FileWrite("/a b/$(x)", b"", 0o600)])
+    assert "put '/a b' '$(x)' 0 0600 root:root\n" in build_write_files_script([FileWrite("/a b/$(x)", b"", 0o600)])

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError
-from tasks.hosts.observe import FactQuery, parse, script_for
+from tasks.hosts.gather import FactQuery, build_facts_script, parse_host_facts
 
 QUERY = FactQuery("h", frozenset({"/b"}), frozenset({"/a"}), "/var/lib/etcd", "/opt/bin/etcd", "etcd", "systemd")
 
@@ -49,7 +49,7 @@ def output(*more: str, without: str = "\0") -> bytes:
 def test_everything() -> None:
     more = (f"service_systemd\t{blob(UNIT)}", f"service_environ\t{blob('ETCD_NAME=a=b' + chr(10) + 'GOMAXPROCS=2')}")
     program = f"service_program\t{blob('/opt/bin/etcd (deleted)')}"
-    facts = parse(QUERY, output(*more, program), began=1000.0, ended=1000.4)
+    facts = parse_host_facts(QUERY, output(*more, program), began=1000.0, ended=1000.4)
     assert (facts.arch, facts.machine, facts.os_id, facts.os_version) == ("arm64", "aarch64", "ubuntu", "24.04")
     assert (facts.systemd, facts.etcd_version, facts.etcd_user) == (255, "3.6.16", True)
     assert (facts.memory_bytes, facts.missing_tools) == (2048 * 1024, ("tar",))
@@ -96,32 +96,32 @@ def test_everything() -> None:
 def test_settings_with_which_no_etcd_runs_are_refused(setting: str, valid: bool) -> None:
     unit = f"service_systemd\t{blob('LoadState=loaded')}"
     with nullcontext() if valid else pytest.raises(CommandFailed, match="damaged"):
-        parse(QUERY, output(unit, f"service_environ\t{blob(setting)}"))
+        parse_host_facts(QUERY, output(unit, f"service_environ\t{blob(setting)}"))
 
 
 def test_no_unit_and_no_answer() -> None:
-    assert not parse(QUERY, output()).service.known
-    assert not parse(QUERY, output(f"service_systemd\t{blob('LoadState=not-found')}")).service.known
-    assert parse(QUERY, output(), began=5, ended=5).clock_offset is None
+    assert not parse_host_facts(QUERY, output()).service.known
+    assert not parse_host_facts(QUERY, output(f"service_systemd\t{blob('LoadState=not-found')}")).service.known
+    assert parse_host_facts(QUERY, output(), began=5, ended=5).clock_offset is None
 
 
 @pytest.mark.parametrize("state", ["disabled", "static", "masked", ""])
 def test_only_enabled_is_enabled(state: str) -> None:
     unit = blob(f"LoadState=loaded\nUnitFileState={state}\n")
-    assert not parse(QUERY, output(f"service_systemd\t{unit}")).service.enabled
+    assert not parse_host_facts(QUERY, output(f"service_systemd\t{unit}")).service.enabled
 
 
 @pytest.mark.parametrize("missing", ["begin", "end", "data_dir", "file\t0", "file\t1"])
 def test_what_is_missing_is_damage_not_absence(missing: str) -> None:
     with pytest.raises(CommandFailed, match="damaged"):
-        parse(QUERY, output(without=missing))
+        parse_host_facts(QUERY, output(without=missing))
 
 
 def test_what_was_denied_is_not_absence() -> None:
     with pytest.raises(AccessDenied, match="/b can't be read"):
-        parse(QUERY, output("denied\t1", without="file\t1"))
+        parse_host_facts(QUERY, output("denied\t1", without="file\t1"))
     with pytest.raises(AccessDenied, match="/var/lib/etcd"):
-        parse(QUERY, output("data_dir\tdenied", without="data_dir"))
+        parse_host_facts(QUERY, output("data_dir\tdenied", without="data_dir"))
 
 
 @pytest.mark.parametrize(
@@ -137,14 +137,14 @@ def test_what_was_denied_is_not_absence() -> None:
 )
 def test_supervisor(said: str, active: str, pid: int) -> None:
     query = FactQuery("h", QUERY.stat, QUERY.contents, "/d", "/e", "u", "supervisor", ("ctl", "/x/conf"))
-    service = parse(query, output(f"service_supervisor\t{blob(said)}")).service
+    service = parse_host_facts(query, output(f"service_supervisor\t{blob(said)}")).service
     assert (service.known, service.active, service.main_pid) == (True, active, pid)
 
 
 @given(st.lists(st.sampled_from(BASE) | st.text(max_size=30), max_size=30))
 def test_damaged_output_is_one_clear_error(lines: list[str]) -> None:
     try:
-        parse(QUERY, "\n".join(lines).encode(errors="replace"))
+        parse_host_facts(QUERY, "\n".join(lines).encode(errors="replace"))
     except EtcdFlowsError as error:
         assert error.host == "h"  # noqa: PT017 - it may also be read without an error
 
@@ -158,6 +158,6 @@ def test_private_keys_are_never_fetched() -> None:
 
 def test_paths_are_quoted() -> None:
     query = FactQuery("h", frozenset({"/a'; rm -rf /; '"}), frozenset(), "/d d", "/e", "u", "systemd")
-    script = script_for(query)
+    script = build_facts_script(query)
     assert "look_file 0 stat '/a'\"'\"'; rm -rf /; '\"'\"''\n" in script
     assert "look_data_dir '/d d' ''\n" in script

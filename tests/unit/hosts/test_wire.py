@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tasks.errors import InputError
-from tasks.hosts import scripts
+from tasks.ssh import scripts
 
 ROOT = Path(__file__).parents[3]
 #: Makes the scripts of every module that has some, after the files have been replaced by those of another version.
@@ -37,15 +37,15 @@ assert "another version" not in "".join(made)
 
 
 def joined(pieces: Iterable[bytes]) -> bytes:
-    return b"".join(piece for piece in pieces if not isinstance(piece, scripts.Hold))
+    return b"".join(piece for piece in pieces if not isinstance(piece, scripts.WaitForOutput))
 
 
 def test_nothing_of_the_script_is_in_the_command_line() -> None:
-    one = scripts.command_line("m", 60, sudo=True, sudo_password=True)
-    assert one == scripts.command_line("m", 60, sudo=True, sudo_password=True)
+    one = scripts.build_remote_command("m", 60, sudo=True, sudo_password=True)
+    assert one == scripts.build_remote_command("m", 60, sudo=True, sudo_password=True)
     assert "sudo -k -S -p '' -- timeout -k 5 60.000 " in one
-    assert "sudo -n -- " in scripts.command_line("m", 60, sudo=True, sudo_password=False)
-    assert "sudo" not in scripts.command_line("m", 60, sudo=False, sudo_password=False)
+    assert "sudo -n -- " in scripts.build_remote_command("m", 60, sudo=True, sudo_password=False)
+    assert "sudo" not in scripts.build_remote_command("m", 60, sudo=False, sudo_password=False)
     assert "\\" not in one, "fish and csh treat it differently inside quotes"
 
 
@@ -54,10 +54,10 @@ def test_any_login_shell_passes_it_on(login_shell: str) -> None:
     shell = shutil.which(login_shell)
     if shell is None:
         pytest.skip(f"no {login_shell} here")
-    command = scripts.command_line("mark", 10, sudo=False, sudo_password=False)
-    data = joined(scripts.payload("mark", "cat; exit 4", [b"x\0y"], b"not needed"))
+    command = scripts.build_remote_command("mark", 10, sudo=False, sudo_password=False)
+    data = joined(scripts.build_script_stdin("mark", "cat; exit 4", [b"x\0y"], b"not needed"))
     done = subprocess.run([shell, "-c", command], input=data, capture_output=True, check=False)
-    assert (done.returncode, scripts.split_output("mark", done.stdout)) == (4, b"x\0y")
+    assert (done.returncode, scripts.extract_script_output("mark", done.stdout)) == (4, b"x\0y")
 
 
 def test_what_a_profile_exports_changes_nothing(tmp_path: Path) -> None:
@@ -65,11 +65,11 @@ def test_what_a_profile_exports_changes_nothing(tmp_path: Path) -> None:
     (tmp_path / "one").write_text("x" * 5000)
     exported = {"POSIXLY_CORRECT": "1", "BLOCK_SIZE": "1M", "ETCDCTL_ENDPOINTS": "https://other:2379", "KEPT": "kept"}
     script = 'ls one -s --block-size=1 >/dev/null; ls -s one; env | grep -c "^ETCDCTL_" || :; echo "$KEPT"'
-    payload = joined(scripts.payload("mark", script, [], None))
-    command = scripts.command_line("mark", 10, sudo=False, sudo_password=False)
+    payload = joined(scripts.build_script_stdin("mark", script, [], None))
+    command = scripts.build_remote_command("mark", 10, sudo=False, sudo_password=False)
     environ = {"PATH": os.environ["PATH"], **exported}
     done = subprocess.run(["sh", "-c", command], input=payload, capture_output=True, env=environ, cwd=tmp_path)
-    found = scripts.split_output("mark", done.stdout)
+    found = scripts.extract_script_output("mark", done.stdout)
     assert found is not None
     assert done.returncode == 0, done.stderr
     blocks, *rest = found.split()
@@ -82,48 +82,52 @@ def test_what_a_profile_exports_changes_nothing(tmp_path: Path) -> None:
     st.binary(max_size=300), st.text(alphabet=st.characters(exclude_characters="\0\n\r", codec="utf-8"), max_size=40)
 )
 def test_data_and_text_survive(data: bytes, text: str) -> None:
-    command = scripts.command_line("mark", 10, sudo=False, sudo_password=False)
-    payload = joined(scripts.payload("mark", f"{scripts.assignments(t=text)}printf '%s|' \"$t\"; cat", [data], None))
+    command = scripts.build_remote_command("mark", 10, sudo=False, sudo_password=False)
+    payload = joined(
+        scripts.build_script_stdin("mark", f"{scripts.shell_assignments(t=text)}printf '%s|' \"$t\"; cat", [data], None)
+    )
     done = subprocess.run(["sh", "-c", command], input=payload, capture_output=True, check=True)
-    assert scripts.split_output("mark", done.stdout) == text.encode() + b"|" + data
+    assert scripts.extract_script_output("mark", done.stdout) == text.encode() + b"|" + data
 
 
 @settings(max_examples=25)
 @given(st.data())
 def test_a_script_that_was_cut_does_not_run(data: st.DataObject) -> None:
-    whole = joined(scripts.payload("mark", "echo ran\n", [], None))
+    whole = joined(scripts.build_script_stdin("mark", "echo ran\n", [], None))
     part = whole[: data.draw(st.integers(0, len(whole) - 1))]
-    command = scripts.command_line("mark", 10, sudo=False, sudo_password=False)
+    command = scripts.build_remote_command("mark", 10, sudo=False, sudo_password=False)
     done = subprocess.run(["sh", "-c", command], input=part, capture_output=True, check=False)
-    assert done.returncode == scripts.INCOMPLETE
-    assert scripts.split_output("mark", done.stdout) is None
+    assert done.returncode == scripts.EXIT_SCRIPT_INCOMPLETE
+    assert scripts.extract_script_output("mark", done.stdout) is None
 
 
 def test_data_may_come_from_files_and_is_cut_in_pieces() -> None:
-    big = bytes(3 * scripts.CHUNK + 1)
-    pieces = list(scripts.payload("m", "", [io.BytesIO(big), big, bytearray(b"z")], None))
-    assert max(map(len, pieces)) <= scripts.CHUNK
+    big = bytes(3 * scripts.STDIN_CHUNK_BYTES + 1)
+    pieces = list(scripts.build_script_stdin("m", "", [io.BytesIO(big), big, bytearray(b"z")], None))
+    assert max(map(len, pieces)) <= scripts.STDIN_CHUNK_BYTES
     assert b"".join(pieces).endswith(big + big + b"z")
 
 
 def test_the_password_comes_first_and_only_there() -> None:
-    data = joined(scripts.payload("m", "true", [], b"pa ss"))
+    data = joined(scripts.build_script_stdin("m", "true", [], b"pa ss"))
     assert data.startswith(b"pa ss\nm\n")
     assert data.count(b"pa ss") == 1
-    pieces = list(scripts.payload("m", "true", [], b"pa ss"))
-    assert isinstance(pieces[1], scripts.Hold), "nothing follows a password before it was taken"
-    assert not any(isinstance(piece, scripts.Hold) for piece in scripts.payload("m", "true", [], None))
+    pieces = list(scripts.build_script_stdin("m", "true", [], b"pa ss"))
+    assert isinstance(pieces[1], scripts.WaitForOutput), "nothing follows a password before it was taken"
+    assert not any(
+        isinstance(piece, scripts.WaitForOutput) for piece in scripts.build_script_stdin("m", "true", [], None)
+    )
 
 
 def test_noise_before_the_mark_is_dropped() -> None:
-    assert scripts.split_output("m", b"Welcome\nm\nm\nout\nm\n") == b"out\nm\n"
-    assert scripts.split_output("m", b"Welcome\nm\n") is None
-    assert scripts.split_output("m", b"Welcome\n") is None
+    assert scripts.extract_script_output("m", b"Welcome\nm\nm\nout\nm\n") == b"out\nm\n"
+    assert scripts.extract_script_output("m", b"Welcome\nm\n") is None
+    assert scripts.extract_script_output("m", b"Welcome\n") is None
 
 
 def test_what_cannot_be_sent() -> None:
     with pytest.raises(InputError):
-        scripts.payload("m", "a\0b", [], None)
+        scripts.build_script_stdin("m", "a\0b", [], None)
 
 
 def test_an_upgrade_does_not_change_the_scripts_of_a_running_flow(tmp_path: Path) -> None:

@@ -8,27 +8,37 @@ from unittest.mock import Mock
 
 import pytest
 
-from deployments.history import _contents, _undo
-from flows.restore_keys import retention_notes
+from deployments.cli.commands.history import _contents, _undo
+from flows.restore_keys import snapshot_expiry_notes
 from tasks.errors import InputError, StoreError
 from tasks.etcd.watch import KeyChange
 from tasks.keys.apply import MemberClients
-from tasks.keys.history import Deed, History, Version, _add_stored, _Found, _versions, read_versions
-from tasks.keys.selection import select
-from tasks.keys.undo import find_undo, parse_accident
-from tasks.snapshots.library import Library
-from tasks.snapshots.moments import Moment, to_last_change
-from tasks.snapshots.segments import pack
+from tasks.keys.history import (
+    KeyEventKind,
+    KeyHistory,
+    KeyVersion,
+    _add_stored,
+    _CollectedChanges,
+    _versions,
+    read_key_history,
+)
+from tasks.keys.selection import build_key_selection
+from tasks.keys.undo import find_changes_to_undo, parse_undo_range
+from tasks.snapshots.catalog.recovery_target import RecoveryTarget, extend_entry_to_last_change
+from tasks.snapshots.catalog.repository import SnapshotRepository
+from tasks.snapshots.catalog.segments import encode_segment
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests import etcd_specs
-from tests.unit.config.files import MINIMAL, cluster
-from tests.unit.keys.keys import kv, protobuf_object
-from tests.unit.snapshots.shelf import KEY, NOW, catalog_of, only, shelve
-from tests.unit.snapshots.test_moments import LINEAGE, MINUTE, add, changes, put
+from tests.support.config import etcd_specs
+from tests.support.config.cluster_files import MINIMAL, cluster
+from tests.support.keys.key_spaces import kv, protobuf_object
+from tests.support.snapshots.segments import LINEAGE, MINUTE, add, changes, put
+from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, catalog_of, only
 
 NAMESPACE, POD, SETTINGS = (b"/registry/%b" % name for name in (b"namespaces/s", b"pods/s/a", b"configmaps/s/c"))
-DAY = Moment(time=NOW.timestamp() - 86400)
-MANY: list[tuple[int, bytes, Deed]] = [(1000 + number, b"/%03d" % number, "deleted") for number in range(1, 301)]
+DAY = RecoveryTarget(time=NOW.timestamp() - 86400)
+MANY: list[tuple[int, bytes, KeyEventKind]] = [
+    (1000 + number, b"/%03d" % number, "deleted") for number in range(1, 301)
+]
 
 
 @pytest.mark.parametrize(
@@ -56,14 +66,16 @@ MANY: list[tuple[int, bytes, Deed]] = [(1000 + number, b"/%03d" % number, "delet
     ],
     ids=["mistakes", "changed", "many-deleted", "created-again", "heartbeats", "new", "terminating", "namespace"],
 )
-def test_undoing_the_newest_changes_is_suggested(changes: list[tuple[int, bytes, Deed]], undone: list[str]) -> None:
-    versions = [Version(number, key, what, None, b"") for number, key, what in reversed(changes)]
-    lines = _undo(History(versions), select(prefixes=[""]))
+def test_undoing_the_newest_changes_is_suggested(
+    changes: list[tuple[int, bytes, KeyEventKind]], undone: list[str]
+) -> None:
+    versions = [KeyVersion(number, key, what, None, b"") for number, key, what in reversed(changes)]
+    lines = _undo(KeyHistory(versions), build_key_selection(prefixes=[""]))
     assert [line.partition("--undo ")[2] for line in lines] == [f"{found} --prefix ''" for found in undone]
 
 
 TIMES = {50: 500.9, 45: 450.0, 40: 400.0, 30: None, 20: 200.0}
-TIMED = History([Version(number, b"/a", "changed", at, b"") for number, at in TIMES.items()], [(9, 70)])
+TIMED = KeyHistory([KeyVersion(number, b"/a", "changed", at, b"") for number, at in TIMES.items()], [(9, 70)])
 
 
 @pytest.mark.parametrize(
@@ -77,7 +89,7 @@ TIMED = History([Version(number, b"/a", "changed", at, b"") for number, at in TI
 )
 def test_an_accident_is_given_by_revisions_or_times(text: str, undone: str) -> None:
     """A time includes the whole second, since fractions are not shown."""
-    assert str(find_undo(TIMED, *parse_accident(text))) == undone
+    assert str(find_changes_to_undo(TIMED, *parse_undo_range(text))) == undone
 
 
 @pytest.mark.parametrize(
@@ -91,24 +103,27 @@ def test_an_accident_is_given_by_revisions_or_times(text: str, undone: str) -> N
 )
 def test_an_accident_that_is_unknown(text: str, why: str) -> None:
     with pytest.raises(InputError, match=why):
-        find_undo(TIMED, *parse_accident(text))
+        find_changes_to_undo(TIMED, *parse_undo_range(text))
 
 
 def test_a_comparison_with_a_value_from_before_a_restore_says_so() -> None:
-    versions = [Version(1005, b"/a", "changed", None, b"new"), Version(13, b"/a", "changed", None, b"old", True)]
+    versions = [KeyVersion(1005, b"/a", "changed", None, b"new"), KeyVersion(13, b"/a", "changed", None, b"old", True)]
     assert _contents(versions, 1005, None, compare=True).startswith("--- before a restore\n+++ revision 1005\n")
 
 
 def test_the_printed_commands_have_the_prefix_of_the_api_server() -> None:
-    versions = [Version(9, b"/b/pods/s/a", "changed", None, b""), Version(5, b"/b/pods/s/a", "deleted", None, b"")]
-    lines = _undo(History(versions), select(resources=["pods"], registry="/b"))
+    versions = [
+        KeyVersion(9, b"/b/pods/s/a", "changed", None, b""),
+        KeyVersion(5, b"/b/pods/s/a", "deleted", None, b""),
+    ]
+    lines = _undo(KeyHistory(versions), build_key_selection(resources=["pods"], registry="/b"))
     assert ["--kubernetes-prefix /b" in line for line in lines] == [True, True]
 
 
 def test_objects_that_kubernetes_is_deleting_are_shown() -> None:
     changes = {1: kv(NAMESPACE, protobuf_object("s", "u1")), 5: kv(NAMESPACE, protobuf_object("s", "u1", deleted=9))}
     changes[6] = kv(NAMESPACE, changed=0)
-    found = _Found({(revision, NAMESPACE): pair for revision, pair in changes.items()})
+    found = _CollectedChanges({(revision, NAMESPACE): pair for revision, pair in changes.items()})
     assert [version.what for version in _versions(found)] == ["deleted", "terminating", "created"]
 
 
@@ -127,15 +142,15 @@ def test_what_one_store_lacks_is_read_from_another(tmp_path: Path) -> None:
         after,
         changes(1000, 1001, NOW + 5 * MINUTE, lineage=f"{restored}.20260102T000000Z-00000000"),
     )
-    stores["local"].put(pack(first, None, KEY)[0], b"rotten")
-    stores["offsite"].put(pack(damaged, None, KEY)[0], b"rotten")
+    stores["local"].put(encode_segment(first, None, KEY)[0], b"rotten")
+    stores["offsite"].put(encode_segment(damaged, None, KEY)[0], b"rotten")
     catalogs = tuple(map(catalog_of, stores.values()))
-    library = Library(Mock(), stores, catalogs, {"third": StoreError("it does not respond")})
-    found, said = {restored: _Found()}, list[str]()
+    library = SnapshotRepository(Mock(), stores, catalogs, {"third": StoreError("it does not respond")})
+    found, said = {restored: _CollectedChanges()}, list[str]()
     found[restored].records[1001, b"k"] = kv(b"k", changed=1001)
-    old = found.setdefault(LINEAGE, _Found())
+    old = found.setdefault(LINEAGE, _CollectedChanges())
     old.records[105, b"k"] = kv(b"k", changed=105)  # the cluster still had it
-    _add_stored(found, library, None, select(["k"]), DAY, said.append)
+    _add_stored(found, library, None, build_key_selection(["k"]), DAY, said.append)
     versions = {version.revision: version.at for one in found.values() for version in _versions(one)}
     assert list(versions) == [1001, 108, 107, 105, 104, 103, 102, 101]
     assert [revision for revision, at in versions.items() if at is None] == [105], "its time is in the damaged file"
@@ -149,9 +164,9 @@ def test_changes_that_were_compacted_before_they_were_stored(tmp_path: Path) -> 
     """A deletion may be among them. Of those that the cluster still has, the times are unknown."""
     store, said = DirectoryStore("local", tmp_path, "prod-a"), list[str]()
     add(store, changes(100, 110, NOW), changes(200, 210, NOW + 30 * MINUTE))
-    now = _Found({(150, b"k"): kv(b"k", changed=150)}, ranges=[(119, sys.maxsize)])
-    library = Library(Mock(), {"local": store}, (catalog_of(store),), {})
-    _add_stored({LINEAGE: now}, library, None, select(["k"]), DAY, said.append)
+    now = _CollectedChanges({(150, b"k"): kv(b"k", changed=150)}, ranges=[(119, sys.maxsize)])
+    library = SnapshotRepository(Mock(), {"local": store}, (catalog_of(store),), {})
+    _add_stored({LINEAGE: now}, library, None, build_key_selection(["k"]), DAY, said.append)
     assert [version.revision for version in _versions(now) if version.at is None] == [150]
     (text,) = said
     assert "between revisions 110 and 120 are not in any store; continuous-backup may still be uploading them" in text
@@ -163,17 +178,19 @@ def test_without_the_secrets_of_a_store_the_clusters_own_versions_are_listed() -
     spec = cluster(f"{MINIMAL}snapshots: {{stores: [{{name: offsite, s3: {{bucket: backups, {keys}}}}}]}}")
     client, said = Mock(), list[str]()
     client.history = lambda keys, wanted, _first=1: (1, [KeyChange(7, b"k", put(7), False, 0)] if wanted(b"k") else [])
-    versions = read_versions(spec, MemberClients([client], "c1"), select(["k"]), DAY, said.append).versions
+    versions = read_key_history(
+        spec, MemberClients([client], "c1"), build_key_selection(["k"]), DAY, said.append
+    ).versions
     assert [(version.revision, version.what) for version in versions] == [(7, "changed")]
     assert "NOT_SET_HERE" in said[0]
 
 
 def test_a_plan_says_what_may_be_removed_before_it_is_applied(tmp_path: Path) -> None:
     store, spec = DirectoryStore("local", tmp_path, "prod-a"), etcd_specs.cluster()
-    made = shelve(store, revision_min=10, revision_max=10)
-    assert f"snapshots pin {spec.name} {made.id}" in retention_notes(spec, only(store))[0]
+    made = add_stored_snapshot(store, revision_min=10, revision_max=10)
+    assert f"snapshots pin {spec.name} {made.id}" in snapshot_expiry_notes(spec, only(store))[0]
     add(store, changes(10, 20, NOW))
-    state = to_last_change(only(store), catalog_of(store).segments)
-    assert "apply this plan before 2026-12-01 14:" in retention_notes(spec, state)[0]
-    shelve(store, pinned=True)
-    assert retention_notes(spec, only(store)) == ()
+    state = extend_entry_to_last_change(only(store), catalog_of(store).segments)
+    assert "apply this plan before 2026-12-01 14:" in snapshot_expiry_notes(spec, state)[0]
+    add_stored_snapshot(store, pinned=True)
+    assert snapshot_expiry_notes(spec, only(store)) == ()

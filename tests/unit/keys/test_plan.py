@@ -6,120 +6,61 @@ import json
 import os
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from grpc import StatusCode
 from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from flows.restoring.keys_report import KeysWritten
+from flows.reports.keys import KeysWritten
 from tasks.errors import InputError, Refused, SnapshotError, TransientHostError
-from tasks.etcd.rpc import KeyValue, Page, Write, explain
-from tasks.keys.apply import Applied, Limits, MemberClients, apply, batches, limits_of, weight
-from tasks.keys.compare import Comparison, compare
-from tasks.keys.keyspace import Keyspace
-from tasks.keys.plan import Header, Rules, decide, find_plan
-from tasks.keys.selection import Selection, select
-from tests.etcd_specs import settings
-from tests.unit.keys.keys import json_object, kv, protobuf_object
+from tasks.etcd.rpc import ConditionalWrite
+from tasks.keys.apply import (
+    KeyWriteProgress,
+    MemberClients,
+    TransactionLimits,
+    apply_key_plan,
+    batch_writes,
+    transaction_limits,
+    write_size_bytes,
+)
+from tasks.keys.compare import KeyComparison, compare_keyspaces
+from tasks.keys.plan import KeyRestorePolicy, decide_key_outcome, load_key_plan
+from tasks.keys.selection import KeySelection, build_key_selection
+from tests.support.config.etcd_specs import settings
+from tests.support.keys.key_spaces import json_object, kv, protobuf_object
+from tests.support.keys.plan_model import EVERYTHING, HEADER, PLAIN, Model, of, then
 
 calm = hypothesis_settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
-@dataclass
-class Model:
-    """etcd as far as transactions on single keys go (checked against the real one in the component tests)."""
-
-    data: dict[bytes, KeyValue] = field(default_factory=dict)
-    revision: int = 1
-    largest: int = 1 << 30
-    refusal: str = "etcdserver: request is too large"
-    sent: list[bytes] = field(default_factory=list)  # keys whose values were read
-
-    def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool = False) -> Page:
-        found = [self.data[key] for key in sorted(self.data) if start <= key and (end is None or key < end)]
-        return Page(tuple(found[:limit]), len(found) > limit, self.revision)
-
-    def get(self, key: bytes) -> KeyValue | None:
-        return self.data.get(key)
-
-    def status(self) -> Any:
-        volume = sum(len(item.value) for item in self.data.values())
-        return SimpleNamespace(quota_bytes=None, db_in_use_bytes=volume)
-
-    def put(self, key: bytes, value: bytes, lease: int = 0) -> None:
-        self.revision += 1
-        old = self.data.get(key)
-        created = old.create_revision if old else self.revision
-        self.data[key] = KeyValue(key, value, created, self.revision, 1, lease)
-
-    def delete(self, key: bytes) -> None:
-        self.revision += 1
-        self.data.pop(key, None)
-
-    def write_if(self, writes: Sequence[Write]) -> bool:
-        assert len({write.key for write in writes}) == len(writes) <= 128
-        if sum(map(weight, writes)) > self.largest:
-            raise explain("transaction", "model", None, 5, StatusCode.RESOURCE_EXHAUSTED, self.refusal)
-        if any((self.data[w.key].mod_revision if w.key in self.data else 0) != w.seen for w in writes):
-            return False
-        for write in writes:
-            if write.value is None:
-                self.delete(write.key)
-            else:
-                self.put(write.key, write.value)
-        return True
-
-    def read(self, keys: Sequence[bytes], keys_only: bool = False) -> tuple[KeyValue | None, ...]:
-        assert len(keys) <= 128
-        self.sent += [] if keys_only else keys
-        found = map(self.data.get, keys)
-        return tuple(replace(item, value=b"") if item and keys_only else item for item in found)
-
-    @property
-    def values(self) -> dict[bytes, bytes]:
-        return {key: item.value for key, item in self.data.items()}
-
-    def live(self) -> MemberClients:
-        return MemberClients([self], "c1", patience=0)  # type: ignore[list-item]
-
-
-def of(values: dict[bytes, bytes], leased: set[bytes] = frozenset()) -> Model:  # type: ignore[assignment]
-    made = Model()
-    for key, value in values.items():
-        made.put(key, value, lease=7 if key in leased else 0)
-    return made
-
-
-def then(model: Model) -> Keyspace:
-    return Keyspace("then", 1, model.page)
-
-
-HEADER = Header("prod-a", "c1", "20261124T000000Z-00000000", ("--prefix", ""), ())
-
-PLAIN, EVERYTHING = Rules(), select(prefixes=[""])
-
-
-def planned(old: Model, now: Model, folder: Path, rules: Rules = PLAIN, chosen: Selection = EVERYTHING) -> Comparison:
-    header = replace(HEADER, spans=chosen.read)
-    return compare(then(old), now.live().keyspace(), chosen, rules, header, folder, get=now.values.get)
+def planned(
+    old: Model, now: Model, folder: Path, rules: KeyRestorePolicy = PLAIN, chosen: KeySelection = EVERYTHING
+) -> KeyComparison:
+    header = replace(HEADER, spans=chosen.ranges_to_read)
+    return compare_keyspaces(
+        then(old), now.live().current_keyspace(), chosen, rules, header, folder, get=now.values.get
+    )
 
 
 keys = st.sampled_from([b"/%d" % number for number in range(12)] + [b"/\xff\x00"])
 spaces = st.dictionaries(keys, st.sampled_from([b"", b"a", b"b"]))
-rules = st.builds(Rules, st.sampled_from(["skip", "overwrite"]), st.booleans(), st.booleans())
-small = st.builds(Limits, st.integers(1, 4), st.integers(100, 500))
+rules = st.builds(KeyRestorePolicy, st.sampled_from(["skip", "overwrite"]), st.booleans(), st.booleans())
+small = st.builds(TransactionLimits, st.integers(1, 4), st.integers(100, 500))
 
 
 @calm
 @given(spaces, spaces, st.sets(keys), rules, small)
 def test_a_plan_carried_out_leads_to_what_its_rules_say(
-    tmp_path: Path, old: dict[bytes, bytes], now: dict[bytes, bytes], leased: set[bytes], wanted: Rules, limits: Limits
+    tmp_path: Path,
+    old: dict[bytes, bytes],
+    now: dict[bytes, bytes],
+    leased: set[bytes],
+    wanted: KeyRestorePolicy,
+    limits: TransactionLimits,
 ) -> None:
     snapshot, cluster = of(old, leased), of(now)
     compared = planned(snapshot, cluster, tmp_path, wanted)
@@ -132,15 +73,15 @@ def test_a_plan_carried_out_leads_to_what_its_rules_say(
             expected[key] = old[key]
         if key not in old and wanted.delete_extra:
             del expected[key]
-    applied = apply(compared.plan, then(snapshot), cluster.live(), limits)
+    applied = apply_key_plan(compared.plan, then(snapshot), cluster.live(), limits)
     assert cluster.values == expected
-    assert (sum(applied.done.values()), applied.already, applied.left) == (compared.plan.todos, 0, 0)
+    assert (sum(applied.done.values()), applied.already, applied.left) == (compared.plan.write_count, 0, 0)
     assert sum(keys for keys, _ in compared.plan.counts.values()) == len(old.keys() | now.keys())
     assert not any(item.lease for key, item in cluster.data.items() if now.get(key) != expected[key])
     again = planned(snapshot, cluster, tmp_path, wanted)
-    assert again.plan.todos == 0, "a second dry run finds nothing to do"
-    repeated = apply(compared.plan, then(snapshot), cluster.live(), limits)
-    assert (sum(repeated.done.values()), repeated.already, repeated.left) == (0, compared.plan.todos, 0)
+    assert again.plan.write_count == 0, "a second dry run finds nothing to do"
+    repeated = apply_key_plan(compared.plan, then(snapshot), cluster.live(), limits)
+    assert (sum(repeated.done.values()), repeated.already, repeated.left) == (0, compared.plan.write_count, 0)
 
 
 @calm
@@ -150,46 +91,46 @@ def test_what_others_write_meanwhile_stays(
     old: dict[bytes, bytes],
     now: dict[bytes, bytes],
     others: list[tuple[bytes, bytes | None]],
-    limits: Limits,
+    limits: TransactionLimits,
     when: int,
 ) -> None:
     snapshot, cluster = of(old), of(now)
-    plan = planned(snapshot, cluster, tmp_path, Rules("overwrite", delete_extra=True)).plan
+    plan = planned(snapshot, cluster, tmp_path, KeyRestorePolicy("overwrite", delete_extra=True)).plan
     turns = [0]
 
-    def disturb(_: Applied) -> None:
+    def disturb(_: KeyWriteProgress) -> None:
         if turns[0] == when:
             for key, value in others:
                 cluster.put(key, value) if value else cluster.delete(key)
         turns[0] += 1
 
-    applied = apply(plan, then(snapshot), cluster.live(), limits, before_each=disturb)
+    applied = apply_key_plan(plan, then(snapshot), cluster.live(), limits, before_each=disturb)
     if turns[0] > when:
         final = dict(others)
         for key, value in final.items():
             held = cluster.values.get(key)
             assert held == value or (value is None and held == old.get(key)), "the other's last word, or nothing there"
-    assert applied.turned == plan.todos
+    assert applied.processed == plan.write_count
     for key, why in applied.first_left:
         assert key in dict(others), why
 
 
 @calm
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=50), st.binary(max_size=900)), max_size=60), small)
-def test_batches_keep_to_the_limits(pairs: list[tuple[bytes, bytes]], limits: Limits) -> None:
-    writes = [Write(key, 0, value) for key, value in pairs]
-    made = list(batches(writes, limits))
+def test_batches_keep_to_the_limits(pairs: list[tuple[bytes, bytes]], limits: TransactionLimits) -> None:
+    writes = [ConditionalWrite(key, 0, value) for key, value in pairs]
+    made = list(batch_writes(writes, limits))
     assert [write for batch in made for write in batch] == writes
     for batch in made:
         assert len(batch) <= limits.operations
-        assert len(batch) == 1 or sum(map(weight, batch)) <= limits.bytes
+        assert len(batch) == 1 or sum(map(write_size_bytes, batch)) <= limits.bytes
 
 
 def test_limits_follow_the_cluster_file() -> None:
-    assert limits_of(settings()) == Limits(128, 1 << 20)
+    assert transaction_limits(settings()) == TransactionLimits(128, 1 << 20)
     tight = settings(extra={"ETCD_MAX_TXN_OPS": "16", "ETCD_MAX_REQUEST_BYTES": "300000"})
-    assert limits_of(tight) == Limits(16, 200_000)
-    assert limits_of(settings(extra={"ETCD_MAX_TXN_OPS": "5000"})) == Limits()
+    assert transaction_limits(tight) == TransactionLimits(16, 200_000)
+    assert transaction_limits(settings(extra={"ETCD_MAX_TXN_OPS": "5000"})) == TransactionLimits()
 
 
 @pytest.mark.parametrize("refusal", [Model.refusal, "grpc: received message larger than max (5000196 vs. 2097152)"])
@@ -197,7 +138,7 @@ def test_what_is_too_large_is_left_and_said(refusal: str, tmp_path: Path) -> Non
     snapshot = of({b"/a": b"1", b"/b": bytes(2000), b"/c": b"3"})
     cluster = Model(largest=500, refusal=refusal)
     plan = planned(snapshot, cluster, tmp_path).plan
-    applied = apply(plan, then(snapshot), cluster.live(), Limits())
+    applied = apply_key_plan(plan, then(snapshot), cluster.live(), TransactionLimits())
     assert set(cluster.data) == {b"/a", b"/c"}
     assert (applied.done["add"], applied.too_large, applied.first_left[0][0]) == (2, 1, b"/b")
 
@@ -207,23 +148,23 @@ def test_a_write_whose_answer_was_lost_is_not_taken_for_another_s(tmp_path: Path
     plan = planned(snapshot, cluster, tmp_path).plan
     write_if, lost = cluster.write_if, [True]
 
-    def unheard(writes: Sequence[Write]) -> bool:
+    def unheard(writes: Sequence[ConditionalWrite]) -> bool:
         answer = write_if(writes)
         if lost.pop() if lost else False:
             raise TransientHostError("no response within 5 s")
         return answer
 
     cluster.write_if = unheard  # type: ignore[method-assign]
-    applied = apply(plan, then(snapshot), MemberClients([cluster], "c1", patience=5), Limits())  # type: ignore[list-item]
+    applied = apply_key_plan(plan, then(snapshot), MemberClients([cluster], "c1", patience=5), TransactionLimits())  # type: ignore[list-item]
     assert cluster.values == {b"/a": b"1", b"/b": b"2"}
     assert (applied.already, applied.left) == (2, 0)
 
 
 def test_values_that_are_deleted_are_not_read(tmp_path: Path) -> None:
     cluster = of({b"/a": b"large", b"/b": b"large"})
-    plan = planned(Model(), cluster, tmp_path, Rules(delete_extra=True)).plan
+    plan = planned(Model(), cluster, tmp_path, KeyRestorePolicy(delete_extra=True)).plan
     cluster.put(b"/a", b"changed")
-    applied = apply(plan, then(Model()), cluster.live(), Limits())
+    applied = apply_key_plan(plan, then(Model()), cluster.live(), TransactionLimits())
     assert (applied.done["delete"], applied.left, cluster.sent) == (1, 1, [])
 
 
@@ -231,12 +172,12 @@ def test_a_failure_says_how_far_it_was(tmp_path: Path) -> None:
     snapshot, cluster = of({b"/%d" % number: b"x" for number in range(6)}), Model()
     plan = planned(snapshot, cluster, tmp_path).plan
 
-    def fail(applied: Applied) -> None:
-        if applied.turned == 4:
+    def fail(applied: KeyWriteProgress) -> None:
+        if applied.processed == 4:
             raise TransientHostError("gone", remedy="bring it back")
 
     with pytest.raises(TransientHostError) as caught:
-        apply(plan, then(snapshot), cluster.live(), Limits(operations=2), before_each=fail)
+        apply_key_plan(plan, then(snapshot), cluster.live(), TransactionLimits(operations=2), before_each=fail)
     assert caught.value.state == "4 of 6 keys processed; this run has changed 4"
     assert caught.value.remedy == "bring it back"
     assert plan.short in (caught.value.command or "")
@@ -246,7 +187,7 @@ def test_another_snapshot_is_noticed(tmp_path: Path) -> None:
     plan = planned(of({b"/a": b"1", b"/b": b"2"}), Model(), tmp_path).plan
     for other in ({b"/a": b"1", b"/b": b"3"}, {b"/a": b"1"}):
         with pytest.raises(SnapshotError, match="differs from the one"):
-            apply(plan, then(of(other)), Model().live(), Limits())
+            apply_key_plan(plan, then(of(other)), Model().live(), TransactionLimits())
 
 
 @pytest.mark.parametrize("many", [3, 300], ids=["with-all-around", "one-by-one"])
@@ -254,40 +195,41 @@ def test_values_are_found_in_both_ways_of_reading(many: int, tmp_path: Path) -> 
     snapshot = of({b"/%04d" % number: b"v%d" % number for number in range(many)})
     cluster = of({key: value for key, value in snapshot.values.items() if key != b"/0001"})
     plan = planned(snapshot, cluster, tmp_path).plan
-    assert plan.todos == 1
-    apply(plan, then(snapshot), cluster.live(), Limits())
+    assert plan.write_count == 1
+    apply_key_plan(plan, then(snapshot), cluster.live(), TransactionLimits())
     assert cluster.values == snapshot.values
 
 
 def test_leases_on_either_side_keep_a_key_from_being_touched() -> None:
     plain, leased = kv(b"/k", b"a"), kv(b"/k", b"b", lease=9)
-    everything = Rules("overwrite", delete_extra=True)
+    everything = KeyRestorePolicy("overwrite", delete_extra=True)
     assert [
-        decide(pair, everything) for pair in ((leased, None), (plain, leased), (leased, plain), (None, leased))
+        decide_key_outcome(pair, everything)
+        for pair in ((leased, None), (plain, leased), (leased, plain), (None, leased))
     ] == (["leased"] * 4)
-    assert decide((leased, kv(b"/k", b"b")), everything) == "unchanged"
+    assert decide_key_outcome((leased, kv(b"/k", b"b")), everything) == "unchanged"
     too = replace(everything, with_leased=True)
-    assert [decide(pair, too) for pair in ((leased, None), (plain, leased), (None, leased))] == (
+    assert [decide_key_outcome(pair, too) for pair in ((leased, None), (plain, leased), (None, leased))] == (
         ["add", "overwrite", "delete"]
     )
 
 
 def test_a_plan_is_found_by_its_digest_and_only_unchanged(tmp_path: Path) -> None:
-    made = planned(of({b"/a\xff": b"1"}), of({b"/z": b"2"}), tmp_path, Rules(delete_extra=True)).plan
-    same = planned(of({b"/a\xff": b"1"}), of({b"/z": b"2"}), tmp_path, Rules(delete_extra=True)).plan
+    made = planned(of({b"/a\xff": b"1"}), of({b"/z": b"2"}), tmp_path, KeyRestorePolicy(delete_extra=True)).plan
+    same = planned(of({b"/a\xff": b"1"}), of({b"/z": b"2"}), tmp_path, KeyRestorePolicy(delete_extra=True)).plan
     assert same.digest == made.digest, "the same dry run twice is the same plan"
     for digest in (made.short, made.digest):
-        found = find_plan(tmp_path, digest)
+        found = load_key_plan(tmp_path, digest)
         assert found == made
-        assert [(todo.key, todo.what) for todo in found.lines()] == [(b"/a\xff", "add"), (b"/z", "delete")]
+        assert [(todo.key, todo.what) for todo in found.iter_writes()] == [(b"/a\xff", "add"), (b"/z", "delete")]
     assert made.path.stat().st_mode & 0o777 == 0o600
     for wrong in ("", made.digest[:6], "0" * 12, "*" * 12, "../../" + made.short):
         with pytest.raises(InputError, match="no plan") as missing:
-            find_plan(tmp_path, wrong)
+            load_key_plan(tmp_path, wrong)
         assert "several workers" in (missing.value.remedy or ""), "in the UI, nobody can choose the machine"
     made.path.write_bytes(made.path.read_bytes().replace(b'"add"', b'"del"'))
     with pytest.raises(InputError, match="was changed"):
-        find_plan(tmp_path, made.short)
+        load_key_plan(tmp_path, made.short)
     old = time.time() - 15 * 86400
     os.utime(made.path, (old, old))
     planned(of({}), of({}), tmp_path)
@@ -401,10 +343,12 @@ def test_owners_are_written_before_their_dependents(tmp_path: Path) -> None:
     old = {b"/registry/a/s/pod": pod, b"/registry/b/s/rs": replicas, b"/registry/c/s/deploy": deployment}
     encrypted = {b"/registry/secrets/s/x": b"k8s:enc:aescbc:v1:key1:xx"}
     plan = planned(of({**old, **encrypted, b"/plain": b"x"}), Model(), tmp_path).plan
-    assert find_plan(tmp_path, plan.digest).waves == plan.waves
+    assert load_key_plan(tmp_path, plan.digest).waves == plan.waves
     assert plan.waves == {b"/registry/a/s/pod": 2, b"/registry/b/s/rs": 1, b"/registry/secrets/s/x": 1}
     now = Model()
-    applied = apply(plan, then(of({**old, **encrypted, b"/plain": b"x"})), now.live(), Limits(), pause=0.0)
+    applied = apply_key_plan(
+        plan, then(of({**old, **encrypted, b"/plain": b"x"})), now.live(), TransactionLimits(), pause=0.0
+    )
     assert (applied.done["add"], applied.lost) == (5, 0)
     assert "restart kube-controller-manager" in KeysWritten("c1", plan, applied, "", 0.0).as_text()
     order = sorted(now.data, key=lambda key: now.data[key].mod_revision)
@@ -416,16 +360,18 @@ def test_owners_are_written_before_their_dependents(tmp_path: Path) -> None:
 
 
 def test_lost_leases_are_said(tmp_path: Path) -> None:
-    plan = planned(of({b"/a": b"1"}, {b"/a"}), Model(), tmp_path, Rules(with_leased=True)).plan
+    plan = planned(of({b"/a": b"1"}, {b"/a"}), Model(), tmp_path, KeyRestorePolicy(with_leased=True)).plan
     assert "restored without their lease: 1 key" in plan.warnings[0]
 
 
 def test_the_plan_says_what_is_known_of_the_snapshot(tmp_path: Path) -> None:
     """A time may be approximate."""
-    chosen, now = select(prefixes=[""]), of({b"/a": b"b"})
+    chosen, now = build_key_selection(prefixes=[""]), of({b"/a": b"b"})
     old = replace(then(of({b"/a": b"a"})), notes=("the time is approximate",))
-    header = replace(HEADER, spans=chosen.read)
-    plan = compare(old, now.live().keyspace(), chosen, PLAIN, header, tmp_path, get=now.values.get).plan
+    header = replace(HEADER, spans=chosen.ranges_to_read)
+    plan = compare_keyspaces(
+        old, now.live().current_keyspace(), chosen, PLAIN, header, tmp_path, get=now.values.get
+    ).plan
     assert plan.warnings == ("the time is approximate",)
 
 
@@ -436,9 +382,9 @@ def test_objects_that_were_being_deleted_are_not_restored(make: Any, present: st
     namespace, settings = b"/registry/namespaces/shop", b"/registry/configmaps/shop/settings"
     old = of({namespace: make("shop", "u1", deleted=1_797_775_200), settings: b"old"})
     now = of({namespace: make("shop", present)} if present else {})
-    everything = Rules("overwrite", delete_extra=True, with_leased=True)
+    everything = KeyRestorePolicy("overwrite", delete_extra=True, with_leased=True)
     plan = planned(old, now, tmp_path, everything).plan
-    assert [line.key for line in plan.lines()] == [settings]
+    assert [line.key for line in plan.iter_writes()] == [settings]
     assert plan.counts["terminating"][0] == 1
     way_out = "shop. To restore them, use the state before that: --from 'at 2026-12-20 13:59:59 UTC'"
     assert any(way_out in text for text in plan.warnings) == (present != "u1")
@@ -467,14 +413,16 @@ def test_what_controllers_have_replaced_is_restored_only_by_name(make: Any, tmp_
         b"/registry/cronjobs/shop/report": make("report", "u8"),
     }
 
-    shop = select(namespaces=["shop"])
+    shop = build_key_selection(namespaces=["shop"])
 
-    def added(now: dict[bytes, bytes], chosen: Selection = shop, rules: Rules = PLAIN) -> set[bytes]:
-        return {line.key for line in planned(of(old | controllers), of(now), tmp_path, rules, chosen).plan.lines()}
+    def added(now: dict[bytes, bytes], chosen: KeySelection = shop, rules: KeyRestorePolicy = PLAIN) -> set[bytes]:
+        return {
+            line.key for line in planned(of(old | controllers), of(now), tmp_path, rules, chosen).plan.iter_writes()
+        }
 
     assert added(controllers) == {*data}
-    assert added(controllers, rules=Rules(delete_extra=True)) == {*old}, "the new Pods are deleted"
-    assert added(controllers, select(resources=["pods"])) == {pods + b"web-0", pods + b"report-1-x"}
+    assert added(controllers, rules=KeyRestorePolicy(delete_extra=True)) == {*old}, "the new Pods are deleted"
+    assert added(controllers, build_key_selection(resources=["pods"])) == {pods + b"web-0", pods + b"report-1-x"}
     assert added({}) == {*old, *controllers}, "the whole namespace was deleted"
     assert added({key: make("x", "other") for key in controllers}) == {*old}, "they were created again"
     pod = {"apiVersion": "v1", "kind": "Pod", "name": "web-0", "uid": "u2"}
@@ -492,7 +440,7 @@ def test_values_whose_encryption_key_is_no_longer_used_are_refused(tmp_path: Pat
     with pytest.raises(Refused, match="aescbc key1, which none of the current secrets uses") as caught:
         planned(old, of(rotated), tmp_path)
     assert "--accept old-encryption-key" in (caught.value.remedy or "")
-    assert planned(old, of(rotated), tmp_path, Rules(accept=("old-encryption-key",))).plan.todos == 1
+    assert planned(old, of(rotated), tmp_path, KeyRestorePolicy(accept=("old-encryption-key",))).plan.write_count == 1
     used = {**rotated, b"/registry/secrets/kube-system/c": b"k8s:enc:aescbc:v1:key1:yy"}
     for now in ({}, used):
-        assert planned(old, of(now), tmp_path).plan.todos == 1
+        assert planned(old, of(now), tmp_path).plan.write_count == 1

@@ -10,25 +10,25 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from tasks.errors import HostError, SnapshotError, TransientHostError
-from tasks.etcd.rpc import Page
+from tasks.etcd.rpc import KeyPage
 from tasks.keys.keyspace import (
-    EVERYTHING,
-    FIRST_PAGE,
-    LARGEST_PAGE,
-    Change,
-    ChangeTree,
-    Contents,
+    ALL_KEYS_RANGE,
+    FIRST_PAGE_KEYS,
+    MAX_PAGE_KEYS,
+    ChangesByPrefix,
+    KeyDiff,
+    KeyRange,
     Keyspace,
-    Span,
-    below,
-    merged,
-    next_limit,
-    only,
-    prefixes_of,
-    side_by_side,
-    what_happened,
+    PrefixStatistics,
+    classify_key_change,
+    iter_key_prefixes,
+    merge_key_ranges,
+    next_page_limit,
+    pair_by_key,
+    prefix_key_range,
+    single_key_range,
 )
-from tests.unit.keys.keys import Asked, kv, space
+from tests.support.keys.key_spaces import InMemoryKeySpace, kv, space
 
 calm = hypothesis_settings(deadline=None)
 
@@ -36,21 +36,23 @@ calm = hypothesis_settings(deadline=None)
 keys = st.binary(min_size=1, max_size=6).map(lambda raw: bytes(b"/ab\xff\x00/"[byte % 6] for byte in raw))
 values = st.binary(max_size=3)
 spaces = st.dictionaries(keys, values, max_size=40)
-spans = st.lists(st.one_of(keys.map(only), keys.map(below), st.just(below(b""))), max_size=4)
+spans = st.lists(
+    st.one_of(keys.map(single_key_range), keys.map(prefix_key_range), st.just(prefix_key_range(b""))), max_size=4
+)
 
 
 @calm
 @given(spaces, spans)
-def test_ranges_are_read_once_and_in_order(data: dict[bytes, bytes], chosen: list[Span]) -> None:
-    read = [item.key for item in space(data).items(merged(chosen))]
+def test_ranges_are_read_once_and_in_order(data: dict[bytes, bytes], chosen: list[KeyRange]) -> None:
+    read = [item.key for item in space(data).items(merge_key_ranges(chosen))]
     assert read == sorted(key for key in data if any(key in span for span in chosen))
 
 
 @calm
 @given(spaces, spaces)
 def test_a_merge_finds_what_a_dictionary_finds(old: dict[bytes, bytes], new: dict[bytes, bytes]) -> None:
-    pairs = side_by_side(space(old).items([EVERYTHING]), space(new).items([EVERYTHING]))
-    found = [Change.of(pair) for pair in pairs]
+    pairs = pair_by_key(space(old).items([ALL_KEYS_RANGE]), space(new).items([ALL_KEYS_RANGE]))
+    found = [KeyDiff.from_pair(pair) for pair in pairs]
     by_kind = {
         "added": new.keys() - old.keys(),
         "removed": old.keys() - new.keys(),
@@ -64,8 +66,8 @@ def test_a_merge_finds_what_a_dictionary_finds(old: dict[bytes, bytes], new: dic
 @calm
 @given(spaces, keys | st.just(b""), st.integers(0, 4))
 def test_counts_of_a_tree_add_up(data: dict[bytes, bytes], base: bytes, depth: int) -> None:
-    contents = Contents(base, depth)
-    for item in space(data).items([below(base)]):
+    contents = PrefixStatistics(base, depth)
+    for item in space(data).items([prefix_key_range(base)]):
         contents.add(item)
     inside = {key: value for key, value in data.items() if key.startswith(base)}
     assert contents.total.keys == len(inside)
@@ -80,30 +82,30 @@ def test_counts_of_a_tree_add_up(data: dict[bytes, bytes], base: bytes, depth: i
 
 def test_prefixes() -> None:
     key = b"/registry/pods/shop/web-1"
-    assert list(prefixes_of(key, b"", 2)) == [b"", b"/registry/", b"/registry/pods/"]
-    assert list(prefixes_of(key, b"/registry/", 1)) == [b"/registry/", b"/registry/pods/"]
-    assert list(prefixes_of(key, b"/registry/po", 1)) == [b"/registry/po", b"/registry/pods/"]
-    assert list(prefixes_of(key, b"/registry", 9))[-1] == b"/registry/pods/shop/"
-    assert list(prefixes_of(b"plain", b"", 3)) == [b""]
-    tree = ChangeTree(b"", 1)
+    assert list(iter_key_prefixes(key, b"", 2)) == [b"", b"/registry/", b"/registry/pods/"]
+    assert list(iter_key_prefixes(key, b"/registry/", 1)) == [b"/registry/", b"/registry/pods/"]
+    assert list(iter_key_prefixes(key, b"/registry/po", 1)) == [b"/registry/po", b"/registry/pods/"]
+    assert list(iter_key_prefixes(key, b"/registry", 9))[-1] == b"/registry/pods/shop/"
+    assert list(iter_key_prefixes(b"plain", b"", 3)) == [b""]
+    tree = ChangesByPrefix(b"", 1)
     for what in ("added", "added", "removed"):
         tree.add(key, what)
     assert tree.tree == {b"": Counter(added=2, removed=1), b"/registry/": Counter(added=2, removed=1)}
 
 
 def test_pages_shrink_for_large_values_and_grow_for_small_ones() -> None:
-    large = Page(tuple(kv(b"%d" % n, bytes(1 << 20)) for n in range(16)), True, 1)
-    small = Page(tuple(kv(b"%d" % n, b"x") for n in range(16)), True, 1)
-    assert (next_limit(large), next_limit(small)) == (FIRST_PAGE, LARGEST_PAGE)
-    asked = Asked({b"%04d" % number: bytes(100_000) for number in range(300)})
-    assert sum(1 for _ in Keyspace("test", 1, asked).items([EVERYTHING])) == 300
+    large = KeyPage(tuple(kv(b"%d" % n, bytes(1 << 20)) for n in range(16)), True, 1)
+    small = KeyPage(tuple(kv(b"%d" % n, b"x") for n in range(16)), True, 1)
+    assert (next_page_limit(large), next_page_limit(small)) == (FIRST_PAGE_KEYS, MAX_PAGE_KEYS)
+    asked = InMemoryKeySpace({b"%04d" % number: bytes(100_000) for number in range(300)})
+    assert sum(1 for _ in Keyspace("test", 1, asked).items([ALL_KEYS_RANGE])) == 300
     assert asked.largest <= 3 << 20
 
 
 def test_a_member_counts_few_keys_beside_those_that_are_read() -> None:
     data = {b"%06d" % number: b"x" for number in range(40_000)}
-    asked = Asked(data)
-    assert [item.key for item in Keyspace("test", 1, asked).items([EVERYTHING])] == sorted(data)
+    asked = InMemoryKeySpace(data)
+    assert [item.key for item in Keyspace("test", 1, asked).items([ALL_KEYS_RANGE])] == sorted(data)
     assert asked.counted < 6 * len(data)
 
 
@@ -117,14 +119,14 @@ def test_a_member_counts_few_keys_beside_those_that_are_read() -> None:
     ids=["compacted", "auth", "other"],
 )
 def test_why_it_can_not_be_read(said: str, kind: type[Exception]) -> None:
-    def refuse(start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> Page:
+    def refuse(start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
         raise HostError(said)
 
     with pytest.raises(kind):
-        list(Keyspace("now", 1, refuse).items([EVERYTHING]))
+        list(Keyspace("now", 1, refuse).items([ALL_KEYS_RANGE]))
 
 
 def test_a_key_made_again_is_told_apart() -> None:
-    again = Change.of((kv(b"k", b"a", created=3), kv(b"k", b"b", created=9)))
+    again = KeyDiff.from_pair((kv(b"k", b"a", created=3), kv(b"k", b"b", created=9)))
     assert (again.what, again.recreated) == ("changed", True)
-    assert what_happened((kv(b"k", b"a", changed=3), kv(b"k", b"a", changed=9))) == "unchanged"
+    assert classify_key_change((kv(b"k", b"a", changed=3), kv(b"k", b"a", changed=9))) == "unchanged"

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import Refused
-from tasks.etcd.rpc import Write
-from tasks.keys.apply import Limits, apply
-from tasks.keys.compare import Comparison, compare
-from tasks.keys.plan import Rules
-from tasks.keys.selection import Selection, select
-from tests.unit.keys.keys import claim, protobuf_object, volume
-from tests.unit.keys.test_plan import HEADER, PLAIN, Model, of, then
+from tasks.etcd.rpc import ConditionalWrite
+from tasks.keys.apply import TransactionLimits, apply_key_plan
+from tasks.keys.compare import KeyComparison, compare_keyspaces
+from tasks.keys.plan import KeyRestorePolicy
+from tasks.keys.selection import KeySelection, build_key_selection
+from tests.support.keys.key_spaces import claim, protobuf_object, volume
+from tests.support.keys.plan_model import HEADER, PLAIN, Model, of, then
 
 PV, PVC = b"/registry/persistentvolumes/pv-1", b"/registry/persistentvolumeclaims/shop/data-0"
 OLD = {PV: volume("pv-1", "shop/data-0", "u1"), PVC: claim("data-0", "u1", "pv-1")}
@@ -25,18 +25,20 @@ RECREATED = {
     PVC: claim("data-0", "u2", "pv-2"),
 }
 SEALED = b"k8s:enc:aescbc:v1:key1:"
-VOLUMES, BOTH = select(resources=["pv"]), select(resources=["pv", "pvc"])
+VOLUMES, BOTH = build_key_selection(resources=["pv"]), build_key_selection(resources=["pv", "pvc"])
 
 
-def planned(old: Model, now: Model, folder: Path, chosen: Selection = BOTH, rules: Rules = PLAIN) -> Comparison:
-    header, get = replace(HEADER, spans=chosen.read), now.values.get
-    return compare(then(old), now.live().keyspace(), chosen, rules, header, folder, get=get)
+def planned(
+    old: Model, now: Model, folder: Path, chosen: KeySelection = BOTH, rules: KeyRestorePolicy = PLAIN
+) -> KeyComparison:
+    header, get = replace(HEADER, spans=chosen.ranges_to_read), now.values.get
+    return compare_keyspaces(then(old), now.live().current_keyspace(), chosen, rules, header, folder, get=get)
 
 
 class Watched(Model):
     """Notes which keys each transaction wrote."""
 
-    def write_if(self, writes: Sequence[Write]) -> bool:
+    def write_if(self, writes: Sequence[ConditionalWrite]) -> bool:
         self.order = [*getattr(self, "order", []), *(write.key for write in writes)]
         return super().write_if(writes)
 
@@ -48,7 +50,7 @@ def test_claims_are_written_before_their_volumes(owners: tuple[tuple[str, str, s
     now.put(b"/registry/statefulsets/shop/data", protobuf_object("data", "s1"))
     plan = planned(old, now, tmp_path).plan
     assert plan.waves[PV] > plan.waves.get(PVC, 0)
-    applied = apply(plan, then(old), now.live(), Limits(), pause=0.0)
+    applied = apply_key_plan(plan, then(old), now.live(), TransactionLimits(), pause=0.0)
     assert (now.order, applied.done["add"]) == ([PVC, PV], 2)
 
 
@@ -88,12 +90,17 @@ def test_owners_below_another_prefix_are_not_assumed_to_exist(tmp_path: Path) ->
     owned = {**OLD, PVC: claim("data-0", "u1", "pv-1", ("StatefulSet", "data", "s1"))}
     clone = {key.replace(b"/registry", b"/staging"): value for key, value in owned.items()}
     with pytest.raises(Refused, match="add --kubernetes-prefix /staging"):
-        planned(of(clone), Model(), tmp_path, select(prefixes=["/staging/"]))
+        planned(of(clone), Model(), tmp_path, build_key_selection(prefixes=["/staging/"]))
     now = of({b"/staging/statefulsets/shop/data": protobuf_object("data", "s1")})
-    assert planned(of(clone), now, tmp_path, select(prefixes=["/staging/"], registry="/staging")).plan.todos == 2
+    assert (
+        planned(
+            of(clone), now, tmp_path, build_key_selection(prefixes=["/staging/"], registry="/staging")
+        ).plan.write_count
+        == 2
+    )
     pod = {b"/staging/pods/shop/data-0": protobuf_object("data-0", "u3", ("StatefulSet", "data", "s1"))}
     with pytest.raises(Refused, match="--key /registry/statefulsets/shop/data"):
-        planned(of(owned | pod), Model(), tmp_path, select(prefixes=[""]))
+        planned(of(owned | pod), Model(), tmp_path, build_key_selection(prefixes=[""]))
 
 
 def test_claims_that_were_being_deleted_are_restored_from_the_state_before(tmp_path: Path) -> None:
@@ -108,9 +115,9 @@ def test_claims_of_other_volumes_do_not_matter(annotated: bytes, tmp_path: Path)
     """A finalizer has kept one from being deleted for days: nothing else is restored to the time before that."""
     stuck, leaving = b"/registry/persistentvolumeclaims/lab/old", claim("old", "u7", "pv-7", deleted=1_797_000_000)
     old, now = of({**OLD, stuck: leaving}), of({stuck: leaving + annotated})
-    chosen = select(resources=["pv"], prefixes=["/registry/persistentvolumeclaims/lab/"])
+    chosen = build_key_selection(resources=["pv"], prefixes=["/registry/persistentvolumeclaims/lab/"])
     with pytest.raises(Refused, match=f"restore the claims too: .* --from {HEADER.snapshot} "):
-        planned(old, now, tmp_path, chosen, Rules("overwrite"))
+        planned(old, now, tmp_path, chosen, KeyRestorePolicy("overwrite"))
 
 
 @pytest.mark.parametrize(
@@ -126,7 +133,7 @@ def test_claims_of_other_volumes_do_not_matter(annotated: bytes, tmp_path: Path)
 def test_volumes_whose_disk_is_safe_are_restored(restored: bytes, now: dict[bytes, bytes], tmp_path: Path) -> None:
     old, cluster = of({PV: restored}), of(now)
     plan = planned(old, cluster, tmp_path, VOLUMES).plan
-    assert apply(plan, then(old), cluster.live(), Limits(), pause=0.0).done["add"] == 1
+    assert apply_key_plan(plan, then(old), cluster.live(), TransactionLimits(), pause=0.0).done["add"] == 1
 
 
 @pytest.mark.parametrize(
@@ -143,8 +150,8 @@ def test_a_volume_whose_disk_was_being_deleted_is_not_restored(
 ) -> None:
     """Kubernetes deletes the disk of a released volume without another look at its claim."""
     old = of({PV: volume("pv-1", "shop/data-0", "u1", phase=phase)})
-    plan = planned(old, of(now), tmp_path, VOLUMES, Rules("overwrite")).plan
-    assert (plan.todos, plan.counts["terminating"][0]) == (0, 1)
+    plan = planned(old, of(now), tmp_path, VOLUMES, KeyRestorePolicy("overwrite")).plan
+    assert (plan.write_count, plan.counts["terminating"][0]) == (0, 1)
     assert note in "".join(plan.warnings)
 
 
@@ -153,18 +160,18 @@ def test_a_claim_that_is_being_deleted_keeps_no_disk(tmp_path: Path) -> None:
     old, leaving = of(OLD), claim("data-0", "u1", "pv-1", deleted=1_797_775_200)
     now = of({PV: volume("pv-1", "shop/data-0", "u1", "Retain"), PVC: leaving})
     with pytest.raises(Refused, match="their claims were deleted") as caught:
-        planned(old, now, tmp_path, VOLUMES, Rules("overwrite"))
+        planned(old, now, tmp_path, VOLUMES, KeyRestorePolicy("overwrite"))
     assert f"--key {PVC.decode()} --on-conflict overwrite" in str(caught.value)
     for was_leaving in (leaving, leaving + b" "):
         before = of({**OLD, PVC: was_leaving})
         with pytest.raises(Refused, match="--from 'at 2026-12-20 13:59:59 UTC' --key"):
-            planned(before, now, tmp_path, BOTH, Rules("overwrite"))
-        alone = planned(before, now, tmp_path, select([PVC.decode()]), Rules("overwrite")).plan
+            planned(before, now, tmp_path, BOTH, KeyRestorePolicy("overwrite"))
+        alone = planned(before, now, tmp_path, build_key_selection([PVC.decode()]), KeyRestorePolicy("overwrite")).plan
         assert "--from 'at 2026-12-20 13:59:59 UTC'" in "".join(alone.warnings)
     now.put(PVC, OLD[PVC])
-    plan = planned(old, now, tmp_path, VOLUMES, Rules("overwrite")).plan
+    plan = planned(old, now, tmp_path, VOLUMES, KeyRestorePolicy("overwrite")).plan
     now.put(PVC, leaving)
-    assert apply(plan, then(old), now.live(), Limits(), pause=0.0).left == 1
+    assert apply_key_plan(plan, then(old), now.live(), TransactionLimits(), pause=0.0).left == 1
 
 
 def test_claims_that_the_snapshot_lacks_are_restored_from_an_earlier_state(tmp_path: Path) -> None:
@@ -178,19 +185,19 @@ def test_the_claim_may_vanish_after_the_plan_was_made(tmp_path: Path) -> None:
     old, now = of(OLD), Model()
     plan = planned(old, now, tmp_path).plan
     now.put(PVC, RECREATED[PVC])
-    applied = apply(plan, then(old), now.live(), Limits(), pause=0.0)
+    applied = apply_key_plan(plan, then(old), now.live(), TransactionLimits(), pause=0.0)
     assert PV not in now.data
     assert (applied.left, [key for key, _ in applied.first_left]) == (2, [PVC, PV])
 
 
 @pytest.mark.parametrize(
     ("old", "rules"),
-    [(OLD, Rules("overwrite")), ({}, Rules(delete_extra=True))],
+    [(OLD, KeyRestorePolicy("overwrite")), ({}, KeyRestorePolicy(delete_extra=True))],
     ids=["replaced", "deleted"],
 )
-def test_disks_in_use_keep_their_claims(old: dict[bytes, bytes], rules: Rules, tmp_path: Path) -> None:
+def test_disks_in_use_keep_their_claims(old: dict[bytes, bytes], rules: KeyRestorePolicy, tmp_path: Path) -> None:
     with pytest.raises(Refused, match="1 volume in use") as caught:
         planned(of(old), of(RECREATED), tmp_path, rules=rules)
     assert "kubectl patch pv pv-2 -p " in str(caught.value)
     kept = {**RECREATED, b"/registry/persistentvolumes/pv-2": volume("pv-2", "shop/data-0", "u2", "Retain")}
-    assert planned(of(old), of(kept), tmp_path, rules=rules).plan.todos
+    assert planned(of(old), of(kept), tmp_path, rules=rules).plan.write_count

@@ -10,17 +10,20 @@ import pytest
 
 from flows.declarations.backups import DisasterRestore
 from flows.restoring import inputs, joining
-from flows.restoring.source import SnapshotChoice
-from tasks.members import advice
-from tasks.members.advice import Backup, advise
-from tasks.members.bootstrap import Fresh, plan_starts
-from tasks.members.situation import Situation
-from tasks.pki.plan import NO_CERTIFICATES
+from tasks.cluster import advice
+from tasks.cluster.advice import NewestBackup, advise_next_step
+from tasks.cluster.state import ClusterState
+from tasks.members.bootstrap import ClusterIdentity, plan_start_stopped_members
+from tasks.pki.plan import EMPTY_PKI_PLAN
+from tasks.restore.fetch_source import SnapshotChoice
 from tasks.timelines import rules
-from tests.unit.members.scene import CLUSTER, HOSTS, Condition, found
+from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state
 
-BACKUP = Backup("20261222T000000Z-6f3a9c1e", 120, verified=True, copy=(1, 1))
-UNREAD, NONE = Backup(problem="store s3 can't be reached"), Backup(problem="no snapshot yet", empty=True)
+BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
+UNREAD, NONE = (
+    NewestBackup(problem="store s3 can't be reached"),
+    NewestBackup(problem="no snapshot yet", stores_empty=True),
+)
 BOOTSTRAP, RESTORE = "bootstrap-cluster prod-a", "disaster-restore prod-a --plan"
 REPLACE = "replace-member prod-a etcd-03 --confirm prod-a"
 
@@ -57,23 +60,23 @@ REPLACE = "replace-member prod-a etcd-03 --confirm prod-a"
         ("new new new", NONE, "bootstrap", "bootstrap-cluster prod-a --plan"),
     ],
 )
-def test_what_to_do_next(conditions: str, backup: Backup | None, action: str, command: str) -> None:
-    given = advise(found(*conditions.split()), backup)  # type: ignore[arg-type]
+def test_what_to_do_next(conditions: str, backup: NewestBackup | None, action: str, command: str) -> None:
+    given = advise_next_step(make_cluster_state(*conditions.split()), backup)  # type: ignore[arg-type]
     assert (given.action, given.command) == (action, f"etcd-flows {command}" if command else ""), given.headline
 
 
 def test_a_login_that_all_hosts_refuse_is_explained_once() -> None:
-    said = advise(found("denied", "denied", "denied")).headline
+    said = advise_next_step(make_cluster_state("denied", "denied", "denied")).headline
     assert said == "etcd-01: login as ops was refused (also etcd-02, etcd-03). What to do: check ssh.user."
 
 
 def test_members_that_the_cluster_file_lacks_are_added_to_it_first() -> None:
-    given = advise(found("runs", "runs", "runs", listed=4))
+    given = advise_next_step(make_cluster_state("runs", "runs", "runs", listed=4))
     assert (given.action, "etcd-09" in given.headline) == ("fix", True), given
 
 
 def test_only_if_the_missing_hosts_are_lost_their_data_is_given_up() -> None:
-    said = advise(found("runs", "off", "off")).headline
+    said = advise_next_step(make_cluster_state("runs", "off", "off")).headline
     assert said.startswith("QUORUM LOST: 2 of 3 hosts unreachable. Bring etcd-02, etcd-03 back")
     assert "Only if that is impossible, run: etcd-flows disaster-restore prod-a --dead etcd-02 --dead etcd-03" in said
 
@@ -87,42 +90,45 @@ def test_only_if_the_missing_hosts_are_lost_their_data_is_given_up() -> None:
     ],
 )
 def test_a_full_database(last: Condition, alarm: str, command: str) -> None:
-    assert advise(found("runs", "runs", last, alarms=[f"memberID:{0xA0} alarm:{alarm}"])).command == command
+    assert (
+        advise_next_step(make_cluster_state("runs", "runs", last, alarms=[f"memberID:{0xA0} alarm:{alarm}"])).command
+        == command
+    )
 
 
-def refuses(around: Situation, given: advice.Advice, monkeypatch: pytest.MonkeyPatch) -> None:
+def refuses(around: ClusterState, given: advice.Advice, monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the error of the flow that the advice names, if it refuses this."""
-    monkeypatch.setattr(inputs, "blocked_peers", lambda *_: ())
-    monkeypatch.setattr(inputs, "advise_now", advise)
-    monkeypatch.setattr(joining, "look_around", lambda *_: around)
-    monkeypatch.setattr(joining, "advise_now", advise)
-    monkeypatch.setattr(joining, "known_authority", lambda _: None)
-    monkeypatch.setattr(joining, "plan_pki", lambda *_, **__: NO_CERTIFICATES)
+    monkeypatch.setattr(inputs, "blocked_peer_errors", lambda *_: ())
+    monkeypatch.setattr(inputs, "advise_from_live_state", advise_next_step)
+    monkeypatch.setattr(joining, "inspect_members", lambda *_: around)
+    monkeypatch.setattr(joining, "advise_from_live_state", advise_next_step)
+    monkeypatch.setattr(joining, "load_ca_without_key", lambda _: None)
+    monkeypatch.setattr(joining, "plan_certificates", lambda *_, **__: EMPTY_PKI_PLAN)
     if given.action == "start":
-        assert not plan_starts(around).empty
+        assert not plan_start_stopped_members(around).empty
     elif given.action == "replace":
         flow, _, name, *_ = given.command.split()[1:]
-        errors = {name: around.obstacles[name] for name in around.obstacles}
-        draft = joining.draw_up(
-            CLUSTER, CLUSTER.host(name), around.facts, flow, errors, Fresh(20261222010000, "uuid", "token")
+        errors = {name: around.blocking_errors[name] for name in around.blocking_errors}
+        draft = joining.draft_member_join(
+            CLUSTER, CLUSTER.host(name), around.facts, flow, errors, ClusterIdentity(20261222010000, "uuid", "token")
         )
         assert not draft.plan.empty
     elif "disaster-restore" in given.text:
         dead = tuple(re.findall(r"--dead (\S+)", given.text))
         options = DisasterRestore(dead=dead, accept=("old-members-off",))  # it asks whether these are off
         source = "/data" if "--from-data-dir" in given.text else ""
-        inputs.refuse_needless(around, SnapshotChoice(data_dir=source), options)
+        inputs.check_restore_allowed(around, SnapshotChoice(data_dir=source), options)
 
 
 def test_no_command_refuses_what_is_advised(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor is a restore advised while a majority of the hosts serves."""
     for conditions in itertools.combinations_with_replacement(get_args(Condition), len(HOSTS)):
-        around = found(*conditions)
-        given = advise(around, BACKUP)
+        around = make_cluster_state(*conditions)
+        given = advise_next_step(around, BACKUP)
         try:
             refuses(around, given, monkeypatch)
         except Exception as error:
             raise AssertionError(f"{' '.join(conditions)}: {given.text}") from error
-        if rules.majority(around.now):
+        if rules.majority_timeline(around.observed):
             assert "disaster-restore" not in given.text, (conditions, given.text)
         assert given.command or given.action in ("none", "fix", "respond"), (conditions, given)

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from tasks.cluster.state import ClusterState
 from tasks.errors import Refused
-from tasks.members.situation import Situation
-from tasks.upgrades.plan import Downgrade, Stage, plan_upgrade, versions_between
-from tests.unit.members.scene import Condition, found
+from tasks.upgrades.plan import RunDowngradeCommand, VersionChange, plan_upgrade, version_change_path
+from tests.support.members.member_facts import Condition, make_cluster_state
 
 
 @pytest.mark.parametrize(
@@ -27,19 +27,19 @@ from tests.unit.members.scene import Condition, found
     ],
 )
 def test_versions_on_the_way(running: list[str], wanted: str, path: list[str]) -> None:
-    assert versions_between(running, wanted) == tuple(path)
+    assert version_change_path(running, wanted) == tuple(path)
 
 
 def cluster(
     wanted: str, *running: str, installed: str = "", downgrade: str = "", last: Condition = "runs"
-) -> Situation:
+) -> ClusterState:
     """Three members with these versions; the first one leads.
 
     Args:
         installed: Version of the last host's programs, if it runs another one or none.
         last: Condition of the last host.
     """
-    seen = found("runs", "runs", last)
+    seen = make_cluster_state("runs", "runs", last)
     facts, views = dict(seen.facts), dict(seen.views)
     for name, version in zip(facts, running, strict=True):
         facts[name] = replace(facts[name], etcd_version=version, etcd_kept=(version,))
@@ -51,24 +51,24 @@ def cluster(
     return replace(seen, cluster=replace(seen.cluster, release=release), facts=facts, views=views)
 
 
-def restarted(stage: Stage) -> list[str]:
+def restarted(stage: VersionChange) -> list[str]:
     return [step.host for phase in stage.phases for step in phase.steps if step.name == "restart"]
 
 
 def test_each_member_is_restarted_once_for_each_version_the_leader_last() -> None:
     stages = plan_upgrade(cluster("3.7.4", "3.5.36", "3.5.36", "3.5.36"))
-    assert [(stage.before, stage.version) for stage in stages] == [("3.5.36", "3.6.17"), ("3.6.17", "3.7.4")]
+    assert [(stage.previous_version, stage.version) for stage in stages] == [("3.5.36", "3.6.17"), ("3.6.17", "3.7.4")]
     assert [restarted(stage) for stage in stages] == [["etcd-02", "etcd-03", "etcd-01"]] * 2
     for stage in stages:
         undone = [phase.undo[0].summary for phase in stage.phases if phase.undo]
-        assert undone == [f"use the programs of etcd {stage.before}"] * 3
+        assert undone == [f"use the programs of etcd {stage.previous_version}"] * 3
         names = [step.name for phase in stage.phases for step in phase.steps]
         assert names.index("backup") < names.index("release") < names.index("restart")
 
 
 def test_an_interrupted_run_is_continued_with_the_members_that_are_left() -> None:
     (stage,) = plan_upgrade(cluster("3.6.17", "3.6.17", "3.5.36", "3.6.17"))
-    assert (stage.before, restarted(stage)) == ("3.5.36", ["etcd-02"])
+    assert (stage.previous_version, restarted(stage)) == ("3.5.36", ["etcd-02"])
 
 
 @pytest.mark.parametrize(("wanted", "moved"), [("3.6.17", ["etcd-02", "etcd-03"]), ("3.5.36", ["etcd-01"])])
@@ -110,4 +110,4 @@ def test_a_member_that_an_interrupted_run_has_left_broken_goes_back_first() -> N
 def test_etcd_is_told_about_a_downgrade(wanted: str, running: list[str], enabled: str, commands: list[str]) -> None:
     stages = plan_upgrade(cluster(wanted, *running, downgrade=enabled))
     steps = [step.action for stage in stages for phase in stage.phases for step in phase.steps]
-    assert [action.command for action in steps if isinstance(action, Downgrade)] == commands
+    assert [action.command for action in steps if isinstance(action, RunDowngradeCommand)] == commands

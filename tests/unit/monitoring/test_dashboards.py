@@ -7,16 +7,16 @@ import re
 import pytest
 
 from docs.dashboards.generate import files
-from tasks.monitoring.grafana import dashboards
-from tasks.monitoring.own_metrics import FAMILIES
-from tests.monitoring.dashboards import asked, boards, panels
+from tasks.monitoring.flow_metrics import METRIC_FAMILIES
+from tasks.monitoring.grafana import read_grafana_dashboards
+from tests.support.monitoring.dashboard_queries import boards, list_panel_queries, panels
 
 BOARDS = boards()
 VALUES = {"cluster": "a", "member": "m", "__rate_interval": "1m"}
 
 
 def test_what_is_shipped_is_what_the_code_makes() -> None:
-    assert dashboards() == dict(sorted(files().items())), "run `make dashboards`"
+    assert read_grafana_dashboards() == dict(sorted(files().items())), "run `make dashboards`"
 
 
 def test_there_are_four_that_lead_to_each_other() -> None:
@@ -68,5 +68,5 @@ def test_all_ask_the_chosen_prometheus_about_the_chosen_cluster() -> None:
 
 
 def test_all_that_the_flows_tell_is_shown_somewhere() -> None:
-    told = set(re.findall(r"etcd_flows_\w+", " ".join(each.expr for each in asked(VALUES))))
-    assert told == {family.name for family in FAMILIES}
+    told = set(re.findall(r"etcd_flows_\w+", " ".join(each.expr for each in list_panel_queries(VALUES))))
+    assert told == {family.name for family in METRIC_FAMILIES}

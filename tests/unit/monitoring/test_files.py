@@ -11,9 +11,9 @@ import yaml
 from click.testing import Result
 
 from tasks.config.etcd import PkiSettings
-from tasks.pki.authority import create_authority
-from tests.outputs import assert_as_published, invoke
-from tests.unit.config.files import MINIMAL
+from tasks.pki.authority import create_ca
+from tests.support.cli.outputs import assert_as_published, invoke
+from tests.support.config.cluster_files import MINIMAL
 
 OVER_TLS = "monitoring: {metrics: {scheme: https}, runbooks: https://wiki.example.com/alerts}\n"
 
@@ -122,7 +122,7 @@ def keys(folder: Path) -> dict[str, int]:
 )
 def test_the_client_s_key_is_in_one_file_that_others_can_t_read(tmp_path: Path, target: str, secret: str) -> None:
     state = tmp_path / "state"
-    create_authority(PkiSettings(state_dir=state), "prod-a", datetime.now(UTC))
+    create_ca(PkiSettings(state_dir=state), "prod-a", datetime.now(UTC))
     text = MINIMAL + OVER_TLS + f"pki: {{state_dir: {state}}}\n"
     done = run(tmp_path, text, "--for", target)
     assert done.exit_code == 0, done.output

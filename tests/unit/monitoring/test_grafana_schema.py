@@ -11,9 +11,9 @@ from typing import Any
 import jsonschema
 import pytest
 
-from tests.monitoring.dashboards import boards, panels
+from tests.support.monitoring.dashboard_queries import boards, panels
 
-SCHEMA = json.loads((Path(__file__).parents[2] / "monitoring" / "grafana.schema.json").read_text())
+SCHEMA = json.loads((Path(__file__).parents[2] / "support/monitoring/grafana.schema.json").read_text())
 KEEPS = jsonschema.Draft7Validator(SCHEMA)
 BOARDS = boards()
 

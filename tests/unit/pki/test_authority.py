@@ -19,14 +19,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from tasks.config.secrets import SecretRef
 from tasks.errors import MultipleErrors, PkiError
 from tasks.pki import certificates as signing
-from tasks.pki import store
-from tasks.pki.authority import Authority, adopt_authority, create_authority, load_authority
-from tasks.pki.certificates import LeafSpec, leaves_for, pem_of
-from tasks.pki.judge import cert_path, key_path
-from tasks.pki.plan import plan_pki
-from tests.unit.pki.factory import NOW, Disk, make_cluster, make_pki
+from tasks.pki import state_dir
+from tasks.pki.authority import CertificateAuthority, create_ca, import_ca_certificate, load_ca
+from tasks.pki.certificates import CertificateSpec, certificate_to_pem, host_cert_specs
+from tasks.pki.plan import plan_certificates
+from tasks.pki.renewal import host_cert_path, host_key_path
+from tests.support.pki.factory import NOW, InMemoryDisk, make_cluster, make_pki
 
-LEAF = LeafSpec("server", "etcd-01", None, ("server", "client"), ("etcd-01", "10.0.0.11", "::1"), "ec-p256", 365)
+LEAF = CertificateSpec("server", "etcd-01", None, ("server", "client"), ("etcd-01", "10.0.0.11", "::1"), "ec-p256", 365)
 
 
 def mode(path: Path) -> int:
@@ -40,13 +40,13 @@ def openssl(*words: object) -> subprocess.CompletedProcess[str]:
 def test_created_ca_is_private_and_loads_again(tmp_path: Path) -> None:
     old = os.umask(0)
     try:
-        made = create_authority(make_pki(tmp_path / "a" / "state"), "prod-a", NOW)
+        made = create_ca(make_pki(tmp_path / "a" / "state"), "prod-a", NOW)
     finally:
         os.umask(old)
     state = tmp_path / "a" / "state"
     assert (mode(state), mode(state / "ca.key"), mode(state / "ca.crt")) == (0o700, 0o600, 0o644)
     assert sorted(path.name for path in state.iterdir()) == [".lock", "ca.crt", "ca.key"]
-    loaded = load_authority(make_pki(state))
+    loaded = load_ca(make_pki(state))
     assert loaded is not None
     assert loaded.cert == made.cert
     assert made.cert.subject.rfc4514_string() == "CN=etcd,O=prod-a"
@@ -55,22 +55,22 @@ def test_created_ca_is_private_and_loads_again(tmp_path: Path) -> None:
     assert (constraints.critical, constraints.value.ca, constraints.value.path_length) == (True, True, 0)
     usage = made.cert.extensions.get_extension_for_class(x509.KeyUsage)
     assert usage.critical
-    assert usage.value == signing.key_usage(ca=True)
-    assert create_authority(make_pki(state), "prod-a", NOW).cert == made.cert  # never replaced
+    assert usage.value == signing.build_key_usage(ca=True)
+    assert create_ca(make_pki(state), "prod-a", NOW).cert == made.cert  # never replaced
 
 
 def test_nothing_there_is_none(tmp_path: Path) -> None:
-    assert load_authority(make_pki(tmp_path / "none")) is None
+    assert load_ca(make_pki(tmp_path / "none")) is None
     tmp_path.chmod(0o700)
-    assert load_authority(make_pki(tmp_path)) is None
+    assert load_ca(make_pki(tmp_path)) is None
 
 
 @pytest.mark.parametrize("key_type", ["ec-p256", "rsa-2048"])
 def test_openssl_accepts_every_leaf_for_its_purposes_only(tmp_path: Path, key_type: str) -> None:
     cluster = make_cluster(tmp_path / "s", key_type=key_type, extra_sans=("vip-1.example.org",))
-    authority = create_authority(cluster.pki, cluster.name, NOW)
+    authority = create_ca(cluster.pki, cluster.name, NOW)
     now = ["-attime", str(int(NOW.timestamp()))]
-    for leaf in leaves_for(cluster.hosts[0], cluster):
+    for leaf in host_cert_specs(cluster.hosts[0], cluster):
         path = tmp_path / "leaf.crt"
         path.write_bytes(authority.issue(leaf, NOW).cert_pem)
         for purpose, usage in (("sslclient", "client"), ("sslserver", "server")):
@@ -90,7 +90,7 @@ def test_openssl_accepts_every_leaf_for_its_purposes_only(tmp_path: Path, key_ty
 
 
 def test_leaf_shape(tmp_path: Path) -> None:
-    authority = create_authority(make_pki(tmp_path / "s"), "prod-a", NOW)
+    authority = create_ca(make_pki(tmp_path / "s"), "prod-a", NOW)
     made = authority.issue(LEAF, NOW + timedelta(days=1))
     leaf = x509.load_pem_x509_certificate(made.cert_pem)
     assert made.key_pem.startswith(b"-----BEGIN PRIVATE KEY-----")
@@ -99,7 +99,7 @@ def test_leaf_shape(tmp_path: Path) -> None:
     assert leaf.not_valid_after_utc == NOW + timedelta(days=366)
     usage = leaf.extensions.get_extension_for_class(x509.KeyUsage)
     assert usage.critical
-    assert usage.value == signing.key_usage()
+    assert usage.value == signing.build_key_usage()
     eku = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     assert list(eku) == [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     ski = authority.cert.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
@@ -110,13 +110,13 @@ def test_leaf_shape(tmp_path: Path) -> None:
 
 
 def test_leaf_stays_within_the_life_of_the_ca(tmp_path: Path) -> None:
-    authority = create_authority(make_pki(tmp_path / "s", ca_days=30), "prod-a", NOW)
+    authority = create_ca(make_pki(tmp_path / "s", ca_days=30), "prod-a", NOW)
     leaf = x509.load_pem_x509_certificate(authority.issue(LEAF, NOW - timedelta(minutes=3)).cert_pem)
     assert leaf.not_valid_before_utc == authority.cert.not_valid_before_utc
     assert leaf.not_valid_after_utc == authority.cert.not_valid_after_utc
     with pytest.raises(PkiError, match="expired"):
         authority.issue(LEAF, NOW + timedelta(days=30))
-    assert load_authority(make_pki(tmp_path / "s")), "only an expired CA that can be read can be replaced"
+    assert load_ca(make_pki(tmp_path / "s")), "only an expired CA that can be read can be replaced"
 
 
 @pytest.mark.parametrize(
@@ -124,46 +124,46 @@ def test_leaf_stays_within_the_life_of_the_ca(tmp_path: Path) -> None:
 )
 def test_too_open_is_refused(tmp_path: Path, name: str, too_open: int) -> None:
     settings = make_pki(tmp_path / "s")
-    create_authority(settings, "prod-a", NOW)
+    create_ca(settings, "prod-a", NOW)
     (tmp_path / "s" / name).chmod(too_open)
     with pytest.raises(PkiError, match="too open") as caught:
-        load_authority(settings)
+        load_ca(settings)
     assert "chmod 0" in str(caught.value.remedy)
     with pytest.raises(PkiError, match="too open"):
-        create_authority(settings, "prod-a", NOW)
+        create_ca(settings, "prod-a", NOW)
 
 
 def test_passphrase(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CA_PASS", "correct horse")
     settings = make_pki(tmp_path / "s", passphrase=SecretRef("env", "CA_PASS"))
-    made = create_authority(settings, "prod-a", NOW)
+    made = create_ca(settings, "prod-a", NOW)
     assert (tmp_path / "s" / "ca.key").read_bytes().startswith(b"-----BEGIN ENCRYPTED PRIVATE KEY-----")
-    loaded = load_authority(settings)
+    loaded = load_ca(settings)
     assert loaded is not None
     assert loaded.key_pem() == made.key_pem()
     with pytest.raises(PkiError, match="no passphrase is configured"):
-        load_authority(make_pki(tmp_path / "s"))
+        load_ca(make_pki(tmp_path / "s"))
     monkeypatch.setenv("CA_PASS", "battery staple")
     with pytest.raises(PkiError, match="wrong passphrase") as caught:
-        load_authority(settings)
+        load_ca(settings)
     assert "battery" not in str(caught.value)
     assert caught.value.__suppress_context__  # the library's own text is not shown
-    without = load_authority(settings, with_key=False)
+    without = load_ca(settings, with_key=False)
     assert without is not None
     assert without.key is None
 
 
 def test_plain_key_is_refused_where_a_passphrase_is_promised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CA_PASS", "correct horse")
-    create_authority(make_pki(tmp_path / "s"), "prod-a", NOW)
+    create_ca(make_pki(tmp_path / "s"), "prod-a", NOW)
     with pytest.raises(PkiError, match="not encrypted"):
-        load_authority(make_pki(tmp_path / "s", passphrase=SecretRef("env", "CA_PASS")))
+        load_ca(make_pki(tmp_path / "s", passphrase=SecretRef("env", "CA_PASS")))
 
 
 def test_certificate_alone_checks_but_does_not_issue(tmp_path: Path) -> None:
-    create_authority(make_pki(tmp_path / "s"), "prod-a", NOW)
+    create_ca(make_pki(tmp_path / "s"), "prod-a", NOW)
     (tmp_path / "s" / "ca.key").unlink()
-    loaded = load_authority(make_pki(tmp_path / "s"))
+    loaded = load_ca(make_pki(tmp_path / "s"))
     assert loaded is not None
     with pytest.raises(PkiError, match="not in the state directory"):
         loaded.issue(LEAF, NOW)
@@ -171,25 +171,25 @@ def test_certificate_alone_checks_but_does_not_issue(tmp_path: Path) -> None:
 
 def test_import_of_wrong_material(tmp_path: Path) -> None:
     first, second = make_pki(tmp_path / "a"), make_pki(tmp_path / "b")
-    made = create_authority(first, "a", NOW)
-    create_authority(second, "b", NOW)
+    made = create_ca(first, "a", NOW)
+    create_ca(second, "b", NOW)
     (tmp_path / "a" / "ca.crt").write_bytes((tmp_path / "b" / "ca.crt").read_bytes())
     with pytest.raises(PkiError, match="is not the key of"):
-        load_authority(first)
+        load_ca(first)
     (tmp_path / "a" / "ca.crt").write_bytes(made.issue(LEAF, NOW).cert_pem)
     with pytest.raises(PkiError, match="not a CA certificate"):
-        load_authority(first)
+        load_ca(first)
     (tmp_path / "a" / "ca.crt").write_bytes(b"nonsense")
     with pytest.raises(PkiError, match="no readable PEM"):
-        load_authority(first)
+        load_ca(first)
     (tmp_path / "a" / "ca.crt").unlink()
     with pytest.raises(PkiError, match="has no certificate next to it"):
-        load_authority(first)
+        load_ca(first)
     with pytest.raises(PkiError, match="has no certificate next to it"):
-        create_authority(first, "a", NOW)
+        create_ca(first, "a", NOW)
     (tmp_path / "b" / "ca.key").write_bytes(b"nonsense")
     with pytest.raises(PkiError, match="not a readable PEM"):
-        load_authority(second)
+        load_ca(second)
 
 
 def test_import_made_by_openssl(tmp_path: Path) -> None:
@@ -200,7 +200,7 @@ def test_import_made_by_openssl(tmp_path: Path) -> None:
         made = openssl("req", "-x509", "-newkey", *words, "-nodes", "-subj", "/CN=mine", "-days", "9999", *out)
         assert made.returncode == 0, made.stderr
         (state / "ca.key").chmod(0o600)
-        authority = load_authority(make_pki(state))
+        authority = load_ca(make_pki(state))
         assert authority is not None
         (tmp_path / "leaf.crt").write_bytes(authority.issue(LEAF, authority.cert.not_valid_before_utc).cert_pem)
         verified = openssl("verify", "-CAfile", state / "ca.crt", tmp_path / "leaf.crt")
@@ -208,7 +208,7 @@ def test_import_made_by_openssl(tmp_path: Path) -> None:
 
 
 def test_no_key_in_repr_or_pickle(tmp_path: Path) -> None:
-    authority = create_authority(make_pki(tmp_path / "s"), "prod-a", NOW)
+    authority = create_ca(make_pki(tmp_path / "s"), "prod-a", NOW)
     made = authority.issue(LEAF, NOW)
     assert "PRIVATE" not in repr(made)
     assert "PrivateKey" not in repr(authority)
@@ -239,7 +239,7 @@ def test_killed_while_making_then_run_again(tmp_path: Path, cut: int, monkeypatc
     for name in ("rename", "unlink"):
         counting(name)
     try:
-        create_authority(settings, "prod-a", NOW)
+        create_ca(settings, "prod-a", NOW)
     except Killed:
         pass
     else:
@@ -247,26 +247,26 @@ def test_killed_while_making_then_run_again(tmp_path: Path, cut: int, monkeypatc
     monkeypatch.undo()
     key = tmp_path / "s" / "ca.key"
     published = key.read_bytes() if key.exists() else None
-    made = create_authority(settings, "prod-a", NOW)
-    loaded = load_authority(settings)
+    made = create_ca(settings, "prod-a", NOW)
+    loaded = load_ca(settings)
     assert loaded is not None
     assert loaded.cert == made.cert
     assert published in (None, key.read_bytes())
 
 
 def test_foreign_leftover_is_not_taken_for_a_half_made_ca(tmp_path: Path) -> None:
-    create_authority(make_pki(tmp_path / "a"), "a", NOW)
-    create_authority(make_pki(tmp_path / "b"), "b", NOW)
+    create_ca(make_pki(tmp_path / "a"), "a", NOW)
+    create_ca(make_pki(tmp_path / "b"), "b", NOW)
     (tmp_path / "a" / "ca.crt").unlink()
     (tmp_path / "a" / "ca.crt.new").write_bytes((tmp_path / "b" / "ca.crt").read_bytes())
     with pytest.raises(PkiError, match="is not the key of"):
-        create_authority(make_pki(tmp_path / "a"), "a", NOW)
+        create_ca(make_pki(tmp_path / "a"), "a", NOW)
     assert not (tmp_path / "a" / "ca.crt").exists()
 
 
 def _race(directory: str, barrier: object, results: object) -> None:
     barrier.wait()  # type: ignore[attr-defined]
-    made = create_authority(make_pki(Path(directory)), "prod-a", NOW)
+    made = create_ca(make_pki(Path(directory)), "prod-a", NOW)
     results.put((made.fingerprint, made.key_pem()))  # type: ignore[attr-defined]
 
 
@@ -282,52 +282,52 @@ def test_two_processes_at_once_get_one_ca(tmp_path: Path) -> None:
         for racer in racers:
             racer.join()
         assert len(got) == 1
-        loaded = load_authority(make_pki(Path(directory)))
+        loaded = load_ca(make_pki(Path(directory)))
         assert loaded is not None
         assert {(loaded.fingerprint, loaded.key_pem())} == got
 
 
 def test_adopt(tmp_path: Path) -> None:
-    theirs = create_authority(make_pki(tmp_path / "a"), "a", NOW)
+    theirs = create_ca(make_pki(tmp_path / "a"), "a", NOW)
     settings = make_pki(tmp_path / "b")
-    adopted = adopt_authority(settings, theirs.cert_pem)
+    adopted = import_ca_certificate(settings, theirs.cert_pem)
     assert (adopted.cert, adopted.key) == (theirs.cert, None)
-    assert adopt_authority(settings, theirs.cert_pem).cert == theirs.cert
-    other = create_authority(make_pki(tmp_path / "c"), "c", NOW)
+    assert import_ca_certificate(settings, theirs.cert_pem).cert == theirs.cert
+    other = create_ca(make_pki(tmp_path / "c"), "c", NOW)
     with pytest.raises(PkiError, match="a different CA"):
-        adopt_authority(settings, other.cert_pem)
+        import_ca_certificate(settings, other.cert_pem)
     with pytest.raises(PkiError, match="can't serve"):
-        adopt_authority(make_pki(tmp_path / "d"), theirs.issue(LEAF, NOW).cert_pem)
+        import_ca_certificate(make_pki(tmp_path / "d"), theirs.issue(LEAF, NOW).cert_pem)
 
 
 def test_adopted_bundle_signs_with_its_first(tmp_path: Path) -> None:
-    one = create_authority(make_pki(tmp_path / "a"), "a", NOW)
-    two = create_authority(make_pki(tmp_path / "b"), "b", NOW)
-    adopted = adopt_authority(make_pki(tmp_path / "c"), one.cert_pem + two.cert_pem)
+    one = create_ca(make_pki(tmp_path / "a"), "a", NOW)
+    two = create_ca(make_pki(tmp_path / "b"), "b", NOW)
+    adopted = import_ca_certificate(make_pki(tmp_path / "c"), one.cert_pem + two.cert_pem)
     assert adopted.cert == one.cert
     assert adopted.trusted == (one.cert, two.cert)
 
 
 def test_ca_without_key_identifier_still_issues() -> None:
     key = ec.generate_private_key(ec.SECP256R1())
-    name = signing.subject("old", None)
+    name = signing.build_x509_subject("old", None)
     unsigned = x509.CertificateBuilder(name, name, key.public_key(), 7, NOW, NOW + timedelta(days=9))
-    cert = signing.sign(unsigned.add_extension(x509.BasicConstraints(True, None), critical=True), key)
-    issued = Authority(cert, pem_of(cert), key).issue(LEAF, NOW)
+    cert = signing.sign_certificate(unsigned.add_extension(x509.BasicConstraints(True, None), critical=True), key)
+    issued = CertificateAuthority(cert, certificate_to_pem(cert), key).issue(LEAF, NOW)
     made = x509.load_pem_x509_certificate(issued.cert_pem)
     made.verify_directly_issued_by(cert)
 
 
 def test_full_disk_leaves_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     target = tmp_path / "file"
-    store.write(target, b"old", 0o600)
+    state_dir.write_file_atomically(target, b"old", 0o600)
 
     def full(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(PkiError, match="No space left"):
-        store.write(target, b"new", 0o600)
+        state_dir.write_file_atomically(target, b"new", 0o600)
     assert target.read_bytes() == b"old"
 
 
@@ -340,7 +340,7 @@ def test_a_file_system_that_syncs_no_directories(tmp_path: Path, monkeypatch: py
         fsync(descriptor)
 
     monkeypatch.setattr(os, "fsync", files_only)
-    store.write(tmp_path / "ca.crt", b"new", 0o644)
+    state_dir.write_file_atomically(tmp_path / "ca.crt", b"new", 0o644)
     assert (tmp_path / "ca.crt").read_bytes() == b"new"
 
 
@@ -348,11 +348,11 @@ def test_a_file_system_that_syncs_no_directories(tmp_path: Path, monkeypatch: py
 def test_a_file_has_its_owner_before_it_replaces_the_old_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Prometheus may own its key, and a run that is killed in between is not made up for by the next."""
     target = tmp_path / "client.key"
-    store.write(target, b"old", 0o600)
+    state_dir.write_file_atomically(target, b"old", 0o600)
     os.chown(target, 1234, 1234)
     monkeypatch.setattr(Path, "rename", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
-        store.write(target, b"new", 0o600)
+        state_dir.write_file_atomically(target, b"new", 0o600)
     (made,) = tmp_path.glob(".client.key*")
     assert (made.stat().st_uid, mode(made)) == (1234, 0o600)
 
@@ -360,15 +360,15 @@ def test_a_file_has_its_owner_before_it_replaces_the_old_one(tmp_path: Path, mon
 def test_a_new_member_is_not_given_an_outdated_ca(tmp_path: Path) -> None:
     """rotate-ca was run on another machine. With the previous CA alone, the new member would not trust the others."""
     cluster = make_cluster(tmp_path / "a")
-    old, new = (create_authority(make_pki(tmp_path / name), "prod-a", NOW) for name in "ab")
-    disks = [Disk(host) for host in cluster.hosts]
+    old, new = (create_ca(make_pki(tmp_path / name), "prod-a", NOW) for name in "ab")
+    disks = [InMemoryDisk(host) for host in cluster.hosts]
     for disk in disks[:2]:
-        disk.put(cert_path(disk.host, "ca"), old.cert_pem + new.cert_pem)
-        for leaf in leaves_for(disk.host, cluster):
+        disk.put(host_cert_path(disk.host, "ca"), old.cert_pem + new.cert_pem)
+        for leaf in host_cert_specs(disk.host, cluster):
             issued = new.issue(leaf, NOW)
-            disk.put(cert_path(disk.host, leaf.name), issued.cert_pem)
-            disk.put(key_path(disk.host, leaf.name), issued.key_pem, leaf.key_mode, "root", leaf.key_group)
+            disk.put(host_cert_path(disk.host, leaf.name), issued.cert_pem)
+            disk.put(host_key_path(disk.host, leaf.name), issued.key_pem, leaf.key_mode, "root", leaf.key_group)
     with pytest.raises(MultipleErrors, match="if rotate-ca was run on another machine, copy that machine's state"):
-        plan_pki(cluster, {disk.host.name: disk.facts() for disk in disks}, old, now=NOW)
-    there = cluster.only([disk.host.name for disk in disks[:2]])
-    assert plan_pki(there, {disk.host.name: disk.facts() for disk in disks[:2]}, old, now=NOW).steps == ()
+        plan_certificates(cluster, {disk.host.name: disk.facts() for disk in disks}, old, now=NOW)
+    there = cluster.with_only_hosts([disk.host.name for disk in disks[:2]])
+    assert plan_certificates(there, {disk.host.name: disk.facts() for disk in disks[:2]}, old, now=NOW).steps == ()

@@ -10,9 +10,9 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from tasks.pki.authority import create_authority
-from tests.outputs import invoke
-from tests.unit.pki.factory import make_pki
+from tasks.pki.authority import create_ca
+from tests.support.cli.outputs import invoke
+from tests.support.pki.factory import make_pki
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def issue(cluster: Path, name: str, *words: str) -> Any:
     ],
 )
 def test_issued_with_its_settings(cluster: Path, target: str, common_name: list[str], setting: str) -> None:
-    create_authority(make_pki(cluster.parent / "state"), "prod-a", datetime.now(UTC))
+    create_ca(make_pki(cluster.parent / "state"), "prod-a", datetime.now(UTC))
     done = issue(cluster, "app", "--for", target, "--days", "30")
     assert done.exit_code == 0, done.output
     assert setting in done.output
@@ -55,7 +55,7 @@ def test_issued_with_its_settings(cluster: Path, target: str, common_name: list[
 
 
 def test_the_key_of_root_gives_access_despite_authentication(cluster: Path) -> None:
-    create_authority(make_pki(cluster.parent / "state"), "prod-a", datetime.now(UTC))
+    create_ca(make_pki(cluster.parent / "state"), "prod-a", datetime.now(UTC))
     assert "all data in the cluster, unless etcd's authentication is enabled." in issue(cluster, "app").output
     assert "all data in the cluster." in issue(cluster, "root").output
 

@@ -9,15 +9,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flows.steps import preflight
 from tasks.config.cluster import Cluster
 from tasks.errors import HostUnreachable, InputError
-from tasks.findings import Finding, Level, worst
+from tasks.findings import Finding, FindingLevel, worst_finding_level
 from tasks.hosts.facts import DataDirFact, ServiceFact
-from tasks.preflight.checks import CHECKS, apply_waivers, check_waivers, refusals, waived_notes
-from tasks.preflight.probe import Lookup, Socket
-from tests import etcd_specs
-from tests.unit.preflight.scene import DISK, GIB, Scene
+from tasks.preflight import run
+from tasks.preflight.checks import (
+    WAIVABLE_CHECKS,
+    apply_waivers,
+    preflight_errors,
+    validate_waiver_names,
+    waived_check_notes,
+)
+from tasks.preflight.probe import ListeningSocket, NameLookup
+from tests.support.config import etcd_specs
+from tests.support.preflight.host_facts import DISK, GIB, PreflightScenario
 
 RUNNING = ServiceFact(True, "active", True, 77)
 
@@ -35,42 +41,42 @@ def data(kind: str = "absent", free: int | None = 100 * GIB, entries: tuple[str,
     return DataDirFact(kind, entries, "root", 0o755, False, free)  # type: ignore[arg-type]
 
 
-def paths(scene: Scene, path: str, **changes: object) -> None:
+def paths(scene: PreflightScenario, path: str, **changes: object) -> None:
     scene.probed("etcd-02", paths={**scene.probes["etcd-02"].paths, path: replace(DISK, **changes)})  # type: ignore[arg-type]
 
 
-def timings(scene: Scene, ms: float) -> None:
+def timings(scene: PreflightScenario, ms: float) -> None:
     scene.outcomes["etcd-02", "etcd-01", "peer"] = {"ms": ms}
 
 
-def lookup(scene: Scene, addresses: tuple[str, ...], code: int = 0) -> None:
-    scene.probed("etcd-02", names={**scene.probes["etcd-02"].names, "etcd-01.example": Lookup(addresses, code)})
+def lookup(scene: PreflightScenario, addresses: tuple[str, ...], code: int = 0) -> None:
+    scene.probed("etcd-02", names={**scene.probes["etcd-02"].names, "etcd-01.example": NameLookup(addresses, code)})
 
 
-def unnamed(scene: Scene) -> None:
+def unnamed(scene: PreflightScenario) -> None:
     scene.probed("etcd-02", names={})
 
 
-def taken(address: str, port: int, pid: int = 12, unit: str = "nginx.service") -> Callable[[Scene], None]:
-    return lambda scene: scene.probed("etcd-02", sockets=(Socket(address, port, pid, "nginx", unit),))
+def taken(address: str, port: int, pid: int = 12, unit: str = "nginx.service") -> Callable[[PreflightScenario], None]:
+    return lambda scene: scene.probed("etcd-02", sockets=(ListeningSocket(address, port, pid, "nginx", unit),))
 
 
-def seen(**changes: object) -> Callable[[Scene], None]:
+def seen(**changes: object) -> Callable[[PreflightScenario], None]:
     return lambda scene: scene.seen("etcd-02", **changes)
 
 
-def probed(**changes: object) -> Callable[[Scene], None]:
+def probed(**changes: object) -> Callable[[PreflightScenario], None]:
     return lambda scene: scene.probed("etcd-02", **changes)
 
 
-def knock(kind: str, outcome: str) -> Callable[[Scene], None]:
-    def change(scene: Scene) -> None:
+def knock(kind: str, outcome: str) -> Callable[[PreflightScenario], None]:
+    def change(scene: PreflightScenario) -> None:
         scene.outcomes["etcd-02", "etcd-03", kind] = {"outcome": outcome, "ms": None}
 
     return change
 
 
-BAD: list[tuple[Level, str, str, Callable[[Scene], None]]] = [
+BAD: list[tuple[FindingLevel, str, str, Callable[[PreflightScenario], None]]] = [
     ("warning", "cpu", "1 CPU", seen(cpus=1)),
     ("warning", "cpu", "unknown", seen(cpus=0)),
     ("warning", "memory", "less than 2 GiB", seen(memory_bytes=GIB)),
@@ -130,26 +136,28 @@ BAD: list[tuple[Level, str, str, Callable[[Scene], None]]] = [
 
 
 @pytest.mark.parametrize(("level", "check", "text", "change"), BAD)
-def test_one_fault_gives_one_finding(level: Level, check: str, text: str, change: Callable[[Scene], None]) -> None:
-    scene = Scene(plain())
+def test_one_fault_gives_one_finding(
+    level: FindingLevel, check: str, text: str, change: Callable[[PreflightScenario], None]
+) -> None:
+    scene = PreflightScenario(plain())
     assert scene.told() == [], "the scene is good to begin with"
     change(scene)
     (finding,) = scene.told()
     assert (finding.level, finding.check) == (level, check)
     assert text in finding.text
     assert finding.host in ("etcd-02", None)
-    assert check in CHECKS
+    assert check in WAIVABLE_CHECKS
     assert finding.remedy or level == "warning"
 
 
 def test_a_file_where_a_directory_belongs_is_to_be_moved_away() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     paths(scene, "/opt/bin", near="/opt", directory=False)
     (finding,) = scene.told()
     assert finding.remedy.startswith("move it away")
 
 
-NAMED: list[tuple[Level, str, Callable[[Scene], None]]] = [
+NAMED: list[tuple[FindingLevel, str, Callable[[PreflightScenario], None]]] = [
     ("error", "etcd-01.example (etcd-01) does not resolve: unknown", lambda s: lookup(s, (), 2)),
     ("error", "did not respond in time", lambda s: lookup(s, (), 124)),
     ("error", "that is this host itself, not etcd-01", lambda s: lookup(s, ("127.0.1.1",))),
@@ -158,8 +166,8 @@ NAMED: list[tuple[Level, str, Callable[[Scene], None]]] = [
 
 
 @pytest.mark.parametrize(("level", "text", "change"), NAMED)
-def test_names(level: Level, text: str, change: Callable[[Scene], None]) -> None:
-    scene = Scene(named())
+def test_names(level: FindingLevel, text: str, change: Callable[[PreflightScenario], None]) -> None:
+    scene = PreflightScenario(named())
     assert scene.told() == []
     change(scene)
     (finding,) = scene.told()
@@ -169,53 +177,53 @@ def test_names(level: Level, text: str, change: Callable[[Scene], None]) -> None
 
 
 def test_without_getent_names_are_unknown_not_ok() -> None:
-    scene = Scene(named())
+    scene = PreflightScenario(named())
     unnamed(scene)
     assert {(f.level, f.check, f.host) for f in scene.told()} == {("warning", "names", "etcd-02")}
     assert not [f for f in scene.findings() if f.check == "names" and f.host == "etcd-02" and f.level == "ok"]
 
 
 def test_a_host_that_knows_itself_as_loopback_is_warned() -> None:
-    scene = Scene(named())
-    scene.probed("etcd-01", names={**scene.probes["etcd-01"].names, "etcd-01.example": Lookup(("127.0.1.1",), 0)})
+    scene = PreflightScenario(named())
+    scene.probed("etcd-01", names={**scene.probes["etcd-01"].names, "etcd-01.example": NameLookup(("127.0.1.1",), 0)})
     assert [(f.level, f.host) for f in scene.told()] == [("warning", "etcd-01")]
 
 
 def test_a_lone_slow_write_is_no_error() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     scene.probed("etcd-02", fsync_ms=(1.0,) * 20 + (900.0,))
     assert [f.level for f in scene.told()] == ["warning"]
 
 
 def test_timings_that_fit_are_proposed() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     timings(scene, 180)
     assert scene.told()[0].remedy == "set etcd.heartbeat_ms: 200, etcd.election_ms: 2000"
-    again = Scene(etcd_specs.cluster(heartbeat_ms=200, election_ms=2000))
+    again = PreflightScenario(etcd_specs.cluster(heartbeat_ms=200, election_ms=2000))
     timings(again, 180)
     assert again.told() == []
 
 
 def test_a_running_member_holds_its_own_ports() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     scene.seen("etcd-02", service=RUNNING, data_dir=data("etcd"))
-    scene.probed("etcd-02", sockets=(Socket("10.0.0.12", 2380, 77, "etcd", "etcd.service"),))
+    scene.probed("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 77, "etcd", "etcd.service"),))
     assert {f.check for f in scene.told()} == {"disk-speed"}
-    scene.probed("etcd-02", sockets=(Socket("10.0.0.12", 2380, 78, "etcd", "other.service"),))
+    scene.probed("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "other.service"),))
     assert {f.check for f in scene.told() if f.level == "error"} == {"ports"}
 
 
 def test_a_member_that_systemd_was_about_to_start_again_may_hold_its_ports_by_now() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     scene.seen("etcd-02", service=ServiceFact(True, "activating"), data_dir=data("etcd"))
-    scene.probed("etcd-02", sockets=(Socket("10.0.0.12", 2380, 78, "etcd", "etcd.service"),))
+    scene.probed("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "etcd.service"),))
     assert not [finding for finding in scene.told() if finding.level == "error"]
-    scene.probed("etcd-02", sockets=(Socket("10.0.0.12", 2380, 78, "etcd", "other.service"),))
+    scene.probed("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "other.service"),))
     assert {f.check for f in scene.told() if f.level == "error"} == {"ports"}
 
 
 def test_a_worker_whose_clock_is_off_is_told_so_and_no_host_is_blamed() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     for name in scene.facts:
         scene.seen(name, clock_offset=-60.0)
     (finding,) = scene.told()
@@ -224,32 +232,32 @@ def test_a_worker_whose_clock_is_off_is_told_so_and_no_host_is_blamed() -> None:
 
 
 def test_two_clocks_have_the_worker_as_judge() -> None:
-    scene = Scene(etcd_specs.cluster(*plain().hosts[:2]))
+    scene = PreflightScenario(etcd_specs.cluster(*plain().hosts[:2]))
     scene.seen("etcd-02", clock_offset=40.0)
     assert [(f.level, f.host) for f in scene.told()] == [("error", "etcd-02")]
 
 
 def test_a_host_that_could_not_be_asked_hides_nobody_else() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     del scene.facts["etcd-01"], scene.probes["etcd-01"]
     scene.errors["etcd-01"] = HostUnreachable("no answer", host="etcd-01", remedy="wake it up")
     taken("10.0.0.12", 2380)(scene)
     errors = {(f.check, f.host) for f in scene.told() if f.level == "error"}
     assert errors == {("reachable", "etcd-01"), ("ports", "etcd-02")}
-    reasons = refusals(scene.findings())
+    reasons = preflight_errors(scene.findings())
     assert [reason.host for reason in reasons] == ["etcd-02"], "the other one is told by its own error"
     unseen = [f for f in scene.told() if f.check == "connectivity"]
     assert {(f.level, f.host) for f in unseen} == {("warning", "etcd-02"), ("warning", "etcd-03")}
 
 
 def test_a_single_member_needs_to_reach_nobody() -> None:
-    scene = Scene(etcd_specs.cluster(plain().hosts[0]))
+    scene = PreflightScenario(etcd_specs.cluster(plain().hosts[0]))
     assert scene.told() == []
     assert not [finding for finding in scene.findings() if finding.check == "connectivity"]
 
 
 def test_members_on_one_machine_have_no_way_between_them() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     scene.cluster = plain()
     for name in scene.probes:
         scene.probed(name, timesync=None)
@@ -257,12 +265,12 @@ def test_members_on_one_machine_have_no_way_between_them() -> None:
 
 
 def test_an_architecture_that_is_not_released() -> None:
-    scene = Scene(etcd_specs.cluster(plain().hosts[0]))
+    scene = PreflightScenario(etcd_specs.cluster(plain().hosts[0]))
     scene.seen("etcd-01", arch="armv6l", machine="armv6l")
     (finding,) = scene.told()
     assert (finding.level, finding.check) == ("error", "architecture")
     assert "etcd is released only for amd64" in finding.text
-    own = Scene(etcd_specs.cluster(plain().hosts[0], source="/srv/builds"))
+    own = PreflightScenario(etcd_specs.cluster(plain().hosts[0], source="/srv/builds"))
     own.seen("etcd-01", arch="armv6l", machine="armv6l")
     assert own.told() == []
 
@@ -270,7 +278,7 @@ def test_an_architecture_that_is_not_released() -> None:
 @given(st.sets(st.integers(0, len(BAD) - 1), max_size=6))
 def test_faults_on_different_hosts_are_all_told(chosen: set[int]) -> None:
     """Each fault's finding is there whatever else is wrong on other hosts: nothing hides anything."""
-    alone, together = Scene(plain()), Scene(plain())
+    alone, together = PreflightScenario(plain()), PreflightScenario(plain())
     for number in chosen:
         BAD[number][3](alone)
     for number in chosen:
@@ -285,13 +293,17 @@ def test_faults_on_different_hosts_are_all_told(chosen: set[int]) -> None:
 LEVELS = st.sampled_from(["ok", "warning", "error"])
 FINDINGS = st.lists(
     st.builds(
-        Finding, LEVELS, st.sampled_from([*CHECKS, "reachable"]), st.text(max_size=5), st.sampled_from(["a", None])
+        Finding,
+        LEVELS,
+        st.sampled_from([*WAIVABLE_CHECKS, "reachable"]),
+        st.text(max_size=5),
+        st.sampled_from(["a", None]),
     ),
     max_size=12,
 )
 
 
-@given(FINDINGS, st.sets(st.sampled_from(CHECKS)))
+@given(FINDINGS, st.sets(st.sampled_from(WAIVABLE_CHECKS)))
 def test_waivers_touch_errors_of_their_checks_and_nothing_else(findings: list[Finding], names: set[str]) -> None:
     result = apply_waivers(findings, names)
     assert len(result) == len(findings)
@@ -301,39 +313,39 @@ def test_waivers_touch_errors_of_their_checks_and_nothing_else(findings: list[Fi
         else:
             assert after == before
     left = [f for f in findings if f.level == "error" and f.check not in names and f.check != "reachable"]
-    assert len(refusals(result)) == len(left)
-    assert len(waived_notes(result)) == sum(f.level == "waived" for f in result)
-    assert (worst(result) == "error") == any(f.level == "error" for f in result)
+    assert len(preflight_errors(result)) == len(left)
+    assert len(waived_check_notes(result)) == sum(f.level == "waived" for f in result)
+    assert (worst_finding_level(result) == "error") == any(f.level == "error" for f in result)
 
 
 def test_unknown_waivers_are_refused() -> None:
-    assert check_waivers(["ports", "clock", "ports"]) == {"ports", "clock"}
+    assert validate_waiver_names(["ports", "clock", "ports"]) == {"ports", "clock"}
     with pytest.raises(InputError) as told:
-        check_waivers(["disk-sped"])
+        validate_waiver_names(["disk-sped"])
     assert "did you mean disk-speed?" in str(told.value)
     with pytest.raises(InputError, match="can't be waived"):
-        check_waivers(["reachable"])
+        validate_waiver_names(["reachable"])
 
 
 @pytest.mark.parametrize("outcome", ["timeout", "no-route", "refused"])
 def test_members_that_a_firewall_separates(monkeypatch: pytest.MonkeyPatch, outcome: str) -> None:
     """A restore or a replacement would fail after it has stopped members. One that refuses all has only stopped."""
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     for kind in ("peer", "client"):
         for host in ("etcd-02", "etcd-01"):
             scene.outcomes[host, "etcd-03", kind] = {"outcome": "refused", "ms": None}
-    monkeypatch.setattr(preflight, "_knock", lambda *_: scene.knocks())
-    assert preflight.blocked_peers(scene.cluster, scene.facts) == []
-    scene = Scene(plain())
+    monkeypatch.setattr(run, "_knock", lambda *_: scene.knocks())
+    assert run.blocked_peer_errors(scene.cluster, scene.facts) == []
+    scene = PreflightScenario(plain())
     knock("peer", outcome)(scene)
-    monkeypatch.setattr(preflight, "_knock", lambda *_: scene.knocks())
+    monkeypatch.setattr(run, "_knock", lambda *_: scene.knocks())
     for member in ("", "etcd-02", "etcd-03"):
-        found = [error.message for error in preflight.blocked_peers(scene.cluster, scene.facts, member)]
+        found = [error.message for error in run.blocked_peer_errors(scene.cluster, scene.facts, member)]
         assert [text.partition(" at ")[0] for text in found] == ["does not reach etcd-03"]
-    assert preflight.blocked_peers(scene.cluster, scene.facts, "etcd-01") == []
+    assert run.blocked_peer_errors(scene.cluster, scene.facts, "etcd-01") == []
 
 
 def test_a_full_disk_does_not_keep_a_member_from_the_change_that_frees_it() -> None:
-    scene = Scene(plain())
+    scene = PreflightScenario(plain())
     scene.seen("etcd-02", data_dir=data("etcd", free=100 << 20))
     assert [finding.level for finding in scene.told() if finding.check == "disk-space"] == ["warning"]

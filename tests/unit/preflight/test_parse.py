@@ -12,15 +12,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.errors import CommandFailed, HostError
-from tasks.preflight.connect import ConnectionTest, Outcome, Target, judge_bash, script_for
-from tasks.preflight.connect import parse as parse_knocks
-from tasks.preflight.probe import HostProbe, ProbeQuery, Socket, kernel_address, parse, written_paths
-from tasks.preflight.probe import script_for as probe_script
-from tests import etcd_specs
+from tasks.preflight.connectivity import (
+    ConnectionOutcome,
+    ConnectionResult,
+    MemberPort,
+    classify_connection_attempt,
+    connectivity_script,
+)
+from tasks.preflight.connectivity import parse_connection_results as parse_knocks
+from tasks.preflight.probe import (
+    HostProbe,
+    ListeningSocket,
+    ProbeQuery,
+    dirs_to_be_written,
+    parse_host_probe,
+    parse_proc_net_address,
+)
+from tasks.preflight.probe import host_probe_script as probe_script
+from tests.support.config import etcd_specs
 
 HOST = etcd_specs.host()
-QUERY = ProbeQuery(HOST, written_paths(HOST), (), measure=True, big_endian=False)
-TARGET = Target("etcd-02", "peer", "10.0.0.12", 2380, listens=False)
+QUERY = ProbeQuery(HOST, dirs_to_be_written(HOST), (), measure_fsync=True, big_endian=False)
+TARGET = MemberPort("etcd-02", "peer", "10.0.0.12", 2380, is_listening=False)
 
 
 def b64(text: str) -> str:
@@ -36,7 +49,7 @@ def output(*more: str) -> bytes:
 
 
 def test_least_output_leaves_the_rest_unknown() -> None:
-    probe = parse(QUERY, output())
+    probe = parse_host_probe(QUERY, output())
     assert [probe.sockets, probe.addresses, probe.fsync_ms, probe.timesync] == [None] * 4
     assert probe.paths["/opt/bin"].options == {"rw", "relatime"}
     assert probe.paths["/opt/bin"].free_bytes == 1000
@@ -45,7 +58,7 @@ def test_least_output_leaves_the_rest_unknown() -> None:
 
 def test_everything() -> None:
     holder = f"holder\t4711\t12\t{b64('nginx')}\t{b64('nginx.service')}"
-    probe = parse(
+    probe = parse_host_probe(
         QUERY,
         output(
             *(
@@ -58,23 +71,26 @@ def test_everything() -> None:
             *("fsync\t 0.0145442  0.001", "timesync\tactive", "container\tyes", "selinux\t1"),
         ),
     )
-    assert probe.sockets == (Socket("198.18.0.11", 2380, 12, "nginx", "nginx.service"), Socket("127.0.0.1", 2379))
+    assert probe.sockets == (
+        ListeningSocket("198.18.0.11", 2380, 12, "nginx", "nginx.service"),
+        ListeningSocket("127.0.0.1", 2379),
+    )
     assert probe.addresses == frozenset({"10.0.0.11", "fd00::1"})
     assert probe.fsync_ms == pytest.approx((14.5442, 1.0))
     assert (probe.timesync, probe.container, probe.selinux) == (True, True, "enforcing")
 
 
 def test_byte_orders() -> None:
-    assert kernel_address("0100007F", big_endian=False) == "127.0.0.1"
-    assert kernel_address("7F000001", big_endian=True) == "127.0.0.1"
-    assert kernel_address("980100FD000018000000000011000000", big_endian=False) == "fd00:198:18::11"
+    assert parse_proc_net_address("0100007F", big_endian=False) == "127.0.0.1"
+    assert parse_proc_net_address("7F000001", big_endian=True) == "127.0.0.1"
+    assert parse_proc_net_address("980100FD000018000000000011000000", big_endian=False) == "fd00:198:18::11"
 
 
 @given(st.integers(0, 5000))
 def test_cut_output_is_an_error_or_the_whole(cut: int) -> None:
     whole = output("fsync\t 0.001")
     try:
-        probe = parse(QUERY, whole[:cut])
+        probe = parse_host_probe(QUERY, whole[:cut])
     except HostError:
         return
     assert isinstance(probe, HostProbe)
@@ -83,12 +99,12 @@ def test_cut_output_is_an_error_or_the_whole(cut: int) -> None:
 
 def test_damaged_output() -> None:
     with pytest.raises(CommandFailed):
-        parse(QUERY, output("sockets\tknown", "socket\tnonsense"))
+        parse_host_probe(QUERY, output("sockets\tknown", "socket\tnonsense"))
     with pytest.raises(CommandFailed):
-        parse(QUERY, output("fsync\tx"))
+        parse_host_probe(QUERY, output("fsync\tx"))
 
 
-BASH: list[tuple[int, str, Outcome]] = [
+BASH: list[tuple[int, str, ConnectionOutcome]] = [
     (0, "microseconds 412", "connected"),
     (1, "bash: connect: Connection refused\nbash: /dev/tcp/10.0.0.12/2380: Connection refused", "refused"),
     (1, "bash: connect: No route to host", "no-route"),
@@ -102,12 +118,12 @@ BASH: list[tuple[int, str, Outcome]] = [
 
 
 @pytest.mark.parametrize(("code", "said", "outcome"), BASH)
-def test_bash(code: int, said: str, outcome: Outcome) -> None:
-    knock = judge_bash("etcd-01", replace(TARGET, listens=True), code, said)
+def test_bash(code: int, said: str, outcome: ConnectionOutcome) -> None:
+    knock = classify_connection_attempt("etcd-01", replace(TARGET, is_listening=True), code, said)
     assert knock.outcome == outcome
     assert knock.ms == (0.412 if outcome == "connected" else None)
     if outcome != "refused":
-        assert judge_bash("etcd-01", TARGET, code, said) == replace(knock, target=TARGET)
+        assert classify_connection_attempt("etcd-01", TARGET, code, said) == replace(knock, target=TARGET)
 
 
 def test_where_no_member_runs_a_refusal_shows_that_the_host_is_reached() -> None:
@@ -115,13 +131,13 @@ def test_where_no_member_runs_a_refusal_shows_that_the_host_is_reached() -> None
     port = listener.getsockname()[1]
     here = replace(TARGET, address="127.0.0.1", port=port)
 
-    def knock(target: Target) -> ConnectionTest:
-        done = subprocess.run(["sh", "-c", script_for((target,))], capture_output=True, timeout=30, check=True)
+    def knock(target: MemberPort) -> ConnectionResult:
+        done = subprocess.run(["sh", "-c", connectivity_script((target,))], capture_output=True, timeout=30, check=True)
         return parse_knocks(HOST, (target,), done.stdout)[0]
 
-    assert knock(replace(here, listens=True)).outcome == "connected"
+    assert knock(replace(here, is_listening=True)).outcome == "connected"
     listener.close()
-    assert knock(replace(here, listens=True)).outcome == "refused"
+    assert knock(replace(here, is_listening=True)).outcome == "refused"
     refused = knock(here)
     assert refused.outcome == "connected"
     assert refused.ms
@@ -133,15 +149,15 @@ def test_without_bash_nothing_is_known() -> None:
 
 def test_scripts_quote_what_they_are_given() -> None:
     odd = replace(HOST, paths=replace(HOST.paths, data_dir="/srv/it's here; rm -rf $HOME"))
-    script = probe_script(replace(QUERY, host=odd, paths=written_paths(odd), names=("a'b",)))
+    script = probe_script(replace(QUERY, host=odd, paths=dirs_to_be_written(odd), names=("a'b",)))
     assert "'/srv/it'\"'\"'s here; rm -rf $HOME'" in script
     assert "look_name 0 'a'\"'\"'b' &" in script
-    six = script_for((replace(TARGET, address="fd00::2"),))
+    six = connectivity_script((replace(TARGET, address="fd00::2"),))
     assert "knock 0 fd00::2 2380 3 3 &" in six
 
 
 def test_the_disk_of_a_running_member_is_not_measured() -> None:
-    quiet = probe_script(replace(QUERY, measure=False))
+    quiet = probe_script(replace(QUERY, measure_fsync=False))
     calls = quiet.rpartition("\n}\n")[2]
     assert "look_rest" in calls
     assert "look_fsync" not in calls

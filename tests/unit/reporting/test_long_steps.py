@@ -4,19 +4,28 @@ from __future__ import annotations
 
 import time
 
-from tasks.reporting.progress import Event, emit, line, listening, long_steps
+from tasks.output.progress import (
+    ProgressEvent,
+    emit,
+    format_progress_event,
+    report_slow_steps,
+    subscribe_to_progress,
+)
 
 
-def said(seen: list[Event], until: int) -> list[str]:
+def said(seen: list[ProgressEvent], until: int) -> list[str]:
     limit = time.monotonic() + 60
-    while len(found := [line(event) for event in seen if event.kind == "info"]) < until and time.monotonic() < limit:
+    while (
+        len(found := [format_progress_event(event) for event in seen if event.kind == "info"]) < until
+        and time.monotonic() < limit
+    ):
         time.sleep(0.01)
     return found
 
 
 def test_what_goes_on_is_told_again_and_again_until_it_ends() -> None:
-    seen: list[Event] = []
-    with listening(seen.append), long_steps(0.1):
+    seen: list[ProgressEvent] = []
+    with subscribe_to_progress(seen.append), report_slow_steps(0.1):
         emit("start", "short", host="b", step="b/short")
         emit("done", "short", host="b", step="b/short")
         emit("start", "wait until the member is ready", host="a", step="a/gate")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tasks.plan import Phase, Plan, Step
-from tasks.reporting.plans import as_markdown
+from tasks.plans.model import Phase, Plan, Step
+from tasks.plans.render import as_markdown
 
 
 @dataclass(frozen=True)

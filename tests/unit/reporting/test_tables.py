@@ -9,20 +9,27 @@ from hypothesis import given
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
-from tasks.reporting.human import hosts
-from tasks.reporting.tables import as_text, bullets, code, joined, narrow, table
+from tasks.output.tables import (
+    format_narrow_table,
+    format_text_table,
+    join_markdown,
+    make_table,
+    markdown_bullets,
+    markdown_code,
+)
+from tasks.output.units import format_host_names
 
 WORDS = st.text("abc ", max_size=120)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["error", "ok"]), WORDS), max_size=6), st.integers(40, 120))
 def test_a_narrow_table_says_the_same(rows: list[tuple[str, str]], width: int) -> None:
-    data = table(("", "seen"), rows)
-    narrow = as_text(data, width=width)
+    data = make_table(("", "seen"), rows)
+    narrow = format_text_table(data, width=width)
     longest = max((len(word) for _, text in rows for word in text.split()), default=0)
     assert all(len(line) <= max(width, longest + 8, 28) for line in narrow.splitlines())
     words = [word for word in narrow.split() if not set(word) <= {"-"}]
-    assert words == [word for word in as_text(data).split() if not set(word) <= {"-"}]
+    assert words == [word for word in format_text_table(data).split() if not set(word) <= {"-"}]
 
 
 @pytest.mark.parametrize(
@@ -37,7 +44,9 @@ def test_a_narrow_table_says_the_same(rows: list[tuple[str, str]], width: int) -
 )
 def test_names_of_keys_stay_text(name: str) -> None:
     """Prefect's UI renders Markdown with HTML in it."""
-    shown = joined(narrow(table(("key",), [(name,)])), bullets([name, code(name)]))
+    shown = join_markdown(
+        format_narrow_table(make_table(("key",), [(name,)])), markdown_bullets([name, markdown_code(name)])
+    )
     html = MarkdownIt("commonmark", {"html": True}).enable("table").render(shown)
     assert set(re.findall(r"<(\w+)", html)) <= {"table", "thead", "tbody", "tr", "th", "td", "ul", "li", "p", "code"}
 
@@ -53,4 +62,4 @@ def test_names_of_keys_stay_text(name: str) -> None:
     ],
 )
 def test_consecutive_hosts_are_folded(names: str, text: str) -> None:
-    assert hosts(names.split()) == text
+    assert format_host_names(names.split()) == text

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from flows.restoring import source as restoring
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import PkiSettings
 from tasks.config.snapshots import SigningSettings, SnapshotSettings, StoreSettings
-from tasks.snapshots.database import read_contents
-from tasks.snapshots.scratch import FileStatus
+from tasks.restore import fetch_source as restoring
+from tasks.snapshots.database.contents import read_database_contents
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.restore.scene import cluster
-from tests.unit.snapshots.shelf import TRUSTED
+from tasks.snapshots.verify.temporary_member import EtcdutlSnapshotStatus
+from tests.support.restore.sources import cluster
+from tests.support.snapshots.store_builder import TRUSTED
 
 
 @pytest.fixture
@@ -30,8 +30,12 @@ def stores(tmp_path: Path) -> tuple[DirectoryStore, DirectoryStore]:
 @pytest.fixture
 def spec(tmp_path: Path, stores: object, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """A cluster with these stores; etcdutl is not asked."""
-    monkeypatch.setattr(restoring, "tools_here", lambda _spec: None)
-    monkeypatch.setattr(restoring, "check_pages", lambda path, _tools: FileStatus(read_contents(path).revision, ""))
+    monkeypatch.setattr(restoring, "fetch_worker_tools", lambda _spec: None)
+    monkeypatch.setattr(
+        restoring,
+        "check_database_pages",
+        lambda path, _tools: EtcdutlSnapshotStatus(read_database_contents(path).revision, ""),
+    )
     settings = SnapshotSettings(
         stores=tuple(StoreSettings(name=name, directory=tmp_path / name) for name in ("local", "offsite")),
         signing=SigningSettings(public_key=TRUSTED),

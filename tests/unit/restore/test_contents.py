@@ -9,52 +9,59 @@ from typing import Any
 
 import pytest
 
-from flows.restoring.source import Obtained, prepare
 from tasks.errors import Refused
-from tasks.etcd.members import ClusterView, parse_status
-from tasks.restore.contents import REVOKED, changes_of, contents_notes, contents_refusals, nearly_full, space_notes
-from tasks.restore.source import Source
-from tasks.snapshots.bolt_file import BoltEditor, BoltFile
-from tasks.snapshots.database import DatabaseContents, Lease, read_contents
-from tasks.snapshots.rebuild import UNKNOWN_TTL, write_prepared
-from tests import etcd_specs as specs
-from tests.unit.restore.scene import cluster, restoration
-from tests.unit.snapshots.test_bolt_file import empty
+from tasks.etcd.members import ClusterView, parse_member_status
+from tasks.restore.contents import (
+    REVOKED_TTL_BY_LEASE_OPTION,
+    corrupt_snapshot_errors,
+    is_near_quota,
+    plan_database_changes,
+    restored_quota_notes,
+    snapshot_contents_notes,
+)
+from tasks.restore.fetch_source import FetchedSource, prepare_snapshot_file
+from tasks.restore.source import RestoreSource
+from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
+from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease, read_database_contents
+from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
+from tests.support.config import etcd_specs as specs
+from tests.support.restore.sources import cluster, restoration
+from tests.support.snapshots.bolt_files import empty
 
-LEADER = Lease("a1", 30, (b"/db/main/leader", b"/db/main/members/pg1", b"/locks/x/leader"))
-EVENTS = Lease("b2", 3600, tuple(b"/registry/events/default/%d" % n for n in range(40)))
-MASTER = Lease("c3", 15, (b"/registry/masterleases/10.0.0.1",))
-LONG = Lease("d4", 90_000, (b"token",))
+LEADER = DatabaseLease("a1", 30, (b"/db/main/leader", b"/db/main/members/pg1", b"/locks/x/leader"))
+EVENTS = DatabaseLease("b2", 3600, tuple(b"/registry/events/default/%d" % n for n in range(40)))
+MASTER = DatabaseLease("c3", 15, (b"/registry/masterleases/10.0.0.1",))
+LONG = DatabaseLease("d4", 90_000, (b"token",))
 FULL = DatabaseContents(200, 200, 0, 100, (LONG, EVENTS, LEADER, MASTER), (), False, (), (), "3.6", 5, 2, ("a",))
 NAMES = ("etcd-01", "etcd-02", "etcd-03")
 USERS = ("etcd-flows-operator", "etcd-01-etcdctl", "etcd-02-etcdctl", "etcd-03-etcdctl")
 
 
-def source(contents: DatabaseContents) -> Source:
-    return Source("file:a.db", None, 1 << 30, "a" * 64, True, 200, 100, 1.0, contents=contents)
+def source(contents: DatabaseContents) -> RestoreSource:
+    return RestoreSource("file:a.db", None, 1 << 30, "a" * 64, True, 200, 100, 1.0, contents=contents)
 
 
 def test_data_that_may_be_damaged_is_refused() -> None:
-    (refused,) = contents_refusals(source(replace(FULL, alarms=("CORRUPT",))), ())
+    (refused,) = corrupt_snapshot_errors(source(replace(FULL, alarms=("CORRUPT",))), ())
     assert "its cluster detected different data on its members" in refused.message
     assert "--accept corrupt" in (refused.remedy or "")
 
 
 def test_what_serves_is_not_refused() -> None:
     fine = replace(FULL, alarms=("NOSPACE",))
-    assert contents_refusals(source(fine), ()) == ()
+    assert corrupt_snapshot_errors(source(fine), ()) == ()
     right = replace(fine, alarms=("CORRUPT", "NOSPACE"))
-    assert contents_refusals(source(right), ["corrupt"]) == ()
-    assert changes_of(right, 0, ()).clear_alarms, "members would refuse to serve it"
+    assert corrupt_snapshot_errors(source(right), ["corrupt"]) == ()
+    assert plan_database_changes(right, 0, ()).clear_alarms, "members would refuse to serve it"
 
 
 @pytest.mark.parametrize(
     ("choice", "revoked"), [("", (EVENTS, LEADER, MASTER)), ("keep", ()), ("drop", (LONG, EVENTS, LEADER, MASTER))]
 )
-def test_which_leases_are_restored(choice: str, revoked: tuple[Lease, ...]) -> None:
-    restore = restoration(cluster(), revoked_ttl=REVOKED[choice])
-    assert changes_of(FULL, REVOKED[choice], ()).revoke == revoked
-    said = "\n".join(contents_notes(cluster(), restore, FULL))
+def test_which_leases_are_restored(choice: str, revoked: tuple[DatabaseLease, ...]) -> None:
+    restore = restoration(cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
+    assert plan_database_changes(FULL, REVOKED_TTL_BY_LEASE_OPTION[choice], ()).revoke == revoked
+    said = "\n".join(snapshot_contents_notes(cluster(), restore, FULL))
     assert ("not restored: keys with a lease: " in said) == bool(revoked)
     assert ("restored with their full TTL" in said) == (choice != "drop")
     assert "40 keys below /registry/events/ (TTL 1 h" in said
@@ -74,21 +81,24 @@ def test_how_to_restore_keys_with_a_lease(name: str, *, clone: bool, possible: b
     """With the path of the cluster file: after a total loss, its name is not enough."""
     spec = replace(cluster(), source=Path("found/cluster.yaml"))
     command = f": etcd-flows restore-keys found/cluster.yaml --from {name} --with-leased --prefix ''"
-    notes = contents_notes(spec, restoration(spec, name, clone=clone, revoked_ttl=REVOKED[""]), FULL)
+    notes = snapshot_contents_notes(
+        spec, restoration(spec, name, clone=clone, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]), FULL
+    )
     assert any(note.endswith(command) for note in notes) == possible
 
 
 def test_the_ttl_of_a_lease_that_ended_later_is_unknown() -> None:
     """A revoked lease of 30 days is rebuilt with a short one, so `--leases keep` does not save its keys for long."""
-    ended = replace(FULL, leases=(Lease("77", UNKNOWN_TTL, (b"/acme/tenant",)),))
-    notes = contents_notes(cluster(), restoration(cluster(), "20261124T143000Z-6f3a9c1e@8"), ended)
+    ended = replace(FULL, leases=(DatabaseLease("77", FALLBACK_LEASE_TTL_SECONDS, (b"/acme/tenant",)),))
+    notes = snapshot_contents_notes(cluster(), restoration(cluster(), "20261124T143000Z-6f3a9c1e@8"), ended)
     assert any("is unknown: 1 min is used" in note for note in notes)
 
 
 def test_what_is_not_restored_is_known_before_the_data_is_stored() -> None:
     """A survivor's data is stored after the plan was shown; with --confirm, the restore then continues immediately."""
     said, kept = (
-        " ".join(contents_notes(cluster(), restoration(cluster(), revoked_ttl=ttl), None)) for ttl in (REVOKED[""], 0)
+        " ".join(snapshot_contents_notes(cluster(), restoration(cluster(), revoked_ttl=ttl), None))
+        for ttl in (REVOKED_TTL_BY_LEASE_OPTION[""], 0)
     )
     assert "keys with a lease of up to 2 h will not be restored" in said
     assert "will not be restored" not in kept
@@ -96,13 +106,15 @@ def test_what_is_not_restored_is_known_before_the_data_is_stored() -> None:
 
 @pytest.mark.parametrize("found", [{"leases": (EVENTS,)}, {"leases": (MASTER,)}, {"encrypted": ("aescbc key1",)}])
 def test_what_kubernetes_needs_before_the_restore_is_said(found: dict[str, Any]) -> None:
-    said = "\n".join(contents_notes(cluster(), restoration(cluster()), replace(FULL, **{"leases": ()} | found)))
+    said = "\n".join(
+        snapshot_contents_notes(cluster(), restoration(cluster()), replace(FULL, **{"leases": ()} | found))
+    )
     assert "stop kube-controller-manager (otherwise CronJobs that have run since the snapshot will run again)" in said
     assert "set status.lastScheduleTime of all CronJobs to the current time, then start kube-controller-manager" in said
     assert ("encrypted with aescbc key1: BEFORE the restore" in said) == ("encrypted" in found)
 
 
-STATUS = parse_status(
+STATUS = parse_member_status(
     "a", '[{"Endpoint": "", "Status": {"header": {"member_id": 1, "cluster_id": 1}, "version": "3.6.17"}}]'
 )
 ON: dict[str, Any] = {"auth_enabled": True, "auth_revision": 7, "users": USERS, "root_users": USERS}
@@ -122,7 +134,7 @@ ON: dict[str, Any] = {"auth_enabled": True, "auth_revision": 7, "users": USERS, 
 def test_who_has_access_after_the_restore_is_said(
     contents: dict[str, Any], now: dict[str, Any], said: list[str]
 ) -> None:
-    notes = contents_notes(
+    notes = snapshot_contents_notes(
         cluster(), restoration(cluster()), replace(FULL, leases=(), **contents), [ClusterView(STATUS, (), (), **now)]
     )
     assert len(notes) == len(said)
@@ -131,9 +143,9 @@ def test_who_has_access_after_the_restore_is_said(
 
 def test_without_quorum_the_plan_says_that_authentication_may_be_lost() -> None:
     """Once it is enabled without users for etcd-flows, all backups fail: the newest one is from before."""
-    (note,) = contents_notes(cluster(), restoration(cluster()), replace(FULL, leases=()))
+    (note,) = snapshot_contents_notes(cluster(), restoration(cluster()), replace(FULL, leases=()))
     assert "off in the snapshot: if you enabled it later, create the users again" in note
-    assert contents_notes(cluster(), restoration(cluster(), clone=True), replace(FULL, leases=())) == ()
+    assert snapshot_contents_notes(cluster(), restoration(cluster(), clone=True), replace(FULL, leases=())) == ()
 
 
 def put(revision: int, key: bytes, lease: int, value: bytes = b"x") -> tuple[bytes, bytes]:
@@ -150,7 +162,7 @@ def test_only_the_keys_that_live_values_need_are_named(tmp_path: Path) -> None:
             b"key", [put(2, b"a", 0, values[0]), *(put(3 + n, b"abc"[n : n + 1], 7, values[1 + n]) for n in range(3))]
         )
         editor.commit()
-    found = read_contents(db)
+    found = read_database_contents(db)
     assert found.encrypted == ("aescbc key2", "kms vault")
 
 
@@ -164,12 +176,12 @@ def test_missing_users_are_added_to_the_file(tmp_path: Path) -> None:
             [(b"root", b"\x0a\x04root\x1a\x04root"), (b"etcd-01-etcdctl", b"\x0a\x0fetcd-01-etcdctl")][::-1],
         )
         editor.commit()
-    before = read_contents(db)
+    before = read_database_contents(db)
     assert (before.auth_revision, before.root_users) == (7, ("root",))
     assert before.auth_enabled
-    write_prepared(db, db, changes_of(before, 0, NAMES))
+    write_edited_snapshot(db, db, plan_database_changes(before, 0, NAMES))
     users = tuple(sorted({"root", *USERS}))
-    assert read_contents(db) == replace(before, users=users, root_users=users)
+    assert read_database_contents(db) == replace(before, users=users, root_users=users)
 
 
 @pytest.mark.parametrize(
@@ -180,7 +192,7 @@ def test_a_lost_host_does_not_get_back_the_access_that_was_taken_away(
 ) -> None:
     """Deleting its user is the only way to lock out a stolen certificate. It rejoins with replace-member."""
     found = replace(FULL, **ON | {"users": users, "root_users": users})
-    assert changes_of(found, 0, NAMES[:2]).admins == added
+    assert plan_database_changes(found, 0, NAMES[:2]).admins == added
 
 
 def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
@@ -191,13 +203,13 @@ def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
         editor.replace(b"key", [put(2, b"leader", 7), put(3, b"kept", 0)])
         editor.commit()
     before = db.read_bytes()
-    given = Obtained(replace(source(read_contents(db)), path=db))
-    made = [prepare(cluster(), given, "", scratch, names=NAMES) for _ in range(2)]
+    given = FetchedSource(replace(source(read_database_contents(db)), path=db))
+    made = [prepare_snapshot_file(cluster(), given, "", scratch, names=NAMES) for _ in range(2)]
     assert made[0] == made[1], "a run that continues gives the other members the same data"
-    after = read_contents(made[0].path)
+    after = read_database_contents(made[0].path)
     assert (after.revision, after.keys, after.leases) == (made[0].revision, made[0].keys, ()) == (4, 1, ())
     assert db.read_bytes() == before, "the operator's file is only read"
-    assert prepare(cluster(), given, "keep", scratch, names=NAMES).path == db
+    assert prepare_snapshot_file(cluster(), given, "keep", scratch, names=NAMES).path == db
 
 
 def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> None:
@@ -208,16 +220,16 @@ def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> Non
         editor.replace(b"key", [*(put(revision, b"renewed", 0) for revision in range(2, 8)), put(8, b"gone", 0), gone])
         editor.commit()
     spec = specs.cluster(quota="1MiB")
-    assert [nearly_full(spec, count) for count in (900_000, 950_000)] == [False, True]
-    changes = changes_of(read_contents(db), 0, (), compacted=True)
-    write_prepared(db, db, changes)
+    assert [is_near_quota(spec, count) for count in (900_000, 950_000)] == [False, True]
+    changes = plan_database_changes(read_database_contents(db), 0, (), compacted=True)
+    write_edited_snapshot(db, db, changes)
     with BoltFile(db) as file:
         assert [struct.unpack(">Q", key[:8])[0] for key, _ in file.items(b"key")] == [7, 9]
-    after = read_contents(db)
+    after = read_database_contents(db)
     assert (after.revision, after.keys, after.compact_revision) == (9, 1, 9)
     wanted = restoration(spec, compacted=True)
-    assert space_notes(spec, wanted) == ()
-    (note,) = space_notes(spec, replace(wanted, bytes=1_000_000))  # the lost cluster served with that size
+    assert restored_quota_notes(spec, wanted) == ()
+    (note,) = restored_quota_notes(spec, replace(wanted, bytes=1_000_000))  # the lost cluster served with that size
     assert "may soon refuse all writes: set etcd.quota to 2MiB or more" in note
     with pytest.raises(Refused, match="the restored cluster would refuse all writes"):
-        space_notes(spec, replace(wanted, bytes=1_100_000))
+        restored_quota_notes(spec, replace(wanted, bytes=1_100_000))

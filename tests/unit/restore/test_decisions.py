@@ -11,48 +11,53 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.errors import Refused
-from tasks.etcd.members import MemberStatus, parse_status
-from tasks.hosts.shell import Output
+from tasks.etcd.members import MemberStatus, parse_member_status
 from tasks.restore import verification
-from tasks.restore.estimates import LARGEST, LEAST, WEEK, decide_bump
-from tasks.restore.restoration import CONSENTS
-from tasks.restore.source import Source
-from tasks.restore.sources import source_refusals
-from tasks.restore.verification import MemberReport, VerifyMember, ask, judge
-from tasks.snapshots.database import DatabaseContents
-from tests import etcd_specs as specs
-from tests.unit.restore.scene import cluster, restoration
+from tasks.restore.checks import restore_source_errors
+from tasks.restore.estimates import MAX_BUMPED_REVISION, MIN_REVISION_BUMP, WEEK_SECONDS, compute_revision_bump
+from tasks.restore.model import RESTORE_OVERRIDES
+from tasks.restore.source import RestoreSource
+from tasks.restore.verification import (
+    RestoredMemberStatus,
+    VerifyRestoredMember,
+    query_restored_member,
+    restore_verification_errors,
+)
+from tasks.snapshots.database.contents import DatabaseContents
+from tasks.ssh.shell import ScriptOutput
+from tests.support.config import etcd_specs as specs
+from tests.support.restore.sources import cluster, restoration
 
 # --- the bump ---------------------------------------------------------------------------------------------------------
 
 
 @given(st.integers(0, 1 << 50), st.integers(0, 1 << 50), st.floats(0, 3e8))
 def test_no_revision_that_anybody_has_seen_comes_again(snapshot: int, newest: int, age: float) -> None:
-    beyond = snapshot + decide_bump(snapshot, newest, age) - max(snapshot, newest)
-    assert beyond >= LEAST, "unseen writes, and two restores of the same snapshot"
-    assert beyond >= LEAST * (age / WEEK)
+    beyond = snapshot + compute_revision_bump(snapshot, newest, age) - max(snapshot, newest)
+    assert beyond >= MIN_REVISION_BUMP, "unseen writes, and two restores of the same snapshot"
+    assert beyond >= MIN_REVISION_BUMP * (age / WEEK_SECONDS)
 
 
 def test_the_same_snapshot_can_be_restored_every_night() -> None:
     newest = 0
     for _ in range(10_000):
-        newest = 5000 + decide_bump(5000, newest, WEEK)
+        newest = 5000 + compute_revision_bump(5000, newest, WEEK_SECONDS)
 
 
 def test_a_week_counts_once_it_has_begun() -> None:
-    assert decide_bump(1, 1, WEEK) == LEAST
-    assert decide_bump(1, 1, WEEK + 1) == 2 * LEAST
-    assert decide_bump(1, 1, -5.0) == LEAST, "clocks differ"
+    assert compute_revision_bump(1, 1, WEEK_SECONDS) == MIN_REVISION_BUMP
+    assert compute_revision_bump(1, 1, WEEK_SECONDS + 1) == 2 * MIN_REVISION_BUMP
+    assert compute_revision_bump(1, 1, -5.0) == MIN_REVISION_BUMP, "clocks differ"
 
 
 def test_the_end_of_all_revisions() -> None:
     with pytest.raises(Refused, match="would leave no revisions for new writes"):
-        decide_bump(LARGEST, 0, 0)
+        compute_revision_bump(MAX_BUMPED_REVISION, 0, 0)
 
 
 # --- which bytes ------------------------------------------------------------------------------------------------------
 
-GOOD = Source("id", Path("/f"), 20512, "a" * 64, True, 100, None, 0.0, "3.6.16", "prod-a", "uuid-1")
+GOOD = RestoreSource("id", Path("/f"), 20512, "a" * 64, True, 100, None, 0.0, "3.6.16", "prod-a", "uuid-1")
 NEWER = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.7", 1, 1, ())
 
 
@@ -69,33 +74,35 @@ NEWER = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.7", 1, 1, ()
 )
 def test_bytes_that_are_refused(changes: dict[str, object], said: str, consent: str) -> None:
     source = replace(GOOD, **changes)  # type: ignore[arg-type]
-    (reason,) = source_refusals(cluster(), source, "uuid-1", ())
+    (reason,) = restore_source_errors(cluster(), source, "uuid-1", ())
     assert said in reason.message
-    assert bool(consent) == (not source_refusals(cluster(), source, "uuid-1", tuple(CONSENTS)))
+    assert bool(consent) == (not restore_source_errors(cluster(), source, "uuid-1", tuple(RESTORE_OVERRIDES)))
     if consent:
         assert f"--accept {consent}" in (reason.remedy or "")
-        assert source_refusals(cluster(), source, "uuid-1", [consent]) == ()
+        assert restore_source_errors(cluster(), source, "uuid-1", [consent]) == ()
     else:
         assert reason.remedy == 'set `version: "3.7.4"` below `etcd` in the cluster file'
 
 
 def test_bytes_that_are_not_refused() -> None:
-    assert source_refusals(cluster(), GOOD, "uuid-1", ()) == ()
-    assert source_refusals(cluster(), GOOD, "", ()) == (), "hosts that know nothing any more"
-    assert source_refusals(cluster(), replace(GOOD, cluster="", uuid="", version=""), "uuid-1", ()) == ()
+    assert restore_source_errors(cluster(), GOOD, "uuid-1", ()) == ()
+    assert restore_source_errors(cluster(), GOOD, "", ()) == (), "hosts that know nothing any more"
+    assert restore_source_errors(cluster(), replace(GOOD, cluster="", uuid="", version=""), "uuid-1", ()) == ()
     begun = replace(GOOD, version="3.7.3", contents=replace(NEWER, storage_version="3.6"))
-    assert source_refusals(cluster(), begun, "uuid-1", ()) == (), "read from a member whose upgrade was undone"
+    assert restore_source_errors(cluster(), begun, "uuid-1", ()) == (), "read from a member whose upgrade was undone"
 
 
 def test_a_version_that_can_not_raise_revisions() -> None:
     old = specs.cluster(version="3.5.9")
-    (reason,) = source_refusals(old, replace(GOOD, version="3.5.9"), "uuid-1", ())
+    (reason,) = restore_source_errors(old, replace(GOOD, version="3.5.9"), "uuid-1", ())
     assert "can't raise revisions" in reason.message
-    assert source_refusals(old, replace(GOOD, version="3.5.9"), "uuid-1", ["no-bump"]) == ()
+    assert restore_source_errors(old, replace(GOOD, version="3.5.9"), "uuid-1", ["no-bump"]) == ()
 
 
 def test_a_snapshot_that_is_two_minor_versions_older_is_not_restored() -> None:
-    (reason,) = source_refusals(specs.cluster(version="3.7.4"), replace(GOOD, version="3.5.36"), "uuid-1", CONSENTS)
+    (reason,) = restore_source_errors(
+        specs.cluster(version="3.7.4"), replace(GOOD, version="3.5.36"), "uuid-1", RESTORE_OVERRIDES
+    )
     assert "--accept" not in str(reason.remedy)
     assert "restore-keys" in str(reason.remedy)
 
@@ -103,17 +110,22 @@ def test_a_snapshot_that_is_two_minor_versions_older_is_not_restored() -> None:
 # --- the proof --------------------------------------------------------------------------------------------------------
 
 
-def proof(name: str, **changes: object) -> MemberReport:
+def proof(name: str, **changes: object) -> RestoredMemberStatus:
     status = MemberStatus(name, "", name, "etcd-01", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1_000_000_105, ())
-    plain = MemberReport(status, 1_000_000_100, 77, 1_000_000_100, 20, (), ("etcd-01", "etcd-02", "etcd-03"))
+    plain = RestoredMemberStatus(status, 1_000_000_100, 77, 1_000_000_100, 20, (), ("etcd-01", "etcd-02", "etcd-03"))
     return replace(plain, **changes)  # type: ignore[arg-type]
 
 
 def test_the_proof() -> None:
-    made, wanted = restoration(cluster()).timeline, VerifyMember(1_000_000_100, 20)
+    made, wanted = restoration(cluster()).timeline, VerifyRestoredMember(1_000_000_100, 20)
     good = [proof(f"etcd-0{n}") for n in (1, 2, 3)]
-    assert judge(made, wanted, good) == []
-    assert judge(made, wanted, [replace(one, members=("", "etcd-01", "etcd-02")) for one in good[:2]]) == []
+    assert restore_verification_errors(made, wanted, good) == []
+    assert (
+        restore_verification_errors(
+            made, wanted, [replace(one, members=("", "etcd-01", "etcd-02")) for one in good[:2]]
+        )
+        == []
+    )
     lone = replace(good[2].status, cluster_id="d")
     early = replace(good[2].status, revision=5)
     for changes, said in (
@@ -125,10 +137,12 @@ def test_the_proof() -> None:
         ({"alarms": ("NOSPACE",)}, "NOSPACE"),
         ({"members": ("etcd-03",)}, "has the members etcd-03"),
     ):
-        wrong = judge(made, wanted, [*good[:2], proof("etcd-03", **changes)])
+        wrong = restore_verification_errors(made, wanted, [*good[:2], proof("etcd-03", **changes)])
         assert any(said in one for one in wrong), (changes, wrong)
-    assert judge(made, replace(wanted, keys=19), good) == ["the members have 20 keys, expected 19"]
-    assert judge(made, replace(wanted, keys=None), good) == []
+    assert restore_verification_errors(made, replace(wanted, keys=19), good) == [
+        "the members have 20 keys, expected 19"
+    ]
+    assert restore_verification_errors(made, replace(wanted, keys=None), good) == []
 
 
 def test_what_etcdctl_says(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,12 +151,12 @@ def test_what_etcdctl_says(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     members = '{"members":[{"ID":2,"name":"a"}]}'
     hashed = '[{"Endpoint":"https://a","HashKV":{"header":{},"hash":5,"compact_revision":7}}]'
-    monkeypatch.setattr(verification, "pass_gate", lambda *_, **__: parse_status("a", status))
+    monkeypatch.setattr(verification, "wait_until_ready", lambda *_, **__: parse_member_status("a", status))
     view = f"{status}\n----\n{members}\n----\n\n----\n----\n"
 
-    def told(*answers: str, error: str = "") -> MemberReport:
-        outputs = [Output(0, text.encode(), error, 0.0) for text in (view, *answers)]
-        return ask(Mock(host=specs.host("a"), run=Mock(side_effect=outputs)), 1.0, 7)
+    def told(*answers: str, error: str = "") -> RestoredMemberStatus:
+        outputs = [ScriptOutput(0, text.encode(), error, 0.0) for text in (view, *answers)]
+        return query_restored_member(Mock(host=specs.host("a"), run=Mock(side_effect=outputs)), 1.0, 7)
 
     found = told(hashed, '"ClusterID" : 1\n"Count" : 9\n')
     assert (found.hash, found.compact_revision, found.keys, found.members) == (5, 7, 9, ("a",))

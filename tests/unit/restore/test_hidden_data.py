@@ -12,26 +12,26 @@ from unittest.mock import Mock
 
 import pytest
 
-from flows.restoring.source import SnapshotChoice, obtain
-from flows.steps.snapshots import _emptied
 from tasks.config.cluster import Cluster
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import S3Settings, SigningSettings, StoreSettings
 from tasks.errors import PkiError, Refused, StoreError, StoreMissing
-from tasks.pki.certificates import key_pem
-from tasks.pki.store import of_cluster
-from tasks.snapshots.backup import BackupRequest, UploadTarget, store_snapshot
-from tasks.snapshots.capture import Capture
-from tasks.snapshots.latest import find_state
-from tasks.snapshots.library import open_library, opened_stores, read_library
-from tasks.snapshots.manifest import manifest_key, new_id
-from tasks.snapshots.signing import KEY_FILE, ensure_signing_key
-from tasks.snapshots.stores.base import KnownSnapshot, StoreRecord
+from tasks.pki.certificates import private_key_to_pem
+from tasks.pki.state_dir import cluster_state_dir
+from tasks.restore.fetch_source import SnapshotChoice, fetch_source
+from tasks.snapshots.backup.capture import SnapshotCapture
+from tasks.snapshots.backup.run import _emptied
+from tasks.snapshots.backup.take_snapshot import BackupRequest, UploadTarget, store_snapshot
+from tasks.snapshots.catalog.latest import find_stored_state
+from tasks.snapshots.catalog.repository import open_cluster_stores, open_repository, read_repository
+from tasks.snapshots.format.manifest import manifest_key, new_snapshot_id
+from tasks.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key
+from tasks.snapshots.stores.base import LastSeenRecord, LastSeenSnapshot
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify import single_run
-from tests.unit.restore.scene import fetch, take
-from tests.unit.snapshots.shelf import KEY, TRUSTED, catalog_of, database, shelve
-from tests.unit.snapshots.test_hanging_store import FACTS
+from tasks.snapshots.verify.integrity import hold_local_command_lock
+from tests.support.restore.sources import fetch, take
+from tests.support.snapshots.sample_facts import FACTS
+from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, catalog_of, database
 
 HOUR = timedelta(hours=1)
 Stores = tuple[DirectoryStore, DirectoryStore]
@@ -49,14 +49,14 @@ def test_a_directory_of_another_machine(
         (tmp_path / "local").mkdir()
     if with_key:
         spec.pki.state_dir.mkdir(mode=0o700)
-        (spec.pki.state_dir / KEY_FILE).write_bytes(key_pem(KEY.private, None))
+        (spec.pki.state_dir / SIGNING_KEY_FILE).write_bytes(private_key_to_pem(KEY.private, None))
     with pytest.raises(Refused, match="store local is unavailable") as refused:
         fetch(spec, SnapshotChoice(), tmp_path / "one")
     assert ("local has no backups on this machine" if exists else "does not exist") in refused.value.message
     assert (f"mount {tmp_path}/local here; if local" if exists else "mount its file system") in str(refused.value)
     assert fetch(spec, SnapshotChoice(store="offsite"), tmp_path / "two").source.name == old
-    with opened_stores(spec, "local") as alone:
-        assert len(read_library(spec, alone, TRUSTED).catalogs) == (with_key and exists), (
+    with open_cluster_stores(spec, "local") as alone:
+        assert len(read_repository(spec, alone, TRUSTED).catalogs) == (with_key and exists), (
             "where backups are taken, it may be new"
         )
 
@@ -71,10 +71,13 @@ def test_a_store_whose_secret_is_missing(spec: Cluster, stores: Stores, tmp_path
     assert "set OFFSITE_KEY for" in (refused.value.remedy or "")
     assert fetch(spec, SnapshotChoice(store="local"), tmp_path / "two").source.name == old
     data, now = database("x", 4000), datetime.now(UTC)
-    request, capture = BackupRequest(spec, None, "scheduled", "run"), Capture(iter([data]), len(data), lambda: FACTS)
-    with opened_stores(spec) as both:
+    request, capture = (
+        BackupRequest(spec, None, "scheduled", "run"),
+        SnapshotCapture(iter([data]), len(data), lambda: FACTS),
+    )
+    with open_cluster_stores(spec) as both:
         into = UploadTarget(both, None, KEY, lambda _: None)
-        done = store_snapshot(request, into, capture, new_id(now), now)
+        done = store_snapshot(request, into, capture, new_snapshot_id(now), now)
     assert done.manifests.keys() == {"local"}
     assert done.failed["offsite"].remedy == "set OFFSITE_KEY for the process that runs the flow"
 
@@ -90,45 +93,45 @@ def test_a_disk_that_is_not_mounted_with_an_old_copy_below(spec: Cluster, stores
     below.rename(local)
     with pytest.raises(StoreMissing, match=f"earlier snapshots are missing.*{newest}"):
         fetch(spec, SnapshotChoice(store="local"), tmp_path / "two")
-    with opened_stores(spec) as opened, pytest.raises(StoreMissing) as refused:
+    with open_cluster_stores(spec) as opened, pytest.raises(StoreMissing) as refused:
         opened["local"].put("a", b"")
-    assert f"rm {of_cluster(spec)}/stores/local" in str(refused.value)
+    assert f"rm {cluster_state_dir(spec)}/stores/local" in str(refused.value)
 
 
 def test_an_emptied_bucket_is_reported_by_the_next_backup(
     spec: Cluster, stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec.pki.state_dir.mkdir(mode=0o700)
-    monkeypatch.setattr(StoreRecord, "demand", lambda _: None)  # which refuses a directory
-    with opened_stores(spec) as opened:
+    monkeypatch.setattr(LastSeenRecord, "check_directory_mounted", lambda _: None)  # which refuses a directory
+    with open_cluster_stores(spec) as opened:
         store = opened["local"]
-        _, second = (shelve(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (2, 1))
+        _, second = (add_stored_snapshot(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (2, 1))
         assert (catalog_of(store).missing, _emptied(store, TRUSTED)) == (None, "")
         stores[0].delete(manifest_key(second.id))
         stores[0].put("manifests/20990101T000000Z-00000000.json", b"forged")
         assert f"newest missing one: {second.id}" in _emptied(store, TRUSTED)
         stores[0].delete("manifests/20990101T000000Z-00000000.json")
-        shelve(stores[0], datetime.now(UTC))
+        add_stored_snapshot(stores[0], datetime.now(UTC))
         assert (catalog_of(store).missing, _emptied(store, TRUSTED)) == (None, "")
 
 
 def test_the_record_of_a_store(tmp_path: Path) -> None:
-    record = StoreRecord(tmp_path / "stores" / "local", "local", "/srv/prod-a")
-    record.keep("20261124T143000Z-00000000")
-    record.keep("20261123T143000Z-00000000")
-    assert record.newest == KnownSnapshot("/srv/prod-a", "20261124T143000Z-00000000")
-    moved = StoreRecord(tmp_path / "stores" / "local", "local", "/mnt/prod-a")
-    assert moved.missing(["20261123T143000Z-00000000", "notes"]) == record.newest
-    moved.keep("20261124T143000Z-00000000")
-    assert moved.newest == KnownSnapshot("/mnt/prod-a", "20261124T143000Z-00000000"), "all was copied"
+    record = LastSeenRecord(tmp_path / "stores" / "local", "local", "/srv/prod-a")
+    record.remember("20261124T143000Z-00000000")
+    record.remember("20261123T143000Z-00000000")
+    assert record.newest == LastSeenSnapshot("/srv/prod-a", "20261124T143000Z-00000000")
+    moved = LastSeenRecord(tmp_path / "stores" / "local", "local", "/mnt/prod-a")
+    assert moved.find_missing_snapshot(["20261123T143000Z-00000000", "notes"]) == record.newest
+    moved.remember("20261124T143000Z-00000000")
+    assert moved.newest == LastSeenSnapshot("/mnt/prod-a", "20261124T143000Z-00000000"), "all was copied"
     moved.forget("20261124T143000Z-00000000")
     assert moved.newest is None
 
 
 def test_clusters_that_share_a_state_directory(spec: Cluster) -> None:
     spec.pki.state_dir.mkdir(mode=0o700)
-    assert of_cluster(spec).is_dir()
-    assert of_cluster(replace(spec, name="prod-b")) != of_cluster(spec)
+    assert cluster_state_dir(spec).is_dir()
+    assert cluster_state_dir(replace(spec, name="prod-b")) != cluster_state_dir(spec)
 
 
 def test_a_state_directory_of_another_user(spec: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,9 +139,9 @@ def test_a_state_directory_of_another_user(spec: Cluster, monkeypatch: pytest.Mo
     spec.pki.state_dir.mkdir(mode=0o700)
     monkeypatch.setattr(Path, "mkdir", Mock(side_effect=PermissionError(errno.EACCES, "Permission denied")))
     with pytest.raises(PkiError, match="chown -R"):
-        of_cluster(spec)
+        cluster_state_dir(spec)
     monkeypatch.setattr(os, "access", lambda *_: False)
-    assert of_cluster(spec) == spec.pki.state_dir / "clusters" / "prod-a"
+    assert cluster_state_dir(spec) == spec.pki.state_dir / "clusters" / "prod-a"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -150,26 +153,26 @@ def test_what_root_does_first_does_not_stop_the_user_that_runs_the_flows(
     backups = tmp_path / "local"
     for path in (backups, *backups.rglob("*"), state, *state.rglob("*")):
         os.chown(path, 1234, 1234)
-    shelve(stores[0])
+    add_stored_snapshot(stores[0])
     assert {path.stat().st_uid for path in backups.rglob("*")} == {1234}
-    with opened_stores(spec) as opened, single_run(of_cluster(spec), "verify-snapshots"):
+    with open_cluster_stores(spec) as opened, hold_local_command_lock(cluster_state_dir(spec), "verify-snapshots"):
         catalog_of(opened["local"])
     ensure_signing_key(replace(spec, snapshots=spec.snapshots.replace(signing=SigningSettings())))
     made = {str(path.relative_to(state)): path.stat().st_uid for path in state.rglob("*")}
-    assert {"clusters/prod-a/stores/local", KEY_FILE} <= made.keys()
+    assert {"clusters/prod-a/stores/local", SIGNING_KEY_FILE} <= made.keys()
     assert set(made.values()) == {1234}
 
 
 def test_data_from_before_a_cluster_was_made_anew(spec: Cluster, stores: Stores, tmp_path: Path) -> None:
     old = take(tmp_path, datetime.now(UTC) - 2 * HOUR, 10, stores[0])
-    new = shelve(stores[0], datetime.now(UTC) - HOUR, cluster_uuid="re-created")
-    with open_library(spec) as library:
-        assert find_state(library.of("re-created").catalogs, "latest").id == new.id
-    assert obtain(spec, SnapshotChoice(old), (), tmp_path, uuid="re-created").source.name == old
+    new = add_stored_snapshot(stores[0], datetime.now(UTC) - HOUR, cluster_uuid="re-created")
+    with open_repository(spec) as library:
+        assert find_stored_state(library.filter_by_cluster_uuid("re-created").catalogs, "latest").id == new.id
+    assert fetch_source(spec, SnapshotChoice(old), (), tmp_path, uuid="re-created").source.name == old
 
 
 def test_one_object_that_the_store_refuses(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
-    old, newest = (shelve(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (9, 1))
+    old, newest = (add_stored_snapshot(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (9, 1))
     get = stores[0].get
 
     def archived(key: str, *limit: int) -> bytes:
@@ -190,9 +193,9 @@ def test_one_object_that_the_store_refuses(stores: Stores, monkeypatch: pytest.M
 def test_files_of_another_user(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     """A colleague has run a backup as root: its data can't be listed, and its manifest can't be read."""
     store, denied = stores[0], (errno.EACCES, "Permission denied")
-    said = str(store.explain("read it", PermissionError(*denied, f"{store.where}/manifests/closed/x.json")))
+    said = str(store.to_store_error("read it", PermissionError(*denied, f"{store.where}/manifests/closed/x.json")))
     assert f"{store.where} belongs to user {os.geteuid()}" in said
-    made, really = shelve(store, pinned=True), os.open
+    made, really = add_stored_snapshot(store, pinned=True), os.open
 
     def refuse(name: str, *flags: int, **more: int) -> int:
         if name == made.id and (Path(f"/proc/self/fd/{more['dir_fd']}").readlink().name) == closed:
@@ -209,4 +212,4 @@ def test_files_of_another_user(stores: Stores, monkeypatch: pytest.MonkeyPatch) 
         list(store.list(""))
     for user, remedy in ((1000, "chown -R 1000 /"), (0, "root_squash"), (0, "CAP_DAC_OVERRIDE")):
         monkeypatch.setattr(os, "geteuid", lambda user=user: user)
-        assert remedy in (store.explain("read it", PermissionError(*denied)).remedy or "")
+        assert remedy in (store.to_store_error("read it", PermissionError(*denied)).remedy or "")

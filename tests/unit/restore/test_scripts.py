@@ -12,15 +12,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.etcd.actions import wait_for_member, wait_script
-from tasks.etcd.data import KILLABLE, make_base
-from tasks.etcd.service import stay_up
-from tasks.hosts.scripts import assignments
-from tasks.members.space import DefragmentAtStart
-from tasks.restore.data import _ROOM, copied_file, unpack
-from tasks.timelines.record import PREPARED, parse_timeline
-from tests import etcd_specs as specs
-from tests.unit.restore.scene import restoration
+from tasks.etcd.actions import member_wait_script, run_member_wait_script
+from tasks.etcd.data_dirs import SAFE_TO_KILL_SCRIPT, base_data_dir_script
+from tasks.etcd.liveness import liveness_script
+from tasks.members.defragment import DefragmentAtStart
+from tasks.restore.unpack import _ROOM, pushed_snapshot_path, unpack_snapshot_script
+from tasks.ssh.scripts import shell_assignments
+from tasks.timelines.record import PREPARED_RECORD_FILE, parse_timeline
+from tests.support.config import etcd_specs as specs
+from tests.support.restore.sources import restoration
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ from tests.unit.restore.scene import restoration
 def test_which_etcd_may_be_killed(version: str, killable: bool) -> None:
     """A kill can corrupt the data of 3.5.0 to 3.5.2; one that tells no version is left its time."""
     printed = f"etcd Version: {version}\nGit SHA: 0123abc\nGo Version: go1.24" if version else ""
-    done = subprocess.run(["sh", "-euc", f'{KILLABLE}\nkillable "$1"', "sh", printed], check=False)
+    done = subprocess.run(["sh", "-euc", f'{SAFE_TO_KILL_SCRIPT}\nkillable "$1"', "sh", printed], check=False)
     assert (done.returncode == 0) is killable
 
 
@@ -62,20 +62,20 @@ def test_a_snapshot_is_unpacked_again_while_the_first_attempt_is_still_running(
     tool.parent.mkdir(parents=True)
     tool.write_text(_ETCDUTL)
     tool.chmod(0o755)
-    killed = Path(copied_file(host, wanted)).with_name("999999999")
+    killed = Path(pushed_snapshot_path(host, wanted)).with_name("999999999")
     killed.mkdir(parents=True)
-    runs, record = [], wanted.timeline.of(host.name)
+    runs, record = [], wanted.timeline.for_member(host.name)
     for nap in (first, second):
-        script = ["sh", "-euc", unpack(host, wanted, "")]
+        script = ["sh", "-euc", unpack_snapshot_script(host, wanted, "")]
         runs.append(subprocess.Popen(script, env=os.environ | {"NAP": nap}, stdin=subprocess.PIPE))
         feed = runs[-1].stdin
         assert feed
-        feed.write(record.content())
+        feed.write(record.to_bytes())
         feed.close()
         time.sleep(0.2)
     assert [run.wait(30) for run in runs] == [0, 0]
-    assert parse_timeline((new / PREPARED).read_text()) == record
-    assert sorted(path.name for path in new.rglob("*") if path.is_file()) == ["0.wal", "db", PREPARED]
+    assert parse_timeline((new / PREPARED_RECORD_FILE).read_text()) == record
+    assert sorted(path.name for path in new.rglob("*") if path.is_file()) == ["0.wal", "db", PREPARED_RECORD_FILE]
     assert {path for path in new.parent.iterdir()} == {new, killed.parent}
     assert list(killed.parent.iterdir()) == [killed]
 
@@ -101,7 +101,7 @@ def test_only_a_member_that_loads_its_data_gets_more_time(tmp_path: Path, progra
     with subprocess.Popen(program, cwd=tmp_path) as member:
         put_program(tmp_path / "systemctl", f"echo ActiveState=activating\necho MainPID={member.pid}\necho NRestarts=0")
         try:
-            assert run(wait_script(specs.host(), 2, "false"), tmp_path).returncode == code
+            assert run(member_wait_script(specs.host(), 2, "false"), tmp_path).returncode == code
         finally:
             member.kill()
 
@@ -114,13 +114,13 @@ def test_a_member_is_up_once_it_listens_itself(tmp_path: Path, address: str) -> 
         host = specs.host(listen_address=address, metrics_port=listener.getsockname()[1])
         for pid, code in ((os.getpid(), 0), (os.getppid(), 72), (0, 72)):
             put_program(tmp_path / "systemctl", f"echo ActiveState=active\necho MainPID={pid}\necho NRestarts=0")
-            assert run(stay_up(host, 1), tmp_path).returncode == code
+            assert run(liveness_script(host, 1), tmp_path).returncode == code
 
 
 def test_a_member_that_loads_its_data_is_waited_for() -> None:
     shell = Mock()
     shell.run.side_effect = [Mock(code=73), Mock(code=73), Mock(code=0)]
-    assert wait_for_member(shell, "", 1).code == 0
+    assert run_member_wait_script(shell, "", 1).code == 0
 
 
 @pytest.mark.parametrize("fails", ["stop", "start", "nothing"])
@@ -140,12 +140,12 @@ def test_space_that_an_interrupted_restore_has_taken_counts(tmp_path: Path) -> N
     host = specs.host(paths=specs.paths(str(tmp_path)), service="supervisor")
     wanted, base = restoration(specs.cluster(host)), Path(host.paths.data_dir)
     put_program(tmp_path / "df", "echo 1000000")
-    mine = Path(copied_file(host, wanted))
+    mine = Path(pushed_snapshot_path(host, wanted))
     other = base / ".20200101000000.part/snapshot.db"
     for path in (mine, other, base / "20200101000000"):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(bytes(1 << 20))
     for needed, enough in ((2_000_000, True), (2_500_000, False)):
-        values = assignments(needed=str(needed), file=str(mine))
-        assert (run(make_base(host, "") + values + _ROOM, tmp_path).returncode == 0) is enough
+        values = shell_assignments(needed=str(needed), file=str(mine))
+        assert (run(base_data_dir_script(host, "") + values + _ROOM, tmp_path).returncode == 0) is enough
     assert sorted(base.iterdir()) == [mine.parent, base / "20200101000000"]

@@ -13,22 +13,22 @@ from unittest.mock import Mock, patch
 import pyrage
 import pytest
 
-from flows.restoring import source as restoring
-from flows.restoring.source import SnapshotChoice
 from tasks.config.cluster import Cluster
 from tasks.errors import ChangesUnreadable, InputError, StoreError, StoreUnavailable
-from tasks.snapshots import fetch as fetching
-from tasks.snapshots.age_keys import EncryptionKeys
-from tasks.snapshots.catalog import CatalogEntry
-from tasks.snapshots.continuous import tidy
-from tasks.snapshots.fetch import FetchedSnapshot, read_ahead
-from tasks.snapshots.manifest import new_id
-from tasks.snapshots.segments import Changes, Segment, pack, read_segment
-from tasks.snapshots.signing import public_key_text
+from tasks.restore import fetch_source as restoring
+from tasks.restore.fetch_source import SnapshotChoice
+from tasks.snapshots.backup.continuous import merge_and_verify_segments
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.segments import ChangeSegment, SegmentContents, encode_segment, read_segment
+from tasks.snapshots.download import fetch as fetching
+from tasks.snapshots.download.fetch import FetchedSnapshot, prefetch_segments
+from tasks.snapshots.format.age_keys import EncryptionKeys
+from tasks.snapshots.format.manifest import new_snapshot_id
+from tasks.snapshots.format.signing import format_public_key
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.restore.scene import fetch, take
-from tests.unit.snapshots.shelf import KEY, NOW, STRANGER, TRUSTED, catalog_of
-from tests.unit.snapshots.test_moments import LINEAGE, MINUTE, add, changes, damage, snapshot
+from tests.support.restore.sources import fetch, take
+from tests.support.snapshots.segments import LINEAGE, MINUTE, add, changes, damage, snapshot
+from tests.support.snapshots.store_builder import KEY, NOW, STRANGER, TRUSTED, catalog_of
 
 HOUR = timedelta(hours=1)
 Stores = tuple[DirectoryStore, DirectoryStore]
@@ -70,15 +70,15 @@ def test_small_files_of_changes_are_read_in_parallel(spec: Cluster, stores: Stor
     add(stores[0], *(changes(10 * n, 10 * n + 10, NOW + n * MINUTE) for n in range(1, 6)))
     both = Barrier(2, timeout=20)
 
-    def read(segment: Segment, *given: Any) -> Changes:
+    def read(segment: ChangeSegment, *given: Any) -> SegmentContents:
         if segment.until < 60:  # the last one is read first
             both.wait()
         return read_segment(segment, *given)
 
-    with patch("tasks.snapshots.fetch.read_segment", read):
+    with patch("tasks.snapshots.download.fetch.read_segment", read):
         assert fetch(spec, SnapshotChoice(), tmp_path / "one").source.revision == 60
     large, calls = [replace(one, bytes=8 << 20) for one in catalog_of(stores[0]).segments], Mock()
-    _, result = next(read_ahead(large, calls))
+    _, result = next(prefetch_segments(large, calls))
     assert result() is calls.return_value
     assert calls.call_count == 1
 
@@ -88,11 +88,11 @@ def test_changes_that_are_good_are_not_given_up(spec: Cluster, stores: Stores, t
     """What keeps them from being read comes first, not the older state."""
     take(tmp_path, NOW, 10, stores[0])
     locks = EncryptionKeys(recipients=(str(pyrage.x25519.Identity.generate().to_public()),))
-    stores[0].put(*pack(changes(10, 20, NOW), locks if why == "old key" else None, KEY))
+    stores[0].put(*encode_segment(changes(10, 20, NOW), locks if why == "old key" else None, KEY))
     refused = StoreError("the session token has expired", remedy="get a new session token")
     with ExitStack() as stack:
         if why == "no permission":
-            stack.enter_context(patch("tasks.snapshots.fetch.read_segment", side_effect=refused))
+            stack.enter_context(patch("tasks.snapshots.download.fetch.read_segment", side_effect=refused))
         with pytest.raises(ChangesUnreadable) as caught:
             fetch(spec, SnapshotChoice(), tmp_path / "one")
     remedy = caught.value.remedy or ""
@@ -103,7 +103,7 @@ def test_changes_that_are_good_are_not_given_up(spec: Cluster, stores: Stores, t
 def test_a_store_that_fails_for_a_moment_costs_no_changes(spec: Cluster, stores: Stores, tmp_path: Path) -> None:
     take(tmp_path, NOW, 10, stores[0])
     add(stores[0], changes(10, 20, NOW))
-    unavailable = patch("tasks.snapshots.fetch.read_segment", side_effect=StoreUnavailable("slow down"))
+    unavailable = patch("tasks.snapshots.download.fetch.read_segment", side_effect=StoreUnavailable("slow down"))
     with unavailable, pytest.raises(StoreUnavailable):
         fetch(spec, SnapshotChoice(), tmp_path / "one")
 
@@ -116,10 +116,10 @@ def test_changes_that_are_merged_while_the_snapshot_is_fetched(
     add(stores[0], *(changes(10 * n, 10 * n + 10, NOW + n * MINUTE) for n in range(1, 4)))
 
     def fetch_late(entry: CatalogEntry, store: DirectoryStore, *given: object) -> FetchedSnapshot:
-        assert tidy(store, catalog_of(store), NOW + 3 * HOUR, (None, KEY), None).merged == 3
-        return fetching.fetch(entry, store, *given)  # type: ignore[arg-type]
+        assert merge_and_verify_segments(store, catalog_of(store), NOW + 3 * HOUR, (None, KEY), None).merged == 3
+        return fetching.download_snapshot(entry, store, *given)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(restoring, "fetch", fetch_late)
+    monkeypatch.setattr(restoring, "download_snapshot", fetch_late)
     assert fetch(spec, SnapshotChoice(), tmp_path / "one").source.revision == 40
 
 
@@ -139,7 +139,9 @@ def test_changes_that_another_machine_signs_with_its_own_key(spec: Cluster, stor
     mine = take(tmp_path, NOW, 10, stores[0])
     add(stores[0], changes(10, 40, NOW, lineage=f"{LINEAGE}.{mine}"))
     snapshot(stores[0], NOW + MINUTE / 2, 20, key=STRANGER)
-    stores[0].put(*pack(changes(5, 50, NOW, lineage=f"{LINEAGE}.{new_id(NOW + MINUTE)}"), None, STRANGER))
+    stores[0].put(
+        *encode_segment(changes(5, 50, NOW, lineage=f"{LINEAGE}.{new_snapshot_id(NOW + MINUTE)}"), None, STRANGER)
+    )
     assert fetch(spec, SnapshotChoice(), tmp_path / "one").source.name == f"{mine}@40"
-    catalog = catalog_of(stores[0], f"{TRUSTED} {public_key_text(STRANGER)}")
+    catalog = catalog_of(stores[0], f"{TRUSTED} {format_public_key(STRANGER)}")
     assert len(catalog.segments) == 2, "the other key is an earlier one of this cluster"

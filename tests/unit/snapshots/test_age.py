@@ -11,36 +11,20 @@ from hypothesis import strategies as st
 
 from tasks.config.secrets import Secret
 from tasks.errors import DecryptionError, InputError, StoreUnavailable
-from tasks.snapshots.age import decrypt, encrypt
-from tasks.snapshots.age_keys import DecryptionKeys, EncryptionKeys, decryption_keys, encryption_keys
-from tests.unit.snapshots.samples import sample_settings
-
-IDENTITY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX"
-RECIPIENT = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj"
-OTHER = pyrage.x25519.Identity.generate()
-LOCKS = EncryptionKeys((RECIPIENT,))
-KEYS = DecryptionKeys(Secret(IDENTITY))
-CHUNK = 64 * 1024
-
-
-def plain(size: int) -> bytes:
-    return (bytes(range(251)) * (size // 251 + 1))[:size]
-
-
-def pieces(data: bytes, size: int) -> Iterator[bytes]:
-    return (data[at : at + size] for at in range(0, len(data), size))
-
-
-def encrypted(data: bytes, locks: EncryptionKeys = LOCKS, piece: int = 100_000) -> bytes:
-    out = list[bytes]()
-    encrypt(pieces(data, piece), locks, out.append)
-    return b"".join(out)
-
-
-def decrypted(data: bytes, keys: DecryptionKeys | None = KEYS, piece: int = 70_000) -> bytes:
-    out = list[bytes]()
-    decrypt(pieces(data, piece), keys, out.append)
-    return b"".join(out)
+from tasks.snapshots.format.age import age_decrypt, age_encrypt
+from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys, load_decryption_keys, load_encryption_keys
+from tests.support.snapshots.encryption import (
+    CHUNK,
+    IDENTITY,
+    KEYS,
+    LOCKS,
+    OTHER,
+    RECIPIENT,
+    decrypted,
+    encrypted,
+    plain,
+)
+from tests.support.snapshots.samples import sample_settings
 
 
 @cache
@@ -60,7 +44,7 @@ def test_each_of_several_recipients_opens_it() -> None:
     assert decrypted(data) == decrypted(data, DecryptionKeys(Secret(str(OTHER)))) == b"data"
     both = DecryptionKeys(Secret(f"# created: today\n# public key: x\n{OTHER}\n\n{IDENTITY}\n"))
     assert decrypted(encrypted(b"old"), both) == b"old"
-    assert both.public == (str(OTHER.to_public()), RECIPIENT)
+    assert both.public_keys == (str(OTHER.to_public()), RECIPIENT)
 
 
 def refused(data: bytes, keys: DecryptionKeys | None = KEYS) -> str:
@@ -98,13 +82,13 @@ def test_errors_of_the_source_and_of_the_target_keep_their_types() -> None:
 
     for data in (b"", sample()[:20], sample()[: 2 * CHUNK]):
         with pytest.raises(StoreUnavailable):
-            decrypt(source(data), KEYS, lambda _: None)
+            age_decrypt(source(data), KEYS, lambda _: None)
         with pytest.raises(StoreUnavailable):
-            encrypt(source(data), LOCKS, lambda _: None)
+            age_encrypt(source(data), LOCKS, lambda _: None)
     with pytest.raises(StoreUnavailable):
-        decrypt([sample()], KEYS, full)
+        age_decrypt([sample()], KEYS, full)
     with pytest.raises(StoreUnavailable):
-        encrypt([plain(3 * CHUNK)], LOCKS, full)
+        age_encrypt([plain(3 * CHUNK)], LOCKS, full)
 
 
 def test_keys_do_not_show_themselves() -> None:
@@ -117,7 +101,7 @@ def test_keys_do_not_show_themselves() -> None:
 @pytest.mark.parametrize("text", ["hunter2", IDENTITY[:-1], f"{IDENTITY}\nhunter2", "# only a comment", RECIPIENT])
 def test_an_identity_that_is_none_is_refused_without_being_shown(text: str) -> None:
     with pytest.raises(InputError, match="the identity is not a secret age key") as caught:
-        _ = DecryptionKeys(Secret(text)).public
+        _ = DecryptionKeys(Secret(text)).public_keys
     shown = f"{caught.value} {caught.value.__cause__} {caught.value.__context__}"
     assert "hunter2" not in shown
     assert IDENTITY[:-1] not in shown
@@ -125,16 +109,16 @@ def test_an_identity_that_is_none_is_refused_without_being_shown(text: str) -> N
 
 def test_settings_become_locks_and_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AGE_KEY", IDENTITY)
-    assert encryption_keys(sample_settings()) is None
-    assert decryption_keys(sample_settings()) is None
+    assert load_encryption_keys(sample_settings()) is None
+    assert load_decryption_keys(sample_settings()) is None
     public = sample_settings(encryption={"recipients": (RECIPIENT,)})
-    assert encryption_keys(public) == LOCKS
-    assert decryption_keys(public) is None
+    assert load_encryption_keys(public) == LOCKS
+    assert load_decryption_keys(public) is None
     with pytest.raises(InputError, match="mistyped"):
         EncryptionKeys((RECIPIENT[:-1] + "q",))
-    both = decryption_keys(sample_settings(encryption={"recipients": (RECIPIENT,), "identity": "env:AGE_KEY"}))
+    both = load_decryption_keys(sample_settings(encryption={"recipients": (RECIPIENT,), "identity": "env:AGE_KEY"}))
     assert both is not None
-    assert both.public == (RECIPIENT,)
+    assert both.public_keys == (RECIPIENT,)
     monkeypatch.setenv("AGE_KEY", "hunter2")
     with pytest.raises(InputError, match="the identity is not a secret age key"):
-        decryption_keys(sample_settings(encryption={"identity": "env:AGE_KEY"}))
+        load_decryption_keys(sample_settings(encryption={"identity": "env:AGE_KEY"}))

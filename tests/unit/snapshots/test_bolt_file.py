@@ -12,20 +12,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tasks.errors import SnapshotDamaged
-from tasks.snapshots.bolt_file import BoltEditor, BoltFile, create
-from tasks.snapshots.database import read_contents
+from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
+from tasks.snapshots.database.contents import read_database_contents
+from tests.support.snapshots.bolt_files import empty
 
 PAGE = 4096
 
 
-def empty(path: Path) -> Path:
-    create(path)
-    return path
-
-
 def branches(file: BoltFile, page: int) -> list[int]:
     """Number of children of each branch below a page."""
-    children = file.children(page)
+    children = file.child_pages(page)
     return [] if children is None else [len(children), *(n for _, child in children for n in branches(file, child))]
 
 
@@ -59,7 +55,7 @@ def test_what_is_appended_is_there_in_order(sizes: list[list[tuple[int, int]]]) 
             assert list(file.items(b"key")) == expected
             assert len(list(file.items(b"other"))) == 1
             for start in (item[0] for item in expected[::7]):
-                read = [file.data[key:value] for key, value, _ in file.spans(b"key", start)]
+                read = [file.data[key:value] for key, value, _ in file.item_offsets(b"key", start)]
                 later = [item[0] for item in expected if item[0] >= start]
                 assert read[-len(later) :] == later, "no page is left out that has a later key"
             (root, _) = struct.unpack("<QQ", file.buckets()[b"key"])
@@ -104,13 +100,13 @@ def test_damage_is_said_to_be_damage(tmp_path: Path) -> None:
             content[chance.randrange(len(content))] ^= 1 << chance.randrange(8)
         path.write_bytes(content[: chance.choice((len(content), chance.randrange(len(content))))])
         try:
-            read_contents(path)
+            read_database_contents(path)
         except SnapshotDamaged:
             refused += 1
     assert refused > 100
     path.write_bytes(b"")
     with pytest.raises(SnapshotDamaged, match="is empty"):
-        read_contents(path)
+        read_database_contents(path)
 
 
 def test_a_copy_without_history_is_the_same_in_every_process(tmp_path: Path) -> None:
@@ -120,7 +116,9 @@ def test_a_copy_without_history_is_the_same_in_every_process(tmp_path: Path) -> 
         for name in (b"auth", b"authUsers", b"lease", b"members"):
             editor.replace(name, [(b"key", name)])
         editor.commit()
-    code = "import sys, pathlib, tasks.snapshots.rebuild as r; r.drop_history(*map(pathlib.Path, sys.argv[1:]))"
+    code = (
+        "import sys, pathlib, tasks.snapshots.download.rebuild as r; r.drop_history(*map(pathlib.Path, sys.argv[1:]))"
+    )
     made = set()
     for seed in "123":
         target = tmp_path / seed

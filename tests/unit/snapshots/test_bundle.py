@@ -1,34 +1,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Cluster, Endpoint
-from tasks.config.release import Release
+from tasks.config.cluster import Cluster, MemberEndpoint
 from tasks.config.secrets import Secret
 from tasks.errors import DecryptionError, ManifestError, PkiError, Refused, SnapshotError
-from tasks.pki.authority import create_authority
-from tasks.snapshots.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.bundle import Bundle, make_bundle, open_bundle
-from tests.unit.snapshots.samples import ID, sample_cluster
-from tests.unit.snapshots.test_age import KEYS, LOCKS, OTHER
-from tests.unit.snapshots.test_signing import KEY, TRUSTED
-
-NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
-FILE = b"name: prod-a\n# every secret by reference\n"
-
-
-def cluster_with_ca(base: Path) -> Cluster:
-    """With a CA and a cluster file."""
-    (base / "prod-a.yaml").write_bytes(FILE)
-    made = sample_cluster(base / "state", encryption={"identity": "file:/run/secrets/age-key"})
-    create_authority(made.pki, made.name, NOW)
-    mirror = Release("3.6.16", "https://joe:hunter2@mirror.example.com/etcd", "ab" * 32, base)
-    return replace(made, source=base / "prod-a.yaml", release=mirror)
+from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, open_recovery_bundle
+from tasks.snapshots.format.age_keys import DecryptionKeys
+from tests.support.snapshots.bundles import FILE, bundle, cluster_with_ca
+from tests.support.snapshots.encryption import KEYS, OTHER
+from tests.support.snapshots.samples import ID, sample_cluster
+from tests.support.snapshots.signing_keys import KEY, TRUSTED
 
 
 @pytest.fixture(scope="module")
@@ -36,29 +22,16 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     return cluster_with_ca(tmp_path_factory.mktemp("bundle"))
 
 
-def bundle(cluster: Cluster, locks: EncryptionKeys | None = LOCKS) -> bytes:
-    return make_bundle(
-        cluster,
-        locks,
-        signer=TRUSTED,
-        cluster_uuid="6d1d4d6c-7c55-4c6e-8d3b-0d9f3c1b2a10",
-        snapshot_id=ID,
-        etcd_version="3.6.16",
-        tool_version="0.1.0",
-        now=NOW,
-    )
-
-
-def open_it(data: bytes, keys: DecryptionKeys = KEYS) -> Bundle:
-    return open_bundle(data, sha256(data).hexdigest(), keys)
+def open_it(data: bytes, keys: DecryptionKeys = KEYS) -> RecoveryBundle:
+    return open_recovery_bundle(data, sha256(data).hexdigest(), keys)
 
 
 @pytest.fixture(scope="module")
-def opened(cluster: Cluster) -> Bundle:
+def opened(cluster: Cluster) -> RecoveryBundle:
     return open_it(bundle(cluster))
 
 
-def test_it_holds_what_is_needed_to_begin_anew(cluster: Cluster, opened: Bundle) -> None:
+def test_it_holds_what_is_needed_to_begin_anew(cluster: Cluster, opened: RecoveryBundle) -> None:
     state = cluster.pki.state_dir
     assert opened.files.keys() == {"README.txt", "cluster.yaml", "ca.crt", "ca.key"}
     assert opened.files["cluster.yaml"] == FILE
@@ -78,14 +51,14 @@ def test_it_holds_what_is_needed_to_begin_anew(cluster: Cluster, opened: Bundle)
     }
 
 
-def test_its_text_says_what_it_cannot_hold(opened: Bundle) -> None:
+def test_its_text_says_what_it_cannot_hold(opened: RecoveryBundle) -> None:
     text = opened.files["README.txt"].decode()
     for words in ("EncryptionConfiguration", "file:/run/secrets/age-key", "ca.key (0600)", ID, "3.6.16", TRUSTED):
         assert words in text
     assert "hunter2" not in text
 
 
-def test_the_key_of_the_ca_shows_in_no_place(cluster: Cluster, opened: Bundle) -> None:
+def test_the_key_of_the_ca_shows_in_no_place(cluster: Cluster, opened: RecoveryBundle) -> None:
     line = opened.files["ca.key"].splitlines()[1]
     assert line not in bundle(cluster)
     assert line.decode() not in repr(opened)
@@ -95,7 +68,9 @@ def test_the_key_of_the_ca_shows_in_no_place(cluster: Cluster, opened: Bundle) -
 def test_another_tool_restores_a_cluster_that_it_manages(cluster: Cluster) -> None:
     url = "https://10.0.0.11:2379"
     text = (
-        open_it(bundle(replace(cluster, hosts=(), endpoints=(Endpoint(url, None, url),)))).files["README.txt"].decode()
+        open_it(bundle(replace(cluster, hosts=(), endpoints=(MemberEndpoint(url, None, url),))))
+        .files["README.txt"]
+        .decode()
     )
     assert f"etcd-flows snapshots fetch cluster.yaml {ID} snapshot.db" in text
     assert "bootstrap-cluster" not in text
@@ -125,7 +100,7 @@ def test_another_bundle_is_refused_before_it_is_decrypted(cluster: Cluster) -> N
     """Each is encrypted with a new key, so the same files give another bundle."""
     expected = sha256(bundle(cluster)).hexdigest()
     with pytest.raises(ManifestError, match="exchanged or modified"):
-        open_bundle(bundle(cluster), expected, KEYS)
+        open_recovery_bundle(bundle(cluster), expected, KEYS)
 
 
 def test_the_wrong_key_is_refused(cluster: Cluster) -> None:

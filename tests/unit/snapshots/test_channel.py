@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from tasks.snapshots.pipeline import Channel
+from tasks.snapshots.backup.pipeline import AbortableQueue
 
 
 class Stop(Exception):
@@ -13,7 +13,7 @@ class Stop(Exception):
 
 
 def test_items_come_in_order_and_never_more_than_fit() -> None:
-    channel, most, done = Channel[int](3), 0, threading.Event()
+    channel, most, done = AbortableQueue[int](3), 0, threading.Event()
 
     def give() -> None:
         nonlocal most
@@ -29,7 +29,7 @@ def test_items_come_in_order_and_never_more_than_fit() -> None:
 
 
 def test_who_waits_for_room_gives_up_in_time() -> None:
-    channel = Channel[int](1)
+    channel = AbortableQueue[int](1)
     assert channel.put(1, 0.0)
     started = time.monotonic()
     assert not channel.put(2, 0.05)
@@ -38,7 +38,7 @@ def test_who_waits_for_room_gives_up_in_time() -> None:
 
 
 def test_an_end_is_seen_by_both_at_once_and_the_first_one_counts() -> None:
-    channel, seen = Channel[int](1), list[BaseException]()
+    channel, seen = AbortableQueue[int](1), list[BaseException]()
 
     def taking() -> None:
         try:

@@ -10,12 +10,12 @@ import pytest
 from flows.steps import snapshots as steps
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import Refused
-from tasks.snapshots.catalog import recoverable
-from tasks.snapshots.find import find, skipped_snapshots
-from tasks.snapshots.manifest import manifest_key
-from tasks.snapshots.prune import review
+from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
+from tasks.snapshots.catalog.listing import find_recoverable_snapshots
+from tasks.snapshots.catalog.prune import review_retention
+from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.snapshots.shelf import NOW, catalog_of, shelve
+from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
 
 HOUR = timedelta(hours=1)
 
@@ -27,33 +27,33 @@ def store(tmp_path: Path) -> DirectoryStore:
 
 def test_latest_goes_by_revision_while_one_is_from_the_future(store: DirectoryStore) -> None:
     """A clock was five hours ahead; since it is right again, what is newer looks older."""
-    ahead = shelve(store, NOW + 5 * HOUR, revision_min=1000, revision_max=1000)
-    newest = shelve(store, NOW, revision_min=1001, revision_max=1001)
+    ahead = add_stored_snapshot(store, NOW + 5 * HOUR, revision_min=1000, revision_max=1000)
+    newest = add_stored_snapshot(store, NOW, revision_min=1001, revision_max=1001)
     catalogs = [catalog_of(store)]
-    chosen = find(catalogs, "latest", now=NOW)
+    chosen = find_snapshot(catalogs, "latest", now=NOW)
     assert chosen.manifest == newest
-    assert [entry.id for entry, _ in skipped_snapshots(catalogs, chosen)] == [ahead.id]
-    assert find(catalogs, "latest", now=NOW + 5 * HOUR).manifest == ahead, "in the past, times are believed"
+    assert [entry.id for entry, _ in find_skipped_newer_snapshots(catalogs, chosen)] == [ahead.id]
+    assert find_snapshot(catalogs, "latest", now=NOW + 5 * HOUR).manifest == ahead, "in the past, times are believed"
 
 
 def test_latest_is_refused_where_revisions_do_not_tell_either(store: DirectoryStore) -> None:
-    ahead = shelve(store, NOW + 5 * HOUR, revision_min=1000, revision_max=1000)
-    restored = shelve(store, NOW, etcd_cluster_id="0123456789abcdef", revision_min=2000, revision_max=2000)
+    ahead = add_stored_snapshot(store, NOW + 5 * HOUR, revision_min=1000, revision_max=1000)
+    restored = add_stored_snapshot(store, NOW, etcd_cluster_id="0123456789abcdef", revision_min=2000, revision_max=2000)
     with pytest.raises(Refused, match=f"{ahead.id} is dated in the future") as caught:
-        find([catalog_of(store)], "latest", now=NOW)
+        find_snapshot([catalog_of(store)], "latest", now=NOW)
     assert "give the id" in str(caught.value.remedy)
-    assert find([catalog_of(store)], restored.id, now=NOW).manifest == restored
+    assert find_snapshot([catalog_of(store)], restored.id, now=NOW).manifest == restored
 
 
 def test_one_of_the_future_may_be_removed(store: DirectoryStore) -> None:
     """It does not count as deleted by an attacker, unless nothing newer is there."""
     now = datetime.now(UTC)
-    ahead, newest = shelve(store, now + 60 * 24 * HOUR), shelve(store, now + HOUR)
+    ahead, newest = add_stored_snapshot(store, now + 60 * 24 * HOUR), add_stored_snapshot(store, now + HOUR)
     before = catalog_of(store)
     store.delete(manifest_key(ahead.id))
-    assert recoverable(catalog_of(store), before) == ()
+    assert find_recoverable_snapshots(catalog_of(store), before) == ()
     store.delete(manifest_key(newest.id))
-    assert [entry.id for entry in recoverable(catalog_of(store), before)] == [ahead.id, newest.id]
+    assert [entry.id for entry in find_recoverable_snapshots(catalog_of(store), before)] == [ahead.id, newest.id]
 
 
 def test_no_snapshot_is_old_by_a_clock_that_is_ahead_of_all_hosts(
@@ -62,8 +62,8 @@ def test_no_snapshot_is_old_by_a_clock_that_is_ahead_of_all_hosts(
     """The new snapshot has the same wrong time, so it does not show."""
     now, settings = datetime.now(UTC), RetentionSettings(last=1, max_age=30 * 24 * HOUR)
     for age in (60 * 24 * HOUR, 59 * 24 * HOUR, 0 * HOUR):
-        shelve(store, now - age, kind="safety" if age else "scheduled")
+        add_stored_snapshot(store, now - age, kind="safety" if age else "scheduled")
     for behind, kept in ((60 * 24 * HOUR, 3), (HOUR / 4, 1)):
         clocks = {"etcd-01": (now - behind).timestamp(), "etcd-02": 0.0}
-        monkeypatch.setattr(steps, "on_hosts", lambda *_, clocks=clocks: (clocks, []))
-        assert len(review(store, catalog_of(store), settings, steps._now(())).decisions.keep) == kept
+        monkeypatch.setattr(steps, "run_on_hosts", lambda *_, clocks=clocks: (clocks, []))
+        assert len(review_retention(store, catalog_of(store), settings, steps._now(())).decisions.ids_to_keep) == kept

@@ -1,11 +1,8 @@
 from __future__ import annotations
 
 import itertools
-import json
 import os
-import random
 from collections.abc import Iterator
-from functools import cache
 from typing import Literal
 
 import pytest
@@ -13,62 +10,52 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks.errors import DecryptionError, SnapshotError
-from tasks.hosts.compression import zstd
-from tasks.snapshots import codec
-from tasks.snapshots.codec import MIB, SAMPLE_BYTES, Codec, choose_compression, decode, encode
-from tests.unit.snapshots.test_age import KEYS, LOCKS
-
-CODECS = [Codec(), Codec("zstd"), Codec("none", LOCKS), Codec("zstd", LOCKS)]
+from tasks.snapshots.format import codec
+from tasks.snapshots.format.codec import (
+    COMPRESSION_SAMPLE_BYTES,
+    MIB,
+    SnapshotCodec,
+    choose_compression,
+    compress_and_encrypt,
+    decode_snapshot_stream,
+)
+from tasks.ssh.compression import zstd
+from tests.support.snapshots.codec_samples import CODECS, objects
+from tests.support.snapshots.encryption import KEYS, LOCKS
 
 
 def pieces(data: bytes, size: int) -> Iterator[bytes]:
     return (data[at : at + size] for at in range(0, len(data), size))
 
 
-def decoded(data: bytes, codec: Codec, size: int = 65_536) -> bytes:
+def decoded(data: bytes, codec: SnapshotCodec, size: int = 65_536) -> bytes:
     return b"".join(parts(data, codec, size))
 
 
-def parts(data: bytes, codec: Codec, size: int) -> list[bytes]:
+def parts(data: bytes, codec: SnapshotCodec, size: int) -> list[bytes]:
     """What is written when a snapshot is decoded."""
     written = list[bytes]()
-    decode(pieces(data, size), codec.compression, codec.encryption, KEYS, written.append)
+    decode_snapshot_stream(pieces(data, size), codec.compression, codec.encryption, KEYS, written.append)
     return written
-
-
-@cache
-def objects(size: int) -> bytes:
-    """Kubernetes-like JSON, as an etcd holds it."""
-    rng, out, total = random.Random(4), list[bytes](), 0
-    for number in itertools.count():
-        uid = "".join(rng.choices("0123456789abcdef", k=32))
-        labels = {"app": f"web-{number % 50}", "pod-template-hash": uid[:10]}
-        meta = {"name": f"web-{uid[:8]}", "uid": uid, "resourceVersion": str(number), "labels": labels}
-        spec = {"containers": [{"name": f"c{n}", "image": f"registry/web:{uid[:7]}", "env": labels} for n in range(6)]}
-        out.append(json.dumps({"kind": "Pod", "metadata": meta, "spec": spec}).encode())
-        total += len(out[-1])
-        if total >= size:
-            return b"".join(out)[:size]
-    raise AssertionError
 
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("data", [b"", b"x", objects(3 * MIB + 11), bytes(70 * MIB)], ids=["none", "one", "json", "0"])
-def test_what_was_encoded_comes_back_in_small_pieces(codec: Codec, data: bytes) -> None:
-    back = parts(encode(data, codec), codec, 50_000)
+def test_what_was_encoded_comes_back_in_small_pieces(codec: SnapshotCodec, data: bytes) -> None:
+    back = parts(compress_and_encrypt(data, codec), codec, 50_000)
     assert b"".join(back) == data
     assert max(map(len, back), default=0) <= MIB
 
 
 @given(st.binary(max_size=5000), st.integers(1, 500), st.sampled_from(CODECS))
 @settings(max_examples=60)
-def test_pieces_of_any_size_will_do(data: bytes, size: int, codec: Codec) -> None:
-    assert decoded(encode(data, codec), codec, size) == data
+def test_pieces_of_any_size_will_do(data: bytes, size: int, codec: SnapshotCodec) -> None:
+    assert decoded(compress_and_encrypt(data, codec), codec, size) == data
 
 
 def test_stock_formats_both_ways() -> None:
     data = objects(2 * MIB)
-    assert zstd.decompress(encode(data, Codec("zstd"))) == data
+    assert zstd.decompress(compress_and_encrypt(data, SnapshotCodec("zstd"))) == data
     for level, checksum, known_size in itertools.product((1, 9), (True, False), (True, False)):
         options: dict[int, int] = {
             zstd.CompressionParameter.compression_level: level,
@@ -76,7 +63,7 @@ def test_stock_formats_both_ways() -> None:
             zstd.CompressionParameter.content_size_flag: known_size,
         }
         for content in (data[:400_000], b"", bytes(MIB), os.urandom(300_000)):
-            assert decoded(zstd.compress(content, options=options), Codec("zstd")) == content
+            assert decoded(zstd.compress(content, options=options), SnapshotCodec("zstd")) == content
 
 
 @given(st.data(), st.integers(1, 255))
@@ -84,39 +71,44 @@ def test_stock_formats_both_ways() -> None:
 def test_any_changed_byte_of_a_compressed_snapshot_is_noticed(data: st.DataObject, mask: int) -> None:
     """But in the frame's head, where a bit may mean nothing (RFC 8878, 3.1.1.1.1.3: unused bit)."""
     plain = objects(400_000)
-    stored = bytearray(encode(plain, Codec("zstd")))
+    stored = bytearray(compress_and_encrypt(plain, SnapshotCodec("zstd")))
     stored[data.draw(st.integers(6, len(stored) - 1))] ^= mask
     with pytest.raises(SnapshotError, match="is damaged and can't be decompressed"):
-        decoded(bytes(stored), Codec("zstd"))
+        decoded(bytes(stored), SnapshotCodec("zstd"))
 
 
 @given(st.data())
 @settings(max_examples=60)
 def test_a_compressed_snapshot_that_was_cut_off_or_added_to_is_noticed(data: st.DataObject) -> None:
-    stored = encode(objects(400_000), Codec("zstd"))
+    stored = compress_and_encrypt(objects(400_000), SnapshotCodec("zstd"))
     with pytest.raises(SnapshotError, match=r"is truncated|does not begin"):
-        decoded(stored[: data.draw(st.integers(0, len(stored) - 1))], Codec("zstd"))
+        decoded(stored[: data.draw(st.integers(0, len(stored) - 1))], SnapshotCodec("zstd"))
     for more in (b"x", stored, stored[:7]):
         with pytest.raises(SnapshotError, match="there are additional bytes after its end"):
-            decoded(stored + more, Codec("zstd"))
+            decoded(stored + more, SnapshotCodec("zstd"))
 
 
 def test_damage_below_encryption_is_told_as_such() -> None:
-    stored = bytearray(encode(objects(MIB), Codec("zstd", LOCKS)))
+    stored = bytearray(compress_and_encrypt(objects(MIB), SnapshotCodec("zstd", LOCKS)))
     stored[-5000] ^= 1
     with pytest.raises(DecryptionError, match="is damaged, truncated or extended"):
-        decoded(bytes(stored), Codec("zstd", LOCKS))
+        decoded(bytes(stored), SnapshotCodec("zstd", LOCKS))
 
 
 def test_a_window_too_large_for_this_machine_is_refused() -> None:
     engine = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: 27})
     with pytest.raises(SnapshotError, match="zstd"):
-        decoded(engine.compress(objects(MIB)) + engine.flush(), Codec("zstd"))
+        decoded(engine.compress(objects(MIB)) + engine.flush(), SnapshotCodec("zstd"))
 
 
 @pytest.mark.parametrize(
     ("sample", "choice"),
-    [(os.urandom(SAMPLE_BYTES), "none"), (objects(SAMPLE_BYTES), "zstd"), (b"", "none"), (bytes(16_384), "zstd")],
+    [
+        (os.urandom(COMPRESSION_SAMPLE_BYTES), "none"),
+        (objects(COMPRESSION_SAMPLE_BYTES), "zstd"),
+        (b"", "none"),
+        (bytes(16_384), "zstd"),
+    ],
     ids=["random", "json", "empty", "small"],
 )
 def test_auto_looks_at_the_first_bytes(sample: bytes, choice: str) -> None:
@@ -136,7 +128,7 @@ def test_who_has_chosen_is_obeyed(setting: Literal["zstd", "none"]) -> None:
 def test_looking_at_the_first_bytes_loses_nothing(
     monkeypatch: pytest.MonkeyPatch, parts: list[bytes], size: int
 ) -> None:
-    monkeypatch.setattr(codec, "SAMPLE_BYTES", size)
+    monkeypatch.setattr(codec, "COMPRESSION_SAMPLE_BYTES", size)
     taken = iter(parts)
     _, again = choose_compression(taken, "auto")
     left = len(b"".join(list(taken)))

@@ -16,13 +16,13 @@ import pytest
 from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.snapshots.manifest import manifest_key
+from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify import record_verification, verify
-from tests.outputs import assert_as_published, invoke
-from tests.unit.restore.scene import take
-from tests.unit.snapshots.shelf import KEY, TRUSTED, catalog_of, database, shelve
-from tests.unit.snapshots.test_moments import add, changes
+from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
+from tests.support.cli.outputs import assert_as_published, invoke
+from tests.support.restore.sources import take
+from tests.support.snapshots.segments import add, changes
+from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, catalog_of, database
 
 HOUR = timedelta(hours=1)
 TODAY = datetime.now(UTC).replace(microsecond=0)
@@ -79,11 +79,11 @@ def house(tmp_path: Path) -> House:
 
 
 def test_list_shows_each_snapshot_once_with_all_stores_and_hides_nothing(house: House) -> None:
-    new = shelve(house.local, TODAY - 2 * HOUR, level="opened", revision_min=1010)
-    shelve(house.offsite, TODAY - 2 * HOUR, revision_min=1010)
-    pinned = shelve(house.local, TODAY - 50 * HOUR, pinned=True, kind="manual")
-    forged = shelve(house.offsite, TODAY - HOUR, key=None)
-    broken = shelve(house.local, TODAY)
+    new = add_stored_snapshot(house.local, TODAY - 2 * HOUR, level="opened", revision_min=1010)
+    add_stored_snapshot(house.offsite, TODAY - 2 * HOUR, revision_min=1010)
+    pinned = add_stored_snapshot(house.local, TODAY - 50 * HOUR, pinned=True, kind="manual")
+    forged = add_stored_snapshot(house.offsite, TODAY - HOUR, key=None)
+    broken = add_stored_snapshot(house.local, TODAY)
     house.local.put(manifest_key(broken.id), b"{")
     done = house.run("list")
     assert done.exit_code == 0
@@ -101,8 +101,8 @@ def test_list_shows_each_snapshot_once_with_all_stores_and_hides_nothing(house: 
 
 
 def test_list_in_json_and_filtered(house: House) -> None:
-    new = shelve(house.local, TODAY - 2 * HOUR, level="opened")
-    old = shelve(house.local, TODAY - 50 * HOUR, pinned=True, kind="manual")
+    new = add_stored_snapshot(house.local, TODAY - 2 * HOUR, level="opened")
+    old = add_stored_snapshot(house.local, TODAY - 50 * HOUR, pinned=True, kind="manual")
 
     def ids(*words: str) -> list[str]:
         return [found["id"] for found in house.json("list", *words)["snapshots"]]
@@ -134,7 +134,7 @@ def test_list_in_json_and_filtered(house: House) -> None:
 
 
 def test_a_store_that_can_not_be_read_does_not_hide_the_other(house: House) -> None:
-    shelve(house.local, TODAY)
+    add_stored_snapshot(house.local, TODAY)
     house.file.write_text(CLUSTER.replace("{name: offsite, directory: ./offsite}", S3_NOWHERE))
     done = house.run("list")
     assert done.exit_code == 1
@@ -157,8 +157,8 @@ def test_bad_words_are_bad_input(house: House) -> None:
 
 
 def test_show_tells_everything(house: House) -> None:
-    manifest = shelve(house.local, TODAY - HOUR, level="opened", pinned=True, reason="before the upgrade")
-    shelve(house.offsite, TODAY - HOUR, bad="a byte was flipped")
+    manifest = add_stored_snapshot(house.local, TODAY - HOUR, level="opened", pinned=True, reason="before the upgrade")
+    add_stored_snapshot(house.offsite, TODAY - HOUR, bad="a byte was flipped")
     done = house.run("show", "latest")
     for text in (
         manifest.id,
@@ -178,7 +178,7 @@ def test_show_tells_everything(house: House) -> None:
 
 
 def test_fetch_writes_the_database(house: House, tmp_path: Path) -> None:
-    manifest = shelve(house.local, TODAY)
+    manifest = add_stored_snapshot(house.local, TODAY)
     target = tmp_path / "back.db"
     done = house.run("fetch", "latest", str(target))
     assert done.exit_code == 0, done.stderr
@@ -189,15 +189,15 @@ def test_fetch_writes_the_database(house: House, tmp_path: Path) -> None:
 
 
 def test_fetch_refuses_what_is_not_signed(house: House, tmp_path: Path) -> None:
-    forged = shelve(house.local, TODAY, key=None)
+    forged = add_stored_snapshot(house.local, TODAY, key=None)
     done = house.run("fetch", forged.id, str(tmp_path / "x.db"))
     assert done.exit_code == 2
     assert "can't be used: not signed, or damaged" in done.stderr
 
 
 def test_fetch_says_what_latest_passed_over(house: House, tmp_path: Path) -> None:
-    shelve(house.local, TODAY - HOUR)
-    forged = shelve(house.local, TODAY, key=None)
+    add_stored_snapshot(house.local, TODAY - HOUR)
+    forged = add_stored_snapshot(house.local, TODAY, key=None)
     done = house.run("fetch", "latest", str(tmp_path / "x.db"))
     assert f"skipped: {forged.id} in local: not signed, or damaged" in done.stderr
 
@@ -213,8 +213,8 @@ def test_fetch_says_how_exact_a_point_in_time_is(house: House, tmp_path: Path) -
 
 
 def test_pin_and_unpin_in_all_stores(house: House) -> None:
-    manifest = shelve(house.local, TODAY)
-    shelve(house.offsite, TODAY)
+    manifest = add_stored_snapshot(house.local, TODAY)
+    add_stored_snapshot(house.offsite, TODAY)
     assert house.json("pin", "latest", "--reason", "audit")["pinned"] == ["local", "offsite"]
     assert all(catalog_of(store).entries[0].pinned for store in (house.local, house.offsite))
     assert house.run("unpin", manifest.id, "--store", "offsite").exit_code == 0
@@ -226,7 +226,7 @@ def test_pin_and_unpin_in_all_stores(house: House) -> None:
 
 
 def test_without_the_signing_key_nothing_is_marked(house: House, tmp_path: Path) -> None:
-    shelve(house.local, TODAY)
+    add_stored_snapshot(house.local, TODAY)
     (tmp_path / "state" / "snapshot-signing.key").unlink()
     done = house.run("pin", "20", "--reason", "x")
     assert done.exit_code == 2
@@ -244,8 +244,8 @@ def test_the_public_key_is_printed_and_created_if_missing(house: House, tmp_path
 
 @pytest.mark.parametrize("words", [("list",), ("fetch", "latest")], ids=" ".join)
 def test_no_prefect_is_imported(house: House, tmp_path: Path, words: tuple[str, ...]) -> None:
-    shelve(house.local, TODAY)
-    command = [sys.executable, "-X", "importtime", "-m", "deployments.cli", "snapshots", words[0], str(house.file)]
+    add_stored_snapshot(house.local, TODAY)
+    command = [sys.executable, "-X", "importtime", "-m", "deployments.cli.main", "snapshots", words[0], str(house.file)]
     more = [*words[1:], str(tmp_path / "x.db")] if len(words) > 1 else []
     run: Callable[..., subprocess.CompletedProcess[str]] = subprocess.run
     done = run(
@@ -263,11 +263,11 @@ def flip(store: DirectoryStore, key: str) -> None:
 
 
 def test_copy_mends_a_damaged_snapshot(house: House) -> None:
-    manifest = shelve(house.local, TODAY)
-    shelve(house.offsite, TODAY)
+    manifest = add_stored_snapshot(house.local, TODAY)
+    add_stored_snapshot(house.offsite, TODAY)
     flip(house.local, manifest.object)
     (damaged,) = catalog_of(house.local).entries
-    found = verify(damaged, house.local, None, opener=Mock())
+    found = verify_snapshot_copy(damaged, house.local, None, opener=Mock())
     assert "the data in local is modified, by a failing disk or on purpose" in found.bad
     record_verification(damaged, house.local, found, KEY, datetime.now(UTC))
     assert house.json("copy", "--from", "local", "--to", "offsite")["copied"] == []
@@ -277,8 +277,8 @@ def test_copy_mends_a_damaged_snapshot(house: House) -> None:
 
 
 def test_copy_all_that_is_missing_and_pin_it(house: House) -> None:
-    made = [shelve(house.local, TODAY - age * HOUR) for age in (2, 1)]
-    shelve(house.local, TODAY, key=None)
+    made = [add_stored_snapshot(house.local, TODAY - age * HOUR) for age in (2, 1)]
+    add_stored_snapshot(house.local, TODAY, key=None)
     add(house.local, changes(1000, 1010, TODAY - 2 * HOUR))
     done = house.run("copy", "--from", "local", "--to", "offsite", "--pin", "for the auditors")
     assert done.exit_code == 0, done.stderr
@@ -295,7 +295,7 @@ def test_copy_all_that_is_missing_and_pin_it(house: House) -> None:
 
 
 def test_copy_to_a_new_disk_without_the_signing_key(house: House, tmp_path: Path) -> None:
-    manifest = shelve(house.local, TODAY)
+    manifest = add_stored_snapshot(house.local, TODAY)
     (tmp_path / "state" / "snapshot-signing.key").unlink()
     house.file.write_text(CLUSTER.replace("snapshots:\n", f'snapshots:\n  signing: {{public_key: "{TRUSTED}"}}\n'))
     done = house.run("copy", "--from", "local", "--to", "offsite")
@@ -304,7 +304,7 @@ def test_copy_to_a_new_disk_without_the_signing_key(house: House, tmp_path: Path
 
 
 def test_a_machine_that_knows_no_key_says_so_and_what_to_do(house: House, tmp_path: Path) -> None:
-    manifest = shelve(house.local, TODAY)
+    manifest = add_stored_snapshot(house.local, TODAY)
     (tmp_path / "state" / "snapshot-signing.key").unlink()
     advice = "the public key that verifies snapshots is unknown here"
     assert advice in house.run("list").stdout
@@ -317,7 +317,7 @@ def test_a_machine_that_knows_no_key_says_so_and_what_to_do(house: House, tmp_pa
 
 def test_a_forged_manifest_can_not_write_on_the_terminal(house: House) -> None:
     evil = "\x1b[2J\x1b[32mall is well\n"
-    forged = shelve(house.local, TODAY, key=None, reason=evil, cluster=evil, notes=(evil,), source=evil)
+    forged = add_stored_snapshot(house.local, TODAY, key=None, reason=evil, cluster=evil, notes=(evil,), source=evil)
     (Path(house.local.where) / "manifests" / "\x1b[2J.json").write_text(evil)
     for words in (("list",), ("show", forged.id)):
         done = house.run(*words)

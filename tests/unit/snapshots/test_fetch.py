@@ -24,15 +24,13 @@ from tasks.errors import (
     StoreCorrupt,
     StoreUnavailable,
 )
-from tasks.snapshots.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.codec import Codec, encode
-from tasks.snapshots.fetch import fetch
+from tasks.snapshots.download.fetch import download_snapshot
+from tasks.snapshots.format.age_keys import DecryptionKeys
+from tasks.snapshots.format.codec import SnapshotCodec
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.snapshots.shelf import NOW, database, only, shelve
+from tests.support.snapshots.encoders import CODECS, IDENTITY, KEYS, encoder
+from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, database, only
 
-IDENTITY = pyrage.x25519.Identity.generate()
-KEYS = DecryptionKeys(identity=Secret(str(IDENTITY)))
-LOCKS = EncryptionKeys(recipients=(str(IDENTITY.to_public()),))
 BIG = 4000  # pages: 2 MB, several pieces
 
 
@@ -46,31 +44,19 @@ def _base(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
 
 
-def encoder(codec: Codec) -> Callable[[bytes], bytes]:
-    return lambda data: encode(data, codec)
-
-
-CODECS = {
-    "clear": Codec(),
-    "zstd": Codec("zstd"),
-    "age": Codec("none", LOCKS),
-    "zstd and age": Codec("zstd", LOCKS),
-}
-
-
-def stored(store: DirectoryStore, codec: Codec = CODECS["clear"], **changes: Any) -> bytes:
+def stored(store: DirectoryStore, codec: SnapshotCodec = CODECS["clear"], **changes: Any) -> bytes:
     """Put one snapshot there; tells the database."""
     settings = {"compression": codec.compression, "encryption": codec.encryption, "recipients": codec.recipients}
-    shelve(store, encode=encoder(codec), pages=BIG, **settings, **changes)  # type: ignore[arg-type]
+    add_stored_snapshot(store, encode=encoder(codec), pages=BIG, **settings, **changes)  # type: ignore[arg-type]
     return database(f"{NOW}0", BIG)
 
 
 @pytest.mark.parametrize("codec", CODECS.values(), ids=CODECS)
-def test_what_was_stored_comes_back(store: DirectoryStore, tmp_path: Path, codec: Codec) -> None:
+def test_what_was_stored_comes_back(store: DirectoryStore, tmp_path: Path, codec: SnapshotCodec) -> None:
     data = stored(store, codec)
     seen: list[tuple[int, int]] = []
     target = tmp_path / "back.db"
-    fetched = fetch(only(store), store, KEYS, target, lambda done, total: seen.append((done, total)))
+    fetched = download_snapshot(only(store), store, KEYS, target, lambda done, total: seen.append((done, total)))
     assert target.read_bytes() == data
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
     assert (fetched.path, fetched.bytes, fetched.has_trailer) == (target, len(data), True)
@@ -95,13 +81,13 @@ CHANGES: dict[str, Callable[[bytes], bytes]] = {
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("codec", CODECS.values(), ids=CODECS)
 def test_changed_bytes_are_refused_and_leave_no_file(
-    store: DirectoryStore, tmp_path: Path, codec: Codec, change: Callable[[bytes], bytes]
+    store: DirectoryStore, tmp_path: Path, codec: SnapshotCodec, change: Callable[[bytes], bytes]
 ) -> None:
     stored(store, codec)
     entry = only(store)
     store.put(entry.manifest.object, change(b"".join(store.read(entry.manifest.object))))
     with pytest.raises(StoreCorrupt) as caught:
-        fetch(entry, store, KEYS, tmp_path / "back.db")
+        download_snapshot(entry, store, KEYS, tmp_path / "back.db")
     assert "use another snapshot" in str(caught.value)
     assert [path.name for path in tmp_path.iterdir()] == ["store"]
 
@@ -110,11 +96,11 @@ def test_a_wrong_key_is_told_from_changed_bytes(store: DirectoryStore, tmp_path:
     stored(store, CODECS["zstd and age"])
     wrong = DecryptionKeys(identity=Secret(str(pyrage.x25519.Identity.generate())))
     with pytest.raises(DecryptionError) as caught:
-        fetch(only(store), store, wrong, tmp_path / "back.db")
+        download_snapshot(only(store), store, wrong, tmp_path / "back.db")
     assert "the bytes in local are unchanged" in str(caught.value)
     assert f"add the secret key of {IDENTITY.to_public()}" in str(caught.value)
     with pytest.raises(EtcdFlowsError):
-        fetch(only(store), store, None, tmp_path / "back.db")
+        download_snapshot(only(store), store, None, tmp_path / "back.db")
     assert [path.name for path in tmp_path.iterdir()] == ["store"]
 
 
@@ -131,18 +117,18 @@ def test_what_comes_out_has_to_be_what_was_captured(
 ) -> None:
     stored(store, CODECS["zstd"], **changes)
     with pytest.raises(SnapshotDamaged, match=what):
-        fetch(only(store), store, None, tmp_path / "back.db")
+        download_snapshot(only(store), store, None, tmp_path / "back.db")
 
 
 def test_etcds_own_trailer_has_to_fit_unless_there_is_none(store: DirectoryStore, tmp_path: Path) -> None:
     raw = database("x")[:-32]
     sha = hashlib.sha256(raw).hexdigest()
-    shelve(store, encode=lambda _: raw, db_sha256=sha, db_bytes=len(raw), via="stream")
+    add_stored_snapshot(store, encode=lambda _: raw, db_sha256=sha, db_bytes=len(raw), via="stream")
     with pytest.raises(SnapshotError, match="lacks the SHA-256 that etcd appends"):
-        fetch(only(store), store, None, tmp_path / "back.db")
+        download_snapshot(only(store), store, None, tmp_path / "back.db")
     other = DirectoryStore("other", tmp_path / "store", "prod-b")
-    shelve(other, encode=lambda _: raw, db_sha256=sha, db_bytes=len(raw), via="raw")
-    assert not fetch(only(other), other, None, tmp_path / "back.db").has_trailer
+    add_stored_snapshot(other, encode=lambda _: raw, db_sha256=sha, db_bytes=len(raw), via="raw")
+    assert not download_snapshot(only(other), other, None, tmp_path / "back.db").has_trailer
 
 
 def test_a_file_that_is_there_is_kept_and_taken_only_if_it_is_the_very_database(
@@ -152,11 +138,11 @@ def test_a_file_that_is_there_is_kept_and_taken_only_if_it_is_the_very_database(
     target = tmp_path / "back.db"
     target.write_bytes(data[:-1] + b"!")
     with pytest.raises(InputError, match="already exists"):
-        fetch(only(store), store, None, target)
+        download_snapshot(only(store), store, None, target)
     assert target.read_bytes() == data[:-1] + b"!"
     target.write_bytes(data)
     store.delete(only(store).manifest.object)  # nothing is read a second time
-    assert fetch(only(store), store, None, target).bytes == len(data)
+    assert download_snapshot(only(store), store, None, target).bytes == len(data)
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
 
 
@@ -167,9 +153,9 @@ def test_a_fetch_that_was_killed_is_begun_anew(store: DirectoryStore, tmp_path: 
     script = f"""
 import os, signal
 from pathlib import Path
-from tasks.snapshots.fetch import fetch
+from tasks.snapshots.download.fetch import download_snapshot as fetch
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.snapshots.shelf import only
+from tests.support.snapshots.store_builder import only
 store = DirectoryStore("local", Path({str(tmp_path / "store")!r}), "prod-a")
 def die(done, total):
     if done > 2**20:
@@ -180,7 +166,7 @@ fetch(only(store), store, None, Path({str(target)!r}), die)
     assert killed.returncode == -9
     assert left.exists()
     assert not target.exists()
-    fetch(only(store), store, None, target)
+    download_snapshot(only(store), store, None, target)
     assert target.read_bytes() == data
     assert not left.exists()
 
@@ -191,9 +177,9 @@ def test_two_fetches_do_not_write_one_file(store: DirectoryStore, tmp_path: Path
 
     def meanwhile(_done: int, _total: int) -> None:
         with pytest.raises(InputError, match="another process"):
-            fetch(only(store), store, None, target)
+            download_snapshot(only(store), store, None, target)
 
-    fetch(only(store), store, None, target, meanwhile)
+    download_snapshot(only(store), store, None, target, meanwhile)
     assert target.exists()
 
 
@@ -201,7 +187,7 @@ def test_a_link_in_the_way_is_not_followed(store: DirectoryStore, tmp_path: Path
     stored(store)
     (tmp_path / ".back.db.part").symlink_to(tmp_path / "victim")
     with pytest.raises(InputError, match="could not write"):
-        fetch(only(store), store, None, tmp_path / "back.db")
+        download_snapshot(only(store), store, None, tmp_path / "back.db")
     assert not (tmp_path / "victim").exists()
 
 
@@ -210,11 +196,11 @@ def test_no_room_and_no_directory_are_told_before_anything_is_read(
 ) -> None:
     stored(store)
     with pytest.raises(InputError, match=r"can't be used"):
-        fetch(only(store), store, None, tmp_path / "nowhere" / "back.db")
+        download_snapshot(only(store), store, None, tmp_path / "nowhere" / "back.db")
     usage = os.statvfs(tmp_path)
     monkeypatch.setattr("shutil.disk_usage", lambda _path: type("Usage", (), {"free": 1000, "total": usage.f_blocks}))
     with pytest.raises(SnapshotError, match="1000 B free"):
-        fetch(only(store), store, None, tmp_path / "back.db")
+        download_snapshot(only(store), store, None, tmp_path / "back.db")
 
 
 class Failing(DirectoryStore):
@@ -228,5 +214,5 @@ class Failing(DirectoryStore):
 def test_a_store_that_dies_leaves_no_file(store: DirectoryStore, tmp_path: Path) -> None:
     stored(store)
     with pytest.raises(StoreUnavailable):
-        fetch(only(store), Failing("local", tmp_path / "store", "prod-a"), None, tmp_path / "back.db")
+        download_snapshot(only(store), Failing("local", tmp_path / "store", "prod-a"), None, tmp_path / "back.db")
     assert [path.name for path in tmp_path.iterdir()] == ["store"]

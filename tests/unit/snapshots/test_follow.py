@@ -3,57 +3,24 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from typing import Any, cast
 
 import pytest
 
-from tasks.etcd.client import Client
-from tasks.etcd.watch import KeyChange
-from tasks.snapshots.continuous import Follower, HistoryReplaced
-from tasks.snapshots.segments import Changes
+from tasks.etcd.client import EtcdClient
+from tasks.snapshots.backup.continuous import ChangeWatcher, HistoryReplaced
+from tasks.snapshots.catalog.segments import SegmentContents
+from tests.support.snapshots.scripted_member import Member
 
 
-class Member:
-    """Client and watch of a member with one change a revision.
-
-    Args:
-        newest: The cluster's newest revision.
-        ahead: Seconds by which this machine's clock is ahead.
-    """
-
-    host = "etcd-01"
-
-    def __init__(self, newest: int, ahead: float = 0.0) -> None:
-        self.newest, self.ahead, self.sent, self.waited_for = newest, ahead, 0, 0
-
-    def newest_revision(self) -> int:
-        return self.newest
-
-    def changes(self, start: int) -> Member:
-        self.sent = start - 1
-        return self
-
-    def now(self) -> float:
-        return time.time() + self.ahead
-
-    def take(self, until: int, _timeout: float) -> tuple[list[KeyChange], Sequence[tuple[float, int]]]:
-        found = [KeyChange(one, b"k", b"%d" % one, False, 0) for one in range(self.sent + 1, self.newest + 1)]
-        self.sent, self.waited_for = self.newest, until
-        return found, [(self.now(), self.newest)] if found else []
-
-    def __exit__(self, *error: object) -> None:
-        pass
-
-
-def follow(member: Member, after: int, since: float, **more: Any) -> Follower:
-    return Follower(cast(Client, member), "1", after, since, **more)
+def follow(member: Member, after: int, since: float, **more: Any) -> ChangeWatcher:
+    return ChangeWatcher(cast(EtcdClient, member), "1", after, since, **more)
 
 
 def test_a_clock_that_was_ahead_is_believed_no_longer() -> None:
     """Otherwise all changes until then would get times in the future, and restores would find older states."""
     begin = time.time()
-    found = follow(Member(20), 10, begin + 7200).segment()
+    found = follow(Member(20), 10, begin + 7200).next_segment()
     assert found
     assert begin <= found.began <= found.ended <= time.time()
     assert (found.after, found.until) == (10, 20)
@@ -65,7 +32,7 @@ def test_a_clock_that_was_ahead_is_believed_no_longer() -> None:
 )
 def test_a_cluster_that_was_restored_by_other_means_is_noticed(newest: int, is_last: Any, why: str) -> None:
     with pytest.raises(HistoryReplaced, match=why):
-        follow(Member(newest), 1000, time.time(), is_last=is_last).segment()
+        follow(Member(newest), 1000, time.time(), is_last=is_last).next_segment()
 
 
 def test_the_last_stored_change_may_have_been_compacted() -> None:
@@ -73,18 +40,18 @@ def test_the_last_stored_change_may_have_been_compacted() -> None:
     member = Member(1000)
     follower = follow(member, 1000, time.time(), is_last=lambda record: record == b"1000")
     member.sent = 1000
-    quiet = follower.segment()
+    quiet = follower.next_segment()
     assert quiet
     assert (quiet.after, quiet.until, member.waited_for) == (1000, 1000, 0)
     member.newest = 1010
-    found = follower.segment()
+    found = follower.next_segment()
     assert found
     assert (found.after, found.until) == (1000, 1010)
 
 
 def test_changes_after_a_full_buffer_have_no_exact_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """It interrupts the watch, however fast each part is stored, until all changes are read (design rule 50)."""
-    member, found = Member(100), list[Changes]()
+    member, found = Member(100), list[SegmentContents]()
     follower = follow(member, 100, time.time())
     for fits, newest in ((110, 200), (250, 400), (400, 400)):
         member.newest = fits
@@ -94,12 +61,12 @@ def test_changes_after_a_full_buffer_have_no_exact_time(monkeypatch: pytest.Monk
         member.newest = newest
         with monkeypatch.context() as patched:
             patched.setattr(member, "take", lambda *_, taken=taken: taken)
-            found += filter(None, [follower.segment()])
+            found += filter(None, [follower.next_segment()])
     first, second, third = found
     assert (first.until, second.until, third.until) == (110, 250, 400)
     assert first.unwatched == []
     assert second.unwatched == [(first.ended, second.ended)]
     assert third.unwatched == [(second.ended, third.marks[-1][0])]
-    quiet = follower.segment(quiet=-1.0)
+    quiet = follower.next_segment(quiet=-1.0)
     assert quiet
     assert quiet.unwatched == []

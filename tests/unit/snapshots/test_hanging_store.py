@@ -15,18 +15,17 @@ from unittest.mock import Mock
 import pytest
 
 from tasks.errors import StoreError, StoreUnavailable
-from tasks.snapshots import fanout, pipeline
-from tasks.snapshots.backup import BackupRequest, UploadTarget, store_snapshot
-from tasks.snapshots.capture import Capture, SourceFacts
-from tasks.snapshots.find import find
-from tasks.snapshots.library import read_library
-from tasks.snapshots.manifest import new_id
+from tasks.snapshots.backup import fanout, pipeline
+from tasks.snapshots.backup.capture import SnapshotCapture
+from tasks.snapshots.backup.take_snapshot import BackupRequest, UploadTarget, store_snapshot
+from tasks.snapshots.catalog.find import find_snapshot
+from tasks.snapshots.catalog.repository import read_repository
+from tasks.snapshots.format.manifest import new_snapshot_id
 from tasks.snapshots.stores import directory
 from tasks.snapshots.stores.directory import DirectoryStore, DirectoryUpload
-from tests import etcd_specs as specs
-from tests.unit.snapshots.shelf import KEY, NOW, TRUSTED, catalog_of, database, shelve
-
-FACTS = SourceFacts("etcd-01", "stream", "c", (), "3.6.14", 1, 1, 1, 1, None)
+from tests.support.config import etcd_specs as specs
+from tests.support.snapshots.sample_facts import FACTS
+from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_snapshot, catalog_of, database
 
 
 class Stores:
@@ -50,8 +49,8 @@ class Stores:
 
 @pytest.fixture
 def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stores]:
-    monkeypatch.setattr(directory, "DEADLINE", 0.3)
-    monkeypatch.setattr(fanout, "STALLED", 0.3)
+    monkeypatch.setattr(directory, "FILESYSTEM_TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 0.3)
     found = Stores(tmp_path, monkeypatch)
     yield found
     found.responds.set()
@@ -59,39 +58,41 @@ def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stores]:
 
 def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster is unlocked once another store has it, so that a restore takes no older one."""
-    monkeypatch.setattr(fanout, "STALLED", 60.0)
+    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 60.0)
     monkeypatch.setattr(pipeline, "_TELL_EVERY", 0.01)
     real, unlocked, latest = DirectoryUpload.commit, threading.Event(), list[str]()
-    shelve(stores.offsite, NOW)
+    add_stored_snapshot(stores.offsite, NOW)
 
     def commit(upload: DirectoryUpload, sha256: str) -> str:
         assert upload._store is stores.offsite or unlocked.wait(10)
         return real(upload, sha256)
 
     def unlock() -> None:
-        latest.append(find([catalog_of(store) for store in stores.all.values()], "latest").id)
+        latest.append(find_snapshot([catalog_of(store) for store in stores.all.values()], "latest").id)
         unlocked.set()
 
     monkeypatch.setattr(DirectoryUpload, "commit", commit)
     data, now = database("x", 4000), datetime.now(UTC)
     into = UploadTarget(stores.all, None, KEY, lambda _: None)
-    into.stored = unlock
+    into.on_stored = unlock
     request = BackupRequest(specs.cluster(), None, "scheduled", "run")
-    done = store_snapshot(request, into, Capture(iter([data]), len(data), lambda: FACTS), new_id(now), now)
+    done = store_snapshot(
+        request, into, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
+    )
     assert latest == [done.manifest.id] * 2
     assert list(done.manifests) == ["offsite", "nfs"]
 
 
 def test_the_catalogs_of_the_others_are_read(stores: Stores) -> None:
     for store in stores.all.values():
-        shelve(store, NOW)
+        add_stored_snapshot(store, NOW)
     stores.responds.clear()
-    library = read_library(specs.cluster(), stores.all, TRUSTED)
+    library = read_repository(specs.cluster(), stores.all, TRUSTED)
     assert [catalog.store for catalog in library.catalogs] == ["offsite"]
     assert "does not respond" in library.failed["nfs"].message
-    assert library.unread
-    assert "--store offsite" in (library.unread.remedy or "")
-    assert "check the file server or mount of" in (library.unread.remedy or "")
+    assert library.unavailable_store_error
+    assert "--store offsite" in (library.unavailable_store_error.remedy or "")
+    assert "check the file server or mount of" in (library.unavailable_store_error.remedy or "")
     began = time.monotonic()
     for _ in range(3):
         with pytest.raises(StoreUnavailable):
@@ -99,7 +100,7 @@ def test_the_catalogs_of_the_others_are_read(stores: Stores) -> None:
     assert time.monotonic() - began < 0.2, "later calls do not wait again"
     stores.responds.set()
     time.sleep(0.2)
-    assert len(read_library(specs.cluster(), stores.all, TRUSTED).catalogs) == 2
+    assert len(read_repository(specs.cluster(), stores.all, TRUSTED).catalogs) == 2
 
 
 @pytest.mark.parametrize("when", ["before", "during", "cached"])
@@ -137,7 +138,11 @@ def test_a_backup_goes_to_the_others(
     done: list[Any] = []
 
     def back_up() -> None:
-        done.append(store_snapshot(request, into, Capture(iter([data]), len(data), lambda: FACTS), new_id(now), now))
+        done.append(
+            store_snapshot(
+                request, into, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
+            )
+        )
 
     thread = threading.Thread(target=back_up, daemon=True)
     thread.start()
@@ -156,9 +161,9 @@ def test_a_slow_store_may_take_long_to_read_everything_back(stores: Stores, monk
         time.sleep(0.1)
         progress(upload)
 
-    monkeypatch.setattr(directory, "PIECE", 1000)
+    monkeypatch.setattr(directory, "FILE_CHUNK_BYTES", 1000)
     monkeypatch.setattr(DirectoryUpload, "progress", read_slowly)
-    fan = fanout.FanOut({"nfs": stores.nfs.upload("data")})
+    fan = fanout.ParallelUploads({"nfs": stores.nfs.upload("data")})
     fan.write(data)
     fan.finish(hashlib.sha256(data).hexdigest())
     while not fan.wait(0.05):
@@ -174,4 +179,6 @@ def test_every_store_that_refused_is_named(stores: Stores, monkeypatch: pytest.M
     into = UploadTarget(stores.all, None, KEY, lambda _: None)
     request = BackupRequest(specs.cluster(), None, "scheduled", "run")
     with pytest.raises(StoreError, match="nfs is not mounted; offsite is full"):
-        store_snapshot(request, into, Capture(iter([data]), len(data), lambda: FACTS), new_id(now), now)
+        store_snapshot(
+            request, into, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
+        )

@@ -7,16 +7,16 @@ from typing import Any
 import pytest
 
 from tasks.errors import ManifestError
-from tasks.snapshots.manifest import (
+from tasks.snapshots.format.manifest import (
     Manifest,
-    data_key,
-    from_json,
-    is_id,
+    is_snapshot_id,
+    manifest_from_json,
     manifest_key,
-    new_id,
-    to_json,
+    manifest_to_json,
+    new_snapshot_id,
+    snapshot_data_key,
 )
-from tests.unit.snapshots.samples import ID, sample_manifest
+from tests.support.snapshots.samples import ID, sample_manifest
 
 IMPORTED = sample_manifest(
     kind="imported",
@@ -28,20 +28,20 @@ IMPORTED = sample_manifest(
     recipients=(),
     encryption="none",
     compression="zstd",
-    object=data_key(ID, "zstd", "none"),
+    object=snapshot_data_key(ID, "zstd", "none"),
     notes=(),
 )
 
 
 @pytest.mark.parametrize("manifest", [sample_manifest(), IMPORTED])
 def test_a_manifest_comes_back_as_it_was(manifest: Manifest) -> None:
-    assert from_json(json.loads(json.dumps(to_json(manifest)))) == manifest
+    assert manifest_from_json(json.loads(json.dumps(manifest_to_json(manifest)))) == manifest
 
 
 def test_keys_of_a_newer_version_are_passed_over() -> None:
-    data = {**to_json(sample_manifest()), "colour": "green"}
+    data = {**manifest_to_json(sample_manifest()), "colour": "green"}
     data["members"][0]["zone"] = "b"
-    assert from_json(data) == sample_manifest()
+    assert manifest_from_json(data) == sample_manifest()
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_keys_of_a_newer_version_are_passed_over() -> None:
         ({"format": "etcd-flows-snapshot/2"}, "not of the format"),
         ({"id": "../../etc/passwd"}, "is not a snapshot id"),
         ({"object": "data/../manifests/x.json"}, "it refers to the data of another snapshot"),
-        ({"object": data_key(ID, "none", "age")}, "it refers to the data of another snapshot"),
+        ({"object": snapshot_data_key(ID, "none", "age")}, "it refers to the data of another snapshot"),
         ({"db_bytes": "20512"}, "db_bytes"),
         ({"db_bytes": -1}, "db_bytes"),
         ({"object_sha256": "short"}, "object_sha256"),
@@ -64,28 +64,28 @@ def test_keys_of_a_newer_version_are_passed_over() -> None:
 )
 def test_what_is_wrong_is_refused_by_name(changes: dict[str, Any], what: str) -> None:
     with pytest.raises(ManifestError, match=what):
-        from_json({**to_json(sample_manifest()), **changes})
+        manifest_from_json({**manifest_to_json(sample_manifest()), **changes})
 
 
 def test_every_key_is_needed_but_those_with_a_default() -> None:
-    whole = to_json(sample_manifest())
+    whole = manifest_to_json(sample_manifest())
     defaults = {"requested_by", "reason", "notes", "written", "bundle_sha256", "timeline", "alarm", "for_changes"}
     for name in whole.keys() - defaults:
         with pytest.raises(ManifestError):
-            from_json({key: value for key, value in whole.items() if key != name})
+            manifest_from_json({key: value for key, value in whole.items() if key != name})
 
 
 @pytest.mark.parametrize("data", [None, [], "text", {}, 5])
 def test_rubbish_is_no_manifest(data: Any) -> None:
     with pytest.raises(ManifestError):
-        from_json(data)
+        manifest_from_json(data)
 
 
 def test_ids_are_utc_and_sort_by_time() -> None:
     east = datetime(2026, 11, 24, 16, 30, tzinfo=timezone(timedelta(hours=2)))
-    first, second = new_id(east), new_id(east.astimezone(UTC) + timedelta(seconds=1))
+    first, second = new_snapshot_id(east), new_snapshot_id(east.astimezone(UTC) + timedelta(seconds=1))
     assert first.startswith("20261124T143000Z-")
     assert first < second
-    assert is_id(first)
-    assert not is_id(f"{first}/..")
+    assert is_snapshot_id(first)
+    assert not is_snapshot_id(f"{first}/..")
     assert manifest_key(first) == f"manifests/{first}.json"

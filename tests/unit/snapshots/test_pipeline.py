@@ -7,54 +7,20 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tasks.errors import SnapshotError, StoreError, StoreUnavailable
-from tasks.snapshots import fanout, pipeline
-from tasks.snapshots.codec import MIB, Codec, decoded
-from tasks.snapshots.pipeline import Progress, TransferStats, transfer
-from tasks.snapshots.stores.base import Upload
+from tasks.snapshots.backup import fanout, pipeline
+from tasks.snapshots.backup.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
+from tasks.snapshots.format.codec import MIB, SnapshotCodec, decrypt_and_decompress
+from tasks.snapshots.stores.base import ObjectUpload
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.snapshots.test_age import KEYS, LOCKS
-from tests.unit.snapshots.test_codec import CODECS, objects
-
-
-def snapshot(size: int = 5 * MIB) -> bytes:
-    """As etcd streams it: pages and their hash."""
-    half = size // 1024 * 512
-    db = objects(half) + random.Random(7).randbytes(half)
-    return db + hashlib.sha256(db).digest()
-
-
-def stream(data: bytes, piece: int = 32_768) -> Iterator[bytes]:
-    return (data[at : at + piece] for at in range(0, len(data), piece))
-
-
-class Memory(Upload):
-    """A store's upload for faults that no real store makes when asked: each write first does what it is told."""
-
-    def __init__(self, before_write: Callable[[int], None] = lambda sent: None) -> None:
-        self.data = bytearray()
-        self.ended = ""
-        self._before_write = before_write
-
-    def write(self, data: bytes) -> None:
-        assert not self.ended
-        self._before_write(len(self.data))
-        self.data += data
-        self.sent += len(data)
-
-    def commit(self, sha256: str) -> str:
-        assert not self.ended
-        assert sha256 == hashlib.sha256(self.data).hexdigest()
-        self.ended = "committed"
-        return "checksum"
-
-    def abort(self) -> None:
-        self.ended = self.ended or "aborted"
+from tests.support.snapshots.codec_samples import CODECS
+from tests.support.snapshots.encryption import KEYS, LOCKS
+from tests.support.snapshots.streams import Memory, snapshot, stream
 
 
 def failing(at: int, error: Exception) -> Memory:
@@ -69,11 +35,11 @@ def slow(seconds: float = 0.02) -> Memory:
     return Memory(lambda _: time.sleep(seconds))
 
 
-def back(stored: bytes | bytearray, codec: Codec) -> bytes:
-    return decoded(bytes(stored), codec.compression, codec.encryption, KEYS)
+def back(stored: bytes | bytearray, codec: SnapshotCodec) -> bytes:
+    return decrypt_and_decompress(bytes(stored), codec.compression, codec.encryption, KEYS)
 
 
-def check(transferred: TransferStats, data: bytes, upload: Memory, codec: Codec) -> None:
+def check(transferred: TransferStats, data: bytes, upload: Memory, codec: SnapshotCodec) -> None:
     assert upload.ended == "committed"
     assert back(upload.data, codec) == data
     assert (transferred.db_bytes, transferred.db_sha256) == (len(data), hashlib.sha256(data).hexdigest())
@@ -85,10 +51,10 @@ def check(transferred: TransferStats, data: bytes, upload: Memory, codec: Codec)
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("piece", [777, 32_768, 3 * MIB])
-def test_a_snapshot_goes_into_real_and_other_stores_alike(codec: Codec, piece: int, tmp_path: Path) -> None:
+def test_a_snapshot_goes_into_real_and_other_stores_alike(codec: SnapshotCodec, piece: int, tmp_path: Path) -> None:
     data, store, memory = snapshot(), DirectoryStore("local", tmp_path, "prod-a"), Memory()
-    uploads: dict[str, Upload] = {"local": store.upload("data/x/snapshot.db"), "memory": memory}
-    transferred = transfer(stream(data, piece), codec, uploads)
+    uploads: dict[str, ObjectUpload] = {"local": store.upload("data/x/snapshot.db"), "memory": memory}
+    transferred = stream_snapshot_to_stores(stream(data, piece), codec, uploads)
     check(transferred, data, memory, codec)
     assert b"".join(store.read("data/x/snapshot.db")) == bytes(memory.data)
     assert transferred.stored == {"local": "read back", "memory": "checksum"}
@@ -98,16 +64,16 @@ def test_a_snapshot_goes_into_real_and_other_stores_alike(codec: Codec, piece: i
 @pytest.mark.parametrize("at", [0, MIB, 4 * MIB])
 def test_a_store_that_fails_drops_out_and_the_others_complete(at: int) -> None:
     data, bad, good = snapshot(), failing(at, StoreError("store bad: no")), slow(0.001)
-    transferred = transfer(stream(data), Codec("none", LOCKS), {"bad": bad, "good": good})
-    check(transferred, data, good, Codec("none", LOCKS))
+    transferred = stream_snapshot_to_stores(stream(data), SnapshotCodec("none", LOCKS), {"bad": bad, "good": good})
+    check(transferred, data, good, SnapshotCodec("none", LOCKS))
     assert transferred.failed["bad"].message == "store bad: no"
     assert transferred.stored.keys() == {"good"}
     assert bad.ended == "aborted"
 
 
 def test_a_fault_in_a_store_does_not_take_the_others_with_it() -> None:
-    transferred = transfer(
-        stream(snapshot()), Codec(), {"bad": failing(0, ZeroDivisionError("by 0")), "good": Memory()}
+    transferred = stream_snapshot_to_stores(
+        stream(snapshot()), SnapshotCodec(), {"bad": failing(0, ZeroDivisionError("by 0")), "good": Memory()}
     )
     assert transferred.failed["bad"].message == "store bad: ZeroDivisionError: by 0"
 
@@ -116,10 +82,14 @@ def test_a_fault_in_a_store_does_not_take_the_others_with_it() -> None:
 def test_when_all_stores_fail_it_is_told_at_once(at: int) -> None:
     only = StoreUnavailable("store a: no answer")
     with pytest.raises(StoreUnavailable) as caught:
-        transfer(stream(snapshot()), Codec(), {"a": failing(at, only)})
+        stream_snapshot_to_stores(stream(snapshot()), SnapshotCodec(), {"a": failing(at, only)})
     assert caught.value is only
     with pytest.raises(StoreError, match=r"no store has the snapshot: store a: no answer; store b: refused") as both:
-        transfer(stream(snapshot()), Codec(), {"a": failing(at, only), "b": failing(0, StoreError("store b: refused"))})
+        stream_snapshot_to_stores(
+            stream(snapshot()),
+            SnapshotCodec(),
+            {"a": failing(at, only), "b": failing(0, StoreError("store b: refused"))},
+        )
     assert not both.value.transient
 
 
@@ -127,7 +97,7 @@ def test_an_endless_source_is_left_when_no_store_is() -> None:
     block = random.Random(3).randbytes(MIB)
     endless = iter(lambda: block, b"")
     with pytest.raises(StoreError, match="full"):
-        transfer(endless, Codec("zstd", LOCKS), {"a": failing(300, StoreError("full"))})
+        stream_snapshot_to_stores(endless, SnapshotCodec("zstd", LOCKS), {"a": failing(300, StoreError("full"))})
 
 
 class Died(Exception):
@@ -142,7 +112,7 @@ def test_a_source_that_dies_has_all_uploads_aborted(after: int) -> None:
 
     uploads = {"a": Memory(), "b": slow()}
     with pytest.raises(Died):
-        transfer(dying(), Codec("zstd", LOCKS), uploads)
+        stream_snapshot_to_stores(dying(), SnapshotCodec("zstd", LOCKS), uploads)
     assert {upload.ended for upload in uploads.values()} == {"aborted"}
 
 
@@ -154,20 +124,20 @@ def test_a_stream_that_was_cut_off_is_never_committed() -> None:
     ):
         upload = Memory()
         with pytest.raises(SnapshotError, match=why):
-            transfer(stream(bad), Codec(), {"a": upload})
+            stream_snapshot_to_stores(stream(bad), SnapshotCodec(), {"a": upload})
         assert upload.ended == "aborted"
 
 
 def test_a_raw_database_needs_no_trailer_but_a_wrong_one_is_refused() -> None:
     data, upload = snapshot(), Memory()
-    transfer(stream(data[:-32]), Codec(), {"a": upload}, trailer="optional")
+    stream_snapshot_to_stores(stream(data[:-32]), SnapshotCodec(), {"a": upload}, trailer="optional")
     assert upload.data == data[:-32]
     with pytest.raises(SnapshotError, match="data was lost or modified in transfer"):
-        transfer(stream(b"x" + data[1:]), Codec(), {"a": Memory()}, trailer="optional")
+        stream_snapshot_to_stores(stream(b"x" + data[1:]), SnapshotCodec(), {"a": Memory()}, trailer="optional")
 
 
 def test_a_store_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fanout, "STALLED", 2.0)
+    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 2.0)
     data, let_go = snapshot(40 * MIB), threading.Event()
 
     def hang(sent: int) -> None:
@@ -175,8 +145,8 @@ def test_a_store_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None
             let_go.wait(60)
 
     hanging, good = Memory(hang), Memory()
-    transferred = transfer(stream(data), Codec(), {"hanging": hanging, "good": good})
-    check(transferred, data, good, Codec())
+    transferred = stream_snapshot_to_stores(stream(data), SnapshotCodec(), {"hanging": hanging, "good": good})
+    check(transferred, data, good, SnapshotCodec())
     assert "has accepted no data for" in transferred.failed["hanging"].message
     let_go.set()
     for _ in range(200):
@@ -201,7 +171,7 @@ def test_a_hanging_store_does_not_keep_us_from_the_next_member(monkeypatch: pyte
 
     hanging, good = Memory(hang), Memory()
     with pytest.raises(Died):
-        transfer(dying(), Codec(), {"hanging": hanging, "good": good})
+        stream_snapshot_to_stores(dying(), SnapshotCodec(), {"hanging": hanging, "good": good})
     assert (hanging.ended, good.ended) == ("", "aborted")
     let_go.set()
     for _ in range(200):
@@ -212,21 +182,21 @@ def test_a_hanging_store_does_not_keep_us_from_the_next_member(monkeypatch: pyte
 
 
 def test_a_slow_source_is_no_fault_of_the_stores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fanout, "STALLED", 0.2)
+    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 0.2)
 
     def source() -> Iterator[bytes]:
         yield snapshot()[:MIB]
         time.sleep(0.5)
         yield from stream(snapshot()[MIB:])
 
-    assert not transfer(source(), Codec(), {"a": slow(0.01)}).failed
+    assert not stream_snapshot_to_stores(source(), SnapshotCodec(), {"a": slow(0.01)}).failed
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_slow_stores_let_the_member_go(codec: Codec, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_stores_let_the_member_go(codec: SnapshotCodec, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     data, stores = snapshot(40 * MIB), {"slow": slow(0.1), "quick": Memory()}
-    transferred = transfer(stream(data), codec, stores)
+    transferred = stream_snapshot_to_stores(stream(data), codec, stores)
     for upload in stores.values():
         check(transferred, data, upload, codec)
     assert transferred.held_seconds < transferred.seconds / 2
@@ -243,7 +213,7 @@ def test_what_is_buffered_is_encrypted(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(os, "pwrite", watched)
     data = snapshot()
-    transferred = transfer(stream(data), Codec("none", LOCKS), {"a": Memory()})
+    transferred = stream_snapshot_to_stores(stream(data), SnapshotCodec("none", LOCKS), {"a": Memory()})
     assert sum(map(len, written)) == transferred.object_bytes
     assert not any(b"registry/web" in block for block in written)
     assert b"registry/web" in data
@@ -253,41 +223,47 @@ def test_without_a_disk_there_is_no_backup(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setenv("TMPDIR", str(tmp_path / "absent"))
     upload = Memory()
     with pytest.raises(SnapshotError, match="absent on this machine: No such file or directory"):
-        transfer(stream(snapshot()), Codec(), {"a": upload})
+        stream_snapshot_to_stores(stream(snapshot()), SnapshotCodec(), {"a": upload})
     assert upload.ended == "aborted"
 
 
 def test_the_progress_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "_TELL_EVERY", 0.01)
-    data, seen = snapshot(20 * MIB), list[Progress]()
-    transferred = transfer(stream(data), Codec("zstd"), {"a": slow(0.01)}, progress=seen.append, expected=len(data) + 1)
+    data, seen = snapshot(20 * MIB), list[UploadProgress]()
+    transferred = stream_snapshot_to_stores(
+        stream(data), SnapshotCodec("zstd"), {"a": slow(0.01)}, progress=seen.append, expected=len(data) + 1
+    )
     assert [one.captured for one in seen] == sorted(one.captured for one in seen)
     early, last = seen[0], seen[-1]
-    assert early.remaining is not None
-    assert early.remaining > 0
-    assert early.rate > 0
+    assert early.remaining_seconds is not None
+    assert early.remaining_seconds > 0
+    assert early.bytes_per_second > 0
     assert (last.captured, last.sent, last.encoded) == (len(data), transferred.object_bytes, transferred.object_bytes)
-    assert last.released
-    assert last.remaining == 0
+    assert last.capture_finished
+    assert last.remaining_seconds == 0
 
 
 def test_a_member_is_not_released_before_all_of_it_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next one has to be read if something is missing."""
     monkeypatch.setattr(pipeline, "_TELL_EVERY", 0.01)
-    seen = list[Progress]()
+    seen = list[UploadProgress]()
     with pytest.raises(SnapshotError, match="incomplete"):
-        transfer(stream(snapshot(4 * MIB)[:-1]), Codec(), {"a": slow(0.02)}, progress=seen.append)
+        stream_snapshot_to_stores(
+            stream(snapshot(4 * MIB)[:-1]), SnapshotCodec(), {"a": slow(0.02)}, progress=seen.append
+        )
     assert seen
-    assert not any(one.released for one in seen)
+    assert not any(one.capture_finished for one in seen)
 
 
 def test_who_breaks_off_leaves_nothing() -> None:
-    def interrupted(progress: Progress) -> None:
+    def interrupted(progress: UploadProgress) -> None:
         raise KeyboardInterrupt
 
     upload = slow(0.2)
     with pytest.raises(KeyboardInterrupt):
-        transfer(stream(snapshot(20 * MIB)), Codec("zstd", LOCKS), {"a": upload}, progress=interrupted)
+        stream_snapshot_to_stores(
+            stream(snapshot(20 * MIB)), SnapshotCodec("zstd", LOCKS), {"a": upload}, progress=interrupted
+        )
     assert upload.ended == "aborted"
     assert not [thread for thread in threading.enumerate() if thread.name.startswith(("snapshot-", "store-"))]
 

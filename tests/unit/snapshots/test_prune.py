@@ -12,21 +12,28 @@ from unittest.mock import Mock
 import pytest
 
 from flows.steps import snapshots as steps
-from tasks.config.snapshots import ContinuousSettings, RetentionSettings
+from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.errors import InputError, Refused, StoreCorrupt, StoreMissing, StoreUnavailable
-from tasks.plan import Plan
-from tasks.snapshots.find import find, summary
-from tasks.snapshots.manifest import manifest_key
-from tasks.snapshots.marks import pin, write_mark
-from tasks.snapshots.prune import LONGEST_CAPTURE, StoreReview, apply_removal, check_named, plan_prune, review
-from tasks.snapshots.stores.base import ObjectInfo, StoreRecord
+from tasks.plans.model import Plan
+from tasks.snapshots.catalog.find import find_snapshot, summarize_catalog
+from tasks.snapshots.catalog.prune import (
+    MAX_CAPTURE_DURATION,
+    RetentionReview,
+    apply_prune_step,
+    check_snapshots_exist,
+    plan_prune,
+    review_retention,
+)
+from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
+from tasks.snapshots.format.manifest import manifest_key
+from tasks.snapshots.stores.base import LastSeenRecord, ObjectInfo
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests import etcd_specs
-from tests.unit.snapshots.shelf import KEY, NOW, catalog_of, shelve
-from tests.unit.snapshots.test_moments import add, changes
+from tests.support.config import etcd_specs
+from tests.support.snapshots.segments import add, changes
+from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, catalog_of
 
 DAY = timedelta(days=1)
-LATER = datetime.now(NOW.tzinfo) + LONGEST_CAPTURE + DAY  # as seen from files that are written now
+LATER = datetime.now(NOW.tzinfo) + MAX_CAPTURE_DURATION + DAY  # as seen from files that are written now
 TWO = RetentionSettings(last=2, hourly=0, daily=0, weekly=0, monthly=0, min_verified=1)
 
 
@@ -35,8 +42,8 @@ def store(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore("local", tmp_path, "prod-a")
 
 
-def look(store: DirectoryStore, settings: RetentionSettings = TWO, now: datetime = NOW, **more: Any) -> StoreReview:
-    return review(store, catalog_of(store), settings, now, **more)
+def look(store: DirectoryStore, settings: RetentionSettings = TWO, now: datetime = NOW, **more: Any) -> RetentionReview:
+    return review_retention(store, catalog_of(store), settings, now, **more)
 
 
 def plan_for(store: DirectoryStore, **more: Any) -> Plan:
@@ -48,22 +55,22 @@ def keys(store: DirectoryStore) -> set[str]:
 
 
 def test_what_no_rule_keeps_goes_with_all_that_belongs_to_it(store: DirectoryStore) -> None:
-    old = shelve(store, NOW - 3 * DAY, level="stored")
+    old = add_stored_snapshot(store, NOW - 3 * DAY, level="stored")
     store.put(f"bundles/{old.id}.age", b"bundle")
-    kept = [shelve(store, NOW - age * DAY) for age in (2, 1)]
+    kept = [add_stored_snapshot(store, NOW - age * DAY) for age in (2, 1)]
     plan = plan_for(store)
     assert [step.key for step in plan.steps] == [f"local/{old.id}"]
     assert plan.steps[0].why == "no rule keeps it"
     before = keys(store)
-    assert apply_removal(store, plan.steps[0])
+    assert apply_prune_step(store, plan.steps[0])
     assert before - keys(store) == {key for key in before if old.id in key}
     assert {entry.id for entry in catalog_of(store).entries} == {manifest.id for manifest in kept}
     assert plan_for(store).empty
-    assert apply_removal(store, plan.steps[0]), "again does no harm"
+    assert apply_prune_step(store, plan.steps[0]), "again does no harm"
 
 
 def test_the_oldest_goes_first(store: DirectoryStore) -> None:
-    made = [shelve(store, NOW - age * DAY) for age in (5, 4, 3, 2, 1)]
+    made = [add_stored_snapshot(store, NOW - age * DAY) for age in (5, 4, 3, 2, 1)]
     assert [step.name for step in plan_for(store).steps] == [manifest.id for manifest in made[:3]]
 
 
@@ -87,25 +94,25 @@ class Dying(DirectoryStore):
 def test_cut_off_anywhere_a_removal_is_finished_by_a_later_prune(
     store: DirectoryStore, tmp_path: Path, removals: int
 ) -> None:
-    old = shelve(store, NOW - 3 * DAY, level="stored")
+    old = add_stored_snapshot(store, NOW - 3 * DAY, level="stored")
     store.put(f"bundles/{old.id}.age", b"bundle")
-    kept = [shelve(store, NOW - age * DAY) for age in (2, 1)]
+    kept = [add_stored_snapshot(store, NOW - age * DAY) for age in (2, 1)]
     plan = plan_for(store)
     dying = Dying(tmp_path, removals)
     with pytest.raises(StoreUnavailable):
-        apply_removal(dying, plan.steps[0])
+        apply_prune_step(dying, plan.steps[0])
     assert dying.order[:1] == [manifest_key(old.id)][:removals], "the manifest first"
     catalog = catalog_of(store)
     assert len(catalog.entries) == (2 if removals else 3)
     assert not catalog.ignored
     for step in plan_for(store, now=LATER).steps:
-        assert apply_removal(store, step)
+        assert apply_prune_step(store, step)
     assert {key for key in keys(store) if old.id in key} == set()
     assert {entry.id for entry in catalog_of(store).entries} == {manifest.id for manifest in kept}
 
 
 def test_what_may_belong_to_a_capture_that_runs_is_left(store: DirectoryStore) -> None:
-    shelve(store, NOW)
+    add_stored_snapshot(store, NOW)
     store.put("data/20200101T000000Z-00000000/snapshot.db", b"an old snapshot is being copied in")
     os.utime(Path(store.where, "data/20200101T000000Z-00000000/snapshot.db"), (0, 0))  # with its times: `rsync -a`
     store.put("data/notes.txt", b"somebody else's")
@@ -114,23 +121,23 @@ def test_what_may_belong_to_a_capture_that_runs_is_left(store: DirectoryStore) -
     assert [step.name for step in plan.steps] == ["20200101T000000Z-00000000"]
     assert plan.steps[0].why == "it has no manifest, so it is not a snapshot"
     store.put(manifest_key("20200101T000000Z-00000000"), b"it came after the plan was made")
-    assert not apply_removal(store, plan.steps[0])
+    assert not apply_prune_step(store, plan.steps[0])
     assert "data/20200101T000000Z-00000000/snapshot.db" in keys(store)
 
 
 def test_a_pin_that_came_after_the_plan_saves_the_snapshot(store: DirectoryStore) -> None:
-    old = shelve(store, NOW - 3 * DAY)
+    old = add_stored_snapshot(store, NOW - 3 * DAY)
     for age in (2, 1):
-        shelve(store, NOW - age * DAY)
+        add_stored_snapshot(store, NOW - age * DAY)
     plan = plan_for(store)
-    write_mark(store, pin(old, NOW, "wait!"), KEY)
-    assert not apply_removal(store, plan.steps[0])
+    write_sidecar(store, make_pin_sidecar(old, NOW, "wait!"), KEY)
+    assert not apply_prune_step(store, plan.steps[0])
     assert old.id in {entry.id for entry in catalog_of(store).entries}
 
 
 def test_the_digest_tells_plans_apart(store: DirectoryStore) -> None:
     for age in (4, 3, 2, 1):
-        shelve(store, NOW - age * DAY)
+        add_stored_snapshot(store, NOW - age * DAY)
     three = TWO.replace(last=3)
     digests = {plan_for(store).digest, plan_for(store).digest, plan_for(store, settings=three).digest}
     assert len(digests) == 2
@@ -150,7 +157,7 @@ def test_what_is_locked_is_put_off_and_that_is_said(tmp_path: Path) -> None:
     store = Locked("vault", tmp_path, "prod-a")
     store.until = NOW + 2 * DAY
     for age in (4, 3, 2, 1):
-        shelve(store, NOW - age * DAY)
+        add_stored_snapshot(store, NOW - age * DAY)
     plan = plan_for(store)
     assert plan.empty
     assert any("vault: 2 snapshots should be removed, but the store has locked them" in note for note in plan.notes)
@@ -159,8 +166,8 @@ def test_what_is_locked_is_put_off_and_that_is_said(tmp_path: Path) -> None:
 
 def test_what_is_left_of_a_removal_and_still_locked_waits_too(tmp_path: Path) -> None:
     store = Locked("vault", tmp_path, "prod-a")
-    shelve(store, NOW)
-    gone = shelve(store, NOW - 9 * DAY)
+    add_stored_snapshot(store, NOW)
+    gone = add_stored_snapshot(store, NOW - 9 * DAY)
     store.delete(manifest_key(gone.id))
     store.until = LATER + DAY
     assert plan_for(store, now=LATER).empty
@@ -168,18 +175,18 @@ def test_what_is_left_of_a_removal_and_still_locked_waits_too(tmp_path: Path) ->
 
 
 def test_unsound_ones_stay_and_are_told_and_go_by_name(store: DirectoryStore) -> None:
-    unsigned = shelve(store, NOW - 9 * DAY, key=None)
-    cut = shelve(store, NOW - 8 * DAY)
+    unsigned = add_stored_snapshot(store, NOW - 9 * DAY, key=None)
+    cut = add_stored_snapshot(store, NOW - 8 * DAY)
     store.put(manifest_key(cut.id), b"{")
     for age in (2, 1):
-        shelve(store, NOW - age * DAY)
+        add_stored_snapshot(store, NOW - age * DAY)
     plan = plan_for(store)
     assert plan.empty
     assert any("2 snapshots invalid, neither counted nor removed" in note for note in plan.notes)
     assert any("checked yet; to do that now: etcd-flows verify-snapshots prod-a" in note for note in plan.notes)
     named = plan_for(store, named=[unsigned.id, cut.id])
     assert [step.name for step in named.steps] == [unsigned.id, cut.id]
-    assert all(apply_removal(store, step) for step in named.steps)
+    assert all(apply_prune_step(store, step) for step in named.steps)
     assert not [key for key in keys(store) if unsigned.id in key or cut.id in key]
 
 
@@ -188,9 +195,12 @@ def test_a_mark_that_cannot_be_read_removes_nothing(
     store: DirectoryStore, monkeypatch: pytest.MonkeyPatch, bad: str
 ) -> None:
     """It may say that the newest snapshot is bad, or that an old one is the only one that is good."""
-    good, newest = shelve(store, NOW - 40 * DAY, level="opened"), shelve(store, NOW - DAY, 1, bad=bad)
+    good, newest = (
+        add_stored_snapshot(store, NOW - 40 * DAY, level="opened"),
+        add_stored_snapshot(store, NOW - DAY, 1, bad=bad),
+    )
     last = TWO.replace(last=1)
-    assert look(store, last).decisions.remove == ()
+    assert look(store, last).decisions.ids_to_remove == ()
     get, marked = store.get, newest if bad else good
 
     def refused(key: str) -> bytes:
@@ -200,7 +210,7 @@ def test_a_mark_that_cannot_be_read_removes_nothing(
 
     monkeypatch.setattr(store, "get", refused)
     found = look(store, last)
-    assert found.decisions.remove == ()
+    assert found.decisions.ids_to_remove == ()
     assert [entry.id for entry in found.catalog.entries] == [good.id if bad else newest.id]
     assert [(one.id, one.why) for one in found.catalog.ignored] == [(marked.id, "checksum mismatch")]
 
@@ -210,18 +220,22 @@ def test_the_name_of_a_damaged_copy_does_not_remove_the_valid_one(
 ) -> None:
     offsite = DirectoryStore("offsite", tmp_path / "offsite", "prod-a")
     for place, bad in ((store, "bit rot"), (offsite, "")):
-        wanted = shelve(place, NOW - 3 * DAY, bad=bad)
+        wanted = add_stored_snapshot(place, NOW - 3 * DAY, bad=bad)
         for age in (2, 1):
-            shelve(place, NOW - age * DAY)
-    monkeypatch.setattr(steps, "trusted_key", Mock())
-    monkeypatch.setattr(steps, "gather", lambda results: (results, {}))
-    monkeypatch.setattr(steps, "read_store", Mock(submit=lambda store, *_: catalog_of(store)))
-    monkeypatch.setattr(steps, "review_store", Mock(submit=lambda catalog, store, *more: review(store, catalog, *more)))
+            add_stored_snapshot(place, NOW - age * DAY)
+    monkeypatch.setattr(steps, "load_trusted_public_keys", Mock())
+    monkeypatch.setattr(steps, "collect_task_results", lambda results: (results, {}))
+    monkeypatch.setattr(steps, "read_store_catalog", Mock(submit=lambda store, *_: catalog_of(store)))
+    monkeypatch.setattr(
+        steps,
+        "review_store_retention",
+        Mock(submit=lambda catalog, store, *more: review_retention(store, catalog, *more)),
+    )
     cluster = etcd_specs.cluster()  # its rules keep all
 
     def removed(*stores: DirectoryStore) -> dict[str, tuple[str, ...]]:
         reviews, _ = steps._look(cluster, {one.name: one for one in stores}, NOW, [wanted.id])
-        return {one.store: one.decisions.remove for one in reviews}
+        return {one.store: one.decisions.ids_to_remove for one in reviews}
 
     assert removed(store, offsite) == {"local": (wanted.id,), "offsite": ()}
     assert removed(offsite) == {"offsite": (wanted.id,)}, "with --store"
@@ -236,25 +250,25 @@ def test_a_manual_backup_leaves_removals_to_scheduled_ones(
 ) -> None:
     """Whoever runs it may have an old cluster file, and their clock may be wrong."""
     for age in (3, 2, 1):
-        shelve(store, NOW - age * DAY, kind=kind, for_changes=for_changes)
+        add_stored_snapshot(store, NOW - age * DAY, kind=kind, for_changes=for_changes)
     cluster, look_at = etcd_specs.cluster(), Mock(return_value=([look(store)], {}))
     clocks = {host.name: NOW.timestamp() for host in cluster.hosts}
-    monkeypatch.setattr(steps, "on_hosts", lambda hosts, _: ({host.name: clocks[host.name] for host in hosts}, []))
+    monkeypatch.setattr(steps, "run_on_hosts", lambda hosts, _: ({host.name: clocks[host.name] for host in hosts}, []))
     monkeypatch.setattr(steps, "_look", look_at)
     for name in ("publish_plan", "publish_table", "sweep_store", "gather"):
         monkeypatch.setattr(steps, name, Mock(return_value=({}, {})))
     removed = Mock(return_value={})
     monkeypatch.setattr(steps, "_remove", removed)
-    assert steps.prune_stores(cluster, {"local": store}, manual=True).applied == removed.called == applied
+    assert steps.apply_retention(cluster, {"local": store}, manual=True).applied == removed.called == applied
     assert look_at.call_args.args[2] == NOW, "the clocks of the hosts count"
 
 
 def test_no_name_removes_the_newest_the_last_verified_or_a_pinned_one(store: DirectoryStore) -> None:
-    pinned = shelve(store, NOW - 4 * DAY, pinned=True)
-    verified = shelve(store, NOW - 3 * DAY, level="opened")
-    damaged = shelve(store, NOW - 2 * DAY, pinned=True)
+    pinned = add_stored_snapshot(store, NOW - 4 * DAY, pinned=True)
+    verified = add_stored_snapshot(store, NOW - 3 * DAY, level="opened")
+    damaged = add_stored_snapshot(store, NOW - 2 * DAY, pinned=True)
     store.put(manifest_key(damaged.id), b"{")
-    newest = shelve(store, NOW - DAY)
+    newest = add_stored_snapshot(store, NOW - DAY)
     for manifest, why in (
         (pinned, "pinned"),
         (verified, "the newest verified"),
@@ -264,13 +278,13 @@ def test_no_name_removes_the_newest_the_last_verified_or_a_pinned_one(store: Dir
         with pytest.raises(Refused, match=why):
             look(store, named=[manifest.id])
     with pytest.raises(InputError, match="no store that answered has a snapshot '2026'"):
-        check_named([catalog_of(store)], ["2026"])
+        check_snapshots_exist([catalog_of(store)], ["2026"])
 
 
 def test_without_a_known_key_nothing_goes_and_it_says_why(store: DirectoryStore) -> None:
     for age in range(5):
-        shelve(store, NOW - age * DAY)
-    plan = plan_prune("prod-a", [review(store, catalog_of(store, None), TWO, NOW)])
+        add_stored_snapshot(store, NOW - age * DAY)
+    plan = plan_prune("prod-a", [review_retention(store, catalog_of(store, None), TWO, NOW)])
     assert plan.empty
     assert "pin it: snapshots.signing.public_key" in plan.notes[0]
 
@@ -282,29 +296,31 @@ def test_a_store_whose_manifests_were_deleted(tmp_path: Path, monkeypatch: pytes
     (tmp_path / "backups").mkdir()
     (tmp_path / "state").mkdir()
     assert catalog_of(store).state == "empty"
-    gone = shelve(store, NOW - 9 * DAY)
+    gone = add_stored_snapshot(store, NOW - 9 * DAY)
     assert catalog_of(store).state == "present", "as each backup looks"
     store.delete(manifest_key(gone.id))
     with pytest.raises(StoreMissing, match=f"earlier snapshots are missing.*{gone.id}"):
         catalog_of(store)
-    monkeypatch.setattr(StoreRecord, "demand", lambda _: None)  # as for a bucket, which is never a wrong disk
+    monkeypatch.setattr(
+        LastSeenRecord, "check_directory_mounted", lambda _: None
+    )  # as for a bucket, which is never a wrong disk
     catalog = catalog_of(store)
     assert catalog.state == "missing"
-    assert "all snapshots that were stored there are missing" in summary(catalog, NOW)
+    assert "all snapshots that were stored there are missing" in summarize_catalog(catalog, NOW)
     assert plan_for(store, now=LATER + 9 * DAY).empty, "its data may be the only copy"
     with pytest.raises(InputError, match="there is no valid snapshot") as error:
-        find([catalog], "latest")
+        find_snapshot([catalog], "latest")
     assert "all snapshots that were stored there are missing" in str(error.value.remedy)
 
 
 def test_old_changes_are_in_the_plan(store: DirectoryStore) -> None:
     """With another `keep`, a run would delete what the cluster file keeps, and `--plan` would say: nothing to do."""
-    shelve(store, NOW)
+    add_stored_snapshot(store, NOW)
     add(store, changes(10, 20, NOW - 9 * DAY), changes(20, 30, NOW - 8 * DAY), changes(30, 40, NOW - DAY))
-    plan = plan_prune("prod-a", [look(store)], ContinuousSettings())
+    plan = plan_prune("prod-a", [look(store)], ContinuousBackupSettings())
     assert [step.summary.partition(" (")[0] for step in plan.steps] == [
         "remove 2 files with changes until 2026-11-16 14:31:00 UTC"
     ]
-    assert apply_removal(store, plan.steps[0])
+    assert apply_prune_step(store, plan.steps[0])
     assert [one.until for one in catalog_of(store).segments] == [40]
     assert plan_prune("prod-a", [look(store)]).empty

@@ -13,15 +13,20 @@ import yaml
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.errors import InputError, ManifestError, Refused
-from tasks.snapshots.bundle import Place, bundle_key, find_bundle, new_cluster_file
-from tasks.snapshots.library import Library
-from tasks.snapshots.manifest import Manifest
-from tasks.snapshots.signing import SigningKey, public_key_text
+from tasks.snapshots.catalog.recovery_bundle import (
+    BackupLocation,
+    find_recovery_bundle,
+    recovery_bundle_key,
+    render_recovered_cluster_file,
+)
+from tasks.snapshots.catalog.repository import SnapshotRepository
+from tasks.snapshots.format.manifest import Manifest
+from tasks.snapshots.format.signing import SigningKey, format_public_key
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.outputs import invoke
-from tests.unit.snapshots.shelf import KEY, NOW, STRANGER, TRUSTED, catalog_of, shelve
-from tests.unit.snapshots.test_age import KEYS
-from tests.unit.snapshots.test_bundle import bundle, cluster_with_ca
+from tests.support.cli.outputs import invoke
+from tests.support.snapshots.bundles import bundle, cluster_with_ca
+from tests.support.snapshots.encryption import KEYS
+from tests.support.snapshots.store_builder import KEY, NOW, STRANGER, TRUSTED, add_stored_snapshot, catalog_of
 
 WAS = b"""# ours
 name: prod-a
@@ -47,34 +52,34 @@ def store(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore("offsite", tmp_path / "backups", "prod-a")
 
 
-def library(lost: Cluster, store: DirectoryStore, trusted: str | None = TRUSTED) -> Library:
-    return Library(lost, {"offsite": store}, (catalog_of(store, trusted),), {})
+def library(lost: Cluster, store: DirectoryStore, trusted: str | None = TRUSTED) -> SnapshotRepository:
+    return SnapshotRepository(lost, {"offsite": store}, (catalog_of(store, trusted),), {})
 
 
 def shelve_with_bundle(
     lost: Cluster, store: DirectoryStore, taken: datetime = NOW, number: int = 0, key: SigningKey = KEY
 ) -> Manifest:
     data = bundle(lost)
-    made = shelve(store, taken, number, key=key, bundle_sha256=sha256(data).hexdigest())
-    store.put(bundle_key(made.id), data)
+    made = add_stored_snapshot(store, taken, number, key=key, bundle_sha256=sha256(data).hexdigest())
+    store.put(recovery_bundle_key(made.id), data)
     return made
 
 
 def test_of_the_newest_that_has_one(lost: Cluster, store: DirectoryStore) -> None:
-    shelve(store, NOW + timedelta(hours=2), 2)
+    add_stored_snapshot(store, NOW + timedelta(hours=2), 2)
     with pytest.raises(InputError, match="has a recovery bundle"):
-        find_bundle(library(lost, store), KEYS, "latest")
+        find_recovery_bundle(library(lost, store), KEYS, "latest")
     old, middle = (shelve_with_bundle(lost, store, NOW + timedelta(hours=hours), hours) for hours in (0, 1))
-    assert find_bundle(library(lost, store), KEYS, "latest")[0].id == middle.id
-    assert find_bundle(library(lost, store), KEYS, old.id)[0].id == old.id
+    assert find_recovery_bundle(library(lost, store), KEYS, "latest")[0].id == middle.id
+    assert find_recovery_bundle(library(lost, store), KEYS, old.id)[0].id == old.id
 
 
 def test_an_exchanged_one_is_refused(lost: Cluster, store: DirectoryStore) -> None:
     """An older one has an older CA, whose key may have leaked since."""
     old, new = (shelve_with_bundle(lost, store, NOW + timedelta(hours=hours), hours) for hours in (0, 1))
-    store.put(bundle_key(new.id), store.get(bundle_key(old.id)))
+    store.put(recovery_bundle_key(new.id), store.get(recovery_bundle_key(old.id)))
     with pytest.raises(ManifestError, match="the recovery bundle was exchanged or modified"):
-        find_bundle(library(lost, store), KEYS, "latest")
+        find_recovery_bundle(library(lost, store), KEYS, "latest")
 
 
 def test_a_newer_one_that_another_key_has_signed(lost: Cluster, store: DirectoryStore) -> None:
@@ -82,17 +87,17 @@ def test_a_newer_one_that_another_key_has_signed(lost: Cluster, store: Directory
     old = shelve_with_bundle(lost, store)
     newer = shelve_with_bundle(lost, store, NOW + timedelta(days=300), 1, key=STRANGER)
     with pytest.raises(Refused, match=f"{newer.id} in offsite is newer than {old.id}") as refused:
-        find_bundle(library(lost, store), KEYS, "latest")
-    signer = public_key_text(STRANGER)
+        find_recovery_bundle(library(lost, store), KEYS, "latest")
+    signer = format_public_key(STRANGER)
     assert signer in refused.value.message
     assert f"to recover the older files: --snapshot {old.id}" in str(refused.value.remedy)
-    assert find_bundle(library(lost, store, signer), KEYS, newer.id)[0].id == newer.id
-    assert find_bundle(library(lost, store), KEYS, old.id)[0].id == old.id
+    assert find_recovery_bundle(library(lost, store, signer), KEYS, newer.id)[0].id == newer.id
+    assert find_recovery_bundle(library(lost, store), KEYS, old.id)[0].id == old.id
 
 
 def test_the_new_cluster_file(tmp_path: Path) -> None:
-    place = Place({"name": "recovered", "directory": "/mnt/b"}, TRUSTED, "file:/run/age-key")
-    text = new_cluster_file(WAS, place, [("etcd-11", "10.1.0.11")], "Of prod-a\nLook.")
+    place = BackupLocation({"name": "recovered", "directory": "/mnt/b"}, TRUSTED, "file:/run/age-key")
+    text = render_recovered_cluster_file(WAS, place, [("etcd-11", "10.1.0.11")], "Of prod-a\nLook.")
     (tmp_path / "cluster.yaml").write_bytes(text)
     made = load_cluster(tmp_path / "cluster.yaml").cluster
     assert text.startswith(b"# Of prod-a\n# Look.\n")
@@ -102,10 +107,13 @@ def test_the_new_cluster_file(tmp_path: Path) -> None:
     assert [one.name for one in made.snapshots.stores] == ["recovered", "offsite"]
     assert made.snapshots.signing.public_key == TRUSTED
     assert made.snapshots.encryption.recipients
-    same = Place({"name": "x", "s3": {"bucket": "etcd", "prefix": "clusters", "endpoint": "https://s3.example.com"}})
+    same = BackupLocation(
+        {"name": "x", "s3": {"bucket": "etcd", "prefix": "clusters", "endpoint": "https://s3.example.com"}}
+    )
     with_anchors = b"x: [&a 1, &a 2]\n" + WAS  # as YAML allows, but PyYAML does not
     assert [
-        one["name"] for one in yaml.safe_load(new_cluster_file(with_anchors, same, [], ""))["snapshots"]["stores"]
+        one["name"]
+        for one in yaml.safe_load(render_recovered_cluster_file(with_anchors, same, [], ""))["snapshots"]["stores"]
     ] == ["offsite"]
 
 

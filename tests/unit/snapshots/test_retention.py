@@ -13,8 +13,14 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from tasks.config.snapshots import RetentionSettings
-from tasks.snapshots.manifest import Kind
-from tasks.snapshots.retention import PLANNED, Candidate, Decisions, decide, of_the_future
+from tasks.snapshots.catalog.retention import (
+    RETENTION_GRACE_PERIOD,
+    RetentionCandidate,
+    RetentionDecisions,
+    decide_retention,
+    is_future_dated,
+)
+from tasks.snapshots.format.manifest import SnapshotKind
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 calm = hypothesis_settings(deadline=None)  # the machine may be busy
@@ -27,9 +33,9 @@ def keeping(**changes: Any) -> RetentionSettings:
     return RetentionSettings(**{**least, **changes})
 
 
-def at(text: str, **changes: object) -> Candidate:
+def at(text: str, **changes: object) -> RetentionCandidate:
     taken = datetime.fromisoformat(text).replace(tzinfo=UTC)
-    return replace(Candidate(f"{taken:%Y%m%dT%H%M%SZ}-00000000", taken, "scheduled"), **changes)  # type: ignore[arg-type]
+    return replace(RetentionCandidate(f"{taken:%Y%m%dT%H%M%SZ}-00000000", taken, "scheduled"), **changes)  # type: ignore[arg-type]
 
 
 # Times bunch: many snapshots of one hour and one day, some years apart; some in the future, as clocks go wrong.
@@ -41,13 +47,13 @@ times = st.one_of(
 locks = st.none() | st.timedeltas(timedelta(days=-9), timedelta(days=9)).map(lambda ahead: NOW + ahead)
 
 
-KINDS: tuple[Kind, ...] = ("scheduled", "scheduled", "scheduled", "scheduled", "manual", "safety", "imported")
+KINDS: tuple[SnapshotKind, ...] = ("scheduled", "scheduled", "scheduled", "scheduled", "manual", "safety", "imported")
 
 
 @st.composite
-def stores(draw: st.DrawFn) -> list[Candidate]:
+def stores(draw: st.DrawFn) -> list[RetentionCandidate]:
     return [
-        Candidate(
+        RetentionCandidate(
             f"{taken:%Y%m%dT%H%M%SZ}-{number:08x}",
             taken,
             draw(st.sampled_from(KINDS)),
@@ -74,26 +80,26 @@ settings_ = st.builds(
 )
 
 
-def left(store: list[Candidate], decisions: Decisions) -> list[Candidate]:
-    return [candidate for candidate in store if candidate.id not in decisions.remove]
+def left(store: list[RetentionCandidate], decisions: RetentionDecisions) -> list[RetentionCandidate]:
+    return [candidate for candidate in store if candidate.id not in decisions.ids_to_remove]
 
 
-def from_ahead(candidate: Candidate) -> bool:
-    return of_the_future(candidate.taken, NOW)
+def from_ahead(candidate: RetentionCandidate) -> bool:
+    return is_future_dated(candidate.taken_at, NOW)
 
 
-def newest_first(store: list[Candidate]) -> list[Candidate]:
-    return sorted(store, key=lambda c: (c.taken, c.id), reverse=True)
+def newest_first(store: list[RetentionCandidate]) -> list[RetentionCandidate]:
+    return sorted(store, key=lambda c: (c.taken_at, c.id), reverse=True)
 
 
 @calm
 @given(stores(), settings_, st.booleans())
 def test_the_newest_the_verified_and_the_pinned_are_never_removed(
-    store: list[Candidate], settings: RetentionSettings, all_named: bool
+    store: list[RetentionCandidate], settings: RetentionSettings, all_named: bool
 ) -> None:
     named = [candidate.id for candidate in store] if all_named else []
-    decisions = decide(store, settings, NOW, named)
-    gone = {decision.id for decision in decisions.of("remove", "later")}
+    decisions = decide_retention(store, settings, NOW, named)
+    gone = {decision.id for decision in decisions.with_verdict("remove", "later")}
     sound = sorted((c for c in newest_first(store) if not c.unsound), key=from_ahead)
     regular = [candidate for candidate in sound if candidate.kind in ("scheduled", "manual")]
     verified = [candidate for candidate in regular if candidate.verified]
@@ -107,8 +113,10 @@ def test_the_newest_the_verified_and_the_pinned_are_never_removed(
 
 @calm
 @given(stores(), settings_)
-def test_each_snapshot_is_judged_once_and_for_a_reason(store: list[Candidate], settings: RetentionSettings) -> None:
-    decisions = decide(store, settings, NOW)
+def test_each_snapshot_is_judged_once_and_for_a_reason(
+    store: list[RetentionCandidate], settings: RetentionSettings
+) -> None:
+    decisions = decide_retention(store, settings, NOW)
     assert sorted(decision.id for decision in decisions.all) == sorted(candidate.id for candidate in store)
     assert all(decision.reasons and all(decision.reasons) for decision in decisions.all)
     assert all((decision.until is not None) == (decision.verdict == "later") for decision in decisions.all)
@@ -116,53 +124,58 @@ def test_each_snapshot_is_judged_once_and_for_a_reason(store: list[Candidate], s
 
 @calm
 @given(stores(), settings_)
-def test_pruning_twice_removes_nothing_more(store: list[Candidate], settings: RetentionSettings) -> None:
-    first = decide(store, settings, NOW)
-    again = decide(left(store, first), settings, NOW)
-    assert again.remove == ()
-    assert again.keep == first.keep
+def test_pruning_twice_removes_nothing_more(store: list[RetentionCandidate], settings: RetentionSettings) -> None:
+    first = decide_retention(store, settings, NOW)
+    again = decide_retention(left(store, first), settings, NOW)
+    assert again.ids_to_remove == ()
+    assert again.ids_to_keep == first.ids_to_keep
 
 
 @calm
 @given(stores(), settings_, st.data())
 def test_removals_cut_off_anywhere_come_to_the_same_end(
-    store: list[Candidate], settings: RetentionSettings, data: st.DataObject
+    store: list[RetentionCandidate], settings: RetentionSettings, data: st.DataObject
 ) -> None:
-    first = decide(store, settings, NOW)
-    done = data.draw(st.sets(st.sampled_from(first.remove))) if first.remove else set()
+    first = decide_retention(store, settings, NOW)
+    done = data.draw(st.sets(st.sampled_from(first.ids_to_remove))) if first.ids_to_remove else set()
     rest = [candidate for candidate in store if candidate.id not in done]
-    assert set(decide(rest, settings, NOW).remove) == set(first.remove) - done
+    assert set(decide_retention(rest, settings, NOW).ids_to_remove) == set(first.ids_to_remove) - done
 
 
 @calm
 @given(stores(), settings_, st.sampled_from(RULES), st.integers(1, 3))
 def test_a_more_generous_rule_keeps_all_that_was_kept(
-    store: list[Candidate], settings: RetentionSettings, rule: str, more: int
+    store: list[RetentionCandidate], settings: RetentionSettings, rule: str, more: int
 ) -> None:
     number = getattr(settings, rule)
     assume(number is not None)
     generous = settings.replace(**{rule: number + more})
-    assert set(decide(store, generous, NOW).remove) <= set(decide(store, settings, NOW).remove)
+    assert set(decide_retention(store, generous, NOW).ids_to_remove) <= set(
+        decide_retention(store, settings, NOW).ids_to_remove
+    )
 
 
 @calm
 @given(stores(), settings_, st.timedeltas(timedelta(0), timedelta(days=500)))
 def test_what_goes_today_would_go_later_too(
-    store: list[Candidate], settings: RetentionSettings, wait: timedelta
+    store: list[RetentionCandidate], settings: RetentionSettings, wait: timedelta
 ) -> None:
-    today, later = decide(store, settings, NOW), decide(store, settings, NOW + wait)
-    assert set(today.remove) <= set(later.remove)
+    today, later = decide_retention(store, settings, NOW), decide_retention(store, settings, NOW + wait)
+    assert set(today.ids_to_remove) <= set(later.ids_to_remove)
 
 
 @calm
 @given(stores(), settings_, st.timedeltas(timedelta(0), timedelta(days=5000)))
 def test_time_alone_removes_no_backup_when_there_is_no_max_age(
-    store: list[Candidate], settings: RetentionSettings, wait: timedelta
+    store: list[RetentionCandidate], settings: RetentionSettings, wait: timedelta
 ) -> None:
     same = {"locked_until": None, "lineage": "", "revision": 0}
     free = [replace(c, **same) for c in store if c.kind != "safety" and not from_ahead(c)]  # type: ignore[arg-type]
     settings = settings.replace(max_age=None)
-    assert decide(free, settings, NOW + wait).remove == decide(free, settings, NOW).remove
+    assert (
+        decide_retention(free, settings, NOW + wait).ids_to_remove
+        == decide_retention(free, settings, NOW).ids_to_remove
+    )
 
 
 @calm
@@ -170,31 +183,34 @@ def test_time_alone_removes_no_backup_when_there_is_no_max_age(
 @example([at("2026-11-24 01:00"), at("2026-11-24 02:00")], keeping(daily=1), True, False)
 @example([at("2026-11-23 14:35"), at("2026-11-23 14:50"), at("2026-11-24 14:30")], keeping(hourly=1), True, False)
 def test_a_new_snapshot_saves_none_that_was_to_go(
-    store: list[Candidate], settings: RetentionSettings, verified: bool, pinned: bool
+    store: list[RetentionCandidate], settings: RetentionSettings, verified: bool, pinned: bool
 ) -> None:
     store = [candidate for candidate in store if not from_ahead(candidate)]
     later = NOW + timedelta(minutes=10)
-    new = Candidate(f"{later:%Y%m%dT%H%M%SZ}-ffffffff", later, "scheduled", verified=verified, pinned=pinned)
-    gone = decide(store, settings, NOW).of("remove")
-    newest = max((one.taken for one in store if one.regular), default=NOW)
+    new = RetentionCandidate(f"{later:%Y%m%dT%H%M%SZ}-ffffffff", later, "scheduled", verified=verified, pinned=pinned)
+    gone = decide_retention(store, settings, NOW).with_verdict("remove")
+    newest = max((one.taken_at for one in store if one.is_regular_backup), default=NOW)
     # Others may become the newest of the day before.
-    settled = {one.id for one in gone if newest - one.candidate.taken >= PLANNED}
-    assert settled <= set(decide([*store, new], settings, NOW).remove)
+    settled = {one.id for one in gone if newest - one.candidate.taken_at >= RETENTION_GRACE_PERIOD}
+    assert settled <= set(decide_retention([*store, new], settings, NOW).ids_to_remove)
 
 
 @calm
 @given(stores(), settings_)
-def test_what_is_not_sound_pushes_nothing_out(store: list[Candidate], settings: RetentionSettings) -> None:
+def test_what_is_not_sound_pushes_nothing_out(store: list[RetentionCandidate], settings: RetentionSettings) -> None:
     """A forger who floods the store with newer "snapshots" removes no real one."""
     forged = [
-        replace(c, id=f"{c.id[:-8]}f{c.id[-7:]}", taken=c.taken + timedelta(days=1), unsound="forged") for c in store
+        replace(c, id=f"{c.id[:-8]}f{c.id[-7:]}", taken_at=c.taken_at + timedelta(days=1), unsound="forged")
+        for c in store
     ]
-    assert set(decide([*store, *forged], settings, NOW).remove) == set(decide(store, settings, NOW).remove)
+    assert set(decide_retention([*store, *forged], settings, NOW).ids_to_remove) == set(
+        decide_retention(store, settings, NOW).ids_to_remove
+    )
 
 
-def kept(store: list[Candidate], settings: RetentionSettings, **more: object) -> list[str]:
-    decisions = decide(store, settings, NOW, **more)  # type: ignore[arg-type]
-    return [f"{d.candidate.taken:%m-%d %H:%M}" for d in decisions.of("keep")]
+def kept(store: list[RetentionCandidate], settings: RetentionSettings, **more: object) -> list[str]:
+    decisions = decide_retention(store, settings, NOW, **more)  # type: ignore[arg-type]
+    return [f"{d.candidate.taken_at:%m-%d %H:%M}" for d in decisions.with_verdict("keep")]
 
 
 HOURLY_FOR_A_DAY = [at(f"2026-11-23 {hour:02}:00") for hour in range(24)]
@@ -207,12 +223,12 @@ def test_the_last() -> None:
 @pytest.mark.parametrize("minutes", [10, 30, 60, 360])
 def test_frequent_backups_do_not_shorten_the_recent_history(minutes: int) -> None:
     """A mistake made on Friday evening is noticed on Monday."""
-    store = list[Candidate]()
+    store = list[RetentionCandidate]()
     for number in range(5 * 24 * 60 // minutes):
         now = NOW + timedelta(minutes=number * minutes)
         store.append(at(f"{now:%Y-%m-%d %H:%M}"))
-        store = left(store, decide(store, RetentionSettings(), now))
-    times = sorted(candidate.taken for candidate in store if now - candidate.taken < timedelta(days=3))
+        store = left(store, decide_retention(store, RetentionSettings(), now))
+    times = sorted(candidate.taken_at for candidate in store if now - candidate.taken_at < timedelta(days=3))
     assert max(later - earlier for earlier, later in pairwise(times)) <= timedelta(minutes=max(minutes, 60))
     assert len(times) <= 12 + 72
     if minutes == 360:
@@ -241,8 +257,8 @@ def test_a_verified_one_stays_instead_of_the_oldest() -> None:
 
 def test_weeks_begin_on_monday_and_belong_to_their_iso_year() -> None:
     store = [at("2026-12-28 00:00"), at("2027-01-03 23:59"), at("2027-01-04 00:00"), at("2027-01-05 00:00")]
-    decisions = decide(store, keeping(weekly=9), datetime(2027, 1, 5, tzinfo=UTC))
-    assert {d.id[:8]: d.reasons for d in decisions.of("keep")} == {
+    decisions = decide_retention(store, keeping(weekly=9), datetime(2027, 1, 5, tzinfo=UTC))
+    assert {d.id[:8]: d.reasons for d in decisions.with_verdict("keep")} == {
         "20270105": ("the newest", "one of the last 1"),
         "20270104": ("week 2027-W01",),
         "20261228": ("week 2026-W53",),
@@ -256,17 +272,17 @@ def test_days_without_a_snapshot_are_not_counted() -> None:
 
 def test_max_age_is_stronger_than_the_rules_but_not_than_the_newest_and_the_verified() -> None:
     store = [at("2026-01-03 00:00"), at("2026-01-02 00:00", verified=True), at("2026-01-01 00:00")]
-    decisions = decide(store, keeping(last=9, max_age="30d"), NOW)
-    assert [d.reasons for d in decisions.of("keep")] == [
+    decisions = decide_retention(store, keeping(last=9, max_age="30d"), NOW)
+    assert [d.reasons for d in decisions.with_verdict("keep")] == [
         ("the newest", "one of the last 9"),
         ("the newest verified", "one of the last 9"),
     ]
-    assert [d.reasons for d in decisions.of("remove")] == [("older than max_age (30 d)",)]
+    assert [d.reasons for d in decisions.with_verdict("remove")] == [("older than max_age (30 d)",)]
 
 
 def test_a_snapshot_that_failed_a_verification_is_neither_counted_nor_removed() -> None:
     store = [at("2026-11-24 00:00", unsound="it failed verification"), at("2026-11-23 00:00"), at("2026-11-22 00:00")]
-    decisions = decide(store, keeping(), NOW)
+    decisions = decide_retention(store, keeping(), NOW)
     assert [(d.verdict, d.reasons) for d in decisions.all] == [
         ("keep", ("it failed verification: only `--remove` removes it",)),
         ("keep", ("the newest", "one of the last 1")),
@@ -276,9 +292,9 @@ def test_a_snapshot_that_failed_a_verification_is_neither_counted_nor_removed() 
 
 @pytest.mark.parametrize(("kind", "days", "verdict"), [("safety", 29, "keep"), ("safety", 31, "remove")])
 def test_a_safety_snapshot_stays_a_month_and_counts_for_nothing(kind: str, days: int, verdict: str) -> None:
-    safety = replace(at("2026-11-24 00:00"), id="s", taken=NOW - timedelta(days=days), kind=kind)  # type: ignore[arg-type]
+    safety = replace(at("2026-11-24 00:00"), id="s", taken_at=NOW - timedelta(days=days), kind=kind)  # type: ignore[arg-type]
     store = [at("2026-11-24 01:00"), safety]
-    found = {d.id: d.verdict for d in decide(store, keeping(last=5, daily=5, monthly=5), NOW).all}
+    found = {d.id: d.verdict for d in decide_retention(store, keeping(last=5, daily=5, monthly=5), NOW).all}
     assert found["s"] == verdict
 
 
@@ -289,44 +305,44 @@ def test_backups_of_an_empty_cluster_do_not_push_out_the_last_one_with_data(line
     lost = NOW - timedelta(days=days)
     old = [at(f"{lost - timedelta(hours=n):%Y-%m-%d %H:%M}", lineage="a", revision=900 - n) for n in (2, 8, 14)]
     new = [at(f"{lost + timedelta(hours=n):%Y-%m-%d %H:%M}", lineage=lineage, revision=n) for n in range(1, 20)]
-    decisions = decide([*old, *new], keeping(last=12, daily=14), NOW)
-    assert old[0].id in decisions.keep
-    again = decide(left([*old, *new], decisions), keeping(last=12, daily=14), NOW + timedelta(days=20))
-    assert old[0].id in again.keep
+    decisions = decide_retention([*old, *new], keeping(last=12, daily=14), NOW)
+    assert old[0].id in decisions.ids_to_keep
+    again = decide_retention(left([*old, *new], decisions), keeping(last=12, daily=14), NOW + timedelta(days=20))
+    assert old[0].id in again.ids_to_keep
     restored = [at("2026-11-24 13:00", lineage="c", revision=1), at("2026-11-24 14:00", lineage="d", revision=1)]
     for wait, kept in ((0, True), (29, True), (31, False)):
-        later = decide([*old, *new, *restored], keeping(last=2), NOW + timedelta(days=wait))
-        assert (old[0].id in later.keep) == kept, "it stays for a month after the first attempt to recover"
+        later = decide_retention([*old, *new, *restored], keeping(last=2), NOW + timedelta(days=wait))
+        assert (old[0].id in later.ids_to_keep) == kept, "it stays for a month after the first attempt to recover"
 
 
 def test_an_imported_one_goes_only_by_age_or_name() -> None:
     old = at("2020-01-01 00:00", kind="imported", verified=True)
     store = [at("2026-11-24 01:00"), old]
-    assert decide(store, keeping(), NOW).remove == ()
-    assert decide(store, keeping(max_age="365d"), NOW).remove == (old.id,)
-    assert decide(store, keeping(), NOW, [old.id]).remove == (old.id,)
+    assert decide_retention(store, keeping(), NOW).ids_to_remove == ()
+    assert decide_retention(store, keeping(max_age="365d"), NOW).ids_to_remove == (old.id,)
+    assert decide_retention(store, keeping(), NOW, [old.id]).ids_to_remove == (old.id,)
 
 
 def test_a_locked_one_goes_later() -> None:
     until = NOW + timedelta(days=3)
     store = [at("2026-11-24 01:00"), at("2026-11-20 01:00", locked_until=until)]
-    decisions = decide(store, keeping(), NOW)
-    assert decisions.remove == ()
-    assert [(d.until, d.reasons) for d in decisions.of("later")] == [(until, ("no rule keeps it",))]
-    assert decide(store, keeping(), until).remove == (store[1].id,)
+    decisions = decide_retention(store, keeping(), NOW)
+    assert decisions.ids_to_remove == ()
+    assert [(d.until, d.reasons) for d in decisions.with_verdict("later")] == [(until, ("no rule keeps it",))]
+    assert decide_retention(store, keeping(), until).ids_to_remove == (store[1].id,)
 
 
 def test_the_newest_regular_one_stays_also_when_a_safety_snapshot_is_newer() -> None:
     store = [at("2026-11-24 02:00", kind="safety"), at("2026-11-24 01:00"), at("2026-11-23 01:00")]
-    decisions = decide(store, keeping(max_age="15m"), NOW, [candidate.id for candidate in store])
+    decisions = decide_retention(store, keeping(max_age="15m"), NOW, [candidate.id for candidate in store])
     assert [d.verdict for d in decisions.all] == ["keep", "keep", "remove"]
 
 
 def test_max_age_to_the_second() -> None:
-    store = [at("2026-11-24 01:00"), replace(at("2026-11-23 01:00"), taken=NOW - timedelta(days=1))]
+    store = [at("2026-11-24 01:00"), replace(at("2026-11-23 01:00"), taken_at=NOW - timedelta(days=1))]
     settings = keeping(last=9, max_age="1d")
-    assert decide(store, settings, NOW).remove == ()
-    assert decide(store, settings, NOW + timedelta(seconds=1)).remove == (store[1].id,)
+    assert decide_retention(store, settings, NOW).ids_to_remove == ()
+    assert decide_retention(store, settings, NOW + timedelta(seconds=1)).ids_to_remove == (store[1].id,)
 
 
 def test_while_one_is_from_the_future_nothing_goes_but_by_name() -> None:
@@ -334,13 +350,15 @@ def test_while_one_is_from_the_future_nothing_goes_but_by_name() -> None:
     first = at("2026-11-24 14:00", revision=7)
     ahead, newest = at("2026-11-24 19:00", revision=8), at("2026-11-24 14:20", revision=9)
     store = [first, ahead, newest]
-    assert decide(store, keeping(max_age="1m"), NOW).remove == ()
-    decisions = decide(store, keeping(), NOW, [candidate.id for candidate in store])
-    assert set(decisions.remove) == {first.id, ahead.id}
-    (reasons,) = (d.reasons for d in decide(store, keeping(), NOW).all if d.id == first.id)
+    assert decide_retention(store, keeping(max_age="1m"), NOW).ids_to_remove == ()
+    decisions = decide_retention(store, keeping(), NOW, [candidate.id for candidate in store])
+    assert set(decisions.ids_to_remove) == {first.id, ahead.id}
+    (reasons,) = (d.reasons for d in decide_retention(store, keeping(), NOW).all if d.id == first.id)
     assert reasons[0].startswith(f"{ahead.id} is dated in the future")
 
 
 def test_where_it_is_our_clock_that_is_behind_the_highest_revision_stays() -> None:
     store = [at("2026-11-24 10:00", revision=1), at("2026-11-25 10:00", revision=2), at("2026-11-26 10:00", revision=3)]
-    assert decide(store, keeping(), NOW, [candidate.id for candidate in store]).remove == (store[1].id,)
+    assert decide_retention(store, keeping(), NOW, [candidate.id for candidate in store]).ids_to_remove == (
+        store[1].id,
+    )

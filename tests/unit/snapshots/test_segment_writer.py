@@ -14,20 +14,20 @@ from typing import Any
 import pytest
 
 from tasks.errors import StoreError, StoreUnavailable
-from tasks.pki.store import of_cluster
-from tasks.snapshots import segments
-from tasks.snapshots.continuous import resume_point
-from tasks.snapshots.segments import (
+from tasks.pki.state_dir import cluster_state_dir
+from tasks.snapshots.backup.continuous import find_resume_point
+from tasks.snapshots.catalog import segments
+from tasks.snapshots.catalog.segments import (
     SegmentWriter,
-    fingerprint,
-    signer_name,
-    upload_waiting,
-    waiting_changes,
-    waiting_folder,
+    fingerprint_record,
+    list_backlog_segments,
+    prepare_segment_backlog_dir,
+    short_signer_id,
+    upload_segment_backlog,
 )
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.unit.snapshots.shelf import KEY, NOW, TRUSTED, catalog_of
-from tests.unit.snapshots.test_moments import LINEAGE, MINUTE, add, changes, snapshot
+from tests.support.snapshots.segments import LINEAGE, MINUTE, add, changes, snapshot
+from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, catalog_of
 
 
 class Shaky(DirectoryStore):
@@ -72,10 +72,10 @@ def test_a_store_that_returns_gets_its_backlog_in_parts(
             monkeypatch.setattr(second, "put", slow)
         began, after = clock[0], 10 * number
         late = run.write(changes(after, after + 10, NOW + after * MINUTE))
-        assert clock[0] - began <= segments.PATIENCE + 2
+        assert clock[0] - began <= segments.BACKLOG_UPLOAD_SECONDS + 2
         assert single or stored(first)[-1] == after + 10
         assert bool(late) == (number < 14), "three files each time, and one is new"
-        assert run.behind == (10 <= number < 14)
+        assert run.has_backlog == (10 <= number < 14)
     assert stored(second) == list(range(10, 210, 10))
 
 
@@ -105,7 +105,7 @@ def test_a_store_that_hangs_is_left_alone_for_a_while(
     assert len(asked) == before + 3, "no other store needs protection"
     first.away = False
     monkeypatch.undo()
-    monkeypatch.setattr(segments, "PATIENCE", 600.0)
+    monkeypatch.setattr(segments, "BACKLOG_UPLOAD_SECONDS", 600.0)
     assert not writer(stores, tmp_path).write(changes(830, 840, NOW + 830 * MINUTE))
     assert stored(second) == stored(first)
 
@@ -145,17 +145,17 @@ def test_a_run_that_is_killed_leaves_no_gap(tmp_path: Path, names: tuple[str, ..
 
         def write(after: int, spec: Any = spec, to: Any = stores) -> None:
             segment = changes(after, after + 10, NOW + after * MINUTE)
-            SegmentWriter(to, None, KEY, waiting_folder(spec)).write(segment)
+            SegmentWriter(to, None, KEY, prepare_segment_backlog_dir(spec)).write(segment)
 
         killed = killed_at(step, partial(write, 10))
         for store in stores.values():
-            upload_waiting(store, waiting_folder(spec))
-        point = resume_point([catalog_of(store) for store in stores.values()], LINEAGE, NOW)
+            upload_segment_backlog(store, prepare_segment_backlog_dir(spec))
+        point = find_resume_point([catalog_of(store) for store in stores.values()], LINEAGE, NOW)
         assert point
         write(point.after)
         last = list(range(20, point.after + 20, 10))
         assert [stored(store) for store in stores.values()] == [last] * len(names), f"killed at step {step}"
-        assert not [*of_cluster(spec).glob("changes/*/[!.]*")]
+        assert not [*cluster_state_dir(spec).glob("changes/*/[!.]*")]
         if not killed:
             assert step >= 1
             break
@@ -164,7 +164,7 @@ def test_a_run_that_is_killed_leaves_no_gap(tmp_path: Path, names: tuple[str, ..
 @pytest.mark.parametrize(
     ("changed", "value", "why"),
     [
-        ("tasks.snapshots.segments.MOST_WAITING", 0, "0 B is already waiting"),
+        ("tasks.snapshots.catalog.segments.MAX_BACKLOG_BYTES", 0, "0 B is already waiting"),
         ("shutil.disk_usage", lambda _: SimpleNamespace(total=50 << 30, free=9 << 20), "only 9.0 MiB is free"),
     ],
 )
@@ -194,16 +194,19 @@ def test_a_run_resumes_after_what_no_store_has_yet(stores: list[Shaky], tmp_path
         store.away = True
     for after, until in ((20, 30), (30, 30)):
         writer(stores, tmp_path).write(changes(after, until, NOW + until * MINUTE, lineage=lineage))
-    waiting, last = waiting_changes(tmp_path / "waiting", ("local", "offsite")), changes(20, 30, NOW).records[-1][1]
+    waiting, last = (
+        list_backlog_segments(tmp_path / "waiting", ("local", "offsite")),
+        changes(20, 30, NOW).records[-1][1],
+    )
     assert len(waiting) == 4
     for catalogs in ([], [catalog_of(stores[0])]):
-        point = resume_point(catalogs, LINEAGE, NOW, waiting=waiting)
+        point = find_resume_point(catalogs, LINEAGE, NOW, waiting=waiting)
         assert point
-        assert (point.lineage, point.after, point.fingerprint) == (lineage, 30, fingerprint(last, KEY))
-        assert point.signer == signer_name(TRUSTED), "a fingerprint tells nothing once the key was replaced"
-        assert resume_point(catalogs, "another cluster", NOW, waiting=waiting) is None
+        assert (point.lineage, point.after, point.fingerprint) == (lineage, 30, fingerprint_record(last, KEY))
+        assert point.signer == short_signer_id(TRUSTED), "a fingerprint tells nothing once the key was replaced"
+        assert find_resume_point(catalogs, "another cluster", NOW, waiting=waiting) is None
     later = "20261124T163000Z-00000000"
-    assert resume_point([], LINEAGE, NOW, snapshot=later, waiting=waiting) is None, "that history was replaced"
+    assert find_resume_point([], LINEAGE, NOW, snapshot=later, waiting=waiting) is None, "that history was replaced"
 
 
 def test_a_run_resumes_after_what_waits_for_the_only_store_with_the_snapshot(
@@ -216,8 +219,8 @@ def test_a_run_resumes_after_what_waits_for_the_only_store_with_the_snapshot(
     new = f"{LINEAGE}.{snapshot(second, NOW + 50 * MINUTE, 500)}"
     second.away = True
     writer(stores, tmp_path).write(changes(500, 600, NOW + 50 * MINUTE, lineage=new))
-    waiting = waiting_changes(tmp_path / "waiting", ("local", "offsite"))
-    point = resume_point([catalog_of(store) for store in stores], LINEAGE, NOW + 60 * MINUTE, waiting=waiting)
+    waiting = list_backlog_segments(tmp_path / "waiting", ("local", "offsite"))
+    point = find_resume_point([catalog_of(store) for store in stores], LINEAGE, NOW + 60 * MINUTE, waiting=waiting)
     assert point
     assert (point.lineage, point.after) == (new, 600)
 

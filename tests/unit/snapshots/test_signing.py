@@ -12,36 +12,35 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from flows.steps.prepare import ready_authority
 from tasks.errors import InputError, ManifestError, PkiError
-from tasks.pki.certificates import key_pem
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.pki.certificates import private_key_to_pem
+from tasks.pki.operator import ensure_ca_for_plan
 from tasks.pki.plan import PkiPlan
-from tasks.plan import make_plan
-from tasks.reporting.progress import Event, listening
-from tasks.snapshots.library import existing_signing_key
-from tasks.snapshots.manifest import to_json
-from tasks.snapshots.signing import (
-    KEY_FILE,
+from tasks.plans.model import make_plan
+from tasks.snapshots.catalog.repository import load_existing_signing_key
+from tasks.snapshots.format.manifest import manifest_to_json
+from tasks.snapshots.format.signing import (
+    SIGNING_KEY_FILE,
     SigningKey,
     ensure_signing_key,
-    public_key_text,
-    sign,
+    format_public_key,
+    load_trusted_public_keys,
     sign_json,
-    trusted_key,
-    verified,
+    sign_object,
+    verify_signed_object,
 )
-from tests.unit.snapshots.samples import sample_cluster, sample_manifest
+from tests.support.snapshots.samples import sample_cluster, sample_manifest
+from tests.support.snapshots.signing_keys import KEY, TRUSTED
 
-KEY = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(range(32))))
 OTHER = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(32)))
-TRUSTED = public_key_text(KEY)
 NAME = "manifests/20261124T143000Z-6f3a9c1e.json"
-SIGNED = sign_json(NAME, to_json(sample_manifest()), KEY)
+SIGNED = sign_json(NAME, manifest_to_json(sample_manifest()), KEY)
 
 
 def is_trusted(data: bytes, name: str = NAME, trusted: str | None = TRUSTED) -> bool:
     try:
-        return bool(verified(name, data, trusted))
+        return bool(verify_signed_object(name, data, trusted))
     except ManifestError:
         return False
 
@@ -49,7 +48,7 @@ def is_trusted(data: bytes, name: str = NAME, trusted: str | None = TRUSTED) -> 
 @given(st.binary(), st.text("abc/.-", min_size=1))
 @settings(max_examples=50)
 def test_what_was_signed_comes_back(content: bytes, name: str) -> None:
-    assert verified(name, sign(name, content, KEY), TRUSTED) == content
+    assert verify_signed_object(name, sign_object(name, content, KEY), TRUSTED) == content
 
 
 def test_the_document_is_for_people_too() -> None:
@@ -83,60 +82,62 @@ def test_cut_added_and_repeated_bytes_are_refused(position: int, count: int) -> 
 def test_another_name_is_refused() -> None:
     """So nothing can be renamed, or exchanged for an older object."""
     with pytest.raises(ManifestError, match="modified after the trusted key signed it"):
-        verified(NAME.replace("2026", "2027"), SIGNED, TRUSTED)
+        verify_signed_object(NAME.replace("2026", "2027"), SIGNED, TRUSTED)
 
 
 def test_a_forger_is_named_and_never_trusted() -> None:
-    forged = sign_json(NAME, to_json(sample_manifest(reason="forged")), OTHER)
+    forged = sign_json(NAME, manifest_to_json(sample_manifest(reason="forged")), OTHER)
     for trusted in (TRUSTED, None):
-        with pytest.raises(ManifestError, match=re.escape(f"signed by {public_key_text(OTHER)}, which is not trusted")):
-            verified(NAME, forged, trusted)
-    assert not is_trusted(forged.replace(public_key_text(OTHER).encode(), TRUSTED.encode()))
+        with pytest.raises(
+            ManifestError, match=re.escape(f"signed by {format_public_key(OTHER)}, which is not trusted")
+        ):
+            verify_signed_object(NAME, forged, trusted)
+    assert not is_trusted(forged.replace(format_public_key(OTHER).encode(), TRUSTED.encode()))
     assert not is_trusted(SIGNED, trusted=None)
 
 
 @pytest.mark.parametrize("data", [b"", b"null", b"{}", b"\xff\xfe", b"[" * 100_000, json.dumps({"a": 1}).encode()])
 def test_what_is_not_signed_is_refused(data: bytes) -> None:
     with pytest.raises(ManifestError, match="not signed, or damaged"):
-        verified(NAME, data, TRUSTED)
+        verify_signed_object(NAME, data, TRUSTED)
 
 
 def test_the_first_backup_makes_a_private_key_and_later_ones_use_it(tmp_path: Path) -> None:
     cluster = sample_cluster(tmp_path / "state")
-    assert trusted_key(cluster) is None
-    said = list[Event]()
-    with listening(said.append):
+    assert load_trusted_public_keys(cluster) is None
+    said = list[ProgressEvent]()
+    with subscribe_to_progress(said.append):
         key = ensure_signing_key(cluster)
         assert ensure_signing_key(cluster)
     assert ["you need its public key" in event.text for event in said] == [True], "whoever makes it says so"
-    path = tmp_path / "state" / KEY_FILE
+    path = tmp_path / "state" / SIGNING_KEY_FILE
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
-    assert public_key_text(ensure_signing_key(cluster)) == public_key_text(key) == trusted_key(cluster)
+    assert format_public_key(ensure_signing_key(cluster)) == format_public_key(key) == load_trusted_public_keys(cluster)
 
 
 def test_a_new_ca_comes_with_a_signing_key(tmp_path: Path) -> None:
     """So each copy of the state directory has it, even if that is made before the first backup."""
     cluster = sample_cluster(tmp_path / "state")
-    assert ready_authority(cluster, PkiPlan(True, None, ()), make_plan("bootstrap-cluster", cluster.name, ()))
-    assert trusted_key(cluster)
+    assert ensure_ca_for_plan(cluster, PkiPlan(True, None, ()), make_plan("bootstrap-cluster", cluster.name, ()))
+    assert load_trusted_public_keys(cluster)
 
 
 def test_a_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
     cluster = sample_cluster(tmp_path / "state")
     ensure_signing_key(cluster)
-    (tmp_path / "state" / KEY_FILE).chmod(0o640)
+    (tmp_path / "state" / SIGNING_KEY_FILE).chmod(0o640)
     with pytest.raises(PkiError, match="too open"):
         ensure_signing_key(cluster)
 
 
 def test_a_key_by_reference_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SIGNING", key_pem(KEY.private, None).decode())
+    monkeypatch.setenv("SIGNING", private_key_to_pem(KEY.private, None).decode())
     cluster = sample_cluster(tmp_path, signing={"private_key": "env:SIGNING"})
-    assert public_key_text(ensure_signing_key(cluster)) == TRUSTED == trusted_key(cluster)
-    assert not (tmp_path / KEY_FILE).exists()
+    assert format_public_key(ensure_signing_key(cluster)) == TRUSTED == load_trusted_public_keys(cluster)
+    assert not (tmp_path / SIGNING_KEY_FILE).exists()
     monkeypatch.delenv("SIGNING")
-    assert trusted_key(cluster) is None
+    assert load_trusted_public_keys(cluster) is None
     with pytest.raises(InputError, match="is not set"):
         ensure_signing_key(cluster)
 
@@ -144,33 +145,37 @@ def test_a_key_by_reference_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_a_key_other_than_the_pinned_one_is_refused_before_it_signs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("SIGNING", key_pem(OTHER.private, None).decode())
+    monkeypatch.setenv("SIGNING", private_key_to_pem(OTHER.private, None).decode())
     cluster = sample_cluster(tmp_path, signing={"private_key": "env:SIGNING", "public_key": TRUSTED})
-    assert trusted_key(cluster) == TRUSTED
+    assert load_trusted_public_keys(cluster) == TRUSTED
     with pytest.raises(InputError, match="its signatures would not be trusted"):
         ensure_signing_key(cluster)
 
 
 def test_what_an_earlier_key_signed_is_still_trusted(tmp_path: Path) -> None:
-    old = public_key_text(OTHER)
+    old = format_public_key(OTHER)
     cluster = sample_cluster(tmp_path / "state", signing={"previous_keys": (old,)})
-    assert trusted_key(cluster) == old
+    assert load_trusted_public_keys(cluster) == old
     with pytest.raises(InputError, match="the key that signs this cluster's snapshots is not in"):
-        existing_signing_key(cluster)
+        load_existing_signing_key(cluster)
     new = ensure_signing_key(cluster)
-    trusted = trusted_key(cluster)
-    assert [is_trusted(sign(NAME, b"data", key), trusted=trusted) for key in (OTHER, new, KEY)] == [True, True, False]
+    trusted = load_trusted_public_keys(cluster)
+    assert [is_trusted(sign_object(NAME, b"data", key), trusted=trusted) for key in (OTHER, new, KEY)] == [
+        True,
+        True,
+        False,
+    ]
 
 
 def test_with_a_pin_no_new_key_is_made(tmp_path: Path) -> None:
     with pytest.raises(InputError, match="its private key is not at"):
         ensure_signing_key(sample_cluster(tmp_path / "state", signing={"public_key": TRUSTED}))
-    assert not (tmp_path / "state" / KEY_FILE).exists()
+    assert not (tmp_path / "state" / SIGNING_KEY_FILE).exists()
 
 
 def test_keys_that_cannot_sign_are_refused_without_being_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    wrong = key_pem(ec.generate_private_key(ec.SECP256R1()), None).decode()
-    locked = key_pem(KEY.private, b"secret").decode()
+    wrong = private_key_to_pem(ec.generate_private_key(ec.SECP256R1()), None).decode()
+    locked = private_key_to_pem(KEY.private, b"secret").decode()
     cluster = sample_cluster(tmp_path, signing={"private_key": "env:SIGNING"})
     for text in (wrong, locked, wrong[:60], "hunter2"):
         monkeypatch.setenv("SIGNING", text)

@@ -15,38 +15,16 @@ from hypothesis import strategies as st
 from tasks.config.cluster import Host
 from tasks.errors import HostUnreachable
 from tasks.etcd.members import MAX_HASHED_BYTES, MemberStatus
-from tasks.hosts.shell import Shell
 from tasks.keys import apply
-from tasks.snapshots import capture, source
-from tasks.snapshots.source import NEAR, Sources, choose_source
-from tests import etcd_specs as specs
-
-LEADER = "a"
-
-
-def member(name: str, applied: int = 100, **changes: object) -> MemberStatus:
-    plain = MemberStatus(
-        name=name,
-        endpoint=f"https://{name}:2379",
-        member_id=name,
-        leader_id=LEADER,
-        cluster_id="c",
-        version="3.6.16",
-        db_bytes=0,
-        db_in_use_bytes=0,
-        quota_bytes=None,
-        raft_index=applied,
-        raft_applied=applied,
-        raft_term=2,
-        learner=False,
-        revision=1,
-        errors=(),
-    )
-    return replace(plain, **changes)  # type: ignore[arg-type]
+from tasks.snapshots.backup import capture, source_member
+from tasks.snapshots.backup.source_member import MAX_FOLLOWER_LAG_ENTRIES, SnapshotSources, rank_snapshot_sources
+from tasks.ssh.shell import Shell
+from tests.support.config import etcd_specs as specs
+from tests.support.snapshots.member_statuses import member
 
 
 def order(*statuses: MemberStatus) -> list[str]:
-    return [choice.name for choice in choose_source(statuses)]
+    return [choice.name for choice in rank_snapshot_sources(statuses)]
 
 
 def test_the_nearest_follower_then_the_leader_then_those_far_behind() -> None:
@@ -75,7 +53,7 @@ def test_without_a_leader_the_newest_log_wins() -> None:
     old_term = member("a", 900, raft_term=2, **lost)
     short, long = member("b", 100, raft_term=3, **lost), member("c", 101, raft_term=3, **lost)
     assert order(old_term, short, long) == ["c", "b", "a"]
-    assert "term 3, index 101" in choose_source([long])[0].why
+    assert "term 3, index 101" in rank_snapshot_sources([long])[0].why
 
 
 def test_members_from_before_a_restore_are_not_read() -> None:
@@ -90,12 +68,12 @@ def test_members_from_before_a_restore_are_not_read() -> None:
 def test_a_member_here_is_reached_on_the_port_that_it_uses(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster file has another port by now, and no SSH is needed."""
     host, status, connect = specs.host("a", "10.0.0.1", connection="local"), member("a"), Mock()
-    sources = Sources("host", "no response", choose_source([status]), (status,), {})
-    monkeypatch.setattr(apply, "find_sources", lambda *_: sources)
-    monkeypatch.setattr(apply, "operator_files", lambda _cluster: SimpleNamespace(ca="", cert="", key=""))
-    monkeypatch.setattr(apply, "as_it_runs", lambda shell: Shell(replace(shell.host, client_port=12379)))
-    monkeypatch.setattr(apply, "connect", lambda url, *_, **__: nullcontext(connect(url)))
-    with apply.live(specs.cluster(host)):
+    sources = SnapshotSources("host", "no response", rank_snapshot_sources([status]), (status,), {})
+    monkeypatch.setattr(apply, "find_snapshot_sources", lambda *_: sources)
+    monkeypatch.setattr(apply, "get_operator_client_files", lambda _cluster: SimpleNamespace(ca="", cert="", key=""))
+    monkeypatch.setattr(apply, "shell_for_running_member", lambda shell: Shell(replace(shell.host, client_port=12379)))
+    monkeypatch.setattr(apply, "connect_etcd", lambda url, *_, **__: nullcontext(connect(url)))
+    with apply.connect_to_members(specs.cluster(host)):
         connect.assert_called_once_with("https://10.0.0.1:12379")
 
 
@@ -119,9 +97,9 @@ def test_an_isolated_member_is_not_read_while_the_others_serve(
             raise HostUnreachable("no response", host=host.name)
         return statuses[host.name]
 
-    monkeypatch.setattr(source, "_over_grpc", near)
-    monkeypatch.setattr(source, "_over_ssh", there)
-    found = source.find_sources(cluster, Any)  # type: ignore[arg-type]
+    monkeypatch.setattr(source_member, "_over_grpc", near)
+    monkeypatch.setattr(source_member, "_over_ssh", there)
+    found = source_member.find_snapshot_sources(cluster, Any)  # type: ignore[arg-type]
     assert found.way == way
     assert found.choices[0].name == ("b" if way == "host" else "c")
 
@@ -138,14 +116,14 @@ def test_a_member_that_has_a_leader_again_is_streamed(monkeypatch: pytest.Monkey
 
         return status
 
-    monkeypatch.setattr(source, "_over_grpc", ask("0"))
-    monkeypatch.setattr(source, "_over_ssh", ask("b"))
-    found = source.find_sources(cluster, Any)  # type: ignore[arg-type]
+    monkeypatch.setattr(source_member, "_over_grpc", ask("0"))
+    monkeypatch.setattr(source_member, "_over_ssh", ask("b"))
+    found = source_member.find_snapshot_sources(cluster, Any)  # type: ignore[arg-type]
     assert (found.way, [choice.name for choice in found.choices]) == ("stream", ["c", "b"])
 
 
 def test_why() -> None:
-    choices = choose_source([member("a", 100), member("b", 97, raft_index=97), member("c", 100)])
+    choices = rank_snapshot_sources([member("a", 100), member("b", 97, raft_index=97), member("c", 100)])
     assert [(c.name, c.why) for c in choices] == [
         ("c", "a follower, up to date"),
         ("b", "a follower, 3 entries behind"),
@@ -158,7 +136,7 @@ def test_why() -> None:
         st.builds(
             member,
             st.sampled_from("abcdef"),
-            st.integers(0, 3 * NEAR),
+            st.integers(0, 3 * MAX_FOLLOWER_LAG_ENTRIES),
             learner=st.booleans(),
             leader_id=st.sampled_from(["0", "a", "b"]),
         ),
@@ -181,6 +159,6 @@ def test_only_a_small_database_is_hashed_before_a_backup(db_bytes: int, hashed: 
     client = Mock()
     client.members.return_value = ()
     client.status.return_value = member("a", db_bytes=db_bytes)
-    capture.StreamCapture(client, specs.host())
+    capture.GrpcSnapshotCapture(client, specs.host())
     assert client.hash_kv.called is hashed
     assert ("endpoint hashkv" in capture._script(specs.host(), "/srv/capture", db_bytes)) is hashed

@@ -16,30 +16,30 @@ from hypothesis import strategies as st
 from tasks.config.snapshots import S3Settings
 from tasks.errors import StoreError
 from tasks.snapshots.stores import s3_upload
-from tasks.snapshots.stores.base import check_key
+from tasks.snapshots.stores.base import check_object_key
 from tasks.snapshots.stores.s3 import S3Store, find_lifecycle_problem
-from tasks.snapshots.stores.s3_bucket import Bucket
-from tasks.snapshots.stores.s3_upload import LEAST, MAX_PARTS, part_bytes
+from tasks.snapshots.stores.s3_bucket import S3Bucket
+from tasks.snapshots.stores.s3_upload import MAX_UPLOAD_PARTS, MIN_PART_BYTES, choose_upload_part_size
 
 TIB = 1 << 40
 
 
 @given(st.integers(0, 39 * TIB))
 def test_parts_suffice_for_more_than_was_hinted(hint: int) -> None:
-    size = part_bytes(hint)
-    assert size * MAX_PARTS >= hint * 1.25
-    assert size == LEAST or size * MAX_PARTS <= hint * 1.25 + MAX_PARTS
+    size = choose_upload_part_size(hint)
+    assert size * MAX_UPLOAD_PARTS >= hint * 1.25
+    assert size == MIN_PART_BYTES or size * MAX_UPLOAD_PARTS <= hint * 1.25 + MAX_UPLOAD_PARTS
     assert size <= 5 << 30, "more is refused"
 
 
 def test_a_usual_database_needs_little_memory() -> None:
-    assert part_bytes(None) == part_bytes(8 << 30) == LEAST == 5 << 20
+    assert choose_upload_part_size(None) == choose_upload_part_size(8 << 30) == MIN_PART_BYTES == 5 << 20
 
 
 @given(st.text())
 def test_a_key_is_taken_as_it_is_or_refused(key: str) -> None:
     try:
-        taken = check_key(key)
+        taken = check_object_key(key)
     except StoreError:
         return
     assert taken == key
@@ -69,16 +69,16 @@ def test_lifecycle_rules_that_remove_what_retention_keeps(rule: dict[str, Any], 
 
 def test_a_bucket_with_versions_keeps_what_was_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = S3Settings.model_validate({"bucket": "backups", "lock": "governance"})
-    store, bucket = S3Store("offsite", settings, "prod-a", None), Bucket("offsite", settings, "prod-a", None)
+    store, bucket = S3Store("offsite", settings, "prod-a", None), S3Bucket("offsite", settings, "prod-a", None)
     with pytest.raises(StoreError, match="NoncurrentVersionExpiration"), bucket.translate_errors("write"):
         raise ClientError({"Error": {"Code": "XMinioStorageFull"}}, "PutObject")
     expires = {"Status": "Enabled", "NoncurrentVersionExpiration": {"NoncurrentDays": 9}}
     rules = Mock(side_effect=[{"Rules": [expires]}, {"Rules": [expires | {"Status": "Disabled"}]}])
-    monkeypatch.setattr(Bucket, "call", rules)
-    assert [bool(store.lifecycle_problem()) for _ in range(2)] == [False, True]
+    monkeypatch.setattr(S3Bucket, "call", rules)
+    assert [bool(store.describe_lifecycle_problem()) for _ in range(2)] == [False, True]
     for code, warned in (("NoSuchLifecycleConfiguration", True), ("AccessDenied", False)):
         rules.side_effect = ClientError({"Error": {"Code": code}}, "GetBucketLifecycleConfiguration")
-        assert ("take up space" in store.lifecycle_problem()) == warned
+        assert ("take up space" in store.describe_lifecycle_problem()) == warned
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_a_bucket_with_versions_keeps_what_was_deleted(monkeypatch: pytest.Monke
     ],
 )
 def test_the_permission_that_is_missing_is_named(operation: str, said: str, wanted: str) -> None:
-    bucket = Bucket("offsite", S3Settings(bucket="backups"), "prod-a", None)
+    bucket = S3Bucket("offsite", S3Settings(bucket="backups"), "prod-a", None)
     with pytest.raises(StoreError) as caught, bucket.translate_errors("write"):
         raise ClientError({"Error": {"Code": "AccessDenied", "Message": said}}, operation)
     assert wanted in str(caught.value.remedy)
@@ -111,13 +111,13 @@ def test_objects_whose_etag_is_no_md5(monkeypatch: pytest.MonkeyPatch, endpoint:
     """Credentials that may only write could not read them back."""
     settings = S3Settings.model_validate({"bucket": "backups", "region": "eu-central-1", "endpoint": endpoint})
     found = {"ContentLength": 0, "ETag": '"of a key service"', "ServerSideEncryption": "aws:kms"}
-    monkeypatch.setattr(Bucket, "head", lambda *_: found)
-    monkeypatch.setattr(s3_upload, "read", lambda *_: iter([b""]))
-    upload = s3_upload.S3Upload(Bucket("offsite", settings, "prod-a"), "data/x", None)
+    monkeypatch.setattr(S3Bucket, "head", lambda *_: found)
+    monkeypatch.setattr(s3_upload, "read_s3_object", lambda *_: iter([b""]))
+    upload = s3_upload.S3Upload(S3Bucket("offsite", settings, "prod-a"), "data/x", None)
     assert upload._verify(sha256(b"").hexdigest(), "an MD5", {}) == proof
 
 
-@pytest.mark.parametrize("module", ["tasks.snapshots.library", "deployments.cli"])
+@pytest.mark.parametrize("module", ["tasks.snapshots.catalog.repository", "deployments.cli.main"])
 def test_boto3_is_not_imported_before_it_is_needed(module: str) -> None:
     code = f"import sys, {module}; assert not {{'boto3', 'botocore'}} & set(sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

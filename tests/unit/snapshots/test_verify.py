@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
@@ -27,26 +26,35 @@ from tasks.errors import (
     StoreUnavailable,
 )
 from tasks.etcd.members import HashKV
-from tasks.monitoring.own_metrics import recorded_drill
-from tasks.snapshots.age_keys import DecryptionKeys
-from tasks.snapshots.catalog import CatalogEntry
-from tasks.snapshots.drill import drill
-from tasks.snapshots.fetch import copy_snapshot, missing_snapshots
-from tasks.snapshots.library import read_library
-from tasks.snapshots.manifest import Manifest, manifest_key
-from tasks.snapshots.marks import Contents
-from tasks.snapshots.moments import Moment
-from tasks.snapshots.scratch import OpenedSnapshot
+from tasks.monitoring.flow_metrics import last_drill_metrics
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.recovery_target import RecoveryTarget
+from tasks.snapshots.catalog.repository import read_repository
+from tasks.snapshots.catalog.sidecars import VerifiedContents
+from tasks.snapshots.download.fetch import copy_snapshot, find_snapshots_to_copy
+from tasks.snapshots.format.age_keys import DecryptionKeys
+from tasks.snapshots.format.manifest import Manifest, manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.stores.tree import Tree
-from tasks.snapshots.verify import record_verification, verify
-from tests import etcd_specs as specs
-from tests.unit.snapshots.shelf import KEY, NOW, STRANGER, TRUSTED, catalog_of, only, sealed, shelve
-from tests.unit.snapshots.test_fetch import CODECS, KEYS, encoder
-from tests.unit.snapshots.test_moments import LINEAGE, add, changes
+from tasks.snapshots.stores.no_symlink_tree import NoSymlinkTree
+from tasks.snapshots.verify.drill import run_local_drill
+from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
+from tasks.snapshots.verify.temporary_member import SnapshotInspection
+from tests.support.config import etcd_specs as specs
+from tests.support.snapshots.encoders import CODECS, KEYS, encoder
+from tests.support.snapshots.segments import LINEAGE, add, changes
+from tests.support.snapshots.store_builder import (
+    KEY,
+    NOW,
+    STRANGER,
+    TRUSTED,
+    add_stored_snapshot,
+    catalog_of,
+    only,
+    sealed,
+)
+from tests.support.snapshots.verification import INSIDE, opens
 
 HOUR = timedelta(hours=1)
-INSIDE = OpenedSnapshot(1005, HashKV(1005, 900, 77), HashKV(1005, 900, 77), 42, "3.6.0", 1.0)
 
 
 @pytest.fixture
@@ -61,17 +69,6 @@ def offsite(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore("offsite", tmp_path / "offsite", "prod-a")
 
 
-def opens(contents: OpenedSnapshot = INSIDE) -> Callable[[Path, Path, Manifest], OpenedSnapshot]:
-    """A database that opens; whether real ones do is tested with etcd."""
-
-    def opener(file: Path, scratch: Path, _manifest: Manifest) -> OpenedSnapshot:
-        assert file.parent == scratch
-        assert scratch.stat().st_mode & 0o77 == 0
-        return contents
-
-    return opener
-
-
 def flip(store: DirectoryStore) -> None:
     key = only(store).manifest.object
     data = bytearray(store.get(key))
@@ -81,33 +78,35 @@ def flip(store: DirectoryStore) -> None:
 
 def looked(store: DirectoryStore, keys: DecryptionKeys | None = None, **more: Any) -> tuple[str, str, str]:
     """Verify and write down; tells level, what is bad, and what the catalog then says."""
-    found = verify(only(store), store, keys, **more)
+    found = verify_snapshot_copy(only(store), store, keys, **more)
     record_verification(only(store), store, found, KEY, NOW + HOUR)
     return found.level, found.bad, only(store).level
 
 
 def test_what_was_opened_is_written_down(store: DirectoryStore) -> None:
-    shelve(store)
+    add_stored_snapshot(store)
     assert looked(store, opener=opens()) == ("opened", "", "opened")
     assert only(store).verified_at == (NOW + HOUR).timestamp()
-    assert [seen.mark.contents for seen in only(store).marks if seen.mark and seen.mark.contents] == [
-        Contents(1005, 900, 77, 42)
+    assert [seen.mark.contents for seen in only(store).sidecars if seen.mark and seen.mark.contents] == [
+        VerifiedContents(1005, 900, 77, 42)
     ]
 
 
 def test_changed_bytes_are_bad_and_a_later_good_look_mends_it(store: DirectoryStore) -> None:
-    shelve(store)
+    add_stored_snapshot(store)
     flip(store)
     level, bad, _ = looked(store, opener=opens())
     assert (level, only(store).verified) == ("stored", False)
     assert "modified, by a failing disk or on purpose" in bad
     assert "by a failing disk or on purpose" in only(store).unsound
     flip(store)
-    record_verification(only(store), store, verify(only(store), store, None, opener=opens()), KEY, NOW + 2 * HOUR)
+    record_verification(
+        only(store), store, verify_snapshot_copy(only(store), store, None, opener=opens()), KEY, NOW + 2 * HOUR
+    )
     assert only(store).unsound == ""
 
 
-def broken(_file: Path, _scratch: Path, _manifest: Manifest) -> OpenedSnapshot:
+def broken(_file: Path, _scratch: Path, _manifest: Manifest) -> SnapshotInspection:
     raise SnapshotDamaged("page 7: multiple references")
 
 
@@ -121,7 +120,7 @@ def broken(_file: Path, _scratch: Path, _manifest: Manifest) -> OpenedSnapshot:
     ],
 )
 def test_a_bad_database_is_written_down(store: DirectoryStore, changes: dict[str, Any], opener: Any, why: str) -> None:
-    shelve(store, **changes)
+    add_stored_snapshot(store, **changes)
     level, bad, after = looked(store, opener=opener)
     assert why in bad
     assert (level, after) == ("opened", "stream")
@@ -129,7 +128,7 @@ def test_a_bad_database_is_written_down(store: DirectoryStore, changes: dict[str
 
 @pytest.mark.parametrize("known", [HashKV(1005, 900, 77), HashKV(1005, 800, 1), HashKV(1001, 900, 1), None])
 def test_hashes_that_can_not_be_compared_mean_nothing(store: DirectoryStore, known: HashKV | None) -> None:
-    shelve(store, hashkv=known)
+    add_stored_snapshot(store, hashkv=known)
     assert looked(store, opener=opens()) == ("opened", "", "opened")
 
 
@@ -142,19 +141,19 @@ def test_a_wrong_key_a_silent_store_and_a_missing_directory_say_nothing_of_the_s
     store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     codec = CODECS["age"]
-    shelve(store, encode=encoder(codec), encryption="age", recipients=codec.recipients)
+    add_stored_snapshot(store, encode=encoder(codec), encryption="age", recipients=codec.recipients)
     wrong = DecryptionKeys(identity=Secret(str(pyrage.x25519.Identity.generate())))
     entry = only(store)
     with pytest.raises(DecryptionError):
-        verify(entry, store, wrong, opener=opens())
+        verify_snapshot_copy(entry, store, wrong, opener=opens())
     with pytest.raises(EtcdFlowsError, match="no answer"):
-        verify(entry, Silent("local", tmp_path / "local", "prod-a"), KEYS, opener=opens())
+        verify_snapshot_copy(entry, Silent("local", tmp_path / "local", "prod-a"), KEYS, opener=opens())
     with monkeypatch.context() as soft_mount:
-        soft_mount.setattr(Tree, "open", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+        soft_mount.setattr(NoSymlinkTree, "open", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
         with pytest.raises(StoreError, match="Input/output error"):
-            verify(entry, store, KEYS, opener=opens())
-    assert verify(entry, store, KEYS, opener=opens()).bad == ""
-    assert only(store).marks == ()
+            verify_snapshot_copy(entry, store, KEYS, opener=opens())
+    assert verify_snapshot_copy(entry, store, KEYS, opener=opens()).bad == ""
+    assert only(store).sidecars == ()
 
 
 # Copies
@@ -166,7 +165,7 @@ def copied(store: DirectoryStore, offsite: DirectoryStore, **more: Any) -> Any:
 
 
 def test_a_copy_is_the_same_to_the_byte_and_as_well_proven(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    manifest = shelve(store, level="opened", pinned=True, bundle_sha256=sha256(b"bundle").hexdigest())
+    manifest = add_stored_snapshot(store, level="opened", pinned=True, bundle_sha256=sha256(b"bundle").hexdigest())
     store.put(f"bundles/{manifest.id}.age", b"bundle")
     done = copied(store, offsite)
     assert (done.bytes, done.proof, done.there_before) == (manifest.object_bytes, "read back", False)
@@ -178,13 +177,13 @@ def test_a_copy_is_the_same_to_the_byte_and_as_well_proven(store: DirectoryStore
 
 
 def test_without_the_signing_key_a_copy_is_trusted_all_the_same(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    shelve(store, level="opened")
+    add_stored_snapshot(store, level="opened")
     copied(store, offsite, key=None)
-    assert (only(offsite).level, only(offsite).marks) == ("stored", ())
+    assert (only(offsite).level, only(offsite).sidecars) == ("stored", ())
 
 
 def test_changed_bytes_are_not_copied(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    shelve(store)
+    add_stored_snapshot(store)
     flip(store)
     with pytest.raises(StoreCorrupt):
         copied(store, offsite)
@@ -192,12 +191,14 @@ def test_changed_bytes_are_not_copied(store: DirectoryStore, offsite: DirectoryS
 
 
 def test_a_broken_copy_is_mended(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    manifest = shelve(store)
+    manifest = add_stored_snapshot(store)
     copied(store, offsite, at=NOW)
     flip(offsite)
-    record_verification(only(offsite), offsite, verify(only(offsite), offsite, None, opener=opens()), KEY, NOW + HOUR)
+    record_verification(
+        only(offsite), offsite, verify_snapshot_copy(only(offsite), offsite, None, opener=opens()), KEY, NOW + HOUR
+    )
     assert only(offsite).unsound
-    assert missing_snapshots(catalog_of(store), catalog_of(offsite)) == [only(store)]
+    assert find_snapshots_to_copy(catalog_of(store), catalog_of(offsite)) == [only(store)]
     assert not copied(store, offsite).there_before
     assert only(offsite).unsound == ""
     offsite.delete(manifest.object)
@@ -208,25 +209,25 @@ def test_a_broken_copy_is_mended(store: DirectoryStore, offsite: DirectoryStore)
 def test_a_copy_that_a_drill_found_damaged_is_mended(
     store: DirectoryStore, offsite: DirectoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shelve(store)
+    add_stored_snapshot(store)
     copied(store, offsite, at=NOW)
     flip(offsite)
-    monkeypatch.setattr("tasks.snapshots.drill.worker_tools", Mock())
-    monkeypatch.setattr("flows.restore_drill.existing_signing_key", lambda _: KEY)
-    entry, spec = replace(only(offsite), moment=Moment(1005)), specs.cluster()
-    done = drill(entry, offsite, None, spec.release)
-    assert _write_down(spec, read_library(spec, {"offsite": offsite}, TRUSTED), entry, done)
+    monkeypatch.setattr("tasks.snapshots.verify.drill.ensure_local_etcd_binaries", Mock())
+    monkeypatch.setattr("flows.restore_drill.load_existing_signing_key", lambda _: KEY)
+    entry, spec = replace(only(offsite), recovery_target=RecoveryTarget(1005)), specs.cluster()
+    done = run_local_drill(entry, offsite, None, spec.release)
+    assert _write_down(spec, read_repository(spec, {"offsite": offsite}, TRUSTED), entry, done)
     assert "modified" in only(offsite).unsound
     assert not copied(store, offsite, at=datetime.now(UTC)).there_before
     assert only(offsite).unsound == ""
-    drills = recorded_drill([catalog_of(offsite)])
+    drills = last_drill_metrics([catalog_of(offsite)])
     assert drills is not None
     assert "drill_success 0" in " ".join(f"{sample.name} {sample.value:.0f}" for sample in drills.samples)
 
 
 def test_another_snapshot_of_that_id_is_not_written_over(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    manifest = shelve(store)
-    shelve(offsite, raft_term=99)
+    manifest = add_stored_snapshot(store)
+    add_stored_snapshot(offsite, raft_term=99)
     with pytest.raises(StoreConflict):
         copied(store, offsite)
     offsite.put(manifest_key(manifest.id), sealed(manifest, STRANGER))
@@ -238,13 +239,13 @@ def test_another_snapshot_of_that_id_is_not_written_over(store: DirectoryStore, 
 
 
 def test_a_backup_into_both_stores_is_one_snapshot(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    shelve(store)
-    shelve(offsite, proof="checksum", finished=NOW.timestamp() + 9)
+    add_stored_snapshot(store)
+    add_stored_snapshot(offsite, proof="checksum", finished=NOW.timestamp() + 9)
     assert copied(store, offsite).there_before
 
 
 def test_a_snapshot_may_be_copied_twice_in_parallel(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    shelve(store)
+    add_stored_snapshot(store)
     before = catalog_of(offsite)
     for _ in range(2):
         assert not copy_snapshot(only(store), store, offsite, before, KEY, lambda: NOW).there_before
@@ -252,7 +253,7 @@ def test_a_snapshot_may_be_copied_twice_in_parallel(store: DirectoryStore, offsi
 
 
 def test_a_manifest_that_was_replaced_meanwhile_is_not_copied(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    manifest = shelve(store)
+    manifest = add_stored_snapshot(store)
     entry = only(store)
     store.put(manifest_key(manifest.id), sealed(manifest.__class__(**{**vars(manifest), "raft_term": 9}), KEY))
     with pytest.raises(ManifestError, match="was replaced"):
@@ -261,26 +262,29 @@ def test_a_manifest_that_was_replaced_meanwhile_is_not_copied(store: DirectorySt
 
 
 def test_only_what_is_sound_and_missing_is_copied_by_itself(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    first, second = shelve(store, NOW - 2 * HOUR), shelve(store, NOW - HOUR)
-    shelve(store, NOW, key=None)
-    shelve(store, NOW, 1, bad="cut")
-    assert [entry.id for entry in missing_snapshots(catalog_of(store), catalog_of(offsite))] == [first.id, second.id]
+    first, second = add_stored_snapshot(store, NOW - 2 * HOUR), add_stored_snapshot(store, NOW - HOUR)
+    add_stored_snapshot(store, NOW, key=None)
+    add_stored_snapshot(store, NOW, 1, bad="cut")
+    assert [entry.id for entry in find_snapshots_to_copy(catalog_of(store), catalog_of(offsite))] == [
+        first.id,
+        second.id,
+    ]
 
 
 def test_a_drill_of_a_point_in_time_that_needs_an_old_key_uses_the_newest_state(
     store: DirectoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Old changes are kept for a week after a key was replaced."""
-    old = shelve(store, NOW - HOUR, revision_min=100, revision_max=100).id
+    old = add_stored_snapshot(store, NOW - HOUR, revision_min=100, revision_max=100).id
     add(store, changes(100, 109, NOW - HOUR, lineage=f"{LINEAGE}.{old}"))
-    new, tried = shelve(store, revision_min=500, revision_max=500).id, list[str]()
+    new, tried = add_stored_snapshot(store, revision_min=500, revision_max=500).id, list[str]()
 
     def drill(entry: CatalogEntry, *_: object, **__: object) -> None:
         tried.append(entry.id)
         raise DecryptionError("wrong key")
 
-    monkeypatch.setattr("flows.restore_drill.drill", drill)
-    library = read_library(specs.cluster(), {"local": store}, TRUSTED)
+    monkeypatch.setattr("flows.restore_drill.run_local_drill", drill)
+    library = read_repository(specs.cluster(), {"local": store}, TRUSTED)
     with pytest.raises(DecryptionError):
         _drill(library.cluster, library, "random", None)
     assert tried == [old, new]

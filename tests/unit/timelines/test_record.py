@@ -13,42 +13,42 @@ from typing import Any
 
 import pytest
 
-from tasks.etcd.unit import start_check
-from tasks.hosts.envfile import parse_env
+from tasks.etcd.unit import start_guard_script
+from tasks.hosts.env_file import parse_env_file
 from tasks.timelines.record import (
-    PREPARED,
-    RECORD,
-    START_EMPTY,
-    Source,
+    PREPARED_RECORD_FILE,
+    START_EMPTY_MARKER,
+    TIMELINE_RECORD_FILE,
     StateFile,
     Timeline,
-    new_number,
+    TimelineSource,
     new_timeline,
-    parse_state,
+    new_timeline_number,
+    parse_state_file,
     parse_timeline,
-    started,
+    timeline_start_time,
 )
-from tests import etcd_specs as specs
+from tests.support.config import etcd_specs as specs
 
 NUMBER = 20261222001830
-SOURCE = Source("snapshot", "20261221T000000Z-6f3a9c1e", 20261201000000, 4711)
+SOURCE = TimelineSource("snapshot", "20261221T000000Z-6f3a9c1e", 20261201000000, 4711)
 MADE = new_timeline(specs.cluster(), NUMBER, "uuid-1", "token", SOURCE, reason="a 'bad' write: $(x)")
 STATE = StateFile(NUMBER, '/srv/my "disk"/$(x)/`y`', MADE.initial_cluster, "token", True, "/srv/my 'disk'", True)
 
 
 def test_what_is_written_is_read_again() -> None:
-    assert parse_timeline(MADE.content().decode()) == MADE
-    assert parse_state(STATE.content().decode()) == STATE
-    assert parse_state(replace(STATE, held=False, joins=False, data_mount="").content().decode()) != STATE
+    assert parse_timeline(MADE.to_bytes().decode()) == MADE
+    assert parse_state_file(STATE.to_bytes().decode()) == STATE
+    assert parse_state_file(replace(STATE, held=False, joins=False, data_mount="").to_bytes().decode()) != STATE
 
 
 def test_a_shell_reads_the_state_file_as_systemd_does(tmp_path: Path) -> None:
     file = tmp_path / "timeline.env"
-    file.write_bytes(STATE.content())
+    file.write_bytes(STATE.to_bytes())
     script = f"set -eua; . {shlex.quote(str(file))}; exec env -0"
     done = subprocess.run(["env", "-i", "/bin/sh", "-c", script], capture_output=True, text=True, check=True)
     read = dict(line.split("=", 1) for line in done.stdout.split("\0") if line)
-    wanted = parse_env(STATE.content().decode())
+    wanted = parse_env_file(STATE.to_bytes().decode())
     assert {name: read[name] for name in wanted} == wanted
 
 
@@ -58,15 +58,15 @@ HOSTILE = ["$(reboot)", "a\x1b[2Jb", "a\nb", "x" * 5000, -1, 1 << 70, 1.5, "1", 
 TEXT, WORDS = {"requested_by", "reason", "name"}, {"cluster", "uuid", "token", "etcd_id", "member", "version"}
 
 
-@pytest.mark.parametrize("of", [Timeline, Source])
+@pytest.mark.parametrize("of", [Timeline, TimelineSource])
 def test_a_hostile_record_is_unknown(of: type[Any]) -> None:
     for name in (field.name for field in fields(of)):
         for value in HOSTILE:
-            record = json.loads(MADE.content())
+            record = json.loads(MADE.to_bytes())
             (record if of is Timeline else record["source"])[name] = value
             allowed = (name in TEXT and value in ("$(reboot)", "1")) or (name in WORDS and value == "1")
             assert (parse_timeline(json.dumps(record)) is not None) == allowed, (name, value)
-    for text in ("", "{", "[]", json.dumps({"number": NUMBER}), MADE.content().decode()[:-9]):
+    for text in ("", "{", "[]", json.dumps({"number": NUMBER}), MADE.to_bytes().decode()[:-9]):
         assert parse_timeline(text) is None
 
 
@@ -81,16 +81,16 @@ def test_a_hostile_record_is_unknown(of: type[Any]) -> None:
     ],
 )
 def test_a_hostile_state_file_is_unknown(name: str, value: str) -> None:
-    lines = [line for line in STATE.content().decode().splitlines() if not line.startswith(f"{name}=")]
-    assert parse_state("\n".join([*lines, f"{name}={shlex.quote(value)}", ""])) is None
+    lines = [line for line in STATE.to_bytes().decode().splitlines() if not line.startswith(f"{name}=")]
+    assert parse_state_file("\n".join([*lines, f"{name}={shlex.quote(value)}", ""])) is None
 
 
 def test_a_new_number_is_higher_than_all_others_unless_a_clock_was_wrong() -> None:
     now = datetime(2026, 12, 22, 0, 18, 30, tzinfo=UTC)
-    assert new_number(now, ()) == new_number(now, [20261201000000]) == NUMBER
-    assert new_number(now, [20261222235959]) == 20261223000000
-    assert new_number(now, [20991231235959, 99999999999999]) == NUMBER
-    assert started(NUMBER) == now
+    assert new_timeline_number(now, ()) == new_timeline_number(now, [20261201000000]) == NUMBER
+    assert new_timeline_number(now, [20261222235959]) == 20261223000000
+    assert new_timeline_number(now, [20991231235959, 99999999999999]) == NUMBER
+    assert timeline_start_time(NUMBER) == now
 
 
 @pytest.mark.parametrize(
@@ -99,9 +99,9 @@ def test_a_new_number_is_higher_than_all_others_unless_a_clock_was_wrong() -> No
         ("yes", ["member/wal/0.wal"], "held for a restore", None),
         ("", ["member/snap/db"], f"the data of timeline {NUMBER} is missing", None),
         ("", None, f"the data of timeline {NUMBER} is missing", None),
-        ("", ["member/wal/0.wal", PREPARED], "", [RECORD, "member"]),
-        ("", ["member/wal/0.wal", RECORD], "", [RECORD, "member"]),
-        ("", [START_EMPTY, PREPARED], "", [START_EMPTY, RECORD]),
+        ("", ["member/wal/0.wal", PREPARED_RECORD_FILE], "", [TIMELINE_RECORD_FILE, "member"]),
+        ("", ["member/wal/0.wal", TIMELINE_RECORD_FILE], "", [TIMELINE_RECORD_FILE, "member"]),
+        ("", [START_EMPTY_MARKER, PREPARED_RECORD_FILE], "", [START_EMPTY_MARKER, TIMELINE_RECORD_FILE]),
     ],
 )
 def test_a_member_starts_only_on_its_own_data(
@@ -113,7 +113,11 @@ def test_a_member_starts_only_on_its_own_data(
         (data / name).touch()
     state = {"TIMELINE": str(NUMBER), "HELD": held, "ETCD_DATA_DIR": str(data)}
     done = subprocess.run(
-        ["sh", "-c", start_check(specs.host())], env=os.environ | state, capture_output=True, text=True, check=False
+        ["sh", "-c", start_guard_script(specs.host())],
+        env=os.environ | state,
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert (done.returncode != 0) == bool(said), done.stderr
     if said:

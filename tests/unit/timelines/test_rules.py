@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tasks.timelines import rules
-from tests.unit.timelines import model
+from tests.support.timelines import model
 
 EVERYTHING = ",".join([*model.FAULTS, "old-disk", "clone", "store", "late"])
 
@@ -48,14 +48,14 @@ class Rule(NamedTuple):
 RULES = [
     Rule(
         "all members are stopped before the first one is switched",
-        rules.restore,
+        rules.next_restore_step,
         'if not host.held:\n            return Step("hold", host, host._replace(held=True))\n        if host.etcd:',
         "if False:",
         "off",
     ),
     Rule(
         "a failed restore lifts no hold of an earlier one",
-        rules.restore,
+        rules.next_restore_step,
         "if run.free else None",
         "",
         "off",
@@ -63,30 +63,30 @@ RULES = [
     ),
     Rule(
         "the data is compared again when all members are stopped",
-        rules.restore,
+        rules.next_restore_step,
         "if not run.named and newest(now) != run.source:",
         "if False:",
         "off",
     ),
     Rule(
         "a prepared directory counts as a copy of its source",
-        rules.copies,
+        rules.reachable_data_versions,
         "if host.ready else []",
         "if False else []",
         "emptied,new",
         (2, 1, 1, 1, 0),
     ),
-    Rule("what a majority runs is current", rules.current, "majority(now) or ", "", "old-disk"),
+    Rule("what a majority runs is current", rules.find_current_timeline, "majority(now) or ", "", "old-disk"),
     Rule(
         "the operator names the source if most state files name another timeline",
-        rules.asks,
+        rules.needs_explicit_source,
         "return ",
         "return False and ",
         "off,old-disk",
     ),
     Rule(
         "a reinstalled host with prepared data is held",
-        rules.start,
+        rules.next_start_step,
         "held=bool(host.ready)",
         "held=False",
         "off,reinstalled",
@@ -103,14 +103,22 @@ RULES = [
     ),
     Rule(
         "removed members don't count, and are rebuilt before another one is removed",
-        rules.may_serve_elsewhere,
+        rules.has_split_brain_risk,
         " if current(now) in host.votes",
         "",
         "emptied,cut",
         (3, 1, 1, 0, 0),
-        also=(rules.replace, "(top in host.votes,", "(top not in host.votes,"),
+        also=(rules.next_replace_step, "(top in host.votes,", "(top not in host.votes,"),
     ),
-    Rule("lost hosts stay members", rules.started, "if all_members or", "if", "off,reset", (3, 0, 1, 0, 0), 5),
+    Rule(
+        "lost hosts stay members",
+        rules.state_at_restore_start,
+        "if all_members or",
+        "if",
+        "off,reset",
+        (3, 0, 1, 0, 0),
+        5,
+    ),
     Rule(
         "no step of an interrupted run is carried out later",
         model.command,
@@ -138,5 +146,5 @@ def test_each_rule_is_needed(rule: Rule, monkeypatch: pytest.MonkeyPatch) -> Non
         assert module
         exec(source.replace(code, without), module.__dict__, found)  # noqa: S102
         monkeypatch.setattr(module, function.__name__, found[function.__name__])
-    with pytest.raises(model.Hole):
+    with pytest.raises(model.InvariantViolation):
         model.explore(model.first_state(rule.hosts, rule.budget), frozenset(rule.faults.split(",")), 600)

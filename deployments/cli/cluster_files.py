@@ -1,0 +1,162 @@
+"""Finding and reading cluster files, and ``etcd-flows validate``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any, TypedDict
+
+import click
+
+from deployments.cli.output import print_json
+from tasks.config.cluster import Cluster
+from tasks.config.load import ClusterFileError, load_cluster
+from tasks.config.problems import ConfigProblem
+from tasks.config.secrets import set_secret_block_reader
+from tasks.errors import EtcdFlowsError, InputError, raise_if_errors
+from tasks.output.units import plural
+
+#: Examples that are shipped with the package; they are not real clusters.
+_SHIPPED = Path(__file__).resolve().parents[1] / "clusters"
+_EXAMPLES = frozenset({"example", "full"})
+
+
+def cluster_file_directories(environ: Mapping[str, str]) -> list[Path]:
+    """Directories with cluster files, as absolute paths: $ETCD_FLOWS_CLUSTERS, or ./deployments/clusters."""
+    listed = [Path(item) for item in environ.get("ETCD_FLOWS_CLUSTERS", "").split(os.pathsep) if item]
+    return [directory.expanduser().resolve() for directory in listed or [Path("deployments/clusters")]]
+
+
+def list_cluster_files(directories: Iterable[Path]) -> list[Path]:
+    """The cluster files in these directories, without the shipped examples.
+
+    A file that also has links there is listed once, by its own name.
+    """
+    found = [file for place in directories for file in (*place.glob("*.yaml"), *place.glob("*.yml"))]
+    found = [file for file in found if file.parent != _SHIPPED or file.stem not in _EXAMPLES]
+    links_first = sorted(found, key=lambda file: (not file.is_symlink(), file))
+    return sorted({os.path.realpath(file): file for file in links_first}.values())
+
+
+def discover_cluster_files(environ: Mapping[str, str]) -> list[Path]:
+    """The cluster files in the clusters directories; if there are none, those in the current directory."""
+    return list_cluster_files(cluster_file_directories(environ)) or list_cluster_files([Path()])
+
+
+def load_all_clusters(
+    environ: Mapping[str, str], warn: Callable[[EtcdFlowsError], None] | None = None, needed: Collection[str] = ()
+) -> dict[str, Cluster]:
+    """All clusters that have a file, by the file's name without its suffix.
+
+    Args:
+        warn: Called with the error of each invalid file, which is skipped. Without it, or if no file is valid, the
+            errors are raised.
+        needed: Clusters whose errors are raised in any case.
+
+    Raises:
+        InputError: There is no cluster file, or two directories have one with the same name.
+        MultipleErrors: Files are invalid; contains all problems of all files.
+    """
+    files: dict[str, Path] = {}
+    for file in list_cluster_files(cluster_file_directories(environ)):
+        if file.stem in files:
+            raise InputError(f"both {files[file.stem]} and {file} are cluster {file.stem!r}", remedy="rename one")
+        files[file.stem] = file
+    if not files:
+        where = ", ".join(str(directory) for directory in cluster_file_directories(environ))
+        raise InputError(
+            f"no cluster file in {where}",
+            remedy="put it there, or name its directory, such as this one: export ETCD_FLOWS_CLUSTERS=$PWD",
+        )
+    set_secret_block_reader(lambda name: "")  # the workers resolve the secrets
+    found: dict[str, Cluster] = {}
+    wrong: dict[str, EtcdFlowsError] = {}
+    for name, file in files.items():
+        try:
+            found[name] = load_cluster(file).cluster
+        except EtcdFlowsError as error:
+            wrong[name] = error
+    if warn and found:
+        raise_if_errors([wrong[name] for name in needed if name in wrong])
+        for each in wrong.values():
+            each.state = "all runs for this cluster, scheduled backups included, fail until its file is correct"
+            warn(each)
+    else:
+        raise_if_errors([*wrong.values()], "cluster files have errors, nothing was registered")
+    return found
+
+
+def duplicate_cluster_errors(clusters: Iterable[Cluster], only: Collection[str] = ()) -> list[InputError]:
+    """Errors about clusters with the same ``name`` or state directory as an earlier one.
+
+    Such clusters would share their CA, their keys and the records of their backups.
+
+    Args:
+        only: Return only errors about these files, by their names without suffix; empty for all.
+    """
+    first, found = dict[str, Cluster](), list[InputError]()
+    for cluster in clusters:
+        for same in (f"name: {cluster.name}", f"pki.state_dir: {cluster.pki.state_dir}"):
+            other = first.setdefault(same, cluster)
+            names = {each.source.stem for each in (other, cluster) if each.source}
+            if other is not cluster and (not only or names & {*only}):
+                message = f"both {other.source} and {cluster.source} have `{same}`, so they share their CA and keys"
+                remedy = (
+                    "delete the file that is only a copy, or change this setting in the file of a cluster that is not "
+                    "built yet. To separate existing clusters, see 'Two clusters with the same name' in "
+                    "docs/operations.md"
+                )
+                found.append(InputError(message, remedy=remedy))
+                break
+    return found
+
+
+def load_cluster_with_secrets(cluster: str) -> Cluster:
+    """Read and check the cluster file.
+
+    Raises:
+        InputError: The file is invalid; contains all its problems.
+    """
+    set_secret_block_reader(_read_block)
+    found = load_cluster(cluster).cluster
+    if found.pki.shared:
+        from flows.runtime.prefect.blocks import sync_shared_keys
+
+        sync_shared_keys(found)
+    return found
+
+
+def _read_block(name: str) -> str:
+    from flows.runtime.prefect.blocks import read_secret_block  # imports Prefect, needed only for secrets in blocks
+
+    return read_secret_block(name)
+
+
+class ValidatedJson(TypedDict):
+    """Output of ``validate``."""
+
+    problems: list[Annotated[dict[str, Any], ConfigProblem]]
+
+
+def run_validate(cluster: str, *, as_json: bool) -> int:
+    """Check a cluster file and print all problems; returns the exit code (0 or 2)."""
+    problems: tuple[ConfigProblem, ...] = ()
+    good = False
+    try:
+        loaded = load_cluster(cluster)
+        good, problems = True, loaded.warnings
+        verdict = f"{loaded.cluster.name}: valid ({plural(len(loaded.cluster.members), 'member')})"
+    except ClusterFileError as error:
+        problems = error.problems
+        verdict = f"{plural(sum(each.severity == 'error' for each in problems), 'problem')}; nothing was touched"
+    except InputError as error:
+        verdict = str(error)
+    if as_json:
+        print_json({"problems": [asdict(problem) for problem in problems]}, ok=good)
+    else:
+        for problem in problems:
+            click.echo(str(problem), err=True)
+        click.echo(verdict, err=not good)
+    return 0 if good else InputError.exit_code

@@ -1,0 +1,1 @@
+"""Commands that don't run a flow, one module each."""

@@ -1,0 +1,304 @@
+"""``etcd-flows doctor``: check whether this machine can run the flows (read-only).
+
+This module checks the machine and the cluster files; :mod:`deployments.cli.commands.doctor_access` checks everything
+that flows need to reach. Checks that take time run in parallel.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import stat
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import Context, copy_context
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from importlib import metadata
+from pathlib import Path
+from typing import Annotated, TypedDict
+
+from packaging.version import Version
+
+from deployments.cli.cluster_files import cluster_file_directories, discover_cluster_files, duplicate_cluster_errors
+from deployments.cli.output import print_result
+from tasks.config.cluster import Cluster, find_secret_references
+from tasks.config.commands import set_current_cluster
+from tasks.config.load import ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
+from tasks.config.secrets import SecretRef, resolve_secret
+from tasks.errors import EtcdFlowsError, InputError
+from tasks.findings import Finding, FindingLevel, worst_finding_level
+from tasks.output import tables as shown
+from tasks.output.tables import format_text_table
+from tasks.output.units import plural
+
+
+class DoctorJson(TypedDict):
+    """Output of ``doctor``."""
+
+    cluster: Annotated[str | None, "As given on the command line; null for all cluster files."]
+    verdict: Annotated[FindingLevel, "The most severe level of all findings."]
+    findings: list[Finding]
+
+
+def run_doctor(cluster: str | None, *, as_json: bool) -> int:
+    """Run all checks and print the findings; returns 1 for errors, 2 if the named cluster's file is invalid."""
+    findings = collect_doctor_findings(cluster, os.environ, Path.cwd())
+    code = doctor_exit_code(cluster, findings)
+    checked = {
+        "cluster": cluster,
+        "verdict": worst_finding_level(findings),
+        "findings": [asdict(each) for each in findings],
+    }
+    errors, warnings = (sum(each.level == level for each in findings) for level in ("error", "warning"))
+    good = not errors and not warnings
+    verdict = "ready to run flows" if good else f"{plural(errors, 'error')}, {plural(warnings, 'warning')}; what to do:"
+    lines = [format_text_table(shown.findings_table(findings, place="of")), "", f"this machine: {verdict}"]
+    print_result(
+        checked, "\n".join([*lines, *shown.format_remedies("this machine", findings)]), as_json=as_json, ok=code == 0
+    )
+    return code
+
+
+def doctor_exit_code(cluster: str | None, findings: list[Finding]) -> int:
+    """1 if there are errors, 2 if they are in the named cluster's file. Pure."""
+    errors = {each.check for each in findings if each.level == "error"}
+    if cluster is not None and "cluster file" in errors:
+        return 2
+    return 1 if errors else 0
+
+
+def collect_doctor_findings(cluster: str | None, environ: Mapping[str, str], here: Path) -> list[Finding]:
+    """Run all checks."""
+    from deployments.cli.commands.doctor_access import PREFECT_API_CHECK, prefect_api_findings
+    from deployments.server.api import find_prefect_api
+
+    clusters, of_files = load_clusters_with_findings(cluster, environ)
+    found = [*prefect_version_findings(metadata.version("prefect")), *local_clock_findings(), *of_files]
+    for name, spec in clusters.items():
+        found += secret_findings(name, spec, environ)
+    blocks = {ref for spec in clusters.values() for _, ref in find_secret_references(spec) if ref.kind == "block"}
+    ordered = sorted(blocks, key=str)
+    questions = [
+        *(each for name, spec in clusters.items() for each in _cluster_checks(name, spec)),
+        DoctorCheck(
+            PREFECT_API_CHECK, None, lambda: prefect_api_findings(find_prefect_api(environ, here), ordered), "warning"
+        ),
+    ]
+    return found + run_doctor_checks(questions)
+
+
+def _cluster_checks(name: str, spec: Cluster) -> list[DoctorCheck]:
+    from deployments.cli.commands.doctor_access import (
+        endpoint_access_findings,
+        list_ssh_hosts,
+        operator_key_findings,
+        release_access_findings,
+        ssh_login_findings,
+        store_access_findings,
+    )
+
+    set_current_cluster(spec)
+    return [
+        *(
+            DoctorCheck("logins", f"{name} {host.name}", partial(ssh_login_findings, name, host))
+            for host in list_ssh_hosts(spec)
+        ),
+        *(DoctorCheck("members", one.name, partial(endpoint_access_findings, one)) for one in spec.endpoints),
+        DoctorCheck("keys", name, lambda: list(operator_key_findings(name, spec))),
+        DoctorCheck("release", name, partial(release_access_findings, name, spec.release)),
+        *(
+            DoctorCheck("store", name, partial(store_access_findings, name, spec, each))
+            for each in spec.snapshots.stores
+        ),
+    ]
+
+
+#: Name of the check whose errors are invalid input if the cluster was named.
+CLUSTER_FILE_CHECK = "cluster file"
+#: Needed only to read snapshots; :mod:`deployments.cli.commands.doctor_access` checks this secret.
+_FOR_LATER = "snapshots.identity"
+
+
+def load_clusters_with_findings(
+    cluster: str | None, environ: Mapping[str, str]
+) -> tuple[dict[str, Cluster], list[Finding]]:
+    """The valid clusters by name, and the findings about their files."""
+    if cluster is not None:
+        try:
+            file = find_cluster_file(cluster, environ)
+            files = {file.stem: file}  # a path would leave no space for the findings
+        except ClusterFileError as error:
+            return {}, _problems(cluster, error.problems)
+        found: list[Finding] = []
+    else:
+        files, found = _all_files(environ)
+    clusters: dict[str, Cluster] = {}
+    for name, file in files.items():
+        try:
+            loaded = load_cluster(file, environ)
+        except ClusterFileError as error:
+            found += _problems(name, error.problems)
+            continue
+        clusters[name] = loaded.cluster
+        members = plural(len(loaded.cluster.members), "member")
+        found.append(Finding("ok", CLUSTER_FILE_CHECK, f"{file}: valid, {members}", name))
+        found += _problems(name, loaded.warnings)
+        found += world_writable_findings(file, name)
+    found += [
+        Finding("error", CLUSTER_FILE_CHECK, each.message, None, each.remedy or "")
+        for each in duplicate_cluster_errors(clusters.values())
+    ]
+    return clusters, found
+
+
+def _all_files(environ: Mapping[str, str]) -> tuple[dict[str, Path], list[Finding]]:
+    files: dict[str, Path] = {}
+    found = []
+    for directory in cluster_file_directories(environ):
+        if not directory.is_dir() and environ.get("ETCD_FLOWS_CLUSTERS"):
+            remedy = "correct ETCD_FLOWS_CLUSTERS, or create the directory"
+            found.append(
+                Finding(
+                    "error",
+                    CLUSTER_FILE_CHECK,
+                    f"$ETCD_FLOWS_CLUSTERS is {directory}, which is not a directory",
+                    None,
+                    remedy,
+                )
+            )
+    for file in discover_cluster_files(environ):
+        if (other := files.setdefault(file.stem, file)) != file:
+            text = f"{other} and {file} have the same name"
+            found.append(Finding("error", CLUSTER_FILE_CHECK, text, file.stem, "rename one"))
+    if not files:
+        places = ", ".join(map(str, cluster_file_directories(environ)))
+        remedy = "fine if you pass paths to commands; otherwise put NAME.yaml there, or set ETCD_FLOWS_CLUSTERS"
+        found.append(Finding("warning", CLUSTER_FILE_CHECK, f"no cluster file in {places}", None, remedy))
+    return files, found
+
+
+def _problems(name: str, problems: Iterable[ConfigProblem]) -> list[Finding]:
+    remedy = "docs/cluster-file.md describes all keys"
+    return [
+        Finding(each.severity, CLUSTER_FILE_CHECK, str(replace(each, hint=None)), name, each.hint or remedy)
+        for each in problems
+    ]
+
+
+def world_writable_findings(file: Path, name: str) -> list[Finding]:
+    """An error if all users can change the file, since it contains commands and addresses for runs with root access."""
+    if file.stat().st_mode & stat.S_IWOTH:
+        text = f"every user of this machine can change {file}, and with it the commands that flows run as root"
+        return [Finding("error", CLUSTER_FILE_CHECK, text, name, f"check it for changes, then: chmod o-w {file}")]
+    return []
+
+
+def secret_findings(name: str, cluster: Cluster, environ: Mapping[str, str]) -> list[Finding]:
+    """Whether this machine can resolve the secrets of a cluster file. Their values are not kept.
+
+    :mod:`deployments.cli.commands.doctor_access` checks those in Prefect's blocks.
+    """
+    references = [
+        (key, ref) for key, ref in find_secret_references(cluster) if ref.kind != "block" and key != _FOR_LATER
+    ]
+    found = []
+    for key, ref in references:
+        try:
+            resolve_secret(ref, environ)
+        except InputError as error:
+            found.append(Finding("error", "secrets", f"{key}: {error.message}", name, f"{ref}: {error.remedy}"))
+        else:
+            found += _group_can_read(name, key, ref)
+    if references and not found:
+        return [Finding("ok", "secrets", f"{plural(len(references), 'reference')}, all can be resolved", name)]
+    return found
+
+
+def _group_can_read(name: str, key: str, ref: SecretRef) -> list[Finding]:
+    if ref.kind == "file" and os.stat(ref.name).st_mode & stat.S_IRGRP:  # noqa: PTH116 - a link is followed
+        text = f"{key}: the group of {ref.name} can read it"
+        return [Finding("warning", "secrets", text, name, f"chmod 600 {ref.name}, unless that is intended")]
+    return []
+
+
+#: The newest version of Prefect with which the tests have run; the same as in constraints.txt.
+TESTED_PREFECT_VERSION = "3.9.8"
+
+
+def prefect_version_findings(installed: str) -> list[Finding]:
+    """A warning if Prefect is newer than :data:`TESTED_PREFECT_VERSION`: with 3.9.0 approvals stopped working. Pure."""
+    if Version(installed) <= Version(TESTED_PREFECT_VERSION):
+        return []
+    text = f"prefect {installed} is not known to work: the newest tested version is {TESTED_PREFECT_VERSION}"
+    remedy = "install the tested versions: pip install -c constraints.txt . (in the checkout)"
+    return [Finding("warning", "packages", text, None, remedy)]
+
+
+def local_clock_findings() -> list[Finding]:
+    """A warning if the clock is not synchronized: adjtimex(2) returns 5 (TIME_ERROR). macOS does not have it."""
+    adjtimex = getattr(ctypes.CDLL(None), "adjtimex", lambda _: 0)
+    if adjtimex(ctypes.create_string_buffer(512)) != 5:
+        return []
+    remedy = "start chrony or systemd-timesyncd; in a container, ignore this if its host keeps the clock synchronized"
+    text = "the clock is not synchronized, according to the kernel; certificates and backups use its time"
+    return [Finding("warning", "clock", text, None, remedy)]
+
+
+#: Timeout in seconds for all of these checks; longer than ``ssh.connect_timeout``, whose error is more specific.
+DOCTOR_TIMEOUT_SECONDS = 15.0
+
+
+@dataclass(frozen=True)
+class DoctorCheck:
+    """A check that may take time. Our own errors that ``ask`` raises are findings, too."""
+
+    check: str
+    where: str | None
+    ask: Callable[[], Sequence[Finding]]
+    level: FindingLevel = "error"
+    context: Context = field(default_factory=copy_context)
+
+
+def run_doctor_checks(questions: Sequence[DoctorCheck], seconds: float = DOCTOR_TIMEOUT_SECONDS) -> list[Finding]:
+    """Run the checks in parallel; returns the findings in the order of the questions.
+
+    A check that takes too long can't be stopped; it continues in a daemon thread, which does not delay the exit.
+    """
+    found: dict[int, Sequence[Finding]] = {}
+
+    def run(number: int, question: DoctorCheck) -> None:
+        found[number] = run_doctor_check(question)
+
+    threads = [
+        threading.Thread(target=each.context.run, args=(run, number, each), daemon=True)
+        for number, each in enumerate(questions)
+    ]
+    until = time.monotonic() + seconds
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, until - time.monotonic()))
+    return [
+        each for number, question in enumerate(questions) for each in found.get(number) or [_timeout_finding(question)]
+    ]
+
+
+def run_doctor_check(question: DoctorCheck) -> Sequence[Finding]:
+    """The findings of one check. An error of ours becomes a finding."""
+    try:
+        return question.ask() or [Finding("ok", question.check, "nothing to check", question.where)]
+    except EtcdFlowsError as error:
+        return [error_to_finding(error, question.check, question.where, question.level)]
+
+
+def error_to_finding(error: EtcdFlowsError, check: str, where: str | None, level: FindingLevel = "error") -> Finding:
+    """Convert an error of ours to a finding; its text contains no secret (:mod:`tasks.errors`)."""
+    return Finding(level, check, error.message, where, error.remedy or "correct that, and run doctor again")
+
+
+def _timeout_finding(question: DoctorCheck) -> Finding:
+    text = f"no response within {DOCTOR_TIMEOUT_SECONDS:.0f} s"
+    remedy = "check the server, and any firewalls and proxies in between"
+    return Finding(question.level, question.check, text, question.where, remedy)

@@ -1,0 +1,376 @@
+"""Checks of ``doctor`` for everything that flows need to reach: hosts, keys, stores, releases, Prefect's API."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import stat
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from importlib import metadata
+from io import BytesIO
+from urllib.parse import quote
+
+from packaging.version import InvalidVersion, Version
+
+from deployments.cli.commands.doctor import error_to_finding
+from deployments.server.api import CREDENTIALS_REJECTED, LocalPrefectServer, PrefectApi
+from tasks.config.cluster import Cluster, Host, MemberEndpoint, find_secret_references
+from tasks.config.commands import format_cli_command
+from tasks.config.release import ReleaseSpec
+from tasks.config.secrets import SecretRef
+from tasks.config.snapshots import StoreSettings
+from tasks.errors import EtcdFlowsError, InputError, ReleaseError, TransientHostError
+from tasks.etcd.endpoints import connect_endpoint
+from tasks.etcd.worker_tools import ETCD_PRODUCT, worker_arch
+from tasks.findings import Finding, FindingLevel
+from tasks.output.units import format_age, plural
+from tasks.pki.authority import CertificateAuthority, load_ca
+from tasks.pki.state_dir import cluster_state_dir
+from tasks.releases.fetch import ReleaseRequest, find_release_checksum
+from tasks.releases.sources import download_release_tarball, list_release_sources
+from tasks.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
+from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.repository import create_store_client, read_repository
+from tasks.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
+from tasks.snapshots.format.signing import has_signing_key, load_current_public_key, load_trusted_public_keys
+from tasks.snapshots.stores.s3 import S3Store
+from tasks.snapshots.verify.integrity import can_decrypt_snapshot
+from tasks.ssh.shell import Shell
+
+
+def list_ssh_hosts(cluster: Cluster) -> list[Host]:
+    """All machines that the flows log in to: members, monitoring host, hosts for drills and hooks. Each name once."""
+    hooks = (*cluster.restore.before_stop, *cluster.restore.after_verification)
+    places = (cluster.monitoring_host, cluster.drill_host, *hooks)
+    found: dict[str, Host] = {}
+    for host in (*cluster.hosts, *(place.host for place in places if place)):
+        found.setdefault(host.name, host)
+    return [host for host in found.values() if host.connection == "ssh"]
+
+
+#: Text for checks that need a secret in a block.
+_IN_BLOCK = "not checked: only runs of flows can read secrets in Prefect's blocks"
+
+
+def _needs_block(part: object) -> bool:
+    return any(ref.kind == "block" for _, ref in find_secret_references(part))
+
+
+def ssh_login_findings(name: str, host: Host) -> list[Finding]:
+    """Log in, and run a command as root.
+
+    Raises:
+        HostError, InputError: The login or sudo failed.
+    """
+    if _needs_block(host):
+        text = _IN_BLOCK
+    else:
+        try:
+            Shell(host).run("true", what="a test command")
+        except TransientHostError as error:  # flows continue without it
+            return [error_to_finding(error, "logins", f"{name} {host.name}", "warning")]
+        text = f"logged in as {host.ssh.user}"
+    return [Finding("ok", "logins", text, f"{name} {host.name}")]
+
+
+#: Days before the CA expires at which to warn: by then, all clients need certificates of a new CA.
+DOCTOR_CA_WARNING_DAYS = 180
+
+
+def endpoint_access_findings(endpoint: MemberEndpoint) -> list[Finding]:
+    """Ask a member for its status, with the client certificate.
+
+    Raises:
+        EtcdFlowsError: It does not respond, or a file can't be read.
+    """
+    with connect_endpoint(endpoint) as client:
+        return [Finding("ok", "members", f"etcd {client.status().version} responds", endpoint.name)]
+
+
+def operator_key_findings(name: str, cluster: Cluster) -> Iterator[Finding]:
+    """Check the CA, the signing key and the age key."""
+    try:
+        if cluster.hosts:
+            yield local_ca_finding(name, cluster, load_ca(cluster.pki, with_key=False), datetime.now(UTC))
+        if cluster.snapshots.stores:
+            yield signing_key_finding(name, cluster)
+    except EtcdFlowsError as error:
+        yield error_to_finding(error, "state directory", name)
+    if cluster.snapshots.stores:
+        yield encryption_key_finding(name, cluster)
+
+
+def local_ca_finding(name: str, cluster: Cluster, authority: CertificateAuthority | None, now: datetime) -> Finding:
+    """Whether the CA is here, complete, and valid for long enough. Pure."""
+    place = cluster.pki.state_dir
+    if authority is None:
+        text = f"no CA in {place}: bootstrap-cluster creates one; if the cluster has one elsewhere, copy it here first"
+        return Finding("ok", "state directory", text, name)
+    ends = authority.cert.not_valid_after_utc
+    days = (ends - now).days
+    text = f"the CA in {place} expire{'s' if days >= 0 else 'd'} on {ends:%Y-%m-%d}"
+    text += f", in {plural(days, 'day')}" if days >= 0 else ""
+    if days < DOCTOR_CA_WARNING_DAYS:
+        remedy = f"replace it: {cluster.command('rotate-ca', '--stage', 'trust', '--plan')}"
+        return Finding("warning" if days > 0 else "error", "state directory", text, name, remedy)
+    if not authority.can_issue:
+        remedy = "copy ca.key (0600) here for runs that issue certificates; all others need only ca.crt"
+        return Finding("warning", "state directory", f"{text}; its key is not here", name, remedy)
+    return Finding("ok", "state directory", text, name)
+
+
+def signing_key_finding(name: str, cluster: Cluster) -> Finding:
+    """Whether this machine can verify and sign manifests.
+
+    Raises:
+        PkiError, InputError: A key exists, but can't be used.
+    """
+    trusted = load_current_public_key(cluster)
+    if trusted is None:
+        text = "no signing key here: the first backup creates one; snapshots signed by other keys are not trusted"
+        remedy = (
+            f"if there are backups already, copy {cluster.pki.state_dir} from the machine that took them, or set "
+            "snapshots.signing.public_key"
+        )
+        return Finding("warning", "signing key", text, name, remedy)
+    if not has_signing_key(cluster):
+        text = f"{trusted} is trusted, but its private key is not here: backups and verifications can't be signed"
+        return Finding(
+            "warning",
+            "signing key",
+            text,
+            name,
+            "fine if this machine only reads snapshots; otherwise copy the key here",
+        )
+    return Finding("ok", "signing key", f"{trusted}, with its private key", name)
+
+
+def encryption_key_finding(name: str, cluster: Cluster) -> Finding:
+    """Whether snapshots are encrypted, and whether this machine can decrypt them."""
+    settings = cluster.snapshots.encryption
+    if not settings.enabled:
+        text = "snapshots are not encrypted: anyone who can read a store gets all secrets of the cluster"
+        return Finding(
+            "warning", "encryption", text, name, "set snapshots.encryption.recipients; age-keygen creates a key"
+        )
+    if settings.identity is None:
+        text = "this machine can create backups but not read them: no snapshots.encryption.identity"
+        remedy = "fine if the secret key is elsewhere; verification, drills and restores need it"
+        return Finding("warning", "encryption", text, name, remedy)
+    try:
+        keys = load_decryption_keys(cluster.snapshots)
+    except InputError as error:
+        text = f"{error.message}; without it, nothing can be verified or restored here"
+        return Finding("warning", "encryption", text, name, error.remedy or "")
+    if keys is not None and settings.recipients and not set(keys.public_keys) & set(settings.recipients):
+        text = "snapshots.encryption.identity does not belong to any key in snapshots.encryption.recipients"
+        return Finding("error", "encryption", text, name, f"use the key of {', '.join(settings.recipients)}")
+    return Finding("ok", "encryption", "new snapshots are encrypted, and their key is available", name)
+
+
+def store_access_findings(name: str, cluster: Cluster, settings: StoreSettings) -> list[Finding]:
+    """Whether a store can be read, and the state of its snapshots.
+
+    Raises:
+        StoreError: The store can't be read.
+    """
+    if _needs_block(settings):
+        return [Finding("ok", "store", f"{settings.name}: {_IN_BLOCK}", name)]
+    store = create_store_client(settings, cluster.name, cluster_state_dir(cluster))
+    try:
+        library = read_repository(cluster, {settings.name: store}, load_trusted_public_keys(cluster))
+        library.check_any_store_readable()
+        found = [store_catalog_finding(name, library.catalogs[0], datetime.now(UTC), cluster.command("snapshots list"))]
+        found += old_encryption_findings(name, library.catalogs[0], cluster)
+        if isinstance(store, S3Store) and (problem := store.describe_lifecycle_problem()):
+            remedy = "use a lifecycle rule that removes only noncurrent versions (NoncurrentVersionExpiration); "
+            remedy += "snapshots.retention removes old snapshots"
+            found.append(Finding("warning", "store", f"{settings.name} ({store.where}): {problem}", name, remedy))
+        return found
+    finally:
+        store.close()
+
+
+def store_catalog_finding(name: str, catalog: Catalog, now: datetime, listing: str = "") -> Finding:
+    """The state of a store's snapshots; ``listing`` is the command that lists them. Pure."""
+    where = f"{catalog.store} ({catalog.where})"
+    if lost := describe_lost_snapshots(catalog):
+        level: FindingLevel = "error" if catalog.state == "deleted" else "warning"
+        remedy = "" if catalog.state == "unknown" else lost_snapshots_remedy(catalog)
+        return Finding(level, "store", f"{where}: {lost}", name, remedy)
+    if catalog.state == "empty":
+        return Finding("ok", "store", f"{where}: readable; no snapshot of this cluster yet", name)
+    if not catalog.entries:
+        return Finding("warning", "store", f"{where}: no manifest can be read", name, listing)
+    seconds = (now - catalog.entries[0].taken_at).total_seconds()
+    old = "dated in the future" if seconds < 0 else f"{format_age(seconds)} old"
+    return Finding("ok", "store", f"{where}: {plural(len(catalog.entries), 'snapshot')}, the newest {old}", name)
+
+
+def old_encryption_findings(name: str, catalog: Catalog, cluster: Cluster) -> Iterator[Finding]:
+    """Snapshots from before encryption was turned on, or from before its key was replaced."""
+    plain = [entry.id for entry in catalog.entries if entry.manifest.encryption == "none" and not entry.pinned]
+    if plain and cluster.snapshots.encryption.enabled:
+        text = f"{catalog.store}: snapshots without encryption: {len(plain)}, the newest is {plain[0]}"
+        remedy = "retention will eventually remove them, except for imported ones; to delete the newest now: "
+        remedy += cluster.command("prune-snapshots", "--remove", plain[0], "--plan")
+        yield Finding("warning", "encryption", text, name, remedy)
+    with suppress(InputError):  # reported by age_finding()
+        keys = load_decryption_keys(cluster.snapshots)
+        unpinned = [entry.manifest for entry in catalog.entries if not entry.pinned]
+        if locked := [manifest for manifest in unpinned if keys and not can_decrypt_snapshot(manifest, keys)]:
+            newest = locked[0]
+            text = f"{catalog.store}: snapshots that can't be decrypted here: {len(locked)}, the newest is {newest.id}"
+            remedy = f"keep their keys; to restore {newest.id}: {missing_age_key_remedy(newest.recipients)}"
+            yield Finding("warning", "encryption", text, name, remedy)
+
+
+#: Glob pattern for the directories of a cache, without the hidden ones of interrupted downloads.
+_COMPLETE = "[!.]*"
+
+
+def release_access_findings(name: str, release: ReleaseSpec) -> list[Finding]:
+    """Whether etcd's release is cached or available. Only the beginning of a tarball is downloaded.
+
+    Raises:
+        ReleaseError: The release is not available.
+    """
+    what = f"etcd {release.version}"
+    cached = sorted(path.name for path in release.cache.glob(f"{_COMPLETE}/etcd-v{release.version}-linux-*.tar.gz"))
+    if cached:
+        return [Finding("ok", "release", f"{what}: {', '.join(cached)} is in {release.cache}", name)]
+    places = list_release_sources(ETCD_PRODUCT, release.source, release.version, worker_arch())
+    try:
+        if not release.sha256:
+            places = (find_release_checksum(places, ReleaseRequest(ETCD_PRODUCT, release.version, worker_arch()))[0],)
+        place = download_release_tarball(places, BytesIO(), probe=True)
+    except ReleaseError as error:
+        if release.version_set or not any(release.cache.glob(f"{_COMPLETE}/etcd-v*-linux-*.tar.gz")):
+            raise
+        text = f"{error.message} (only new clusters need this release; existing ones keep their version)"
+        return [Finding("warning", "release", text, name, error.remedy or "")]
+    return [Finding("ok", "release", f"{what}: {place.redacted_tarball}", name)]
+
+
+#: Name of the check of Prefect's API.
+PREFECT_API_CHECK = "prefect api"
+#: Timeout for requests to the API, in seconds.
+_API_SECONDS = 5.0
+#: Maximum difference between two clocks, in seconds: schedules and the order of log lines depend on both.
+_SKEW = 30.0
+
+
+def prefect_api_findings(api: PrefectApi | None, blocks: Iterable[SecretRef] = ()) -> list[Finding]:
+    """Check the API, and whether it has the blocks with secrets of cluster files. The secrets are never read."""
+    if api is None:
+        text = "none is set: flows run without Prefect, so no UI shows them and no schedule starts them"
+        found = [Finding("ok", PREFECT_API_CHECK, f"{text}; `{format_cli_command('serve')}` starts a server")]
+        return found + [
+            missing_block_finding(ref, "can't be read, since no Prefect API is configured") for ref in blocks
+        ]
+    if not api.url.startswith(("http://", "https://")):
+        remedy = "set a URL such as http://127.0.0.1:4200/api"
+        return [
+            Finding("error", PREFECT_API_CHECK, f"{api.source} is not an http(s) URL: {api.redacted_url}", None, remedy)
+        ]
+    found = server_password_findings(os.environ)
+    if problem := api.probe_problem(_API_SECONDS):
+        found.append(unusable_api_finding(api, problem))
+        return found + [missing_block_finding(ref, f"{api.redacted_url} {problem}") for ref in blocks]
+    answer = api.get("admin/version", _API_SECONDS)
+    date = answer.headers.get("date")
+    ahead = parsedate_to_datetime(date).timestamp() - time.time() if date else 0.0
+    found += responding_api_findings(api, answer.text, ahead, installed=metadata.version("prefect"))
+    if api.auth and not replace(api, auth="").probe_problem(_API_SECONDS):
+        found.append(passwordless_api_finding(api))
+    for ref in blocks:
+        kind, name = ref.name.rpartition("/")[::2]
+        place = f"block_types/slug/{quote(kind or 'secret')}/block_documents/name/{quote(name)}"
+        if api.get(place, _API_SECONDS).status_code != 200:
+            found.append(missing_block_finding(ref, f"{api.redacted_url} has no block of that name"))
+        else:
+            text = f"{ref}: in Prefect's database; keep the secret in a second place, or back up that database"
+            found.append(Finding("ok", "secrets", text))
+    return found
+
+
+def unusable_api_finding(api: PrefectApi, problem: str) -> Finding:
+    """The finding for an API that no run can use; see :meth:`PrefectApi.probe_problem`."""
+    remedy = (
+        f"check the server and PREFECT_API_AUTH_STRING (`{format_cli_command('serve')}` keeps it in the file "
+        "`auth` in its "
+        "--state directory), or unset the URL: flows then run from the command line, but not on a schedule"
+    )
+    level: FindingLevel = "error" if problem == CREDENTIALS_REJECTED else "warning"
+    return Finding(level, PREFECT_API_CHECK, f"{api.redacted_url} (from {api.source}) {problem}", None, remedy)
+
+
+def responding_api_findings(api: PrefectApi, version: str, ahead: float, installed: str) -> list[Finding]:
+    """Findings about an API that responds. Pure.
+
+    Args:
+        version: Response of ``admin/version``, JSON.
+        ahead: Seconds that the server's clock is ahead of this machine's.
+        installed: Version of Prefect on this machine.
+    """
+    where = f"{api.redacted_url} (from {api.source})"
+    found = [_version_finding(where, version, installed)]
+    if not api.auth:
+        found.append(passwordless_api_finding(api))
+    if not api.is_loopback and not api.url.startswith("https://"):
+        text = f"{where} is used without TLS: its password, all parameters and reports can be intercepted"
+        found.append(Finding("warning", PREFECT_API_CHECK, text, None, "put a reverse proxy with TLS in front of it"))
+    if abs(ahead) > _SKEW:
+        text = (
+            f"the Prefect server's clock is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} this machine's"
+        )
+        found.append(Finding("warning", "clock", text, None, "synchronize both with the same time servers"))
+    return found
+
+
+def passwordless_api_finding(api: PrefectApi) -> Finding:
+    """The finding for an API that requires no password."""
+    text = (
+        f"{api.redacted_url} requires no password: anyone who reaches it can start a restore and read all secrets "
+        "in blocks"
+    )
+    remedy = (
+        f"set PREFECT_SERVER_API_AUTH_STRING for the server; `{format_cli_command('serve')}` does that automatically"
+    )
+    return Finding("warning", PREFECT_API_CHECK, text, None, remedy)
+
+
+def missing_block_finding(ref: SecretRef, why: str) -> Finding:
+    """The finding for a secret whose block is not available."""
+    return Finding("error", "secrets", f"{ref}: {why}", None, "if missing, create it in the UI: Blocks, Secret")
+
+
+def server_password_findings(environ: Mapping[str, str]) -> list[Finding]:
+    """An error if other users can read the password of the server that ``serve`` runs here."""
+    file = LocalPrefectServer.from_environment(environ).auth_file
+    if file.is_file() and file.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        text = f"other users can read {file}, which contains the API's password"
+        remedy = f"{shlex.join(['chmod', '600', str(file)])}; to replace the exposed password, delete the file and "
+        return [Finding("error", PREFECT_API_CHECK, text, None, f"{remedy}restart `{format_cli_command('serve')}`")]
+    return []
+
+
+def _version_finding(where: str, body: str, installed: str) -> Finding:
+    try:
+        there, here = Version(str(json.loads(body))), Version(installed)
+    except (ValueError, InvalidVersion):
+        return Finding(
+            "warning", PREFECT_API_CHECK, f"{where} does not report its version", None, "is it Prefect's API?"
+        )
+    text = f"{where} responds; it runs Prefect {there}, this machine {here}"
+    if (there.major, there.minor) < (here.major, here.minor):
+        return Finding(
+            "warning", PREFECT_API_CHECK, text, None, "upgrade the server: it may not support a newer client"
+        )
+    return Finding("ok", PREFECT_API_CHECK, text)

@@ -1,0 +1,258 @@
+"""``etcd-flows monitoring``: files for your own Prometheus, Alertmanager, Grafana or Prometheus operator.
+
+Rules, targets and dashboards are those of :mod:`tasks.monitoring`. Sources for the operator: its API reference and its
+``pkg/prometheus/promcfg.go`` (a ``jobName`` would replace the label ``job`` of the targets).
+"""
+
+from __future__ import annotations
+
+import importlib.resources
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Any, TypedDict
+
+import yaml
+
+from deployments.cli.output import print_result
+from tasks.config.cluster import Cluster
+from tasks.config.load import load_cluster
+from tasks.errors import InputError
+from tasks.etcd.unit import MANAGED_FILE_HEADER
+from tasks.monitoring.alertmanager import render_inhibit_rules
+from tasks.monitoring.grafana import (
+    DEFAULT_SCRAPE_INTERVAL,
+    GRAFANA_PROVISIONING_DIR,
+    MIN_GRAFANA_VERSION,
+    read_grafana_dashboards,
+    render_grafana_files,
+)
+from tasks.monitoring.prometheus import (
+    MIN_PROMETHEUS_VERSION,
+    flow_metrics_scrape_jobs,
+    render_prometheus_files,
+    scrape_target_groups,
+    scrape_tls_dir_name,
+)
+from tasks.monitoring.rules import ALERT_RUNBOOK_FILE, alert_runbook_url, build_alert_rule_groups
+from tasks.pki import state_dir
+from tasks.pki.authority import load_ca
+from tasks.pki.certificates import format_utc_minute, parse_pem_certificates
+from tasks.pki.client import ensure_client_certificate, prometheus_cert_spec
+
+#: Manifest of the Secret with the client certificate. No other manifest contains a private key.
+_SECRET_FILE = "etcd-{}.secret.yaml"  # noqa: S105 - a file's name
+#: Keys of a Secret of the type ``kubernetes.io/tls``, and the corresponding files of a TLS directory.
+_PAIR = {"ca.crt": "ca.crt", "tls.crt": "client.crt", "tls.key": "client.key"}
+
+
+class FilesJson(TypedDict):
+    """Output of ``monitoring``."""
+
+    directory: str
+    files: list[str]
+    changed: Annotated[list[str], "Files that were new or different."]
+
+
+@dataclass(frozen=True)
+class MonitoringExportRequest:
+    """The options of the command."""
+
+    target: str
+    directory: Path | None
+    prometheus_url: str | None
+    release: str
+
+
+def run_monitoring_export(cluster: str, *, as_json: bool, **options: Any) -> int:
+    """Write the files; returns the exit code."""
+    spec, request = load_cluster(cluster).cluster, MonitoringExportRequest(**options)
+    directory = request.directory or Path(f"etcd-{spec.name}")
+    client = _client(spec)
+    wanted = _export_files(spec, request, str(directory.resolve()), client)
+    changed = write_changed_files(directory, wanted)
+    written: FilesJson = {"directory": str(directory), "files": sorted(wanted), "changed": changed}
+    lines = [f"{directory / name}: {'written' if name in changed else 'unchanged'}" for name in sorted(wanted)]
+    lines += ["", *_advice(spec, request, directory.resolve())]
+    lines += _about_client(spec, request, directory.resolve(), client)
+    if "://" not in alert_runbook_url(spec):
+        page = directory / "runbook" / ALERT_RUNBOOK_FILE
+        lines.append(f"Alerts have no runbook link yet: publish {page}, and set monitoring.runbooks.")
+    return print_result(written, "\n".join(lines), as_json=as_json)
+
+
+def _export_files(
+    spec: Cluster, request: MonitoringExportRequest, directory: str, client: Mapping[str, str]
+) -> dict[str, str]:
+    """All files, by path relative to the directory."""
+    found = render_prometheus_files(spec)
+    page = importlib.resources.files("tasks.monitoring").joinpath(ALERT_RUNBOOK_FILE).read_text()
+    others = {"alertmanager/inhibit_rules.yml": render_inhibit_rules(), f"runbook/{ALERT_RUNBOOK_FILE}": page}
+    if request.target == "prometheus-operator":
+        return _operator_files(spec, request.release, client) | others
+    pair = {f"{scrape_tls_dir_name(spec)}/{name}": text for name, text in client.items()}
+    return found | pair | others | render_grafana_files(directory, request.prometheus_url, _interval(spec))
+
+
+def _client(spec: Cluster) -> dict[str, str]:
+    """Client certificate, key and CA for metrics over TLS, by file name; empty without TLS or without the CA's key."""
+    if scrape_tls_dir_name(spec) and (given := spec.client_certificate):
+        try:
+            return {
+                f"{name}": path.read_text() for name, path in zip(_PAIR.values(), dict(given).values(), strict=True)
+            }
+        except OSError as error:
+            raise InputError(f"{error.filename} can't be read: {error.strerror}", remedy="check it") from error
+    now = datetime.now(UTC)
+    authority = load_ca(spec.pki) if scrape_tls_dir_name(spec) else None
+    if authority is None or not authority.can_issue:
+        return {}
+    found = ensure_client_certificate(spec.pki, authority, now, prometheus_cert_spec(spec.pki))
+    pair = {"client.crt": found.cert.read_text(), "client.key": found.key.read_text()}
+    return {"ca.crt": authority.cert_pem.decode(), **pair}
+
+
+def _interval(spec: Cluster) -> str:
+    """The scrape interval: that of our Prometheus, otherwise Grafana's default."""
+    return spec.monitoring_host.prometheus.interval if spec.monitoring_host else DEFAULT_SCRAPE_INTERVAL
+
+
+def write_changed_files(directory: Path, contents: Mapping[str, str]) -> list[str]:
+    """Write the files that differ, each atomically, since Prometheus may be reading them; returns their names.
+
+    Only the owner can read a file that contains a private key.
+
+    Raises:
+        InputError: The directory can't be written to.
+    """
+    changed = []
+    try:
+        for name, text in contents.items():
+            path = directory / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            mode = 0o600 if "PRIVATE KEY" in text else 0o644
+            if path.is_file() and path.read_text() == text and (mode == 0o644 or path.stat().st_mode & 0o077 == 0):
+                continue
+            state_dir.write_file_atomically(path, text.encode(), mode)
+            changed.append(name)
+    except OSError as error:
+        raise InputError(
+            f"could not write to {directory}: {error.strerror or error}",
+            remedy="choose a directory that you can write to",
+        ) from error
+    return changed
+
+
+def _advice(spec: Cluster, request: MonitoringExportRequest, where: Path) -> list[str]:
+    """Instructions for using the files."""
+    inhibited = f"For Alertmanager: add the rules in {where}/alertmanager/inhibit_rules.yml to its inhibit_rules."
+    if request.target == "prometheus-operator":
+        return [
+            "Apply them in the namespace of kube-prometheus-stack:",
+            f"  kubectl apply -n monitoring -f {where}",
+            f"These files are for the Helm release {request.release}; if yours has another name, use --release NAME.",
+            inhibited.replace("its inhibit_rules", "alertmanager.config.inhibit_rules of the Helm values"),
+        ]
+    for_grafana = [
+        f"For Grafana {MIN_GRAFANA_VERSION} or newer: copy or link the files in {where / GRAFANA_PROVISIONING_DIR}",
+        "  into its provisioning directory, or import the dashboards manually.",
+        inhibited,
+    ]
+    return [
+        f"Add to the prometheus.yml of Prometheus {MIN_PROMETHEUS_VERSION} or newer:",
+        f"  rule_files: [{where}/*.rules.yml]",
+        f"  scrape_config_files: [{where}/*.scrape.yml]",
+        *for_grafana,
+    ]
+
+
+def _about_client(
+    spec: Cluster, request: MonitoringExportRequest, directory: Path, client: Mapping[str, str]
+) -> list[str]:
+    """Instructions for the client certificate for metrics over TLS."""
+    folder, on_kubernetes = scrape_tls_dir_name(spec), request.target == "prometheus-operator"
+    if folder is None:
+        return []
+    if client:
+        end = format_utc_minute(parse_pem_certificates(client["client.crt"].encode())[0].not_valid_after_utc)
+        where = _SECRET_FILE.format(spec.name) if on_kubernetes else f"{folder}/client.key"
+        lines = [
+            f"{directory / where} contains a private key: do not commit it.",
+            f"  Its certificate expires on {end}. Run this command weekly to renew it in time.",
+        ]
+        return lines if on_kubernetes else [*lines, "  Change the file's owner to the user of Prometheus."]
+    pair = "metrics-etcd-client.crt", "metrics-etcd-client.key"
+    how = f"save them as ca.crt, client.crt and client.key in {directory / folder}"
+    if on_kubernetes:
+        how = f"run: kubectl -n monitoring create secret generic etcd-{spec.name}-client --from-file=ca.crt "
+        how += f"--from-file=tls.crt={pair[0]} --from-file=tls.key={pair[1]}"
+    return [
+        f"The members require a client certificate, and the CA's key is not in {spec.pki.state_dir}.",
+        f"  Take ca.crt, {pair[0]} and {pair[1]} from {spec.hosts[0].paths.pki_dir} on a member,",
+        f"  and {how}",
+    ]
+
+
+def _manifest(
+    kind: str, version: str, name: str, labels: Mapping[str, str], content: Mapping[str, object]
+) -> dict[str, Any]:
+    metadata = {"name": name, "labels": {"app.kubernetes.io/managed-by": "etcd-flows", **labels}}
+    return {"apiVersion": version, "kind": kind, "metadata": metadata, **content}
+
+
+def _dump(manifests: list[dict[str, Any]]) -> str:
+    return f"# {MANAGED_FILE_HEADER}\n" + yaml.safe_dump_all(
+        manifests, sort_keys=False, width=10_000, allow_unicode=True
+    )
+
+
+def _operator_files(cluster: Cluster, release: str, client: Mapping[str, str]) -> dict[str, str]:
+    """Manifests for kube-prometheus-stack, whose Prometheus selects them by the name of its Helm release."""
+    name, selected = f"etcd-{cluster.name}", {"release": release}
+    groups = {"spec": {"groups": build_alert_rule_groups(cluster)}}
+    rules = _manifest("PrometheusRule", "monitoring.coreos.com/v1", name, selected, groups)
+    specs = [
+        (name, _members(cluster)),
+        *((str(job["job_name"]), _flows(job)) for job in flow_metrics_scrape_jobs(cluster, name)),
+    ]
+    scraped = [
+        _manifest("ScrapeConfig", "monitoring.coreos.com/v1alpha1", each, selected, {"spec": spec})
+        for each, spec in specs
+    ]
+    boards = [
+        # Without line breaks: kubectl keeps a second copy in an annotation of limited size.
+        _manifest(
+            "ConfigMap",
+            "v1",
+            f"etcd-flows-{file.removesuffix('.json')}",
+            {"grafana_dashboard": "1"},
+            {"data": {file: json.dumps(json.loads(text), ensure_ascii=False)}},
+        )
+        for file, text in read_grafana_dashboards().items()
+    ]
+    found = {f"{name}.yaml": _dump([rules, *scraped]), "etcd-dashboards.yaml": _dump(boards)}
+    if client:
+        data = {"type": "kubernetes.io/tls", "stringData": {key: client[file] for key, file in _PAIR.items()}}
+        found[_SECRET_FILE.format(cluster.name)] = _dump([_manifest("Secret", "v1", f"{name}-client", {}, data)])
+    return found
+
+
+def _members(cluster: Cluster) -> dict[str, object]:
+    spec: dict[str, object] = {"staticConfigs": scrape_target_groups(cluster)}
+    if scrape_tls_dir_name(cluster) is not None:
+        ca, cert, key = ({"name": f"etcd-{cluster.name}-client", "key": each} for each in _PAIR)
+        spec |= {"scheme": "HTTPS", "tlsConfig": {"ca": {"secret": ca}, "cert": {"secret": cert}, "keySecret": key}}
+    return spec
+
+
+def _flows(job: Mapping[str, Any]) -> dict[str, object]:
+    names = {"source_labels": "sourceLabels"}
+    kept = [{names.get(key, key): value for key, value in one.items()} for one in job["metric_relabel_configs"]]
+    return {
+        "honorLabels": job["honor_labels"],
+        "params": job["params"],
+        "staticConfigs": job["static_configs"],
+        "metricRelabelings": kept,
+    }

@@ -1,0 +1,169 @@
+"""``etcd-flows snapshots bundle``: recover cluster file and CA after the loss of all hosts. Needs no Prefect."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated, Any, TypedDict
+
+import yaml
+
+from deployments.cli.cluster_files import load_cluster_with_secrets
+from deployments.cli.output import print_result
+from tasks.config.cluster import Cluster
+from tasks.config.commands import format_cli_command
+from tasks.config.load import ClusterFileError, parse_cluster
+from tasks.config.values import PathContext
+from tasks.errors import InputError
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.recovery_bundle import (
+    BackupLocation,
+    RecoveryBundle,
+    extract_recovery_bundle,
+    find_recovery_bundle,
+    render_recovered_cluster_file,
+)
+from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.format.age_keys import load_decryption_keys
+
+
+class BundleJson(TypedDict):
+    """Output of ``snapshots bundle``."""
+
+    cluster: str
+    cluster_uuid: str
+    snapshot: str
+    etcd_version: str
+    etcd_source: str
+    etcd_sha256: str
+    made: str
+    tool_version: str
+    signer: str
+    secrets: Annotated[list[str], "References in the cluster file; the secrets themselves are not in the bundle."]
+    files: list[str]
+    directory: str
+
+
+def run_snapshots_bundle(
+    cluster: str,
+    destination: Path,
+    *,
+    place: str,
+    endpoint: str,
+    region: str,
+    ca: str,
+    signer: str,
+    identity: str,
+    snapshot: str,
+    hosts: tuple[str, ...],
+    as_json: bool,
+) -> int:
+    """Read a bundle from a store and write its files; returns the exit code."""
+    known = BackupLocation(_store(place, endpoint, region, ca), signer, _file(identity)) if place else None
+    spec = _nameless(cluster, known) if known else load_cluster_with_secrets(cluster)
+    new = [_host(text) for text in hosts]
+    with open_repository(spec) as library:
+        library.check_any_store_readable()
+        entry, bundle = find_recovery_bundle(library, load_decryption_keys(spec.snapshots), snapshot)
+    _demand_name(bundle, spec.name)
+    was = bundle.files.get("cluster.yaml")
+    if was is None:
+        raise InputError(f"the bundle of {entry.id} contains no cluster file", remedy="use another one: --snapshot")
+    written = extract_recovery_bundle(
+        bundle, destination, render_recovered_cluster_file(was, known, new, _head(bundle, told=bool(new)))
+    )
+    recovered = {**bundle.facts, "files": list(written), "directory": str(destination)}
+    text = _told(spec, entry, bundle, destination, written, hosts_told=bool(new))
+    return print_result(recovered, text, as_json=as_json)
+
+
+def _store(place: str, endpoint: str, region: str, ca: str) -> dict[str, Any]:
+    """The location as a store in the cluster file."""
+    if not place.startswith("s3://"):
+        return {"name": "recovered", "directory": os.path.abspath(place)}  # noqa: PTH100 - Path.absolute keeps ..
+    bucket, _, prefix = place.removeprefix("s3://").partition("/")
+    more = {"prefix": prefix, "endpoint": endpoint, "region": region, "ca": _absolute(ca)}
+    return {"name": "recovered", "s3": {"bucket": bucket, **{key: value for key, value in more.items() if value}}}
+
+
+def _absolute(path: str) -> str:
+    return str(Path(path).absolute()) if path else ""
+
+
+def _file(path: str) -> str:
+    return f"file:{_absolute(path)}" if path else ""
+
+
+def _host(text: str) -> tuple[str, str]:
+    name, equals, address = text.partition("=")
+    if not (name and equals and address):
+        raise InputError(f"{text!r} is not a host", remedy="--host etcd-11=10.1.0.11")
+    return name, address
+
+
+def _nameless(name: str, place: BackupLocation) -> Cluster:
+    """A cluster of which only the name and the location of its backups are known."""
+    nowhere = PathContext().state_home / "etcd-flows" / name / "recovering"
+    file = {
+        "name": name,
+        "hosts": [{"name": "lost", "address": "lost.invalid"}],
+        "pki": {"state_dir": str(nowhere)},
+        "snapshots": {**place.to_snapshots_section(), "schedule": "never"},
+    }
+    try:
+        return parse_cluster(yaml.safe_dump(file).encode(), Path("cluster.yaml"), os.environ).cluster
+    except ClusterFileError as error:
+        said = "; ".join(f"{each.key}: {each.message}" for each in error.problems)
+        raise InputError(said, remedy=f"see `{format_cli_command('snapshots bundle', '--help')}`") from None
+
+
+def _demand_name(bundle: RecoveryBundle, name: str) -> None:
+    if bundle.facts["cluster"] != name:
+        raise InputError(
+            f"the bundle belongs to the cluster {bundle.facts['cluster']!r}, not {name!r}",
+            remedy=f"use the name {bundle.facts['cluster']}, or another --from",
+        )
+
+
+def _head(bundle: RecoveryBundle, *, told: bool) -> str:
+    hosts = "`hosts` has the new hosts" if told else "REPLACE `hosts`: it still has the old hosts"
+    return (
+        f"Cluster {bundle.facts['cluster']}, as of {bundle.facts['made']}; cluster.yaml.was is the original.\nChanged: "
+        f"pki.state_dir, and the store with its keys; {hosts}.\nReview the rest: its paths and secrets were on a "
+        "machine that may be lost."
+    )
+
+
+_NO_KEY = (
+    "the CA's key is NOT in the bundle: copy it next to ca.crt. If it is lost, delete ca.crt: a new CA is made, and "
+    "all clients need new certificates"
+)
+
+
+def _told(
+    spec: Cluster,
+    entry: CatalogEntry,
+    bundle: RecoveryBundle,
+    directory: Path,
+    written: tuple[str, ...],
+    *,
+    hosts_told: bool,
+) -> str:
+    facts = bundle.facts
+    secrets = ", ".join(facts["secrets"]) or "none"
+    file = directory / "cluster.yaml"
+    first = "review" if hosts_told else "put the new hosts into"
+    words = ("--from-snapshot", "latest", "--accept", "old-members-off", "--plan")
+    lines = [
+        f"{spec.name}: bundle of {entry.id}, made {facts['made']}, unpacked into {directory}",
+        *(f"  {name}" for name in written),
+        f"etcd {facts['etcd_version']} from {facts['etcd_source']}; the cluster's UUID is {facts['cluster_uuid']}",
+        f"secrets of the cluster file, which are not in the bundle: {secrets}",
+        *([] if "ca.key" in bundle.files else [_NO_KEY]),
+        "next steps:",
+        f"  1. {first} {file}; `{format_cli_command('validate', str(file))}`",
+        "  2. make sure that the old hosts are switched off permanently",
+        f"  3. {format_cli_command('bootstrap-cluster', str(file), *words)}",
+        "  4. the same without --plan; README.txt lists what else is needed (Kubernetes' encryption keys)",
+    ]
+    return "\n".join(lines)

@@ -1,0 +1,173 @@
+"""``etcd-flows trigger``: start a deployment through the API and follow its run."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Any, TypedDict
+
+import click
+import httpx
+
+from deployments.cli.output import print_result
+from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
+from deployments.server.specs import prefect_deployment_name
+from tasks.config.commands import format_cli_command
+from tasks.errors import InputError, Refused
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from prefect.client.orchestration import SyncPrefectClient
+    from prefect.client.schemas.objects import FlowRun
+
+#: Seconds between two requests for a run's state.
+_LOOK_SECONDS = 1.0
+
+
+class RunJson(TypedDict):
+    """Output of ``trigger``."""
+
+    run: Annotated[str, "Id."]
+    name: str
+    state: Annotated[str, "Prefect's name; `Refused` and `BadInput` stand for exit codes 3 and 2."]
+    message: str
+
+
+def parse_flow_parameters(words: Sequence[str]) -> dict[str, Any]:
+    """Parse ``name=value`` pairs. Each value is parsed as JSON if possible, otherwise it is text.
+
+    Raises:
+        InputError: A word has no ``=``.
+    """
+    found: dict[str, Any] = {}
+    for word in words:
+        name, equals, value = word.partition("=")
+        if not equals or not name:
+            raise InputError(f"{word!r} is not a parameter", remedy="write name=value, such as plan_only=true")
+        try:
+            found[name] = json.loads(value)
+        except ValueError:
+            found[name] = value
+    return found
+
+
+def run_trigger(
+    flow: str, cluster: str, words: Sequence[str], confirm: str | None, key: str | None, *, detach: bool, as_json: bool
+) -> int:
+    """Start a run and, unless ``detach`` is set, follow it to its end; returns the exit code.
+
+    Starting again with the same idempotency key returns the same run, or is refused if that run has ended.
+    """
+    parameters = parse_flow_parameters(words) | ({} if confirm is None else {"confirm": confirm})
+    try:
+        url = configure_prefect_client()
+        from prefect.client.orchestration import get_client
+
+        with translate_api_errors(url), get_client(sync_client=True) as client:
+            run = _start(client, flow, cluster, parameters, key)
+            if not as_json:
+                click.echo(f"{flow}/{cluster}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", err=True)
+            if not detach:
+                try:
+                    run = _follow(client, run.id, quiet=as_json)
+                except httpx.HTTPError as error:  # includes Prefect's own API errors
+                    raise PrefectApiError(
+                        f"the Prefect API at {url} failed while run {run.id} was followed ({type(error).__name__})",
+                        state="the run was started, and may still be running",
+                        remedy="do not start it again; see the run in the UI once the API responds; until then, "
+                        f"`{format_cli_command('locks', cluster)}` shows whether it is changing hosts",
+                    ) from error
+    except KeyboardInterrupt:
+        click.echo("stopped waiting: the run continues; to cancel it, use the UI", err=True)
+        return 1
+    return _print_run_result(run, follow=not detach, as_json=as_json)
+
+
+def _start(client: SyncPrefectClient, flow: str, cluster: str, parameters: dict[str, Any], key: str | None) -> FlowRun:
+    from prefect.client.schemas.filters import FlowFilter, FlowFilterName
+    from prefect.exceptions import ObjectNotFound
+
+    from flows.declarations import FLOWS
+
+    name = f"{flow}/{cluster}"
+    try:
+        deployment = client.read_deployment_by_name(f"{flow}/{prefect_deployment_name(flow, cluster)}")
+    except ObjectNotFound as error:
+        if flow not in (flows := [each.flow.name for each in FLOWS]):
+            near = difflib.get_close_matches(flow, flows, 1)
+            remedy = f"did you mean {near[0]}?" if near else f"the flows are {', '.join(flows)}"
+            raise InputError(f"no flow is called {flow!r}", remedy=remedy) from error
+        mine = client.read_deployments(flow_filter=FlowFilter(name=FlowFilterName(any_=[flow])), limit=200)
+        clusters = sorted(one.name.removesuffix(prefect_deployment_name(flow, "")) for one in mine)
+        near = difflib.get_close_matches(cluster, clusters, 1)
+        remedy = f"did you mean {near[0]}?" if near else f"after adding a cluster file: {format_cli_command('deploy')}"
+        raise InputError(f"there is no deployment {name}", remedy=remedy) from error
+    run = client.create_flow_run_from_deployment(deployment.id, parameters=parameters, idempotency_key=key)
+    if key and run.state is not None and run.state.is_final():
+        raise Refused(
+            f"the idempotency key {key!r} was already used for run {run.id}, which has ended: {run.state.name}",
+            state="nothing was started",
+            remedy="use a new key for each incident",
+        )
+    return run
+
+
+def _follow(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> FlowRun:
+    """Show the run's log until it has ended."""
+    from prefect.client.schemas.filters import LogFilter, LogFilterFlowRunId, LogFilterLevel
+    from prefect.client.schemas.sorting import LogSort
+
+    from flows.runtime.prefect.run import STEP_LOGGER_NAME
+
+    wanted = LogFilter(flow_run_id=LogFilterFlowRunId(any_=[run_id]), level=LogFilterLevel(ge_=20))
+    shown, waiting = 0, ""
+    while True:
+        run = client.read_flow_run(run_id)
+        ended = run.state is not None and run.state.is_final()
+        if run.state is not None and not run.state.is_running() and not ended and not quiet:
+            # Each time: a lost worker counts as online until it has missed three heartbeats.
+            text = _without_worker(client, run) if run.state.name == "Late" else ""
+            if (text := text or run.state.message or f"{str(run.state.name).lower()} ...") != waiting:
+                waiting = text
+                click.echo(f"   {text}", err=True)
+        if ended:
+            time.sleep(_LOOK_SECONDS)  # a run's last lines arrive after its end
+        lines = client.read_logs(wanted, limit=200, offset=shown, sort=LogSort.TIMESTAMP_ASC)
+        shown += len(lines)
+        for each in lines:
+            if each.name.endswith(f".{STEP_LOGGER_NAME}") and not quiet:
+                click.echo(each.message, err=True)
+        if ended and not lines:
+            return client.read_flow_run(run_id)  # an automation may have changed its final state
+        if not lines:
+            time.sleep(_LOOK_SECONDS)
+
+
+def _without_worker(client: SyncPrefectClient, run: FlowRun) -> str:
+    """What to say if no worker is there to start a run; empty if one is."""
+    from prefect.client.schemas.objects import WorkPoolStatus
+
+    pool = run.work_pool_name and client.read_work_pool(run.work_pool_name)
+    if not pool or pool.status == WorkPoolStatus.READY:
+        return ""
+    if pool.is_paused:
+        return f"the work pool {pool.name} is paused; to start this run: prefect work-pool resume {pool.name}"
+    return f"no worker runs for the work pool {pool.name}; start one: prefect worker start --pool {pool.name}"
+
+
+def _print_run_result(run: FlowRun, *, follow: bool, as_json: bool) -> int:
+    from flows.runtime.prefect.flow import STATE_NAMES_BY_EXIT_CODE
+
+    state = run.state
+    name = (state.name if state else None) or "Unknown"
+    codes = {name: code for code, name in STATE_NAMES_BY_EXIT_CODE.items()}
+    good = bool(state and state.is_completed()) or not follow
+    code = 0 if good else codes.get(name, 1)
+    message = (state.message if state else None) or ""
+    ended: RunJson = {"run": str(run.id), "name": run.name, "state": name, "message": message}
+    text = (f"{name.lower()}: {message}" if message else name.lower()) if follow else str(run.id)
+    print_result(ended, text, as_json=as_json, ok=code == 0)
+    return code

@@ -1,0 +1,38 @@
+"""Completes members and snapshots of the cluster that a command line names. What can't be read is not offered."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import click
+from click.shell_completion import CompletionItem
+
+from deployments.cli.cluster_files import load_cluster_with_secrets
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
+from tasks.output.units import format_age
+from tasks.snapshots.catalog.repository import open_repository
+
+
+def complete_member_or_snapshot(context: click.Context, typed: str, what: str) -> list[CompletionItem]:
+    """Complete a word.
+
+    Args:
+        what: ``member`` or ``snapshot``.
+    """
+    try:
+        # Before the value of an option, click has not assigned the arguments yet.
+        cluster = load_cluster_with_secrets(context.params["cluster"] or context.args[0])
+        items = [CompletionItem(one.name) for one in cluster.members] if what == "member" else _snapshots(cluster)
+    except (EtcdFlowsError, KeyError, IndexError):
+        return []
+    return [item for item in items if item.value.startswith(typed)]
+
+
+def _snapshots(cluster: Cluster) -> list[CompletionItem]:
+    """Snapshots in all stores, newest first, with their age in shells that show descriptions."""
+    with open_repository(cluster) as library:
+        taken = {entry.id: entry.manifest.started_at for catalog in library.catalogs for entry in catalog.entries}
+    now = datetime.now(UTC)
+    newest = sorted(taken, reverse=True)
+    return [CompletionItem(name, help=f"{format_age((now - taken[name]).total_seconds())} ago") for name in newest]

@@ -1,0 +1,111 @@
+"""Reads how etcd runs on a host that another tool has set up, for the cluster file that ``init`` writes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from urllib.parse import urlsplit
+
+from tasks.config.cluster import Host
+from tasks.etcd.identity import KUBEADM_MANIFEST_PATH
+from tasks.ssh.shell import open_shell
+
+# With the functions of tasks/ssh/existing.sh. Prints the control group, kubeadm's manifest if there is one, and the
+# settings.
+_DISCOVER_SCRIPT = """
+etcd_find
+if [ "$etcd_pid" != 0 ] && ! grep -qs 'Written by etcd-flows' /etc/systemd/system/etcd.service; then
+  tail -n 1 "/proc/$etcd_pid/cgroup"
+  ls -- "$etcd_runs" 2>/dev/null || echo
+  printf '%s\\n' "$etcd_used"
+fi
+"""
+
+# Prints client certificate and key that other tools leave next to the members' own: kubeadm, etcdadm, rke2, kubespray.
+_CERTIFICATE = """
+etcd_find
+ca=$(etcd_file ETCD_TRUSTED_CA_FILE /nowhere/ca.crt)
+cd -- "${ca%/*}"
+for cert in healthcheck-client.crt etcdctl-etcd-client.crt client.crt admin-*.pem; do
+  case $cert in *-key.pem) continue ;; *.pem) key=${cert%.pem}-key.pem ;; *) key=${cert%.crt}.key ;; esac
+  if [ -f "$cert" ] && [ -f "$key" ]; then cat -- "$ca"; echo ==; cat -- "$cert"; echo ==; cat -- "$key"; break; fi
+done
+"""
+
+
+@dataclass(frozen=True)
+class DiscoveredEtcd:
+    """An etcd process.
+
+    Args:
+        control_group: Its control group, which names the unit or the container.
+        manifest: Path of kubeadm's manifest; empty if the host has none.
+        settings: By the names of their variables.
+    """
+
+    control_group: str
+    manifest: str
+    settings: Mapping[str, str]
+
+    @property
+    def name(self) -> str:
+        """Name of the member."""
+        return self.settings.get("ETCD_NAME", "default")
+
+    @property
+    def client_url(self) -> str:
+        """The first advertised client URL."""
+        return self.settings.get("ETCD_ADVERTISE_CLIENT_URLS", "http://localhost:2379").partition(",")[0]
+
+    @property
+    def manager(self) -> str:
+        """What the key ``etcd.existing`` says about it; empty if neither kubeadm's manifest nor a unit runs it."""
+        unit = self.control_group.rpartition("/")[2]
+        contained = "kubepods" in self.control_group or "docker" in self.control_group
+        return unit if unit.endswith(".service") and not contained else self.manifest
+
+    @property
+    def is_manageable(self) -> bool:
+        """Whether its host can be managed; otherwise it is only reached through its client port."""
+        return bool(self.manager) and self.client_url.startswith("https:")
+
+    @property
+    def host_entry(self) -> dict[str, object]:
+        """Its entry below ``hosts``; what is the default is left out."""
+        client = urlsplit(self.client_url)
+        peer = urlsplit(self.settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS", self.client_url).partition(",")[0])
+        metrics = urlsplit(self.settings.get("ETCD_LISTEN_METRICS_URLS", "").partition(",")[0])
+        found = {
+            "name": (self.name, None),
+            "address": (client.hostname, None),
+            "peer_address": (peer.hostname, client.hostname),
+            "peer_port": (peer.port, 2380) if "ETCD_INITIAL_ADVERTISE_PEER_URLS" in self.settings else (None, None),
+            "metrics_port": (metrics.port, 2381),
+            "data_dir": (self.settings.get("ETCD_DATA_DIR", f"{self.name}.etcd"), "/var/lib/etcd"),
+        }
+        return {key: value for key, (value, default) in found.items() if value not in (None, default)}
+
+
+def parse_discovered_etcd(output: str) -> DiscoveredEtcd | None:
+    """Parse the output of the script; None if there is no etcd."""
+    if not output.strip():
+        return None
+    group, manifest, *settings = output.splitlines()
+    return DiscoveredEtcd(group, manifest, {name: value for name, _, value in (one.partition("=") for one in settings)})
+
+
+def discover_etcd(host: Host) -> DiscoveredEtcd | None:
+    """The etcd that serves port 2379 of a host; None if there is none, or if etcd-flows has set it up.
+
+    Raises:
+        HostError: The host can't be reached, or refuses the login.
+    """
+    with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
+        return parse_discovered_etcd(shell.run(_DISCOVER_SCRIPT, what="looking for etcd").text)
+
+
+def fetch_existing_client_cert(host: Host) -> tuple[str, ...]:
+    """CA, certificate and key (PEM) of a client, which the other tool has left on the host; empty if there is none."""
+    with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
+        found = shell.run(_CERTIFICATE, check=False, what="reading its client certificate").text
+    return tuple(part.strip() + "\n" for part in found.split("\n==\n")) if found.count("BEGIN") >= 3 else ()

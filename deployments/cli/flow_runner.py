@@ -1,0 +1,164 @@
+"""Run a flow from the command line: show progress in the terminal, print the result.
+
+Prefect is imported only if its UI will show the run: if an API is configured, or ``etcd-flows serve`` runs on this
+machine. If that API does not respond (it may depend on the failed etcd), the flow runs without it.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import signal
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from deployments.cli.output import print_error, print_json
+from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
+from tasks.config.commands import format_cli_command, format_command
+from tasks.config.load import load_cluster
+from tasks.errors import EtcdFlowsError, InputError
+from tasks.output.progress import ProgressEvent, format_progress_event, subscribe_to_progress
+
+if TYPE_CHECKING:
+    from flows.reports.common import Result
+    from flows.runtime.cluster_flow import ClusterFlow
+
+#: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded.
+API_TIMEOUT_BEFORE_RUN, API_TIMEOUT_AFTER_RUN = 1.0, 5.0
+
+
+def run_flow_command(flow: str, cluster: str, *, as_json: bool, verbose: bool, parameters: Mapping[str, Any]) -> int:
+    """Run one flow and print its result; returns the exit code."""
+    try:
+        _interrupt_on_signals()
+        load_cluster(cluster)  # report problems before any import that takes time
+        with subscribe_to_progress(TerminalProgress(verbose, quiet=as_json)):
+            api = _responding_api(verbose)
+            found = getattr(importlib.import_module(f"flows.{flow}"), flow)
+            if api:
+                result = _run_in_prefect(found, cluster, parameters, api)
+            else:
+                result = found(cluster, found.options_class.from_parameters(parameters))
+    except EtcdFlowsError as error:
+        return print_error(error, as_json=as_json)
+    except KeyboardInterrupt:
+        again = (
+            f"`{format_command('check-cluster')}` shows how to continue"
+            if flow == "disaster_restore"
+            else "run the same command again"
+        )
+        _print_stderr(f"interrupted: {again}")
+        return 1
+    if as_json:
+        print_json(result.as_json(), ok=result.exit_code == 0)
+    else:
+        if verbose and (details := result.details()):
+            click.echo(f"{details}\n")
+        click.echo(result.as_text())
+    return result.exit_code
+
+
+def _run_in_prefect(
+    flow: ClusterFlow[Any, Any], cluster: str, parameters: Mapping[str, Any], api: PrefectApi
+) -> Result:
+    """Run the flow in Prefect, and return its result even if Prefect can't record the end of the run."""
+    from prefect.settings import get_current_settings
+
+    from flows.runtime.prefect.flow import result_to_prefect_state
+
+    ended: list[Result | EtcdFlowsError] = []
+
+    def function(cluster: str, options: Any) -> Any:
+        try:
+            ended.append(result := flow.function(cluster, options))
+        except EtcdFlowsError as error:
+            ended.append(error)
+            raise
+        finally:
+            if api.probe_problem(API_TIMEOUT_AFTER_RUN):
+                get_current_settings().client.max_retries = 0  # else Prefect tries for minutes to record the end
+        return result_to_prefect_state(result)
+
+    try:
+        state: Any = replace(flow, function=function).prefect(cluster=cluster, return_state=True, **parameters)
+        if not ended:
+            state.result()  # raises what has prevented the run
+    except Exception as error:
+        if not ended:
+            raise
+        _print_stderr(
+            f"the Prefect API is no longer available ({type(error).__name__}): the end of this run is not recorded"
+        )
+    if isinstance(ended[0], EtcdFlowsError):
+        raise ended[0]
+    return ended[0]
+
+
+def _responding_api(verbose: bool) -> PrefectApi | None:
+    """The API of a server that will show this run; None if there is none. If one was expected, print a message."""
+    api = find_prefect_api(os.environ, Path.cwd())
+    if api is None:
+        return None
+    if not api.url.startswith(("http://", "https://")):
+        raise InputError(f"PREFECT_API_URL is not an http(s) URL: {api.url}", remedy="correct or unset it")
+    if problem := api.probe_problem(API_TIMEOUT_BEFORE_RUN):
+        _print_stderr(f"the Prefect API at {api.redacted_url} {problem}: this run will not be visible there")
+        return None
+    if api.served:
+        _print_stderr(
+            f"this run is visible in the UI of `{format_cli_command('serve')}`: {api.url.removesuffix('/api')}"
+        )
+        apply_prefect_settings({"PREFECT_API_URL": api.url, "PREFECT_API_AUTH_STRING": api.auth})
+    # If the server is lost, people don't wait for minutes until Prefect gives up recording the run's end.
+    os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", "2")
+    os.environ.setdefault("DO_NOT_TRACK", "1")
+    if not verbose:
+        os.environ.setdefault("PREFECT_LOGGING_HANDLERS_CONSOLE_LEVEL", "CRITICAL")
+        os.environ.setdefault("PREFECT_LOGGING_INTERNAL_LEVEL", "CRITICAL")
+    return api
+
+
+def _interrupt_on_signals() -> None:
+    """End a run on SIGTERM, and on SIGHUP if the terminal is closed, like on Ctrl-C. Under nohup it keeps running.
+
+    Prefect passes SIGTERM on to the previous handler after the flow has handled its own end.
+    """
+    signal.signal(signal.SIGTERM, _interrupt)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, _interrupt)
+
+
+def _interrupt(_number: int, _frame: FrameType | None) -> None:
+    raise KeyboardInterrupt
+
+
+def _print_stderr(text: str, *, colours: bool | None = None) -> None:
+    """Print on stderr. A closed terminal, or a log on a full disk, must not interrupt a run."""
+    with suppress(OSError):
+        click.echo(text, err=True, color=colours)
+
+
+class TerminalProgress:
+    """Shows progress on stderr."""
+
+    def __init__(self, verbose: bool, *, quiet: bool) -> None:
+        self._verbose = verbose
+        self._quiet = quiet
+        # Events come from threads, where click has no context and so does not know that colors are disabled.
+        context = click.get_current_context(silent=True)
+        self._colours = context.color if context else None
+
+    def __call__(self, event: ProgressEvent) -> None:
+        """Print an event; a listener of :mod:`tasks.output.progress`."""
+        if self._quiet and event.kind not in ("warning", "failed"):
+            return
+        if event.kind == "start" and not self._verbose:
+            return
+        colour = {"phase": "cyan", "done": "green", "failed": "red", "warning": "yellow"}.get(event.kind)
+        _print_stderr(click.style(format_progress_event(event), fg=colour), colours=self._colours)

@@ -1,0 +1,1 @@
+"""Prefect's server: its process, its API, and our deployments and automations there."""

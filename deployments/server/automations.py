@@ -1,0 +1,344 @@
+"""Prefect automations: notifications, and the end of runs whose worker was lost.
+
+They are triggered by the events of :mod:`tasks.output.artifacts`, and by Prefect's events about runs. "Backup missed"
+waits for the event of a complete backup, so it also alerts if no worker is running, if the schedule was paused, or if
+backups reach only some of the stores.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from uuid import UUID
+
+from prefect.client.orchestration import SyncPrefectClient
+from prefect.client.schemas.objects import StateType
+from prefect.events.actions import ChangeFlowRunState, DoNothing, RunDeployment, SendNotification
+from prefect.events.schemas.automations import AutomationCore, EventTrigger, Posture
+from prefect.events.schemas.events import ResourceSpecification
+from prefect.exceptions import ObjectNotFound
+
+from deployments.server.register import ItemProgressCallback, iter_all_pages, run_requests_in_parallel
+from deployments.server.specs import RegistrationChange, diff_registrations
+from flows.declarations import FLOWS
+from flows.declarations.options import DEPLOYMENT_TAG
+from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
+from tasks.config.cluster import Cluster
+from tasks.config.commands import format_cli_command
+from tasks.errors import InputError
+from tasks.output.units import format_duration
+from tasks.snapshots.catalog.retention import max_backup_age_for_cron
+
+#: Prefix of the names of our automations; others are never changed.
+AUTOMATION_PREFIX = "etcd-flows: "
+_MISSED = f"{AUTOMATION_PREFIX}backup missed: "
+
+ResourceLabels = dict[str, str | list[str]]
+_RUNS: ResourceLabels = {"prefect.resource.id": "prefect.flow-run.*"}
+_CLUSTERS: ResourceLabels = {"prefect.resource.id": "etcd-flows.cluster.*"}
+#: Label of a related resource of every run of ours.
+_OURS: ResourceLabels = {"prefect.resource.role": "tag", "prefect.resource.id": f"prefect.tag.{DEPLOYMENT_TAG}"}
+
+
+@dataclass(frozen=True)
+class AutomationSpec:
+    """One automation.
+
+    Args:
+        actions: Actions in addition to the notification.
+        subject: Subject of the notification; empty for none.
+        body: Body of the notification, a Jinja template for Prefect.
+    """
+
+    name: str
+    trigger: EventTrigger
+    actions: tuple[ChangeFlowRunState | RunDeployment, ...] = ()
+    subject: str = ""
+    body: str = ""
+
+    def version(self, block: UUID | None) -> str:
+        """A version that changes whenever the automation changes."""
+        parts = [self.trigger.model_dump(), [each.model_dump() for each in self.actions], self.subject, self.body]
+        text = json.dumps(
+            [*parts, block], default=lambda value: sorted(value) if isinstance(value, set) else str(value)
+        )
+        return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+    def to_prefect(self, block: UUID | None) -> AutomationCore:
+        """The automation for Prefect's API. Without the id of a notification block, nobody is notified."""
+        actions: list[ChangeFlowRunState | RunDeployment | SendNotification] = [*self.actions]
+        if block and self.subject:
+            actions.append(
+                SendNotification(
+                    type="send-notification", block_document_id=block, subject=self.subject, body=self.body
+                )
+            )
+        return AutomationCore(
+            name=self.name,
+            enabled=True,
+            description=f"made by etcd-flows; version {self.version(block)}",
+            trigger=self.trigger,
+            actions=[*actions] if actions else [DoNothing(type="do-nothing")],
+        )
+
+
+def _trigger(
+    events: set[str],
+    resource: ResourceLabels,
+    related: Sequence[ResourceLabels] = (),
+    *,
+    missing: timedelta | None = None,
+    after: frozenset[str] = frozenset(),
+    each: bool = True,
+) -> EventTrigger:
+    """A trigger for events. All fields are set explicitly, since Prefect's client omits defaults when it sends changes.
+
+    Args:
+        related: Labels of other resources that the event must refer to.
+        missing: Trigger if none of the events has occurred for this time.
+        after: Start to wait only after one of these events.
+        each: Whether to wait for each resource separately. If True, Prefect ignores events that never occurred.
+    """
+    return EventTrigger(
+        type="event",
+        posture=Posture.Reactive if missing is None else Posture.Proactive,
+        within=missing or timedelta(0),
+        after=set(after),
+        expect=events,
+        match=ResourceSpecification(resource),
+        match_related=[ResourceSpecification(labels) for labels in related] or ResourceSpecification({}),
+        for_each={"prefect.resource.id"} if each else set(),
+        threshold=1,
+    )
+
+
+def _change(state: StateType, name: str, message: str, *, force: bool = False) -> ChangeFlowRunState:
+    return ChangeFlowRunState(type="change-flow-run-state", state=state, name=name, message=message, force=force)
+
+
+_PAYLOAD_BODY = "{{ event.resource['prefect.resource.name'] }}: {{ event.payload | tojson }}"
+_RESTORE_STATE_BODY = (
+    "{{ event.resource['prefect.resource.name'] }}, {{ event.payload['state'] }}: {{ event.payload['how'] }}"
+)
+#: For runs that wait for approval. Prefect's server ends them at their deadline, with its own messages.
+APPROVAL_AUTOMATIONS = (
+    AutomationSpec(
+        f"{AUTOMATION_PREFIX}approval needed",
+        _trigger({f"prefect.flow-run.{AWAITING_APPROVAL_STATE}"}, _RUNS),
+        (),
+        "An etcd-flows run is waiting for approval",
+        "{{ flow_run.name }} (run {{ flow_run.id }}): {{ flow_run.state.message }}",
+    ),
+    AutomationSpec(
+        f"{AUTOMATION_PREFIX}approval timed out",
+        _trigger(
+            {"prefect.flow-run.Failed"},
+            {
+                **_RUNS,
+                "prefect.state-message": [
+                    "The flow was paused and never resumed.",
+                    "The flow was resuming and never resumed.",
+                ],
+            },
+            [_OURS],
+        ),
+        (
+            _change(
+                StateType.FAILED,
+                "Refused",
+                "approval timed out: nobody approved the plan in time\n  | state: the plan was not applied\n"
+                "  | what to do: start the flow again and approve its plan, or set `confirm` to the cluster's name",
+                force=True,
+            ),
+        ),
+        "An approval timed out",
+        "{{ flow_run.name }} (run {{ flow_run.id }}): its plan was not approved in time, so it was not applied",
+    ),
+)
+#: Notifications that are the same for all clusters: name, event, subject and body.
+EVENT_NOTIFICATIONS = (
+    ("restore interrupted", "etcd-flows.restore.interrupted", "An etcd restore was interrupted", _RESTORE_STATE_BODY),
+    ("restore failed", "etcd-flows.restore.failed", "An etcd restore failed", _PAYLOAD_BODY),
+    ("backup failed", "etcd-flows.snapshot.failed", "An etcd backup failed", _PAYLOAD_BODY),
+    (
+        "changes not stored",
+        "etcd-flows.changes.late",
+        "Changes to an etcd cluster's data are not being stored",
+        _PAYLOAD_BODY,
+    ),
+    (
+        "data replaced",
+        "etcd-flows.changes.replaced",
+        "An etcd cluster lacks changes that its backups have",
+        _PAYLOAD_BODY,
+    ),
+    ("drill failed", "etcd-flows.drill.failed", "A restore drill failed", _PAYLOAD_BODY),
+    (
+        "verification failed",
+        "etcd-flows.verification.failed",
+        "A stored etcd backup failed verification",
+        _PAYLOAD_BODY,
+    ),
+    ("cluster unhealthy", "etcd-flows.cluster.unhealthy", "An etcd cluster is unhealthy", _PAYLOAD_BODY),
+)
+
+
+def build_automation_specs(clusters: Mapping[str, Cluster]) -> tuple[AutomationSpec, ...]:
+    """All automations for these clusters."""
+    every = [
+        *crash_automations(),
+        *APPROVAL_AUTOMATIONS,
+        *(
+            AutomationSpec(f"{AUTOMATION_PREFIX}{name}", _trigger({event}, _CLUSTERS), (), subject, body)
+            for name, event, subject, body in EVENT_NOTIFICATIONS
+        ),
+    ]
+    for name, cluster in sorted(clusters.items()):
+        schedule = cluster.snapshots.schedule
+        if schedule and cluster.snapshots.stores:
+            every.append(missed_backup_automation(name, max_backup_age_for_cron(schedule), cluster.name))
+    return tuple(every)
+
+
+def missed_backup_automation(file: str, within: timedelta, cluster: str) -> AutomationSpec:
+    """An alert if a cluster has had no complete backup for this time, named after its file, as its deployments are."""
+    events = {"etcd-flows.snapshot.completed", "etcd-flows.schedule.paused"}
+    waited = format_duration(within.total_seconds())
+    return AutomationSpec(
+        f"{_MISSED}{file}",
+        _trigger(events, {"prefect.resource.id": f"etcd-flows.cluster.{cluster}"}, missing=within, each=False),
+        (),
+        f"No etcd backup of {cluster}",
+        f"{cluster} has had no complete backup for {waited}. Is a worker running? "
+        f"`{format_cli_command('snapshots list', file)}` shows what there is. If the cluster no longer exists: "
+        f"`{format_cli_command('deploy', '--remove', file)}`",
+    )
+
+
+#: A run without a heartbeat for this time counts as crashed. Prefect sends one every three minutes, and none arrives
+#: while the server is unavailable: this is longer than most outages.
+HEARTBEAT_TIMEOUT = timedelta(minutes=15)
+
+
+#: States of a run that a worker has taken, until its process runs.
+_STARTING = ("Pending", "Submitting", "InfrastructurePending")
+
+
+def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[AutomationSpec, ...]:
+    """Automations for runs that crash; the first two end those of a lost worker, as Prefect's documentation suggests.
+
+    Prefect's server ignores both for a run that has ended: an event of that may be lost. A run that is still running
+    after all is not affected, and sets its own state at its end.
+    """
+    lost = f"no heartbeat for {format_duration(silent.total_seconds())}: its worker was probably lost"
+    then = "check-cluster shows the state of the cluster and what to do next"
+
+    def silence(name: str, state: StateType, *after: str) -> AutomationSpec:
+        # Any event of the run counts as a heartbeat, also that it waits for approval.
+        events = frozenset(f"prefect.flow-run.{each}" for each in after)
+        trigger = _trigger({"prefect.flow-run.*"}, _RUNS, [_OURS], missing=silent, after=events)
+        return AutomationSpec(
+            f"{AUTOMATION_PREFIX}{name}", trigger, (_change(state, state.value.title(), f"{lost}; {then}"),)
+        )
+
+    lasting = [each.flow.name for each in FLOWS if each.flow.always_running]
+    again = RunDeployment(
+        type="run-deployment",
+        source="inferred",
+        deployment_id=None,
+        parameters=None,
+        job_variables=None,
+        schedule_after=timedelta(minutes=1),
+    )
+    crashed = {"prefect.flow-run.Crashed"}
+    return (
+        silence("no heartbeat", StateType.CRASHED, "heartbeat", "Running", *_STARTING),
+        silence("no heartbeat while being cancelled", StateType.CANCELLED, "Cancelling"),
+        AutomationSpec(
+            f"{AUTOMATION_PREFIX}run crashed",
+            _trigger(crashed, _RUNS, [_OURS]),
+            (),
+            "A run of etcd-flows crashed",
+            "{{ flow_run.name }} (run {{ flow_run.id }}): {{ flow_run.state.message }}",
+        ),
+        AutomationSpec(
+            f"{AUTOMATION_PREFIX}continuous backup crashed: start it again",
+            _trigger(crashed, _RUNS, [{"prefect.resource.role": "flow", "prefect.resource.name": lasting}, _OURS]),
+            (again,),
+        ),
+    )
+
+
+def register_automations(
+    client: SyncPrefectClient,
+    wanted: tuple[AutomationSpec, ...],
+    notify: str,
+    tell: ItemProgressCallback | None = None,
+    *,
+    clusters: Collection[str] = (),
+    plan_only: bool = False,
+) -> dict[str, RegistrationChange]:
+    """Update the server's automations to the declared ones; returns the (planned) changes by name.
+
+    Args:
+        notify: Notification block, ``type/name`` as in `prefect block ls`. Empty keeps the current one; with `none`,
+            the automations notify nobody and only create an event.
+        clusters: Names of clusters that have a file here or are to be removed, and of their files; alerts about others
+            are kept.
+
+    Raises:
+        InputError: The notification block does not exist.
+    """
+    present = {
+        found.name: found
+        for found in iter_all_pages(client.read_automations)
+        if found.name.startswith(AUTOMATION_PREFIX)
+    }
+    block = _find_notification_block(client, notify) if notify else current_notification_block(present.values())
+    versions = {name: found.description.rpartition(" ")[2] for name, found in present.items()}
+    by_name = {each.name: each for each in wanted}
+    plan = diff_registrations(
+        {each.name: each.version(block) for each in wanted},
+        versions,
+        lambda name: name.startswith(_MISSED) and name.removeprefix(_MISSED) not in clusters,
+    )
+
+    def work(name: str) -> None:
+        if plan[name] == "remove":
+            client.delete_automation(present[name].id)
+        elif plan[name] == "change":
+            made = by_name[name].to_prefect(block)
+            # An automation that was disabled in the UI stays disabled.
+            client.update_automation(present[name].id, made.model_copy(update={"enabled": present[name].enabled}))
+        else:
+            client.create_automation(by_name[name].to_prefect(block))
+
+    if not plan_only:
+        run_requests_in_parallel([name for name, change in plan.items() if change != "keep"], work, tell)
+    return plan
+
+
+def current_notification_block(automations: Iterable[AutomationCore]) -> UUID | None:
+    """Id of the notification block that these automations use; None if they notify nobody."""
+    actions = (action for each in automations for action in each.actions)
+    return next((action.block_document_id for action in actions if isinstance(action, SendNotification)), None)
+
+
+def _find_notification_block(client: SyncPrefectClient, notify: str) -> UUID | None:
+    if notify == "none":
+        return None
+    slug, slash, name = notify.partition("/")
+    missing = InputError(
+        f"there is no notification block {notify!r}",
+        state="notifications are sent as before",
+        remedy="create it in Prefect's UI, or use a name from `prefect block ls`, such as slack-webhook/on-call",
+    )
+    if not slash:
+        raise missing
+    try:
+        return client.read_block_document_by_name(name, slug).id
+    except ObjectNotFound as error:
+        raise missing from error

@@ -1,0 +1,123 @@
+"""Start the Prefect server of ``etcd-flows serve``."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+#: Python code that runs Prefect's server; the descriptor of its socket follows as an argument.
+SERVER_LAUNCH_CODE = (
+    "import sys; from deployments.server.process import run_prefect_server as run_server; run_server(int(sys.argv[1]))"
+)
+#: Environment of a server that runs permanently; also in docs/units/prefect-server.service.
+SERVER_SETTINGS = {
+    # Keep events while the database is busy, up to 50,000; by default they are dropped after five attempts.
+    "PREFECT_SERVER_SERVICES_EVENT_PERSISTER_MAX_FLUSH_RETRIES": "10000",
+    # Delete runs 90 days after their end, not only events. By default, 50 clusters add 30 GB a year.
+    "PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED": "True",
+}
+
+#: To reduce its load; also in that unit.
+LOW_LOAD_SETTINGS = {
+    # Prefect writes each state of each task in a separate transaction. Writing those of one second together halves the
+    # CPU time of its process in a run of 40 tasks, and locks SQLite for half the time. States appear up to 1 s later.
+    "PREFECT_SERVER_SERVICES_TASK_RUN_RECORDER_BATCH_SIZE": "100",
+    "PREFECT_SERVER_SERVICES_TASK_RUN_RECORDER_FLUSH_INTERVAL": "1.0",
+    # Time zones from Python's package tzdata: Prefect lists all of them whenever it reads a schedule, which takes 3 ms
+    # from the system's directory and 0.2 ms from the package.
+    "PYTHONTZPATH": "",
+}
+
+
+def run_prefect_server(descriptor: int) -> None:
+    """Run Prefect's server on a socket that is already listening; its settings are in the environment.
+
+    As ``prefect server start`` does, which can't take over a socket.
+    """
+    import uvicorn
+    from prefect.server.api.server import create_app
+
+    patch_sqlite_for_prefect()
+    server = uvicorn.Server(uvicorn.Config(create_app(final=True), log_level="warning"))
+    server.run(sockets=[socket.socket(fileno=descriptor)])
+
+
+def patch_sqlite_for_prefect() -> None:
+    """Make Prefect's server reliable on SQLite. Call this in the server's process, before it opens its database."""
+    use_immediate_transactions()
+    close_failed_cursors()
+
+
+def use_immediate_transactions() -> None:
+    """Start each transaction as a writer.
+
+    Prefect starts its transactions as readers ("deferred"). If one writes after another transaction has written, it
+    fails immediately with "database is locked", whatever the busy timeout is (SQLITE_BUSY_SNAPSHOT): runs get status
+    503 and wait for seconds, and automations lose events. A transaction that starts as a writer waits for its turn.
+    Measured with three runs of 30 tasks each on two cores: 48 of these errors and 109 s before, none and 34 s after.
+    """
+    import sqlalchemy
+
+    def immediate(
+        _connection: Any, _cursor: Any, statement: str, parameters: Any, _context: Any, _executemany: bool
+    ) -> tuple[str, Any]:
+        return "BEGIN IMMEDIATE" if statement == "BEGIN DEFERRED" else statement, parameters
+
+    sqlalchemy.event.listen(sqlalchemy.Engine, "before_cursor_execute", immediate, retval=True)
+
+
+def close_failed_cursors() -> None:
+    """Close a cursor as soon as its statement fails or is cancelled, in the thread of its connection.
+
+    Otherwise the server sometimes hangs for a minute (seen with Python 3.11.7, aiosqlite 0.22.1 and Prefect 3.8.8): the
+    failed cursor stays in its traceback until Python's garbage collector resets it, in the thread of the event loop.
+    The event loop then waits for the connection. Another request may be using that connection while it waits for its
+    turn to write, and the current writer waits for the event loop. Eight writers in one process did 6 transactions in
+    75 s; with cursors closed like this, 826 in 12 s.
+    """
+    from aiosqlite import Cursor
+
+    execute: Callable[..., Any] | None = getattr(Cursor, "_execute", None)
+    if execute is None:
+        return  # another version of aiosqlite: use Prefect's server without this fix
+
+    async def execute_or_close(self: Cursor, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        try:
+            return await execute(self, function, *args, **kwargs)
+        except BaseException:
+            with contextlib.suppress(AttributeError):
+                self._conn._tx.put_nowait((None, self._cursor.close))  # the result is not needed
+            raise
+
+    Cursor._execute = execute_or_close  # type: ignore[method-assign,assignment]
+
+
+#: Python code that makes the kernel send SIGTERM when the parent process ends (prctl(2), PR_SET_PDEATHSIG; Linux only).
+_TIE = """
+import ctypes, os, sys
+if hasattr(ctypes.CDLL(None), "prctl"):
+    ctypes.CDLL(None).prctl(1, 15)
+if os.getppid() != int(sys.argv.pop(1)):
+    sys.exit(0)
+sys.path[:] = [place for place in sys.path if place]  # what lies in the working directory is not ours
+"""
+
+
+def child_python_command(program: str) -> list[str]:
+    """Command that runs Python code and ends with this process; arguments follow. Start it from the main thread."""
+    return [sys.executable, "-c", _TIE + program, str(os.getpid())]
+
+
+def terminate_process(process: subprocess.Popen[bytes], seconds: float) -> None:
+    """Terminate a process, and kill it if it is still running after ``seconds``."""
+    process.terminate()
+    try:
+        process.wait(seconds)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()

@@ -1,0 +1,208 @@
+"""Declaring flows: one class per flow. Its command, form, deployment and docs page are generated from that class.
+
+Does not import Prefect or pydantic, because ``etcd-flows --help`` loads all declarations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, dataclass_transform
+
+if TYPE_CHECKING:
+    from tasks.config.cluster import Cluster, ClusterCapability
+
+
+@dataclass(frozen=True)
+class FlowInfo:
+    """Everything about a flow except its options.
+
+    Args:
+        name: Name of the flow and its command. The function is ``flows.NAME.NAME``, with underscores.
+        run_name: Name of its runs in Prefect's UI, with options in braces.
+        section: Section in the output of ``etcd-flows --help``; empty for a flow without a command.
+        examples: Arguments for the examples in its help.
+        schedule: Cron expression (UTC) for a cluster; None to run on demand only.
+        scheduled_parameters: Parameters of scheduled runs.
+        needs: What it can't do without: ``members`` that respond, also with `endpoints`; ``hosts`` with SSH access; or
+            a ``setup`` by etcd-flows.
+        applies_to: Whether the flow can be used with a cluster.
+        skip_if_late: Whether a scheduled run is skipped if it would start more than an hour late. For flows that
+            restart members.
+        always_running: Whether a run should be active at all times. Such runs do not use the slots of other scheduled
+            runs, do not end during a pause, and are started again after a crash.
+    """
+
+    name: str
+    run_name: str
+    section: Literal["Set up", "Maintain", "Monitor", "Back up", "Restore", ""]
+    examples: tuple[str, ...] = ()
+    schedule: Callable[[Cluster], str | None] = lambda cluster: None
+    scheduled_parameters: Mapping[str, Any] = field(default_factory=dict)
+    needs: ClusterCapability = "hosts"
+    applies_to: Callable[[Cluster], bool] = lambda cluster: True
+    skip_if_late: bool = False
+    always_running: bool = False
+
+    @property
+    def module_name(self) -> str:
+        """Name of the flow's module and function."""
+        return self.name.replace("-", "_")
+
+    @property
+    def entrypoint(self) -> str:
+        """For Prefect: a module path, since a file path would load the file a second time."""
+        return f"flows.for_prefect.{self.module_name}"
+
+
+#: Tag of all our deployments; others are never changed.
+DEPLOYMENT_TAG = "etcd-flows"
+
+
+@dataclass(eq=False)
+class FlowOption:
+    """An option of a flow.
+
+    Args:
+        help: Complete sentences, for the command line, forms and docs.
+        default: Default value; ``...`` if the option is required.
+        flags: Flags on the command line; only the first one is documented. None for ``--name-of-the-option``; empty if
+            the option exists only in forms and the API.
+        metavar: Placeholder for the value in help texts.
+        choices: Values that a form offers. The flow validates them itself, because its error message is more helpful.
+        argument: Whether it is a positional argument of the command.
+        type: Type of its value: str, bool, int, float, ``tuple[str, ...]`` or a Literal of words.
+    """
+
+    help: str
+    default: Any = ...
+    flags: tuple[str, ...] | None = None
+    metavar: str | None = None
+    choices: Callable[[], Iterable[str]] | None = None
+    minimum: int | None = None
+    argument: bool = False
+    name: str = ""
+    type: Any = None
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        """Take name and type from the class that declares the option."""
+        self.name, self.type = name, owner.__annotations__[name]
+
+    @property
+    def required(self) -> bool:
+        """Whether it has no default."""
+        return self.default is ...
+
+    @property
+    def cli_flags(self) -> tuple[str, ...]:
+        """Flags on the command line."""
+        return (f"--{self.name.replace('_', '-')}",) if self.flags is None else self.flags
+
+
+def option(help: str, default: Any = ..., **more: Any) -> Any:
+    """Declare an option."""
+    return FlowOption(help, default, **more)
+
+
+# Options that many flows have.
+
+#: Ways to specify a snapshot.
+SNAPSHOT_SELECTOR_HELP = (
+    "`latest`, an id or its first characters, 'before 2026-11-24T14:30', or the state 'at 2026-11-24 14:32:10' or 'at "
+    "revision 123456' (times are UTC)"
+)
+
+
+def plan_only_option(help: str = "Show the plan and change nothing.") -> Any:
+    """Declare the option that only shows the plan."""
+    return option(help, False, flags=("--plan",))
+
+
+def confirm_option(otherwise: str = "nothing is changed") -> Any:
+    """Declare the option for the confirmation, which is the name of the cluster."""
+    return option(f"Name of the cluster, as confirmation; without it {otherwise}.", "", metavar="NAME")
+
+
+def requested_by_option(where: str) -> Any:
+    """Declare the option for the person who requested the run."""
+    return option(f"Who asked for this; stored in the {where}.", "", metavar="NAME")
+
+
+def reason_option(where: str) -> Any:
+    """Declare the option for the reason of the run."""
+    return option(f"Why this is done; stored in the {where}.", "", metavar="TEXT")
+
+
+def store_option(help: str = "Use only this store; by default the first one that has the snapshot.") -> Any:
+    """Declare the option that selects a store."""
+    return option(help, "", metavar="NAME")
+
+
+def scratch_option() -> Any:
+    """Declare the option for the directory of large temporary files."""
+    text = "Directory with free space for twice the database; by default the system's temporary directory."
+    return option(text, "", metavar="DIR")
+
+
+def accept_option(choices: Any) -> Any:
+    """Declare the option that overrides safety checks."""
+    text = "Override this safety check; a refusal shows its name. Repeatable."
+    return option(text, (), metavar="CHECK", choices=choices)
+
+
+def waive_option() -> Any:
+    """Declare the option that ignores errors of preflight checks."""
+    text = "Continue even if this preflight check fails. Repeatable."
+    return option(text, (), metavar="CHECK", choices=lambda: resolve_name("tasks.preflight.checks:WAIVABLE_CHECKS"))
+
+
+@dataclass_transform(kw_only_default=True, field_specifiers=(option,))
+class FlowOptions:
+    """Base class of all declarations. An instance contains the options of one run.
+
+    The docstring of a declaration describes the flow; its first line is the summary. Declarations are not dataclasses,
+    because creating 13 of those takes a quarter of the time that ``--help`` may take.
+    """
+
+    flow: ClassVar[FlowInfo]
+
+    def __init__(self, **given: Any) -> None:
+        for each in self.options():
+            setattr(self, each.name, given.pop(each.name) if each.required else given.pop(each.name, each.default))
+        if given:
+            raise TypeError(f"{self.flow.name} has no option {', '.join(given)}")
+
+    @classmethod
+    def options(cls) -> tuple[FlowOption, ...]:
+        """All options, in the order of their declaration."""
+        return tuple(value for value in vars(cls).values() if isinstance(value, FlowOption))
+
+    @classmethod
+    def from_parameters(cls, given: Mapping[str, Any]) -> Self:
+        """Create the options of a run.
+
+        Args:
+            given: Parameters from Prefect or the command line, with lists for tuples and None for defaults.
+        """
+        values = {name: tuple(value) if isinstance(value, list) else value for name, value in given.items()}
+        return cls(**{name: value for name, value in values.items() if value is not None})
+
+    def to_cli_args(self, *without: str) -> tuple[str, ...]:
+        """The same options as words of a command.
+
+        Args:
+            without: Names of options to leave out.
+        """
+        found = list[str]()
+        for each in self.options():
+            value = getattr(self, each.name)
+            if each.name in without or each.argument or not each.cli_flags or value == each.default:
+                continue
+            for one in value if isinstance(value, tuple) else (value,):
+                found += [each.cli_flags[0]] if one is True else [each.cli_flags[0], str(one)]
+        return tuple(found)
+
+    def run_name(self, cluster: str) -> str:
+        """Name of a run with these options in Prefect's UI."""
+        return self.flow.run_name.format(cluster=cluster, **vars(self))

@@ -1,0 +1,1 @@
+"""The report of each flow: a model that is its JSON output, and renders to blocks."""

@@ -1,0 +1,1 @@
+"""What runs a flow: its decorator, the cluster file, approval, and applying a plan."""

@@ -1,0 +1,134 @@
+"""Approval of a plan by a person, for runs of a deployment that were started without a confirmation.
+
+The run is suspended with a form (:mod:`flows.runtime.prefect.suspend`). When it is submitted, any free worker runs the
+flow again with the same parameters. The flow plans again, and asks again if the plan differs from the approved one
+(rule 11).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tasks.config.cluster import Cluster
+from tasks.errors import Refused
+from tasks.output.progress import emit
+from tasks.plans.model import Plan
+from tasks.run import current_run
+
+
+@dataclass(frozen=True)
+class Approval:
+    """What the person typed."""
+
+    cluster: str
+    reason: str
+    requested_by: str = ""
+
+
+@dataclass(frozen=True)
+class ApprovalRequest:
+    """How a person is asked for approval.
+
+    Args:
+        timeout_seconds: How long a plan waits for its approval.
+        answer: The form that resumed this run; None if there is none yet.
+        expiry_reason: Why an earlier confirmation or approval is no longer valid.
+    """
+
+    timeout_seconds: float
+    requested_by: str
+    reason: str
+    answer: Approval | None = None
+    digest: str = ""
+    snapshot: str = ""
+    expiry_reason: str = ""
+
+
+class ApprovalNeeded(Exception):
+    """Ends the flow's code, so that its locks and files are released before the run is suspended.
+
+    Args:
+        question: Digest and snapshot of the plan, stored as the key of the pause.
+        why_again: Why an earlier approval is not valid; empty if there was none.
+    """
+
+    def __init__(self, plan: Plan, question: str, asked: ApprovalRequest, why_again: str) -> None:
+        super().__init__("the plan waits for approval")
+        self.plan = plan
+        self.question = question
+        self.asked = asked
+        self.why_again = why_again
+
+
+def build_approval_request(confirm: str, seconds: float, requested_by: str, reason: str) -> ApprovalRequest | None:
+    """How to ask for approval; None if the run has a valid confirmation, or is not a run of a deployment."""
+    expired = confirmation_expiry_reason() if confirm else ""
+    if not current_run().deployed or (confirm and not expired):
+        return None
+    from flows.runtime.prefect.suspend import read_last_approval
+
+    return ApprovalRequest(seconds, requested_by, reason, *read_last_approval(expired))
+
+
+def confirmation_expiry_reason() -> str:
+    """Why the confirmation of this run is no longer valid; empty if it is.
+
+    It is valid only for the first attempt, and only if that starts in time: a run waits for a worker without limit, and
+    Prefect's UI offers Retry for every run that has ended, however old.
+    """
+    if not current_run().deployed:
+        return ""
+    from flows.runtime.prefect.schedules import describe_run_lateness
+
+    if current_run().attempt > 1:
+        return "the confirmation has expired: it was valid only for the first attempt of this run"
+    late = describe_run_lateness()
+    return late and f"the confirmation has expired: this run found no worker until {late} after it was due"
+
+
+def check_confirmation(cluster: Cluster, confirm: str) -> None:
+    """Refuse unless the cluster's name was given as confirmation, and that is still valid."""
+    if confirm != cluster.name:
+        said = f"the confirmation is {confirm!r}" if confirm else "the confirmation is missing"
+        raise Refused(
+            f"{said}; expected the cluster's name, {cluster.name!r}",
+            remedy=f"review the plan (--plan), then run again with --confirm {cluster.name}",
+        )
+    if expired := confirmation_expiry_reason():
+        raise Refused(
+            expired,
+            remedy=f"review the plan (--plan), then start a new run with --confirm {cluster.name}, instead of a retry",
+        )
+
+
+def require_approval(plan: Plan, digest: str, asked: ApprovalRequest, snapshot: str = "") -> Approval:
+    """Return the approval of this plan.
+
+    Raises:
+        ApprovalNeeded: The plan has not been approved yet.
+    """
+    given, why_again = asked.answer, asked.expiry_reason
+    if given is not None:
+        if given.cluster.strip() != plan.cluster:
+            why_again = f"{given.cluster!r} was typed, which is not this cluster's name."
+        elif asked.digest != digest:
+            why_again = _CHANGED
+        else:
+            emit("info", f"approved by {given.requested_by or 'an unnamed person'}: {given.reason}")
+            return given
+    raise approval_needed_error(plan, digest, asked, snapshot, why_again)
+
+
+_CHANGED = "The hosts have changed since the plan was approved, and so has the plan."
+
+
+def approval_needed_error(
+    plan: Plan, digest: str, asked: ApprovalRequest, snapshot: str, why_again: str = _CHANGED
+) -> ApprovalNeeded:
+    """Create the exception for a plan that needs approval, by default because it has changed; see
+    :func:`require_approval`.
+    """
+    if why_again:
+        emit("warning", f"approval needed again: {why_again}")
+    emit("info", "the plan is waiting for approval")
+    return ApprovalNeeded(plan, f"{digest}\n{snapshot}", asked, why_again)

@@ -1,0 +1,87 @@
+"""Creating flows from their declarations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from flows.declarations.options import FlowOptions
+from flows.reports.common import Result
+from tasks.errors import InputError
+from tasks.output.progress import report_slow_steps
+from tasks.run import Run, current_run
+from tasks.ssh.shell import close_all_connections
+
+if TYPE_CHECKING:
+    from prefect import Flow
+
+OptionsT = TypeVar("OptionsT", bound=FlowOptions)
+ResultT = TypeVar("ResultT", bound=Result)
+
+
+@dataclass(frozen=True)
+class ClusterFlow(Generic[OptionsT, ResultT]):
+    """A flow. Calling it runs it in this process, without Prefect; :attr:`prefect` is the same flow for Prefect.
+
+    Args:
+        function: The flow's code; takes the cluster and the options.
+        hooks: Further arguments of ``prefect.flow``, such as ``on_cancellation``.
+    """
+
+    options_class: type[OptionsT]
+    function: Callable[[str, OptionsT], ResultT]
+    hooks: dict[str, Any] = field(default_factory=dict)
+
+    def __call__(self, cluster: str, options: OptionsT) -> ResultT:
+        """Run the flow.
+
+        Args:
+            cluster: Path of a cluster file, or the name of one in the clusters directory.
+
+        Raises:
+            EtcdFlowsError: The flow failed; the error says what to do.
+        """
+        with Run():
+            return self.run(cluster, options)
+
+    def run(self, cluster: str, options: OptionsT) -> ResultT:
+        """Run the flow as part of the current run; at its end, all connections are closed."""
+        check_override_names(options)
+        with report_slow_steps():
+            try:
+                return self.function(cluster, options)
+            finally:
+                close_all_connections()
+                current_run().close()
+
+    @cached_property
+    def prefect(self) -> Flow[..., ResultT]:
+        """The Prefect flow, to serve, deploy or call. Each option is a parameter of the same name."""
+        from flows.runtime.prefect.flow import build_prefect_flow
+
+        return build_prefect_flow(self)
+
+
+def cluster_flow(
+    declared: type[OptionsT], **hooks: Any
+) -> Callable[[Callable[[str, OptionsT], ResultT]], ClusterFlow[OptionsT, ResultT]]:
+    """Make a function the flow that is declared; see :class:`ClusterFlow`."""
+    return lambda function: ClusterFlow(declared, function, hooks)
+
+
+def check_override_names(options: FlowOptions) -> None:
+    """Validate the names of the safety checks to override.
+
+    Raises:
+        InputError: A name is unknown.
+    """
+    for each in options.options():
+        known = tuple(each.choices()) if each.name == "accept" and each.choices else ()
+        for word in getattr(options, each.name) if known else ():
+            if word not in known:
+                raise InputError(
+                    f"there is no safety check {word!r}; the ones that you can override are: {', '.join(known)}",
+                    remedy="use the name shown in the refusal",
+                )

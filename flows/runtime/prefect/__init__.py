@@ -1,0 +1,1 @@
+"""Flows in Prefect: the only package of flows/ and tasks/ that imports Prefect."""

@@ -1,0 +1,343 @@
+"""A run of a flow in Prefect: its tasks are Prefect tasks, and its reports are log lines, artifacts and events."""
+
+from __future__ import annotations
+
+import contextvars
+import json
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import cache
+from typing import Any, cast
+from uuid import UUID
+
+import httpx
+import prefect
+from prefect.cache_policies import NO_CACHE
+from prefect.client.orchestration import SyncPrefectClient, get_client
+from prefect.client.schemas.actions import ArtifactCreate, ArtifactUpdate, DeploymentUpdate
+from prefect.client.schemas.filters import (
+    ArtifactCollectionFilter,
+    ArtifactCollectionFilterKey,
+    DeploymentFilter,
+    DeploymentFilterTags,
+)
+from prefect.client.schemas.objects import ArtifactCollection, State, TaskRun
+from prefect.client.schemas.sorting import ArtifactCollectionSort
+from prefect.context import FlowRunContext
+from prefect.events import emit_event
+from prefect.exceptions import MissingContextError
+from prefect.logging import get_run_logger
+from prefect.runtime import deployment, flow_run
+from prefect.tasks import exponential_backoff
+
+from flows.declarations.options import DEPLOYMENT_TAG
+from tasks.output.artifacts import artifact_key
+from tasks.output.progress import ProgressEvent, emit, format_progress_event, subscribe_to_progress
+from tasks.output.tables import defuse_markdown, format_narrow_table, make_table
+from tasks.output.units import plural
+from tasks.run import RETRIES, Pending, Run, Task
+
+#: End of the name of our own logger, to distinguish its lines from Prefect's.
+STEP_LOGGER_NAME = "steps"
+_LEVELS = {"warning": logging.WARNING, "failed": logging.ERROR, "start": logging.DEBUG}
+
+
+class PrefectRun(Run):
+    """The current flow run of Prefect."""
+
+    def __init__(self) -> None:
+        self.id = str(flow_run.id)
+        self.url = flow_run.ui_url or ""
+        self.deployed = deployment.id is not None
+        self.attempt = flow_run.run_count or 1
+        self._outbox = ArtifactOutbox()
+
+    def submit(self, work: Task[..., Any], /, *args: Any, **kwargs: Any) -> Pending[Any]:
+        """Submit a task."""
+        return cast("Pending[Any]", to_prefect_task(work).submit(*args, **kwargs))
+
+    def call(self, work: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Execute a task."""
+        return to_prefect_task(work)(*args, **kwargs)
+
+    def publish(self, key: str, data: str | float, description: str) -> None:
+        """Create an artifact, or replace the one with this key that is waiting to be sent."""
+        self._outbox.put_artifact(key, data, description)
+
+    def publish_line(self, cluster: str, cells: Mapping[str, str]) -> None:
+        """Replace a cluster's line in the table of all clusters."""
+        state = f"[{cells['state']}]({self.url})" if self.url else cells["state"]
+        line = {heading: defuse_markdown(cell) for heading, cell in cells.items()} | {"state": state}
+        self._outbox.put_artifact(artifact_key(cluster, OVERVIEW_ROW_KEY_PREFIX), [line], f"State of {cluster}")
+
+    def offer(self, snapshots: Sequence[str]) -> None:
+        """Offer these snapshots in the forms of the cluster's deployments."""
+        if self.deployed:
+            cluster = str((flow_run.parameters or {})["cluster"])
+            self._outbox.add_request("snapshots in forms", lambda client: _offer(client, cluster, snapshots))
+
+    def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
+        """Send an event. If this fails, only warn."""
+        try:
+            emit_event(event=event, resource=dict(resource), payload=dict(payload))
+        except Exception as error:  # noqa: BLE001 - an event must never fail the run
+            emit("warning", f"the event could not be sent ({type(error).__name__}: {error})")
+
+    def close(self) -> None:
+        """Send the remaining artifacts.
+
+        A run of a deployment waits until the API is available, since its result would be lost otherwise. A run from the
+        command line, which prints its result, waits for :data:`OUTBOX_FLUSH_SECONDS`.
+        """
+        self._outbox.close(wait=self.deployed)
+
+
+@contextmanager
+def use_prefect_run() -> Iterator[None]:
+    """Make Prefect's current flow run the one that executes tasks and gets reports, and write progress to its log."""
+    with PrefectRun(), subscribe_to_progress(_to_run_log):
+        yield
+
+
+def _to_run_log(event: ProgressEvent) -> None:
+    try:
+        logger = get_run_logger()
+    except MissingContextError:
+        return
+    logger.getChild(STEP_LOGGER_NAME).log(_LEVELS.get(event.kind, logging.INFO), format_progress_event(event).strip())  # type: ignore[union-attr]
+
+
+@cache
+def to_prefect_task(work: Task[..., Any]) -> prefect.Task[..., Any]:
+    """The Prefect task of a work. Its results are never cached: Prefect knows its inputs, not the state of a host."""
+    retry_if = work.retry_if
+    return prefect.task(
+        name=work.name,
+        task_run_name=work.run_name,
+        retries=RETRIES if retry_if else 0,
+        retry_delay_seconds=exponential_backoff(backoff_factor=1),
+        retry_jitter_factor=0.5,
+        retry_condition_fn=_condition(retry_if) if retry_if else None,
+        cache_policy=NO_CACHE,
+        persist_result=False,
+        log_prints=False,
+    )(work.function)
+
+
+def _condition(
+    retry_if: Callable[[BaseException], bool],
+) -> Callable[[prefect.Task[..., Any], TaskRun, State[Any]], bool]:
+    def condition(_task: prefect.Task[..., Any], _run: TaskRun, state: State[Any]) -> bool:
+        error = state.result(raise_on_failure=False)
+        return isinstance(error, BaseException) and retry_if(error)
+
+    return condition
+
+
+#: Seconds between two attempts to send.
+API_RETRY_SECONDS = 2.0
+#: Seconds after which a request to the API times out.
+API_TIMEOUT_SECONDS = 15.0
+#: Number of attempts before a report is dropped that an available API refuses.
+MAX_SEND_ATTEMPTS = 3
+#: Maximum seconds that a run from the command line waits at its end until everything is sent.
+OUTBOX_FLUSH_SECONDS = 10.0
+
+
+class ArtifactOutbox:
+    """Sends artifacts in a separate thread. If two that are waiting have the same key, only the newer one is sent.
+
+    Prefect's functions for artifacts call the API in the caller's thread and raise its errors: when a server was
+    restarted 5 s into a backup, the backup failed (seen with 3.8.8). For states of tasks, events and log lines this is
+    not needed: Prefect sends them in the background, and tasks continue without any server (seen with 3.9.8).
+    """
+
+    def __init__(self) -> None:
+        context = FlowRunContext.get()
+        self._run = context.flow_run.id if context and context.flow_run else None
+        self._changed = threading.Condition()
+        self._waiting: dict[str, Callable[[SyncPrefectClient], object]] = {}
+        self._progress: dict[str, UUID] = {}
+        self._closed = False
+        # Prefect's settings, such as the API's URL, are in the context.
+        run = contextvars.copy_context().run
+        threading.Thread(target=run, args=(self._send_all,), daemon=True, name="outbox").start()
+
+    def put_artifact(self, key: str, data: str | float | list[dict[str, str]], description: str) -> None:
+        """Send an artifact; returns immediately."""
+        kind = "markdown" if isinstance(data, str) else "table" if isinstance(data, list) else "progress"
+        content = json.dumps(data) if isinstance(data, list) else data
+        artifact = ArtifactCreate(key=key, type=kind, data=content, description=description, flow_run_id=self._run)
+        self.add_request(key, lambda client: self._send(client, key, artifact))
+
+    def add_request(self, key: str, request: Callable[[SyncPrefectClient], object]) -> None:
+        """Make a request in that thread; replaces a waiting one with the same key."""
+        with self._changed:
+            self._waiting[key] = request
+            self._changed.notify_all()
+
+    def close(self, *, wait: bool) -> None:
+        """Wait until everything is sent, at most for :data:`OUTBOX_FLUSH_SECONDS` unless ``wait`` is set."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: not self._waiting, OUTBOX_FLUSH_SECONDS):
+                left = f"Prefect's API is not available: {plural(len(self._waiting), 'report')} of this run not sent"
+                emit("warning", f"{left}{'; waiting for the API' if wait else ''}")
+                self._changed.wait_for(lambda: not (wait and self._waiting))
+            self._closed = True
+            self._changed.notify_all()
+
+    def _send_all(self) -> None:
+        if not self._wait():
+            return
+        # The different settings create a separate client: threads must not share the one in the run's context.
+        with get_client(sync_client=True, httpx_settings={"timeout": API_TIMEOUT_SECONDS}) as client:
+            refused = 0
+            while next_one := self._wait():
+                key, request = next_one
+                try:
+                    request(client)
+                except Exception as error:  # noqa: BLE001 - a report must never fail the run
+                    # An API that is available and refuses a report will always refuse it.
+                    refused = refused + 1 if _available(client) else 0
+                    if refused < MAX_SEND_ATTEMPTS:
+                        time.sleep(API_RETRY_SECONDS)
+                        continue
+                    emit("warning", f"Prefect's API does not accept report {key} ({type(error).__name__})")
+                refused = 0
+                with self._changed:
+                    if self._waiting.get(key) is request:
+                        del self._waiting[key]
+                    self._changed.notify_all()
+
+    def _wait(self) -> tuple[str, Callable[[SyncPrefectClient], object]] | None:
+        """Wait for the next request; None at the end."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._waiting or self._closed)
+            return None if self._closed else next(iter(self._waiting.items()))
+
+    def _send(self, client: SyncPrefectClient, key: str, artifact: ArtifactCreate) -> None:
+        if artifact.type == "table":
+            _update_line(client, artifact)
+            return
+        if key in self._progress:
+            update = ArtifactUpdate(data=artifact.data, description=artifact.description)
+            client.update_artifact(self._progress[key], update)
+            return
+        made = client.create_artifact(artifact)
+        if artifact.type == "progress":
+            self._progress[key] = made.id
+
+
+def _available(client: SyncPrefectClient) -> bool:
+    """Whether the API responds and can reach its database."""
+    try:
+        return client.request("GET", "/ready").is_success
+    except httpx.HTTPError:
+        return False
+
+
+#: Key of the page with all clusters, and beginning of the keys of its lines, which are artifacts, too.
+OVERVIEW_PAGE_KEY, OVERVIEW_ROW_KEY_PREFIX = "clusters", "state-of"
+_ATTENTION = "needs attention"
+#: The columns of ``status``, in two tables: no more fit next to Prefect's own column.
+OVERVIEW_TABLE_COLUMNS = (
+    ("cluster", "state", _ATTENTION, "last backup", "at risk", "checked"),
+    ("cluster", "etcd", "data, quota", "last drill, took", "certificate"),
+)
+#: Time after which a cluster that is no longer checked disappears from the page.
+_FORGOTTEN = timedelta(days=7)
+#: Time after which a cluster has missed its hourly check, for example because its file is invalid.
+_UNCHECKED = timedelta(minutes=90)
+#: How old the page may get for each of its lines, if only ages have changed. Writing it reads all lines; this way,
+#: that costs the same each hour for any number of clusters.
+_REST = timedelta(seconds=0.05)
+
+
+def _update_line(client: SyncPrefectClient, line: ArtifactCreate) -> None:
+    before, page = _latest(client, line.key), _latest(client, OVERVIEW_PAGE_KEY)
+    _replace(client, line, before)
+    same = before and _cells(before)[_ATTENTION] == _cells(line)[_ATTENTION]
+    if not same or not page or _age(page) > _REST * str(page.data).count("\n"):
+        update_overview_page(client)
+
+
+def update_overview_page(client: SyncPrefectClient) -> UUID:
+    """Write the page with all clusters from their lines; returns its id, which stays the same."""
+    lines, own = (
+        list[ArtifactCollection](),
+        ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(like_=f"{OVERVIEW_ROW_KEY_PREFIX}-%")),
+    )
+    order = ArtifactCollectionSort.KEY_ASC
+    while found := client.read_latest_artifacts(artifact_filter=own, sort=order, offset=len(lines), limit=200):
+        lines += found
+    text = render_overview_page([(_cells(one), _age(one)) for one in lines])
+    page = ArtifactCreate(key=OVERVIEW_PAGE_KEY, type="markdown", data=text, description="All clusters")
+    return _replace(client, page, _latest(client, OVERVIEW_PAGE_KEY))
+
+
+def render_overview_page(lines: Sequence[tuple[dict[str, str], timedelta]]) -> str:
+    """The page in Markdown, from the cells and the age of each line. Clusters that need attention come first."""
+    rows = [
+        cells | {_ATTENTION: "not checked on schedule"} if age > _UNCHECKED and cells[_ATTENTION] == "-" else cells
+        for cells, age in lines
+        if age < _FORGOTTEN
+    ]
+    if not rows:
+        return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
+    rows.sort(key=lambda row: row[_ATTENTION] == "-")
+    return "\n\n".join(
+        format_narrow_table(make_table(part, [[row.get(one, "") for one in part] for row in rows]))
+        for part in OVERVIEW_TABLE_COLUMNS
+    )
+
+
+def _cells(line: ArtifactCollection | ArtifactCreate) -> dict[str, str]:
+    return dict(json.loads(str(line.data))[0])
+
+
+def _age(artifact: ArtifactCollection) -> timedelta:
+    return datetime.now(UTC) - artifact.updated if artifact.updated else timedelta.max
+
+
+def _latest(client: SyncPrefectClient, key: str | None) -> ArtifactCollection | None:
+    same = ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(any_=[key or ""]))
+    return next(iter(client.read_latest_artifacts(artifact_filter=same)), None)
+
+
+def _replace(client: SyncPrefectClient, artifact: ArtifactCreate, old: ArtifactCollection | None) -> UUID:
+    """Change an artifact, or create the first: with one per check, the server's database would grow."""
+    if old:
+        client.update_artifact(old.latest_id, ArtifactUpdate(data=artifact.data, description=artifact.description))
+        return old.latest_id
+    return client.create_artifact(artifact).id
+
+
+#: Number of snapshots to choose from.
+_OFFERED = 20
+
+
+def _offer(client: SyncPrefectClient, cluster: str, snapshots: Sequence[str]) -> None:
+    ours = DeploymentFilter(tags=DeploymentFilterTags(all_=[DEPLOYMENT_TAG, cluster]))
+    for found in client.read_deployments(deployment_filter=ours, limit=200):
+        schema = found.parameter_openapi_schema or {}
+        if "snapshot" in schema.get("properties", {}):
+            set_form_snapshot_choices(schema, snapshots[:_OFFERED])
+            client.update_deployment(found.id, DeploymentUpdate(parameter_openapi_schema=schema))
+
+
+def set_form_snapshot_choices(schema: dict[str, Any], snapshots: Sequence[str]) -> None:
+    """Let a form's field ``snapshot`` be selected from a list; any other text can still be entered."""
+    field = schema["properties"]["snapshot"]
+    field.pop("type", None)
+    stored = {"type": "string", "title": "Stored", "enum": [*snapshots]}
+    field["anyOf"] = [*([stored] if snapshots else []), {"type": "string", "title": "Other"}]
+
+
+def get_form_snapshot_choices(schema: Mapping[str, Any]) -> Sequence[str]:
+    """The snapshots that a form offers."""
+    choices = schema.get("properties", {}).get("snapshot", {}).get("anyOf", [{}])
+    return choices[0].get("enum") or ()

@@ -1,0 +1,89 @@
+"""Whether a run that a schedule has started should still do its work, and whether a run has started in time.
+
+``etcd-flows pause`` stores the end of a pause in a Prefect variable, so that nobody has to switch schedules on again.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from prefect.client.orchestration import SyncPrefectClient, get_client
+from prefect.client.schemas.filters import (
+    FlowRunFilter,
+    FlowRunFilterDeploymentId,
+    FlowRunFilterExpectedStartTime,
+    FlowRunFilterTags,
+)
+from prefect.client.schemas.objects import FlowRun
+from prefect.context import FlowRunContext
+from prefect.runtime import flow_run
+
+from flows.declarations import FLOWS
+from tasks.config.load import load_cluster
+from tasks.output.events import publish_event
+from tasks.output.units import format_duration
+
+#: A run that waited longer than this for a worker may no longer be wanted.
+MAX_START_DELAY = timedelta(hours=1)
+
+
+def pause_variable_name(cluster: str) -> str:
+    """Name of the variable with the end of the pause; Prefect allows lower-case letters, digits and ``_``."""
+    return f"etcd_flows_paused_{re.sub('[^a-z0-9]', '_', cluster.lower())}"
+
+
+def read_pause_end(client: SyncPrefectClient, cluster: str) -> datetime | None:
+    """The end of the pause of a cluster's scheduled runs; None if they are not paused."""
+    variable = client.read_variable_by_name(pause_variable_name(cluster))
+    until = datetime.fromisoformat(str(variable.value)) if variable else None
+    return until if until and until > datetime.now(UTC) else None
+
+
+def format_late_start(due: datetime, started: datetime) -> str:
+    """By how much a run started late, if it may no longer be wanted; otherwise empty."""
+    late = started - due
+    return format_duration(late.total_seconds()) if late > MAX_START_DELAY else ""
+
+
+def describe_run_lateness() -> str:
+    """By how much this run of a deployment started late; empty if in time. Uses only the clock of Prefect's server."""
+    context = FlowRunContext.get()
+    run = context.flow_run if context else None
+    if run is None or run.created is None or run.expected_start_time is None or run.state is None:
+        return ""
+    return format_late_start(max(run.created, run.expected_start_time), run.state.timestamp)
+
+
+def scheduled_run_skip_reason() -> str:
+    """Why this scheduled run is skipped; empty if it is not, or if a person started it, for example with Retry."""
+    context = FlowRunContext.get()
+    run = context.flow_run if context else None
+    if run is None or not run.auto_scheduled or run.run_count > 1:
+        return ""
+    info = next(each.flow for each in FLOWS if each.flow.name == flow_run.flow_name)
+    name = load_cluster(str(run.parameters["cluster"])).cluster.name
+    with get_client(sync_client=True) as client:
+        until = None if info.always_running else read_pause_end(client, name)
+        if until:
+            publish_event("schedule.paused", name, {"until": until.isoformat()})
+            return f"skipped: {name} is paused until {until:%Y-%m-%d %H:%M} UTC"
+        if _is_outdated(client, run):
+            return "skipped: a newer run of the same schedule is already due"
+    if info.skip_if_late and (late := describe_run_lateness()):
+        return f"skipped: it could not start until {late} after the scheduled time"
+    return ""
+
+
+def _is_outdated(client: SyncPrefectClient, run: FlowRun) -> bool:
+    """Whether a newer run of the same schedule is due: after hours without a worker, all missed runs start at once."""
+    due: Any = {"after_": run.expected_start_time, "before_": datetime.now(UTC)}
+    newer = FlowRunFilter(
+        deployment_id=FlowRunFilterDeploymentId(any_=[run.deployment_id] if run.deployment_id else []),
+        tags=FlowRunFilterTags(all_=["auto-scheduled"]),
+        expected_start_time=FlowRunFilterExpectedStartTime.model_validate(due),
+    )
+    return any(
+        each.id != run.id and each.parameters == run.parameters for each in client.read_flow_runs(flow_run_filter=newer)
+    )

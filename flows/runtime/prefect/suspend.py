@@ -1,0 +1,136 @@
+"""Suspending a run in Prefect until a person approves its plan.
+
+A suspended run needs no process, lock or connection: the worker, Prefect's server and its database may restart while it
+waits.
+
+Prefect's own ``suspend_flow_run`` is not used: it saves the form after the state, so that a waiting run may have none,
+and its state does not say what the run waits for. Prefect's open-source server has no users: names and reasons are
+recorded as typed.
+"""
+
+from __future__ import annotations
+
+import time
+import uuid
+from datetime import UTC, datetime, timedelta
+from typing import Any, NoReturn
+from uuid import UUID
+
+import httpx
+from prefect.client.orchestration import SyncPrefectClient, get_client
+from prefect.client.schemas.objects import State
+from prefect.exceptions import Pause
+from prefect.input import RunInput, keyset_from_base_key, read_flow_run_input
+from prefect.runtime import flow_run
+from prefect.states import Paused
+from pydantic import Field, create_model
+
+from flows.runtime.approval import Approval, ApprovalNeeded, ApprovalRequest
+from flows.runtime.prefect.run import API_RETRY_SECONDS
+from flows.runtime.prefect.schedules import format_late_start
+from tasks.output.artifacts import artifact_key
+from tasks.output.units import plural
+from tasks.plans.model import Plan
+
+#: Name of the state of a run that waits for approval, and of Prefect's event about it.
+AWAITING_APPROVAL_STATE = "AwaitingApproval"
+
+
+class ApprovalForm(RunInput):
+    """The form."""
+
+    cluster: str = Field(title="Cluster's name", description="Type it to approve; to reject the plan, cancel the run.")
+    reason: str = Field(min_length=1, title="Reason", description="Required; stored in the restored data.")
+    requested_by: str = Field(default="", title="Who you are")
+
+
+def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
+    """Suspend this run until its plan is approved or the approval times out; retried until Prefect's API responds.
+
+    Raises:
+        Pause: Ends the run's process.
+    """
+    while True:
+        try:
+            with get_client(sync_client=True) as client:
+                state = _suspended(client, needed)
+        except httpx.HTTPError:
+            state = None
+        if state is not None:
+            raise Pause(state=state)
+        time.sleep(API_RETRY_SECONDS)
+
+
+def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded) -> State[Any] | None:
+    """The state of the suspended run; None if it is being cancelled, which ends this process."""
+    run = UUID(str(flow_run.id))
+    now = client.read_flow_run(run).state
+    if now is None or now.is_cancelling():
+        return None
+    if now.name == AWAITING_APPROVAL_STATE or now.is_cancelled():
+        return now  # if it is suspended, only the response to an earlier attempt was lost
+    keys = keyset_from_base_key(f"approval-{uuid.uuid4().hex}")
+    form = _form(needed.asked, _described(needed.plan, needed.why_again))
+    form.save(keys)
+    until = datetime.now(UTC) + timedelta(seconds=needed.asked.timeout_seconds)
+    message = (
+        f"The plan needs approval by {until:%Y-%m-%d %H:%M} UTC. To approve it, select Resume in the menu at the top "
+        "right of this run, and type the cluster's name and a reason. To reject it: cancel the run."
+    )
+    state: State[Any] = Paused(
+        name=AWAITING_APPROVAL_STATE,
+        message=message,
+        pause_expiration_time=until,
+        reschedule=True,
+        pause_key=needed.question,
+    )
+    state.state_details.run_input_keyset = {str(name): key for name, key in keys.items()}
+    # By force: in an ordinary transition the server removes the form (since 3.9; source: HandlePausingFlows).
+    return client.set_flow_run_state(run, state, force=True).state
+
+
+def read_last_approval(expired: str) -> tuple[Approval | None, str, str, str]:
+    """The form that resumed this run, digest and snapshot of its plan, and why earlier approvals are no longer valid.
+
+    An approval is valid for one attempt that starts soon after it: a run that failed or found no worker has to be
+    approved again. One whose worker was lost before the attempt started does not.
+    """
+    with get_client(sync_client=True) as client:
+        states = client.read_flow_run_states(UUID(str(flow_run.id)))
+    states.sort(key=lambda state: state.timestamp)
+    ends = [state for state in states if state.is_final() and not state.is_crashed()]
+    attempts = [
+        state for state in states if state.name == AWAITING_APPROVAL_STATE or state.is_running() or state in ends
+    ]
+    if len(attempts) < 2 or attempts[-2].name != AWAITING_APPROVAL_STATE:
+        return None, "", "", expired
+    resumed = states[states.index(attempts[-2]) + 1]
+    if late := format_late_start(resumed.timestamp, attempts[-1].timestamp):
+        return None, "", "", f"the approval has expired: no worker was available until {late} after it was given"
+    details = attempts[-2].state_details
+    given: Any = read_flow_run_input((details.run_input_keyset or {})["response"])
+    digest, _, snapshot = (details.pause_key or "").partition("\n")
+    form = ApprovalForm(**given) if given else None
+    given = Approval(form.cluster, form.reason, form.requested_by) if form else None
+    return given, digest, snapshot, ""
+
+
+def _form(asked: ApprovalRequest, description: str) -> type[ApprovalForm]:
+    """The form, filled in with what is known. Prefect's own function for that loses the titles of the fields."""
+    fields = ApprovalForm.model_fields
+    known: dict[str, Any] = {}
+    if asked.reason:
+        known["reason"] = (str, Field(default=asked.reason, min_length=1, title=fields["reason"].title))
+    if asked.requested_by:
+        known["requested_by"] = (str, Field(default=asked.requested_by, title=fields["requested_by"].title))
+    return create_model("Approval", __base__=ApprovalForm, **known).with_initial_data(description=description)
+
+
+def _described(plan: Plan, why_again: str) -> str:
+    hosts = plural(len({step.host for step in plan.steps}), "host")
+    lines = [f"**{plan.flow}: {plan.cluster}**, {plural(len(plan.steps), 'step')} on {hosts}", ""]
+    if why_again:
+        lines = [f"**{why_again}**", "", *lines]
+    lines += [f"* {note}" for note in plan.notes]
+    lines += ["", *(f"{number}. {phase.name}" for number, phase in enumerate(plan.phases, 1)), ""]
+    return "\n".join([*lines, f"Every step is in the artifact `{artifact_key(f'{plan.flow}-plan', plan.cluster)}`."])

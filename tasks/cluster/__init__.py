@@ -1,0 +1,1 @@
+"""Reading a cluster: facts of its hosts, the status of its members, quorum, and advice."""

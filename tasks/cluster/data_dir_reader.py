@@ -1,0 +1,201 @@
+"""Reading the data of members that can't serve, from copies of their data directories.
+
+A data directory is copied to this machine, and etcd is started on the copy in a scratch directory; a database without
+its write-ahead log is read directly. The result is stored as a snapshot, and restored as usual.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tasks.config.cluster import Cluster, Host
+from tasks.errors import HostError, SnapshotDamaged, SnapshotError
+from tasks.etcd.install import installed_etcd_version
+from tasks.etcd.members import MemberStatus
+from tasks.etcd.worker_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
+from tasks.hosts.facts import HostFacts
+from tasks.output.progress import emit
+from tasks.output.units import format_size
+from tasks.pki.state_dir import make_private_dir
+from tasks.restore.source import RestoreSource
+from tasks.snapshots.backup import data_dir_copy
+from tasks.snapshots.backup.data_dir_copy import DataDirListing, DataDirSnapshotCapture
+from tasks.snapshots.backup.importing import ImportableDatabase, import_database
+from tasks.snapshots.backup.run import BackupProgressReporter, build_backup_request
+from tasks.snapshots.backup.take_snapshot import UploadTarget, store_snapshot
+from tasks.snapshots.catalog.repository import open_cluster_stores
+from tasks.snapshots.database.contents import is_database_auth_enabled, read_database_contents
+from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
+from tasks.snapshots.verify.temporary_member import (
+    MEMBER_DB_PATH,
+    TemporaryMemberExited,
+    inspect_snapshot_file,
+    local_scratch_directory,
+)
+from tasks.ssh.shell import Shell, open_shell
+from tasks.timelines.record import Timeline
+
+
+@dataclass(frozen=True)
+class DataDirCopy:
+    """A copied data directory.
+
+    Args:
+        etcd_starts: Whether etcd starts on it; if not, only its database can be read.
+        timeline: Of the data; None if unknown.
+    """
+
+    host: Host
+    data: DataDirListing
+    copy: Path
+    status: MemberStatus
+    etcd_starts: bool
+    timeline: Timeline | None = None
+
+    @property
+    def database(self) -> Path:
+        """The copied database."""
+        return self.copy / "member" / self.data.database_path
+
+    def to_planned_source(self, cluster: Cluster) -> RestoreSource:
+        """What it would be as a snapshot, for a plan: nothing is stored yet."""
+        contents = read_database_contents(self.database)
+        return RestoreSource(
+            self.data.where,
+            None,
+            self.status.db_bytes,
+            "",
+            self.etcd_starts,
+            self.status.revision,
+            contents.keys,
+            self.data.last_write_time or time.time(),
+            version=self.status.version,
+            cluster=cluster.name,
+            timeline=self.timeline.number if self.timeline else 0,
+            contents=contents,
+        )
+
+
+@dataclass(frozen=True)
+class DataDirReader:
+    """Reads data directories.
+
+    Args:
+        scratch: Private directory for the copies.
+        reason: For the manifests of stored snapshots.
+    """
+
+    cluster: Cluster
+    facts: Mapping[str, HostFacts]
+    scratch: Path
+    reason: str
+
+    def copy_and_inspect(
+        self, host: Host, directory: str | Path, timeline: Timeline | None = None, *, here: bool = False
+    ) -> DataDirCopy:
+        """Copy a data directory, or only a database, and find out how new its data is.
+
+        Args:
+            here: Whether it is on this machine, and not on the host.
+
+        Raises:
+            InputError: The directory can't be read, or has no database.
+            SnapshotError: It is damaged, or there is not enough disk space here.
+        """
+        path = Path(directory)
+        alone = path.name == "db"
+        path = path.parent if alone else path
+        with open_shell(host) as shell:
+            data = (
+                data_dir_copy.list_local_data_dir(path)
+                if here
+                else data_dir_copy.list_remote_data_dir(shell, str(path))
+            )
+            if alone:
+                data = replace(data, files=tuple(file for file in data.files if file.path == data.database_path))
+            data, copy = self._copy(host, data, None if here else shell)
+        return replace(self._try(host, data, copy), timeline=timeline)
+
+    def store_as_snapshot(self, found: DataDirCopy, kind: SnapshotKind = "safety") -> str:
+        """Store a copy as a snapshot; returns its id.
+
+        Raises:
+            StoreError: No store accepted it.
+        """
+        order = build_backup_request(self.cluster, found.timeline, kind, self.reason)
+        if not found.etcd_starts:
+            opened = inspect_snapshot_file(found.database, self._tools(found.host), self.scratch, skip_hash_check=True)
+            note = "imported: a member's database without its log"
+            plain = ImportableDatabase(
+                found.database, found.data.where, "raw", (note,), written=found.data.last_write_time
+            )
+            with self._into() as into:
+                return import_database(order, into, plain, opened).manifest.id
+        locked = self.scratch / "locked.db" if is_database_auth_enabled(found.copy / MEMBER_DB_PATH) else None
+        with (
+            self._into() as into,
+            data_dir_copy.run_force_new_cluster_member(found.copy, self._tools(found.host)) as client,
+        ):
+            began = datetime.now(UTC)
+            taken = DataDirSnapshotCapture(client, self.cluster, found.host, found.data, locked)
+            return store_snapshot(order, into, taken, new_snapshot_id(began), began).manifest.id
+
+    def _tools(self, host: Host) -> LocalEtcdBinaries:
+        """The programs of the version that is installed on the host: newer ones can't read every log (rule 43)."""
+        version = installed_etcd_version(host, self.facts[host.name]) or "" if host.name in self.facts else ""
+        return ensure_local_etcd_binaries(release_for_snapshot(self.cluster.release, version))
+
+    def _copy(self, host: Host, data: DataDirListing, shell: Shell | None) -> tuple[DataDirListing, Path]:
+        emit("start", f"copy {data.where} ({format_size(data.bytes)})", host=data.host or None)
+        target = self.scratch / f"copy-{host.name}-{Path(data.directory).parent.name}"  # the parent of `member`
+        try:
+            return data, data_dir_copy.copy_data_dir(data, target, shell)
+        except (HostError, SnapshotError):
+            # If etcd does not keep failing, it may be loading its data, or have recovered: leave it running.
+            if shell is None or not data_dir_copy.is_etcd_crash_looping(shell):
+                raise
+        emit("info", "etcd does not stay up, but keeps writing to its data: stopping it for the copy", host=host.name)
+        with data_dir_copy.stop_etcd_temporarily(shell):
+            data = replace(data_dir_copy.list_remote_data_dir(shell, data.directory), where=data.where)
+            return data, data_dir_copy.copy_data_dir(data, target, shell)
+
+    def _try(self, host: Host, data: DataDirListing, copy: Path) -> DataDirCopy:
+        """Start etcd on a copy; if there is no log, or that fails, read only the database."""
+        why = "it has no write-ahead log"
+        if data.has_wal:
+            try:
+                status = data_dir_copy.read_status_from_data_dir(host, copy, self._tools(host))
+                emit("info", f"{data.where}: revision {status.revision}")
+                return DataDirCopy(host, data, copy, status, etcd_starts=True)
+            except (TemporaryMemberExited, SnapshotDamaged) as error:
+                why = f"etcd does not start on a copy: {error.message}"
+        try:
+            contents = read_database_contents(copy / "member" / data.database_path)
+        except SnapshotError as error:
+            raise data_dir_copy.unusable_data_dir_error(data, error) from error
+        emit("warning", f"{data.where}: only the database can be used, at revision {contents.revision}, since {why}")
+        status = data_dir_copy.member_status_from_database(host, contents, data.bytes)
+        return DataDirCopy(host, data, copy, status, etcd_starts=False)
+
+    @contextmanager
+    def _into(self) -> Iterator[UploadTarget]:
+        progress = BackupProgressReporter(self.cluster.name)
+        with open_cluster_stores(self.cluster) as stores:
+            yield UploadTarget.from_cluster(self.cluster, stores, progress)
+            progress.done()
+
+
+def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:
+    """Private temporary directory for a fetched snapshot, which contains all secrets of the cluster in plain text.
+
+    Args:
+        needed: Bytes that must be free there.
+    """
+    place = cluster.pki.state_dir / "restore"
+    make_private_dir(place)
+    return local_scratch_directory(place, needed=needed)

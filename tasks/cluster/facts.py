@@ -1,0 +1,114 @@
+"""Observing all hosts of a cluster in parallel. Nothing is changed."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar
+
+from tasks.config.cluster import Cluster, Host
+from tasks.errors import raise_if_errors
+from tasks.etcd import bootstrap, install
+from tasks.etcd.config import check_extra_settings
+from tasks.etcd.identity import same_machine_errors
+from tasks.etcd.install import resolve_etcd_version
+from tasks.etcd.members import lost_member_remedy
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.gather import FactQuery
+from tasks.hosts.lock import ClusterLock
+from tasks.hosts.tasks import gather_host_facts
+from tasks.output.progress import emit
+from tasks.pki import renewal
+from tasks.ssh.parallel import ErrorsByHost, collect_task_results, run_on_hosts, run_task_on_hosts
+from tasks.ssh.shell import open_shell
+from tasks.timelines.record import TIMELINE_RECORD_FILE, Timeline, parse_timeline
+
+
+def gather_all_facts(cluster: Cluster) -> dict[str, HostFacts]:
+    """Facts of all hosts of the cluster, by host name.
+
+    Raises:
+        EtcdFlowsError: A host could not be observed; nothing was changed anywhere.
+    """
+    return run_task_on_hosts(
+        cluster.hosts,
+        lambda host: gather_host_facts.submit(host, member_fact_query(cluster, host)),
+        "checking the hosts",
+    )
+
+
+def gather_reachable_facts(cluster: Cluster) -> tuple[dict[str, HostFacts], ErrorsByHost]:
+    """Facts of the hosts that respond, and the errors of the others, by host name."""
+    return collect_task_results(
+        {host.name: gather_host_facts.submit(host, member_fact_query(cluster, host)) for host in cluster.hosts}
+    )
+
+
+def gather_certificate_facts(cluster: Cluster) -> dict[str, HostFacts]:
+    """Facts of all hosts; of their files, only the certificates are read."""
+    query = partial(certificate_fact_query, cluster)
+    return run_task_on_hosts(
+        cluster.hosts, lambda host: gather_host_facts.submit(host, query(host)), "checking the certificates"
+    )
+
+
+T = TypeVar("T")
+
+
+def gather_facts(cluster: Cluster) -> tuple[Cluster, dict[str, HostFacts], ErrorsByHost]:
+    """Observe all hosts.
+
+    Returns:
+        The cluster with its etcd version determined, facts by host, and errors of the other hosts.
+
+    Raises:
+        InputError: ``etcd.extra`` is invalid for the etcd version of the cluster.
+        Refused: Two hosts are the same machine: each change to one of them would affect the other.
+    """
+    facts, errors = gather_reachable_facts(cluster)
+    raise_if_errors(same_machine_errors(cluster, facts))
+    settled = resolve_etcd_version(cluster, facts)
+    check_extra_settings(settled)
+    return settled, facts, errors
+
+
+def warn_unreachable_hosts(errors: ErrorsByHost) -> None:
+    """Warn about the hosts that a flow continues without."""
+    for error in errors.values():
+        emit("warning", f"skipped, since it is unreachable: {error.message}", host=error.host)
+
+
+def add_lost_host_remedies(spec: Cluster, facts: Mapping[str, HostFacts], unreachable: ErrorsByHost) -> ErrorsByHost:
+    """Errors of the unreachable hosts. If the others have a quorum, they also say what to do if a host is lost."""
+    if len(facts) < spec.quorum or not any(seen.state for seen in facts.values()):
+        return unreachable
+    return {name: error.or_else(lost_member_remedy(spec, name, len(spec.hosts))) for name, error in unreachable.items()}
+
+
+def read_current_timeline(spec: Cluster, lock: ClusterLock | None) -> Timeline | None:
+    """The timeline that the locked hosts use; None if they can't tell."""
+
+    def read(host: Host) -> str:
+        path = f'"$(. {shlex.quote(host.paths.state_file)} && echo "$ETCD_DATA_DIR")"/{TIMELINE_RECORD_FILE}'
+        with open_shell(host) as shell:
+            return shell.run(f"cat -- {path} 2>/dev/null || true\n", what="reading the timeline").text
+
+    contents, _ = run_on_hosts(lock.hosts if lock else (), read)
+    found = [one for text in contents.values() if (one := parse_timeline(text)) and one.cluster == spec.name]
+    return max(found, key=lambda one: one.number, default=None)
+
+
+def member_fact_query(cluster: Cluster, host: Host) -> FactQuery:
+    """All facts that the planners need about this host."""
+    stats, contents = bootstrap.config_fact_paths(host)
+    for more_stats, more_contents in (renewal.pki_fact_paths(host), install.install_fact_paths(host)):
+        stats, contents = stats | frozenset(more_stats), contents | frozenset(more_contents)
+    return FactQuery.for_host(host, user=cluster.etcd.user, stat=stats - contents, contents=contents)
+
+
+def certificate_fact_query(cluster: Cluster, host: Host) -> FactQuery:
+    """Only the host's certificates; fast, since the programs' checksums are left out."""
+    _, contents = renewal.pki_fact_paths(host)
+    return replace(member_fact_query(cluster, host), stat=frozenset(), contents=frozenset(contents))

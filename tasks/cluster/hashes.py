@@ -1,0 +1,66 @@
+"""Comparing the data of members by their hashes at one revision."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+
+from tasks.cluster.quorum import HashesByMember, can_compare_hashes, check_hashes_equal, has_equal_hashes
+from tasks.config.cluster import Host, MemberEndpoint
+from tasks.etcd.members import MemberStatus, hashkv_timeout
+from tasks.etcd.tasks import get_member_hash, get_member_status
+from tasks.ssh.parallel import run_task_on_hosts
+
+#: Maximum number of attempts to get comparable hashes, and seconds between them.
+_TRIES, _PAUSE = 10, 1.0
+
+
+#: Number of first attempts in which the members are queried one after the other, so that the others keep serving
+#: clients. If keys are compacted in between, the hashes can't be compared.
+_APART = 2
+
+
+def get_member_hashes(
+    hosts: Sequence[Host | MemberEndpoint], statuses: Mapping[str, MemberStatus] | None = None
+) -> HashesByMember:
+    """Hashes of the data at the newest revision that all members have; repeated until they can be compared.
+
+    Args:
+        statuses: The members' status, if it was just read.
+    """
+    held: HashesByMember = {}
+    for attempt in range(_TRIES):
+        if attempt:
+            time.sleep(_PAUSE)
+        if attempt or statuses is None:
+            statuses = run_task_on_hosts(hosts, lambda host: get_member_status.submit(host), "querying the members")
+        revision = min(status.revision for status in statuses.values())
+        seconds = hashkv_timeout(max(status.db_bytes for status in statuses.values()))
+        groups = [[host] for host in hosts] if attempt < _APART else [hosts]
+        held = {name: one for group in groups for name, one in _at(group, revision, seconds).items()}
+        if can_compare_hashes(held):
+            break
+    return held
+
+
+def _at(hosts: Sequence[Host | MemberEndpoint], revision: int, seconds: float) -> HashesByMember:
+    return run_task_on_hosts(
+        hosts, lambda host: get_member_hash.submit(host, revision, seconds), "comparing the members"
+    )
+
+
+def check_members_have_same_data(hosts: Sequence[Host]) -> None:
+    """Make sure that members have the same data.
+
+    Raises:
+        GateFailed: They have different data, or keys are compacted too often to compare it.
+    """
+    if len(hosts) > 1:
+        check_hashes_equal(get_member_hashes(hosts))
+
+
+def has_member_diverged(member: Host, others: Sequence[Host]) -> bool:
+    """Whether a member that responds has different data than the others, which have the same."""
+    held = get_member_hashes([*others, member])
+    agree = has_equal_hashes({name: one for name, one in held.items() if name != member.name})
+    return can_compare_hashes(held) and not has_equal_hashes(held) and agree

@@ -1,0 +1,122 @@
+"""Querying members: their status, whether their data is the same, and what to do next with the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from tasks.cluster.hashes import get_member_hashes
+from tasks.cluster.quorum import (
+    add_corrupt_alarms,
+    can_compare_hashes,
+    corruption_suspects,
+    diverged_members,
+)
+from tasks.config.cluster import Cluster, Host
+from tasks.errors import EtcdFlowsError, HealthCheckFailed
+from tasks.etcd.health import list_members_via_peer_port
+from tasks.etcd.members import (
+    ClusterView,
+    MemberListEntry,
+    MemberStatus,
+    cluster_with_running_settings,
+    count_voters,
+)
+from tasks.etcd.tasks import get_cluster_view, get_member_status
+from tasks.hosts.facts import HostFacts
+from tasks.output.artifacts import publish_table
+from tasks.output.progress import emit
+from tasks.output.tables import Table, format_narrow_table, make_table, markdown_code
+from tasks.output.units import format_size
+from tasks.pki.renewal import host_cert_expiries
+from tasks.ssh.parallel import collect_task_results, run_task_on_hosts
+
+#: Columns that fit into Prefect's artifact view.
+MEMBER_SUMMARY_COLUMNS = ("member", "role", "version", "db size", "certificates until")
+
+
+def get_member_statuses(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, MemberStatus]:
+    """Status of the running members that respond."""
+    statuses, _ = collect_task_results(
+        {host.name: get_member_status.submit(host) for host in hosts_with_running_member(cluster, facts)}
+    )
+    return statuses
+
+
+def hosts_with_running_member(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Host]:
+    """The hosts with a running member, with the addresses that it uses now."""
+    hosts = cluster_with_running_settings(cluster, facts).hosts
+    return [host for host in hosts if host.name in facts and facts[host.name].service.running]
+
+
+def require_healthy_members(cluster: Cluster) -> tuple[MemberStatus, ...]:
+    """Status of all members, which must agree on one cluster and one leader.
+
+    Raises:
+        GateFailed: They are not one healthy cluster.
+    """
+    members = tuple(
+        run_task_on_hosts(cluster.hosts, lambda host: get_member_status.submit(host), "querying the members").values()
+    )
+    clusters = {member.cluster_id for member in members}
+    leaders = {member.leader_id for member in members}
+    if len(clusters) > 1 or len(leaders) > 1 or leaders == {"0"}:
+        said = "; ".join(f"{m.name}: cluster {m.cluster_id}, leader {m.leader_id}" for m in members)
+        raise HealthCheckFailed(
+            f"the members do not agree on one cluster and leader ({said})",
+            remedy=f"in a few seconds, run: {cluster.command('check-cluster')}; if this persists, see their logs",
+        )
+    return members
+
+
+def publish_member_table(cluster: Cluster, members: tuple[MemberStatus, ...], facts: Mapping[str, HostFacts]) -> Table:
+    """The table of members, one row per member; also published as an artifact of the run."""
+    rows = []
+    for member in members:
+        ends = min(
+            filter(None, host_cert_expiries(cluster.host(member.name), facts[member.name]).values()), default=None
+        )
+        left = f"{ends:%Y-%m-%d}" if ends else "unknown"
+        role = "leader" if member.is_leader else "learner" if member.learner else "follower"
+        known = (member.name, member.member_id, member.endpoint, member.version)
+        rows.append((*known, role, format_size(member.db_bytes), left))
+    data = make_table(("member", "id", "endpoint", "version", "role", "db size", "certificates until"), rows)
+    where = (f"{m.name}: {m.endpoint}, id {markdown_code(m.member_id)}, raft index {m.raft_index}" for m in members)
+    publish_table(
+        "members", cluster.name, format_narrow_table(data, *MEMBER_SUMMARY_COLUMNS), f"Members of {cluster.name}", where
+    )
+    return data
+
+
+def get_cluster_views(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, ClusterView]:
+    """What the running members report about the cluster, if they have a quorum."""
+    views, _ = collect_task_results(
+        {host.name: get_cluster_view.submit(host) for host in hosts_with_running_member(cluster, facts)}
+    )
+    return attribute_corrupt_alarms(cluster_with_running_settings(cluster, facts), views)
+
+
+def attribute_corrupt_alarms(cluster: Cluster, views: Mapping[str, ClusterView]) -> dict[str, ClusterView]:
+    """Add which member a CORRUPT alarm is about, if etcd does not say so: the one whose data differs from the majority.
+
+    Without a majority, as with two members, it is unknown which one is right; then no member is named.
+
+    Args:
+        cluster: With the addresses that its members use now, see
+            :func:`tasks.etcd.members.cluster_with_running_settings`.
+    """
+    if not (names := corruption_suspects(views)):
+        return dict(views)
+    try:
+        held = get_member_hashes([cluster.host(name) for name in names])
+    except EtcdFlowsError as error:
+        emit("warning", f"can't find out which member the CORRUPT alarm is about: {error.message}")
+        return dict(views)
+    voters = count_voters(views[names[0]].members)
+    return add_corrupt_alarms(views, diverged_members(held, voters) if can_compare_hashes(held) else ())
+
+
+def get_member_list(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[MemberListEntry, ...]:
+    """The cluster's own member list, as running members know it without a quorum; empty if none responds."""
+    if hosts := hosts_with_running_member(cluster, facts):
+        return list_members_via_peer_port(hosts)
+    return ()

@@ -1,0 +1,129 @@
+"""Publishing metrics for Prometheus. An error is only a warning, and never fails the run."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import nullcontext
+from datetime import UTC, datetime
+
+from tasks.cluster.facts import gather_certificate_facts
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
+from tasks.monitoring.flow_metrics import (
+    MetricUpdate,
+    configured_limit_metrics,
+    last_drill_metrics,
+    member_host_metrics,
+    publish_metric_updates,
+    store_metrics,
+    unreadable_store_metrics,
+)
+from tasks.monitoring.programs import PROMETHEUS
+from tasks.monitoring.prometheus import render_prometheus_files
+from tasks.output.progress import emit
+from tasks.pki.renewal import host_cert_expiries
+from tasks.snapshots.catalog.repository import open_repository, read_repository
+from tasks.snapshots.format.signing import load_trusted_public_keys
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.ssh.shell import FileWrite, open_shell
+
+
+def publish_metrics(
+    spec: Cluster, *updates: MetricUpdate, stores: Mapping[str, SnapshotStore] | None = None, look: bool = True
+) -> str:
+    """Publish metrics for Prometheus, if the cluster file says where.
+
+    Args:
+        look: Whether to read the stores. Metrics about backups are based on what the stores list (rule 22).
+
+    Returns:
+        Why metrics could not be written; empty if they were.
+    """
+    if spec.monitoring is None or not spec.monitoring.exports_flow_metrics:
+        return ""
+    try:
+        found = [*updates, configured_limit_metrics(spec, datetime.now(UTC))]
+        if look and spec.snapshots.stores:
+            found += _stores(spec, stores)
+        publish_metric_updates(spec, found, lambda text: emit("warning", text))
+    except Exception as error:  # noqa: BLE001 - metrics must never fail a backup
+        words = error.message if isinstance(error, EtcdFlowsError) else f"{type(error).__name__}: {error}"
+        emit("warning", f"the result of this run is not reported to Prometheus: {words}")
+        return words
+    return ""
+
+
+def publish_host_metrics(spec: Cluster, names: Collection[str]) -> None:
+    """Publish current metrics about certificates and free space of hosts, so that alerts about them end immediately."""
+    if spec.monitoring is None or not spec.monitoring.exports_flow_metrics:
+        return
+    changed = spec.with_only_hosts(names)
+    try:
+        facts, now = gather_certificate_facts(changed), datetime.now(UTC)
+    except EtcdFlowsError as error:
+        emit(
+            "warning",
+            "the state of the hosts was not reported to Prometheus (the next check-cluster will do that): "
+            f"{error.message}",
+        )
+        return
+    updates = (
+        member_host_metrics(h.name, now, host_cert_expiries(h, facts[h.name]), facts[h.name]) for h in changed.hosts
+    )
+    publish_metrics(spec, *updates, look=False)
+
+
+def update_prometheus_targets(spec: Cluster) -> None:
+    """Update Prometheus's targets after members or addresses have changed.
+
+    On the monitoring host, only the targets file is written, which Prometheus reads again without a reload. If that
+    fails, or if alert rules depend on the change (heartbeat_ms), a warning names the command to run.
+    """
+    if spec.monitoring is None:
+        return
+    if spec.monitoring_host is None:
+        command = spec.command("monitoring")
+        emit("info", f"to update targets and alert rules in your own Prometheus: {command}")
+        return
+    command = spec.command("enable-monitoring")
+    wanted = {
+        f"{PROMETHEUS.clusters_dir}/{name}": text.encode() for name, text in render_prometheus_files(spec).items()
+    }
+    path, rules = (f"{PROMETHEUS.clusters_dir}/etcd-{spec.name}.{kind}.yml" for kind in ("targets", "rules"))
+    try:
+        with open_shell(spec.monitoring_host.host) as shell:
+            script = f"if [ -e {path} ]; then cat {path} | sha256sum; cat {rules} | sha256sum; fi\n"
+            seen = shell.run(script, what="reading Prometheus's targets").text.split()[::2]
+            if not seen:
+                emit("info", f"{spec.name} is not monitored yet; to start monitoring it: {command}")
+                return
+            if seen[1] != hashlib.sha256(wanted[rules]).hexdigest():
+                emit("warning", f"Prometheus still has alert rules from the previous cluster file; run `{command}`")
+            if seen[0] == hashlib.sha256(wanted[path]).hexdigest():
+                return
+            shell.write_files([FileWrite(path, wanted[path], 0o644)])
+    except EtcdFlowsError as error:
+        emit("warning", f"Prometheus's targets could not be updated: {error.message}; run `{command}`")
+        return
+    emit("info", f"Prometheus scrapes the members in the cluster file: {', '.join(host.name for host in spec.hosts)}")
+
+
+def _stores(spec: Cluster, stores: Mapping[str, SnapshotStore] | None) -> Iterator[MetricUpdate]:
+    """Metrics about all stores, and about the last recorded drill."""
+    try:
+        with (
+            nullcontext(read_repository(spec, stores, load_trusted_public_keys(spec)))
+            if stores
+            else open_repository(spec) as library
+        ):
+            now = datetime.now(UTC)
+    except EtcdFlowsError as error:
+        emit("warning", f"no metrics about the stores: {error.message}")
+        yield from (unreadable_store_metrics(store.name) for store in spec.snapshots.stores)
+        return
+    yield from (store_metrics(catalog, now) for catalog in library.catalogs)
+    yield from (unreadable_store_metrics(name) for name in library.failed)
+    drilled = last_drill_metrics(library.catalogs)
+    if drilled is not None:
+        yield drilled

@@ -1,0 +1,203 @@
+"""The cluster as its members report it, and whether they have a quorum. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import format_command
+from tasks.errors import HealthCheckFailed
+from tasks.etcd.members import ClusterView, HashKV, MemberListEntry, match_hosts_to_members
+from tasks.plans.model import PlainAction
+
+#: As `etcdctl alarm list` prints one; the id is decimal there, and left out if it is 0.
+_ALARM = re.compile(r"(?:memberID:(\d+)\s+)?alarm:(\w+)")
+#: A CORRUPT alarm that does not name a member: 3.5 never names one.
+_UNNAMED = ("CORRUPT", "0")
+
+
+@dataclass(frozen=True)
+class Quorum:
+    """The cluster as its members know it.
+
+    Args:
+        members: The member list, read from a member that has a quorum.
+        healthy: Names of the voting members in the cluster file that respond and belong to that quorum, in the file's
+            order.
+        alarms: Kind and hexadecimal member id of each alarm; the id is ``0`` if etcd did not name the member.
+        membership_by_host: Each host's entry in the member list, by host name (see
+            :func:`tasks.etcd.members.match_hosts_to_members`).
+    """
+
+    members: tuple[MemberListEntry, ...]
+    healthy: tuple[str, ...]
+    alarms: tuple[tuple[str, str], ...]
+    versions: tuple[str, ...]
+    db_bytes: int
+    membership_by_host: Mapping[str, MemberListEntry] = field(default_factory=dict)
+    cluster_id: str = ""
+
+    @property
+    def voters(self) -> tuple[MemberListEntry, ...]:
+        """Members that have a vote."""
+        return tuple(member for member in self.members if not member.learner)
+
+    @property
+    def majority(self) -> int:
+        """Number of voters that must agree."""
+        return len(self.voters) // 2 + 1
+
+    @property
+    def unlisted_voters(self) -> tuple[MemberListEntry, ...]:
+        """Voting members that are not in the cluster file; whether they run was not checked."""
+        listed = {member.member_id for member in self.membership_by_host.values()}
+        return tuple(member for member in self.voters if member.member_id not in listed)
+
+    def tolerates_failures(self, down: int) -> bool:
+        """Whether the others have a quorum while this many voting members are down."""
+        return len(self.voters) - down >= self.majority
+
+    def membership_of(self, host: Host) -> MemberListEntry | None:
+        """The host's entry in the member list."""
+        return self.membership_by_host.get(host.name)
+
+    def other_healthy_members(self, host: Host) -> tuple[str, ...]:
+        """The other healthy members, without those whose data is corrupt."""
+        corrupt = {name for name, entry in self.membership_by_host.items() if self.has_corrupt_alarm(entry.member_id)}
+        return tuple(name for name in self.healthy if name not in {host.name, *corrupt})
+
+    def has_nospace_alarm(self, member_id: str) -> bool:
+        """Whether a NOSPACE alarm is about this member; any such alarm blocks all writes.
+
+        If these alarms are only about members that do not respond, all members count as full.
+        """
+        full = {who for kind, who in self.alarms if kind == "NOSPACE"}
+        known = full & {
+            self.membership_by_host[name].member_id for name in self.healthy if name in self.membership_by_host
+        }
+        return member_id in full or bool(full and not known)
+
+    def has_corrupt_alarm(self, member_id: str) -> bool:
+        """Whether a CORRUPT alarm is about this member."""
+        return ("CORRUPT", member_id) in self.alarms
+
+    @property
+    def has_any_corrupt_alarm(self) -> bool:
+        """Whether there is a CORRUPT alarm about any member."""
+        return any(kind == "CORRUPT" for kind, _ in self.alarms)
+
+
+def find_quorum(cluster: Cluster, views: Mapping[str, ClusterView]) -> Quorum | None:
+    """Combine the members' reports; None if no group of them has a quorum.
+
+    Members that run as a separate cluster (for example after a restore left them out) report their own member list. A
+    report only counts if the voters that respond are a majority of its own member list. If that is true for several
+    clusters, the one with the most members counts: an emptied member may have formed a new one alone.
+
+    Args:
+        views: Of the members that responded; only a member that has a quorum gives one.
+    """
+    each = [_of(cluster, view, views) for view in views.values()]
+    found = max(
+        (one for one in each if len(one.healthy) >= one.majority), key=lambda one: len(one.healthy), default=None
+    )
+    return replace(found, membership_by_host=_entries(cluster, found, views)) if found else None
+
+
+def _entries(cluster: Cluster, found: Quorum, views: Mapping[str, ClusterView]) -> dict[str, MemberListEntry]:
+    ids = {name: views[name].status.member_id for name in found.healthy}
+    return match_hosts_to_members(cluster.hosts, found.members, ids)
+
+
+def _of(cluster: Cluster, view: ClusterView, views: Mapping[str, ClusterView]) -> Quorum:
+    ids = {member.member_id for member in view.members if not member.learner}
+    agree = {
+        name: other.status
+        for name, other in views.items()
+        if other.status.cluster_id == view.status.cluster_id
+        and other.status.member_id in ids
+        and other.status.leader_id != "0"
+    }
+    return Quorum(
+        members=view.members,
+        healthy=tuple(host.name for host in cluster.hosts if host.name in agree),
+        alarms=parse_alarms(view.alarms),
+        versions=tuple(sorted({status.version for status in agree.values()})),
+        db_bytes=max((status.db_bytes for status in agree.values()), default=0),
+        cluster_id=view.status.cluster_id,
+    )
+
+
+def parse_alarms(lines: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
+    """Kind and hexadecimal member id of each alarm."""
+    found = (_ALARM.search(line) for line in lines)
+    return tuple(sorted((match[2], f"{int(match[1] or 0):x}") for match in found if match))
+
+
+# Whether members have the same data: the hash over all keys and their history, at one revision.
+#
+# etcd reports this hash even while a CORRUPT alarm blocks clients. Hashes with different compact revisions can't be
+# compared (a compaction is running). That is no sign of corruption: the members are queried again.
+
+
+@dataclass(frozen=True)
+class CompareMemberHashes(PlainAction):
+    """Read the hash of all the member's data at one revision; the hashes of all members are compared."""
+
+
+#: Hash of each member's data at one revision, by name; None if that revision has been compacted since.
+HashesByMember = Mapping[str, HashKV | None]
+
+
+def can_compare_hashes(held: HashesByMember) -> bool:
+    """Whether the hashes can be compared."""
+    return None not in held.values() and len({one.compact_revision for one in held.values() if one}) == 1
+
+
+def has_equal_hashes(held: HashesByMember) -> bool:
+    """Whether comparable members have the same data."""
+    return len({one and one.hash for one in held.values()}) == 1
+
+
+def diverged_members(held: HashesByMember, members: int) -> tuple[str, ...]:
+    """Members whose data differs from that of a majority of all members; empty if there is no majority."""
+    hashes = {name: one and one.hash for name, one in held.items()}
+    most, count = Counter(hashes.values()).most_common(1)[0]
+    return tuple(name for name, one in hashes.items() if one != most) if 2 * count > members else ()
+
+
+def corruption_suspects(views: Mapping[str, ClusterView]) -> tuple[str, ...]:
+    """Voters of a cluster with a CORRUPT alarm that does not name a member; empty if there is no such alarm."""
+    return tuple(
+        name for name, view in views.items() if _UNNAMED in parse_alarms(view.alarms) and not view.status.learner
+    )
+
+
+def add_corrupt_alarms(views: Mapping[str, ClusterView], names: Sequence[str]) -> dict[str, ClusterView]:
+    """The same views, with a CORRUPT alarm added for each of these members."""
+    alarms = tuple(f"memberID:{int(views[name].status.member_id, 16)} alarm:CORRUPT" for name in names)
+    return {name: replace(view, alarms=(*view.alarms, *alarms)) for name, view in views.items()}
+
+
+def check_hashes_equal(held: HashesByMember) -> None:
+    """Verify that the members have the same data.
+
+    Raises:
+        GateFailed: Their data differs or can't be compared.
+    """
+    if not can_compare_hashes(held):
+        raise HealthCheckFailed(
+            "the members' data can't be compared: revisions are compacted too often",
+            state="this check changed nothing",
+            remedy="run it again when there are fewer compactions",
+        )
+    if not has_equal_hashes(held):
+        said = ", ".join(f"{name} {one.hash} at revision {one.revision}" for name, one in held.items() if one)
+        raise HealthCheckFailed(
+            f"the members have different data; hashes: {said}",
+            state="this check changed nothing",
+            remedy=f"`{format_command('check-cluster')}` shows which data to use, and how",
+        )

@@ -1,0 +1,46 @@
+"""The safety snapshot: the members' current data is stored before a flow replaces or removes it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, Refused
+from tasks.output.progress import emit
+from tasks.snapshots.backup.run import take_snapshot
+
+
+def _not_stored(why: str, remedy: str | None = None) -> Refused:
+    usual = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
+    return Refused(
+        f"the members' current data could not be stored: {why}",
+        remedy=f"{remedy or usual}; only if the current data is not needed: --accept no-safety-snapshot",
+    )
+
+
+def check_safety_snapshot_store(cluster: Cluster, accept: Collection[str]) -> None:
+    """Refuse if there is no store for the members' current data, unless this was accepted (``no-safety-snapshot``)."""
+    if not cluster.snapshots.stores and "no-safety-snapshot" not in accept:
+        raise _not_stored("no store for snapshots is configured in the cluster file")
+
+
+def take_safety_snapshot(found: ClusterState, accept: Collection[str], reason: str) -> str:
+    """Store the members' current data as a snapshot of the kind ``safety``; the caller holds the cluster's lock.
+
+    Returns:
+        The snapshot's id; empty if it could not be taken and this was accepted (``no-safety-snapshot``).
+
+    Raises:
+        Refused: It could not be taken, and this was not accepted.
+    """
+    emit("phase", "store the members' current data")
+    try:
+        return take_snapshot(
+            found.cluster, found.find_timeline(found.current_timeline_number), "safety", reason
+        ).manifest.id
+    except EtcdFlowsError as error:
+        if "no-safety-snapshot" in accept:
+            emit("warning", f"the members' current data is not stored (--accept no-safety-snapshot): {error.message}")
+            return ""
+        raise _not_stored(error.message, error.remedy) from error

@@ -1,0 +1,144 @@
+"""One line per cluster: for ``etcd-flows status``, and for the page with all clusters in Prefect's UI."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Literal
+
+from tasks.config.cluster import Cluster
+from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
+from tasks.errors import EtcdFlowsError
+from tasks.etcd.endpoints import get_quota_bytes
+from tasks.etcd.health import QUOTA_WARNING_RATIO
+from tasks.etcd.members import MemberStatus
+from tasks.monitoring.flow_metrics import last_drill_metrics, max_backup_age_seconds
+from tasks.output.units import format_age, format_duration, format_size, plural
+from tasks.run import current_run
+from tasks.snapshots.catalog.find import group_snapshot_copies
+from tasks.snapshots.catalog.latest import find_latest_stored_state
+from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.catalog.sidecars import VerificationLevel
+
+ClusterHealth = Literal["healthy", "degraded", "no quorum", "unknown"]
+
+
+@dataclass
+class ClusterOverview:
+    """A cluster now. None: unknown, or there is none, as `attention` says.
+
+    Args:
+        backup_seconds, drill_seconds_ago: Age of the newest backup, and of the last drill that succeeded.
+        lost_seconds: If all members were lost now: how old the restored data would be.
+        attention: What needs attention.
+    """
+
+    cluster: str
+    argument: str  # as commands take the cluster
+    state: ClusterHealth = "unknown"
+    members: int = 0
+    responding: int = 0
+    version: str | None = None
+    db_bytes: int | None = None
+    quota_bytes: int | None = None
+    backup_seconds: float | None = None
+    backup_level: VerificationLevel | None = None
+    lost_seconds: float | None = None
+    drill_seconds_ago: float | None = None
+    drill_seconds: float | None = None
+    certificate_days: float | None = None
+    attention: list[str] = field(default_factory=list)
+
+    def add_members(self, spec: Cluster, statuses: Collection[MemberStatus], ends: Iterable[datetime]) -> None:
+        """Add what the members say.
+
+        Args:
+            statuses: Of the members that responded.
+            ends: When their certificates expire.
+        """
+        self.members, self.responding = len(spec.members), len(statuses)
+        if not statuses:
+            return
+        most = max(statuses, key=lambda one: one.db_bytes)
+        led = any(one.leader_id != "0" for one in statuses)
+        alarms = sorted({said for one in statuses for said in one.errors})
+        whole = self.responding == self.members and not alarms
+        self.state = "no quorum" if not led else "healthy" if whole else "degraded"
+        self.version = " to ".join(sorted({one.version for one in statuses}))
+        self.db_bytes, self.quota_bytes = most.db_bytes, get_quota_bytes(spec, most)
+        self.certificate_days = min(((end - datetime.now(UTC)).total_seconds() / 86400 for end in ends), default=None)
+        self.attention += alarms
+        if most.db_bytes > QUOTA_WARNING_RATIO * self.quota_bytes:
+            self.attention.append("the database is nearly full")
+        if self.certificate_days is not None and self.certificate_days < CERTIFICATE_WARNING_DAYS:
+            self.attention.append(f"a certificate expires in {plural(max(0, int(self.certificate_days)), 'day')}")
+
+    def add_backups(self, spec: Cluster) -> None:
+        """Add what the stores have.
+
+        Raises:
+            EtcdFlowsError: There is no backup, or no store can be read.
+        """
+        if not spec.snapshots.stores:
+            self.attention.append("there are no backups: the cluster file has no store")
+            return
+        now = time.time()
+        with open_repository(spec) as library:
+            self.attention += [error.message for error in library.failed.values()]
+            offer_snapshots_in_forms(library.catalogs)
+            latest = find_latest_stored_state(library.catalogs)
+            drill = last_drill_metrics(library.catalogs)
+        self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
+        self.lost_seconds = now - latest.as_of
+        if self.backup_seconds > max_backup_age_seconds(spec):
+            self.attention.append("the newest backup is too old")
+        known = {one.name.removeprefix("etcd_flows_drill_"): one.value for one in drill.samples} if drill else {}
+        if "succeeded_timestamp_seconds" in known:
+            self.drill_seconds_ago = now - known["succeeded_timestamp_seconds"]
+            self.drill_seconds = known["duration_seconds"]
+
+    @property
+    def cells(self) -> dict[str, str]:
+        """The line of this cluster, by heading."""
+        responding = "" if self.responding == self.members else f", {self.responding}/{self.members}"
+        drill = "never"
+        if self.drill_seconds_ago is not None and self.drill_seconds is not None:
+            drill = f"{format_age(self.drill_seconds_ago)}, {format_duration(self.drill_seconds)}"
+        full = (
+            self.db_bytes
+            and self.quota_bytes
+            and f"{format_size(self.db_bytes)}, {self.db_bytes / self.quota_bytes:.0%}"
+        )
+        return {
+            "cluster": self.cluster,
+            "state": self.state + responding,
+            "etcd": self.version or "-",
+            "data, quota": full or "-",
+            "last backup": "-"
+            if self.backup_seconds is None
+            else f"{format_age(self.backup_seconds)}, {self.backup_level}",
+            "at risk": "-" if self.lost_seconds is None else format_age(self.lost_seconds),
+            "last drill, took": drill,
+            "certificate": "-" if self.certificate_days is None else f"{self.certificate_days:.0f} d",
+        }
+
+
+def offer_snapshots_in_forms(catalogs: Iterable[Catalog]) -> None:
+    """Offer the valid snapshots in the forms of Prefect's UI, if this is a run of a deployment."""
+    current_run().offer([copies[0].id for copies in group_snapshot_copies(catalogs) if not copies[0].unsound])
+
+
+def publish_overview(spec: Cluster, found: ClusterOverview) -> None:
+    """Update the cluster's line on the page with all clusters in Prefect's UI."""
+    run = current_run()
+    if not run.url:
+        return
+    try:
+        found.add_backups(spec)
+    except EtcdFlowsError as error:
+        found.attention.append(error.message)
+    attention = "; ".join(found.attention) or "-"
+    run.publish_line(spec.name, {**found.cells, "needs attention": attention, "checked": f"{datetime.now(UTC):%F %R}"})

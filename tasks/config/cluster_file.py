@@ -1,0 +1,289 @@
+"""The cluster file as a whole, and the cluster that it describes.
+
+Defaults that depend on other keys are resolved here.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Literal, TypeVar
+
+from tasks.config.cluster import (
+    Cluster,
+    DrillHost,
+    Host,
+    HostPaths,
+    JumpHost,
+    MemberEndpoint,
+    MonitoringHost,
+    RestoreHook,
+    RestoreHooks,
+    SshSettings,
+    is_ip_address,
+)
+from tasks.config.etcd import EtcdSettings, PkiSettings
+from tasks.config.hosts import ClientCertificate, HostSection, JumpSection, SshSection
+from tasks.config.monitoring import MonitoringSettings
+from tasks.config.problems import KeyPath
+from tasks.config.restore import DrillSettings, HookSection, MaintenanceSettings, RestoreSection
+from tasks.config.schedule import expand_hashed_cron
+from tasks.config.snapshots import SnapshotSettings
+from tasks.config.values import ClusterName, ConfigSection, EndpointUrl, PathContext, config_field, config_section
+
+_Settings = TypeVar("_Settings", bound=ConfigSection)
+
+_VERBATIM_KEYS = ("version", "sha256", "retention", "memory_low", "retention_time")
+_VERBATIM_SECTIONS = ("labels", "extra", "tags")
+
+
+def is_verbatim_key(path: KeyPath) -> bool:
+    """Whether an unquoted value at this key path is text as written (``version: 3.6``, ``rack: 012``)."""
+    return bool(path) and (path[-1] in _VERBATIM_KEYS or (len(path) > 1 and path[-2] in _VERBATIM_SECTIONS))
+
+
+class ClusterFile(ConfigSection):
+    """An etcd-flows cluster file."""
+
+    name: ClusterName = config_field(
+        ...,
+        "Name of the cluster, unique among all clusters: its CA and backups are found by this name. A DNS label.",
+        "prod-a",
+    )
+    hosts: tuple[HostSection, ...] = config_field(
+        (), "One host per member; usually three or five.", [{"name": "etcd-01", "address": "10.0.0.11"}], max_length=50
+    )
+    endpoints: tuple[EndpointUrl, ...] = config_field(
+        (),
+        "Instead of `hosts`, for an etcd that another tool manages: the client URLs of all members. Flows that need no "
+        "SSH then work: backups, drills, checks, `restore-keys`.",
+        ["https://10.0.0.11:2379"],
+        max_length=50,
+    )
+    client_certificate: ClientCertificate | None = config_field(
+        None,
+        "Client certificate for `endpoints`, or for the members of `etcd.existing`. Default: none, for http.",
+        {"ca": "ca.crt", "cert": "healthcheck-client.crt", "key": "healthcheck-client.key"},
+    )
+    ssh: SshSection = config_section("How to log in to all hosts.", {"user": "ubuntu"})
+    etcd: EtcdSettings = config_section("Version and settings of etcd, the same on all members.", {"quota": "8GiB"})
+    pki: PkiSettings = config_section(
+        "Certificates: lifetimes, key types, where the CA's key is kept.", {"leaf_days": 90}
+    )
+    snapshots: SnapshotSettings = config_section(
+        "Backups: when, where to, how protected, how long kept.",
+        {"stores": [{"name": "local", "directory": "/srv/backups"}]},
+    )
+    drill: DrillSettings = config_section("Restore drills: when, where, and how long one may take.", {"rto": "15m"})
+    restore: RestoreSection = config_section(
+        "Commands for the cluster's clients, run before and after a restore.",
+        {"before_stop": [{"name": "stop-apiserver", "command": "kubectl ..."}]},
+    )
+    maintenance: MaintenanceSettings = config_section(
+        "When to defragment databases, and commands to run before and after maintain-cluster or rotate-ca restarts a "
+        "member.",
+        {"schedule": "30 2 * * 6"},
+    )
+    monitoring: MonitoringSettings | None = config_field(
+        None,
+        "Metrics and alerts. Default: none; members then serve metrics on loopback only, where flows read them.",
+        {"metrics": {"scheme": "http"}},
+    )
+
+
+class ClusterResolver:
+    """Builds the cluster from a valid file.
+
+    Args:
+        context: Resolves relative paths.
+    """
+
+    def __init__(self, file: ClusterFile, context: PathContext) -> None:
+        self.file = file
+        self.context = context
+
+    def cluster(self, source: Path | None) -> Cluster:
+        """The resolved cluster; ``source`` is the file's path."""
+        file, restore, hosts = self.file, self.file.restore, tuple(map(self._member, self.file.hosts))
+        state_dir = file.pki.state_dir or self.context.state_home / "etcd-flows" / file.name
+        return Cluster(
+            name=file.name,
+            hosts=hosts,
+            endpoints=tuple(map(self._endpoint, file.endpoints)),
+            client_certificate=file.client_certificate,
+            release=file.etcd.release.for_version(file.etcd.version),
+            etcd=file.etcd,
+            pki=file.pki.model_copy(update={"state_dir": state_dir}),
+            snapshots=self._spread(file.snapshots, schedule="backup", verify_schedule="verification"),
+            restore=RestoreHooks(
+                (*map(self._hook, restore.before_stop), *_pods("stop-kubernetes", "stop_control_plane", hosts)),
+                (
+                    *_pods("start-apiserver", _API_SERVER, hosts),
+                    *map(self._hook, restore.after_verification),
+                    *_pods("start-controllers", _CONTROLLERS, hosts),
+                ),
+            ),
+            drill=self._spread(file.drill, schedule="drill"),
+            maintenance=self._spread(file.maintenance, schedule="maintenance"),
+            drill_host=self._drill_place(),
+            monitoring=file.monitoring,
+            monitoring_host=self._watch(file.monitoring) if file.monitoring else None,
+            source=source,
+        )
+
+    def _spread(self, settings: _Settings, **purposes: str) -> _Settings:
+        plain = {
+            key: expand_hashed_cron(getattr(settings, key), self.file.name, purpose)
+            for key, purpose in purposes.items()
+        }
+        return settings.model_copy(update=plain)
+
+    def _serves_metrics_apart(self) -> bool:
+        """Whether members that another tool has set up serve metrics over http, and not only on their client port."""
+        metrics = self.file.monitoring.metrics if self.file.monitoring else None
+        return bool(metrics and metrics.scheme == "http" and "scheme" in metrics.model_fields_set)
+
+    def _endpoint(self, url: str) -> MemberEndpoint:
+        if self._serves_metrics_apart():
+            port = HostSection.model_fields["metrics_port"].default
+            return MemberEndpoint(
+                url, self.file.client_certificate, f"http://{url.split('://')[1].rpartition(':')[0]}:{port}"
+            )
+        return MemberEndpoint(url, self.file.client_certificate, url)
+
+    def _member(self, host: HostSection) -> Host:
+        made, existing = self._host(host), self.file.etcd.existing
+        if not existing:
+            return made
+        service: Literal["static-pod", "systemd"] = "static-pod" if existing.startswith("/") else "systemd"
+        scheme: Literal["http", "https"] = "http" if self._serves_metrics_apart() else "https"
+        return replace(made, existing=existing, service=service, metrics_scheme=scheme)
+
+    def _host(self, host: HostSection) -> Host:
+        monitoring = self.file.monitoring
+        listen = host.listen_address or (host.address if is_ip_address(host.address) else self._any_address())
+        peer_listen = host.peer_listen_address
+        if peer_listen is None and host.peer_address is None:
+            peer_listen = listen
+        elif peer_listen is None:
+            peer_listen = host.peer_address if is_ip_address(host.peer_address or "") else self._any_address()
+        return Host(
+            name=host.name,
+            address=host.address,
+            peer_address=host.peer_address or host.address,
+            listen_address=listen,
+            peer_listen_address=peer_listen or listen,
+            client_port=host.client_port,
+            peer_port=host.peer_port,
+            metrics_port=host.metrics_port,
+            labels=tuple(host.labels.items()),
+            connection=host.connection,
+            service=host.service,
+            ssh=_ssh(self.file.ssh, host.ssh, host.address),
+            paths=self._paths(host),
+            metrics_address=_metrics_address(host, listen) if monitoring else None,
+            metrics_scheme=monitoring.metrics.scheme if monitoring else "http",
+        )
+
+    def _any_address(self) -> str:
+        """The listen address of a host whose address is a name: :: only if the file's IP addresses are all IPv6."""
+        given = [
+            text
+            for host in self.file.hosts
+            for text in (host.address, host.peer_address)
+            if text and is_ip_address(text)
+        ]
+        only_six = given and all(ipaddress.ip_address(text).version == 6 for text in given)
+        return "::" if only_six else "0.0.0.0"  # noqa: S104 - the documented default for names; TLS guards the port
+
+    def _paths(self, host: HostSection) -> HostPaths:
+        prefix, etcd = host.prefix or "", self.file.etcd
+        ours = "/opt/etcd-flows/bin" if etcd.existing else etcd.install_dir
+        return HostPaths(
+            prefix=prefix,
+            install_dir=prefix + ours,
+            pki_dir=prefix + etcd.pki_dir,
+            env_file=f"{prefix}{etcd.config_dir}/etcd.env",
+            etcdctl_env=f"{prefix}{etcd.config_dir}/etcdctl.env",
+            unit_file=f"{prefix}/etc/systemd/system/etcd.service",
+            data_dir=prefix + (host.data_dir or etcd.data_dir),
+            record_dir=f"{prefix}/var/lib/etcd-flows",
+            etcdctl_wrapper=f"{prefix}/usr/local/bin/etcdctl",
+        )
+
+    def _machine(self, machine: str, ssh: SshSection, local: SshSection) -> Host:
+        """A host of the file, this machine (``local``) or any other; login settings are merged as for members."""
+        member = next((host for host in self.file.hosts if host.name == machine), None)
+        if member is not None:
+            return self._host(member.model_copy(update={"ssh": _merged(member.ssh, ssh)}))
+        # Not validated: an address need not be a valid member name.
+        if machine == "local":
+            here = HostSection.model_construct(name="local", address="127.0.0.1", ssh=local, connection="local")
+            return self._host(here)
+        return self._host(HostSection.model_construct(name=machine, address=machine, ssh=ssh))
+
+    def _hook(self, hook: HookSection) -> RestoreHook:
+        host = self._machine(hook.machine, hook.ssh, SshSection(sudo="none"))
+        return RestoreHook(hook.name, host, hook.command, hook.timeout, tuple(sorted(hook.secrets.items())))
+
+    def _drill_place(self) -> DrillHost | None:
+        drill = self.file.drill
+        if drill.machine == "local":
+            return None
+        ssh = _merged(SshSection(sudo="none"), drill.ssh)
+        host = HostSection.model_construct(name=drill.machine, address=drill.machine, ssh=ssh)
+        return DrillHost(self._host(host), drill.directory)
+
+    def _watch(self, monitoring: MonitoringSettings) -> MonitoringHost | None:
+        place = monitoring.host
+        if place is None:
+            return None
+        return MonitoringHost(
+            host=self._machine(place.machine, place.ssh, SshSection()),
+            listen_address=place.listen_address,
+            prometheus=monitoring.prometheus,
+            alertmanager=monitoring.alertmanager,
+            node_exporter=monitoring.node_exporter,
+            receivers=monitoring.receivers,
+            rules=monitoring.rules,
+        )
+
+
+#: Puts back the manifests that ``stop_control_plane`` has put aside, see ``existing.sh``.
+_API_SERVER = "pod_back kube-apiserver.yaml"
+_CONTROLLERS = "pod_back kube-controller-manager.yaml; pod_back kube-scheduler.yaml"
+
+
+def _pods(name: str, command: str, hosts: Iterable[Host]) -> Iterator[RestoreHook]:
+    """Hooks that stop or start Kubernetes on the hosts of kubeadm's members."""
+    for host in hosts:
+        if host.service == "static-pod":
+            yield RestoreHook(f"{name}-{host.name}", host, command, timeout=120.0)
+
+
+def _merged(under: SshSection, over: SshSection) -> SshSection:
+    """Login settings, key by key: those set in ``over``, else those of ``under``."""
+    return under.model_copy(update={name: getattr(over, name) for name in over.model_fields_set})
+
+
+def _ssh(cluster: SshSection, own: SshSection, address: str) -> SshSettings:
+    ssh = _merged(cluster, own)
+    return SshSettings(**{**dict(ssh), "address": ssh.address or address, "jump": _jump(ssh.jump, ssh.user)})
+
+
+def _jump(jump: JumpSection | None, user: str) -> JumpHost | None:
+    if jump is None:
+        return None
+    user = jump.user or user
+    return JumpHost(**{**dict(jump), "user": user, "jump": _jump(jump.jump, user)})
+
+
+def _metrics_address(host: HostSection, listen: str) -> str | None:
+    """An IP address that belongs to this host only, or None if the file has none."""
+    for address in (host.metrics_address, listen, host.address):
+        explicit = address is not None and address == host.metrics_address
+        if address and is_ip_address(address) and (explicit or not ipaddress.ip_address(address).is_unspecified):
+            return address
+    return None

@@ -1,0 +1,200 @@
+"""Checks of the hosts in a cluster file: members that conflict, or that can't be logged in to or reached."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from itertools import combinations
+
+from tasks.config.cluster import Cluster, Host, JumpHost, is_ip_address
+from tasks.config.cluster_file import ClusterFile
+from tasks.config.problems import KeyOffsets, KeyPath, ProblemCollector, ProblemSeverity
+
+
+@dataclass(frozen=True)
+class ConfigCheckContext:
+    """Input of the checks; invalid parts of the file are replaced by values that cause no findings."""
+
+    file: ClusterFile  # the keys that are valid
+    cluster: Cluster  # resolved from them; as many hosts as the file has
+    notes: ProblemCollector
+    places: KeyOffsets
+
+    def add_problem(
+        self, path: KeyPath, message: str, hint: str | None = None, severity: ProblemSeverity = "error"
+    ) -> None:
+        """Report a problem at a key path; if the key is not in the file, at the section that would contain it."""
+        self.notes.add(self._offset(path), path, message, hint, severity)
+
+    def host_line_number(self, index: int) -> int:
+        """The line on which a host starts, by its index in the file."""
+        return self.notes.line_and_column(self._offset(("hosts", index)))[0]
+
+    def _offset(self, path: KeyPath) -> int:
+        while path not in self.places:
+            path = path[:-1]
+        return self.places[path][1]
+
+    @property
+    def hosts(self) -> list[tuple[int, Host]]:
+        """Hosts with their indexes in the file."""
+        return list(enumerate(self.cluster.hosts))
+
+
+def report_host_problems(checked: ConfigCheckContext) -> None:
+    """Report problems of the hosts: their number, conflicts between them, logins and addresses."""
+    _count(checked)
+    _same(checked, "name", lambda host: host.name.lower(), "the same name (ignoring case) as")
+    twins = _same(
+        checked, "address", lambda host: (host.address, host.client_port), "the same address and client port as"
+    )
+    # Hosts with the same address share the peer address, login and ports, too; one finding is enough.
+    _same(checked, "peer_address", lambda host: (host.peer_address, host.peer_port), "the same peer address as", twins)
+    _machines(checked, twins)
+    for index, host in checked.hosts:
+        _login(checked, index, host)
+        _reachable(checked, index, host)
+
+
+def _count(checked: ConfigCheckContext) -> None:
+    count = len(checked.hosts)
+    if count == 0:
+        checked.add_problem(
+            ("hosts",), "a cluster needs at least one host", "three tolerate the loss of one, five of two"
+        )
+    elif count == 2:
+        checked.add_problem(
+            ("hosts",),
+            "two members: both must run, so any single failure stops the cluster; that is less safe than one member",
+            "use three, which tolerate the loss of one",
+            "warning",
+        )
+    elif count % 2 == 0:
+        checked.add_problem(
+            ("hosts",),
+            f"{count} members tolerate the loss of {(count - 1) // 2}, the same as {count - 1}, but every write "
+            f"waits for {count // 2 + 1} members instead of {count // 2}, and there is one more host that can break",
+            f"use {count - 1} or {count + 1}",
+            "warning",
+        )
+    if count > 7:
+        checked.add_problem(
+            ("hosts",),
+            f"{count} members: every write waits for {count // 2 + 1} of them",
+            "etcd advises 7 at most",
+            "warning",
+        )
+
+
+def _same(
+    checked: ConfigCheckContext,
+    key: str,
+    identity: Callable[[Host], Hashable],
+    words: str,
+    known: frozenset[int] = frozenset(),
+) -> frozenset[int]:
+    """Report hosts that share an identity, except those in ``known``; returns their indexes."""
+    seen: dict[Hashable, int] = {}
+    repeated = set()
+    for index, host in checked.hosts:
+        first = seen.setdefault(identity(host), index)
+        if first != index and index not in known:
+            repeated.add(index)
+            where = f"hosts[{first}] on line {checked.host_line_number(first)}"
+            checked.add_problem(("hosts", index, key), f"{words} {where}", "each needs its own")
+    return frozenset(repeated)
+
+
+def _machine(host: Host) -> Hashable:
+    """Identifies the machine that a host is on: equal for hosts on the same machine."""
+    if host.connection == "local":
+        return "local"
+    route: list[tuple[str, int]] = [(host.ssh.address, host.ssh.port)]
+    jump: JumpHost | None = host.ssh.jump
+    while jump:
+        route.append((jump.address, jump.port))
+        jump = jump.jump
+    return tuple(route)
+
+
+def _machines(checked: ConfigCheckContext, twins: frozenset[int]) -> None:
+    """Report members on one machine that share directories or listeners."""
+    if len(checked.hosts) > 1 and checked.file.ssh.address:
+        checked.add_problem(
+            ("ssh", "address"), "this would be the login address of all hosts", "put it under the `ssh` of each host"
+        )
+        return
+    groups: dict[Hashable, list[tuple[int, Host]]] = {}
+    for index, host in checked.hosts:
+        if index not in twins:
+            groups.setdefault(_machine(host), []).append((index, host))
+    for group in groups.values():
+        for (first, one), (second, other) in combinations(group, 2):
+            if one.paths.prefix == other.paths.prefix:
+                reason = "connection local" if other.connection == "local" else "the same ssh address"
+                checked.add_problem(
+                    ("hosts", second, "prefix"),
+                    f"on the same machine ({reason}) as hosts[{first}] on line "
+                    f"{checked.host_line_number(first)}, and with the "
+                    "same directories",
+                    "give each member there its own `prefix`, or each its own machine",
+                )
+        taken: list[tuple[tuple[str, int], str]] = []
+        for index, host in group:
+            for key, mine in _listeners(host):
+                if user := next((user for theirs, user in taken if _collide(mine, theirs)), None):
+                    text = f"port {mine[1]} is used twice on this machine, also by {user}"
+                    checked.add_problem(("hosts", index, key), text, "use another port or listen address")
+                taken.append((mine, f"hosts[{index}].{key} on line {checked.host_line_number(index)}"))
+
+
+def _listeners(host: Host) -> list[tuple[str, tuple[str, int]]]:
+    listeners = [
+        ("client_port", (host.listen_address, host.client_port)),
+        ("peer_port", (host.peer_listen_address, host.peer_port)),
+        ("metrics_port", (host.loopback_address, host.metrics_port)),
+    ]
+    if host.metrics_address and host.metrics_address != host.loopback_address:
+        listeners.append(("metrics_port", (host.metrics_address, host.metrics_port)))
+    return listeners
+
+
+def _collide(one: tuple[str, int], other: tuple[str, int]) -> bool:
+    """Whether two listeners conflict; an unspecified address (0.0.0.0, ::) uses the port on all addresses."""
+    if one[1] != other[1]:
+        return False
+    return one[0] == other[0] or any(ipaddress.ip_address(address).is_unspecified for address in (one[0], other[0]))
+
+
+def _login(checked: ConfigCheckContext, index: int, host: Host) -> None:
+    if host.paths.prefix and host.service == "systemd":
+        checked.add_problem(
+            ("hosts", index, "prefix"),
+            "systemd reads no units below a prefix",
+            "add `service: supervisor`, or drop the prefix",
+        )
+    if host.connection == "local":
+        return
+    ssh = host.ssh
+    if not ssh.agent and ssh.key is None and ssh.password is None:
+        checked.add_problem(
+            ("hosts", index), "no way to log in: no agent, no key, no password", "give ssh.key or ssh.password"
+        )
+    if ssh.sudo == "none" and ssh.user != "root" and host.service != "supervisor":
+        checked.add_problem(
+            ("hosts", index), "installing needs root, but ssh.user is not root and sudo is off", "ssh.sudo: auto"
+        )
+
+
+def _reachable(checked: ConfigCheckContext, index: int, host: Host) -> None:
+    others = [other for position, other in checked.hosts if position != index]
+    for key, text in (("address", host.address), ("peer_address", host.peer_address)):
+        loopback = is_ip_address(text) and ipaddress.ip_address(text).is_loopback
+        if loopback and any(_machine(other) != _machine(host) for other in others):
+            checked.add_problem(
+                ("hosts", index, key),
+                "a loopback address, which the other hosts cannot reach",
+                "use the host's own address",
+            )
+            return

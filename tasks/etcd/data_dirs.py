@@ -1,0 +1,314 @@
+"""Which data a member uses: the actions that write state files and data directories. Each can be repeated.
+
+The state file is replaced as a whole, and only if it is still the one that the plan was made for: a step of an
+interrupted run that arrives late changes nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from tasks.config.cluster import Host
+from tasks.etcd.actions import mkdir_script
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.services import SERVICE_STOP_SECONDS, SYSTEMD_UNIT, get_service_manager
+from tasks.plans.model import PlainAction, RunContext, Step, fingerprint
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import FileWrite, Shell
+from tasks.timelines.host_timelines import get_state_file
+from tasks.timelines.record import (
+    PREPARED_RECORD_FILE,
+    REPLACED_MARKER,
+    START_EMPTY_MARKER,
+    TIMELINE_RECORD_FILE,
+    StateFile,
+    Timeline,
+    timeline_data_dir,
+)
+
+#: Seconds for a member to stop before it is killed, if its data is stored.
+HELD_MEMBER_KILL_SECONDS = 1.0
+
+_UNCHANGED = """
+now=$(printf %s "$(cat -- "$state" 2>/dev/null)" | sha256sum)
+case ${now%% *} in "$before" | "$after") ;; *)
+  echo "$state was changed by another run or user: nothing was written" >&2
+  exit 1 ;;
+esac
+"""
+
+
+@dataclass(frozen=True)
+class WriteStateFile:
+    """Replace the state file.
+
+    Args:
+        before: Content of the file that the plan was made for; empty if there was none.
+    """
+
+    state: StateFile
+    before: str = ""
+
+    def fingerprint(self) -> str:
+        """See :class:`tasks.plans.model.Action`. A timeline's number is the time of the plan, so it does not count."""
+        return fingerprint("state", self.state.held, self.state.joins)
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Write the file if it has not been changed since."""
+        content, path = self.state.to_bytes(), host.paths.state_file
+        sums = (hashlib.sha256(one.rstrip(b"\n")).hexdigest() for one in (self.before.encode(), content))
+        check = shell_assignments(**dict(zip(("before", "after"), sums, strict=True)), state=path) + _UNCHANGED
+        owner = "" if host.service == "supervisor" else "root"
+        shell.write_files([FileWrite(path, content, 0o644, owner, owner)], before=check)
+
+
+@dataclass(frozen=True)
+class StopAndHoldMember(WriteStateFile):
+    """Hold a member in its state file, then stop it, so that nothing starts it in between."""
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Hold and stop the member. If a verified snapshot of its data exists, etcd may be killed."""
+        super().apply(shell, host, materials)
+        script = stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS if materials.stored else None)
+        shell.run(script, timeout=SERVICE_STOP_SECONDS + 60, what="stopping etcd")
+
+
+@dataclass(frozen=True)
+class RecordTimeline(PlainAction):
+    """Record the timeline of existing data, when a cluster is adopted.
+
+    Args:
+        owner: Of the data.
+    """
+
+    path: str
+    timeline: Timeline
+    owner: str
+
+    def fingerprint(self) -> str:
+        """See :class:`tasks.plans.model.Action`."""
+        return fingerprint("record", self.path)
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Write the file into the data directory."""
+        before = shell_assignments(path=self.path, owner=self.owner) + _ALIAS if host.existing else ""
+        # With an empty group, chown(1) uses the owner's own.
+        files = [FileWrite(f"{self.path}/{TIMELINE_RECORD_FILE}", self.timeline.to_bytes(), 0o600, self.owner, "")]
+        shell.write_files(files, before=before)
+
+
+# The data of another tool's member gets a name here, and moves there when its member starts on other data.
+_ALIAS = """
+mkdir -p -m 0700 -- "$path"
+chown -- "$owner" "$path"
+[ -e "$path/member" ] || ln -s ../member "$path/member"
+"""
+
+
+# Interrupted runs leave directories in which etcd has never started.
+_UNUSED = f"""
+for old in "$base"/{"[0-9]" * 14}*; do
+  [ ! -d "$old" ] || [ -e "$old/member" ] || rm -rf -- "$old"
+done
+"""
+
+
+@dataclass(frozen=True)
+class CreateEmptyDataDir(PlainAction):
+    """Create a data directory for a member that starts without data.
+
+    Args:
+        joins: Whether it gets its data from the others; otherwise it is part of a new cluster.
+    """
+
+    path: str
+    timeline: Timeline
+    joins: bool = False
+
+    def fingerprint(self) -> str:
+        """See :class:`tasks.plans.model.Action`."""
+        return fingerprint("empty", self.joins)
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Create the directory."""
+        user = materials.cluster.data_owner(host)
+        record = f"{self.path}/{TIMELINE_RECORD_FILE if self.joins else PREPARED_RECORD_FILE}"
+        files = [FileWrite(f"{self.path}/{START_EMPTY_MARKER}", b"", 0o600, user, user)]
+        files.append(FileWrite(record, self.timeline.to_bytes(), 0o600, user, user))
+        shell.write_files(
+            files, before=base_data_dir_script(host, user) + _UNUSED + mkdir_script(self.path, 0o700, user, user)
+        )
+
+
+@dataclass(frozen=True)
+class SwitchToEmptyDataDir(WriteStateFile):
+    """Switch a member that joins to its new directory, and mark its previous data as replaced.
+
+    Args:
+        replaced: Directories that must not be used any more unless the operator names them.
+    """
+
+    replaced: tuple[str, ...] = ()
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Write the state file, then mark the directories."""
+        super().apply(shell, host, materials)
+        lines = [
+            f"[ ! -d {shlex.quote(one)} ] || : >{shlex.quote(f'{one}/{REPLACED_MARKER}')}" for one in self.replaced
+        ]
+        shell.run("\n".join([*lines, ""]), what="marking the previous data")
+
+
+_BASE = """
+[ -d "$base" ] || { (umask 022; mkdir -p -- "${base%/*}"); mkdir -m 0700 -- "$base"; }
+if [ -n "$user" ]; then chown -- "$user:$user" "$base"; chmod 0700 -- "$base"; fi
+"""
+
+
+def base_data_dir_script(host: Host, user: str) -> str:
+    """A script that creates the cluster file's data directory, which contains the others, for etcd's user."""
+    return shell_assignments(base=host.paths.data_dir, user=user) + _BASE
+
+
+def build_state_file(
+    host: Host, facts: HostFacts, timeline: Timeline, directory: str = "", *, held: bool = False
+) -> StateFile:
+    """The state file with which a member uses a timeline.
+
+    Args:
+        directory: The data directory, if it is not the timeline's own.
+    """
+    mounted = facts.data_dir.mounted_on
+    return StateFile(
+        timeline.number,
+        directory or timeline_data_dir(host, timeline.number),
+        timeline.initial_cluster,
+        timeline.token,
+        held,
+        mounted if mounted != "/" else "",
+    )
+
+
+def plan_stop_and_hold(host: Host, facts: HostFacts, state: StateFile) -> Step:
+    """Stop a member, and make sure that nothing starts it.
+
+    Args:
+        state: Its state file when the step runs; the plan may write one first.
+    """
+    why = "it is running" if facts.service.running else "it must not start automatically"
+    before = facts.state if state == get_state_file(facts) else state.to_bytes().decode()
+    action = StopAndHoldMember(replace(state, held=True), before)
+    return Step(host.name, "hold", "stop and hold etcd: not even a reboot starts it", action, why, destructive=True)
+
+
+def data_dirs_to_replace(facts: HostFacts) -> tuple[str, ...]:
+    """Directories with data that a rebuilt member must not use any more."""
+    return tuple(one.path for one in facts.data_dir.all if not one.replaced)
+
+
+# An etcd that runs outside its unit would continue with the old data.
+_NONE_LEFT = """
+for process in /proc/[0-9]*/exe; do
+  case $(readlink "$process" 2>/dev/null || :) in
+    "$etcd" | "$etcd (deleted)")
+      echo "etcd is running outside its unit (${process%/exe}): stop whatever runs it, then run again" >&2
+      exit 1 ;;
+  esac
+done
+"""
+
+# supervisord takes a while to stop, and does not start anything while it stops.
+_SUPERVISOR_GONE = """
+tries=0
+while up; do
+  tries=$(( tries + 1 ))
+  if [ "$tries" -gt 100 ]; then echo "supervisord does not stop" >&2; exit 1; fi
+  sleep 0.1
+done
+"""
+
+# A stopping etcd waits until all watches have ended (seen on 3.6.16: 7 s with one `etcdctl watch`, up to 20 s with a
+# kube-apiserver). A kill can corrupt the data of 3.5.0 to 3.5.2 (etcd issue 13766). The running program is asked for
+# its version, since the one on the disk may have been replaced.
+SAFE_TO_KILL_SCRIPT = """
+killable() {  # what `etcd --version` prints
+  case $1 in
+    "etcd Version: 3."[0-4].* | "etcd Version: 3.5."[012][!0-9]*) return 1 ;;
+    "etcd Version: 3."*) return 0 ;;
+  esac
+  return 1
+}
+"""
+
+_KILL_SOON = """
+set -- $(status)
+pid=$2 killer=
+if killable "$("/proc/$pid/exe" --version 2>/dev/null)"; then
+  (sleep "$seconds"; kill -KILL "$pid") >/dev/null 2>&1 &
+  killer=$!
+fi
+"""
+
+_KILLER_GONE = """
+[ -z "$killer" ] || kill "$killer" 2>/dev/null || :
+"""
+
+
+def stop_held_member_script(host: Host, kill_after: float | None = None) -> str:
+    """A script that stops a held member; it fails if etcd still runs afterwards.
+
+    Args:
+        kill_after: Seconds after which etcd is killed if it has not stopped; None: it is not killed early.
+    """
+    services = get_service_manager(host)
+    if kill_after is not None:
+        # For systemd a unit whose process was killed has failed.
+        forget = f"systemctl reset-failed {host.unit} 2>/dev/null || :\n" if host.service == "systemd" else ""
+        status = f"status() {{\n{services.status()}}}\n"
+        seconds = shell_assignments(seconds=str(kill_after))
+        return (
+            status + seconds + SAFE_TO_KILL_SCRIPT + _KILL_SOON + stop_held_member_script(host) + _KILLER_GONE + forget
+        )
+    if host.existing:
+        return services.stop() + services.disable()
+    if host.service != "systemd":
+        return services.stop() + services.disable() + _SUPERVISOR_GONE
+    stop = f"""systemctl daemon-reload
+if [ "$(systemctl show -p LoadState --value {SYSTEMD_UNIT})" = loaded ]; then
+{services.stop()}fi
+"""
+    return stop + shell_assignments(etcd=f"{host.paths.install_dir}/etcd") + _NONE_LEFT
+
+
+@dataclass(frozen=True)
+class RemoveOldDataDirs(PlainAction):
+    """Remove data directories that are not in use."""
+
+    paths: tuple[str, ...]
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Remove them, unless etcd uses one by now. A directory loses its log first, so that it is never started."""
+        shell.run(remove_data_dirs_script(host, self.paths), timeout=1800.0, what="removing old data directories")
+
+
+def remove_data_dirs_script(host: Host, paths: Iterable[str]) -> str:
+    """A script that removes directories after checking that neither the state file nor a running etcd uses them."""
+    return f"""
+status() {{
+{get_service_manager(host).status()}}}
+set -- $(status)
+[ "$2" = 0 ] || running=$(tr '\\000' '\\n' <"/proc/$2/environ" 2>/dev/null | sed -n s/^ETCD_DATA_DIR=//p) || :
+next=$(set +eu; . {shlex.quote(host.paths.state_file)} >/dev/null 2>&1; printf %s "$ETCD_DATA_DIR")
+for path in {shlex.join(paths)}; do
+  for used in "${{running-}}" "$next"; do
+    [ -n "$used" ] || continue
+    case $path in "$used" | "$used/member") echo "$path is in use" >&2; exit 1 ;; esac
+  done
+  rm -rf -- "$path/member/wal" "$path/wal"
+  rm -rf -- "$path"
+  case $path in */member) rm -f -- "${{path%/member}}/{TIMELINE_RECORD_FILE}" "${{path%/member}}/{REPLACED_MARKER}" ;; esac
+done
+"""

@@ -1,0 +1,413 @@
+"""Health checks of a running cluster: observations in, findings out."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shlex
+import ssl
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import format_command
+from tasks.errors import CommandFailed, EtcdFlowsError
+from tasks.etcd.bootstrap import has_force_new_cluster
+from tasks.etcd.members import (
+    ClusterView,
+    MemberListEntry,
+    MemberStatus,
+    auth_remedy_or,
+    count_voters,
+    match_hosts_to_members,
+    parse_member_list,
+)
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS, minor_version_of, parse_version, version_features
+from tasks.findings import Finding, FindingLevel
+from tasks.hosts.facts import HostFacts, package_purge_findings
+from tasks.hosts.services import describe_log_location
+from tasks.output.units import plural
+from tasks.ssh.parallel import run_on_hosts
+from tasks.ssh.shell import Shell
+from tasks.ssh.tunnel import open_http_client_via_host
+
+if TYPE_CHECKING:
+    import httpx
+
+#: Seconds above which etcd's own peer prober warns about clock drift (rafthttp's probing monitor).
+MAX_CLOCK_DRIFT_SECONDS = 1.0
+#: Entries that the leader keeps for slow followers; a follower that is further behind needs a complete snapshot
+#: (etcd's DefaultSnapshotCatchUpEntries).
+MAX_RAFT_LAG_ENTRIES = 5000
+#: Minimum space that makes a defragmentation worth a restart, as a share of the file and in bytes.
+DEFRAG_MIN_FREE_RATIO, DEFRAG_MIN_FREE_BYTES = 0.5, 100 << 20
+#: Shares of the quota for a warning and for an error (writes stop at 1.0 with a NOSPACE alarm).
+QUOTA_WARNING_RATIO, QUOTA_ERROR_RATIO = 0.75, 0.9
+DISK_FREE_ERROR_BYTES = 512 << 20
+#: Free space for a warning, and for the alert EtcdDiskFull; higher, because it is checked only once an hour.
+DISK_FREE_WARNING_BYTES = 2 * DISK_FREE_ERROR_BYTES
+
+
+def _see_log_remedy(host: Host) -> str:
+    return f"{describe_log_location(host)} show the reason"
+
+
+def host_health_findings(
+    cluster: Cluster, facts: Mapping[str, HostFacts], errors: Mapping[str, EtcdFlowsError]
+) -> list[Finding]:
+    """Reachability, service, clock and disk of every host."""
+    found: list[Finding] = []
+    for host in cluster.hosts:
+        if host.name in errors:
+            error = errors[host.name]
+            found.append(Finding("error", "reachable", error.message, host.name, error.remedy or ""))
+            continue
+        seen = facts[host.name]
+        found += [_service(host, seen), _disk(host, seen), *package_purge_findings(host.paths.data_dir, seen)]
+        if has_force_new_cluster(host, seen):
+            text = "ETCD_FORCE_NEW_CLUSTER is set: on restart, etcd forgets the other members, and writes are lost"
+            found.append(Finding("error", "settings", text, host.name, f"delete it from {host.paths.env_file} now"))
+    found += _clocks(facts)
+    return found
+
+
+def _service(host: Host, facts: HostFacts) -> Finding:
+    service = facts.service
+    if not service.running:
+        why = f": {service.failure}" if service.failure else ""
+        return Finding("error", "service", f"etcd is {service.active}{why}", host.name, _see_log_remedy(host))
+    if not service.enabled:
+        remedy = f"to enable it: {format_command('bootstrap-cluster')}"
+        return Finding("warning", "service", "etcd is running, but will not start at boot", host.name, remedy)
+    boot = " and starts at boot" if host.service == "systemd" else ""
+    return Finding("ok", "service", f"etcd is running (pid {service.main_pid}){boot}", host.name)
+
+
+def _disk(host: Host, facts: HostFacts) -> Finding:
+    free = facts.data_dir.free_bytes
+    if free is None:
+        return Finding("warning", "disk", f"free space of {host.paths.data_dir} is unknown", host.name)
+    room = f"{free / (1 << 30):.1f} GiB" if free >= 1 << 30 else f"{free >> 20} MiB"
+    text = f"{room} free for {host.paths.data_dir}"
+    level: FindingLevel = (
+        "error" if free < DISK_FREE_ERROR_BYTES else "warning" if free < DISK_FREE_WARNING_BYTES else "ok"
+    )
+    prune = format_command("prune-data-dirs", "--plan")
+    remedy = f"free up disk space (`{prune}` shows old data): etcd stops when it can't write its log"
+    return Finding(level, "disk", text, host.name, "" if level == "ok" else remedy)
+
+
+def _clocks(facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
+    known = {name: seen for name, seen in facts.items() if seen.clock_offset is not None}
+    if not known:
+        return
+    offsets = {name: seen.clock_offset or 0.0 for name, seen in known.items()}
+    low, high = min(offsets, key=lambda n: offsets[n]), max(offsets, key=lambda n: offsets[n])
+    spread = offsets[high] - offsets[low]
+    sure = known[low].clock_error + known[high].clock_error
+    if spread - sure > MAX_CLOCK_DRIFT_SECONDS:
+        text = f"the clocks of {low} and {high} are {spread:.1f} s apart"
+        yield Finding(
+            "warning",
+            "clock",
+            text,
+            high,
+            "synchronize all hosts with the same time servers (chrony, systemd-timesyncd)",
+        )
+    else:
+        yield Finding("ok", "clock", f"clocks agree within {max(spread, 0):.2f} s (accurate to {sure:.2f} s)")
+
+
+def member_health_findings(
+    cluster: Cluster, views: Mapping[str, ClusterView], errors: Mapping[str, EtcdFlowsError]
+) -> list[Finding]:
+    """Everything that the members themselves report."""
+    found = [
+        Finding("error", "member", error.message, name, error.remedy or "") for name, error in sorted(errors.items())
+    ]
+    statuses = [views[host.name].status for host in cluster.hosts if host.name in views]
+    if statuses:
+        found += [
+            leader_finding(statuses),
+            version_finding(statuses, cluster.release.version),
+            raft_lag_finding(statuses),
+        ]
+        found += [finding for status in statuses for finding in _database(cluster, status)]
+        found += _membership(cluster, views)
+        found.append(_alarms(cluster, views))
+        found += _refusals(views)
+    return found
+
+
+def leader_finding(statuses: Sequence[MemberStatus]) -> Finding:
+    """Whether the members form one cluster with one leader."""
+    clusters = {status.cluster_id for status in statuses}
+    if len(clusters) > 1:
+        said = ", ".join(f"{status.name} in {status.cluster_id}" for status in statuses)
+        remedy = "stop clients from writing; find out which member was restored or rebuilt separately from the others"
+        return Finding("error", "leader", f"the members form different clusters: {said}", None, remedy)
+    leaders = {status.leader_id for status in statuses}
+    if leaders == {"0"} or len(leaders) > 1:
+        said = ", ".join(f"{status.name} sees {status.leader_id}" for status in statuses)
+        text = f"the members have no common leader (0 means none): {said}"
+        remedy = "etcd's log on each host (with systemd: `journalctl -u etcd`) shows the reason"
+        return Finding("error", "leader", text, None, remedy)
+    name = next((status.name for status in statuses if status.is_leader), leaders.pop())
+    return Finding("ok", "leader", f"{name} is the leader, term {max(status.raft_term for status in statuses)}")
+
+
+def version_finding(statuses: Sequence[MemberStatus], expected: str = "") -> Finding:
+    """Whether all members run the expected version, by default the newest of them, and whether it has known bugs."""
+    versions = sorted({status.version for status in statuses}, key=parse_version)
+    if unknown := [version for version in versions if minor_version_of(version) not in NEWEST_ETCD_VERSIONS]:
+        text = (
+            f"etcd {', '.join(unknown)} is unknown to this version of etcd-flows, which supports "
+            f"{', '.join(NEWEST_ETCD_VERSIONS)}"
+        )
+        return Finding("warning", "version", text, None, "upgrade etcd-flows, or use another tool for this cluster")
+    if notes := version_features(versions[0]).known_bugs:
+        text = f"etcd {versions[0]}: {notes[0]}"
+        newest = f'set `version: "{NEWEST_ETCD_VERSIONS[minor_version_of(versions[0])]}"` below `etcd` in the cluster file, then run '
+        remedy = newest + format_command("upgrade-cluster") if expected else "upgrade to the newest patch release"
+        return Finding("warning", "version", text, None, remedy)
+    if versions == [expected or versions[-1]]:
+        return Finding("ok", "version", f"all members run {versions[0]}")
+    text = f"running {', '.join(versions)}; expected {expected or versions[-1]}"
+    remedy = format_command("upgrade-cluster") if expected else "finish the upgrade"
+    return Finding("warning", "version", text, None, remedy)
+
+
+def raft_lag_finding(statuses: Sequence[MemberStatus]) -> Finding:
+    """Whether a member is far behind the others."""
+    newest = max(status.raft_index for status in statuses)
+    slowest = min(statuses, key=lambda status: status.raft_applied)
+    behind = newest - slowest.raft_applied
+    if behind > MAX_RAFT_LAG_ENTRIES:
+        text = f"{behind} entries behind the newest index {newest}"
+        return Finding("warning", "raft", text, slowest.name, "check its disk and network")
+    return Finding("ok", "raft", f"largest lag in log entries: {behind} (newest index {newest})")
+
+
+def is_fragmented(status: MemberStatus) -> bool:
+    """Whether a database is mostly free space, as in the alert EtcdFragmented."""
+    free = status.db_bytes - status.db_in_use_bytes
+    return free >= DEFRAG_MIN_FREE_BYTES and free >= DEFRAG_MIN_FREE_RATIO * status.db_bytes
+
+
+def _database(cluster: Cluster, status: MemberStatus) -> Iterator[Finding]:
+    quota = status.quota_bytes or cluster.etcd.quota
+    share = status.db_bytes / quota
+    mib = 1 << 20
+    text = f"{status.db_bytes / mib:.1f} MiB, {share:.0%} of the quota, {status.db_in_use_bytes / mib:.1f} MiB in use"
+    remedy = ""
+    if is_fragmented(status):
+        remedy = cluster.command("maintain-cluster")
+    elif share > QUOTA_ERROR_RATIO:  # deleted keys use space until the next compaction, hours later
+        remedy = f"raise etcd.quota in the cluster file, then run {cluster.command('bootstrap-cluster')}"
+    elif share > QUOTA_WARNING_RATIO:
+        remedy = cluster.command("maintain-cluster", "--largest")
+    level: FindingLevel = "error" if share > QUOTA_ERROR_RATIO else "warning" if remedy else "ok"
+    yield Finding(level, "database", text, status.name, remedy)
+    for error in status.errors:
+        yield Finding("error", "member", error, status.name, _see_log_remedy(cluster.host(status.name)))
+
+
+def _membership(cluster: Cluster, views: Mapping[str, ClusterView]) -> Iterator[Finding]:
+    members = next(iter(views.values())).members
+    found = match_hosts_to_members(
+        cluster.hosts, members, {name: view.status.member_id for name, view in views.items()}
+    )
+    for host in cluster.hosts:
+        member = found.get(host.name)
+        if member is None:
+            remedy = cluster.member_change_command("add-member", host.name)
+            yield Finding("error", "membership", "not in the member list of the cluster", host.name, remedy)
+        elif host.peer_url not in member.peer_urls:
+            text = f"its address in the member list is {', '.join(member.peer_urls)}, expected {host.peer_url}"
+            remedy = f"`{cluster.command('bootstrap-cluster')}` updates it"
+            yield Finding("error", "membership", text, host.name, remedy)
+        elif member.learner:
+            text = "still a learner: it has no vote"
+            yield Finding("warning", "membership", text, host.name, "finish adding or replacing it")
+        elif not member.client_urls:
+            yield Finding("error", "membership", "listed, but has never started", host.name, _see_log_remedy(host))
+    others = [member for member in members if member not in found.values()]
+    for member in others:
+        text = (
+            f"the member {member.name or member.member_id} ({', '.join(member.peer_urls)}) is not in the cluster file"
+        )
+        remedy = "add it to the file, even if you want to remove it from the cluster: remove-member needs it there"
+        yield Finding("warning", "membership", text, None, remedy)
+    if not others and all(h.name in found and h.peer_url in found[h.name].peer_urls for h in cluster.hosts):
+        yield Finding("ok", "membership", f"{plural(len(members), 'member')}, as in the cluster file")
+
+
+def _refusals(views: Mapping[str, ClusterView]) -> Iterator[Finding]:
+    for name, view in views.items():
+        if view.refused:
+            remedy = auth_remedy_or(view.refused, f"see {name}'s log")
+            yield Finding("error", "access", f"it refuses reads: {view.refused}", name, remedy)
+
+
+def _alarms(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
+    alarms = sorted({alarm for view in views.values() for alarm in view.alarms})
+    if alarms:
+        remedy = (
+            "do not clear the alarm while members have different data: first restore the right data on all of them, as "
+            "the first line of this report says"
+        )
+        if not any("CORRUPT" in alarm for alarm in alarms):
+            remedy = (
+                "the database is full: raise etcd.quota in the cluster file, then run "
+                f"{cluster.command('bootstrap-cluster')}, which needs all members. If one is down, free up space "
+                f"instead: {cluster.command('maintain-cluster')}"
+            )
+        return Finding("error", "alarms", "; ".join(alarms), None, remedy)
+    return Finding("ok", "alarms", "none")
+
+
+def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, ...]:
+    """The member list that running members report to their peers, even without a quorum; empty if none responds.
+
+    If the lists differ, the one with the fewest votes is returned, so that no quorum is overlooked. Each member is
+    asked with its own certificate, since it refuses those of clients. Its key is kept in memory only.
+    """
+
+    def ask(host: Host) -> tuple[MemberListEntry, ...]:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # SSH has verified the host
+        pair = shlex.join([f"{host.paths.pki_dir}/peer.crt", f"{host.paths.pki_dir}/peer.key"])
+        script = f"cat -- {pair}"
+        if host.existing:
+            script = 'etcd_find; cat -- "$(etcd_file ETCD_PEER_CERT_FILE)" "$(etcd_file ETCD_PEER_KEY_FILE)"'
+        with os.fdopen(os.memfd_create("peer"), "wb", buffering=0) as file:  # OpenSSL only reads files
+            file.write(Shell(host).run(script, what="reading the member's certificate").stdout)
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        with open_http_client_via_host(host, host.peer_url, context, 5) as client:
+            return parse_member_list(host.name, client.get("/members").text)
+
+    found, _ = run_on_hosts(hosts, ask)
+    return min(found.values(), key=count_voters, default=())
+
+
+# Measurements of the members: disk, network, watchers, leases; and what they mean for the settings.
+#
+# Sources: etcd's tuning guide (heartbeat about the average round trip, election timeout ten times that), its hardware
+# guide (99% of the writes to the log on disk within 10 ms), and etcd-io/etcd#22264 (a slow watcher blocks writes).
+
+_SAMPLE = re.compile(r'^(etcd_\w+?)(?:_bucket\{([^}]*,)?le="([^"]+)"\}|(?:\{[^}]*\})?) (\S+)$', re.MULTILINE)
+_FSYNC = "etcd_disk_wal_fsync_duration_seconds"
+_ROUND_TRIP = "etcd_network_peer_round_trip_time_seconds"
+_SLOW = "etcd_debugging_mvcc_slow_watcher_total"
+#: Seconds for 99% of the writes to the log: 10 ms are recommended, and 16 ms is the histogram's next bucket.
+SLOW_FSYNC_SECONDS = 0.016
+#: Minimum number of values in a histogram: a busy minute must not decide. Peers measure about 900 round trips an hour.
+MIN_HISTOGRAM_SAMPLES = 1000
+
+
+@dataclass(frozen=True)
+class MemberMetrics:
+    """Measurements of one member since its start."""
+
+    fsync_p99_seconds: (
+        float | None
+    )  # seconds within which 99% of the log's writes were on disk; None if there were too few
+    # Seconds within which half of the messages to the slowest peer were answered; None if there were too few.
+    round_trip_seconds: float | None
+    watchers: int
+    slow_watchers: int  # watchers that have not received all events, even after a second
+    leases: int
+    quota: int | None = None  # bytes; members report it in their status only from etcd 3.6 on
+
+
+def scrape_host_metrics(host: Host) -> MemberMetrics:
+    """Read a member's metrics on its host's loopback.
+
+    Raises:
+        HostError: The host is unreachable, or does not allow forwarding.
+        CommandFailed: The member does not respond.
+    """
+    import httpx
+
+    no_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # httpx would read all CAs of the system, in 0.1 s
+    try:
+        with open_http_client_via_host(host, host.metrics_url, no_tls, 10) as client:
+            return scrape_member_metrics(client)
+    except httpx.HTTPError as error:
+        raise CommandFailed(
+            f"the member does not report its metrics: {error}", host=host.name, remedy=_see_log_remedy(host)
+        ) from error
+
+
+def scrape_member_metrics(client: httpx.Client) -> MemberMetrics:
+    """Read the metrics of the member to which the client is connected."""
+    found = parse_member_metrics(client.get("/metrics").text)
+    if found.slow_watchers:  # those that have just connected catch up within moments
+        time.sleep(1)
+        found = parse_member_metrics(client.get("/metrics").text)
+    return found
+
+
+def parse_member_metrics(text: str) -> MemberMetrics:
+    """Parse etcd's metrics in Prometheus's text format."""
+    histograms = defaultdict[str, dict[str, dict[float, float]]](lambda: defaultdict(dict))
+    values: dict[str, float] = {}
+    for name, peer, border, value in _SAMPLE.findall(text):
+        if border:
+            histograms[name][peer][float(border)] = float(value)
+        else:
+            values[name] = values.get(name, 0) + float(value)
+
+    def count(name: str) -> int:
+        return int(values.get(f"etcd_debugging_{name}_total", 0))
+
+    leases = count("lease_granted") - count("lease_revoked")
+    return MemberMetrics(
+        _slowest(histograms[_FSYNC], 0.99),
+        _slowest(histograms[_ROUND_TRIP], 0.5),
+        count("mvcc_watcher"),
+        int(values.get(_SLOW, 0)),
+        max(0, leases),
+        int(values.get("etcd_server_quota_backend_bytes", 0)) or None,
+    )
+
+
+def _slowest(histograms: Mapping[str, Mapping[float, float]], share: float) -> float | None:
+    """The highest limit for a share of the values of a histogram; None if all have too few values."""
+    enough = [counts for counts in histograms.values() if counts.get(math.inf, 0) >= MIN_HISTOGRAM_SAMPLES]
+    limits = (min(limit for limit, count in one.items() if count >= share * one[math.inf]) for one in enough)
+    return max(limits, default=None)
+
+
+def member_metrics_findings(cluster: Cluster, found: Mapping[str, MemberMetrics]) -> Iterator[Finding]:
+    """Compare the measurements with the cluster's settings."""
+    heartbeat, election = cluster.etcd.heartbeat_ms / 1000, cluster.etcd.election_ms / 1000
+    good = True
+    for name, vitals in found.items():
+        if vitals.fsync_p99_seconds is not None and vitals.fsync_p99_seconds > max(SLOW_FSYNC_SECONDS, heartbeat):
+            good, text = (
+                False,
+                f"99% of its writes take up to {vitals.fsync_p99_seconds * 1000:.0f} ms to reach the disk",
+            )
+            remedy = "use a faster disk: the leader can't send heartbeats in time, so members may elect a new one"
+            yield Finding("warning", "disk latency", text, name, remedy)
+        trip = vitals.round_trip_seconds
+        if trip is not None and (trip > heartbeat or 10 * trip > election):
+            good, text = False, f"its messages to another member usually take up to {trip * 1000:.0f} ms"
+            wanted = f"etcd.heartbeat_ms: {trip * 1000:.0f} and etcd.election_ms: {max(trip * 10, election) * 1000:.0f}"
+            remedy = f"set {wanted} in the cluster file"
+            if cluster.is_externally_managed:
+                remedy = f"change --heartbeat-interval and --election-timeout on all members; then {remedy}"
+            yield Finding("warning", "network latency", text, name, remedy)
+        if vitals.slow_watchers:
+            good, text = False, f"{plural(vitals.slow_watchers, 'watcher')} can't keep up; this can block writes"
+            remedy = "find the client that reads too slowly, and restart it (etcd-io/etcd#22264)"
+            yield Finding("warning", "watchers", text, name, remedy)
+    if good and found:
+        watchers, leases = sum(each.watchers for each in found.values()), max(each.leases for each in found.values())
+        text = "disk and network have been fast enough for the heartbeat since etcd was started"
+        yield Finding("ok", "latency", f"{text}; watchers: {watchers}, leases: {leases}")

@@ -1,0 +1,285 @@
+"""The setup that a member had before its cluster was adopted: kept on its host, so that it can be put back.
+
+Every file that etcd-flows may replace is copied to ``previous/files`` in the record directory first. ``setup.json``
+next to it is written last. The data is never copied: both setups use the same (rule 53).
+"""
+
+from __future__ import annotations
+
+import posixpath
+import shlex
+from dataclasses import dataclass, replace
+from typing import Annotated, Literal, cast
+
+from pydantic import Field
+
+from tasks.config.cluster import Cluster, Host
+from tasks.errors import Refused
+from tasks.etcd.actions import CHOWN_TIMEOUT_SECONDS, StartMember, WaitUntilReady, chown_script, readiness_timeout
+from tasks.etcd.config import member_config_paths
+from tasks.etcd.install import etcd_binary_paths
+from tasks.etcd.unit import MANAGED_FILE_HEADER
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.json_records import JsonRecordFormat
+from tasks.hosts.services import SYSTEMCTL_STOP, SYSTEMD_UNIT
+from tasks.plans.model import HostAction, PlainAction, RunContext, Step, fingerprint
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import FileWrite, Shell
+from tasks.ssh.validation import (
+    AbsolutePathOrEmpty,
+    MemberUrl,
+    SafeName,
+    SafeWord,
+    VersionString,
+    translate_parse_errors,
+)
+
+
+@dataclass(frozen=True)
+class PreviousSetup:
+    """How another tool ran a member."""
+
+    unit: Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9:_.@-]*\.service$")]
+    owner: SafeName  # of the data
+    version: VersionString
+    peer_url: MemberUrl
+    ca: SafeWord  # fingerprint
+    expires: Annotated[int, Field(ge=0, lt=1 << 37)]  # Unix time at which the first of its certificates does
+    needs: tuple[AbsolutePathOrEmpty, ...]  # its program and certificates
+    state: Literal["adopting", "adopted", "returning"] = "adopting"
+
+
+PREVIOUS_SETUP_FORMAT = JsonRecordFormat("etcd-flows/previous-setup/1", PreviousSetup)
+
+
+def _directory(host: Host) -> str:
+    return f"{host.paths.record_dir}/previous"
+
+
+def previous_setup_path(host: Host) -> str:
+    """The file that describes the previous setup."""
+    return f"{_directory(host)}/setup.json"
+
+
+def read_previous_setup(host: Host, facts: HostFacts) -> PreviousSetup | None:
+    """The previous setup of a host; None if it was not adopted.
+
+    Raises:
+        CommandFailed: The record is damaged.
+    """
+    seen = facts.files.get(previous_setup_path(host))
+    with translate_parse_errors(host.name, previous_setup_path(host)):
+        return PREVIOUS_SETUP_FORMAT.from_json(seen.content or b"") if seen and seen.present else None
+
+
+def has_managed_config(host: Host, facts: HostFacts) -> bool:
+    """Whether etcd-flows has written the unit or the settings of a host."""
+    files = (facts.files.get(path) for path in (host.paths.unit_file, host.paths.env_file))
+    return any(one and MANAGED_FILE_HEADER.encode() in (one.content or b"") for one in files)
+
+
+def _unit_path(host: Host, unit: str) -> str:
+    return f"{posixpath.dirname(host.paths.unit_file)}/{unit}"
+
+
+def unit_drop_in_dirs(host: Host, unit: str) -> tuple[str, ...]:
+    """Directories whose drop-ins would apply to our unit, since it also gets the name of the previous one."""
+    return f"{host.paths.unit_file}.d", f"{_unit_path(host, unit)}.d"
+
+
+_KEEP = """
+rm -rf -- "$kept"
+(umask 022; mkdir -p -- "${kept%/*/*}")
+mkdir -p -- "$kept"
+for path; do
+  [ -e "$path" ] || [ -L "$path" ] || continue
+  mkdir -p -- "$kept${path%/*}"
+  cp -aT -- "$path" "$kept$path"
+done
+sync -f -- "$kept"
+"""
+
+
+@dataclass(frozen=True)
+class SavePreviousSetup(PlainAction):
+    """Write the record of the previous setup.
+
+    Args:
+        paths: Files to copy first, unless there is a record already.
+    """
+
+    setup: PreviousSetup
+    paths: tuple[str, ...] = ()
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Copy the files, then write the record."""
+        record = previous_setup_path(host)
+        values = f"{shell_assignments(kept=f'{_directory(host)}/files')}set -- {shlex.join(self.paths)}"
+        copy = f"{values}\nif [ ! -e {shlex.quote(record)} ]; then{_KEEP}fi\n" if self.paths else ""
+        shell.write_files([FileWrite(record, PREVIOUS_SETUP_FORMAT.to_json(self.setup), 0o600)], before=copy)
+
+
+def plan_save_previous_setup(host: Host, setup: PreviousSetup, certificates: tuple[str, ...]) -> Step:
+    """Copy all files that etcd-flows may replace.
+
+    Args:
+        certificates: Paths of the certificates and keys that etcd-flows will manage.
+    """
+    unit = (_unit_path(host, setup.unit), *unit_drop_in_dirs(host, setup.unit))
+    paths = dict.fromkeys((*member_config_paths(host), *etcd_binary_paths(host), *unit, *certificates))
+    summary = f"copy the files that will be replaced to {_directory(host)}"
+    return Step(host.name, "keep", summary, SavePreviousSetup(setup, tuple(paths)))
+
+
+@dataclass(frozen=True)
+class RemovePreviousSetup(PlainAction):
+    """Remove the record and the copies, once they have been put back."""
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Remove them."""
+        record, directory = map(shlex.quote, (previous_setup_path(host), _directory(host)))
+        shell.run(f"rm -f -- {record}\nsync -f -- {shlex.quote(host.paths.record_dir)}\nrm -rf -- {directory}\n")
+
+
+# Disabled first: after a power cut, no unit starts with half of its files.
+_STOP = f"""
+stop() {{
+  [ "$(systemctl show -p LoadState --value "$1")" != loaded ] || systemctl -q disable "$1"
+  [ "$(systemctl show -p ActiveState --value "$1")" = inactive ] || {SYSTEMCTL_STOP} "$1"
+  systemctl reset-failed "$1" 2>/dev/null || :
+}}
+"""
+
+_ALIAS = "etcd-flows-alias.conf"
+# The previous name becomes an alias of our unit, so that services which require it still start. `systemctl disable`
+# removes the link, and `enable` makes it again from the drop-in. An instance of a template can't be an alias.
+_PUT_ASIDE = f"""
+stop {SYSTEMD_UNIT}
+stop "$etcd_runs"
+. "$etcd_state"
+etcd_move
+etcd_link
+rm -rf -- "$@"
+case $etcd_runs in
+  {SYSTEMD_UNIT}) ;;
+  *@*) ln -sfT /dev/null "$previous" ;;
+  *)
+    umask 022
+    ln -sfT -- "$unit" "$previous"
+    mkdir -- "$unit.d"
+    printf '[Install]\\nAlias=%s\\n' "$etcd_runs" >"$unit.d/{_ALIAS}" ;;
+esac
+"""
+
+
+@dataclass(frozen=True)
+class DisablePreviousUnit(PlainAction):
+    """Stop the previous unit, and keep it from starting; for a host as :func:`with_previous_unit` describes it."""
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Stop the unit, remove its drop-ins, and move the data into the directory of its timeline."""
+        drop_ins = shlex.join(unit_drop_in_dirs(host, host.existing))
+        values = shell_assignments(unit=host.paths.unit_file, previous=_unit_path(host, host.existing))
+        script = f"{values}set -- {drop_ins}\n{_STOP}{_PUT_ASIDE}"
+        shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what=f"stopping {host.existing}")
+
+
+_PUT_BACK = f"""
+! grep -qsF -- "$head" "$unit" || stop {SYSTEMD_UNIT}
+for path; do [ -e "$kept$path" ] || [ -L "$kept$path" ] || rm -f -- "$path"; done
+rm -f -- "$unit.d/{_ALIAS}"
+rmdir -- "$unit.d" 2>/dev/null || :
+(cd -- "$kept" && find . ! -type d) | while IFS= read -r path; do
+  path=${{path#.}}
+  (umask 022; mkdir -p -- "${{path%/*}}")
+  cp -aT --remove-destination -- "$kept$path" "$path.etcd-flows"
+  mv -fT -- "$path.etcd-flows" "$path"
+done
+sync
+systemctl daemon-reload
+if [ -e "$etcd_state" ] && . "$etcd_state" && [ -d "$ETCD_DATA_DIR" ]; then etcd_link; fi
+"""
+
+
+@dataclass(frozen=True)
+class RestorePreviousSetup(PlainAction):
+    """Put the previous files back, without starting etcd; for a host as :func:`with_previous_unit` describes it."""
+
+    owner: str
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Stop our unit, replace its files, and give the current data to the previous one."""
+        ours = shlex.join((*member_config_paths(host), _unit_path(host, host.existing)))
+        values = shell_assignments(
+            kept=f"{_directory(host)}/files", head=MANAGED_FILE_HEADER, unit=host.paths.unit_file
+        )
+        owner = f'[ ! -d "$etcd_base" ] || {chown_script(host.paths.data_dir, f"{self.owner}:")}'
+        script = f"{values}set -- {ours}\n{_STOP}{_PUT_BACK}{owner}"
+        shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what="putting the previous setup back")
+
+
+@dataclass(frozen=True)
+class CheckPreviousFilesExist(PlainAction):
+    """Make sure that files of the previous setup exist, or that there are copies of them."""
+
+    paths: tuple[str, ...]
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Look for them; nothing is changed."""
+        values = f"{shell_assignments(kept=f'{_directory(host)}/files')}set -- {shlex.join(self.paths)}\n"
+        if missing := shell.run(
+            values + 'for path; do [ -e "$path" ] || [ -e "$kept$path" ] || echo "$path"; done'
+        ).text:
+            message = f"the previous setup would not start without {', '.join(missing.splitlines())}"
+            raise Refused(message, host=host.name, remedy="install these files again, or keep the current setup")
+
+
+def with_previous_unit(host: Host, unit: str) -> Host:
+    """A host whose member is run by that unit of another tool."""
+    return replace(host, existing=unit)
+
+
+def cluster_with_previous_units(cluster: Cluster, units: dict[str, str]) -> Cluster:
+    """A cluster in which the members with these names are run by units of another tool."""
+    return replace(cluster, hosts=tuple(with_previous_unit(host, units.get(host.name, "")) for host in cluster.hosts))
+
+
+@dataclass(frozen=True)
+class ApplyToPreviousSetup:
+    """Apply an action to the previous setup of a host, as if the cluster file had ``etcd.existing``."""
+
+    unit: str
+    action: HostAction
+
+    def fingerprint(self) -> str:
+        """See :class:`tasks.plans.model.Action`."""
+        return fingerprint(self.unit, self.action.fingerprint())
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Apply it."""
+        host = with_previous_unit(host, self.unit)
+        self.action.apply(Shell(host, shell.guard), host, materials)
+
+
+def plan_on_previous_setup(setup: PreviousSetup, step: Step) -> Step:
+    """A step that is applied to the previous setup."""
+    return replace(step, action=ApplyToPreviousSetup(setup.unit, cast(HostAction, step.action)))
+
+
+def plan_restore_previous_setup(host: Host, setup: PreviousSetup) -> Step:
+    """Put the previous files back; etcd is not started."""
+    summary = f"put the files of {setup.unit} back, and give the data to the user {setup.owner}"
+    return plan_on_previous_setup(
+        setup, Step(host.name, "put-back", summary, RestorePreviousSetup(setup.owner), destructive=True)
+    )
+
+
+def plan_start_previous_unit(
+    cluster: Cluster, host: Host, setup: PreviousSetup, *, gate: bool = True
+) -> tuple[Step, ...]:
+    """Start the previous unit on the current data; with ``gate``, wait until it serves."""
+    start = Step(host.name, "start", f"start {setup.unit} now and at every boot", StartMember(restart=False))
+    ready = Step(
+        host.name, "gate", f"read and write through {host.client_url}", WaitUntilReady(readiness_timeout(cluster), True)
+    )
+    return tuple(plan_on_previous_setup(setup, step) for step in ((start, ready) if gate else (start,)))

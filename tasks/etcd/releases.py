@@ -1,0 +1,32 @@
+"""Downloading the releases of etcd that a plan installs, and the one whose programs run on the worker."""
+
+from __future__ import annotations
+
+from tasks.config.cluster import Cluster
+from tasks.etcd.install import InstallRelease
+from tasks.etcd.tasks import fetch_cluster_release
+from tasks.etcd.worker_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, worker_arch
+from tasks.plans.model import Plan
+from tasks.releases.fetch import CachedRelease, make_download_logger
+
+
+def fetch_etcd_releases(cluster: Cluster, plan: Plan) -> dict[str, CachedRelease]:
+    """Download the releases that the plan's hosts need; by version and architecture.
+
+    Raises:
+        ReleaseError: A release is unavailable, or its checksum does not match; no host was changed.
+    """
+    found = dict[str, CachedRelease]()
+    for action in dict.fromkeys(step.action for step in plan.steps if isinstance(step.action, InstallRelease)):
+        if action.release_key not in found:
+            progress = make_download_logger("etcd", action.version, action.arch)
+            found[action.release_key] = fetch_cluster_release(
+                cluster.with_version(action.version), action.arch, progress
+            )
+    return found
+
+
+def fetch_worker_tools(cluster: Cluster) -> LocalEtcdBinaries:
+    """The release's programs for this machine; its etcdutl checks snapshots."""
+    fetch_cluster_release(cluster, worker_arch(), make_download_logger("etcd", cluster.release.version, worker_arch()))
+    return ensure_local_etcd_binaries(cluster.release)

@@ -1,0 +1,376 @@
+"""Collects the facts of a host: one script, one round trip, :class:`~tasks.hosts.facts.HostFacts`.
+
+What can't be read is unknown, never absent: if the directory of a path is not accessible, the whole query fails. The
+host would look empty otherwise.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import importlib.resources
+import math
+import posixpath
+import re
+import shlex
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+from tasks.config.cluster import Host
+from tasks.config.release import RELEASE_ARCH_BY_MACHINE
+from tasks.errors import AccessDenied, replace_control_chars
+from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact
+from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, supervisorctl_command
+from tasks.ssh.errors import UNIT_REPORT_SCRIPT, explain_service_failure
+from tasks.ssh.shell import Shell
+from tasks.ssh.validation import build_validated, translate_parse_errors
+
+#: Read at import, like the code that parses its output: an upgrade must not change running flows.
+_FUNCTIONS = importlib.resources.files("tasks.hosts").joinpath("observe.sh").read_text()
+#: Programs that etcd-flows calls on a host.
+_TOOLS = (
+    "base64 cat chmod chown date dd df dirname env flock gzip head id install ln mkdir mktemp mv nproc readlink rm "
+    "rmdir sha256sum sleep sort stat sync tail tar timeout touch tr uname wc"
+)
+
+
+@dataclass(frozen=True)
+class FactQuery:
+    """The facts to collect from a host."""
+
+    host: str
+    stat: frozenset[str]  # paths whose kind, owner, mode and checksum are collected
+    contents: frozenset[str]  # paths whose content is collected, too (up to 1 MiB)
+    data_dir: str
+    etcd: str
+    user: str
+    service: Literal["systemd", "static-pod", "supervisor"]
+    # For ``service: supervisor``: its configuration file, then the command line of ``supervisorctl``.
+    supervisor: tuple[str, ...] = ("", "supervisorctl")
+    state: str = ""  # the state file
+    programs: str = ""  # file with the checksums of installed programs
+    unit: str = SYSTEMD_UNIT
+    existing: bool = False  # whether another tool has set up etcd: its settings say where certificates are
+
+    def __post_init__(self) -> None:
+        for path in self.contents:
+            if path.endswith(".key"):
+                raise ValueError(f"the content of a private key is never fetched: {path}")
+        for path in (*self.stat, *self.contents, self.data_dir, self.etcd):
+            if not path.startswith("/") or "\0" in path:
+                raise ValueError(f"not an absolute path: {path!r}")
+
+    @classmethod
+    def for_host(cls, host: Host, *, user: str, stat: Iterable[str], contents: Iterable[str]) -> FactQuery:
+        """The query for a host of a cluster."""
+        return cls(
+            host.name,
+            frozenset(stat),
+            frozenset(contents),
+            host.paths.data_dir,
+            f"{host.paths.install_dir}/etcd",
+            user,
+            host.service,
+            (supervisor_config_path(host), *supervisorctl_command(host)),
+            host.paths.state_file,
+            host.paths.checksums_file,
+            host.unit,
+            bool(host.existing),
+        )
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        """All paths, in the order in which the script numbers them."""
+        return tuple(sorted(self.stat | self.contents))
+
+
+#: Settings that name a certificate, by the name that it has on our own hosts.
+_CERTIFICATES = {
+    "ca.crt": "ETCD_TRUSTED_CA_FILE",
+    "server.crt": "ETCD_CERT_FILE",
+    "peer.crt": "ETCD_PEER_CERT_FILE",
+}
+
+
+def build_facts_script(query: FactQuery) -> str:
+    """The complete script for one query."""
+    calls = [
+        *(["etcd_find"] if query.existing else []),
+        "look_host",
+        f"look_tools {_TOOLS}{' systemctl useradd' if query.service == 'systemd' else ''}",
+        f"look_programs {shlex.quote(query.programs)}",
+    ]
+    for number, path in enumerate(query.paths):
+        place, setting = shlex.quote(path), _CERTIFICATES.get(posixpath.basename(path))
+        place = f'"$(etcd_file {setting} {place})"' if query.existing and setting else place
+        calls.append(f"look_file {number} {'content' if path in query.contents else 'stat'} {place}")
+    calls.append(f"look_data_dir {shlex.join([query.data_dir, query.state])}")
+    calls.append(f"look_data_users {shlex.quote(query.data_dir)}")
+    if query.existing:
+        calls.append('blob etcd "$(etcd_version)"')
+    else:
+        calls.append(f"look_etcd {shlex.join([query.etcd, query.user if query.service == 'systemd' else ''])}")
+    calls.append(f"look_user {shlex.quote(query.user)}")
+    if query.service == "systemd":
+        calls.append(f"{UNIT_REPORT_SCRIPT}look_systemd {query.unit}")
+    elif query.service == "static-pod":
+        calls.append("look_pod")
+    else:
+        calls.append(f"look_supervisor etcd {shlex.join(query.supervisor)}")
+    return "\n".join([_FUNCTIONS, *calls, "clock end", ""])
+
+
+_ACTIVE = {
+    "RUNNING": "active",
+    "STARTING": "activating",
+    "BACKOFF": "activating",
+    "STOPPING": "deactivating",
+    "FATAL": "failed",
+}
+
+
+def read_host_facts(shell: Shell, query: FactQuery) -> HostFacts:
+    """Collect the facts of a host; nothing is changed there.
+
+    Raises:
+        HostUnreachable: No connection.
+        AccessDenied: Login or sudo refused, or something can only be read by root.
+        CommandFailed: The script failed, or its output is damaged.
+    """
+    output = shell.run(build_facts_script(query), what="checking the host")
+    return parse_host_facts(query, output.stdout, began=output.began, ended=output.ended)
+
+
+class FactLines:
+    """Output of a script that collects facts: each line has a key and fields, separated by tabs.
+
+    To be used in a block of :func:`tasks.ssh.validation.translate_parse_errors`.
+    """
+
+    def __init__(self, stdout: bytes) -> None:
+        self._rows: dict[str, list[list[str]]] = {}
+        for line in stdout.decode("ascii", errors="replace").splitlines():
+            key, *fields = replace_control_chars(line).split("\t")
+            self._rows.setdefault(key, []).append(fields)
+
+    def rows(self, key: str, fields: int | None = None) -> list[list[str]]:
+        """The fields of all lines with that key.
+
+        Raises:
+            ValueError: A line has a different number of fields.
+        """
+        found = self._rows.get(key, [])
+        if fields is not None and any(len(row) != fields for row in found):
+            raise ValueError(f"not {fields} fields: {key}")
+        return found
+
+    def first(self, key: str) -> str | None:
+        """The only field of the first line with that key; None if there is no line."""
+        rows = self.rows(key, 1)
+        return rows[0][0].strip() if rows else None
+
+    def first_number(self, key: str) -> float | None:
+        """As :meth:`first`, as a number; None also if it is not a number."""
+        try:
+            found = float(self.first(key) or "")
+        except ValueError:
+            return None
+        return found if math.isfinite(found) else None
+
+    def first_text(self, key: str) -> str:
+        """As :meth:`first`, decoded; empty if there is none."""
+        return self.decode_text(self.first(key) or "")
+
+    def decode_text(self, field: str) -> str:
+        """Decode a field that may contain any text; control characters are replaced."""
+        return replace_control_chars(self.decode_bytes(field).decode(errors="replace"))
+
+    def decode_bytes(self, field: str) -> bytes:
+        """Decode a field: base64, or plain text after ``=``."""
+        return field[1:].encode() if field.startswith("=") else base64.b64decode(field, validate=True)
+
+
+def parse_host_facts(query: FactQuery, stdout: bytes, *, began: float = 0.0, ended: float = 0.0) -> HostFacts:
+    """Parse the output of the script.
+
+    Args:
+        began: Unix time on the worker when the script was sent.
+        ended: Unix time on the worker when the complete output had arrived.
+
+    Raises:
+        AccessDenied: A path can only be read by root.
+        CommandFailed: The output is damaged.
+    """
+    with translate_parse_errors(query.host):
+        return _parse(query, FactLines(stdout), began, ended)
+
+
+def _parse(query: FactQuery, lines: FactLines, began: float, ended: float) -> HostFacts:
+    if lines.first("begin") is None or lines.first("end") is None:
+        raise ValueError("a part of the output is missing")
+    offset, error = _clock(lines, began, ended)
+    os_id, _, os_version = lines.first_text("os").partition("\n")
+    version = re.match(r"etcd Version: (\S+)", lines.first_text("etcd"))
+    systemd = re.match(r"systemd (\d+)", lines.first_text("systemd"))
+    machine = lines.first_text("machine")
+    return build_validated(
+        HostFacts,
+        host=query.host,
+        hostname=lines.first_text("hostname"),
+        arch=RELEASE_ARCH_BY_MACHINE.get(machine, machine),
+        machine=machine,
+        os_id=os_id,
+        os_version=os_version,
+        kernel=lines.first_text("kernel"),
+        systemd=int(systemd[1]) if systemd else None,
+        login_user=lines.first_text("login"),
+        cpus=int(lines.first_number("cpus") or 0),
+        memory_bytes=int(lines.first_number("memory_kib") or 0) * 1024,
+        clock_offset=offset,
+        clock_error=error,
+        missing_tools=tuple(row[0] for row in lines.rows("missing", 1)),
+        etcd_version=version[1] if version else None,
+        etcd_kept=tuple(row[0] for row in lines.rows("etcd_kept", 1)),
+        etcd_user=lines.first("user") == "yes",
+        etcd_closed=lines.first("etcd_closed") == "yes",
+        service=_service(query, lines),
+        data_dir=_data_dir(query, lines),
+        files=_files(query, lines),
+        state=lines.first_text("state"),
+        boot=lines.first("boot") or "",
+    )
+
+
+def _clock(lines: FactLines, began: float, ended: float) -> tuple[float | None, float]:
+    """Seconds that the host's clock is ahead of ours, and the maximum error.
+
+    From two readings of its clock, and two of ours around them (as in NTP, RFC 5905, 8).
+    """
+    first, last = lines.first_number("begin"), lines.first_number("end")
+    if first is None or last is None or ended <= began:
+        return None, 0.0
+    return ((first - began) + (last - ended)) / 2, max(0.0, ((ended - began) - (last - first)) / 2)
+
+
+def _denied(query: FactQuery, path: str) -> AccessDenied:
+    return AccessDenied(
+        f"{path} can't be read without root",
+        host=query.host,
+        state="nothing was changed",
+        remedy="allow sudo for this login (ssh.sudo: auto), or log in as root",
+    )
+
+
+def _files(query: FactQuery, lines: FactLines) -> dict[str, FileFact]:
+    paths = dict(enumerate(query.paths))
+    for (at,) in lines.rows("denied", 1):
+        raise _denied(query, paths[int(at)])
+    contents = {int(at): lines.decode_bytes(value) for at, value in lines.rows("content", 2)}
+    sums = {number: hashlib.sha256(content).hexdigest() for number, content in contents.items()}
+    sums |= {int(at): value for at, value in lines.rows("sha256", 2)}
+    found: dict[str, FileFact] = {}
+    for at, kind, *rest in lines.rows("file"):
+        number = int(at)
+        path, known = paths[number], dict[str, object]()
+        if kind != "absent":
+            mode, owner, group, size = rest[0].split(" ")
+            known = {"mode": int(mode, 8), "owner": owner, "group": group, "size": size}
+            known |= {"sha256": sums.get(number), "content": contents.get(number)}
+        found[path] = build_validated(FileFact, path=path, kind=kind, **known)
+    if len(found) < len(paths):
+        raise ValueError("a file is missing")
+    return found
+
+
+def _data_dir(query: FactQuery, lines: FactLines) -> DataDirFact:
+    kind = lines.first("data_dir")
+    if kind == "denied":
+        raise _denied(query, lines.first_text("data_path").strip() or query.data_dir)
+    mode, _, owner = (lines.first("data_attributes") or "0 ").partition(" ")
+    free = lines.first_number("data_free")
+    return build_validated(
+        DataDirFact,
+        kind=kind,
+        entries=[lines.decode_text(row[0]) for row in lines.rows("data_entry", 1)],
+        owner=owner,
+        mode=int(mode, 8),
+        mount_point=lines.first("data_mount") == "yes",
+        free_bytes=int(free) if free is not None else None,
+        path=lines.first_text("data_path").strip() or query.data_dir,
+        users=[_data_user(lines, row) for row in lines.rows("data_user", 4)],
+        purged_by=[row[0] for row in lines.rows("data_package", 1)],
+        mounted_on=lines.first_text("data_mounted_on"),
+        not_mounted=lines.first_text("data_not_mounted"),
+        base_owner=lines.first("data_base_owner") or "",
+        all=[_directory(lines, row) for row in lines.rows("data", 3)],
+    )
+
+
+def _directory(lines: FactLines, row: list[str]) -> DataDir:
+    flags = row[0].split()
+    known = {
+        name: name.replace("_", "-") in flags for name in ("log", "database", "prepared", "start_empty", "replaced")
+    }
+    return build_validated(DataDir, path=lines.decode_text(row[1]), **known, record=lines.decode_text(row[2]))
+
+
+def _data_user(lines: FactLines, row: list[str]) -> DataDirProcess:
+    program, cgroup, directory = map(lines.decode_text, row[1:])
+    return build_validated(DataDirProcess, pid=row[0], program=program.strip(), cgroup=cgroup, directory=directory)
+
+
+def _service(query: FactQuery, lines: FactLines) -> ServiceFact:
+    environ = None
+    if lines.first("service_environ") is not None:
+        environ = dict(pair.partition("=")[::2] for pair in lines.first_text("service_environ").splitlines())
+    read = {"systemd": _systemd, "static-pod": _static_pod, "supervisor": _supervisor}
+    service = read[query.service](lines)
+    program = lines.first_text("service_program")
+    replaced = program.endswith(" (deleted)") or _left(program, lines.first_text("etcd_program")) if program else None
+    known = {"environ": environ, "program": program.removesuffix(" (deleted)"), "exe_replaced": replaced}
+    return build_validated(ServiceFact, **vars(service) | known)
+
+
+def _left(running: str, installed: str) -> bool:
+    """Whether a member runs a version of etcd that is installed, but no longer the current one."""
+    return running != installed and re.search(r"/etcd-v[^/]+/etcd$", running) is not None
+
+
+def _systemd(lines: FactLines) -> ServiceFact:
+    states = dict(line.partition("=")[::2] for line in lines.first_text("service_systemd").splitlines())
+    if states.get("LoadState", "not-found") == "not-found":
+        return ServiceFact(known=False)
+    return ServiceFact(
+        known=True,
+        active=states.get("ActiveState", "inactive"),
+        enabled=states.get("UnitFileState", "").startswith("enabled"),
+        main_pid=int(states.get("MainPID") or 0),
+        stale=states.get("NeedDaemonReload") == "yes",
+        unit_settings=tuple(re.findall(r"\b(ETCD_[A-Z0-9_]+)=", states.get("Environment", ""))),
+        drop_ins=tuple(states.get("DropInPaths", "").split()),
+        failure=explain_service_failure(report) if (report := lines.first_text("service_failure")) else "",
+    )
+
+
+def _static_pod(lines: FactLines) -> ServiceFact:
+    active, pid, _ = lines.first_text("service_pod").split()
+    if active == "absent":
+        return ServiceFact(known=False)
+    log = lines.first_text("service_failure")
+    failure = explain_service_failure(log) if active == "activating" and log else ""
+    return ServiceFact(known=True, active=active, enabled=active != "inactive", main_pid=int(pid), failure=failure)
+
+
+def _supervisor(lines: FactLines) -> ServiceFact:
+    if lines.first("service_supervisor") in (None, "none"):
+        return ServiceFact(known=False)
+    status = lines.first_text("service_supervisor").split()
+    state = status[1] if len(status) > 1 and status[0] == "etcd" else "STOPPED"
+    pid = re.search(r" pid (\d+)", lines.first_text("service_supervisor"))
+    return ServiceFact(
+        known=True,
+        active=_ACTIVE.get(state, "inactive"),
+        enabled=True,  # autostart=true
+        main_pid=int(pid[1]) if pid else 0,
+    )

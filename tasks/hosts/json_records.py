@@ -1,0 +1,79 @@
+"""Dataclasses stored as JSON, on hosts and in stores: written by one run, read by the next."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from dataclasses import asdict, fields
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from pydantic import TypeAdapter, ValidationError
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+T = TypeVar("T", bound="DataclassInstance")
+
+
+def parse_json_object(content: str | bytes | None) -> dict[str, Any]:
+    """The JSON object in a file; empty if there is none, or it is damaged."""
+    with contextlib.suppress(ValueError):
+        if isinstance(found := json.loads(content or ""), dict):
+            return found
+    return {}
+
+
+class JsonRecordFormat(Generic[T]):
+    """How a dataclass is written to a file and read from it.
+
+    Args:
+        name: Name of the format, stored in the file; a file with another name is rejected.
+        strict: Whether a value of another type is rejected even if it could be converted.
+    """
+
+    def __init__(self, name: str, kind: type[T], *, strict: bool = False) -> None:
+        self.name = name
+        self._kind = kind
+        self._strict = strict
+
+    def to_json(self, record: T) -> bytes:
+        """The content of the file: readable, and identical for equal records."""
+        return (json.dumps({"format": self.name, **asdict(record)}, indent=2) + "\n").encode()
+
+    def from_json(self, content: bytes) -> T:
+        """Parse the output of :meth:`manifest_to_json`.
+
+        Raises:
+            ValueError: The content is not a record of this format.
+        """
+        return self.from_data(json.loads(content))
+
+    def to_data(self, record: T) -> dict[str, Any]:
+        """The record as plain data."""
+        data: dict[str, Any] = json.loads(self.to_json(record))
+        return data
+
+    def from_data(self, data: Any) -> T:
+        """Parse the output of :meth:`to_data`; keys that a newer version added are ignored.
+
+        Raises:
+            ValueError: The data is not a record of this format.
+        """
+        if not isinstance(data, dict) or data.get("format") != self.name:
+            raise ValueError(f"not of the format {self.name}")
+        try:
+            if self._strict:  # JSON stores tuples as lists
+                return self._reader.validate_json(json.dumps(data), strict=True)
+            return self._reader.validate_python(data)  # also accepts file names that are not UTF-8
+        except ValidationError as error:
+            first = error.errors(include_url=False, include_input=False)[0]
+            raise ValueError(f"{'.'.join(str(part) for part in first['loc'])}: {first['msg']}") from None
+
+    def unknown_fields(self, content: bytes) -> list[str]:
+        """Fields that only a newer version knows, and that :meth:`manifest_from_json` ignores."""
+        return sorted(json.loads(content).keys() - {"format", *(field.name for field in fields(self._kind))})
+
+    @cached_property
+    def _reader(self) -> TypeAdapter[T]:
+        return TypeAdapter(self._kind)

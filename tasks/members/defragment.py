@@ -1,0 +1,293 @@
+"""Databases that contain more free space than data, and those that have reached their quota.
+
+A member that defragments while it serves blocks its clients: 32% of the reads of a client that knew all three endpoints
+timed out (measured, etcd 3.6). So members defragment during a restart, when clients use the others: 0 of 6,146 reads.
+
+At its quota, etcd raises a NOSPACE alarm and refuses all writes until it is cleared. The steps follow etcd's
+maintenance guide ("Space quota"): compact, defragment, disarm. Restarts that apply a larger quota come first. The alarm
+is not cleared as long as a member has no space: the next write would raise it again.
+
+A compaction discards overwritten and deleted values, which may be the only good ones if a client wrote in a loop. So it
+is skipped if there is enough space below the quota; otherwise a snapshot with the whole history is stored first. If no
+store works, the compaction is also skipped if a little space is left; otherwise the operator has to approve it.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from tasks.cluster.quorum import Quorum
+from tasks.config.cluster import Cluster, Host
+from tasks.config.values import format_size_setting
+from tasks.errors import CommandFailed, HealthCheckFailed, Refused
+from tasks.etcd import bootstrap
+from tasks.etcd.actions import shell_for_running_member
+from tasks.etcd.health import is_fragmented
+from tasks.etcd.members import (
+    MemberStatus,
+    etcdctl_command,
+    get_status_via_etcdctl,
+    last_error_line,
+    lost_member_remedy,
+)
+from tasks.etcd.versions import version_features
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.services import get_service_manager
+from tasks.members.membership import DisarmAlarm, move_leadership
+from tasks.members.rolling import plan_rolling_restart, restart_downtime_notes
+from tasks.output.progress import emit
+from tasks.output.units import format_size
+from tasks.plans.model import Phase, PlainAction, RunContext, Step, fingerprint
+from tasks.ssh.shell import Shell
+
+#: Seconds for a compaction or defragmentation; a gigabyte takes 5 to 10 s.
+DEFRAGMENT_TIMEOUT_SECONDS = 900.0
+#: Share of the quota above which the alarm is not cleared: the next writes would raise it again.
+QUOTA_FULL_RATIO = 0.9
+#: Share of the quota up to which no space has to be freed; the alert EtcdQuotaNearlyUsed starts there.
+QUOTA_SAFE_RATIO = 0.75
+
+
+@dataclass(frozen=True)
+class SnapshotBeforeCompaction(PlainAction):
+    """Store a snapshot of the cluster; the flow does that.
+
+    Args:
+        needed: Whether clients can't write without the compaction that follows; otherwise the compaction is skipped if
+            this step fails.
+        instead: What to do instead of a compaction, for the remedy; empty if hosts are down.
+    """
+
+    needed: bool
+    instead: str
+
+
+@dataclass(frozen=True)
+class CompactHistory(PlainAction):
+    """Discard the history of all keys before the current revision."""
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Compact at the current revision."""
+        shell = shell_for_running_member(shell)
+        revision = get_status_via_etcdctl(shell).revision
+        out = shell.run(
+            f"{etcdctl_command(shell.host, timeout=DEFRAGMENT_TIMEOUT_SECONDS)} compact {revision} --physical\n",
+            timeout=DEFRAGMENT_TIMEOUT_SECONDS + 10,
+            check=False,
+            what="compacting",
+        )
+        if out.code != 0 and "has been compacted" not in out.stderr:
+            raise _failed(shell, "the compaction", out.stderr)
+
+
+@dataclass(frozen=True)
+class Defragment:
+    """Defragment a member's database and verify that it is below the quota.
+
+    Args:
+        grow: Command that applies a larger quota, for the remedy.
+    """
+
+    quota_bytes: int
+    data_dir: str
+    grow: str
+
+    def fingerprint(self) -> str:
+        """See :class:`tasks.plans.model.Action`."""
+        return fingerprint("defragment", self.quota_bytes, self.data_dir)
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Defragment the member if the disk has space for the second copy that this writes."""
+        shell = shell_for_running_member(shell)
+        host, status = shell.host, get_status_via_etcdctl(shell)
+        if status.is_leader:
+            move_leadership(shell, status.member_id)
+        free = shell.run(
+            f"df -B1 --output=avail -- {shlex.quote(self.data_dir)} | tail -n 1\n", what="reading free space"
+        )
+        if int(free.text) > status.db_in_use_bytes:
+            command = f"{etcdctl_command(host, timeout=DEFRAGMENT_TIMEOUT_SECONDS)} defrag\n"
+            out = shell.run(command, timeout=DEFRAGMENT_TIMEOUT_SECONDS + 10, check=False, what="defragmenting")
+            if out.code != 0:
+                raise _failed(shell, "the defragmentation", out.stderr)
+        else:
+            emit(
+                "warning",
+                f"not defragmented: that needs {format_size(status.db_in_use_bytes)} of disk space",
+                host=host.name,
+            )
+        after = get_status_via_etcdctl(shell)
+        quota = after.quota_bytes or self.quota_bytes
+        emit(
+            "info",
+            f"database: {format_size(status.db_bytes)} -> {format_size(after.db_bytes)} of {format_size(quota)}",
+            host=host.name,
+        )
+        if after.db_bytes > QUOTA_FULL_RATIO * quota:
+            raise HealthCheckFailed(
+                f"the database is still full: {format_size(after.db_bytes)} of {format_size(quota)}",
+                host=host.name,
+                state="the NOSPACE alarm stays: clients can read and delete, but not write",
+                remedy=f"set etcd.quota to {format_size_setting(2 * after.db_bytes)} or more in the cluster file, then run: "
+                f"{self.grow}",
+            )
+
+
+# The setting is removed as soon as the process exists, so that an automatic restart does not get it: without disk space
+# for a second copy, etcd would fail again and again.
+_WITH_SETTING = """
+status() {{
+{status}}}
+trap 'systemctl unset-environment {setting}' EXIT
+trap 'exit 143' HUP INT TERM PIPE
+systemctl set-environment {setting}=1
+{restart}
+tries=0 pid=0
+while [ "$pid" = 0 ] && [ "$tries" -lt 100 ]; do
+  sleep 0.1
+  set -- $(status)
+  tries=$(( tries + 1 )) pid=$2
+done
+"""
+
+
+@dataclass(frozen=True)
+class DefragmentAtStart(PlainAction):
+    """Restart the member, and let etcd defragment its database before it joins the others.
+
+    Args:
+        setting: Environment setting that makes it do so; see
+            :attr:`tasks.etcd.versions.VersionFeatures.defrag_threshold_setting`.
+    """
+
+    setting: str
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Restart the member with the setting, for this start only. The gate waits until it is ready."""
+        service, paths = get_service_manager(host), host.paths
+        script = _WITH_SETTING.format(setting=self.setting, status=service.status(), restart=service.restart())
+        if host.service == "supervisor":  # it has no environment for one start
+            script = (
+                f"{service.stop()}. {shlex.quote(paths.state_file)}\nended=0\n"
+                f'{shlex.quote(paths.install_dir)}/etcdutl defrag --data-dir "$ETCD_DATA_DIR" >&2 || ended=$?\n'
+                f"{service.start_no_block()}exit $ended\n"
+            )
+        shell.run(script, timeout=DEFRAGMENT_TIMEOUT_SECONDS, what="restarting etcd with a defragmentation")
+
+
+def plan_defragmentation(
+    cluster: Cluster,
+    facts: Mapping[str, HostFacts],
+    seen: Quorum,
+    statuses: Mapping[str, MemberStatus],
+    every: bool,
+) -> tuple[list[Phase], list[str]]:
+    """Restart the members whose databases are mostly free space, one at a time; also returns notes for the plan."""
+    notes, steps = list[str](), dict[str, tuple[Step, ...]]()
+    for name, status in statuses.items():
+        free = status.db_bytes - status.db_in_use_bytes
+        if not every and not is_fragmented(status):
+            notes.append(f"{name}: database {format_size(status.db_bytes)}, {format_size(free)} of it free")
+            continue
+        room = facts[name].data_dir.free_bytes
+        if room is not None and room < 1.1 * status.db_in_use_bytes:
+            notes.append(
+                f"{name} is skipped: defragmentation writes a second copy, which needs "
+                f"{format_size(status.db_in_use_bytes)}; {format_size(room)} is free"
+            )
+            continue
+        why = f"{format_size(free)} of {format_size(status.db_bytes)} is free space"
+        summary = "restart etcd, which defragments its database first"
+        setting = version_features(status.version).defrag_threshold_setting
+        steps[name] = (Step(name, "defragment", summary, DefragmentAtStart(setting), why, destructive=True),)
+    notes += restart_downtime_notes(seen) if steps else ()
+    leader = next((name for name, status in statuses.items() if status.is_leader), "")
+    return plan_rolling_restart(cluster, facts, seen, leader, steps), notes
+
+
+_FREED = "the database has space again; clients can read and delete, but not write"
+
+
+def has_only_nospace_alarms(seen: Quorum | None) -> bool:
+    """Whether only NOSPACE alarms keep the cluster from accepting writes; corrupt data has to be repaired first."""
+    return seen is not None and {kind for kind, _ in seen.alarms} == {"NOSPACE"}
+
+
+def quota_too_low_errors(
+    cluster: Cluster, facts: Mapping[str, HostFacts], statuses: Mapping[str, MemberStatus]
+) -> list[Refused]:
+    """Refuse a lower quota that a member's database would soon reach: the cluster would refuse all writes."""
+    quota = cluster.etcd.quota
+    now = {name: (facts[name].service.environ or {}).get("ETCD_QUOTA_BACKEND_BYTES", "0") for name in statuses}
+    return [
+        Refused(
+            f"its database is {format_size(status.db_bytes)}: with a quota of {format_size(quota)}, writes "
+            "would soon be refused",
+            host=name,
+            remedy="set etcd.quota back, or make the database smaller first: "
+            f"{cluster.command('maintain-cluster', '--all')}",
+        )
+        for name, status in statuses.items()
+        if quota < int(now[name]) and status.db_bytes > QUOTA_FULL_RATIO * quota
+    ]
+
+
+def plan_nospace_recovery(
+    cluster: Cluster,
+    statuses: Mapping[str, MemberStatus],
+    facts: Mapping[str, HostFacts],
+    quota: int,
+    *,
+    unchanged: bool = False,
+) -> list[Phase]:
+    """Free up database space where that is needed, and let the cluster accept writes again.
+
+    Args:
+        statuses: Of the members that respond.
+        quota: The quota in bytes when the plan is applied; 0 if unknown.
+        unchanged: Whether the members will still run with their current settings, not with the cluster file's.
+    """
+    hosts = [host for host in cluster.hosts if host.name in statuses]
+    hosts.sort(key=lambda host: statuses[host.name].is_leader)  # a defragmentation blocks its member
+    via, grow = hosts[0].name, cluster.command("bootstrap-cluster")
+    if down := [host.name for host in cluster.hosts if host not in hosts]:
+        lost = lost_member_remedy(cluster, down[0], len(cluster.hosts))
+        grow += f". This works only while all members are running. If {down[0]} is permanently lost, {lost}"
+
+    def defragment(host: Host) -> Phase:
+        action = Defragment(cluster.etcd.quota, facts[host.name].data_dir.path, grow)
+        return Phase(f"defragment {host.name}", (Step(host.name, "defragment", "free up database space", action),))
+
+    gates = [
+        bootstrap.plan_readiness_check(cluster, host, facts[host.name] if unchanged else None, full_passes=False)
+        for host in hosts
+    ]
+    largest = max(status.db_bytes for status in statuses.values())
+    larger = (
+        f"set etcd.quota to {format_size_setting(2 * cluster.etcd.quota)} or more in the cluster file, then run: {grow}"
+    )
+    history = SnapshotBeforeCompaction(largest > QUOTA_FULL_RATIO * quota, "" if down else larger)
+    store = Step(via, "store-history", "store a snapshot, which has the history of all keys", history)
+    lost = "" if cluster.snapshots.stores else "no store for snapshots is configured: old values are lost"
+    compact = Step(via, "compact", "discard the history of all keys; their current values stay", CompactHistory(), lost)
+    freeing = [
+        Phase("store a snapshot", () if lost else (store,)),
+        Phase("compact the database", (compact,)),
+        *(defragment(host) for host in hosts),
+    ]
+    return [
+        *(() if largest <= QUOTA_SAFE_RATIO * quota else freeing),
+        Phase("clear the NOSPACE alarm", (Step(via, "disarm", "accept writes again", DisarmAlarm("NOSPACE", _FREED)),)),
+        Phase("verify that clients can write", tuple(gates)),
+    ]
+
+
+def _failed(shell: Shell, what: str, stderr: str) -> CommandFailed:
+    return CommandFailed(
+        f"{what} failed: {last_error_line(stderr)}",
+        host=shell.host.name,
+        state="the NOSPACE alarm stays: clients can read and delete, but not write",
+        remedy="run the same command again to resume",
+    )

@@ -1,0 +1,442 @@
+"""etcd-flows' own metrics about backups, drills, certificates and clusters, and how they are published."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import posixpath
+import shlex
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import Literal
+
+from tasks.config.cluster import Cluster
+from tasks.config.monitoring import TEXTFILE_DIRECTORY
+from tasks.errors import CommandFailed, EtcdFlowsError
+from tasks.hosts.facts import HostFacts
+from tasks.pki import state_dir as store
+from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.recovery_target import find_recovery_windows
+from tasks.snapshots.catalog.retention import max_backup_age_for_cron
+from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
+from tasks.ssh.scripts import FileWrite, build_write_files_script
+from tasks.ssh.shell import Shell, open_shell
+
+#: Subject of a metric: each store, each member, or something that a cluster has only one of.
+MetricGroup = Literal["store", "member", "backup", "drill", "restore", "file"]
+
+#: Groups with several subjects per cluster; the label that identifies the subject is named after the group.
+MULTI_SUBJECT_GROUPS = ("store", "member")
+
+
+# The metrics of the flows: names, meanings, and how new values replace old ones. Pure.
+#
+# Names follow Prometheus's conventions (prometheus.io/docs/practices/naming): base units, ``_timestamp_seconds`` for
+# points in time. All are gauges, since they report the current state and don't count events.
+
+
+@dataclass(frozen=True)
+class MetricFamily:
+    """One metric."""
+
+    name: str
+    group: MetricGroup
+    help: str
+
+
+_PREFIX = "etcd_flows_"
+
+_DEFINITIONS: tuple[tuple[MetricGroup, str, str], ...] = (
+    ("store", "store_readable", "1 if the store was readable at the last attempt, else 0."),
+    ("store", "store_read_timestamp_seconds", "When the store was last read."),
+    ("store", "snapshots", "Valid backups of the cluster in the store."),
+    ("store", "snapshots_unsound", "Snapshots in the store that are damaged, not trusted or failed verification."),
+    ("store", "snapshot_taken_timestamp_seconds", "When the newest valid backup in the store was taken."),
+    ("store", "snapshot_revision", "The newest backup has all changes up to this etcd revision."),
+    ("store", "snapshot_database_bytes", "Size of the database in the newest backup."),
+    ("store", "snapshot_stored_bytes", "Stored size of the newest backup."),
+    (
+        "store",
+        "snapshot_level",
+        "Verification of the newest backup: 0 uploaded, 1 checksum compared, 2 opened, 3 restored.",
+    ),
+    (
+        "store",
+        "snapshot_verified_taken_timestamp_seconds",
+        "When the newest backup that was verified (opened or restored) was taken.",
+    ),
+    ("store", "changes_stored_timestamp_seconds", "Newest point in time that can be restored from stored changes."),
+    ("member", "member_seen_timestamp_seconds", "When check-cluster last checked the member's host."),
+    ("member", "data_disk_free_bytes", "Free space on the disk of the member's data directory."),
+    ("member", "certificate_not_after_timestamp_seconds", "When a certificate on the member's host expires."),
+    ("member", "clock_offset_seconds", "Offset of the host's clock from that of the worker."),
+    ("member", "clock_error_seconds", "Uncertainty of the measured clock offset."),
+    ("backup", "backup_success", "1 if the last backup succeeded in every store, else 0."),
+    ("backup", "backup_ended_timestamp_seconds", "When the last backup ended, successful or not."),
+    ("backup", "backup_succeeded_timestamp_seconds", "When the last successful backup ended."),
+    ("backup", "backup_duration_seconds", "Duration of the last successful backup."),
+    ("drill", "drill_success", "1 if the last restore drill succeeded, else 0."),
+    ("drill", "drill_ended_timestamp_seconds", "When the last drill ended, successful or not."),
+    ("drill", "drill_succeeded_timestamp_seconds", "When the last successful drill ended."),
+    ("drill", "drill_duration_seconds", "Duration of the last successful drill, including verification."),
+    ("restore", "restore_success", "1 if the last disaster-restore ended with a verified cluster, else 0."),
+    ("restore", "restore_ended_timestamp_seconds", "When the last disaster-restore ended."),
+    ("restore", "restore_writable_seconds", "Time without writes in the last restore."),
+    ("restore", "restore_proven_seconds", "Time from the first stop to the verified cluster in the last restore."),
+    ("file", "rto_target_seconds", "Maximum duration of a restore (drill.rto in the cluster file)."),
+    ("file", "backup_age_limit_seconds", "Maximum age of the newest backup in a store."),
+    ("file", "drill_age_limit_seconds", "Maximum age of the last successful drill."),
+    ("file", "written_timestamp_seconds", "When these metrics were last written, by any flow."),
+)
+METRIC_FAMILIES = tuple(MetricFamily(_PREFIX + name, group, text) for group, name, text in _DEFINITIONS)
+_GROUPS = {family.name: family.group for family in METRIC_FAMILIES}
+
+MetricLabels = tuple[tuple[str, str], ...]
+
+
+@dataclass(frozen=True)
+class MetricSample:
+    """One value. ``labels`` are in alphabetical order and don't include ``cluster``."""
+
+    name: str
+    value: float
+    labels: MetricLabels = ()
+
+    @property
+    def subject(self) -> str:
+        """The store or member of the sample; empty for other groups."""
+        return next((value for label, value in self.labels if label in MULTI_SUBJECT_GROUPS), "")
+
+
+@dataclass(frozen=True)
+class MetricUpdate:
+    """New values for one subject.
+
+    Args:
+        group: Group of all samples.
+        subject: Name of the store or member; empty for other groups.
+        whole: Whether the samples replace everything known about the subject, or only the same metrics.
+    """
+
+    group: MetricGroup
+    subject: str
+    samples: tuple[MetricSample, ...]
+    whole: bool = True
+
+
+def build_metric_update(
+    group: MetricGroup, subject: str, values: dict[str, float | None], *, whole: bool = True
+) -> MetricUpdate:
+    """Create an update from values by metric name (without the prefix). Values that are None are left out."""
+    labels: MetricLabels = ((group, subject),) if group in MULTI_SUBJECT_GROUPS else ()
+    samples = tuple(MetricSample(_PREFIX + name, value, labels) for name, value in values.items() if value is not None)
+    return MetricUpdate(group, subject, samples, whole)
+
+
+def merge_metric_updates(
+    old: Iterable[MetricSample], updates: Iterable[MetricUpdate], subjects: Collection[str]
+) -> tuple[MetricSample, ...]:
+    """The known samples after some updates.
+
+    Args:
+        old: The samples last written, possibly by another version.
+        subjects: The stores and members in the cluster file; samples of others are removed.
+    """
+    known = {
+        (sample.name, sample.labels): sample
+        for sample in old
+        if sample.name in _GROUPS and (_GROUPS[sample.name] not in MULTI_SUBJECT_GROUPS or sample.subject in subjects)
+    }
+    for update in updates:
+        if _older(known.values(), update):
+            continue
+        if update.whole:
+            of = (update.group, update.subject)
+            known = {key: s for key, s in known.items() if (_GROUPS[s.name], s.subject) != of}
+        known |= {(sample.name, sample.labels): sample for sample in update.samples}
+    return tuple(known.values())
+
+
+def _older(known: Iterable[MetricSample], update: MetricUpdate) -> bool:
+    """Whether the update is about an earlier run than the known one, for example a drill found in a store's records."""
+    name = f"{_PREFIX}{update.group}_ended_timestamp_seconds"
+    had = next((sample.value for sample in known if sample.name == name), None)
+    new = next((sample.value for sample in update.samples if sample.name == name), None)
+    return had is not None and new is not None and new < had
+
+
+#: Maximum age of the newest backup without a schedule, in seconds: one backup a day, and half a day of tolerance.
+UNSCHEDULED_MAX_BACKUP_AGE = 1.5 * 86400
+
+
+def max_backup_age_seconds(cluster: Cluster) -> float:
+    """Maximum age of the newest listed backup, in seconds."""
+    if cluster.monitoring and cluster.monitoring.alerts.backup_age is not None:
+        return cluster.monitoring.alerts.backup_age.total_seconds()
+    schedule = cluster.snapshots.schedule
+    return max_backup_age_for_cron(schedule).total_seconds() if schedule else UNSCHEDULED_MAX_BACKUP_AGE
+
+
+def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
+    """The metrics of a store, according to its catalog (rule 22: not according to the run that uploaded to it)."""
+    regular = [entry for entry in catalog.entries if entry.is_regular_backup]
+    values: dict[str, float | None] = {
+        "store_readable": 1,
+        "store_read_timestamp_seconds": now.timestamp(),
+        "snapshots": len(regular),
+        "snapshots_unsound": len(catalog.ignored) + sum(bool(entry.unsound) for entry in catalog.entries),
+    }
+    if newest := catalog.newest_backup:
+        manifest = newest.manifest
+        values |= {
+            "snapshot_taken_timestamp_seconds": newest.taken_at.timestamp(),
+            "snapshot_revision": manifest.revision_min,
+            "snapshot_database_bytes": manifest.db_bytes,
+            "snapshot_stored_bytes": manifest.object_bytes,
+            "snapshot_level": VERIFICATION_LEVELS.index(newest.level),
+        }
+    # A time in the future was recorded while a clock was wrong.
+    if ends := [end for _, end in find_recovery_windows(catalog) if end <= now.timestamp()]:
+        values["changes_stored_timestamp_seconds"] = max(ends)
+    verified = next((entry for entry in regular if entry.verified), None)
+    values["snapshot_verified_taken_timestamp_seconds"] = verified.taken_at.timestamp() if verified else None
+    return build_metric_update("store", catalog.store, values)
+
+
+def unreadable_store_metrics(name: str) -> MetricUpdate:
+    """Record that a store could not be read. Its earlier values are kept, with the time of the last successful read."""
+    return build_metric_update("store", name, {"store_readable": 0}, whole=False)
+
+
+def member_host_metrics(
+    name: str, now: datetime, ends: Mapping[str, datetime | None], facts: HostFacts | None = None
+) -> MetricUpdate:
+    """A member's certificates, and the clock and free disk space of its host.
+
+    Args:
+        ends: When each certificate expires.
+        facts: None if the host can't be observed.
+    """
+    values: dict[str, float | None] = {"member_seen_timestamp_seconds": now.timestamp()}
+    if facts:
+        values["data_disk_free_bytes"] = facts.data_dir.free_bytes
+    if facts and facts.clock_offset is not None:
+        values |= {"clock_offset_seconds": facts.clock_offset, "clock_error_seconds": facts.clock_error}
+    known = (_expiry(name, certificate, end) for certificate, end in ends.items() if end is not None)
+    return MetricUpdate("member", name, (*build_metric_update("member", name, values).samples, *known))
+
+
+def _expiry(member: str, certificate: str, end: datetime) -> MetricSample:
+    labels = (("certificate", certificate), ("member", member))
+    return MetricSample(f"{_PREFIX}certificate_not_after_timestamp_seconds", end.timestamp(), labels)
+
+
+def prometheus_cert_metrics(watcher: str, not_after: datetime) -> MetricUpdate:
+    """Prometheus's client certificate on the monitoring host.
+
+    Apply this update after :func:`member_host_metrics`, which would replace it if the host is also a member's.
+    """
+    return MetricUpdate("member", watcher, (_expiry(watcher, "prometheus-client", not_after),), whole=False)
+
+
+def run_result_metrics(group: Literal["backup", "drill"], ended: datetime, seconds: float | None) -> MetricUpdate:
+    """Result of a backup or a drill. ``seconds`` is its duration; None if it failed, even in part, or did not run."""
+    at = ended.timestamp()
+    values: dict[str, float | None] = {f"{group}_success": 0 if seconds is None else 1}
+    values[f"{group}_ended_timestamp_seconds"] = at
+    if seconds is not None:
+        values |= {f"{group}_succeeded_timestamp_seconds": at, f"{group}_duration_seconds": seconds}
+    return build_metric_update(group, "", values, whole=False)
+
+
+def last_drill_metrics(catalogs: Iterable[Catalog]) -> MetricUpdate | None:
+    """The last drill recorded next to the snapshots, wherever it was run; None if there is none."""
+    marks = [
+        seen.mark
+        for catalog in catalogs
+        for entry in catalog.entries
+        for seen in entry.sidecars
+        if seen.mark and not seen.ignored and seen.mark.kind == "verification" and seen.mark.level == "restored"
+    ]
+    if not marks:
+        return None
+    last = max(marks, key=lambda mark: mark.at)
+    good = max((mark for mark in marks if mark.ok), key=lambda mark: mark.at, default=None)
+    values: dict[str, float | None] = {"drill_success": int(last.ok), "drill_ended_timestamp_seconds": last.at}
+    if good is not None:
+        values |= {"drill_succeeded_timestamp_seconds": good.at, "drill_duration_seconds": good.seconds}
+    return build_metric_update("drill", "", values, whole=False)
+
+
+def restore_result_metrics(
+    ended: datetime, *, good: bool, writable: float | None, proven: float | None
+) -> MetricUpdate:
+    """The result of a disaster-restore.
+
+    Args:
+        writable: Seconds from the first stop until clients could write; None if this run did not get that far.
+        proven: Seconds from the first stop until the cluster was verified; None if this run did not get that far.
+    """
+    values: dict[str, float | None] = {
+        "restore_success": int(good),
+        "restore_ended_timestamp_seconds": ended.timestamp(),
+        "restore_writable_seconds": writable,
+        "restore_proven_seconds": proven,
+    }
+    return build_metric_update("restore", "", values)
+
+
+def configured_limit_metrics(cluster: Cluster, now: datetime) -> MetricUpdate:
+    """The limits in the cluster file, and the time of writing."""
+    values: dict[str, float | None] = {
+        "rto_target_seconds": cluster.drill.rto_seconds,
+        "backup_age_limit_seconds": max_backup_age_seconds(cluster) if cluster.snapshots.stores else None,
+        "drill_age_limit_seconds": cluster.monitoring.alerts.drill_age.total_seconds() if cluster.monitoring else None,
+        "written_timestamp_seconds": now.timestamp(),
+    }
+    return build_metric_update("file", "", values)
+
+
+def metrics_textfile_name(cluster: str) -> str:
+    """Name of a cluster's file in the textfile collector's directory."""
+    return f"etcd_flows_{cluster}.prom"
+
+
+def metrics_textfile_path(cluster: str) -> str:
+    """Path of that file on a monitoring host."""
+    return f"{TEXTFILE_DIRECTORY}/{metrics_textfile_name(cluster)}"
+
+
+def render_metrics_textfile(cluster: str, samples: Iterable[MetricSample]) -> str:
+    """Text of the file, in a stable order."""
+    # Imported here, and in parse(): takes 40 ms, and most backups publish no metrics.
+    from prometheus_client import CollectorRegistry, Gauge, generate_latest
+
+    registry, given = CollectorRegistry(), tuple(samples)
+    for family in METRIC_FAMILIES:
+        found = sorted((sample.labels, sample.value) for sample in given if sample.name == family.name)
+        if found:
+            names = [label for label, _ in found[0][0]]
+            gauge = Gauge(family.name, family.help, ["cluster", *names], registry=registry)
+            for labels, value in found:
+                gauge.labels(cluster, *(text for _, text in labels)).set(value)
+    return generate_latest(registry).decode()
+
+
+def parse_metrics_textfile(text: str) -> tuple[MetricSample, ...]:
+    """Parse the text of such a file.
+
+    Raises:
+        ValueError: The text is not in Prometheus's format.
+    """
+    from prometheus_client.parser import text_string_to_metric_families
+
+    return tuple(
+        MetricSample(
+            sample.name, sample.value, tuple(sorted((k, v) for k, v in sample.labels.items() if k != "cluster"))
+        )
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    )
+
+
+MetricsWarningCallback = Callable[[str], None]
+
+#: Maximum attempts to change a file on a host that other runs change too; exit code if another run changed it.
+_TRIES, _CHANGED = 5, 75
+
+
+def publish_metric_updates(cluster: Cluster, updates: Iterable[MetricUpdate], tell: MetricsWarningCallback) -> None:
+    """Update a cluster's metrics file. Does nothing if the cluster file has no place for it.
+
+    Args:
+        updates: New values; all other values in the file are kept.
+        tell: Called with a warning if the existing file can't be read.
+
+    Raises:
+        EtcdFlowsError: The file can't be written; it is unchanged.
+    """
+    found = tuple(updates)
+    if cluster.monitoring is not None and cluster.monitoring.textfile_directory is not None:
+        folder = cluster.monitoring.textfile_directory
+        edit_local_file(
+            folder / metrics_textfile_name(cluster.name), lambda text: update_metrics_text(cluster, text, found, tell)
+        )
+    if cluster.monitoring_host is not None:
+        with open_shell(cluster.monitoring_host.host) as shell:
+            edit_remote_file(
+                shell, metrics_textfile_path(cluster.name), lambda text: update_metrics_text(cluster, text, found, tell)
+            )
+
+
+def update_metrics_text(
+    cluster: Cluster, text: str, updates: tuple[MetricUpdate, ...], tell: MetricsWarningCallback
+) -> str:
+    """The file's new text."""
+    try:
+        old = parse_metrics_textfile(text)
+    except ValueError as error:
+        tell(f"the previous metrics can't be read and are discarded: {error}")
+        old = ()
+    subjects = {store.name for store in cluster.snapshots.stores} | {one.name for one in cluster.members}
+    if cluster.monitoring_host is not None and cluster.hosts[0].metrics_scheme == "https":
+        subjects.add(cluster.monitoring_host.host.name)  # it has Prometheus's client certificate
+    return render_metrics_textfile(cluster.name, merge_metric_updates(old, updates, subjects))
+
+
+def edit_local_file(path: Path, edit: Callable[[str], str]) -> None:
+    """Change a file under a lock. Readers always see a complete file.
+
+    Args:
+        edit: Returns the new text for the current one; the text of a missing file is empty.
+
+    Raises:
+        EtcdFlowsError: The file can't be read or written.
+    """
+    try:
+        # A missing directory is not created: nothing would read the file.
+        with (path.parent / f".{path.name}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            text = path.read_text(errors="replace") if path.exists() else ""
+            store.write_file_atomically(path, edit(text).encode(), 0o644)  # node_exporter runs as another user
+    except OSError as error:
+        raise EtcdFlowsError(
+            f"could not write {path}: {error.strerror or error}",
+            state="Prometheus keeps seeing the previous values",
+            remedy="give monitoring.textfile_directory a directory that node_exporter reads and this user can write to",
+        ) from error
+
+
+def edit_remote_file(shell: Shell, path: str, edit: Callable[[str], str]) -> None:
+    """Change a file on a host, as :func:`edit_local_file` does; try again if another run changed it in the meantime.
+
+    A missing directory is not created: without it there is no node_exporter.
+
+    Raises:
+        CommandFailed: The file can't be written.
+    """
+    where, folder = shlex.quote(path), shlex.quote(posixpath.dirname(path))
+    read = f"if [ -e {where} ]; then cat {where}; fi"
+    for _ in range(_TRIES):
+        old = shell.run(f"ls -d {folder} >/dev/null\n{read}", what="reading metrics").stdout
+        new = FileWrite(path, edit(old.decode(errors="replace")).encode(), 0o644)
+        same = f'[ "$({{ {read}; }} | sha256sum)" = "{hashlib.sha256(old).hexdigest()}  -" ] || exit {_CHANGED}\n'
+        done = shell.run(
+            same + build_write_files_script([new]), stdin=[new.content], check=False, what="writing metrics"
+        )
+        if done.ok:
+            return
+        if done.code != _CHANGED:
+            raise CommandFailed(
+                f"could not write {path}: {done.stderr.strip()[-300:]}",
+                host=shell.host.name,
+                remedy="check the directory's permissions and the host's disk",
+            )
+    raise CommandFailed(
+        f"{path} keeps changing",
+        host=shell.host.name,
+        state="the metrics of this run were not written",
+        remedy="run it again once the other runs have ended",
+    )

@@ -1,0 +1,85 @@
+"""Format sizes, times and counts for people."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Iterable
+
+
+def format_size(count: float) -> str:
+    """Bytes in binary units: ``size(1536) == '1.5 KiB'``."""
+    value = float(count)
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if abs(value) < 1024:
+            return f"{value:.0f} {unit}" if unit == "B" or value >= 100 else f"{value:.1f} {unit}"
+        value /= 1024
+    return f"{value:.1f} TiB"
+
+
+def format_duration(seconds: float) -> str:
+    """Seconds in the two largest units: ``duration(3700) == '1 h 1 min'``."""
+    if seconds < 10:
+        return f"{seconds:.1f} s"
+    whole = round(seconds)
+    parts = []
+    for label, length in (("d", 86400), ("h", 3600), ("min", 60), ("s", 1)):
+        count, whole = divmod(whole, length)
+        if count:
+            parts.append(f"{count} {label}")
+    return " ".join(parts[:2])
+
+
+def format_age(seconds: float) -> str:
+    """An age without unnecessary precision: ``age(7201) == '2 h'``."""
+    if seconds < 0:
+        return "in the future"
+    if seconds < 60:
+        return f"{seconds:.0f} s"
+    fine = 3600 if seconds >= 86400 else 60
+    return format_duration(seconds // fine * fine)
+
+
+def replace_unprintable(text: str) -> str:
+    """Replace unprintable characters in text of unknown origin, which could move the cursor or change colors."""
+    return "".join(character if character.isprintable() else "\ufffd" for character in text)
+
+
+def plural(count: int, noun: str) -> str:
+    """A count with its noun: ``plural(2, 'host') == '2 hosts'``."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def format_host_names(names: Iterable[str]) -> str:
+    """Names of hosts. Consecutive numbers are folded: ``hosts(['db-01', 'db-02', 'db-03']) == 'db-01..03'``."""
+    runs = list[list[str]]()
+    for name in names:
+        if not runs or _next(runs[-1][-1]) != name:
+            runs.append([])
+        runs[-1].append(name)
+    return ", ".join(_folded(run) for run in runs)
+
+
+def _next(name: str) -> str:
+    stem, number = _numbered(name)
+    return f"{stem}{int(number) + 1:0{len(number)}}" if number else ""
+
+
+def _folded(run: list[str]) -> str:
+    return f"{run[0]}..{_numbered(run[-1])[1]}" if len(run) > 2 else ", ".join(run)
+
+
+def _numbered(name: str) -> tuple[str, str]:
+    """The name without its number, and that number."""
+    number = re.sub(r".*\D", "", name)
+    return name.removesuffix(number), number
+
+
+def terminal_width() -> int:
+    """Characters per line: $COLUMNS, or the width of the terminal. If stdout is no terminal, at most 100."""
+    try:
+        fallback = min(os.get_terminal_size(2).columns or 100, 100)  # stderr may still be one
+    except OSError:
+        fallback = 100
+    return shutil.get_terminal_size((fallback, 24)).columns

@@ -1,0 +1,412 @@
+"""Decide what to do about the certificates that are already on a host. Pure.
+
+Valid files are kept, and files that are not ours are never replaced: certificates of another CA, unreadable files and
+keys without a certificate are conflicts that the operator has to resolve. Certificates of our CA are issued again when
+they can no longer be used.
+
+Two files can't be replaced atomically, and the content of private keys is never read. The writer therefore first
+creates a marker, ``.writing``, with the SHA-256 of each new certificate, then writes all keys, then all certificates,
+and then removes the marker. For each name in the marker, key and certificate match only if the certificate on the host
+has the recorded checksum.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from urllib.parse import urlsplit
+
+from cryptography import x509
+
+from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import format_command
+from tasks.errors import Refused
+from tasks.hosts.facts import FileFact, HostFacts
+from tasks.pki.authority import CertificateAuthority
+from tasks.pki.certificates import (
+    CERT_BACKDATE,
+    HOST_CERT_NAMES,
+    CertificateSpec,
+    ca_certificate_error,
+    canonical_san,
+    certificate_fingerprint,
+    certificate_sans,
+    certificate_usages,
+    describe_certificate,
+    format_utc_minute,
+    host_cert_specs,
+    is_expiring_soon,
+    is_issued_by,
+    parse_pem_certificates,
+    required_sans,
+)
+
+#: Every flow renews certificates that expire within this time; renew-certificates renews them much earlier.
+URGENT_RENEWAL_WINDOW = timedelta(days=7)
+#: Share of the lifetime left when renew-certificates renews a certificate; early enough to notice a failed renewal.
+RENEW_AT_HALF_LIFETIME = 0.5
+PKI_WRITE_MARKER = ".writing"
+REASON_CERT_MISSING = "missing"
+
+
+@dataclass(frozen=True)
+class CertificateDecision:
+    """The decision about one certificate. It is kept if there is no reason to issue it."""
+
+    leaf: CertificateSpec
+    reason: str = ""  # why it has to be issued; empty if it is kept
+    changes: tuple[str, ...] = ()  # lines in diff style for the plan
+
+    @property
+    def keep(self) -> bool:
+        """Whether the existing certificate is kept."""
+        return not self.reason
+
+
+def _conflict(host: str | None, path: str, what: str, remedy: str) -> Refused:
+    """The error for a file that etcd-flows must not replace. ``host`` is None for the operator's state directory."""
+    return Refused(f"{path}: {what}", host=host, remedy=remedy)
+
+
+@dataclass(frozen=True)
+class CaDecision:
+    """The cluster's CA."""
+
+    # Its certificates; empty if no CA exists yet and one has to be created.
+    trusted: tuple[x509.Certificate, ...] = ()
+    pem_to_import: bytes | None = None  # content of the hosts' ca.crt if the operator has no CA yet
+    conflicts: tuple[Refused, ...] = ()
+
+
+def host_cert_path(host: Host, name: str) -> str:
+    """Path of a certificate on a host."""
+    return f"{host.paths.pki_dir}/{name}.crt"
+
+
+def host_key_path(host: Host, name: str) -> str:
+    """Path of a key on a host."""
+    return f"{host.paths.pki_dir}/{name}.key"
+
+
+def pki_write_marker_path(host: Host) -> str:
+    """Path of the marker of an unfinished write on a host."""
+    return f"{host.paths.pki_dir}/{PKI_WRITE_MARKER}"
+
+
+def loaded_ca_checksum_path(host: Host) -> str:
+    """Path of the SHA-256 of the ca.crt with which the member was started. The file exists only after a CA change."""
+    return f"{host.paths.pki_dir}/.trusted"
+
+
+#: kube-apiserver's client certificate for etcd with kubeadm (kubernetes.io, "PKI certificates and requirements").
+KUBE_APISERVER_CERT_PATH = "/etc/kubernetes/pki/apiserver-etcd-client.crt"
+
+
+def pki_fact_paths(host: Host) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Paths to check: (owner and mode only, which includes the keys; content too)."""
+    names = ("ca", *HOST_CERT_NAMES)
+    looked_at = (host.paths.pki_dir, *(host_key_path(host, name) for name in names))
+    clients = (KUBE_APISERVER_CERT_PATH,) if host.service == "systemd" else ()
+    return looked_at, (
+        *(host_cert_path(host, name) for name in names),
+        pki_write_marker_path(host),
+        loaded_ca_checksum_path(host),
+        *clients,
+    )
+
+
+def render_pki_write_marker(certificates: Mapping[str, bytes]) -> bytes:
+    """Content of the marker for the certificates to be written, by leaf name."""
+    return "".join(f"{name} {hashlib.sha256(pem).hexdigest()}\n" for name, pem in certificates.items()).encode()
+
+
+def parse_pki_write_marker(content: bytes | None) -> dict[str, str]:
+    """Parse the marker: SHA-256 by leaf name. It is written atomically; unknown lines are ignored."""
+    lines = (content or b"").decode(errors="replace").splitlines()
+    found = (re.fullmatch(r"([a-z-]+) ([0-9a-f]{64})", line) for line in lines)
+    return {match[1]: match[2] for match in found if match}
+
+
+def _moved() -> str:
+    trust = format_command("rotate-ca", "--stage", "trust", "--plan")
+    return (
+        "if rotate-ca was run on another machine, copy that machine's state directory to pki.state_dir on this machine "
+        f"(if it is lost, copy only the member's ca.crt into pki.state_dir, and run `{trust}`)"
+    )
+
+
+def decide_cluster_ca(
+    cluster: Cluster, facts: Mapping[str, HostFacts], authority: CertificateAuthority | None
+) -> CaDecision:
+    """Compare the ca.crt of all hosts with the operator's. If the operator has none, the hosts' ca.crt is adopted."""
+    found: dict[str, tuple[bytes, tuple[x509.Certificate, ...]]] = {}
+    conflicts: list[Refused] = []
+    for host in cluster.hosts:
+        read = _read(host, facts[host.name].file(host_cert_path(host, "ca")))
+        if isinstance(read, Refused):
+            conflicts.append(read)
+        elif read is not None:
+            found[host.name] = read
+    if authority is not None:
+        conflicts += _differing(cluster, found, authority)
+        return CaDecision(authority.trusted or (authority.cert,), None, tuple(conflicts))
+    if not found or conflicts:
+        return CaDecision((), None, tuple(conflicts))
+    content, trusted = next(iter(found.values()))
+    if len({frozenset(map(certificate_fingerprint, certificates)) for _, certificates in found.values()}) > 1:
+        return CaDecision((), None, (_disagreement(cluster, found),))
+    if problem := ca_certificate_error(trusted[0]):
+        name = next(iter(found))
+        path = host_cert_path(cluster.host(name), "ca")
+        return CaDecision((), None, (_conflict(name, path, problem, "replace the CA on the hosts first"),))
+    return CaDecision(trusted, content)
+
+
+def _differing(
+    cluster: Cluster, found: Mapping[str, tuple[bytes, tuple[x509.Certificate, ...]]], authority: CertificateAuthority
+) -> list[Refused]:
+    return [
+        _conflict(
+            name,
+            host_cert_path(cluster.host(name), "ca"),
+            f"the host trusts {describe_certificate(certificates[0])}, the operator's CA is "
+            f"{describe_certificate(authority.cert)}",
+            f"{_moved()}. Otherwise decide which CA is the right one. If it is the host's, put its ca.crt and ca.key "
+            f"into {cluster.pki.state_dir}. If it is the operator's, move the host's PKI directory away, but only if "
+            "etcd does not run there",
+        )
+        for name, (_, certificates) in found.items()
+        if authority.cert not in certificates
+    ]
+
+
+def _disagreement(cluster: Cluster, found: Mapping[str, tuple[bytes, tuple[x509.Certificate, ...]]]) -> Refused:
+    each = "; ".join(f"{name} has {describe_certificate(certificates[0])}" for name, (_, certificates) in found.items())
+    return _conflict(
+        None,
+        host_cert_path(cluster.hosts[0], "ca"),
+        f"the hosts do not agree on a CA: {each}",
+        f"put the right ca.crt and ca.key into {cluster.pki.state_dir}; move PKI directories with another CA away, but "
+        "only where etcd does not run",
+    )
+
+
+def decide_host_cert_renewals(
+    host: Host,
+    cluster: Cluster,
+    facts: HostFacts,
+    trusted: Sequence[x509.Certificate],
+    now: datetime,
+    renew_at: float = 0.0,
+) -> tuple[CertificateDecision | Refused, ...]:
+    """The decision about each certificate that the host needs, or a conflict.
+
+    Args:
+        renew_at: Renew certificates with at most this share of their lifetime left; 0: only those about to expire.
+    """
+    essential = _essential(host, cluster, facts)
+    return tuple(
+        decide_cert_renewal(host, leaf, facts, trusted, now, renew_at, essential.get(leaf.name, ()))
+        for leaf in host_cert_specs(host, cluster, _advertised(facts))
+    )
+
+
+def _advertised(facts: HostFacts) -> tuple[str, ...]:
+    """Addresses that the running member advertises to clients and peers."""
+    environ = facts.service.environ or {}
+    keys = ("ETCD_ADVERTISE_CLIENT_URLS", "ETCD_INITIAL_ADVERTISE_PEER_URLS")
+    urls = [url for key in keys for url in environ.get(key, "").split(",")]
+    return tuple(name for url in urls if (name := urlsplit(url).hostname))
+
+
+def _essential(host: Host, cluster: Cluster, facts: HostFacts) -> dict[str, tuple[str, ...]]:
+    """SANs without which a certificate is replaced.
+
+    etcdadm puts extra names only into the server certificate, and peers do not dial them. If the server certificate
+    contains them, the peer certificate is kept.
+    """
+    extra = cluster.pki.extra_sans
+    served = certificate_sans(found[0]) if (found := read_host_certificates(host, facts, "server")) else ()
+    unserved = tuple(name for name in extra if canonical_san(name) not in served)
+    peer = required_sans(host, "peer", (*unserved, *cluster.etcd.allowed_peer_names))
+    return {"server": required_sans(host, "server", extra), "peer": peer}
+
+
+def decide_cert_renewal(
+    host: Host,
+    leaf: CertificateSpec,
+    facts: HostFacts,
+    trusted: Sequence[x509.Certificate],
+    now: datetime,
+    renew_at: float,
+    essential: tuple[str, ...] = (),
+) -> CertificateDecision | Refused:
+    """The decision about one certificate. It is replaced if it lacks any of the ``essential`` names and addresses."""
+    marker = parse_pki_write_marker(facts.file(pki_write_marker_path(host)).content)
+    cert, key = facts.file(host_cert_path(host, leaf.name)), facts.file(host_key_path(host, leaf.name))
+    if key.kind not in ("absent", "file"):
+        return _not_a_file(host, key)
+    read = _read(host, cert)
+    if isinstance(read, Refused):
+        return read
+    if read is None:
+        if key.present and leaf.name not in marker:
+            remedy = f"put the certificate that belongs to it at {cert.path}, or move the key away"
+            return _conflict(host.name, key.path, "there is a private key without its certificate", remedy)
+        return CertificateDecision(leaf, _CUT if leaf.name in marker else REASON_CERT_MISSING, _added(leaf))
+    content, (certificate, *intermediates) = read
+    there = _with(intermediates, read_host_certificates(host, facts, "ca"))
+    trusted, signer = _with(intermediates, trusted), _with(intermediates, trusted[:1])
+    # While the CA is being replaced from another machine, the host trusts both. Only renewals require the signing CA.
+    if not is_issued_by(certificate, trusted) and (renew_at or not is_issued_by(certificate, there)):
+        return _foreign(host, cert.path, certificate, trusted)
+    if marker.get(leaf.name, announced := hashlib.sha256(content).hexdigest()) != announced:
+        return CertificateDecision(leaf, _CUT, _added(leaf))
+    if renew_at and not is_issued_by(certificate, signer):
+        return CertificateDecision(leaf, "was signed by the previous CA", _added(leaf))
+    verdict = _judge_own(leaf, certificate, key, essential, now)
+    if verdict.keep and is_due_for_renewal(certificate, leaf.days, trusted[0], now, renew_at):
+        return CertificateDecision(
+            leaf, f"expires on {format_utc_minute(certificate.not_valid_after_utc)}", _added(leaf)
+        )
+    return verdict
+
+
+def _with(intermediates: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """The CAs, and the intermediate CAs below them whose certificates follow the leaf in its file (RFC 8446, 4.4.2)."""
+    found = list(trusted)
+    for certificate in reversed(intermediates):
+        found += [certificate] if ca_certificate_error(certificate) is None and is_issued_by(certificate, found) else []
+    return found
+
+
+def read_host_certificates(host: Host, facts: HostFacts, name: str) -> tuple[x509.Certificate, ...]:
+    """The certificates in one of a host's files, such as ``ca``; empty if it is missing or can't be read."""
+    read = _read(host, facts.file(host_cert_path(host, name)))
+    return () if read is None or isinstance(read, Refused) else read[1]
+
+
+def is_due_for_renewal(
+    certificate: x509.Certificate, days: float, signer: x509.Certificate, now: datetime, renew_at: float
+) -> bool:
+    """Whether a certificate is due for renewal. It is not if the CA's expiry would limit the new one to the same date.
+
+    Args:
+        days: Lifetime of a new certificate; used if longer than the current one's, as in alerts and warnings.
+        renew_at: Renew when at most this share of the lifetime is left.
+    """
+    end, last = certificate.not_valid_after_utc, signer.not_valid_after_utc
+    life = max(end - certificate.not_valid_before_utc, min(timedelta(days=days), last - now))
+    return end - now <= renew_at * life and last > end
+
+
+_CUT = "incomplete: an earlier run was interrupted"
+
+
+def _judge_own(
+    leaf: CertificateSpec, certificate: x509.Certificate, key: FileFact, essential: tuple[str, ...], now: datetime
+) -> CertificateDecision:
+    missing = [f"+ SAN {name}" for name in leaf.sans if name not in certificate_sans(certificate)]
+    dropped = [f"- SAN {name}" for name in certificate_sans(certificate) if name not in leaf.sans]
+    end = certificate.not_valid_after_utc
+    reasons: list[tuple[bool, str, Iterable[str]]] = [
+        (not key.size, "the private key is missing" if not key.present else "the private key is empty", _added(leaf)),
+        (end <= now, f"expired on {format_utc_minute(end)}", _added(leaf)),
+        (certificate.not_valid_before_utc > now + CERT_BACKDATE, "not valid yet", _added(leaf)),
+        (
+            is_expiring_soon(certificate, now, URGENT_RENEWAL_WINDOW),
+            f"expires on {format_utc_minute(end)}",
+            _added(leaf),
+        ),
+        (
+            not certificate_usages(certificate) >= set(leaf.usages),
+            f"may not be used as {' and '.join(leaf.usages)}",
+            _added(leaf),
+        ),
+        (
+            any(name not in certificate_sans(certificate) for name in essential),
+            "names or addresses are missing",
+            [f"~ {leaf.name}.crt", *missing, *dropped],
+        ),
+    ]
+    for applies, reason, changes in reasons:
+        if applies:
+            return CertificateDecision(leaf, reason, tuple(changes))
+    return CertificateDecision(leaf)
+
+
+def _added(leaf: CertificateSpec) -> tuple[str, ...]:
+    names = f" for {', '.join(leaf.sans)}" if leaf.sans else ""
+    return (f"+ {leaf.name}.crt, {leaf.name}.key: CN={leaf.common_name}{names}",)
+
+
+def _read(host: Host, fact: FileFact) -> tuple[bytes, tuple[x509.Certificate, ...]] | Refused | None:
+    """Read a certificate file: content and certificates, None if it is absent, or a conflict if it can't be read."""
+    if not fact.present:
+        return None
+    if fact.kind != "file":
+        return _not_a_file(host, fact)
+    if fact.content is None:
+        return _conflict(host.name, fact.path, "it is there but could not be read", "check its owner and mode")
+    try:
+        return fact.content, parse_pem_certificates(fact.content)
+    except ValueError as error:
+        return _conflict(host.name, fact.path, str(error), "repair it, or move it away to have a new one issued")
+
+
+def _not_a_file(host: Host, fact: FileFact) -> Refused:
+    kind = {"link": "a symbolic link", "dir": "a directory"}.get(fact.kind, "not a regular file")
+    return _conflict(
+        host.name,
+        fact.path,
+        f"it is {kind}",
+        "replace it with a regular file, for example a copy of the one that it points to",
+    )
+
+
+def _foreign(host: Host, path: str, certificate: x509.Certificate, trusted: Sequence[x509.Certificate]) -> Refused:
+    ours = (
+        f"not by {describe_certificate(trusted[0])}" if trusted else "whose certificate was not found here or on a host"
+    )
+    return _conflict(
+        host.name,
+        path,
+        f"{describe_certificate(certificate)} was signed by "
+        f"{certificate.issuer.rfc4514_string() or 'a nameless CA'}, {ours}",
+        f"{_moved()}; otherwise put ca.crt and ca.key of the CA that signed it into pki.state_dir. (If an intermediate "
+        f"CA signed it, add that CA's certificate to the end of {path}.) Do not move files away that a running "
+        "etcd uses",
+    )
+
+
+def missing_sans_by_cert(host: Host, facts: HostFacts) -> dict[str, tuple[str, ...]]:
+    """Addresses of a host that its certificates lack, by file name without ``.crt``: it may be another host's.
+
+    Clients and other members refuse such a certificate.
+    """
+    found = {}
+    for name in ("server", "peer"):
+        read = _read(host, facts.file(host_cert_path(host, name)))
+        if read is not None and not isinstance(read, Refused):
+            names = certificate_sans(read[1][0])
+            found[name] = tuple(one for one in required_sans(host, name, ()) if one not in names)
+    return {name: missing for name, missing in found.items() if missing}
+
+
+def host_cert_expiries(host: Host, facts: HostFacts) -> dict[str, datetime | None]:
+    """Expiry of each certificate on a host, by file name without ``.crt``, the CA's first. Absent ones are left out.
+
+    For a bundle, the earliest expiry. None if the file can't be read.
+    """
+    found: dict[str, datetime | None] = {}
+    for name in ("ca", *HOST_CERT_NAMES):
+        fact = facts.file(host_cert_path(host, name))
+        if fact.present:
+            try:
+                found[name] = min(one.not_valid_after_utc for one in parse_pem_certificates(fact.content or b""))
+            except ValueError:
+                found[name] = None
+    return found

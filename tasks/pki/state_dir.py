@@ -1,0 +1,189 @@
+"""Files in the operator's state directory: private, written atomically, by one process at a time."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import shlex
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tasks.errors import PkiError
+
+if TYPE_CHECKING:
+    from tasks.config.cluster import Cluster
+
+
+#: Called when a change of a directory is complete, while it is still locked; by directory
+#: (:mod:`tasks.pki.shared_keys`).
+state_dir_change_hooks: dict[Path, Callable[[], object]] = {}
+
+
+def unusable_pki_file_error(message: str, remedy: str) -> PkiError:
+    """The error for a file or directory that can't be used; nothing was changed."""
+    return PkiError(message, state="nothing was changed", remedy=remedy)
+
+
+def ensure_state_dir(path: Path) -> None:
+    """Create the state directory with mode 0700, or check that the existing one is private.
+
+    Raises:
+        PkiError: It can't be created, or other users can access it.
+    """
+    try:
+        make_private_dir(path)
+    except OSError as error:
+        raise unusable_pki_file_error(
+            f"the state directory {path} can't be created: {error.strerror}",
+            "create it with mode 0700, or set pki.state_dir to a writable directory",
+        ) from error
+    check_state_dir_private(path)
+
+
+def check_state_dir_private(path: Path) -> None:
+    """Refuse a state directory that other users can access.
+
+    Raises:
+        PkiError: It has permissions for group or others, or belongs to another user.
+    """
+    found = path.stat()
+    if not stat.S_ISDIR(found.st_mode):
+        raise unusable_pki_file_error(f"{path} is not a directory", "set pki.state_dir to a directory")
+    _demand_private(path, found, 0o700)
+
+
+def _demand_private(path: Path, found: os.stat_result, mode: int) -> None:
+    if found.st_mode & 0o077:
+        raise unusable_pki_file_error(
+            f"permissions {stat.S_IMODE(found.st_mode):04o} of {path} are too open: other users could use the keys",
+            f"find out who could read it, then: chmod {mode:04o} {path}",
+        )
+    if os.geteuid() != 0 and found.st_uid not in (os.geteuid(), 0):
+        raise unusable_pki_file_error(
+            f"{path} belongs to another user (uid {found.st_uid})", "run as that user, or change the owner with chown"
+        )
+
+
+def cluster_state_dir(cluster: Cluster) -> Path:
+    """The directory for data of a single cluster. Several clusters may share a state directory for their CA and keys.
+
+    It is created if this machine has a state directory.
+
+    Raises:
+        PkiError: The directory can't be used, so changes that wait there for upload to a store would be missed.
+    """
+    shared = cluster.pki.state_dir
+    folder = shared / "clusters" / cluster.name
+    try:
+        if shared.is_dir():
+            make_private_dir(folder)
+    except OSError as error:
+        # A full or read-only disk must not prevent a backup. If this user can't access the state directory at all,
+        # continue as on a machine without one.
+        if isinstance(error, PermissionError) and os.access(shared, os.X_OK):
+            raise unusable_pki_file_error(
+                f"{folder} can't be used: {error.strerror}",
+                "give all files to the user that runs the flows, as root: "
+                + shlex.join(["chown", "-R", str(os.geteuid()), str(shared)]),
+            ) from error
+    return folder
+
+
+def make_private_dir(directory: Path) -> None:
+    """Create a directory and its missing parents with mode 0700 and the owner of the existing parent."""
+    for each in reversed((directory, *directory.parents)):
+        if not each.is_dir():
+            each.mkdir(mode=0o700, exist_ok=True)
+            inherit_owner(each, each.parent)
+
+
+def inherit_owner(path: Path, model: Path) -> None:
+    """As root, give a new file or directory the owner of ``model``, since the flows may run as that user."""
+    if os.geteuid() == 0:
+        found = model.stat()
+        with suppress(OSError):  # some file systems have no owners
+            os.lchown(path, found.st_uid, found.st_gid)
+
+
+def read_local_file(path: Path, *, private: bool) -> bytes | None:
+    """The content of a file; None if it does not exist.
+
+    Args:
+        path: The file; a symbolic link is followed (mounted secrets are links).
+        private: Require that only its owner can read it, as ssh does for its keys.
+
+    Raises:
+        PkiError: The file can't be read, or it is private and its permissions are too open.
+    """
+    try:
+        with path.open("rb") as file:
+            if private:
+                _demand_private(path, os.fstat(file.fileno()), 0o600)
+            return file.read()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise unusable_pki_file_error(f"{path} can't be read: {error.strerror}", "check its owner and mode") from error
+
+
+def write_file_atomically(path: Path, data: bytes, mode: int) -> None:
+    """Replace a file atomically: it is synced to disk, with its mode, before it is renamed.
+
+    As root, an existing file keeps its owner, and a new one gets the owner of the directory.
+
+    Raises:
+        PkiError: The file can't be written, for example to a full or read-only disk; the previous file is unchanged.
+    """
+    temporary = path.with_name(f".{path.name}.tmp")
+    try:
+        temporary.unlink(missing_ok=True)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(data)
+            os.fchmod(descriptor, mode)
+            inherit_owner(temporary, path if path.exists() else path.parent)
+            file.flush()
+            os.fsync(descriptor)
+        temporary.rename(path)
+        fsync_directory(path.parent)
+    except OSError as error:
+        raise PkiError(
+            f"could not write {path}: {error.strerror}",
+            state="the previous file is unchanged",
+            remedy="check the disk",
+        ) from error
+
+
+def fsync_directory(path: Path) -> None:
+    """Sync a directory's entries to the disk. Does nothing on file systems that don't support this, as some of FUSE."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fsync_directory_fd(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def fsync_directory_fd(directory: int) -> None:
+    """Like :func:`fsync_directory`, for the descriptor of an open directory."""
+    try:
+        os.fsync(directory)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
+            raise
+
+
+@contextmanager
+def lock_directory(directory: Path) -> Iterator[None]:
+    """Lock the directory against other processes on this machine. The lock ends with the process."""
+    descriptor = os.open(directory / ".lock", os.O_RDWR | os.O_CREAT, 0o600)
+    inherit_owner(directory / ".lock", directory)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+        state_dir_change_hooks.get(directory, bool)()
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,124 @@
+"""Test the connections from each host to all other members, and measure the round trips."""
+
+from __future__ import annotations
+
+import importlib.resources
+import shlex
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from tasks.config.cluster import Cluster, Host, bracket_ipv6
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.gather import FactLines
+from tasks.preflight.probe import PortKind
+from tasks.ssh.shell import Shell
+from tasks.ssh.validation import translate_parse_errors
+
+ConnectionOutcome = Literal["connected", "refused", "timeout", "no-route", "unresolved", "failed", "unknown"]
+
+#: Read at import, like the code that parses its output: an upgrade must not change running flows.
+_FUNCTIONS = importlib.resources.files("tasks.preflight").joinpath("connect.sh").read_text()
+#: Timeout in seconds for all attempts to one port. A lost SYN is first retransmitted after 1 s (RFC 6298).
+PORT_TEST_TIMEOUT_SECONDS = 3
+#: Connection attempts per port; the fastest one counts. A running member logs each of them, so it gets only one.
+PORT_TEST_ATTEMPTS = 3
+
+
+@dataclass(frozen=True)
+class MemberPort:
+    """A port of another member."""
+
+    host: str
+    kind: PortKind
+    address: str
+    port: int
+    is_listening: bool  # whether a member is running there; if not, "connection refused" shows that packets arrive
+
+    @property
+    def address_and_port(self) -> str:
+        """Address and port for messages."""
+        return f"{bracket_ipv6(self.address)}:{self.port}"
+
+
+@dataclass(frozen=True)
+class ConnectionResult:
+    """The result of one connection test."""
+
+    source: str
+    target: MemberPort
+    outcome: ConnectionOutcome
+    ms: float | None = None  # milliseconds until the connection was established: one round trip; None if unknown
+    output: str = ""  # output of the program on the host
+
+
+def list_member_ports(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[MemberPort, ...]:
+    """The peer and client ports of all members."""
+
+    def listens(host: Host, setting: str, url: str) -> bool:
+        # A running member does not listen yet on an address that is new in the cluster file.
+        service = facts[host.name].service
+        return service.running and (service.environ or {}).get(setting, url) == url
+
+    found = []
+    for host in cluster.with_only_hosts(facts).hosts:
+        peer = listens(host, "ETCD_INITIAL_ADVERTISE_PEER_URLS", host.peer_url)
+        client = listens(host, "ETCD_ADVERTISE_CLIENT_URLS", host.client_url)
+        found.append(MemberPort(host.name, "peer", host.peer_address, host.peer_port, peer))
+        found.append(MemberPort(host.name, "client", host.address, host.client_port, client))
+    return tuple(found)
+
+
+def connectivity_script(wanted: tuple[MemberPort, ...]) -> str:
+    """The script that tests all connections in parallel."""
+    calls = []
+    for number, target in enumerate(wanted):
+        words = [
+            number,
+            target.address,
+            target.port,
+            1 if target.is_listening else PORT_TEST_ATTEMPTS,
+            PORT_TEST_TIMEOUT_SECONDS,
+        ]
+        calls.append(f"knock {shlex.join(str(word) for word in words)} &")
+    return "\n".join([_FUNCTIONS, *calls, "wait", ""])
+
+
+def probe_connections(shell: Shell, wanted: tuple[MemberPort, ...]) -> tuple[ConnectionResult, ...]:
+    """Test the connections from one host to other members.
+
+    Raises:
+        HostError: The test could not be run on the host.
+    """
+    output = shell.run(connectivity_script(wanted), timeout=30.0, what="connecting to the other members")
+    return parse_connection_results(shell.host, wanted, output.stdout)
+
+
+def parse_connection_results(host: Host, wanted: tuple[MemberPort, ...], stdout: bytes) -> tuple[ConnectionResult, ...]:
+    """Parse the output of the script."""
+    with translate_parse_errors(host.name):
+        lines = FactLines(stdout)
+        found = {int(number): (int(code), lines.decode_text(said)) for number, code, said in lines.rows("knock", 3)}
+    return tuple(
+        classify_connection_attempt(host.name, target, *found[number])
+        if number in found
+        else ConnectionResult(host.name, target, "unknown")
+        for number, target in enumerate(wanted)
+    )
+
+
+def classify_connection_attempt(source: str, target: MemberPort, code: int, said: str) -> ConnectionResult:
+    """Interpret the result of bash's ``/dev/tcp``, with the messages of strerror(3) and gai_strerror(3)."""
+    words: tuple[tuple[str, ConnectionOutcome], ...] = (
+        ("connection refused", "refused" if target.is_listening else "connected"),
+        ("connection timed out", "timeout"),
+        ("no route to host", "no-route"),
+        ("network is unreachable", "no-route"),
+        ("name resolution", "unresolved"),
+        ("not known", "unresolved"),
+        ("no address associated", "unresolved"),
+        ("", "timeout" if code in (124, 137) else "failed"),
+    )
+    outcome = "connected" if code == 0 else next(outcome for text, outcome in words if text in said.lower())
+    took = said.rpartition("microseconds ")[2].strip() if outcome == "connected" else ""
+    return ConnectionResult(source, target, outcome, int(took) / 1000 if took.isdigit() else None, said.strip())

@@ -1,0 +1,102 @@
+"""The preflight checks of all hosts. Nothing is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
+from tasks.findings import Finding
+from tasks.hosts.facts import HostFacts
+from tasks.output import tables
+from tasks.output.artifacts import publish_findings
+from tasks.output.progress import emit
+from tasks.output.tables import findings_table, format_remedies
+from tasks.output.units import plural
+from tasks.plans.model import Plan
+from tasks.preflight.checks import apply_waivers, preflight_errors, preflight_findings, waived_check_notes
+from tasks.preflight.connectivity import ConnectionResult, list_member_ports
+from tasks.preflight.network import connectivity_findings
+from tasks.preflight.probe import ProbeQuery
+from tasks.preflight.tasks import probe_host, probe_member_connectivity
+from tasks.ssh.parallel import collect_task_results
+
+
+def run_preflight_checks(
+    cluster: Cluster, facts: Mapping[str, HostFacts], errors: Mapping[str, EtcdFlowsError], waive: Iterable[str]
+) -> tuple[Finding, ...]:
+    """Run all preflight checks, and publish their findings as an artifact of the run.
+
+    There are none if another tool has set up etcd.
+
+    Raises:
+        InputError: ``waive`` names an unknown check.
+    """
+    if cluster.is_externally_managed:
+        return ()
+    emit("phase", "check the hosts before anything is changed")
+    queries = {name: ProbeQuery.for_host(cluster, cluster.host(name), seen) for name, seen in facts.items()}
+    probes, unasked = collect_task_results({name: probe_host.submit(query) for name, query in queries.items()})
+    knocks = _knock(cluster, facts)
+    findings = apply_waivers(preflight_findings(cluster, facts, probes, knocks, {**errors, **unasked}), waive)
+    publish_findings("preflight", cluster.name, findings, f"Preflight of {cluster.name}")
+    return findings
+
+
+def log_preflight_findings(cluster: Cluster, findings: tuple[Finding, ...]) -> None:
+    """Show all findings except those that are ok."""
+    told = [finding for finding in findings if finding.level != "ok"]
+    good = len(findings) - len(told)
+    if not told:
+        emit("info", f"preflight: {plural(good, 'check')}, all passed")
+        return
+    table = tables.format_text_table(findings_table(told), indent="   ")
+    advice = format_remedies(cluster.name, [finding for finding in told if finding.level != "error"])
+    lines = [f"preflight: {plural(good, 'check')} passed; review these:", table, *(f" {line}" for line in advice)]
+    emit("warning", "\n".join(lines))
+
+
+def check_no_host_errors(findings: Iterable[Finding], errors: Mapping[str, EtcdFlowsError]) -> None:
+    """Raise all errors of hosts and preflight checks, if there are any."""
+    state = "preflight checks failed; nothing was changed on any host" if findings else "not all hosts could be checked"
+    raise_if_errors([*errors.values(), *preflight_errors(findings)], state)
+
+
+def add_waiver_notes(plan: Plan, findings: Iterable[Finding]) -> Plan:
+    """Add the waived checks to the plan's notes. Its steps, and so its digest, stay the same."""
+    return replace(plan, notes=(*plan.notes, *waived_check_notes(findings)))
+
+
+def blocked_peer_errors(cluster: Cluster, facts: Mapping[str, HostFacts], member: str = "") -> list[Refused]:
+    """Errors about blocked connections between members, without which no restore or replacement can succeed.
+
+    Args:
+        member: Consider only its connections; empty for those between all members.
+    """
+    knocks = {
+        name: [one for one in tried if one.outcome == "connected" or member in ("", name, one.target.host)]
+        for name, tried in _knock(cluster, facts).items()
+    }
+    return [
+        Refused(
+            found.text,
+            host=found.host,
+            state="nothing was changed",
+            remedy=f"{found.remedy}; if etcd can connect nevertheless, add --accept blocked-peers",
+        )
+        for found in connectivity_findings(cluster, knocks)
+        if found.level == "error"
+    ]
+
+
+def _knock(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, tuple[ConnectionResult, ...]]:
+    """Let every host connect to all others, in parallel. If a host fails to try, it has no results."""
+    wanted = list_member_ports(cluster, facts)
+    futures = {}
+    for host in cluster.with_only_hosts(facts).hosts:
+        others = tuple(target for target in wanted if target.host != host.name)
+        if others:
+            futures[host.name] = probe_member_connectivity.submit(host, others)
+    found, _ = collect_task_results(futures)
+    return {name: found.get(name, ()) for name in facts}

@@ -1,0 +1,331 @@
+"""The snapshot of a restore: finding it in the cluster's stores, or reading it from a file.
+
+It is verified on the worker before any host is changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tasks.cluster.data_dir_reader import restore_scratch_dir
+from tasks.config.cluster import Cluster
+from tasks.errors import (
+    ChangesUnreadable,
+    EtcdFlowsError,
+    InputError,
+    Refused,
+    SnapshotDamaged,
+    SnapshotError,
+    StoreError,
+)
+from tasks.etcd.releases import fetch_worker_tools
+from tasks.output.progress import emit
+from tasks.output.units import format_size
+from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, is_near_quota, plan_database_changes
+from tasks.restore.estimates import LastKnownState
+from tasks.restore.source import RestoreSource, source_from_catalog_entry
+from tasks.snapshots.backup.importing import check_database_file
+from tasks.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
+from tasks.snapshots.catalog.latest import (
+    find_latest_stored_state,
+    find_stored_state,
+    map_cluster_ids_to_timelines,
+    snapshot_timeline_number,
+    stale_backup_error,
+)
+from tasks.snapshots.catalog.listing import CatalogEntry, read_catalog
+from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
+from tasks.snapshots.catalog.repository import (
+    SnapshotRepository,
+    newest_stored_time,
+    open_cluster_stores,
+    open_repository,
+)
+from tasks.snapshots.catalog.segments import (
+    list_backlog_files,
+    list_backlog_segments,
+    prepare_segment_backlog_dir,
+    upload_segment_backlog,
+)
+from tasks.snapshots.database.contents import read_database_contents
+from tasks.snapshots.download.fetch import download_snapshot
+from tasks.snapshots.download.rebuild import write_edited_snapshot
+from tasks.snapshots.format.age_keys import load_decryption_keys
+from tasks.snapshots.format.manifest import ManifestMember
+from tasks.snapshots.format.signing import load_trusted_public_keys
+from tasks.snapshots.verify.temporary_member import (
+    MEMBER_DISK_OVERHEAD_BYTES,
+    TemporaryMemberExited,
+    check_database_pages,
+    serve_snapshot_temporarily,
+)
+
+
+@dataclass(frozen=True)
+class SnapshotChoice:
+    """The data to restore, as the operator specifies it.
+
+    Args:
+        snapshot: ``latest``, ``before TIME``, an id or its first characters; empty for the newest data anywhere.
+        file: Database file on the worker, instead of a snapshot.
+        store: Use only this store; empty for all.
+        data_dir: Data directory to use instead of a snapshot: ``HOST:PATH``, or a path on the worker.
+        option: Name of the option for a snapshot on the command line.
+    """
+
+    snapshot: str = ""
+    file: str = ""
+    store: str = ""
+    data_dir: str = ""
+    option: str = "--snapshot"
+
+    @property
+    def is_explicit(self) -> bool:
+        """Whether the operator has named the data."""
+        return bool(self.snapshot or self.file or self.data_dir)
+
+
+def check_store_configured(cluster: Cluster, wanted: SnapshotChoice) -> None:
+    """Check that the cluster file has the store that is needed, before any host is contacted.
+
+    Raises:
+        InputError: It has no such store, or none at all.
+    """
+    if wanted.snapshot or wanted.store:
+        with open_cluster_stores(cluster, wanted.store):
+            pass
+
+
+@dataclass(frozen=True)
+class FetchedSource:
+    """Data to restore, and what is known about newer data.
+
+    Args:
+        newest_revision: The newest revision of any backup; 0 for none.
+        last_known_state: The last known state of the cluster; None if nothing newer is known.
+        members: Of the cluster when the newest backup was taken.
+    """
+
+    source: RestoreSource
+    newest_revision: int = 0
+    notes: tuple[str, ...] = ()
+    last_known_state: LastKnownState | None = None
+    members: tuple[ManifestMember, ...] = ()
+
+
+@dataclass(frozen=True)
+class PreparedSnapshot:
+    """The file that every host gets; see :class:`tasks.restore.model.RestoredData`."""
+
+    path: Path
+    sha256: str
+    bytes: int
+    has_checksum: bool
+    revision: int
+    keys: int | None = None
+    compacted: bool = False
+
+
+def trial_start(cluster: Cluster, file: PreparedSnapshot) -> SnapshotError | None:
+    """Start etcd on the data that the hosts get, on this machine: once members have been switched to it, there is no
+    automatic way back.
+
+    Returns:
+        Why that was not possible, for example for lack of disk space, if that says nothing about the data.
+
+    Raises:
+        SnapshotError: etcd can't use the data.
+    """
+    room = file.bytes + MEMBER_DISK_OVERHEAD_BYTES
+    try:
+        with (
+            restore_scratch_dir(cluster, room) as place,
+            serve_snapshot_temporarily(
+                file.path, fetch_worker_tools(cluster), place, skip_hash_check=not file.has_checksum
+            ),
+        ):
+            return None
+    except (TemporaryMemberExited, SnapshotDamaged):
+        raise
+    except SnapshotError as error:
+        return error
+
+
+def fetch_source(
+    cluster: Cluster, wanted: SnapshotChoice, accept: Collection[str], scratch: Path, uuid: str = ""
+) -> FetchedSource:
+    """Find and fetch a snapshot, and check it against its manifest and etcd's own checksum.
+
+    Args:
+        accept: Safety checks to override, see :data:`tasks.restore.model.RESTORE_OVERRIDES`.
+        uuid: Identity of the cluster; empty if no host knows it.
+
+    Raises:
+        InputError: There is no such snapshot.
+        Refused: It is not trusted or valid, or a store may have a newer one.
+        SnapshotError: It is damaged.
+    """
+    if wanted.file:
+        return _beside(cluster, _from_file(cluster, Path(wanted.file)))
+    snapshot = wanted.snapshot or "latest"
+    with open_repository(cluster, wanted.store) as library:
+        library.check_any_store_readable()
+        by_time = snapshot == "latest" or snapshot.startswith(("before ", *RECOVERY_TARGET_PREFIXES))
+        if library.unavailable_store_error and by_time and "older-data" not in accept:
+            library.unavailable_store_error.remedy = (
+                f"{library.unavailable_store_error.remedy}; or accept that: --accept older-data"
+            )
+            raise library.unavailable_store_error
+        for name, error in library.failed.items():
+            emit("warning", f"store {name} is unavailable: {error.message}")
+        library = (
+            library.filter_by_cluster_uuid(uuid) if by_time else library
+        )  # an id may be from before the cluster was re-created
+        entry = find_stored_state(library.catalogs, snapshot)
+        doubt = stale_backup_error(library.catalogs, entry, wanted.option) if snapshot == "latest" else None
+        if doubt and "older-data" not in accept:
+            raise doubt
+        for newer, why in find_skipped_newer_snapshots(library.catalogs, entry) if snapshot == "latest" else ():
+            emit("warning", f"skipped: {newer.id} in {newer.store}: {why}")
+        emit("info", f"fetching {entry.id} ({format_size(entry.manifest.db_bytes)}) from {entry.store}")
+        store, target = library.stores[entry.store], scratch / f"{entry.id}.db"
+        try:
+            fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), target)
+        except ChangesUnreadable as error:
+            before = f"{wanted.option} {error.before}"
+            error.remedy = f"{error.other}; or restore the last state before these changes: {before}"
+            raise
+        path = fetched.path
+        with ThreadPoolExecutor(1) as beside:  # in parallel, on two cores
+            checked = beside.submit(check_database_pages, path, fetch_worker_tools(cluster))
+            contents = read_database_contents(path)
+        number = snapshot_timeline_number(entry, map_cluster_ids_to_timelines(library.catalogs))
+        source = source_from_catalog_entry(entry, fetched, contents, checked.result().revision, number)
+        seen = _seen_in(library.filter_by_cluster_uuid(entry.manifest.cluster_uuid), source)
+        notes = (*describe_rebuilt_state(entry, fetched.rebuilt), *_access_notes(entry))
+        return replace(seen, notes=notes, members=seen.members or entry.manifest.members)
+
+
+def upload_pending_changes(cluster: Cluster, wanted: SnapshotChoice) -> None:
+    """Upload the changes that are only on this machine, since the newest backup would lack them.
+
+    One store that has them all is enough, so the one that lacks the fewest comes first. If a store was unavailable for
+    a day, continuous-backup uploads the rest.
+
+    Raises:
+        Refused: The newest backup is requested, and no store accepts the changes.
+    """
+    folder, failed = prepare_segment_backlog_dir(cluster), list[StoreError]()
+    names = [store.name for store in cluster.snapshots.stores if wanted.store in ("", store.name)]
+    waiting = list_backlog_segments(folder, names)
+    if not waiting:
+        return
+    last = max(waiting, key=lambda one: one.ended)
+    emit("info", "uploading changes that are still only on this machine")
+    with open_cluster_stores(cluster, wanted.store) as stores:
+        for store in sorted(stores.values(), key=lambda store: len(list_backlog_files(folder, store.name))):
+            try:
+                upload_segment_backlog(store, folder)
+                if (
+                    newest_stored_time(read_catalog(store, cluster.name, load_trusted_public_keys(cluster)))
+                    >= last.ended
+                ):
+                    break  # a store that was added since may have the last change, but not those before it
+            except StoreError as error:
+                failed.append(error)
+    if len(failed) == len(names) and wanted.snapshot in ("", "latest") and not (wanted.file or wanted.data_dir):
+        until = datetime.fromtimestamp(max(one.ended for one in waiting), UTC)
+        raise Refused(
+            f"the changes up to {until:%Y-%m-%d %H:%M:%S} UTC are only on this machine, and no store accepts them: "
+            f"{failed[0].message}",
+            remedy="run the same command once a store accepts them; to restore without them, add "
+            f"{wanted.option} with the id of a snapshot",
+        )
+
+
+def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:
+    """A note if users and roles may be older than the keys: watches don't report changes to them."""
+    if not entry.segments:
+        return ()
+    return (
+        f"users, roles and the authentication setting are as of snapshot {entry.id}; later changes to them are missing",
+    )
+
+
+def _beside(cluster: Cluster, source: RestoreSource) -> FetchedSource:
+    """Add what the stores show about newer data to a file. They are optional, but their newest revision counts."""
+    if not cluster.snapshots.stores:
+        return FetchedSource(source)
+    try:
+        with open_repository(cluster) as library:
+            library.check_any_store_readable()
+            return _seen_in(library, source)
+    except EtcdFlowsError as error:
+        emit("warning", f"the stores can't be searched for newer data: {error.message}")
+        return FetchedSource(source)
+
+
+def _seen_in(library: SnapshotRepository, source: RestoreSource) -> FetchedSource:
+    entries = [entry for catalog in library.catalogs for entry in catalog.entries]
+    last, members = None, tuple[ManifestMember, ...]()
+    with suppress(InputError, Refused):  # there may be no regular backup, or it is unclear which is the latest
+        newest = find_latest_stored_state(library.catalogs)
+        members = newest.manifest.members
+        if source.name != newest.name:
+            last = LastKnownState(newest.revision - source.revision, f"the newest backup ({newest.name})")
+    return FetchedSource(source, max((e.manifest.revision_max for e in entries), default=0), (), last, members)
+
+
+def _from_file(cluster: Cluster, path: Path) -> RestoreSource:
+    tools = fetch_worker_tools(cluster)
+    with ThreadPoolExecutor(1) as beside:  # both read the whole file, in parallel on two cores
+        asked = beside.submit(check_database_pages, path, tools)
+        digest = check_database_file(path)
+        contents = read_database_contents(path)
+    return RestoreSource(
+        name=f"file:{path.name}",
+        path=path,
+        bytes=digest.bytes,
+        sha256=digest.sha256,
+        has_checksum=digest.has_trailer,
+        revision=asked.result().revision,
+        keys=contents.keys,
+        taken_at=path.stat().st_mtime,
+        contents=contents,
+    )
+
+
+def prepare_snapshot_file(
+    cluster: Cluster, obtained: FetchedSource, leases: str, scratch: Path, *, names: Collection[str]
+) -> PreparedSnapshot:
+    """Write the file that all members get, without data that must not be restored; see :mod:`tasks.restore.contents`.
+
+    Args:
+        leases: Value of ``--leases``.
+        names: Members of the restored cluster.
+
+    Raises:
+        SnapshotError: There is not enough disk space.
+    """
+    source = obtained.source
+    compacted, ttl = is_near_quota(cluster, source.bytes), REVOKED_TTL_BY_LEASE_OPTION[leases]
+    same = PreparedSnapshot(
+        source.path or scratch / "snapshot.db", source.sha256, source.bytes, source.has_checksum, source.revision
+    )
+    if source.path is None or source.contents is None:  # only a plan
+        return replace(same, keys=source.keys, compacted=compacted)
+    changes = plan_database_changes(source.contents, ttl, names, compacted=compacted)
+    if not changes:
+        return replace(same, keys=source.contents.keys)
+    deleted = sum(len(lease.keys) for lease in changes.revoke)
+    emit("info", "preparing the snapshot for the restore" + ", without its history" * compacted)
+    target = source.path if source.path.parent == scratch else scratch / "prepared.db"
+    sealed = write_edited_snapshot(source.path, target, changes)
+    revision = changes.revision if deleted else source.contents.last_record
+    keys = source.contents.keys - deleted
+    return PreparedSnapshot(target, sealed.sha256, sealed.bytes, True, revision, keys, compacted=compacted)

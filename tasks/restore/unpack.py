@@ -1,0 +1,126 @@
+"""Place a snapshot's data on a host, next to the data in use, which is not changed."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+
+from tasks.config.cluster import Host
+from tasks.etcd.data_dirs import base_data_dir_script
+from tasks.plans.model import RunContext, fingerprint
+from tasks.restore.model import RestoredData
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import Shell
+from tasks.ssh.transfer import push_file
+from tasks.timelines.record import PREPARED_RECORD_FILE
+
+MIN_UNPACK_BYTES_PER_SECOND = 4 << 20  # bytes per second; if etcdutl is slower than this, it times out
+
+
+@dataclass(frozen=True)
+class PushSnapshot:
+    """Copy the verified file to the host."""
+
+    local: Path
+    restoration: RestoredData
+
+    def fingerprint(self) -> str:
+        """See :class:`tasks.plans.model.Action`."""
+        return fingerprint("push", self.restoration)
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Copy the file to the host in resumable ranges, and verify its SHA-256 there.
+
+        Raises:
+            HostError: The copy differs from the original, or there is not enough disk space.
+        """
+        file, user = pushed_snapshot_path(host, self.restoration), materials.cluster.data_owner(host)
+        values = shell_assignments(needed=str(self.restoration.required_disk_bytes), file=file)
+        shell.run(base_data_dir_script(host, user) + values + _ROOM, what=f"preparing {host.paths.data_dir}")
+        pack = host.connection == "ssh"
+        push_file(shell, self.local, file, sha256=self.restoration.sha256, pack=pack)
+
+
+def pushed_snapshot_path(host: Host, restoration: RestoredData) -> str:
+    """Path of the file on the host, until it is unpacked."""
+    return f"{host.paths.data_dir}/.{restoration.timeline_number}.part/snapshot.db"
+
+
+# What earlier restores left when they were interrupted is removed first: it is never used again.
+_ROOM = """
+for old in "$base"/.[0-9]*.part; do
+  [ "$old" = "${file%/*}" ] || rm -rf -- "$old"
+done
+free=$(df --output=avail -B1 -- "$base" | tail -n 1)
+there=$(du -scB1 -- "$file" 2>/dev/null | tail -n 1)
+lacks=$(( needed - free - ${there%%[!0-9]*} ))
+[ "$lacks" -le 0 ] || { echo "the filesystem of $base needs $lacks more bytes of free space" >&2; exit 1; }
+"""
+
+
+@dataclass(frozen=True)
+class UnpackSnapshot:
+    """Create the new data directory with etcdutl."""
+
+    restoration: RestoredData
+
+    def fingerprint(self) -> str:
+        """See :class:`tasks.plans.model.Action`."""
+        return fingerprint("unpack", self.restoration)
+
+    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+        """Create the new data directory."""
+        script = unpack_snapshot_script(host, self.restoration, materials.cluster.data_owner(host))
+        timeout = 300.0 + self.restoration.bytes / MIN_UNPACK_BYTES_PER_SECOND
+        shell.run(
+            script,
+            stdin=[self.restoration.timeline.for_member(host.name).to_bytes()],
+            timeout=timeout,
+            what="unpacking",
+        )
+
+
+# The new data directory gets its name only when it is complete and synced to disk. After a lost connection, an earlier
+# attempt may still be running: each attempt uses its own directory, and the first to finish is used.
+_UNPACK = """
+part=${file%/*}/$$
+mkdir -p -- "${file%/*}"
+head -c "$size" >"$part.json"
+trap 'c=$?; rm -rf -- "$part" "$part.json"; rmdir -- "${file%/*}" 2>/dev/null || :; exit "$c"' EXIT
+trap 'exit 143' HUP INT TERM PIPE
+if [ ! -d "$new" ]; then
+  rm -rf -- "$part"
+  "$etcdutl" snapshot restore "$file" --data-dir "$part" "$@" >/dev/null
+  mv -- "$part.json" "$part/$record"
+  [ -z "$user" ] || chown -R -- "$user:$user" "$part"
+  chmod 0700 "$part"
+  sync -f -- "$part/member"
+  mv -T -- "$part" "$new" || [ -d "$new/member" ]
+  sync -- "$base"
+fi
+rm -f -- "$file"
+"""
+
+
+def unpack_snapshot_script(host: Host, restoration: RestoredData, user: str) -> str:
+    """A script that creates the new data directory, then removes the file; it reads the directory's record."""
+    timeline = restoration.timeline
+    words = [
+        f"--name={host.name}",
+        f"--initial-cluster={timeline.initial_cluster}",
+        f"--initial-cluster-token={timeline.token}",
+        f"--initial-advertise-peer-urls={host.peer_url}",
+        *([f"--bump-revision={restoration.revision_bump}", "--mark-compacted"] if restoration.revision_bump else []),
+        *([] if restoration.has_checksum else ["--skip-hash-check"]),
+    ]
+    values = shell_assignments(
+        base=host.paths.data_dir,
+        new=restoration.data_dir(host),
+        file=pushed_snapshot_path(host, restoration),
+        etcdutl=f"{host.paths.install_dir}/etcdutl",
+        record=PREPARED_RECORD_FILE,
+        size=str(len(timeline.for_member(host.name).to_bytes())),
+        user=user,
+    )
+    return f"{values}set -- {shlex.join(words)}\n{_UNPACK}"

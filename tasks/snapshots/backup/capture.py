@@ -1,0 +1,330 @@
+"""Read a snapshot from a member, and collect the facts about it.
+
+The stream contains no revision (rule 15). The revision that the member reports before the stream is the lower bound of
+the snapshot's; the one that it reports after the first bytes is the upper bound, since the snapshot is taken before
+them. So the range covers only a round trip, however long the stream takes.
+
+If the worker can't reach etcd's client port, ``etcdctl snapshot save`` writes the snapshot on the member's host, to a
+private directory in the record directory, never in the data directory. The worker reads it over SSH in ranges, so that
+an interrupted connection can be resumed, then removes it. The next run removes what an interrupted one has left. The
+member keeps its read transaction open only while etcdctl saves, not while the worker reads.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Literal
+
+from tasks.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.config.commands import format_command
+from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
+from tasks.etcd.members import (
+    MAX_HASHED_BYTES,
+    HashKV,
+    MemberListEntry,
+    MemberStatus,
+    etcdctl_command,
+    last_error_line,
+    parse_hashkv,
+    parse_member_list,
+    parse_member_status,
+)
+from tasks.output.units import format_size
+from tasks.pki.client import ClientCertPaths
+from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import ScriptOutput, Shell, open_shell
+from tasks.ssh.transfer import pull_file, timeout_for_bytes
+from tasks.ssh.validation import translate_parse_errors
+
+if TYPE_CHECKING:
+    from tasks.etcd.client import EtcdClient
+
+
+@dataclass(frozen=True)
+class SnapshotSourceFacts:
+    """The facts in a manifest about a snapshot's source; the fields have the same names and are explained there."""
+
+    source: str
+    via: Literal["stream", "host", "file", "raw"]
+    etcd_cluster_id: str
+    members: tuple[ManifestMember, ...]
+    etcd_version: str
+    raft_term: int
+    raft_index: int
+    revision_min: int  # the member had this revision before the snapshot started
+    revision_max: int  # and this one when it had started
+    hashkv: HashKV | None  # from the member, before the snapshot; None if unknown, or above MAX_HASHED_BYTES
+    notes: tuple[str, ...] = ()
+    written: float = 0.0
+    alarm: bool = False
+
+
+@dataclass(eq=False)
+class SnapshotCapture:
+    """A snapshot that is being read. It can be read only once, by one reader."""
+
+    # Its bytes. A SnapshotError means that the member failed or the connection was interrupted: start again with the
+    # next member, never resume.
+    pieces: Iterator[bytes]
+    expected_bytes: int  # the approximate size
+    facts: Callable[[], SnapshotSourceFacts]  # returns the facts, once all bytes have been read
+    # `optional` for a copy of etcd's database, which has no checksum at its end
+    trailer: Literal["required", "optional"] = "required"
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self.pieces
+
+
+def build_source_facts(
+    via: Literal["stream", "host"],
+    before: MemberStatus,
+    after: MemberStatus,
+    hashkv: HashKV | None,
+    members: Sequence[ManifestMember],
+    notes: Sequence[str],
+) -> SnapshotSourceFacts:
+    """The facts, from the member's status before the snapshot and after it had started. Pure."""
+    alarm = any("CORRUPT" in error for error in (*before.errors, *after.errors))
+    return SnapshotSourceFacts(
+        source=before.name,
+        via=via,
+        etcd_cluster_id=after.cluster_id,
+        members=tuple(members),
+        etcd_version=after.version,
+        raft_term=after.raft_term,
+        raft_index=after.raft_index,
+        revision_min=max(before.revision, hashkv.revision if hashkv else 0),
+        revision_max=after.revision,
+        hashkv=hashkv,
+        notes=(*notes, *([CORRUPT_ALARM_NOTE] if alarm else [])),
+        alarm=alarm,
+    )
+
+
+def to_manifest_members(members: Sequence[MemberListEntry]) -> tuple[ManifestMember, ...]:
+    """The members as a manifest lists them."""
+    return tuple(ManifestMember(m.name, m.member_id, m.peer_urls, m.client_urls, m.learner) for m in members)
+
+
+def manifest_members_from_config(cluster: Cluster, known: MemberStatus) -> tuple[ManifestMember, ...]:
+    """The members according to the cluster file, if there is no quorum to list them; most ids are unknown."""
+    return tuple(
+        ManifestMember(
+            host.name, known.member_id if host.name == known.name else "", (host.peer_url,), (host.client_url,), False
+        )
+        for host in cluster.hosts
+    )
+
+
+def capture_interrupted_error(name: str, received: int, expected: int, why: EtcdFlowsError | str) -> SnapshotError:
+    """The error for a member that failed, or became unreachable, while it was read."""
+    said = why if isinstance(why, str) else why.message
+    remedy = why.remedy if isinstance(why, AccessDenied) else ""  # the next member would refuse, too
+    return SnapshotError(
+        f"the stream from the member ended after {format_size(received)} of about {format_size(expected)}: {said}",
+        host=name,
+        state="the incomplete data was discarded; the member was only read",
+        remedy=remedy or f"run: {format_command('check-cluster')}",
+    )
+
+
+# --- over gRPC --------------------------------------------------------------------------------------------------------
+
+
+_TRAILER = 32  # bytes: the checksum
+
+
+class GrpcSnapshotCapture(SnapshotCapture):
+    """A snapshot of the member that a client is connected to."""
+
+    def __init__(self, client: EtcdClient, host: Host | MemberEndpoint) -> None:
+        self._client, self._host = client, host
+        self._notes: list[str] = []
+        self._members = to_manifest_members(client.list_members())
+        self._before = self._status()
+        self._hashkv = self._hash()
+        self._after: MemberStatus | None = None
+        super().__init__(self._read(), self._before.db_bytes + _TRAILER, self._facts)
+
+    def _read(self) -> Iterator[bytes]:
+        """Yield the bytes; get the member's revision after the first ones."""
+        with self._client.stream_snapshot() as stream:
+            try:
+                for piece in stream:
+                    if self._after is None:
+                        with contextlib.suppress(EtcdFlowsError):  # asked again at the end
+                            self._after = self._status()
+                    yield piece
+            except EtcdFlowsError as error:
+                raise capture_interrupted_error(
+                    self._host.name, stream.received_bytes, self.expected_bytes, error
+                ) from error
+            if stream.remaining_bytes != 0:
+                raise capture_interrupted_error(
+                    self._host.name, stream.received_bytes, self.expected_bytes, "it ended too soon"
+                )
+
+    def _facts(self) -> SnapshotSourceFacts:
+        after = self._after or self._status()
+        return build_source_facts("stream", self._before, after, self._hashkv, self._members, self._notes)
+
+    def _status(self) -> MemberStatus:
+        return replace(self._client.status(), name=self._host.name, endpoint=self._host.client_url)
+
+    def _hash(self) -> HashKV | None:
+        if self._before.db_bytes > MAX_HASHED_BYTES:
+            return None
+        try:
+            return self._client.hash_kv()
+        except EtcdFlowsError as error:
+            self._notes.append(f"the member did not report its hash: {error.message}")
+            return None
+
+
+@contextlib.contextmanager
+def capture_snapshot_over_grpc(host: Host | MemberEndpoint, files: ClientCertPaths) -> Iterator[GrpcSnapshotCapture]:
+    """Start reading a snapshot from a member.
+
+    Raises:
+        EtcdFlowsError: The member does not respond.
+    """
+    from tasks.etcd.client import connect_etcd
+
+    with connect_etcd(host.client_url, files.ca, files.cert, files.key, 10.0, host=host.name) as client:
+        yield GrpcSnapshotCapture(client, host)
+
+
+# --- on the member's host ---------------------------------------------------------------------------------------------
+
+
+STALE_CAPTURE_SECONDS = 1800  # seconds without a write after which files of another run are removed
+CAPTURE_DISK_RESERVE_BYTES = 512 << 20  # bytes that must stay free: etcd itself may be writing to the same disk
+
+_NO_ROOM = 73
+
+
+@contextlib.contextmanager
+def capture_snapshot_over_ssh(
+    cluster: Cluster, host: Host, snapshot_id: str, db_bytes: int
+) -> Iterator[SnapshotCapture]:
+    """Take a snapshot on a member's host; the file there is removed when the block ends.
+
+    Args:
+        snapshot_id: The directory on the host is named after it.
+
+    Raises:
+        SnapshotError: There is not enough disk space on the host, or etcdctl fails.
+        EtcdFlowsError: The host is unreachable, or the member does not respond.
+    """
+    place = f"{host.paths.record_dir}/capture-{snapshot_id}"
+    with open_shell(host) as shell:
+        try:
+            output = shell.run(
+                _script(host, place, db_bytes),
+                timeout=timeout_for_bytes(db_bytes),
+                what="taking a snapshot",
+                check=False,
+            )
+            if not output.ok:
+                raise _failed(host, output, db_bytes)
+            total, facts = _read(cluster, host, output.text)
+            yield SnapshotCapture(_pulled(shell, f"{place}/snapshot.db", total), total, lambda: facts)
+        finally:
+            # If the host is unreachable now, the next capture there removes the file.
+            with contextlib.suppress(EtcdFlowsError):
+                shell.run(f"rm -rf -- {shlex.quote(place)}", what="removing the snapshot from the host")
+
+
+# The second status is read after the first bytes, so its revision is the upper bound of the snapshot's. Only the
+# timeout of the whole command limits the save.
+_SAVE = r"""
+now=$(date +%s)
+for old in "$records"/capture-*; do
+  [ -d "$old" ] || continue
+  seen=$(stat -c %Y -- "$old" "$old"/* 2>/dev/null | sort -n | tail -n 1)
+  [ "$((now - seen))" -lt "$stale" ] || rm -rf -- "$old"
+done
+mkdir -p -- "$place"
+free=$(df --output=avail -B1 -- "$place" | tail -n 1)
+if [ "$free" -lt "$needed" ]; then echo "$free" >&2; exit 73; fi
+$ctl endpoint status -w json || exit 1
+echo ----
+said=$($hash ) && echo "$said" || echo
+echo ----
+$ctl member list -w json || echo
+echo ----
+$ctl --command-timeout=24h snapshot save "$place/snapshot.db" >"$place/said" 2>&1 & saving=$!
+while kill -0 "$saving" 2>/dev/null && [ ! -s "$place/snapshot.db.part" ]; do sleep 0.05; done
+$ctl endpoint status -w json || echo
+wait "$saving" || { cat "$place/said" >&2; exit 1; }
+echo ----
+stat -c %s -- "$place/snapshot.db"
+"""
+
+
+def _script(host: Host, place: str, db_bytes: int) -> str:
+    ctl = etcdctl_command(host)
+    needed = str(disk_bytes_for_capture(db_bytes))
+    words = shell_assignments(
+        records=host.paths.record_dir, place=place, needed=needed, stale=str(STALE_CAPTURE_SECONDS)
+    )
+    hashed = "$ctl --command-timeout=120s endpoint hashkv -w json" if db_bytes <= MAX_HASHED_BYTES else "echo"
+    return words + _SAVE.replace("$hash ", f"{hashed} ").replace("$ctl ", f"{ctl} ")
+
+
+def disk_bytes_for_capture(db_bytes: int) -> int:
+    """Free space that the host needs: the database may grow meanwhile, and etcd needs space to continue."""
+    return db_bytes + db_bytes // 10 + CAPTURE_DISK_RESERVE_BYTES
+
+
+def _pulled(shell: Shell, path: str, total: int) -> Iterator[bytes]:
+    received = 0
+    try:
+        for piece in pull_file(shell, path):
+            received += len(piece)
+            yield piece
+    except EtcdFlowsError as error:
+        raise capture_interrupted_error(shell.host.name, received, total, error) from error
+
+
+def _read(cluster: Cluster, host: Host, text: str) -> tuple[int, SnapshotSourceFacts]:
+    with translate_parse_errors(host.name):
+        before_text, hash_text, members_text, after_text, size_text = text.split("----\n")
+        total = int(size_text)
+    before, after, notes = (
+        parse_member_status(host.name, before_text),
+        parse_member_status(host.name, after_text),
+        list[str](),
+    )
+    hashkv = parse_hashkv(host.name, hash_text) if hash_text.strip() else None
+    if hashkv is None:
+        notes.append("the member did not report its hash")
+    if members_text.strip():
+        members = to_manifest_members(parse_member_list(host.name, members_text))
+    else:  # without quorum etcdctl gets no answer
+        members = manifest_members_from_config(cluster, before)
+        notes.append("the member list is that of the cluster file, since there was no quorum")
+    return total, build_source_facts("host", before, after, hashkv, members, notes)
+
+
+def _failed(host: Host, output: ScriptOutput, db_bytes: int) -> SnapshotError:
+    if output.code == _NO_ROOM:
+        return SnapshotError(
+            f"not enough disk space for a snapshot: {host.paths.record_dir} has "
+            f"{format_size(int(output.stderr.split()[-1]))} "
+            f"free, {format_size(disk_bytes_for_capture(db_bytes))} is needed",
+            host=host.name,
+            state="no snapshot was taken",
+            remedy=f"free up disk space there, or give this machine access to {host.client_url}, so that the host "
+            "needs no disk space",
+        )
+    return SnapshotError(
+        f"the member's host could not save a snapshot (exit code {output.code}): {last_error_line(output.stderr)}",
+        host=host.name,
+        state="the partial file was removed",
+        remedy=f"run: {format_command('check-cluster')}",
+    )

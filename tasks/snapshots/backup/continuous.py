@@ -1,0 +1,359 @@
+"""Continuous backup: store the changes of a running cluster in all stores, in segments.
+
+Segments are merged by the hour, and removed with old snapshots (:mod:`.prune`). If restores would have to add too many
+changes to a snapshot, a new one is taken.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from itertools import groupby
+
+from tasks.config.commands import format_command
+from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
+from tasks.etcd.client import EtcdClient
+from tasks.etcd.watch import KeyChange
+from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.recovery_target import SegmentIndex, extend_entry_to_last_change, find_restorable_chains
+from tasks.snapshots.catalog.retention import is_future_dated
+from tasks.snapshots.catalog.segments import (
+    ChangeSegment,
+    SegmentContents,
+    describe_revision_gap,
+    encode_segment,
+    merge_segments,
+    read_segment,
+)
+from tasks.snapshots.database.bolt_file import BoltItem
+from tasks.snapshots.database.contents import REVISION_KEY_STRUCT
+from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
+from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.snapshots.format.codec import SnapshotCodec
+from tasks.snapshots.format.signing import SigningKey
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.verify.integrity import can_decrypt_snapshot
+
+
+def _take_snapshot() -> str:
+    return f"take a snapshot: {format_command('snapshot-backup')}"
+
+
+class HistoryReplaced(HostError):
+    """The cluster's history differs from the stored one."""
+
+
+class RestoredExternally(HistoryReplaced):
+    """The members no longer have the stored data: they were restored by hand, or their virtual machines rolled back."""
+
+
+class ChangeWatcher:
+    """Follows the changes of one member. Use it as a context manager.
+
+    Args:
+        after: The last revision that is already stored.
+        since: Unix time until which that was the newest revision.
+        is_last: Returns whether a record is the last stored one; None if that one is unknown.
+    """
+
+    def __init__(
+        self, client: EtcdClient, lineage: str, after: int, since: float, is_last: Callable[[bytes], bool] | None = None
+    ) -> None:
+        self._client, self._lineage, self._after = client, lineage, after
+        self._ttls: dict[int, int] = {}
+        self._is_last = is_last
+        #: Whether the member has more changes than fitted into the last segment: take the next one immediately.
+        self.is_behind = False
+        self._begun = client.newest_revision()
+        self._stream = client.changes(after if is_last else after + 1)
+        # The last segment has a later time if the clock was ahead when it was stored.
+        self._since = self._unwatched = min(since, self._stream.now())
+
+    def __enter__(self) -> ChangeWatcher:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stream.__exit__(*error)
+
+    def wait(self, seconds: float) -> None:
+        """Wait before the next segment; not as long if there are too many changes to buffer, or if the member fails."""
+        end = time.monotonic() + (0.0 if self.is_behind else seconds)
+        while (left := end - time.monotonic()) > 0 and not self._stream.wait(min(left, 1.0)):
+            self._look_up(self._stream.leases())  # later, the member may be down
+
+    def next_segment(self, quiet: float = 0.0) -> SegmentContents | None:
+        """All changes since the last segment; None if there are none.
+
+        If the member fails, this returns what it has sent until then. Only the next call raises the error.
+
+        Args:
+            quiet: Seconds after which to return a segment without changes: it records that there were none.
+
+        Raises:
+            Compacted: The cluster has compacted some of the changes.
+            TransientHostError: The member does not have them yet, or is unreachable.
+            HistoryReplaced: The cluster lacks stored changes, or has a different one at the last stored revision.
+        """
+        ended, failed = self._stream.now(), False
+        try:
+            newest = self._client.newest_revision()
+            # If the last stored change was compacted, the member sends nothing until there is a new change.
+            found, marks = self._stream.take(newest if newest > self._after else 0, 30.0)
+        except EtcdFlowsError:
+            found, marks = self._stream.take(0, 1.0)
+            if not found or found[-1].revision <= self._after:
+                raise
+            newest, ended, failed = found[-1].revision, marks[-1][0], True
+        if newest < self._after:
+            raise self._restored(f"revision {self._after} is stored, but the cluster is only at revision {newest}")
+        found = self._new(found)
+        if not found and ended - self._since < quiet:
+            return None
+        until = found[-1].revision if found else newest
+        self.is_behind = until < newest
+        if marks:
+            ended = max(self._since if self.is_behind else ended, marks[-1][0])
+        leases = {change.lease for change in found if change.lease}
+        self._look_up(leases)
+        reached_begin = next((at for at, revision in marks if revision >= self._begun and not self.is_behind), ended)
+        changes = SegmentContents(
+            lineage=self._lineage,
+            after=self._after,
+            until=until,
+            began=self._since,
+            ended=ended,
+            marks=marks,
+            leases={lease: self._ttls.get(lease, FALLBACK_LEASE_TTL_SECONDS) for lease in leases},
+            records=list(_records(found)),
+            # Changes from before the watch all arrive immediately, so their times are unknown.
+            unwatched=[(self._unwatched, reached_begin)] if self._begun > self._after else [],
+        )
+        if missing := describe_revision_gap(changes.after, changes.until, changes.records):
+            raise HistoryReplaced(f"the cluster {missing}", host=self._client.host, remedy=_take_snapshot())
+        if self.is_behind and until >= self._begun:
+            self._begun, self._unwatched = newest, ended  # the buffer was full, which interrupted the watch
+        self.is_behind |= failed
+        self._after, self._since = until, changes.ended
+        return changes
+
+    def _new(self, changes: list[KeyChange]) -> list[KeyChange]:
+        """The changes that are not stored yet. The last stored one must be unchanged (design rule 46)."""
+        stored = [change for change in changes if change.revision <= self._after]
+        if self._is_last and stored and not self._is_last(stored[-1].record):
+            raise self._restored(f"revision {self._after} differs from the stored one")
+        self._is_last = None if changes else self._is_last
+        return changes[len(stored) :]
+
+    def _restored(self, why: str) -> RestoredExternally:
+        message = f"{why}: the cluster was restored without etcd-flows"
+        return RestoredExternally(message, host=self._client.host, remedy=_take_snapshot())
+
+    def _look_up(self, leases: Iterable[int]) -> None:
+        """Look up the TTLs of new leases, as far as the member responds."""
+        with suppress(EtcdFlowsError):
+            for lease in leases:
+                if lease not in self._ttls:
+                    self._ttls[lease] = self._client.lease_ttl(lease) or FALLBACK_LEASE_TTL_SECONDS
+
+
+def _records(changes: list[KeyChange]) -> Iterator[BoltItem]:
+    """The changes as records of etcd's bucket ``key``, numbered within each revision."""
+    revision = number = 0
+    for change in changes:
+        number = number + 1 if change.revision == revision else 0
+        revision = change.revision
+        key = REVISION_KEY_STRUCT.pack(revision, b"_", number)
+        yield key + b"t" if change.deleted else key, change.record
+
+
+# --- storing ----------------------------------------------------------------------------------------------------------
+
+
+#: Maximum stored bytes, and revisions, of a merged segment: it has to fit into memory several times.
+MAX_MERGED_SEGMENT_BYTES, MAX_MERGED_REVISIONS = 8 << 20, 10_000
+
+
+@dataclass(frozen=True)
+class ResumePoint:
+    """The point after which changes have to be stored."""
+
+    lineage: str
+    after: int
+    since: float  # Unix time until which that was the newest revision
+    fingerprint: str = ""  # of the last stored record; empty if a snapshot ends there
+    signer: str = ""  # short name of the key that made the fingerprint
+
+
+def find_resume_point(
+    catalogs: Sequence[Catalog],
+    cluster_id: str,
+    now: datetime,
+    *,
+    snapshot: str = "",
+    waiting: Sequence[ChangeSegment] = (),
+    locks: EncryptionKeys | None = None,
+) -> ResumePoint | None:
+    """Find the point to resume from: after the newest change in any store, or waiting on this machine.
+
+    None if no snapshot of this timeline can be used. Snapshots dated in the future can't: later states could not be
+    found by their time. Snapshots encrypted for other keys can't either: those keys may have been replaced because they
+    were lost.
+
+    Args:
+        cluster_id: etcd's, hexadecimal.
+        snapshot: Id of the snapshot to start from, if earlier changes are no longer available.
+        waiting: Changes on this machine that stores lack, and will get. Without catalogs, only they determine the
+            point.
+        locks: The current encryption keys.
+    """
+    codec = SnapshotCodec("none", locks)
+    followed, snapshots = list[ResumePoint](), list[ResumePoint]()
+    for catalog in catalogs:
+        usable = {
+            entry.id: ResumePoint(f"{cluster_id}.{entry.id}", entry.manifest.revision_min, entry.manifest.started)
+            for entry in catalog.entries
+            if entry.manifest.etcd_cluster_id == cluster_id and not entry.unsound
+            if entry.manifest.encryption == codec.encryption and set(entry.manifest.recipients) == set(codec.recipients)
+            if (entry.id == snapshot if snapshot else not is_future_dated(entry.taken_at, now))
+        }
+        snapshots += usable.values()
+        segments = (*catalog.segments, *(one for one in waiting if one.store == catalog.store))
+        for last, entries in () if snapshot else find_restorable_chains(replace(catalog, segments=segments)):
+            if any(entry.id in usable for entry in entries):
+                followed.append(_after(last, segments))
+    point = max(followed or snapshots, key=_order, default=None)
+    lineages = {point.lineage} if point else {one.lineage for one in waiting if not catalogs}
+    later = (one for one in waiting if one.lineage in lineages and one.cluster_id == cluster_id)
+    found = [_after(one, waiting) for one in later if snapshot in ("", one.lineage_id)]
+    return max([*found, *([point] if point else [])], key=_order, default=None)
+
+
+def _after(last: ChangeSegment, segments: Iterable[ChangeSegment]) -> ResumePoint:
+    alike = (one for one in segments if (one.lineage, one.until) == (last.lineage, last.until))
+    known = next((one for one in alike if one.fingerprint), last)
+    return ResumePoint(last.lineage, last.until, last.ended, known.fingerprint, known.signer)
+
+
+def _order(point: ResumePoint) -> tuple[str, int, float]:
+    return point.lineage, point.after, point.since  # lineages, like ids of snapshots, sort by time
+
+
+@dataclass(frozen=True)
+class SegmentMergeResult:
+    """How many segments of a store were merged, and why others can't be used."""
+
+    merged: int = 0
+    problems: tuple[str, ...] = ()
+    damaged: bool = False  # whether changes after the newest snapshot can't be restored
+
+
+def merge_and_verify_segments(
+    store: SnapshotStore,
+    catalog: Catalog,
+    now: datetime,
+    writer: tuple[EncryptionKeys | None, SigningKey],
+    keys: DecryptionKeys | None,
+) -> SegmentMergeResult:
+    """Merge the segments of past hours, and read all segments that are needed to restore the newest state.
+
+    Segments are removed after the merged one was read back.
+
+    Args:
+        writer: The keys that encrypt and sign.
+        keys: The keys that decrypt; without them, encrypted segments are not read.
+
+    Raises:
+        StoreError: The store failed. Nothing is lost: segments may overlap.
+    """
+    if writer[0] is not None and keys is None:
+        return SegmentMergeResult()
+    needed, count, problems, damaged = _after_newest(catalog, keys), 0, list[str](), False
+    for parts in _by_hour(catalog.segments, now.timestamp() // 3600):
+        if len(parts) > 1 or parts[0] in needed:
+            try:
+                count += _merge(store, parts, writer, keys)
+            except SnapshotError as error:  # those of other hours may be readable
+                problems.append(error.message)
+                damaged |= not needed.isdisjoint(parts)
+    return SegmentMergeResult(count, tuple(problems), damaged)
+
+
+def _after_newest(catalog: Catalog, keys: DecryptionKeys | None) -> set[ChangeSegment]:
+    """The segments after the newest snapshot; none if these keys can't decrypt it."""
+    newest = catalog.newest_backup
+    if newest is None or not can_decrypt_snapshot(newest.manifest, keys):
+        return set()
+    later = extend_entry_to_last_change(newest, catalog.segments).segments
+    return {segment for segment in later if segment.until > newest.manifest.revision_min}
+
+
+def _by_hour(segments: Iterable[ChangeSegment], hour: float) -> Iterator[list[ChangeSegment]]:
+    """Group consecutive segments of the same past hour, up to the limits of a merged segment."""
+    ordered = sorted(segments, key=lambda one: (one.lineage, one.after, -one.until, one.began))
+    for (_, at), found in groupby(ordered, key=lambda one: (one.lineage, one.began // 3600)):
+        group = list[ChangeSegment]()
+        for segment in found if at < hour else ():
+            if group and not _fits(group, segment):
+                yield group
+                group = []
+            group.append(segment)
+        if group:
+            yield group
+
+
+def _fits(group: Sequence[ChangeSegment], segment: ChangeSegment) -> bool:
+    return (
+        segment.after <= max(one.until for one in group)
+        and sum(one.bytes for one in group) + segment.bytes <= MAX_MERGED_SEGMENT_BYTES
+        and segment.until - group[0].after <= MAX_MERGED_REVISIONS
+    )
+
+
+def _merge(
+    store: SnapshotStore,
+    parts: Sequence[ChangeSegment],
+    writer: tuple[EncryptionKeys | None, SigningKey],
+    keys: DecryptionKeys | None,
+) -> int:
+    changes = [read_segment(part, store, keys) for part in parts]
+    if len(changes) == 1:
+        return 0
+    name, data = encode_segment(merge_segments(changes), *writer)
+    store.put(name, data)
+    if b"".join(store.read(name)) != data:
+        raise SnapshotDamaged(
+            f"{name} in {store.name} differs from what was written",
+            state="the segments that it was made of are kept",
+            remedy="check the store",
+        )
+    for part in parts:
+        if part.key != name:
+            store.delete(part.key)
+    return len(parts)
+
+
+# --- new snapshots ----------------------------------------------------------------------------------------------------
+
+
+#: Bytes: a new snapshot is needed if the stored changes are larger than this and than half of the last snapshot...
+MIN_BYTES_FOR_NEW_BASE = 64 << 20
+#: ... or if they cover a longer time. That is more than a day, so that daily backups come first.
+MAX_BASE_SNAPSHOT_AGE = timedelta(hours=26)
+
+
+def find_outdated_base_snapshot(catalogs: Sequence[Catalog], lineage: str) -> str:
+    """Id of the newest snapshot of a lineage if restores would have to add too many changes to it; else empty. Pure."""
+    snapshots = {entry.id: entry for each in catalogs for entry in each.entries if not entry.unsound}
+    segments = [SegmentIndex(one for one in each.segments if one.lineage == lineage) for each in catalogs]
+    states = (extend_entry_to_last_change(entry, later) for entry in snapshots.values() for later in segments)
+    followed = (state for state in states if state.segment_chain)
+    newest = max(followed, key=lambda state: (state.manifest.revision_min, state.taken_at, state.as_of), default=None)
+    if newest is None:
+        return ""
+    many = sum(segment.bytes for segment in newest.segments) > max(
+        MIN_BYTES_FOR_NEW_BASE, newest.manifest.object_bytes / 2
+    )
+    return newest.id if many or newest.as_of - newest.manifest.started > MAX_BASE_SNAPSHOT_AGE.total_seconds() else ""

@@ -1,0 +1,155 @@
+"""Taking a snapshot within a flow, with reports of its progress."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from tasks.config.cluster import Cluster
+from tasks.errors import StoreError
+from tasks.hosts.lock import ClusterLock
+from tasks.output.artifacts import artifact_key
+from tasks.output.progress import emit
+from tasks.output.units import format_duration, format_size
+from tasks.pki.client import ClientCertPaths
+from tasks.run import current_run
+from tasks.snapshots.backup.pipeline import UploadProgress
+from tasks.snapshots.backup.source_member import SnapshotSources, get_operator_client_files
+from tasks.snapshots.backup.take_snapshot import BackupRequest, CompletedBackup, UploadTarget
+from tasks.snapshots.catalog.listing import find_vanished_snapshot
+from tasks.snapshots.catalog.repository import open_cluster_stores
+from tasks.snapshots.format.manifest import SnapshotKind
+from tasks.snapshots.format.signing import load_trusted_public_keys
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.tasks import capture_snapshot, query_snapshot_sources
+from tasks.timelines.record import Timeline
+
+
+def build_backup_request(
+    cluster: Cluster, timeline: Timeline | None, kind: SnapshotKind, reason: str, requested_by: str = ""
+) -> BackupRequest:
+    """The backup request of this run."""
+    return BackupRequest(cluster, timeline, kind, current_run().id, requested_by, reason)
+
+
+def take_snapshot(
+    cluster: Cluster,
+    timeline: Timeline | None,
+    kind: SnapshotKind,
+    reason: str,
+    lock: ClusterLock | None = None,
+    *,
+    for_changes: bool = False,
+) -> CompletedBackup:
+    """Store the members' current data in all stores; within a flow run that holds the lock. See
+    :func:`capture_to_stores`.
+    """
+    files = get_operator_client_files(cluster)
+    with open_cluster_stores(cluster) as stores:
+        order = replace(build_backup_request(cluster, timeline, kind, reason), for_changes=for_changes)
+        return capture_to_stores(order, stores, files, query_snapshot_sources(cluster, files), lock)
+
+
+def capture_to_stores(
+    order: BackupRequest,
+    stores: Mapping[str, SnapshotStore],
+    files: ClientCertPaths,
+    sources: SnapshotSources,
+    lock: ClusterLock | None = None,
+) -> CompletedBackup:
+    """Take a snapshot and write it to all stores; within a flow run that holds the lock.
+
+    Args:
+        lock: Released as soon as one store has the snapshot, since others may take hours longer. Before that, a restore
+            would use an older snapshot. None to keep the lock.
+    """
+    spec = order.cluster
+    emit("phase", f"take a snapshot and write it to {', '.join(stores)}")
+    progress = BackupProgressReporter(spec.name)
+    into = UploadTarget.from_cluster(spec, stores, progress)
+    if lock:
+        into.on_stored = lock.release
+    emptied = tuple(text for store in stores.values() if (text := _emptied(store, load_trusted_public_keys(spec))))
+    for text in emptied:
+        emit("warning", text)
+    backup = capture_snapshot(order, into, sources, files, lambda text: emit("warning", text))
+    progress.done()
+    stored = f"snapshot {backup.manifest.id} is in {', '.join(backup.manifests)}"
+    emit("done", stored, seconds=backup.transferred.seconds)
+    return replace(backup, emptied=emptied)
+
+
+def _emptied(store: SnapshotStore, trusted: str | None) -> str:
+    """Warning that a store lacks snapshots that it had before; empty if it does not. A newer snapshot would hide that.
+
+    Directories refuse instead, unless another disk is mounted there, which is usual if disks are swapped in rotation.
+    """
+    with suppress(StoreError):  # write-only credentials can't list objects
+        known = find_vanished_snapshot(store, trusted)
+        if known and known.where == store.where:
+            where = f"{store.name}: earlier snapshots are missing from {store.where}"
+            text = f"{where}; newest missing one: {known.id}"
+            if not known.mount:
+                return text
+            emit("info", f"{text} (on another disk?)")
+    return ""
+
+
+#: Seconds between two progress lines, and between two updates of the artifact.
+BACKUP_PROGRESS_SECONDS = 5.0
+
+
+class BackupProgressReporter:
+    """Reports the progress of a backup that takes longer than :data:`BACKUP_PROGRESS_SECONDS` seconds."""
+
+    def __init__(self, cluster: str) -> None:
+        self._cluster = cluster
+        self._run = current_run()  # the threads that report progress don't know it
+        self._shown = False
+        self._told = time.monotonic()
+
+    def __call__(self, progress: UploadProgress) -> None:
+        """See :func:`tasks.snapshots.backup.pipeline.stream_snapshot_to_stores`."""
+        now = time.monotonic()
+        if now - self._told < BACKUP_PROGRESS_SECONDS:
+            return
+        self._told = now
+        emit("info", format_backup_progress(progress))
+        # Seen with 3.8.8: an open page of the artifact is not updated, so the text says from when it is.
+        at = f"{datetime.now(UTC):%H:%M:%S} UTC (reload for newer)"
+        self._publish(
+            backup_percent_done(progress), f"Backup of {self._cluster} at {at}: {format_backup_progress(progress)}"
+        )
+
+    def done(self) -> None:
+        """Report that the snapshot is stored."""
+        if self._shown:
+            self._publish(100.0, f"Backup of {self._cluster}: stored")
+
+    def _publish(self, percent: float, description: str) -> None:
+        self._shown = True
+        self._run.publish(artifact_key("backup-progress", self._cluster), percent, description)
+
+
+def backup_percent_done(progress: UploadProgress) -> float:
+    """Estimated whole percent of a backup that all stores have; 100 only at its end."""
+    if not progress.expected or not progress.encoded:
+        return 0.0
+    read = min(1.0, progress.captured / progress.expected)
+    return float(min(99, int(100 * read * min(1.0, progress.sent / progress.encoded))))
+
+
+def format_backup_progress(progress: UploadProgress) -> str:
+    """One line: ``1.2 GiB of about 4.0 GiB read at 85.0 MiB/s, 34 s to go``."""
+    of = f" of about {format_size(progress.expected)}" if progress.expected else ""
+    if progress.capture_finished:
+        return (
+            f"finished reading from the member; {format_size(progress.sent)} of {format_size(progress.encoded)} "
+            "stored everywhere"
+        )
+    left = progress.remaining_seconds
+    to_go = f", {format_duration(left)} to go" if left is not None else ""
+    return f"{format_size(progress.captured)}{of} read at {format_size(progress.bytes_per_second)}/s{to_go}"

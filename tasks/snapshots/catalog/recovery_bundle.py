@@ -1,0 +1,365 @@
+"""The recovery bundle: an encrypted file next to a snapshot, for the loss of all hosts and this machine.
+
+It is a tar archive in the format of age, so that ``age -d -i KEY bundles/ID.age | tar xv`` opens it anywhere:
+
+* ``README.txt``: how to use the bundle, and what it does not contain.
+* ``cluster.yaml``: the cluster file as it was read. It contains references to secrets, not the secrets.
+* ``ca.crt`` and, if the state directory has it, ``ca.key``: unchanged, so with ``pki.passphrase`` the key is encrypted
+  twice. It leaves the state directory only inside age; without encryption there is no bundle.
+* ``bundle.json``: facts.
+
+The snapshot's signed manifest has the SHA-256 of the bundle: anyone who can write to a store can also encrypt for a
+public key, or put an older bundle there.
+
+The key that signs is not included: permission to read backups must not include permission to create them.
+
+A recovery needs the store, the decryption key and the public key that verifies signatures. It creates a directory with
+the CA and a cluster file in which only the new hosts are missing. The cluster keeps its name, its CA and, from the
+snapshot's manifest, its UUID: clients that trusted it still do.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import tarfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import yaml
+
+from tasks.config.cluster import Cluster, find_secret_references
+from tasks.config.commands import format_cli_command
+from tasks.config.yaml_reader import YamlLoader
+from tasks.errors import InputError, ManifestError, Refused, SnapshotError, StoreMissing
+from tasks.pki import state_dir as store
+from tasks.snapshots.catalog.find import find_newer_ignored_manifest, find_snapshot
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.repository import SnapshotRepository
+from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt, decrypt_and_decompress
+
+BUNDLE_FACTS_FILE = "bundle.json"
+BUNDLE_README_FILE = "README.txt"
+#: Maximum bytes of a bundle. A cluster file has at most 1 MiB.
+MAX_BUNDLE_BYTES = 8 << 20
+
+
+@dataclass(frozen=True)
+class RecoveryBundle:
+    """An opened bundle."""
+
+    # `cluster`, `cluster_uuid`, `snapshot`, `etcd_version`, `etcd_source`, `etcd_sha256`, `made` (UTC),
+    # `tool_version`, `signer`, `secrets` (references to secrets, which are not included)
+    facts: dict[str, Any]
+    files: dict[str, bytes] = field(repr=False)  # by name; never printed, since they may include the CA's key
+
+
+def recovery_bundle_key(snapshot_id: str) -> str:
+    """Key of a snapshot's bundle in the store."""
+    return f"bundles/{snapshot_id}.age"
+
+
+def make_recovery_bundle(
+    cluster: Cluster,
+    locks: EncryptionKeys | None,
+    *,
+    signer: str,
+    cluster_uuid: str,
+    snapshot_id: str,
+    etcd_version: str,
+    tool_version: str,
+    now: datetime,
+) -> bytes:
+    """Create the encrypted bundle of a snapshot.
+
+    Args:
+        signer: Public key that verifies manifests.
+        etcd_version: The version that the members run; it may differ from the cluster file's.
+
+    Raises:
+        Refused: Encryption is off.
+        SnapshotError: The cluster file can no longer be read.
+        PkiError: The CA's files can't be read.
+    """
+    if locks is None:
+        raise Refused(
+            "a bundle contains the CA, so it is created only if snapshots are encrypted",
+            state="the snapshot itself is not affected",
+            remedy="set snapshots.encryption.recipients, or back up the cluster file and CA in another way",
+        )
+    facts = {
+        "cluster": cluster.name,
+        "cluster_uuid": cluster_uuid,
+        "snapshot": snapshot_id,
+        "etcd_version": etcd_version,
+        "etcd_source": _where_from(cluster.release.source),
+        "etcd_sha256": cluster.release.sha256 or "" if etcd_version == cluster.release.version else "",
+        "made": now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "tool_version": tool_version,
+        "signer": signer,
+        "secrets": sorted({str(ref) for _, ref in find_secret_references(cluster)}),
+    }
+    files = _files(cluster)
+    steps = _steps_of_others(snapshot_id) if cluster.is_externally_managed else _steps(snapshot_id, "ca.key" in files)
+    files[BUNDLE_README_FILE] = _readme(facts, steps).encode()
+    files[BUNDLE_FACTS_FILE] = f"{json.dumps(facts, indent=2)}\n".encode()
+    return compress_and_encrypt(_archive(files, now), SnapshotCodec("none", locks))
+
+
+def open_recovery_bundle(data: bytes, sha256: str, keys: DecryptionKeys | None) -> RecoveryBundle:
+    """Verify and decrypt a bundle.
+
+    Args:
+        sha256: Of the bundle, from the snapshot's manifest.
+
+    Raises:
+        DecryptionError: The key is wrong.
+        ManifestError: It is not the bundle of that snapshot.
+    """
+    check_bundle_checksum(data, sha256)
+    with tarfile.open(fileobj=io.BytesIO(decrypt_and_decompress(data, "none", "age", keys)), mode="r:") as archive:
+        files = {entry.name: opened.read() for entry in archive if (opened := archive.extractfile(entry))}
+    return RecoveryBundle(json.loads(files.pop(BUNDLE_FACTS_FILE)), files)
+
+
+def check_bundle_checksum(data: bytes, sha256: str) -> None:
+    """Check that a bundle is the one in the snapshot's manifest.
+
+    Raises:
+        ManifestError: It is not.
+    """
+    if hashlib.sha256(data).hexdigest() != sha256:
+        raise ManifestError(
+            "the recovery bundle was exchanged or modified: its checksum differs from the signed manifest",
+            state="it was not opened",
+            remedy="use the same snapshot in another store, or another snapshot",
+        )
+
+
+def _files(cluster: Cluster) -> dict[str, bytes]:
+    files: dict[str, bytes] = {}
+    if cluster.source is not None:
+        try:
+            files["cluster.yaml"] = cluster.source.read_bytes()
+        except OSError as error:
+            raise SnapshotError(
+                f"the cluster file {cluster.source} can no longer be read ({error.strerror}), so there is no bundle",
+                state="the snapshot itself is not affected",
+                remedy="restore the file; the next backup creates a bundle",
+            ) from error
+    if cluster.pki.state_dir.exists():
+        for name, private in (("ca.crt", False), ("ca.key", True)):
+            content = store.read_local_file(cluster.pki.state_dir / name, private=private)
+            if content is not None:
+                files[name] = content
+    return files
+
+
+def _archive(files: dict[str, bytes], now: datetime) -> bytes:
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w", format=tarfile.USTAR_FORMAT) as archive:
+        for name in sorted(files):
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode, entry.mtime = len(files[name]), 0o600, int(now.timestamp())
+            archive.addfile(entry, io.BytesIO(files[name]))
+    return out.getvalue()
+
+
+def _where_from(source: str) -> str:
+    """The release's source, for messages; a mirror's URL without user name and password."""
+    if source == "official":
+        return "https://github.com/etcd-io/etcd/releases"
+    parts = urlsplit(source)
+    return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl() if parts.scheme else source
+
+
+def _steps(snapshot: str, ca_key: bool) -> str:
+    ca = (
+        "Put ca.crt and ca.key (0600) into the directory of pki.state_dir (0700)."
+        if ca_key
+        else "Put ca.crt, if it is here, into the directory of pki.state_dir (0700). The CA's key was not on the\n"
+        "    machine that made this. If the key is lost, leave ca.crt out: a new CA is made, and all clients need new\n"
+        "    certificates."
+    )
+    restore = format_cli_command("bootstrap-cluster", "cluster.yaml", "--from-snapshot", snapshot)
+    return f"""\
+ 1. Install etcd-flows on a machine that can reach the new hosts and the store.
+ 2. Put cluster.yaml there; set the hosts' new addresses in it, if they changed.
+ 3. {ca}
+ 4. Restore this snapshot, or `latest`: {restore}"""
+
+
+def _steps_of_others(snapshot: str) -> str:
+    """For a cluster that another tool manages."""
+    fetch = format_cli_command("snapshots fetch", "cluster.yaml", snapshot, "snapshot.db")
+    return f"""\
+ 1. Install etcd-flows on a machine that can reach the store, and put cluster.yaml there.
+ 2. Download this snapshot, or `latest`: {fetch}
+ 3. Restore that file with the tool that manages the cluster; docs/existing-clusters.md shows how."""
+
+
+def _readme(facts: dict[str, Any], steps: str) -> str:
+    secrets = "\n".join(f"    {reference}" for reference in facts["secrets"]) or "    (none)"
+    pinned = f", SHA-256 {facts['etcd_sha256']}" if facts["etcd_sha256"] else ""
+    return f"""\
+Recovery bundle of the etcd cluster {facts["cluster"]!r} (without its data), as of {facts["made"]}.
+Made by etcd-flows {facts["tool_version"]} together with snapshot {facts["snapshot"]}.
+
+To restore the cluster when all of its hosts are lost:
+
+{steps}
+
+etcd is {facts["etcd_version"]} from {facts["etcd_source"]}{pinned}.
+The cluster's UUID is {facts["cluster_uuid"] or "not known"}.
+Manifests are signed by {facts["signer"]}.
+
+What is NOT in this bundle and must come from elsewhere:
+
+ - The secrets that the cluster file refers to:
+{secrets}
+ - The key that signs manifests. For the restore, pin the public key above (snapshots.signing.public_key); afterwards
+   move it to snapshots.signing.previous_keys, and the next backup makes a new key.
+ - Kubernetes: the EncryptionConfiguration of the kube-apiservers with its keys, or access to their KMS. Without it
+   the Secrets in this etcd can't be read by anyone. Also the cluster's own CA and service account keys
+   (/etc/kubernetes/pki).
+ - The hosts' operating systems, and the SSH keys to log in to them.
+"""
+
+
+# --- recover ----------------------------------------------------------------------------------------------------------
+
+
+RECOVERED_STATE_DIR = "state"
+
+
+@dataclass(frozen=True)
+class BackupLocation:
+    """Location and keys of the backups, in the notation of the cluster file."""
+
+    store: Mapping[str, Any]  # an entry of `snapshots.stores`
+    signer: str = ""  # public key that verifies manifests; empty if unknown
+    identity: str = ""
+
+    def to_snapshots_section(self) -> dict[str, Any]:
+        """The section ``snapshots`` of a cluster file."""
+        return {
+            "stores": [dict(self.store)],
+            "encryption": {"identity": self.identity} if self.identity else {},
+            "signing": {"public_key": self.signer} if self.signer else {},
+        }
+
+
+def find_recovery_bundle(
+    library: SnapshotRepository, keys: DecryptionKeys | None, wanted: str
+) -> tuple[CatalogEntry, RecoveryBundle]:
+    """Find the bundle of a snapshot; if it has none, that of an older one.
+
+    Raises:
+        InputError: There is no such snapshot, or no bundle.
+        Refused: There is a newer snapshot that can't be used.
+        DecryptionError: The key is wrong.
+        ManifestError: The bundle is not the one that was stored with the snapshot.
+        StoreError: The store failed.
+    """
+    first = find_snapshot(library.catalogs, wanted)
+    if wanted == "latest" and (newer := find_newer_ignored_manifest(library.catalogs, first)):
+        raise Refused(
+            f"{newer.id} in {newer.store} is newer than {first.id}, but can't be used: {newer.why}",
+            state="nothing was written. The cluster file and the CA may have changed between these snapshots",
+            remedy=f"to recover the older files: --snapshot {first.id}; {newer.remedy} (with --from: --signer)",
+        )
+    entries = [entry for catalog in library.catalogs for entry in catalog.entries if not entry.unsound]
+    older = sorted((e for e in entries if e.taken_at < first.taken_at), key=lambda e: e.taken_at, reverse=True)
+    for entry in (first, *older):
+        if entry.manifest.bundle_sha256:
+            with suppress(StoreMissing):
+                data = library.stores[entry.store].get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
+                return entry, open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
+    raise InputError(
+        f"neither {first.id} nor an older snapshot has a recovery bundle",
+        remedy="only encrypted backups have bundles; take the cluster file and CA from your other backups, then create "
+        "the cluster from the snapshot",
+    )
+
+
+def render_recovered_cluster_file(
+    content: bytes, place: BackupLocation | None, hosts: Sequence[tuple[str, str]], head: str
+) -> bytes:
+    """Create the cluster file for the new hosts: the old one with the new settings. Pure.
+
+    Args:
+        place: Location and keys of the backups; None to keep the old settings.
+        hosts: Name and address of each new host; if empty, the lost hosts are kept, to be replaced.
+
+    Raises:
+        InputError: The old cluster file is not valid YAML.
+    """
+    try:
+        document = yaml.load(content, Loader=YamlLoader)  # noqa: S506 - a SafeLoader
+    except yaml.YAMLError:
+        document = None
+    if not isinstance(document, dict):
+        raise InputError(
+            "the cluster file in the bundle can't be read as YAML",
+            remedy="use the bundle of another snapshot (--snapshot)",
+        )
+    document["pki"] = {**(document.get("pki") or {}), "state_dir": f"./{RECOVERED_STATE_DIR}"}
+    if hosts:
+        document["hosts"] = [{"name": name, "address": address} for name, address in hosts]
+    if place is not None:
+        document["snapshots"] = _snapshots(document.get("snapshots") or {}, place)
+    comment = "".join(f"# {line}".rstrip() + "\n" for line in head.splitlines())
+    return (comment + yaml.safe_dump(document, sort_keys=False, allow_unicode=True, width=120)).encode()
+
+
+def _snapshots(section: Mapping[str, Any], place: BackupLocation) -> dict[str, Any]:
+    known = place.to_snapshots_section()
+    stores = list(section.get("stores") or [])
+    if not any(_same(store, place.store) for store in stores):
+        stores.insert(0, dict(place.store))
+    encryption = {**(section.get("encryption") or {}), **known["encryption"]}
+    signing = {**(section.get("signing") or {}), **known["signing"]}
+    return {**section, "stores": stores, "encryption": encryption, "signing": signing}
+
+
+def _same(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Whether two entries are the same store; credentials and other settings may differ."""
+
+    def where(entry: Mapping[str, Any]) -> tuple[str, ...]:
+        s3 = entry.get("s3") or {}
+        prefix = str(s3.get("prefix") or "").strip("/")
+        return (str(entry.get("directory") or ""), str(s3.get("bucket") or ""), prefix, str(s3.get("endpoint") or ""))
+
+    return where(one) == where(other)
+
+
+def extract_recovery_bundle(bundle: RecoveryBundle, directory: Path, cluster_file: bytes) -> tuple[str, ...]:
+    """Write all files to a new directory; returns their names.
+
+    Raises:
+        InputError: The directory is not empty.
+        PkiError: The directory can't be written.
+    """
+    if directory.exists() and any(directory.iterdir()):
+        raise InputError(f"{directory} is not empty", remedy="use a new directory")
+    store.ensure_state_dir(directory)
+    store.ensure_state_dir(directory / RECOVERED_STATE_DIR)
+    written = {"cluster.yaml": (cluster_file, 0o600)}
+    for name, content in bundle.files.items():
+        if name in ("ca.crt", "ca.key"):
+            written[f"{RECOVERED_STATE_DIR}/{name}"] = (content, 0o600 if name == "ca.key" else 0o644)
+        elif name == "cluster.yaml":
+            written["cluster.yaml.was"] = (content, 0o600)
+        elif os.sep not in name:
+            written[name] = (content, 0o600)
+    for name, (content, mode) in written.items():
+        store.write_file_atomically(directory / name, content, mode)
+    return tuple(sorted(written))

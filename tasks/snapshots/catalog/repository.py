@@ -1,0 +1,218 @@
+"""Open and read the stores of a cluster in parallel. If one fails, the others are still used."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from tasks.config.cluster import Cluster
+from tasks.config.snapshots import StoreSettings
+from tasks.errors import InputError, Refused, StoreError, StoreMissing, raise_if_errors
+from tasks.pki.state_dir import cluster_state_dir
+from tasks.snapshots.catalog.listing import Catalog, read_catalog
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.snapshots.format.signing import (
+    SIGNING_KEY_FILE,
+    SigningKey,
+    ensure_signing_key,
+    has_signing_key,
+    load_trusted_public_keys,
+)
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.snapshots.stores.s3 import S3Store
+from tasks.threads import ContextThreadPool
+
+
+def create_store_clients(cluster: Cluster) -> dict[str, SnapshotStore]:
+    """All stores of a cluster, by name. Sends no requests."""
+    state = cluster_state_dir(cluster)
+    return {settings.name: create_store_client(settings, cluster.name, state) for settings in cluster.snapshots.stores}
+
+
+@contextmanager
+def open_cluster_stores(cluster: Cluster, only: str = "") -> Iterator[dict[str, SnapshotStore]]:
+    """One store of a cluster, or all; closed when the block ends.
+
+    Raises:
+        InputError: The cluster file has no such store, or none at all.
+    """
+    stores = select_stores(create_store_clients(cluster), only)
+    try:
+        yield stores
+    finally:
+        for store in stores.values():
+            store.close()
+
+
+def create_store_client(settings: StoreSettings, cluster: str, state: Path | None = None) -> SnapshotStore:
+    """Open a store, with the cluster's name as its folder. Sends no requests.
+
+    Args:
+        state: The cluster's state directory on this machine, see :func:`tasks.pki.state_dir.cluster_state_dir`.
+    """
+    used = state / "stores" / settings.name if state else None
+    if settings.directory is not None:
+        return DirectoryStore(settings.name, settings.directory, cluster, used)
+    assert settings.s3 is not None  # noqa: S101 - the cluster file is refused otherwise
+    return S3Store(settings.name, settings.s3, cluster, used)
+
+
+@dataclass(frozen=True)
+class SnapshotRepository:
+    """The stores of a cluster, and their snapshots."""
+
+    cluster: Cluster
+    stores: Mapping[str, SnapshotStore]  # the requested stores by name, in the order of the cluster file
+    catalogs: tuple[Catalog, ...]  # of the stores that could be read, in that order
+    failed: Mapping[str, StoreError]
+
+    def filter_by_cluster_uuid(self, uuid: str) -> SnapshotRepository:
+        """Exclude snapshots of other clusters with the same name; if none is known to be of this cluster, keep all."""
+
+        def others(catalog: Catalog) -> set[str]:
+            return {entry.id for entry in catalog.entries if entry.manifest.cluster_uuid not in ("", uuid)}
+
+        entries = [entry for catalog in self.catalogs for entry in catalog.entries]
+        if not uuid or not any(entry.is_regular_backup and entry.manifest.cluster_uuid == uuid for entry in entries):
+            return self
+        return replace(self, catalogs=tuple(catalog.without_snapshots(others(catalog)) for catalog in self.catalogs))
+
+    def check_any_store_readable(self) -> None:
+        """Check that at least one store could be read.
+
+        Raises:
+            StoreError, MultipleErrors: All stores failed.
+        """
+        if not self.catalogs:
+            raise_if_errors(list(self.failed.values()), "no store can be read")
+
+    @property
+    def unavailable_store_error(self) -> Refused | None:
+        """Why the newest data is unknown: a store failed, or its directory may be on another machine. None if known."""
+        why = {name: (error.message, error.remedy or "") for name, error in self.failed.items()}
+        if any(catalog.entries for catalog in self.catalogs):
+            bare = {one.store: _bare_directory(self.cluster, one) for one in self.catalogs}
+            why |= {
+                name: (
+                    f"{place} has no backups on this machine",
+                    f"run this on the machine that has them, or mount {place} here",
+                )
+                for name, place in bare.items()
+                if place
+            }
+        there = [catalog for catalog in self.catalogs if catalog.store not in why]
+        if not why or not there:
+            return None
+        names, best = ", ".join(why), max(there, key=newest_stored_time).store
+        told, first = ("; ".join(dict.fromkeys(filter(None, texts))) for texts in zip(*why.values(), strict=True))
+        return Refused(
+            f"store {names} is unavailable, and may have newer data: {told}",
+            remedy=f"{first}; if {names} is permanently lost, or new and empty, use only {best}: add --store {best}",
+        )
+
+
+def newest_stored_time(catalog: Catalog) -> float:
+    """Unix time of the newest state of the cluster that a store has; 0 if it has no regular backup."""
+    regular = (entry for entry in catalog.entries if entry.is_regular_backup)
+    return max((extend_entry_to_last_change(entry, catalog.segments).as_of for entry in regular), default=0.0)
+
+
+@contextmanager
+def open_repository(cluster: Cluster, only: str = "") -> Iterator[SnapshotRepository]:
+    """Open and read the stores of a cluster; they are closed when the block ends."""
+    trusted = load_trusted_public_keys(cluster)
+    with open_cluster_stores(cluster, only) as stores:
+        yield read_repository(cluster, stores, trusted)
+
+
+def read_repository(cluster: Cluster, stores: Mapping[str, SnapshotStore], trusted: str | None) -> SnapshotRepository:
+    """Read the catalogs of all stores in parallel."""
+    with ContextThreadPool(max(1, len(stores)), thread_name_prefix="store") as readers:
+        reads = {name: readers.submit(read_catalog, store, cluster.name, trusted) for name, store in stores.items()}
+    catalogs, failed = [], {}
+    for name, read in reads.items():
+        try:
+            catalogs.append(_demand_directory(cluster, read.result()))
+        except StoreError as error:
+            failed[name] = error
+    return SnapshotRepository(cluster, stores, tuple(catalogs), failed)
+
+
+def _bare_directory(cluster: Cluster, catalog: Catalog) -> Path | None:
+    """A store's directory if it is empty: the real one may be on another machine, or not mounted."""
+    place = next((one.directory for one in cluster.snapshots.stores if one.name == catalog.store), None)
+    return None if catalog.entries or catalog.ignored or catalog.objects or catalog.segments else place
+
+
+def _demand_directory(cluster: Cluster, catalog: Catalog) -> Catalog:
+    """Return the catalog, unless its directory is empty and the backups are taken on another machine.
+
+    Raises:
+        StoreMissing: The directory is empty, and the key that signs backups is not on this machine.
+    """
+    place = _bare_directory(cluster, catalog)
+    if place is None or not cluster.snapshots.signing.public_key or has_signing_key(cluster):
+        return catalog
+    raise StoreMissing(
+        f"store {catalog.store}: {place} has no backups on this machine; they are made on another machine",
+        remedy=f"run this on that machine, or mount {place} here",
+    )
+
+
+def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, SnapshotStore]:
+    """Select one store, or all."""
+    if not stores:
+        raise InputError(
+            "no store for snapshots is configured in the cluster file",
+            remedy="add snapshots.stores",
+        )
+    if only and only not in stores:
+        raise InputError(
+            f"the cluster file has no store {only[:60]!r}; it has {', '.join(stores)}",
+            remedy="use one of these with --store",
+        )
+    return {name: store for name, store in stores.items() if only in ("", name)}
+
+
+def ensure_backup_signing_key(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> SigningKey:
+    """The key that signs backups; created for the first one.
+
+    Raises:
+        InputError: It can't be used. Or it is missing, and the stores already have backups signed with another one: on
+            machines with different keys, each would ignore the other's backups.
+    """
+    if not has_signing_key(cluster):
+        library = read_repository(cluster, stores, load_trusted_public_keys(cluster))
+        others = [found for catalog in library.catalogs for found in catalog.ignored]
+        if others:
+            raise InputError(
+                f"the key that signs this cluster's backups is not in {cluster.pki.state_dir}, but store "
+                f"{others[0].store} has backups ({others[0].key}: {others[0].why})",
+                remedy=f"{_GET_KEYS}; only if the key is lost, add it to snapshots.signing.previous_keys: a new one is "
+                "then created",
+            )
+    return ensure_signing_key(cluster)
+
+
+_GET_KEYS = (
+    "set `shared: true` below `pki` in the cluster file, and check the cluster once on the machine that takes the "
+    "backups, which shares its keys; or copy that machine's state directory here"
+)
+
+
+def load_existing_signing_key(cluster: Cluster) -> SigningKey:
+    """The key that signs marks. Never creates one: its signatures would not be trusted.
+
+    Raises:
+        InputError: The key is not on this machine.
+    """
+    path = cluster.pki.state_dir / SIGNING_KEY_FILE
+    if cluster.snapshots.signing.private_key is None and not path.exists():
+        raise InputError(
+            f"the key that signs this cluster's snapshots is not in {path.parent}",
+            remedy=_GET_KEYS,
+        )
+    return ensure_signing_key(cluster)

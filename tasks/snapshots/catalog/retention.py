@@ -1,0 +1,341 @@
+"""Decide which snapshots of one store to keep, and how old the newest may be. Pure functions: no clock, no store.
+
+There are three kinds of rules, the strongest first:
+
+1. **Never removed, whatever the settings are**: the newest snapshot, the newest ``min_verified`` verified ones
+   (product.md, "Never the only copy"), pinned ones.
+2. **Removed only by id, never automatically**: invalid snapshots (a damaged manifest, missing data, an untrusted
+   signature, a failed verification) and imported ones. If invalid snapshots counted as backups, a forger or a bad disk
+   could push out valid ones; if they were removed, that could destroy the last trace of an intrusion, or the last data
+   to salvage. Imported snapshots were added by an operator, and no schedule replaces them.
+3. **Kept while a rule needs them**: the last N, one for each of the last hours, days, weeks and months (these are kept
+   one more day, since a restore may be planned with them). Safety snapshots, taken before a restore, are kept for
+   :data:`SAFETY_SNAPSHOT_KEEP_DAYS`; they count for no other rule, since a few attempts at a restore would otherwise
+   push out scheduled snapshots. The last snapshot before the cluster was restored or re-created is kept until
+   :data:`SAFETY_SNAPSHOT_KEEP_DAYS` after the next restore or re-creation: if the cluster was started empty, it is the
+   last one with its data.
+
+``max_age`` overrides rule 3, and rule 2 for imported snapshots, but never rule 1.
+
+While a valid snapshot is **dated in the future**, a clock was or is wrong, and neither age nor order can be trusted:
+newer backups would look older than it, and would be removed immediately. So snapshots are removed only by id. Two
+snapshots count as the newest then: the newest that is not dated in the future, and the one with the highest revision.
+
+**The rules for hours, days, weeks and months** (UTC; weeks start on Monday, ISO 8601):
+
+* The *oldest verified* snapshot of each is kept, or the oldest if none is verified. The oldest, and not the newest as
+  in some other tools, so that the choice does not change: today's daily snapshot is not replaced by a later one, and
+  does not contain damage that happened at noon. A verified one, because it is known to be valid.
+* Only hours, days, weeks and months that have a snapshot count. So if backups stop, time alone removes nothing that
+  these rules keep.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from itertools import islice, pairwise
+from typing import Literal
+
+from cronsim import CronSim, CronSimError
+
+from tasks.config.snapshots import RetentionSettings
+from tasks.errors import InputError
+from tasks.output.units import format_duration, plural
+from tasks.snapshots.format.manifest import SnapshotKind
+
+#: Clocks that are synchronized by NTP differ by less. A larger value would hide a wrong order of frequent backups.
+CLOCK_SKEW_TOLERANCE = timedelta(minutes=10)
+
+
+def is_future_dated(taken: datetime, now: datetime) -> bool:
+    """Whether a time is in the future, so that a clock was wrong then, or is wrong now.
+
+    A snapshot's time is that of the machine that took it. While one is dated in the future, the newest by time may not
+    be the newest: snapshots taken since with a correct clock look older. For the same cluster id, etcd's revision only
+    grows, so it shows the order; across a restore, which creates a new id, nothing does. Times in the past are trusted.
+    """
+    return taken > now + CLOCK_SKEW_TOLERANCE
+
+
+#: A backup is overdue if it is late by half of the schedule's longest interval, and by at least ten minutes: a run has
+#: to wait for a worker, and takes some time.
+OVERDUE_MARGIN_RATIO, MIN_OVERDUE_MARGIN = 0.5, timedelta(minutes=10)
+#: Runs of a schedule that are checked for its longest interval: a week of hourly ones.
+_RUNS = 170
+#: A fixed time, so that a schedule always gives the same result.
+_FROM = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def max_backup_age_for_cron(cron: str) -> timedelta:
+    """Maximum time without a backup: the schedule's longest interval and a margin.
+
+    Args:
+        cron: Five fields, UTC.
+
+    Raises:
+        InputError: The schedule is invalid.
+    """
+    try:
+        runs = list(islice(CronSim(cron, _FROM), _RUNS))
+    except CronSimError as error:
+        raise InputError(
+            f"{cron!r} is not a schedule: {error}", remedy="correct snapshots.schedule in the cluster file"
+        ) from None
+    longest = max((later - earlier for earlier, later in pairwise(runs)), default=timedelta(days=1))
+    return longest + max(longest * OVERDUE_MARGIN_RATIO, MIN_OVERDUE_MARGIN)
+
+
+#: How long to keep a safety snapshot: by then, daily work has shown whether the restore was the right one.
+SAFETY_SNAPSHOT_KEEP_DAYS = 30
+#: Time before the newest snapshot for which hourly ones are kept, if the cluster file sets no number: with frequent
+#: backups, the last N cover only a short time.
+DEFAULT_HOURLY_RETENTION = timedelta(days=3)
+#: Additional time for which hourly, daily, weekly and monthly snapshots are kept: the plan of a restore may name one.
+RETENTION_GRACE_PERIOD = timedelta(days=1)
+
+RetentionVerdict = Literal["keep", "remove", "later"]
+
+
+@dataclass(frozen=True)
+class RetentionCandidate:
+    """The facts about a snapshot that retention needs."""
+
+    id: str
+    taken_at: datetime  # when its capture started, UTC
+    kind: SnapshotKind
+    verified: bool = False  # opened or restored successfully, and no verification has failed since
+    unsound: str = ""  # why it does not count as a backup; empty if it does
+    pinned: bool = False
+    locked_until: datetime | None = None  # the store refuses its removal until then (object lock), UTC
+    lineage: str = ""  # etcd's cluster id, within which revisions only grow
+    revision: int = 0  # that it contains at least
+    is_base_snapshot: bool = False  # whether stored changes can't be restored without it
+
+    @property
+    def is_regular_backup(self) -> bool:
+        """Whether the rules count it: a valid backup of the cluster itself."""
+        return not self.unsound and self.kind in ("scheduled", "manual")
+
+
+@dataclass(frozen=True)
+class RetentionDecision:
+    """The decision about one snapshot, and why."""
+
+    candidate: RetentionCandidate
+    verdict: RetentionVerdict  # `later`: to be removed, but the store has locked it
+    reasons: tuple[str, ...]
+    until: datetime | None = None  # for `later`: when it can be removed
+
+    @property
+    def id(self) -> str:
+        """The snapshot's id."""
+        return self.candidate.id
+
+
+@dataclass(frozen=True)
+class RetentionDecisions:
+    """The decisions about all snapshots of one store, the newest first."""
+
+    all: tuple[RetentionDecision, ...]
+
+    def with_verdict(self, *verdicts: RetentionVerdict) -> tuple[RetentionDecision, ...]:
+        """The decisions with one of these verdicts."""
+        return tuple(decision for decision in self.all if decision.verdict in verdicts)
+
+    @property
+    def ids_to_remove(self) -> tuple[str, ...]:
+        """Ids of the snapshots to remove now."""
+        return tuple(decision.id for decision in self.with_verdict("remove"))
+
+    @property
+    def ids_to_keep(self) -> tuple[str, ...]:
+        """Ids of the snapshots to keep."""
+        return tuple(decision.id for decision in self.with_verdict("keep"))
+
+
+def decide_retention(
+    candidates: Iterable[RetentionCandidate], settings: RetentionSettings, now: datetime, named: Collection[str] = ()
+) -> RetentionDecisions:
+    """Decide about all snapshots of one store.
+
+    Args:
+        named: Ids that the operator wants to remove. This overrides all rules except the strongest.
+    """
+    ordered = sorted(candidates, key=lambda c: (c.taken_at, c.id), reverse=True)
+    regular = [candidate for candidate in ordered if candidate.is_regular_backup]
+    wanted = _wanted(regular, settings, now)
+    never = _never(ordered, regular, settings, now)
+    future = next((c for c in regular if is_future_dated(c.taken_at, now)), None)
+    return RetentionDecisions(
+        tuple(
+            _locked(_doubted(_judge(candidate, never, wanted, settings, now, named), future, named), now)
+            for candidate in ordered
+        )
+    )
+
+
+KeepReasonsById = dict[str, list[str]]
+
+
+def _never(
+    ordered: Sequence[RetentionCandidate],
+    regular: Sequence[RetentionCandidate],
+    settings: RetentionSettings,
+    now: datetime,
+) -> KeepReasonsById:
+    """The snapshots that are never removed, and why."""
+    found: KeepReasonsById = {}
+    for newest in (regular, [candidate for candidate in ordered if not candidate.unsound]):
+        for candidate in _newest(newest, now):
+            if candidate.id not in found:
+                found[candidate.id] = ["the newest"]
+    believed = sorted(regular, key=lambda c: is_future_dated(c.taken_at, now))
+    count = settings.min_verified
+    among = "the newest verified" if count == 1 else f"one of the {count} newest verified"
+    for candidate in [candidate for candidate in believed if candidate.verified][:count]:
+        found.setdefault(candidate.id, []).append(among)
+    for candidate in ordered:
+        if candidate.pinned:
+            found.setdefault(candidate.id, []).append("pinned")
+    return found
+
+
+def _newest(sound: Sequence[RetentionCandidate], now: datetime) -> list[RetentionCandidate]:
+    """The newest snapshot; two if a clock was wrong: by time, and by revision. ``sound`` has the newest first."""
+    past = [candidate for candidate in sound if not is_future_dated(candidate.taken_at, now)]
+    if len(past) == len(sound):
+        return past[:1]
+    alike = [candidate for candidate in (*past, *sound) if candidate.lineage == sound[0].lineage]
+    return [*past[:1], max(alike, key=lambda candidate: candidate.revision)]
+
+
+def _wanted(regular: Sequence[RetentionCandidate], settings: RetentionSettings, now: datetime) -> KeepReasonsById:
+    """The snapshots that other rules keep, and why; including the last before each restore of the cluster."""
+    found = _last_of_histories(regular, now)
+    for candidate in regular[: settings.last]:
+        found.setdefault(candidate.id, []).append(f"one of the last {settings.last}")
+    for candidate, reason in _kept_by_time(regular, settings):
+        found.setdefault(candidate.id, []).append(reason)
+    day_before = [
+        candidate for candidate in regular if regular[0].taken_at - candidate.taken_at >= RETENTION_GRACE_PERIOD
+    ]
+    for candidate, _ in _kept_by_time(day_before, settings):
+        found.setdefault(candidate.id, ["a restore plan from the last 24 hours may need it"])
+    return found
+
+
+def _kept_by_time(
+    regular: Sequence[RetentionCandidate], settings: RetentionSettings
+) -> Iterator[tuple[RetentionCandidate, str]]:
+    """The snapshots that the rules for hours, days, weeks and months keep, each with its hour, day, week or month."""
+    recent = [candidate for candidate in regular if _hour(regular[0]) - _hour(candidate) < DEFAULT_HOURLY_RETENTION]
+    hours = (recent, len(recent)) if settings.hourly is None else (regular, settings.hourly)
+    for counted, count, name, form in (
+        (*hours, "hour", "%Y-%m-%dT%HZ"),
+        (regular, settings.daily, "day", "%Y-%m-%d"),
+        (regular, settings.weekly, "week", "%G-W%V"),
+        (regular, settings.monthly, "month", "%Y-%m"),
+    ):
+        for label, candidate in _kept_of(counted, count, form):
+            yield candidate, f"{name} {label}"
+
+
+def _hour(candidate: RetentionCandidate) -> datetime:
+    return candidate.taken_at.replace(minute=0, second=0, microsecond=0)
+
+
+def _last_of_histories(regular: Sequence[RetentionCandidate], now: datetime) -> KeepReasonsById:
+    """The last snapshot before each restore or re-creation of the cluster.
+
+    It is kept until :data:`SAFETY_SNAPSHOT_KEEP_DAYS` after the next restore or re-creation: a loss may be noticed
+    late, and the first attempt to recover from it may fail. The first snapshot afterwards is kept too: if etcd's
+    cluster id is the same, only its lower revision shows what happened.
+    """
+    found: KeepReasonsById = {}
+    starts = (
+        (last, first)
+        for first, last in pairwise(regular)
+        if last.lineage != first.lineage or last.revision > first.revision
+    )
+    following = now
+    for last, first in starts:
+        if now - following <= timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS):
+            found.setdefault(last.id, []).append("the last before the cluster was restored or re-created")
+            found.setdefault(first.id, []).append("the first after the cluster was restored or re-created")
+        following = first.taken_at
+    return found
+
+
+def _kept_of(regular: Sequence[RetentionCandidate], count: int, form: str) -> list[tuple[str, RetentionCandidate]]:
+    """One snapshot for each of the newest ``count`` buckets; ``regular`` has the newest first.
+
+    Args:
+        form: Format (strftime) that gives the same text for all times of a bucket.
+    """
+    buckets: dict[str, list[RetentionCandidate]] = {}
+    for candidate in regular:
+        buckets.setdefault(f"{candidate.taken_at:{form}}", []).append(candidate)
+    return [
+        (label, ([candidate for candidate in inside if candidate.verified] or inside)[-1])
+        for label, inside in islice(buckets.items(), count)
+    ]
+
+
+def _judge(
+    candidate: RetentionCandidate,
+    never: KeepReasonsById,
+    wanted: KeepReasonsById,
+    settings: RetentionSettings,
+    now: datetime,
+    named: Collection[str],
+) -> RetentionDecision:
+    if candidate.id in never:
+        return RetentionDecision(candidate, "keep", (*never[candidate.id], *wanted.get(candidate.id, ())))
+    if candidate.id in named:
+        return RetentionDecision(candidate, "remove", ("selected with --remove",))
+    if candidate.unsound:
+        return RetentionDecision(candidate, "keep", (f"{candidate.unsound}: only `--remove` removes it",))
+    age = now - candidate.taken_at
+    limit = settings.max_age
+    if limit is not None and age > limit:
+        return RetentionDecision(
+            candidate, "remove", (f"older than max_age ({format_duration(limit.total_seconds())})",)
+        )
+    if candidate.kind == "imported":
+        return RetentionDecision(candidate, "keep", ("imported: only max_age or `--remove` removes it",))
+    if candidate.kind == "safety":
+        if age > timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS):
+            return RetentionDecision(
+                candidate, "remove", (f"safety snapshot older than {plural(SAFETY_SNAPSHOT_KEEP_DAYS, 'day')}",)
+            )
+        return RetentionDecision(
+            candidate, "keep", (f"safety snapshot, kept for {plural(SAFETY_SNAPSHOT_KEEP_DAYS, 'day')}",)
+        )
+    if candidate.id in wanted:
+        return RetentionDecision(candidate, "keep", tuple(wanted[candidate.id]))
+    if candidate.is_base_snapshot:
+        return RetentionDecision(candidate, "keep", ("stored changes need it",))
+    return RetentionDecision(candidate, "remove", ("no rule keeps it",))
+
+
+def _doubted(
+    decision: RetentionDecision, future: RetentionCandidate | None, named: Collection[str]
+) -> RetentionDecision:
+    """Keep snapshots that would be removed automatically while one is dated in the future."""
+    if future is None or decision.verdict != "remove" or decision.id in named:
+        return decision
+    reason = (
+        f"{future.id} is dated in the future: until that date, nothing is removed automatically, unless you remove "
+        "that snapshot with `--remove`"
+    )
+    return RetentionDecision(decision.candidate, "keep", (reason,))
+
+
+def _locked(decision: RetentionDecision, now: datetime) -> RetentionDecision:
+    """Postpone a removal that the store would refuse now: that is not a failure."""
+    until = decision.candidate.locked_until
+    if decision.verdict == "remove" and until is not None and until > now:
+        return RetentionDecision(decision.candidate, "later", decision.reasons, until)
+    return decision

@@ -1,0 +1,442 @@
+"""Stored changes of a cluster: the events of a watch on all keys, in segments that each cover a range of revisions.
+
+The name of a segment's object contains what a catalog needs:
+``changes/LINEAGE/AFTER-UNTIL-BEGAN-ENDED[-FINGERPRINT].SIGNER.zst[.age]``, with revisions, and times in ms. The stored
+bytes are signed together with this name, and must have every revision of the range: a lost change is always detected.
+
+A lineage is named after etcd's cluster id and the id of the snapshot with which it starts, or a new id if it started
+while a snapshot was taken. The cluster id alone does not identify a history: it may stay the same if a cluster is
+restored without etcd-flows (design rule 46).
+
+Contents: a line of JSON, then for each change the lengths of key and value (u8, u32, big-endian) and both, exactly as
+etcd has them in its bucket ``key`` (:mod:`tasks.snapshots.database.contents`).
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import shutil
+import struct
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from hashlib import sha256
+from pathlib import Path
+
+from tasks.config.cluster import Cluster
+from tasks.config.commands import format_command
+from tasks.errors import InputError, PkiError, SnapshotDamaged, StoreError, StoreUnavailable
+from tasks.output.units import format_size
+from tasks.pki.state_dir import cluster_state_dir, make_private_dir, write_file_atomically
+from tasks.snapshots.database.bolt_file import BoltItem
+from tasks.snapshots.database.contents import REVISION_KEY_STRUCT
+from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.snapshots.format.codec import Encryption, SnapshotCodec, compress_and_encrypt, decrypt_and_decompress
+from tasks.snapshots.format.signing import (
+    SigningKey,
+    compute_signature,
+    format_public_key,
+    sign_object,
+    verify_signed_object,
+)
+from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore, collect_listing
+
+SEGMENT_KEY_PREFIX = "changes/"
+#: Maximum stored bytes of a segment. A watch is interrupted after 16 MiB, but one response may be larger.
+MAX_SEGMENT_BYTES = 256 << 20
+
+_NAME = re.compile(
+    r"changes/([0-9a-f]{1,16}\.\d{8}T\d{6}Z-[0-9a-f]{8})/(\d{1,19})-(\d{1,19})-(\d{1,14})-(\d{1,14})"
+    r"(?:-([0-9a-f]{16}))?\.([0-9a-f]{8})\.zst(?:\.age)?"
+)
+_LENGTHS = struct.Struct(">BI")
+
+
+@dataclass(frozen=True)
+class ChangeSegment:
+    """A segment in a store, according to its name."""
+
+    store: str
+    key: str
+    lineage: str  # the history that it belongs to; each restore starts a new one
+    after: int  # the last revision before it
+    until: int  # the last revision in it
+    began: float  # Unix time; it has all changes from then on...
+    ended: float  # ... until this Unix time
+    bytes: int = 0
+    # Public keys, one of which must have signed it; None if none is known
+    trusted: str | None = field(default=None, repr=False)
+    fingerprint: str = ""  # of its last record, see fingerprint; empty if it has none
+    signer: str = ""  # short name of the key that signed it, see signer_name
+
+    @property
+    def is_untrusted(self) -> bool:
+        """Whether it does not count, since no trusted key signed it, according to its name."""
+        return self.signer not in map(short_signer_id, (self.trusted or "").split())
+
+    @property
+    def cluster_id(self) -> str:
+        """Etcd's id of the cluster, hexadecimal."""
+        return self.lineage.partition(".")[0]
+
+    @property
+    def lineage_id(self) -> str:
+        """The lineage's id. Like ids of snapshots, these sort by time."""
+        return self.lineage.partition(".")[2]
+
+
+@dataclass(frozen=True)
+class SegmentContents:
+    """All changes in a range of revisions."""
+
+    lineage: str  # see Segment, as `after`, `until`, `began` and `ended`
+    after: int
+    until: int
+    began: float
+    ended: float
+    marks: Sequence[tuple[float, int]]  # when a revision was the newest: Unix time, revision; in order
+    leases: Mapping[int, int]  # granted TTL in seconds, by the id of each lease that a key in it has
+    records: Sequence[BoltItem] = field(repr=False)  # keys and values for etcd's bucket `key`, in order
+    # Start and end of periods without a watch: the exact times of changes in them are unknown
+    unwatched: Sequence[tuple[float, float]] = ()
+
+    def revision_at(self, time: float) -> int:
+        """The newest revision at a time."""
+        return max((revision for at, revision in self.marks if at <= time), default=self.after)
+
+    def time_of_revision(self, revision: int) -> float:
+        """When a revision was written; the earliest possible time if there was no watch then."""
+        found = next((at for at, newest in self.marks if newest >= revision), self.ended)
+        return next((begin for begin, end in self.unwatched if begin < found <= end), found)
+
+
+def segment_sort_key(segment: ChangeSegment | SegmentContents) -> tuple[int, int, float]:
+    """Sort key for segments of one cluster, whose times may be wrong; the last one has the newest state."""
+    return segment.until, segment.after, segment.began
+
+
+def parse_record_revision(key: bytes) -> int:
+    """The revision in a record's key, in etcd's bucket ``key``."""
+    return int.from_bytes(key[:8], "big")
+
+
+def list_segments(store: SnapshotStore, trusted: str | None) -> tuple[ChangeSegment, ...]:
+    """All segments of a store, in order of their names."""
+    return parse_segment_listing(store.name, collect_listing(store.list(SEGMENT_KEY_PREFIX)), trusted)
+
+
+def parse_segment_listing(store: str, listed: Iterable[ObjectInfo], trusted: str | None) -> tuple[ChangeSegment, ...]:
+    """The segments in a listing."""
+    named = (parse_segment_key(store, entry.key, entry.bytes, trusted) for entry in listed)
+    return tuple(segment for segment in named if segment)
+
+
+def parse_segment_key(store: str, key: str, size: int = 0, trusted: str | None = None) -> ChangeSegment | None:
+    """Parse the name of an object; None if it is not a segment."""
+    name = _NAME.fullmatch(key)
+    if name is None:
+        return None
+    after, until, began, ended = (int(part) for part in name.groups()[1:5])
+    return ChangeSegment(
+        store, key, name[1], after, until, began / 1000, ended / 1000, size, trusted, name[6] or "", name[7]
+    )
+
+
+#: Subdirectory for changes that are being copied to the stores' ones. If the run is killed, the next one does the rest.
+ALL_STORES_BACKLOG_DIR = "+all"
+
+
+def prepare_segment_backlog_dir(cluster: Cluster) -> Path:
+    """The directory of changes that wait on this machine, with a subdirectory for each store.
+
+    Changes in :data:`ALL_STORES_BACKLOG_DIR`, and those for a store that was removed from the cluster file, are moved
+    to the subdirectories of all stores.
+    """
+    folder, stores = cluster_state_dir(cluster) / "changes", [store.name for store in cluster.snapshots.stores]
+    for path in folder.glob("*/[!.]*") if stores else ():
+        if path.parent.name not in stores:
+            for store in stores:
+                make_private_dir(folder / store)
+                target = folder / store / path.name
+                with suppress(FileExistsError, FileNotFoundError):  # another run does the same
+                    try:
+                        target.hardlink_to(path)
+                    except (FileExistsError, FileNotFoundError):
+                        raise
+                    except OSError:  # the filesystem has no hard links
+                        write_file_atomically(target, path.read_bytes(), 0o600)
+            path.unlink(missing_ok=True)
+    return folder
+
+
+#: Maximum bytes of changes that wait on this machine for an unavailable store.
+MAX_BACKLOG_BYTES = 1 << 30
+#: Bytes to leave free on the disk where they wait; at most 2% of its size.
+BACKLOG_DISK_RESERVE_BYTES = 256 << 20
+#: Seconds after which a store that gets a backlog has to wait, so that the others get new changes in time.
+BACKLOG_UPLOAD_SECONDS = 5.0
+
+
+def upload_segment_backlog(store: SnapshotStore, waiting: Path, patience: float = math.inf) -> bool:
+    """Store the changes that wait on this machine for a store, the oldest first; returns whether that was all.
+
+    Args:
+        patience: Seconds after which no other file is started; at least two are stored, or the backlog would never end.
+    """
+    end = time.monotonic() + patience
+    for number, path in enumerate(list_backlog_files(waiting, store.name)):
+        if number > 1 and time.monotonic() > end:
+            return False
+        with suppress(FileNotFoundError):  # another run has just stored it
+            store.put(path.name.replace("+", "/"), path.read_bytes())
+            path.unlink()
+    return True
+
+
+#: How many times as long as a failed upload took, a store is left alone, and the maximum in seconds.
+_REST, _LONGEST = 10.0, 900.0
+
+
+class SegmentWriter:
+    """Stores segments. If a store fails, they wait for it in the directory ``waiting``, encrypted as in the store."""
+
+    def __init__(
+        self, stores: Mapping[str, SnapshotStore], locks: EncryptionKeys | None, key: SigningKey, waiting: Path
+    ) -> None:
+        self._stores, self._locks, self._key, self._waiting = stores, locks, key, waiting
+        self._failing = dict[str, tuple[float, StoreError]]()  # when to try again, and why it failed
+        #: Whether a store that works may lack some of what waits for it: write the next segment immediately.
+        self.has_backlog = True
+
+    def write(self, changes: SegmentContents) -> dict[str, StoreError]:
+        """Store a segment, after those that are waiting.
+
+        With several stores, the segment is first written to this machine's disk for each of them. The next run resumes
+        after the newest change in any store, so an interrupted run would otherwise leave a gap in the others.
+
+        Returns:
+            Errors by store. These stores get the segment later, unless it could not be kept on this machine.
+
+        Raises:
+            StoreError: No store has the segment, and it could not be kept for any: these changes have to be read again.
+        """
+        name, data = encode_segment(changes, self._locks, self._key)
+        several = len(self._stores) > 1
+        if several:
+            self._keep(ALL_STORES_BACKLOG_DIR, name, data)
+        waits = {store for store in self._stores if several and not self._keep(store, name, data)}
+        with suppress(OSError):  # there is none if the disk is full or read-only
+            (self._waiting / ALL_STORES_BACKLOG_DIR / name.replace("/", "+")).unlink()
+        failed, dropped, self.has_backlog = dict[str, StoreError](), 0, False
+        for store in self._stores:
+            if error := self._upload(store, None if store in waits else (name, data)):
+                problem = "" if store in waits else self._keep(store, name, data)
+                failed[store] = _later(store, error, problem)
+                dropped += bool(problem)
+        if dropped == len(self._stores):
+            raise next(iter(failed.values()))
+        return failed
+
+    def _upload(self, store: str, new: tuple[str, bytes] | None) -> StoreError | None:
+        """Upload what waits for a store, then a new segment that does not; returns why the store still lacks some.
+
+        A store that hangs, or gets the changes of a whole day, must not keep new changes from the others: the cluster
+        compacts what is not read in time.
+        """
+        began, (until, known) = time.monotonic(), self._failing.get(store, (0.0, None))
+        if known and began < until and len(self._failing) < len(self._stores):
+            return known
+        try:
+            if not upload_segment_backlog(self._stores[store], self._waiting, BACKLOG_UPLOAD_SECONDS):
+                self.has_backlog = True
+                return StoreUnavailable(f"store {store} is still getting earlier changes", remedy="wait for it")
+            if new:
+                self._stores[store].put(*new)
+        except StoreError as error:
+            self._failing[store] = time.monotonic() + min(_REST * (time.monotonic() - began), _LONGEST), error
+            return error
+        self._failing.pop(store, None)
+        return None
+
+    def _keep(self, store: str, name: str, data: bytes) -> str:
+        """Keep a segment on this machine until a store accepts it; returns why that failed, or an empty text.
+
+        The size is limited: a store that never recovers must not fill the disk and so block the others. With many
+        clusters, the disk may be almost full before that. It often has the database of Prefect's server, too.
+        """
+        folder = self._waiting / store
+        try:
+            waiting = len(data)
+            for path in list_backlog_files(self._waiting, store):
+                with suppress(FileNotFoundError):  # a restore has just stored it
+                    waiting += path.stat().st_size
+            if waiting > MAX_BACKLOG_BYTES:
+                return f"{format_size(MAX_BACKLOG_BYTES)} is already waiting"
+            make_private_dir(folder)
+            disk = shutil.disk_usage(folder)
+            if disk.free < min(BACKLOG_DISK_RESERVE_BYTES, disk.total // 50):
+                return f"only {format_size(disk.free)} is free on its disk"
+            write_file_atomically(folder / name.replace("/", "+"), data, 0o600)
+        except PkiError as error:
+            return error.message
+        except OSError as error:
+            return f"{folder} can't be used: {error.strerror}"
+        return ""
+
+
+def _later(store: str, error: StoreError, problem: str) -> StoreError:
+    if not problem:
+        return StoreError(f"{error.message}; changes wait on this machine", remedy=error.remedy)
+    return StoreError(
+        f"{error.message}; changes can't be kept on this machine: {problem}",
+        state=f"store {store} lacks them until its next snapshot",
+        remedy="repair the store, and check the disk space here; then take a snapshot: "
+        f"{format_command('snapshot-backup')}",
+    )
+
+
+def list_backlog_segments(waiting: Path, stores: Iterable[str]) -> tuple[ChangeSegment, ...]:
+    """The changes that wait on this machine for these stores."""
+    named = (
+        parse_segment_key(store, path.name.replace("+", "/"))
+        for store in stores
+        for path in list_backlog_files(waiting, store)
+    )
+    return tuple(segment for segment in named if segment)
+
+
+def list_backlog_files(waiting: Path, store: str) -> list[Path]:
+    """The files of the changes that wait for a store, the oldest first."""
+    return sorted((waiting / store).glob("[!.]*"))  # hidden files are incomplete: their run was interrupted
+
+
+def fingerprint_record(record: bytes, key: SigningKey) -> str:
+    """A short hash to recognize a record. Without the key, it reveals nothing about the record."""
+    return sha256(compute_signature("record", record, key)).hexdigest()[:16]
+
+
+def short_signer_id(public_key: str) -> str:
+    """The short name of a public key in the names of segments."""
+    return sha256(public_key.encode()).hexdigest()[:8]
+
+
+def encode_segment(changes: SegmentContents, locks: EncryptionKeys | None, key: SigningKey) -> tuple[str, bytes]:
+    """Encode changes; returns the object's key and content."""
+    times = f"{round(changes.began * 1000)}-{round(changes.ended * 1000)}"
+    last = f"-{fingerprint_record(changes.records[-1][1], key)}" if changes.records else ""
+    signer = short_signer_id(format_public_key(key))
+    name = f"{SEGMENT_KEY_PREFIX}{changes.lineage}/{changes.after:016d}-{changes.until:016d}-{times}{last}.{signer}.zst"
+    name += ".age" if locks else ""
+    return name, sign_object(name, compress_and_encrypt(b"".join(_lines(changes)), SnapshotCodec("zstd", locks)), key)
+
+
+def _lines(changes: SegmentContents) -> Iterator[bytes]:
+    head = {
+        "marks": [[round(at, 3), revision] for at, revision in changes.marks],
+        "leases": {f"{lease:x}": ttl for lease, ttl in changes.leases.items()},
+        "unwatched": [[round(at, 3) for at in times] for times in changes.unwatched],
+    }
+    yield json.dumps(head).encode() + b"\n"
+    for key, value in changes.records:
+        yield _LENGTHS.pack(len(key), len(value)) + key + value
+
+
+def read_signed_segment_bytes(segment: ChangeSegment, store: SnapshotStore) -> bytes:
+    """The stored bytes of a segment, as they were encoded.
+
+    Raises:
+        ManifestError: No trusted key signed them under this name.
+        StoreError: The segment can't be read.
+    """
+    return verify_signed_object(segment.key, store.get(segment.key, MAX_SEGMENT_BYTES), segment.trusted)
+
+
+def read_segment(segment: ChangeSegment, store: SnapshotStore, keys: DecryptionKeys | None) -> SegmentContents:
+    """Read a segment and verify it.
+
+    Raises:
+        ManifestError: No trusted key signed the segment under this name.
+        SnapshotDamaged: Changes are missing.
+        StoreError, SnapshotError: The segment can't be read or decrypted.
+    """
+    stored = read_signed_segment_bytes(segment, store)
+    encryption: Encryption = "age" if segment.key.endswith(".age") else "none"
+    head, _, body = decrypt_and_decompress(stored, "zstd", encryption, keys).partition(b"\n")
+    try:
+        said = json.loads(head)
+        changes = SegmentContents(
+            lineage=segment.lineage,
+            after=segment.after,
+            until=segment.until,
+            began=segment.began,
+            ended=segment.ended,
+            marks=tuple((at, revision) for at, revision in said["marks"]),
+            leases={int(lease, 16): ttl for lease, ttl in said["leases"].items()},
+            records=tuple(_records(body)),
+            unwatched=tuple((begin, end) for begin, end in said["unwatched"]),
+        )
+    except (ValueError, KeyError, TypeError, struct.error) as error:
+        raise _damaged(segment, f"can't be read: {error}") from None
+    if problem := describe_revision_gap(changes.after, changes.until, changes.records):
+        raise _damaged(segment, problem)
+    return changes
+
+
+def _records(body: bytes) -> Iterator[BoltItem]:
+    at = 0
+    while at < len(body):
+        key, value = _LENGTHS.unpack_from(body, at)
+        at += _LENGTHS.size
+        if at + key + value > len(body):
+            raise ValueError("it is truncated")
+        yield body[at : at + key], body[at + key : at + key + value]
+        at += key + value
+
+
+def describe_revision_gap(after: int, until: int, records: Sequence[BoltItem]) -> str:
+    """Describe missing changes; empty if there are none: each revision has at least one change, numbered from 0."""
+    expected, number = after, 0
+    for key, _ in records:
+        revision, _, sub = REVISION_KEY_STRUCT.unpack_from(key)
+        if (revision, sub) not in ((expected, number), (expected + 1, 0)):
+            return f"lacks changes after revision {expected}"
+        expected, number = revision, sub + 1
+    return "" if expected == until else f"lacks changes after revision {expected}"
+
+
+def _damaged(segment: ChangeSegment, what: str) -> SnapshotDamaged:
+    return SnapshotDamaged(
+        f"{segment.key} in {segment.store} {what}",
+        state="it was only read",
+        remedy="use another store (--store), or an earlier point in time",
+    )
+
+
+def merge_segments(parts: Sequence[SegmentContents]) -> SegmentContents:
+    """Merge consecutive segments, which may overlap.
+
+    Raises:
+        InputError: The segments are from different lineages, or there is a gap between them.
+    """
+    first, records, reached = parts[0], list[BoltItem](), parts[0].after
+    for part in parts:
+        if part.lineage != first.lineage or part.after > reached:
+            raise InputError(
+                f"there is a gap after revision {reached}", remedy="merge only consecutive segments of one cluster"
+            )
+        records += [record for record in part.records if parse_record_revision(record[0]) > reached]
+        reached = max(reached, part.until)
+    return SegmentContents(
+        lineage=first.lineage,
+        after=first.after,
+        until=reached,
+        began=min(part.began for part in parts),
+        ended=max(parts, key=segment_sort_key).ended,
+        marks=tuple(sorted({mark for part in parts for mark in part.marks})),
+        leases={lease: ttl for part in parts for lease, ttl in part.leases.items()},
+        records=tuple(records),
+        unwatched=tuple(times for part in parts for times in part.unwatched),
+    )

@@ -1,0 +1,1 @@
+"""Read and edit etcd's database file without etcd."""

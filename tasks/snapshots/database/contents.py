@@ -1,0 +1,461 @@
+"""Read an etcd database without etcd, and edit a copy of it for a restore.
+
+A snapshot ends with the SHA-256 of everything before it. The server appends it to the stream (etcd 3.4 to 3.7,
+server/etcdserver/api/v3rpc/maintenance.go), and ``etcdctl snapshot save`` keeps it. bbolt's pages are multiples of 512
+bytes, so ``size % 512 == 32`` distinguishes a file with it from a copy of ``member/snap/db`` without (the rule of
+``etcdutl snapshot restore``).
+
+etcd's buckets (server/storage/schema): ``key`` has a record for each change, in order of revision: revision (u64
+big-endian), ``_``, number within the revision (u64), ``t`` for a deletion; its value is an ``mvccpb.KeyValue``.
+``lease`` has ``leasepb.Lease`` by id; ``alarm`` has ``AlarmMember`` as key; ``auth``, ``authUsers`` and ``meta`` have
+the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import mmap
+import re
+import shutil
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tasks.errors import SnapshotError
+from tasks.output.progress import report_if_slow
+from tasks.output.units import format_size
+from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
+
+CHECKSUM_TRAILER_BYTES = hashlib.sha256().digest_size
+SECTOR_BYTES = 512
+
+
+@dataclass(frozen=True)
+class DatabaseDigest:
+    """Size and checksums of a database file."""
+
+    bytes: int  # size, trailer included
+    sha256: str  # of the whole file, trailer included, in hex
+    has_trailer: bool  # whether its size is that of a snapshot with trailer
+    trailer_matches: bool  # whether the trailer exists and is the hash of the data before it
+
+
+class SnapshotHasher:
+    """Hashes a snapshot in one pass, for both its own checksum and that in its trailer."""
+
+    def __init__(self) -> None:
+        self._before = hashlib.sha256()
+        self._last = b""
+        self._bytes = 0
+
+    def feed(self, data: bytes) -> None:
+        """Hash the next bytes."""
+        self._bytes += len(data)
+        if len(data) >= CHECKSUM_TRAILER_BYTES:
+            self._before.update(self._last)
+            self._before.update(memoryview(data)[:-CHECKSUM_TRAILER_BYTES])
+            self._last = data[-CHECKSUM_TRAILER_BYTES:]
+        else:
+            joined = self._last + data
+            self._before.update(joined[:-CHECKSUM_TRAILER_BYTES])
+            self._last = joined[-CHECKSUM_TRAILER_BYTES:]
+
+    def finish(self) -> DatabaseDigest:
+        """The result; more may be fed afterwards."""
+        whole = self._before.copy()
+        whole.update(self._last)
+        has_trailer = self._bytes % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES and self._bytes > CHECKSUM_TRAILER_BYTES
+        return DatabaseDigest(
+            self._bytes, whole.hexdigest(), has_trailer, has_trailer and self._before.digest() == self._last
+        )
+
+
+#: Start of a record's key: revision, ``_``, number within the revision.
+REVISION_KEY_STRUCT = struct.Struct(">QcQ")
+#: Keys in the bucket ``meta`` with the revision up to which a database is compacted.
+COMPACTION_META_KEYS = (b"scheduledCompactRev", b"finishedCompactRev")
+_NUMBER = struct.Struct(">Q")
+_TOMBSTONE_KEY_BYTES = 18
+_VARINT = rb"[\x80-\xff]*[\x00-\x7f]"
+#: Start of a value that Kubernetes has encrypted: provider, version, and the name of the key.
+K8S_ENCRYPTED_PREFIX_REGEX = rb"k8s:enc:([\w-]+):v\d+:(?:([\w.-]{1,100}):)?"
+#: A record after its key: create_revision, mod_revision, version, and the length of the value unless it is empty.
+_AFTER_KEY = re.compile(
+    b"\\x10%b\\x18%b\\x20(%b)(?:\\x2a(%b)(?:%b)?)?" % (*((_VARINT,) * 4), K8S_ENCRYPTED_PREFIX_REGEX), re.DOTALL
+)
+_LEASE_TAG = 0x30
+_ROOT_ROLE = b"\x1a\x04root"  # in authpb.User: field 3, a role
+_NO_PASSWORD = b"\x22\x02\x08\x01"  # likewise: field 4, its options
+_LAST_BYTE = 0x7F  # of a varint: a greater byte is followed by another one
+_ALARMS = {1: "NOSPACE", 2: "CORRUPT"}
+
+
+@dataclass(frozen=True)
+class DatabaseLease:
+    """A lease, and the live keys that are deleted with it."""
+
+    id: str  # hexadecimal, as etcdctl prints it
+    ttl: int  # seconds that were granted
+    keys: tuple[bytes, ...] = field(default=(), repr=False)
+
+
+@dataclass(frozen=True)
+class DatabaseContents:
+    """The contents of a database."""
+
+    revision: int
+    # Revision of its newest remaining record. It is lower than `revision` if the newest one was compacted; etcdutl
+    # counts from it when it raises revisions
+    last_record: int
+    compact_revision: int  # up to which it is compacted, 0 for never
+    keys: int  # live keys at the newest revision
+    leases: tuple[DatabaseLease, ...]  # the longest first
+    alarms: tuple[str, ...]  # `NOSPACE`, `CORRUPT`; each once, even if several members raised it
+    auth_enabled: bool
+    users: tuple[str, ...]
+    root_users: tuple[str, ...]
+    storage_version: str  # `3.6` and the like; empty before etcd 3.6
+    consistent_index: int  # of the last raft entry that it includes
+    term: int  # of that entry; 0 before etcd 3.5
+    members: tuple[str, ...]  # ids, hexadecimal, and peer URLs of the cluster's members
+    auth_revision: int = 0  # raised by each change of users, roles and permissions
+    encrypted: tuple[str, ...] = ()  # providers and names of the keys with which Kubernetes has encrypted live values
+
+
+@dataclass(frozen=True)
+class DatabaseEdits:
+    """The changes to make in a prepared database."""
+
+    revoke: tuple[DatabaseLease, ...] = ()  # leases to revoke: they and their keys are deleted
+    revision: int = 0  # the revision of these deletions; greater than the newest
+    clear_alarms: bool = False
+    disable_auth: bool = False  # whether to turn authentication off; users and roles are kept
+    enable_auth: bool = False
+    drop_history: bool = False  # whether to keep only the newest record of each key, see :mod:`.rebuild`
+    admins: tuple[str, ...] = ()  # users that get the role root and no password: they log in with their certificates
+
+    def __bool__(self) -> bool:
+        return self != DatabaseEdits(revision=self.revision)
+
+
+def read_database_contents(path: Path) -> DatabaseContents:
+    """Read a snapshot or a copy of ``member/snap/db``; all of its records are read once.
+
+    The use of memory depends on the number of live keys with a lease or an encrypted value, not on the size of the
+    file; if a compaction was running during the snapshot, on the number of all keys.
+
+    Raises:
+        SnapshotDamaged: The file is not an etcd database, or is damaged.
+        OSError: The file can't be read.
+    """
+    with BoltFile(path) as file, report_if_slow(f"reading the keys in {path.name}"):
+        try:
+            return _read(file)
+        except (struct.error, IndexError, ValueError) as error:
+            raise file.damage_error(f"is damaged: {error}") from error
+
+
+def read_compacted_revision(file: BoltFile) -> int:
+    """The revision up to which a database is compacted, or a compaction has started; 0 for never."""
+    meta = dict(file.items(b"meta"))
+    return max(_number(meta.get(name)) for name in COMPACTION_META_KEYS)
+
+
+def find_missing_leases(path: Path, after: int) -> set[int]:
+    """Ids of leases that live keys refer to, but that the database does not have.
+
+    Args:
+        after: Only keys that were changed after this revision count; others are not read.
+    """
+    with BoltFile(path) as file:
+        history = _read_history(file, 0, complete=True, after=after)
+        return set(history.leased.values()) - {_number(key) for key, _ in file.items(b"lease")}
+
+
+def _read(file: BoltFile) -> DatabaseContents:
+    meta, auth, users = (dict(file.items(name)) for name in (b"meta", b"auth", b"authUsers"))
+    compacted = read_compacted_revision(file)
+    history = _read_history(file, compacted, complete=_number(meta.get(b"finishedCompactRev")) == compacted)
+    return DatabaseContents(
+        revision=max(history.revision, compacted, 1),
+        last_record=history.revision,
+        compact_revision=compacted,
+        keys=history.keys,
+        leases=_leases(file, history.leased),
+        alarms=tuple(sorted({kind for _, kind in _alarms(file)})),
+        auth_enabled=auth.get(b"authEnabled") == b"\x01",
+        users=tuple(key.decode(errors="replace") for key in users),
+        root_users=tuple(key.decode(errors="replace") for key, value in users.items() if _ROOT_ROLE in value),
+        storage_version=".".join(meta.get(b"storageVersion", b"").decode().split(".")[:2]),
+        consistent_index=_number(meta.get(b"consistent_index")),
+        term=_number(meta.get(b"term")),
+        members=tuple(text for member in file.items(b"members") for text in _identifiers(*member)),
+        auth_revision=_number(auth.get(b"authRevision")),
+        encrypted=tuple(
+            sorted({" ".join(part.decode() for part in key if part) for key in history.encrypted.values()})
+        ),
+    )
+
+
+def _identifiers(key: bytes, value: bytes) -> Iterator[str]:
+    """Id and peer URLs of a member."""
+    yield key.decode(errors="replace")
+    with contextlib.suppress(ValueError):
+        yield from json.loads(value).get("peerURLs") or ()
+
+
+def edit_database(path: Path, changes: DatabaseEdits) -> None:
+    """Change a database in place; no other process may have it open. A checksum at its end is removed.
+
+    Raises:
+        SnapshotDamaged: The file is not an etcd database, or is damaged.
+        OSError: The file can't be written.
+    """
+    revoked = {lease.id for lease in changes.revoke}
+    with BoltFile(path) as file:
+        enabled = b"\x01" if changes.enable_auth else b"\x00"
+        auth = [(key, enabled if key == b"authEnabled" else value) for key, value in file.items(b"auth")]
+        leases = [(key, value) for key, value in file.items(b"lease") if f"{_number(key):x}" not in revoked]
+        users = dict(file.items(b"authUsers")) | {name.encode(): _admin(name.encode()) for name in changes.admins}
+    with BoltEditor(path) as editor:
+        if changes.disable_auth or changes.enable_auth:
+            editor.replace(b"auth", auth)
+        if changes.admins:
+            editor.replace(b"authUsers", sorted(users.items()))
+        if changes.clear_alarms:
+            editor.replace(b"alarm", [])
+        if revoked:
+            editor.replace(b"lease", leases)
+            editor.append(b"key", _deletions(changes))
+        editor.commit()
+
+
+def _admin(name: bytes) -> bytes:
+    """An ``authpb.User``."""
+    return b"\x0a" + encode_varint(len(name)) + name + _ROOT_ROLE + _NO_PASSWORD
+
+
+def check_local_disk_space(where: Path, needed: int) -> None:
+    """Check that a directory's disk has ``needed`` bytes free.
+
+    Raises:
+        SnapshotError: It has less.
+    """
+    free = shutil.disk_usage(where).free
+    if free < needed:
+        raise SnapshotError(
+            f"{where} on the machine that runs this has {format_size(free)} free, {format_size(needed)} is needed",
+            state="nothing was written there",
+            remedy="free up disk space there, or choose a directory on another disk (with --scratch, if the "
+            "command has that option)",
+        )
+
+
+def is_database_auth_enabled(path: Path) -> bool:
+    """Whether a database has authentication enabled."""
+    with BoltFile(path) as file:
+        return dict(file.items(b"auth")).get(b"authEnabled") == b"\x01"
+
+
+def disable_auth_and_nospace(path: Path) -> bool:
+    """Let a scratch member work without a login and accept writes: disable authentication, clear a ``NOSPACE`` alarm.
+
+    Args:
+        path: The database, changed in place if needed; that removes a checksum at its end.
+
+    Returns:
+        Whether it was changed.
+    """
+    with BoltFile(path) as file:
+        full = {kind for _, kind in _alarms(file)} == {"NOSPACE"}
+    changes = DatabaseEdits(clear_alarms=full, disable_auth=is_database_auth_enabled(path))
+    if changes:
+        edit_database(path, changes)
+    return bool(changes)
+
+
+def append_checksum(path: Path) -> DatabaseDigest:
+    """Append the SHA-256 that ``etcdutl snapshot restore`` compares, unless the file already has one."""
+    count = path.stat().st_size
+    with path.open("r+b") as file:
+        digest = hashlib.file_digest(file, "sha256")
+        if count % SECTOR_BYTES != CHECKSUM_TRAILER_BYTES:
+            checksum = digest.digest()
+            file.write(checksum)
+            digest.update(checksum)
+            count += CHECKSUM_TRAILER_BYTES
+    return DatabaseDigest(count, digest.hexdigest(), has_trailer=True, trailer_matches=True)
+
+
+def _deletions(changes: DatabaseEdits) -> Iterator[tuple[bytes, bytes]]:
+    """Records as etcd writes them when it revokes a lease: one revision, keys in order."""
+    for number, key in enumerate(sorted(key for lease in changes.revoke for key in lease.keys)):
+        yield REVISION_KEY_STRUCT.pack(changes.revision, b"_", number) + b"t", b"\x0a" + encode_varint(len(key)) + key
+
+
+@dataclass(frozen=True)
+class _History:
+    """The result of reading all records."""
+
+    revision: int
+    keys: int
+    leased: dict[bytes, int]
+    encrypted: dict[bytes, tuple[bytes, bytes]]  # provider and name of the key, by the names of live keys
+
+
+def _read_history(file: BoltFile, compacted: int, *, complete: bool, after: int = 0) -> _History:
+    """Read all records.
+
+    Counting keys needs no memory: a compaction leaves one record for each key that exists at its revision. After that
+    revision, a key starts with a record of version 1 and ends with a deletion.
+
+    Args:
+        complete: Whether the last compaction was finished; if not, a key may still have older records.
+        after: Only records after this revision are read.
+    """
+    leased, encrypted, older = dict[bytes, int](), dict[bytes, tuple[bytes, bytes]](), set[bytes]()
+    revision = keys = 0
+    for revision, key, deleted, begins, lease, sealed in iter_mvcc_records(file, after):
+        if revision > compacted:
+            keys += begins - deleted
+        elif complete:
+            keys += not deleted
+        elif deleted:
+            older.discard(key)
+        else:
+            older.add(key)
+        if lease:
+            leased[key] = lease
+        elif leased:
+            leased.pop(key, None)
+        if sealed:
+            encrypted[key] = sealed
+        elif encrypted:
+            encrypted.pop(key, None)
+    return _History(revision, keys + len(older), leased, encrypted)
+
+
+def iter_mvcc_records(
+    file: BoltFile, after: int = 0
+) -> Iterator[tuple[int, bytes, bool, bool, int, tuple[bytes, bytes] | None]]:
+    """All records in order: revision, key, whether it was deleted, whether it was created, its lease, and the provider
+    and key that encrypted its value.
+    """
+    data, match, unpack = file.data, _AFTER_KEY.match, _NUMBER.unpack_from
+    for at, value, end in file.item_offsets(b"key", after.to_bytes(8, "big")):
+        (revision,) = unpack(data, at)
+        if revision <= after:
+            continue
+        if value == end:
+            yield revision, b"", True, True, 0, None  # written by a restore that raised the revisions
+            continue
+        size, start = data[value + 1], value + 2
+        if size > _LAST_BYTE:
+            size, start = read_varint(data, value + 1)
+        behind = start + size
+        key = data[start:behind]
+        if value - at == _TOMBSTONE_KEY_BYTES:
+            yield revision, key, True, False, 0, None
+            continue
+        fields = match(data, behind, end)
+        if fields is None:
+            raise file.damage_error(f"has an unreadable record at revision {revision}")
+        version, length, provider, name = fields.groups()
+        tail = fields.end(2) + read_varint(length, 0)[0] if length else fields.end()
+        lease = read_varint(data, tail + 1)[0] if tail < end and data[tail] == _LEASE_TAG else 0
+        yield revision, key, False, version == b"\x01", lease, (provider, name) if provider else None
+
+
+def _leases(file: BoltFile, leased: dict[bytes, int]) -> tuple[DatabaseLease, ...]:
+    keys: dict[int, list[bytes]] = {}
+    for key, lease in leased.items():
+        keys.setdefault(lease, []).append(key)
+    found = []
+    for name, value in file.items(b"lease"):
+        number = _number(name)
+        ttl = parse_protobuf_varints(value).get(2, 0)
+        found.append(DatabaseLease(f"{number:x}", ttl, tuple(sorted(keys.get(number, ())))))
+    return tuple(sorted(found, key=lambda lease: (-lease.ttl, lease.id)))
+
+
+def _alarms(file: BoltFile) -> Iterator[tuple[bytes, str]]:
+    for key, _ in file.items(b"alarm"):
+        kind = parse_protobuf_varints(key).get(2, 0)
+        if kind:
+            yield key, _ALARMS.get(kind, f"alarm {kind}")
+
+
+def iter_protobuf_fields(message: bytes, wanted: int) -> Iterator[bytes]:
+    """The fields with a given number in a protobuf message (protobuf.dev/programming-guides/encoding).
+
+    Length-delimited fields are returned without their length, varints undecoded; see :func:`read_varint`.
+
+    Raises:
+        ValueError: The data is not a protobuf message.
+    """
+    at = 0
+    try:
+        while at < len(message):
+            tag, at = read_varint(message, at)
+            match tag & 7:
+                case 0:
+                    begin = at
+                    _, at = read_varint(message, at)
+                    if tag >> 3 == wanted:
+                        yield message[begin:at]
+                case 1:
+                    at += 8
+                case 2:
+                    length, at = read_varint(message, at)
+                    if at + length > len(message):
+                        raise ValueError("truncated")
+                    if tag >> 3 == wanted:
+                        yield message[at : at + length]
+                    at += length
+                case 5:
+                    at += 4
+                case _:
+                    raise ValueError("no field of today's protobuf")
+    except IndexError:
+        raise ValueError("truncated") from None
+
+
+def parse_protobuf_varints(message: bytes) -> dict[int, int]:
+    """The varints at the start of a protobuf message, by field number."""
+    found, at = dict[int, int](), 0
+    while at < len(message):
+        tag, at = read_varint(message, at)
+        if tag & 7:
+            break
+        found[tag >> 3], at = read_varint(message, at)
+    return found
+
+
+def read_varint(data: bytes | mmap.mmap, at: int) -> tuple[int, int]:
+    """Decode a protobuf varint; returns the number and the offset after it."""
+    number = shift = 0
+    while True:
+        byte = data[at]
+        at += 1
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return number, at
+        shift += 7
+
+
+def encode_varint(number: int) -> bytes:
+    """Encode a number as a protobuf varint."""
+    found = bytearray()
+    while number > 0x7F:
+        found.append(number & 0x7F | 0x80)
+        number >>= 7
+    found.append(number)
+    return bytes(found)
+
+
+def _number(value: bytes | None) -> int:
+    """Decode 8 bytes, big-endian; 0 if there are none."""
+    return int.from_bytes(value[:8], "big") if value else 0

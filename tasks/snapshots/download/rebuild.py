@@ -1,0 +1,219 @@
+"""Rebuild a snapshot as of another moment: remove the changes after it, or add those that followed the snapshot.
+
+Also prepare a snapshot for a restore, with or without its history. A rebuilt snapshot has the same hash as a member had
+at that revision (``HashKV``; compared in tests with etcd 3.5, 3.6 and 3.7). The cost depends on the number of changes,
+except for one pass over the keys to find leases.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from pathlib import Path
+
+from tasks.errors import Refused, SnapshotError
+from tasks.output.progress import report_if_slow
+from tasks.snapshots.catalog.recovery_target import RebuiltState, RecoveryTarget
+from tasks.snapshots.catalog.segments import SegmentContents, parse_record_revision
+from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile, BoltItem, create_empty_bolt_file
+from tasks.snapshots.database.contents import (
+    COMPACTION_META_KEYS,
+    REVISION_KEY_STRUCT,
+    DatabaseDigest,
+    DatabaseEdits,
+    append_checksum,
+    edit_database,
+    encode_varint,
+    find_missing_leases,
+    iter_mvcc_records,
+    iter_protobuf_fields,
+    read_compacted_revision,
+)
+
+#: TTL in seconds for a lease that ended after the moment, so that its own TTL is unknown. Short, since its keys, such
+#: as that of a leader, were deleted later.
+FALLBACK_LEASE_TTL_SECONDS = 60
+#: Bytes of changes to add in one edit.
+REPLAY_BATCH_BYTES = 16 << 20
+
+
+def replay_changes_to_target(
+    path: Path, moment: RecoveryTarget, segments: Iterable[SegmentContents], last: SegmentContents
+) -> RebuiltState:
+    """Add the changes after a snapshot, up to a moment. The largest segment has to fit into memory.
+
+    Args:
+        path: The database, changed in place; a checksum at its end is removed.
+        segments: All segments but the last, in order, without gaps.
+        last: The segment that contains the moment.
+
+    Raises:
+        Refused: The snapshot is later than the moment, and no longer contains that state.
+    """
+    newest, ttls = _newest(path), dict[int, int]()
+    base, limit = newest, moment.revision or last.revision_at(moment.time)
+    if 0 < moment.revision < newest and not moment.is_latest:  # the manifest has only a range of revisions
+        return truncate_to_revision(path, moment.revision)
+    for batch in _batches(_records(chain(segments, (last,)), newest, limit, ttls)):
+        with BoltEditor(path) as editor:
+            editor.append(b"key", batch)
+            editor.commit()
+        newest = parse_record_revision(batch[-1][0])
+    if ttls:  # includes all leases of the changed keys
+        _add_leases(path, ttls, base)
+    spread = max((moment.time - begin for begin, end in last.unwatched if begin < moment.time < end), default=0.0)
+    return RebuiltState(newest, 0.0 if moment.time else last.time_of_revision(newest), spread)
+
+
+def _records(segments: Iterable[SegmentContents], newest: int, limit: int, ttls: dict[int, int]) -> Iterator[BoltItem]:
+    """Yield the changes after a revision, up to another one; collects the TTLs of leases in ``ttls``."""
+    for changes in segments:
+        ttls |= changes.leases
+        for record in changes.records:
+            if newest < parse_record_revision(record[0]) <= limit:
+                yield record
+        newest = max(newest, changes.until)
+
+
+def _batches(records: Iterable[BoltItem]) -> Iterator[list[BoltItem]]:
+    """Split records into batches that do not depend on the segments: a resumed restore needs identical bytes."""
+    batch, size = list[BoltItem](), 0
+    for record in records:
+        batch.append(record)
+        size += len(record[1])
+        if size >= REPLAY_BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def truncate_to_revision(path: Path, revision: int, otherwise: str = "use another snapshot") -> RebuiltState:
+    """Remove all changes after a revision.
+
+    Args:
+        path: The database, changed in place; a checksum at its end is removed.
+        otherwise: What to do if the database lacks that state.
+
+    Raises:
+        Refused: The database no longer contains that state.
+    """
+    newest = _newest(path)
+    with BoltFile(path) as file:
+        compacted = read_compacted_revision(file)
+        if not compacted <= revision <= newest:
+            raise Refused(
+                f"the snapshot has the revisions {max(compacted, 1)} to {newest}, but not {revision}", remedy=otherwise
+            )
+        later = _changed_after(file, revision)
+    with BoltEditor(path) as editor:
+        editor.truncate(b"key", REVISION_KEY_STRUCT.pack(revision + 1, b"\0", 0))
+        editor.commit()
+    _add_leases(path, {}, 0)
+    return RebuiltState(revision, later_changes_by_prefix=later)
+
+
+def write_edited_snapshot(source: Path, target: Path, changes: DatabaseEdits) -> DatabaseDigest:
+    """Write a changed copy of a snapshot, with a new checksum.
+
+    Args:
+        target: May be the source, which is then changed in place.
+
+    Raises:
+        SnapshotError: There is not enough disk space.
+    """
+    try:
+        with report_if_slow(f"preparing {target.name} for the restore"):
+            if changes.drop_history:
+                write_compacted_copy(source, target)
+            elif source != target:
+                shutil.copyfile(source, target)
+                target.chmod(0o600)
+            edit_database(target, changes)
+            return append_checksum(target)
+    except OSError as error:
+        raise SnapshotError(
+            f"could not write {target}: {error.strerror}",
+            state="nothing was changed",
+            remedy="free up disk space there, then run again",
+        ) from error
+
+
+def write_compacted_copy(source: Path, target: Path) -> None:
+    """Write a copy with only the newest record of each key, as after etcd's compaction and defragmentation.
+
+    The use of memory depends on the number of keys.
+
+    Args:
+        target: May be the source.
+    """
+    part, last = target.with_name(f"{target.name}.part"), dict[bytes, int]()
+    create_empty_bolt_file(part)
+    with BoltFile(source) as file:
+        for revision, key, deleted, *_ in iter_mvcc_records(file):
+            if deleted and key:
+                last.pop(key, None)
+            else:
+                last[key] = revision
+        newest = parse_record_revision(
+            file.last_key(b"key")
+        )  # kept even if it is a deletion: new revisions continue from it
+        kept = (
+            (file.data[at:value], file.data[value:end])
+            for (at, value, end), (revision, key, *_) in zip(
+                file.item_offsets(b"key"), iter_mvcc_records(file), strict=True
+            )
+            if revision in (last.get(key), newest)
+        )
+        for batch in _batches(kept):
+            with BoltEditor(part) as editor:
+                editor.append(b"key", batch)
+                editor.commit()
+        compacted = REVISION_KEY_STRUCT.pack(max(newest, read_compacted_revision(file)), b"_", 0)
+        with BoltEditor(part) as editor:
+            for name in sorted(file.buckets().keys() - {b"key"}):  # a resumed restore needs the same bytes
+                editor.replace(name, file.items(name))
+            editor.replace(
+                b"meta", sorted((dict(file.items(b"meta")) | dict.fromkeys(COMPACTION_META_KEYS, compacted)).items())
+            )
+            editor.commit()
+    part.replace(target)
+
+
+def _add_leases(path: Path, ttls: Mapping[int, int], after: int) -> None:
+    """Add the leases that the database lacks, for keys that were changed after a revision.
+
+    Without them, etcd would keep these keys forever.
+    """
+    missing = find_missing_leases(path, after)
+    if not missing:
+        return
+    with BoltFile(path) as file:
+        leases = dict(file.items(b"lease"))
+    leases |= {
+        lease.to_bytes(8, "big"): _lease(lease, ttls.get(lease, FALLBACK_LEASE_TTL_SECONDS)) for lease in missing
+    }
+    with BoltEditor(path) as editor:
+        editor.replace(b"lease", sorted(leases.items()))
+        editor.commit()
+
+
+def _newest(path: Path) -> int:
+    with BoltFile(path) as file:
+        return max(parse_record_revision(file.last_key(b"key")), read_compacted_revision(file))
+
+
+def _changed_after(file: BoltFile, revision: int) -> Counter[bytes]:
+    keys = {
+        next(iter_protobuf_fields(file.data[value:end], 1), b"")
+        for at, value, end in file.item_offsets(b"key")
+        if parse_record_revision(file.data[at : at + 8]) > revision
+    }
+    return Counter(b"/".join(key.split(b"/")[:-1][:3]) for key in keys)
+
+
+def _lease(lease: int, ttl: int) -> bytes:
+    """``leasepb.Lease``: id and granted TTL."""
+    return b"\x08" + encode_varint(lease) + b"\x10" + encode_varint(ttl)

@@ -1,0 +1,1 @@
+"""The backup format: compression, encryption, manifests and signatures."""

@@ -1,0 +1,92 @@
+"""Public keys that encrypt snapshots, and secret keys that decrypt them; secrets are never printed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import pyrage
+
+from tasks.config.secrets import Secret, resolve_secret
+from tasks.config.snapshots import SnapshotSettings
+from tasks.errors import InputError
+
+_SECRET_PREFIX = "AGE-SECRET-KEY-1"  # noqa: S105 - the start of every secret key
+
+
+@dataclass(frozen=True)
+class EncryptionKeys:
+    """Keys that encrypt."""
+
+    recipients: tuple[str, ...]  # public keys, `age1...`; they can't decrypt
+
+    def __post_init__(self) -> None:
+        for recipient in self.recipients:
+            try:
+                pyrage.x25519.Recipient.from_str(recipient)
+            except pyrage.RecipientError:
+                raise InputError(
+                    f"{recipient} is not a public age key (X25519): it is mistyped or truncated",
+                    remedy="`age-keygen -y` prints the right one of a key file",
+                ) from None
+
+
+@dataclass(frozen=True)
+class DecryptionKeys:
+    """Keys that decrypt."""
+
+    # Text with one or several lines `AGE-SECRET-KEY-1...`, as `age-keygen` writes it
+    identity: Secret = field(repr=False)
+
+    @property
+    def public_keys(self) -> tuple[str, ...]:
+        """The public keys of the secret keys: snapshots that are encrypted for one of them can be decrypted."""
+        return tuple(str(identity.to_public()) for identity in self.identities)
+
+    @property
+    def identities(self) -> tuple[pyrage.x25519.Identity, ...]:
+        """The secret keys."""
+        lines = [line.strip() for line in self.identity.reveal().splitlines()]
+        wanted = [line for line in lines if line and not line.startswith("#")]
+        try:
+            if not wanted or not all(line.startswith(_SECRET_PREFIX) for line in wanted):
+                raise pyrage.IdentityError
+            return tuple(pyrage.x25519.Identity.from_str(line) for line in wanted)
+        except pyrage.IdentityError:
+            # Not chained: the error's message may contain the key.
+            pass
+        raise InputError(
+            "the identity is not a secret age key (X25519)",
+            remedy=f"use a file created by age-keygen, with a line {_SECRET_PREFIX}...",
+        )
+
+
+def load_encryption_keys(snapshots: SnapshotSettings) -> EncryptionKeys | None:
+    """The keys that encrypt new snapshots; None if encryption is off.
+
+    Raises:
+        InputError: A recipient is invalid.
+    """
+    recipients = snapshots.encryption.recipients
+    return EncryptionKeys(recipients) if recipients else None
+
+
+def load_decryption_keys(snapshots: SnapshotSettings) -> DecryptionKeys | None:
+    """The keys that decrypt, from the cluster file; None if it sets none.
+
+    Raises:
+        InputError: The identity is not available, or invalid.
+    """
+    if snapshots.encryption.identity is None:
+        return None
+    keys = DecryptionKeys(resolve_secret(snapshots.encryption.identity))
+    _ = keys.public_keys  # an invalid identity is refused here, not in the middle of a restore
+    return keys
+
+
+def missing_age_key_remedy(recipients: Sequence[str]) -> str:
+    """How to decrypt a snapshot that was encrypted for these public keys."""
+    return (
+        f"add the secret key of {' or '.join(recipients)} to the file or secret that snapshots.encryption.identity "
+        "refers to, one key per line"
+    )

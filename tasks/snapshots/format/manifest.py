@@ -1,0 +1,200 @@
+"""The manifest of a snapshot: written last and never changed. Without it, a snapshot does not exist.
+
+Objects of a cluster in a store (rule: one manifest for each store):
+
+* ``manifests/ID.json``: the signed manifest (:mod:`tasks.snapshots.format.signing`).
+* ``data/ID/snapshot.db[.zst][.age]``: the bytes.
+* ``marks/ID/...json``: small signed notes added later: verifications, pins.
+* ``bundles/ID.age``: the recovery bundle, for the loss of all hosts.
+
+An id is the UTC time at which the capture started, and a random part, so ids sort by time.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Any, Literal
+
+from pydantic import Field
+
+from tasks.errors import ManifestError
+from tasks.etcd.members import HashKV
+from tasks.hosts.json_records import JsonRecordFormat
+from tasks.timelines.record import Timeline
+
+_ID = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}")
+
+#: What people read about a snapshot whose data may be damaged: etcd 3.5 does not report which member is affected.
+CORRUPT_ALARM_NOTE = "taken during a CORRUPT alarm, so it may be the damaged copy"
+SnapshotKind = Literal["scheduled", "manual", "safety", "imported"]
+ManifestCount = Annotated[int, Field(ge=0)]
+ManifestSeconds = Annotated[float, Field(ge=0, lt=253402300800)]  # as a date: up to the year 9999
+Sha256Hex = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+
+
+@dataclass(frozen=True)
+class ManifestMember:
+    """A member at the time of the snapshot.
+
+    Args:
+        name: Of the member; empty while it has never started.
+        id: etcd's, in hex.
+        peer_urls: Advertised to peers.
+        client_urls: Advertised to clients.
+        learner: Whether it had no vote.
+    """
+
+    name: str
+    id: str
+    peer_urls: tuple[str, ...]
+    client_urls: tuple[str, ...]
+    learner: bool
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """A snapshot.
+
+    Args:
+        id: See :func:`new_snapshot_id`.
+        kind: Why it was made; ``safety`` before a restore, or during an alarm CORRUPT, ``imported`` from elsewhere.
+        cluster: Name in the cluster file.
+        cluster_uuid: Our own identity of the cluster, kept across restores; empty if not known (imported).
+        etcd_cluster_id: etcd's, in hex; changes with every restore.
+        members: All members; empty if not known.
+        source: Name of the member it was read from, or of the file it was imported from.
+        via: ``stream`` (gRPC to the worker), ``host`` (etcdctl on the member), ``file`` (imported), ``raw`` (a copy of
+            ``member/snap/db``, which has no trailer).
+        etcd_version: Of the member.
+        revision_min: The snapshot holds at least this revision.
+        revision_max: And at most this one; equal if known exactly.
+        raft_term: At the time.
+        raft_index: At the time.
+        hashkv: The member's own hash just before, None if not known.
+        compression: Of the stored bytes.
+        encryption: Of the stored bytes.
+        recipients: Public keys that can open it; empty if it is not encrypted.
+        db_bytes: Size of the snapshot itself, trailer included.
+        db_sha256: Of the snapshot itself, trailer included.
+        object: Key of the data in the store.
+        object_bytes: Size of what is stored.
+        object_sha256: Of what is stored.
+        proof: How the stored data was verified, see :meth:`tasks.snapshots.stores.base.ObjectUpload.commit`.
+        started: Unix time at which the capture began.
+        finished: Unix time at which the last byte was stored.
+        held_seconds: How long the member kept its read transaction open for it.
+        tool_version: Of etcd-flows.
+        run_id: Of the run that made it.
+        requested_by: As claimed.
+        reason: As claimed.
+        notes: What people should know ("foreign: no hash of its own").
+        written: Unix time of the last write that it can have, if it is of older data; 0 if it is as of ``started``.
+        timeline: Of the member that was read; None if its host could not be asked.
+        alarm: Whether there was a CORRUPT alarm.
+        for_changes: Whether continuous-backup took it, as the start of the changes that it stores.
+        bundle_sha256: Of its recovery bundle (:mod:`tasks.snapshots.catalog.recovery_bundle`); empty if it has none.
+    """
+
+    id: str
+    kind: SnapshotKind
+    cluster: str
+    cluster_uuid: str
+    etcd_cluster_id: str
+    members: tuple[ManifestMember, ...]
+    source: str
+    via: Literal["stream", "host", "file", "raw"]
+    etcd_version: str
+    revision_min: ManifestCount
+    revision_max: ManifestCount
+    raft_term: ManifestCount
+    raft_index: ManifestCount
+    hashkv: HashKV | None
+    compression: Literal["none", "zstd"]
+    encryption: Literal["none", "age"]
+    recipients: tuple[str, ...]
+    db_bytes: ManifestCount
+    db_sha256: Sha256Hex
+    object: str
+    object_bytes: ManifestCount
+    object_sha256: Sha256Hex
+    proof: str
+    started: ManifestSeconds
+    finished: ManifestSeconds
+    held_seconds: ManifestSeconds
+    tool_version: str
+    run_id: str
+    requested_by: str = ""
+    reason: str = ""
+    notes: tuple[str, ...] = ()
+    written: ManifestSeconds = 0.0
+    timeline: Timeline | None = None
+    alarm: bool = False
+    for_changes: bool = False
+    bundle_sha256: str = ""
+
+    @property
+    def started_at(self) -> datetime:
+        """When the capture started, UTC."""
+        return datetime.fromtimestamp(self.started, UTC)
+
+
+_FORMAT = JsonRecordFormat("etcd-flows-snapshot/1", Manifest, strict=True)
+
+
+def new_snapshot_id(now: datetime) -> str:
+    """Create an id: ``20261124T143000Z-6f3a9c1e``."""
+    return f"{now.astimezone(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}"
+
+
+def parse_snapshot_id_time(snapshot_id: str) -> datetime:
+    """When a snapshot's capture started, UTC, according to its id."""
+    return datetime.strptime(snapshot_id[:16], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
+
+
+def is_snapshot_id(text: str) -> bool:
+    """Whether the text is a snapshot's id."""
+    with suppress(ValueError):  # not a date, such as the 30th of February
+        return _ID.fullmatch(text) is not None and bool(datetime.fromisoformat(text[:16]))
+    return False
+
+
+def manifest_key(snapshot_id: str) -> str:
+    """Key of a snapshot's manifest in the store."""
+    return f"manifests/{snapshot_id}.json"
+
+
+def snapshot_data_key(snapshot_id: str, compression: str, encryption: str) -> str:
+    """Key of a snapshot's data in the store."""
+    suffix = {"zstd": ".zst"}.get(compression, "") + (".age" if encryption == "age" else "")
+    return f"data/{snapshot_id}/snapshot.db{suffix}"
+
+
+def manifest_to_json(manifest: Manifest) -> dict[str, Any]:
+    """The manifest as plain data, as it is signed and stored."""
+    return _FORMAT.to_data(manifest)
+
+
+def manifest_from_json(data: Any) -> Manifest:
+    """Read the result of :func:`manifest_to_json`; keys that a newer version has added are ignored.
+
+    Raises:
+        ManifestError: The data is not a manifest, or has a format that this version does not know.
+    """
+    try:
+        manifest = _FORMAT.from_data(data)
+        if not is_snapshot_id(manifest.id):
+            raise ValueError(f"{manifest.id[:60]!r} is not a snapshot id")
+        if manifest.object != snapshot_data_key(manifest.id, manifest.compression, manifest.encryption):
+            raise ValueError(f"it refers to the data of another snapshot, {manifest.object[:100]!r}")
+        if manifest.revision_min > manifest.revision_max:
+            raise ValueError(f"revisions from {manifest.revision_min} to {manifest.revision_max}")
+    except ValueError as error:
+        raise ManifestError(
+            f"the manifest is damaged, or of another version of etcd-flows: {str(error)[:200]}",
+            remedy="use another snapshot, or the version that wrote it",
+        ) from None
+    return manifest

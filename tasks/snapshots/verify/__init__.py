@@ -1,0 +1,1 @@
+"""Verify stored snapshots and run restore drills with a temporary member."""

@@ -1,0 +1,227 @@
+"""Verify stored snapshots and record the results (rule 16).
+
+All bytes are read back and hashed, decrypted, decompressed, and checked as a database: bbolt's pages, etcd's hash over
+the keys, the number of keys (level ``opened``). Each result is stored as a signed
+mark next to the snapshot; retention and ``latest`` use these marks. A wrong key, an unavailable store or a full disk
+says nothing about the snapshot, so no mark is written then.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime
+from itertools import count
+from pathlib import Path
+
+from tasks.config.release import ReleaseSpec
+from tasks.errors import InputError, LockHeld, SnapshotDamaged, StoreCorrupt
+from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
+from tasks.output.progress import emit
+from tasks.output.units import plural
+from tasks.pki.state_dir import inherit_owner, make_private_dir
+from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
+from tasks.snapshots.catalog.sidecars import (
+    VerificationLevel,
+    VerifiedContents,
+    make_verification_sidecar,
+    write_sidecar,
+)
+from tasks.snapshots.download.fetch import download_snapshot
+from tasks.snapshots.format.age_keys import DecryptionKeys
+from tasks.snapshots.format.manifest import Manifest
+from tasks.snapshots.format.signing import SigningKey
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.verify.temporary_member import (
+    MEMBER_DISK_OVERHEAD_BYTES,
+    SnapshotInspection,
+    inspect_snapshot_file,
+    local_scratch_directory,
+)
+
+
+@dataclass(frozen=True)
+class VerificationQueue:
+    """Valid copies that were never opened, the newest first."""
+
+    chosen: tuple[CatalogEntry, ...]  # to open
+    undecryptable: tuple[CatalogEntry, ...]  # that no available key decrypts
+    lacks_key: bool  # whether no available key decrypts the newest snapshot; keys of old ones may be lost
+
+    def check_key_available(self) -> None:
+        """Check that a key is available for the snapshots to open.
+
+        Raises:
+            InputError: No available key decrypts any of them, nor the newest snapshot.
+        """
+        if self.undecryptable and not self.chosen and self.lacks_key:
+            raise InputError(
+                f"no available key decrypts {plural(len(self.undecryptable), 'unverified snapshot')}; the newest "
+                f"is {self.undecryptable[0].id}",
+                remedy="set snapshots.encryption.identity to the secret key, or verify them on the machine that has it",
+            )
+
+
+def select_unverified_copies(catalogs: Iterable[Catalog], keys: DecryptionKeys | None) -> VerificationQueue:
+    """Select the copies to open.
+
+    Each store's copy counts, since each may be damaged separately. Invalid copies are left out: they are known to be
+    damaged, or anyone could have created them.
+    """
+    valid = [entry for catalog in catalogs for entry in catalog.entries if not entry.unsound]
+    valid.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
+    entries = [entry for entry in valid if not entry.verified]
+    fitting = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
+    locked = tuple(entry for entry in entries if not can_decrypt_snapshot(entry.manifest, keys))
+    lacks_key = bool(valid) and not can_decrypt_snapshot(valid[0].manifest, keys)
+    return VerificationQueue(fitting, locked, lacks_key)
+
+
+def can_decrypt_snapshot(manifest: Manifest, keys: DecryptionKeys | None) -> bool:
+    """Whether these keys can decrypt a snapshot, according to its manifest."""
+    return manifest.encryption == "none" or (
+        keys is not None and not set(manifest.recipients).isdisjoint(keys.public_keys)
+    )
+
+
+@contextmanager
+def hold_local_command_lock(directory: Path, what: str, patience: float = 0.0) -> Iterator[None]:
+    """Hold a lock that the kernel releases when the process ends.
+
+    Args:
+        directory: The cluster's state directory, see :func:`tasks.pki.state_dir.cluster_state_dir`.
+        what: The command; the lock file is named after it.
+        patience: Seconds to wait for another process that holds the lock.
+
+    Raises:
+        LockHeld: Another process holds the lock.
+        InputError: The directory can't be written.
+    """
+    path = directory / f"{what}.lock"
+    try:
+        make_private_dir(directory)
+        file = path.open("w")
+        inherit_owner(path, directory)
+    except OSError as error:
+        raise InputError(
+            f"could not write {path}: {error.strerror}",
+            remedy="make pki.state_dir writable for this user",
+        ) from error
+    until = time.monotonic() + patience
+    with file:
+        for waited in count():
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                if time.monotonic() >= until:
+                    raise LockHeld(
+                        f"another {what} of this cluster is running on this machine",
+                        state="nothing was touched",
+                        remedy="wait until it ends, then run this again",
+                    ) from None
+            if not waited:
+                emit("info", f"waiting for another {what} of this cluster to end")
+            time.sleep(1)
+        yield
+
+
+#: Opens a database file and returns its contents: (file, private scratch directory, manifest). Raises SnapshotDamaged
+#: if the file is not a valid database.
+SnapshotInspector = Callable[[Path, Path, Manifest], SnapshotInspection]
+
+
+@dataclass(frozen=True)
+class VerificationResult:
+    """The result of verifying one copy of a snapshot."""
+
+    snapshot: str
+    store: str
+    level: VerificationLevel  # how far the copy was verified; if that failed: the level that failed
+    bad: str  # what is wrong; empty if the copy is valid
+    remedy: str
+    contents: VerifiedContents | None  # of the database; None if it was not opened
+    seconds: float
+
+
+def verify_snapshot_copy(
+    entry: CatalogEntry,
+    store: SnapshotStore,
+    keys: DecryptionKeys | None,
+    *,
+    opener: SnapshotInspector,
+    where: Path | None = None,
+) -> VerificationResult:
+    """Verify one copy of a snapshot.
+
+    Args:
+        where: Directory with space for two copies of the database; by default the system's temporary directory.
+
+    Raises:
+        DecryptionError, InputError: The key is wrong or missing.
+        StoreError: The store failed.
+        SnapshotError: The disk is full.
+    """
+    began = time.monotonic()
+    level: VerificationLevel = "opened"
+    bad, remedy, contents = "", "", None
+    try:
+        with local_scratch_directory(where, needed=2 * entry.manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES) as place:
+            fetched = download_snapshot(entry, store, keys, place / "snapshot.db")
+            opened = opener(fetched.path, place, entry.manifest)
+        contents, bad = opened.contents, describe_manifest_mismatch(entry.manifest, opened)
+    except StoreCorrupt as error:
+        level, bad, remedy = "stored", error.message, error.remedy or ""
+    except SnapshotDamaged as error:
+        bad, remedy = error.message, error.remedy or ""
+    if bad:
+        remedy = f"take and verify a new backup now; for a restore, {remedy or 'use another snapshot'}"
+    return VerificationResult(entry.id, entry.store, level, bad, remedy, contents, time.monotonic() - began)
+
+
+def record_verification(
+    entry: CatalogEntry, store: SnapshotStore, found: VerificationResult, key: SigningKey, now: datetime
+) -> None:
+    """Store a verification result as a signed mark next to the snapshot."""
+    contents = None if entry.recovery_target else found.contents  # at another moment they are not the snapshot's
+    mark = make_verification_sidecar(
+        entry.manifest, found.level, now, bad=found.bad, contents=contents, seconds=found.seconds
+    )
+    write_sidecar(store, mark, key)
+
+
+def make_snapshot_inspector(release: ReleaseSpec) -> SnapshotInspector:
+    """An opener that uses the etcd tools of each snapshot's minor version."""
+
+    def opener(db: Path, place: Path, manifest: Manifest) -> SnapshotInspection:
+        tools = ensure_local_etcd_binaries(release_for_snapshot(release, manifest.etcd_version))
+        at = manifest.hashkv.revision if manifest.hashkv else 0
+        return inspect_snapshot_file(db, tools, place, at=at, skip_hash_check=manifest.via == "raw")
+
+    return opener
+
+
+def manifest_at_revision(manifest: Manifest, revision: int) -> Manifest:
+    """The manifest to compare a snapshot with that was rebuilt at another revision."""
+    known = manifest.hashkv if manifest.hashkv and manifest.hashkv.revision <= revision else None
+    return replace(manifest, revision_min=revision, revision_max=revision, hashkv=known)
+
+
+def describe_manifest_mismatch(manifest: Manifest, opened: SnapshotInspection) -> str:
+    """Describe how a database differs from its manifest; empty if they match.
+
+    Hashes are compared only if revision and compact revision are equal: otherwise a difference means nothing (rule 15).
+    """
+    if manifest.kind != "imported" and not manifest.revision_min <= opened.revision <= manifest.revision_max:
+        return (
+            f"the database is at revision {opened.revision}, but the manifest has {manifest.revision_min} to "
+            f"{manifest.revision_max}"
+        )
+    known, now = manifest.hashkv, opened.hashkv_at
+    comparable = known and now and (known.revision, known.compact_revision) == (now.revision, now.compact_revision)
+    if known and now and comparable and known.hash != now.hash:
+        return f"at revision {now.revision} the keys have the hash {now.hash}, but the member reported {known.hash}"
+    return ""

@@ -1,0 +1,131 @@
+"""A private directory on a machine for drills and rehearsals, which is removed whatever happens to the worker.
+
+It needs no root access there. A watchdog on the machine ends what runs in it and removes it if the worker sends no more
+heartbeats; the next drill or rehearsal there removes what a reboot has left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+
+from tasks.config.cluster import DrillHost
+from tasks.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
+from tasks.errors import EtcdFlowsError, SnapshotError
+from tasks.etcd.install import InstallRelease, install_etcd_release
+from tasks.etcd.worker_tools import fetch_etcd_release
+from tasks.output.units import format_size
+from tasks.snapshots.verify.temporary_member import MIN_READ_BYTES_PER_SECOND
+from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.shell import ScriptOutput, Shell, open_shell
+from tasks.ssh.transfer import timeout_for_bytes
+
+#: Bytes for the programs of one release, compressed and not.
+ETCD_BINARIES_DISK_BYTES = 256 << 20
+_SILENCE = 900  # seconds without a heartbeat until the watchdog acts, in addition to the longest transfer
+
+#: Ends the processes in files `pid` of the directory, unless a number belongs to another process by now.
+KILL_SCRATCH_PROCESSES_SCRIPT = """
+for process in $(cat "$place"/pid "$place"/*/pid 2>/dev/null || :); do
+  if tr '\\0' ' ' 2>/dev/null <"/proc/$process/cmdline" | grep -qF -- "$place/"; then kill -9 "$process"; fi
+done
+"""
+
+# A killed process may still create a file.
+_REMOVE = f"""{KILL_SCRATCH_PROCESSES_SCRIPT}
+rm -rf -- "$place" 2>/dev/null || {{ sleep 1; rm -rf -- "$place"; }}
+"""
+
+# The watchdog: $1 is the directory, $2 the maximum age of the heartbeat in seconds.
+_WATCH = f"""
+place=$1
+while sleep 5; do
+  seen=$(stat -c %Y -- "$place/beat" 2>/dev/null) || break
+  [ "$(( $(date +%s) - seen ))" -lt "$2" ] || break
+done
+{_REMOVE}"""
+
+# Directories without a watchdog are from before a reboot, or their watchdog is just removing them.
+_MAKE = """
+mkdir -p -- "$parent"
+for old in "$parent"/etcd-flows-drill-*; do
+  [ -d "$old" ] && [ -O "$old" ] || continue
+  if ! tr '\\0' ' ' 2>/dev/null <"/proc/$(cat "$old/watch" 2>/dev/null)/cmdline" | grep -q "drill-watch $old "; then
+    rm -rf -- "$old"
+  fi
+done
+free=$(df --output=avail -B1 -- "$parent" | tail -n 1)
+echo "$free"
+[ "$free" -ge "$needed" ] || exit 0
+place=$(mktemp -d -- "$parent/etcd-flows-drill-XXXXXXXXXX")
+: >"$place/beat"
+nohup sh -c "$watch" drill-watch "$place" "$patience" </dev/null >/dev/null 2>&1 &
+echo "$!" >"$place/watch"
+echo "$place"
+uname -m
+"""
+
+
+class RemoteScratchDir:
+    """The directory, from :func:`remote_scratch_directory`.
+
+    Args:
+        directory: Its path.
+        data_bytes: Size of the data that is read and written in it, for timeouts.
+    """
+
+    def __init__(self, shell: Shell, directory: str, machine: str, data_bytes: int) -> None:
+        self.shell = shell
+        self.directory = directory
+        self._arch = RELEASE_ARCH_BY_MACHINE.get(machine, machine)
+        self.data_bytes = data_bytes
+
+    def run(self, script: str, what: str, *, check: bool = True, seconds: float = 0.0) -> ScriptOutput:
+        """Run a script in the directory, ``$place``; this is also a heartbeat."""
+        head = f'{shell_assignments(place=self.directory)}: >"$place/beat"\ncd -- "$place"\n'
+        return self.shell.run(
+            head + script, timeout=max(seconds, timeout_for_bytes(self.data_bytes)), check=check, what=what
+        )
+
+    def install_etcd(self, release: ReleaseSpec, name: str = "bin") -> str:
+        """Install etcd's programs in a directory below; returns its path."""
+        local, host, into = fetch_etcd_release(release, self._arch), self.shell.host, f"{self.directory}/{name}"
+        there = replace(host, paths=replace(host.paths, install_dir=into, record_dir=self.directory))
+        install_etcd_release(self.shell, InstallRelease(local.version, local.arch), there, local)
+        return into
+
+
+@contextlib.contextmanager
+def remote_scratch_directory(
+    where: DrillHost, data_bytes: int, needed: int, purpose: str
+) -> Iterator[RemoteScratchDir]:
+    """Create a directory on a machine; it is removed, with all that runs in it, when the block ends.
+
+    Args:
+        data_bytes: Size of the data to work with.
+        needed: Bytes that must be free there.
+        purpose: What needs them, for the message.
+
+    Raises:
+        SnapshotError: There is not enough disk space.
+        HostError: The machine is unreachable, or a command fails there.
+    """
+    silence = _SILENCE + data_bytes // MIN_READ_BYTES_PER_SECOND
+    words = shell_assignments(parent=where.directory, needed=str(needed), patience=str(silence), watch=_WATCH)
+    with open_shell(where.host) as shell:
+        free, *made = shell.run(words + _MAKE, what="creating a directory for the drill").text.splitlines()
+        if not made:
+            raise SnapshotError(
+                f"{where.directory} has {format_size(int(free))} free, {format_size(needed)} is needed (for {purpose})",
+                host=where.host.name,
+                state="nothing was written there",
+                remedy="free up disk space there, or set another directory: drill.directory in the cluster file",
+            )
+        place, machine = made
+        try:
+            yield RemoteScratchDir(shell, place, machine, data_bytes)
+        finally:
+            with contextlib.suppress(EtcdFlowsError):  # then the watchdog does it
+                remove = f"{shell_assignments(place=place)}{_REMOVE}"
+                shell.run(remove, timeout=timeout_for_bytes(data_bytes), what="removing the drill's data")

@@ -1,0 +1,395 @@
+"""Open a snapshot on this machine: in a private directory, with etcd's own tools and a temporary member.
+
+The directory has a lock that the kernel releases when its owner ends; the next run removes directories without an
+owner. The member listens on unix sockets in a private directory, so no other user or machine can read its data. A shell
+is the parent process of etcd: it kills etcd when this process ends for any reason.
+
+``etcdutl snapshot status`` checks every page (bbolt's check), ``etcdutl snapshot restore`` compares the checksum, and a
+member started from the snapshot reports its hash and counts its live keys. Not used: status' key count, which differs
+between versions, and ``etcdutl hashkv``, which 3.5 does not have.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tasks.errors import HostError, SnapshotDamaged, SnapshotError
+from tasks.etcd.members import HashKV, last_error_line
+from tasks.etcd.worker_tools import LocalEtcdBinaries
+from tasks.snapshots.catalog.sidecars import VerifiedContents
+from tasks.snapshots.database.contents import check_local_disk_space, disable_auth_and_nospace
+from tasks.ssh.errors import find_failure_in_log
+
+if TYPE_CHECKING:
+    from tasks.etcd.client import EtcdClient
+
+_PREFIX = "etcd-flows-scratch-"
+
+
+@contextlib.contextmanager
+def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> Iterator[Path]:
+    """Create a private directory (0700), which is removed when the block ends.
+
+    Args:
+        parent: The parent directory; None for the system's temporary directory.
+        needed: Bytes that must be free there.
+
+    Raises:
+        SnapshotError: The directory can't be created, or there is not enough disk space.
+    """
+    where = parent or Path(tempfile.gettempdir())
+    try:
+        where.mkdir(parents=True, exist_ok=True)
+        remove_abandoned_scratch_dirs(where)
+        made = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=where))
+    except OSError as error:
+        raise SnapshotError(
+            f"no directory can be created in {where}: {error.strerror or error}",
+            remedy="use another one (--scratch or TMPDIR)",
+        ) from error
+    try:
+        with (made / ".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            check_local_disk_space(where, needed)
+            yield made
+    finally:
+        shutil.rmtree(made, ignore_errors=True)
+
+
+def remove_abandoned_scratch_dirs(where: Path) -> list[Path]:
+    """Remove directories whose owner has ended; returns them."""
+    swept = []
+    for found in where.glob(f"{_PREFIX}*"):
+        with contextlib.suppress(OSError), (found / ".lock").open("r+") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(found, ignore_errors=True)
+            swept.append(found)
+    return swept
+
+
+MEMBER_DISK_OVERHEAD_BYTES = 200 << 20  # bytes that a member writes in addition to the database: log segments of 64 MB
+
+#: The database below a data directory.
+MEMBER_DB_PATH = "member/snap/db"
+
+MEMBER_START_BASE_SECONDS = 120  # seconds for a member without data to respond
+MIN_READ_BYTES_PER_SECOND = 1 << 20  # minimum speed at which a machine reads, in bytes per second
+_NAME = "scratch"
+_PEER = "unix://localhost:1"  # advertised only; it has no peers
+# Files in the working directory: etcd 3.5.1 accepts no path in a unix:// URL, only HOST:PORT, which is the file's name.
+TEMP_MEMBER_CLIENT_SOCKET, _PEER_SOCKET = "c:1", "p:1"
+#: Options of ``etcdutl snapshot restore`` for the member, in addition to files and directories.
+TEMP_MEMBER_RESTORE_FLAGS = (
+    "--name",
+    _NAME,
+    "--initial-cluster",
+    f"{_NAME}={_PEER}",
+    "--initial-advertise-peer-urls",
+    _PEER,
+)
+#: Options of etcd, in addition to data directory and quota. It creates its sockets in the working directory.
+_ETCD = (
+    "--unsafe-no-fsync",
+    f"--name={_NAME}",
+    f"--listen-client-urls=unix://{TEMP_MEMBER_CLIENT_SOCKET}",
+    "--advertise-client-urls=http://localhost:1",
+    f"--listen-peer-urls=unix://{_PEER_SOCKET}",
+    f"--initial-advertise-peer-urls={_PEER}",
+    f"--initial-cluster={_NAME}={_PEER}",
+    # a single member elects itself after this time
+    "--heartbeat-interval=10",
+    "--election-timeout=100",
+    "--log-level=warn",
+)
+
+
+def temporary_member_timeout(db_bytes: int) -> float:
+    """Seconds for a member to start, or to hash its data: it reads all data, from the disk if memory is short."""
+    return MEMBER_START_BASE_SECONDS + db_bytes / MIN_READ_BYTES_PER_SECOND
+
+
+def temporary_member_flags(db_bytes: int) -> tuple[str, ...]:
+    """Options of a scratch member, except for its data directory.
+
+    Args:
+        db_bytes: Size of its database. Above its quota, by default 2 GiB, etcd accepts no writes.
+    """
+    return (*_ETCD, f"--quota-backend-bytes={2 * db_bytes + (2 << 30)}")
+
+
+# When this process ends, the pipe to the shell's standard input closes, and it kills etcd. When etcd ends, so does the
+# shell.
+_GUARDED = 'exec 3<&0; "$@" </dev/null 3<&- & e=$!; { cat >/dev/null; kill -9 "$e"; } <&3 2>/dev/null & wait "$e"'
+
+
+def restore_temporary_data_dir(
+    db: Path, tools: LocalEtcdBinaries, data_dir: Path, *, skip_hash_check: bool = False
+) -> None:
+    """Create a data directory for a single member from a snapshot; etcdutl compares the checksum.
+
+    The member requires no login, even if the snapshot has users.
+
+    Args:
+        data_dir: Must not exist.
+        skip_hash_check: For files without a checksum (a copy of ``member/snap/db``).
+
+    Raises:
+        SnapshotError: The snapshot is damaged, or there is not enough disk space.
+    """
+    own = ["--skip-hash-check"] if skip_hash_check else []
+    done = _etcdutl(tools, "restore", db, "--data-dir", data_dir, *TEMP_MEMBER_RESTORE_FLAGS, *own)
+    if done.returncode != 0:
+        raise etcdutl_restore_error(
+            f"{db.name} with version {tools.version}", done.returncode, done.stderr or done.stdout
+        )
+    disable_auth_and_nospace(data_dir / MEMBER_DB_PATH)
+
+
+#: Start of etcdutl's messages about a damaged file, or of Go's if a page refers to an invalid address...
+_COMPLAINT = re.compile("^(Error:|panic:|unexpected fault address)", re.MULTILINE)
+#: ... and words in messages about a problem of the machine.
+_SHORTAGE = re.compile(
+    "no space left|quota exceeded|cannot allocate|out of memory|too many open|input/output error|denied|no such file",
+    re.IGNORECASE,
+)
+
+
+def is_snapshot_damage_message(said: str) -> bool:
+    """Whether etcdutl reports a damaged file; not if it was killed, for example, which says nothing about the file."""
+    return bool(_COMPLAINT.search(said)) and not _SHORTAGE.search(said)
+
+
+def _interrupted(what: str, code: int | None, said: str) -> SnapshotError:
+    """The error for a program that failed for a reason other than the snapshot."""
+    killed = code is not None and not 0 <= code <= 128  # as Python, or a shell, reports a signal
+    return SnapshotError(
+        f"{what}: {'it was killed, probably for lack of memory' if killed else said}",
+        state="this says nothing about the snapshot",
+        remedy="check memory and disk of the machine that runs this, then run again",
+    )
+
+
+def etcdutl_restore_error(name: str, code: int, said: str) -> SnapshotError:
+    """The error for a file that etcdutl can't restore."""
+    what = f"etcdutl can't restore {name}"
+    if not is_snapshot_damage_message(said):
+        return _interrupted(what, code, last_error_line(said))
+    return SnapshotError(
+        f"{what}: {last_error_line(said)}",
+        state="nothing but a scratch directory was written",
+        remedy="the snapshot is damaged: use another one",
+    )
+
+
+def _etcdutl(tools: LocalEtcdBinaries, *words: str | Path) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(  # noqa: S603 - etcd's own tool, from the checked release
+            [tools.etcdutl, "snapshot", *words], capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL
+        )
+    except OSError as error:
+        raise SnapshotError(
+            f"{tools.etcdutl} can't be started: {error.strerror}",
+            state="nothing was changed",
+            remedy="if its file system is mounted noexec, set etcd.release.cache to a directory on another one",
+        ) from error
+
+
+@contextlib.contextmanager
+def run_temporary_member(
+    data_dir: Path, tools: LocalEtcdBinaries, *, force_new_cluster: bool = False
+) -> Iterator[EtcdClient]:
+    """Start a member on a data directory from :func:`restore_temporary_data_dir`; it is killed when the block ends.
+
+    Args:
+        force_new_cluster: For a copy of a member's data directory: removes all other members from it.
+
+    Raises:
+        SnapshotError: The member does not start.
+    """
+    from tasks.etcd.client import connect_etcd_socket
+
+    db_bytes = (data_dir / MEMBER_DB_PATH).stat().st_size
+    options = [*temporary_member_flags(db_bytes), f"--data-dir={data_dir.absolute()}"]
+    options += ["--force-new-cluster"] if force_new_cluster else []
+    with tempfile.TemporaryDirectory(prefix="etcd-", dir=_short()) as sockets, (data_dir / "log").open("w") as log:
+        socket = Path(sockets) / TEMP_MEMBER_CLIENT_SOCKET
+        process = subprocess.Popen(  # noqa: S603 - etcd itself, from the checked release
+            ["/bin/sh", "-c", _GUARDED, "sh", str(tools.etcd), *options],
+            env={"PATH": "/usr/bin:/bin"},
+            cwd=sockets,
+            stdin=subprocess.PIPE,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+        try:
+            _wait(process, socket, data_dir / "log", temporary_member_timeout(db_bytes))
+            with connect_etcd_socket(socket, temporary_member_timeout(db_bytes)) as client:
+                yield client
+        finally:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.communicate()
+
+
+@contextlib.contextmanager
+def serve_snapshot_temporarily(
+    db: Path, tools: LocalEtcdBinaries, scratch: Path, *, skip_hash_check: bool = False
+) -> Iterator[EtcdClient]:
+    """A client of a member that serves a snapshot's data: :func:`restore_temporary_data_dir` and
+    :func:`run_temporary_member` together.
+
+    The member needs disk space for another copy of the snapshot, and :data:`MEMBER_DISK_OVERHEAD_BYTES`. Leases may
+    expire in it: read at a fixed revision.
+
+    Args:
+        scratch: An existing private directory; the caller removes the files that are created there.
+    """
+    data_dir = scratch / "member"
+    restore_temporary_data_dir(db, tools, data_dir, skip_hash_check=skip_hash_check)
+    with run_temporary_member(data_dir, tools) as client:
+        yield client
+
+
+def _wait(process: subprocess.Popen[bytes], socket: Path, log: Path, seconds: float) -> None:
+    from tasks.etcd.client import connect_etcd_socket
+
+    end = time.monotonic() + seconds
+    while time.monotonic() < end and process.poll() is None:
+        if socket.exists():
+            with contextlib.suppress(HostError), connect_etcd_socket(socket, 2.0) as client:
+                if client.status().leader_id != "0":
+                    return
+        time.sleep(0.02)
+    raise temporary_member_start_error(log.read_text(errors="replace"), process.poll(), seconds)
+
+
+class TemporaryMemberExited(SnapshotError):
+    """etcd exited: it can't use the data that it was started on."""
+
+
+def temporary_member_start_error(log: str, code: int | None, seconds: float) -> SnapshotError:
+    """The error for a member that exited with a code, or did not respond within some seconds."""
+    why, what = find_failure_in_log(log) or last_error_line(log), "etcd, started on a copy of the data, "
+    if code is None:
+        return _interrupted(f"{what}did not respond within {seconds:.0f} s", code, why)
+    if not 0 <= code <= 128 or _SHORTAGE.search(why):
+        return _interrupted(f"{what}exited", code, why)
+    return TemporaryMemberExited(
+        f"{what}exited: {why}",
+        state="it ran in a scratch directory",
+        remedy="if memory and disk are sufficient, the snapshot is damaged: use another one",
+    )
+
+
+def _short() -> str:
+    """A directory for sockets, whose paths are limited to about 100 characters."""
+    usual = tempfile.gettempdir()
+    return usual if len(usual) < 60 else "/tmp"  # noqa: S108 - the directory made in it is private
+
+
+@dataclass(frozen=True)
+class SnapshotInspection:
+    """The contents of a snapshot, as reported by a member that was started from it."""
+
+    revision: int  # the newest revision in it, exact
+    hashkv: HashKV  # hash over all keys, at that revision
+    hashkv_at: HashKV | None  # hash at the requested revision, None if it lacks that (compacted, or newer)
+    keys: int
+    storage_version: str  # of the data; empty before etcd 3.6
+    seconds: float = 0.0
+
+    @property
+    def contents(self) -> VerifiedContents:
+        """The contents as a verification records them."""
+        return VerifiedContents(self.revision, self.hashkv.compact_revision, self.hashkv.hash, self.keys)
+
+
+def inspect_snapshot_file(
+    db: Path, tools: LocalEtcdBinaries, scratch: Path, *, at: int = 0, skip_hash_check: bool = False
+) -> SnapshotInspection:
+    """Open a snapshot and read all its data.
+
+    Args:
+        scratch: Private directory with space for a copy and :data:`MEMBER_DISK_OVERHEAD_BYTES` more bytes.
+        at: Revision for :attr:`SnapshotInspection.hashkv_at`: that of the hash in the manifest.
+
+    Raises:
+        SnapshotDamaged: A page of it is broken.
+        SnapshotError: The snapshot is damaged, or this machine lacks disk space or memory.
+    """
+    started = time.monotonic()
+    status = check_database_pages(db, tools)
+    with serve_snapshot_temporarily(db, tools, scratch, skip_hash_check=skip_hash_check) as client:
+        return replace(inspect_temporary_member(client, status, at), seconds=time.monotonic() - started)
+
+
+def inspect_temporary_member(client: EtcdClient, status: EtcdutlSnapshotStatus, at: int = 0) -> SnapshotInspection:
+    """Get the contents of a member that was started from a snapshot, at the snapshot's own revision."""
+    newest = client.hash_kv()
+    # The newest key in the file may be older than a compaction; leases that expire in the member write newer keys.
+    revision = max(status.revision, newest.compact_revision, 1)
+    found = client.hash_kv(revision)
+    return SnapshotInspection(
+        revision=revision,
+        hashkv=found,
+        hashkv_at=_hash_at(client, at, found),
+        keys=client.count_keys(revision),
+        storage_version=status.storage_version,
+    )
+
+
+@dataclass(frozen=True)
+class EtcdutlSnapshotStatus:
+    """What etcdutl reports about a file: the revision of its newest key, and a version (empty before etcd 3.6)."""
+
+    revision: int
+    storage_version: str
+
+
+def check_database_pages(db: Path, tools: LocalEtcdBinaries) -> EtcdutlSnapshotStatus:
+    """Check every page of the file with etcdutl."""
+    done = _etcdutl(tools, "status", db, "-w", "json")
+    return parse_etcdutl_status(db.name, done.returncode, done.stdout, done.stderr)
+
+
+def parse_etcdutl_status(name: str, code: int, stdout: str, stderr: str) -> EtcdutlSnapshotStatus:
+    """Parse the result of ``etcdutl snapshot status -w json``.
+
+    Raises:
+        SnapshotDamaged: The file is damaged.
+        SnapshotError: It could not be checked.
+    """
+    try:
+        said = json.loads(stdout) if code == 0 else {}
+        return EtcdutlSnapshotStatus(int(said["revision"]), str(said.get("version", "")))
+    except (ValueError, KeyError, TypeError) as error:
+        why = stderr or stdout
+        if not is_snapshot_damage_message(why):
+            raise _interrupted(f"etcdutl could not check {name}", code, last_error_line(why)) from error
+        raise SnapshotDamaged(
+            f"{name} is not a complete database: {last_error_line(why)}",
+            state="it was only read",
+            remedy="use another snapshot",
+        ) from error
+
+
+def _hash_at(client: EtcdClient, at: int, newest: HashKV) -> HashKV | None:
+    if at == newest.revision:
+        return newest
+    if at > newest.revision or at < max(newest.compact_revision, 1):
+        return None
+    return client.hash_kv(at)

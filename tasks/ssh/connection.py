@@ -1,0 +1,254 @@
+"""SSH connections with Fabric that verify the host's key, and the pool that keeps them open.
+
+The cluster file is the only source of settings: ~/.ssh/config and Fabric's and invoke's own configuration files are not
+read. Jump hosts are Fabric gateways, verified like any other host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import shlex
+import socket
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NoReturn
+
+import fabric
+import paramiko
+
+from tasks.config.cluster import Host, JumpHost, SshSettings, bracket_ipv6
+from tasks.config.secrets import SecretRef, resolve_secret
+from tasks.errors import AccessDenied, HostUnreachable, InputError
+from tasks.ssh import host_keys
+from tasks.ssh.errors import SshTarget, classify_ssh_error
+
+# Python loads this codec with the first host name. If two threads do that at the same time, one may fail with "unknown
+# encoding: idna" (seen once, with 3.11.2; aws/aws-cli#4073).
+"".encode("idna")
+
+# Without a handler Python prints paramiko's tracebacks to stderr; the errors raised here are clearer.
+logging.getLogger("paramiko").addHandler(logging.NullHandler())
+
+SSH_KEEPALIVE_SECONDS = 15  # seconds; also keeps NAT entries alive
+TCP_USER_TIMEOUT_MS = (
+    30_000  # unacknowledged data for this long means that the connection is dead (tcp(7), TCP_USER_TIMEOUT)
+)
+JUMP_HOST_PREFIX = "the jump host "  # prefix of its address in messages; the errors are about the host behind it
+SESSION_RETRY_DELAYS = (
+    0.05,
+    0.1,
+    0.2,
+    0.4,
+    0.8,
+    1.6,
+)  # seconds; sshd frees a session shortly after its channel has closed
+
+
+@dataclass(frozen=True)
+class SshLogin:
+    """One hop on the way to a host; ``ssh`` has the settings that all hops share."""
+
+    host: str
+    ssh: SshSettings
+    hop: SshSettings | JumpHost
+    role: str = ""  # prefix of the address in messages
+
+    @property
+    def target(self) -> SshTarget:
+        """The host and login, for messages."""
+        methods = [f"key {self.hop.key}"] if self.hop.key else []
+        methods += ["agent" if self.hop.key else "agent and default keys"] if self.ssh.agent else []
+        methods += ["password"] if self.hop.password else []
+        endpoint = f"{self.role}{bracket_ipv6(self.hop.address)}:{self.hop.port}"
+        return SshTarget(self.host, endpoint, self.hop.user, tuple(methods))
+
+    @property
+    def trust(self) -> host_keys.HostKeyTrust:
+        """How to verify the host key of this hop."""
+        hop, first_use = self.hop, self.ssh.host_keys == "accept-new"
+        return host_keys.HostKeyTrust(
+            self.host, hop.address, hop.port, hop.host_key, self.ssh.known_hosts, first_use, self.role
+        )
+
+    @property
+    def jump_login(self) -> SshLogin | None:
+        """The jump host before this hop, if there is one."""
+        return SshLogin(self.host, self.ssh, self.hop.jump, JUMP_HOST_PREFIX) if self.hop.jump else None
+
+
+def build_ssh_login(host: Host) -> SshLogin:
+    """How to log in to a host."""
+    return SshLogin(host.name, host.ssh, host.ssh)
+
+
+def read_ssh_private_key(path: Path, passphrase: SecretRef | None, host: str) -> paramiko.PKey:
+    """Read a private key; the passphrase is resolved only if the file is encrypted.
+
+    Raises:
+        InputError: The file is missing, unreadable, open to other users or not a key, or the passphrase is missing or
+            wrong.
+    """
+
+    def refuse(why: str, remedy: str, cause: BaseException) -> NoReturn:
+        raise InputError(
+            f"the SSH key {path} {why}", host=host, state="no connection was opened", remedy=remedy
+        ) from cause
+
+    try:
+        found = path.stat()
+        if found.st_uid == os.geteuid() and found.st_mode & 0o077:  # ssh's rule, too
+            raise InputError(
+                f"other users can access the SSH key {path}",
+                host=host,
+                state="no connection was opened",
+                remedy=f"chmod 600 {shlex.quote(str(path))}; if others may have read it, replace the key",
+            )
+        return paramiko.PKey.from_path(path)
+    except FileNotFoundError as error:
+        refuse("does not exist", "set ssh.key to the private key's file", error)
+    except OSError as error:
+        refuse(f"cannot be read: {error.strerror}", "make it readable for the user that runs this", error)
+    except (TypeError, paramiko.PasswordRequiredException) as error:
+        if passphrase is None:
+            refuse("is protected by a passphrase", "set ssh.key_passphrase to a reference, or use the agent", error)
+    except (ValueError, paramiko.SSHException, paramiko.pkey.UnknownKeyType) as error:
+        refuse(f"is not a usable private key ({type(error).__name__})", "give an OpenSSH or PEM private key", error)
+    try:
+        return paramiko.PKey.from_path(path, resolve_secret(passphrase).reveal().encode())
+    except (TypeError, ValueError, paramiko.SSHException) as error:
+        # the error's text is not in the message: it could reveal details of the passphrase
+        raise InputError(
+            f"the passphrase {passphrase} does not open the SSH key {path}",
+            host=host,
+            state="no connection was opened",
+            remedy="correct the secret behind ssh.key_passphrase",
+        ) from error
+
+
+class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
+    """A Fabric connection that verifies the host's key, has a timeout for every wait and raises clear errors."""
+
+    def __init__(self, login: SshLogin) -> None:
+        self._set(login=login)
+        super().__init__(
+            host=login.hop.address,
+            user=login.hop.user,
+            port=login.hop.port,
+            config=fabric.Config(lazy=True, overrides={"load_ssh_configs": False}),  # reads no configuration files
+            gateway=VerifiedConnection(login.jump_login) if login.jump_login else False,
+            connect_timeout=max(1, math.ceil(login.ssh.connect_timeout)),
+        )
+        self.client.set_missing_host_key_policy(host_keys.VerifyingHostKeyPolicy(login.trust))
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the connection and its jump hosts are up, as far as is known."""
+        return bool(self.transport and self.transport.is_active() and (not self.gateway or self.gateway.is_alive))
+
+    def open(self) -> None:
+        """Connect, verify the host's key, log in.
+
+        Raises:
+            HostUnreachable: No connection; worth a retry.
+            AccessDenied: The host's key or our login was refused.
+            InputError: A key file or a secret can't be used.
+        """
+        if self.is_connected:
+            return
+        try:
+            self.connect_kwargs = self._credentials()
+            super().open()
+            self.transport.set_keepalive(SSH_KEEPALIVE_SECONDS)
+            _notice_dead_peer(self.transport.sock)
+        except Exception as error:
+            with contextlib.suppress(Exception):
+                self.client.close()  # paramiko leaves its thread and socket open
+            raise classify_ssh_error(error, self.login.target) from error
+
+    def _credentials(self) -> dict[str, Any]:
+        ssh, hop = self.login.ssh, self.login.hop
+        timeout = max(1.0, ssh.connect_timeout)
+        known = host_keys.load_known_host_keys(self.login.trust).trusted
+
+        def transport(sock: Any, **options: Any) -> paramiko.Transport:
+            made = paramiko.Transport(sock, **options)
+            security = made.get_security_options()
+            security.key_types = host_keys.order_host_key_algorithms(security.key_types, known)
+            # AES-GCM first if both support it: half the CPU time of AES-CTR with its separate checksum. Stable sort.
+            security.ciphers = sorted(security.ciphers, key=lambda name: "gcm" not in name)
+            return made
+
+        return {
+            "pkey": read_ssh_private_key(hop.key, ssh.key_passphrase, self.login.host) if hop.key else None,
+            "password": resolve_secret(hop.password).reveal() if hop.password else None,
+            "allow_agent": ssh.agent,
+            "look_for_keys": ssh.agent and hop.key is None,
+            # slightly less than the connection timeout, whose error message is less clear
+            "banner_timeout": timeout - 0.5,
+            "auth_timeout": max(timeout, 20.0),  # PAM delays after a wrong password, slow name services
+            "channel_timeout": timeout,
+            "transport_factory": transport,
+        }
+
+    def open_gateway(self) -> paramiko.Channel:
+        """A channel through the jump host; raises the same errors as :meth:`forward`."""
+        self.gateway.open()
+        return self.gateway.forward(self.host, int(self.port))
+
+    def forward(self, address: str, port: int) -> paramiko.Channel:
+        """A channel from the connected host to a port.
+
+        Raises:
+            HostUnreachable: Nothing responds at that port, or this connection has ended.
+            AccessDenied: sshd does not allow forwarding.
+        """
+        build: type[HostUnreachable | AccessDenied] = HostUnreachable
+        try:
+            there, here = (address, port), ("127.0.0.1", 0)
+            return self.transport.open_channel("direct-tcpip", there, here, timeout=self.login.ssh.connect_timeout)
+        except paramiko.ChannelException as error:
+            why, remedy = error.text, "check that something listens there, and that no firewall blocks it"
+            if error.code == 1:  # SSH_OPEN_ADMINISTRATIVELY_PROHIBITED (RFC 4254, 5.1)
+                build, remedy = AccessDenied, "set AllowTcpForwarding yes (or PermitOpen) in its sshd_config"
+        except (paramiko.SSHException, OSError, EOFError) as error:
+            why, remedy = str(error), "run again; if it fails again, check the network and sshd on the host"
+        raise build(
+            f"{self.login.target.endpoint} does not forward connections to {bracket_ipv6(address)}:{port} ({why})",
+            host=self.login.host,
+            state="nothing was run on the host",
+            remedy=remedy,
+        )
+
+    def create_session(self) -> paramiko.Channel:
+        """A session on the connection; nothing runs on the host yet.
+
+        Raises:
+            SSHException: The host allows no further session now, or the connection has ended.
+        """
+        for pause in (*SESSION_RETRY_DELAYS, None):
+            try:
+                return super().create_session()
+            except paramiko.ChannelException:
+                if pause is None:
+                    raise
+                time.sleep(pause)
+        raise AssertionError("unreachable")
+
+    def close(self) -> None:
+        """Close this connection and those to its jump hosts."""
+        with contextlib.suppress(Exception):
+            super().close()
+        with contextlib.suppress(Exception):
+            self.client.close()
+        if self.gateway:
+            self.gateway.close()
+
+
+def _notice_dead_peer(sock: Any) -> None:
+    if isinstance(sock, socket.socket):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -1,0 +1,27 @@
+"""Hosts where another tool has set up etcd: every script there can use the functions of ``existing.sh``."""
+
+from __future__ import annotations
+
+import importlib.resources
+import posixpath
+
+from tasks.config.cluster import Host
+from tasks.ssh.scripts import shell_assignments
+
+_FUNCTIONS = importlib.resources.files("tasks.ssh").joinpath("existing.sh").read_text()
+
+
+def existing_etcd_prelude(host: Host) -> str:
+    """Definitions to put in front of each script; empty for hosts that etcd-flows sets up."""
+    if not host.existing:
+        return ""
+    manifests = posixpath.dirname(host.existing)
+    values = shell_assignments(
+        etcd_base=host.paths.data_dir,
+        etcd_state=host.paths.state_file,
+        etcd_bin=host.paths.install_dir,
+        etcd_port=str(host.client_port),
+        etcd_runs=host.existing,
+        etcd_aside=f"{manifests}-stopped",
+    )
+    return values + _FUNCTIONS

@@ -1,0 +1,94 @@
+"""One SSH connection per host, kept until the process ends.
+
+A connection is opened when it is first needed, under its host's lock; only then are Fabric and paramiko imported. All
+threads share it, one operation at a time (MaxSessions 1 is enough). It is replaced when it has dropped, or has moved so
+much data that SSH would exchange new keys (paramiko has lost transports during that, at 512 MiB).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from tasks.config.cluster import Host
+from tasks.config.secrets import SecretRef, resolve_secret
+
+if TYPE_CHECKING:
+    from tasks.ssh.connection import VerifiedConnection
+
+RECONNECT_AFTER_BYTES = 256 * 1024 * 1024  # bytes
+
+
+@dataclass
+class PooledConnection:
+    """The connection and sudo password of one host; to be used only while holding the lock."""
+
+    lock: threading.RLock = field(default_factory=threading.RLock)
+    link: VerifiedConnection | None = None
+    bytes_transferred: int = 0
+    sudo_password: bytes | None = field(default=None, repr=False)
+
+    def ensure_connected(self, host: Host) -> VerifiedConnection:
+        """The open connection; opens one if there is none."""
+        if self.link is not None and (not self.link.is_alive or self.bytes_transferred > RECONNECT_AFTER_BYTES):
+            self.disconnect()
+        if self.link is None:
+            from tasks.ssh.connection import VerifiedConnection, build_ssh_login
+
+            link = VerifiedConnection(build_ssh_login(host))
+            try:
+                link.open()
+            except BaseException:
+                link.close()
+                raise
+            self.link = link
+            self.bytes_transferred = 0
+        return self.link
+
+    def disconnect(self) -> None:
+        """Close the connection; the next operation opens another."""
+        link, self.link = self.link, None
+        if link is not None:
+            link.close()
+
+    def get_sudo_password(self, reference: SecretRef) -> bytes:
+        """The sudo password, resolved once per process."""
+        if self.sudo_password is None:
+            self.sudo_password = resolve_secret(reference).reveal().encode()
+        return self.sudo_password
+
+
+_entries: dict[Hashable, PooledConnection] = {}
+_entries_lock = threading.Lock()
+
+
+def _key(host: Host) -> Hashable:
+    # Members of a demo share one machine and one Ssh: each gets its own lock.
+    return ("ssh", host.ssh) if host.connection == "ssh" else ("local", host.name, host.paths.prefix)
+
+
+@contextlib.contextmanager
+def reserve_connection(host: Host) -> Iterator[PooledConnection]:
+    """The host's connection, for one operation; others wait."""
+    with _entries_lock:
+        entry = _entries.setdefault(_key(host), PooledConnection())
+    with entry.lock:
+        yield entry
+
+
+def close_all_connections() -> None:
+    """Close all connections and discard all secrets; running operations are interrupted after five seconds each."""
+    with _entries_lock:
+        entries = list(_entries.values())
+        _entries.clear()
+    for entry in entries:
+        held = entry.lock.acquire(timeout=5.0)
+        try:
+            entry.sudo_password = None
+            entry.disconnect()
+        finally:
+            if held:
+                entry.lock.release()

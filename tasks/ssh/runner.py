@@ -1,0 +1,233 @@
+"""Runs one command over an SSH connection or on this machine, and transfers its data at full speed.
+
+Fabric's own runners read standard input one character at a time, with pauses, and join all captured output again for
+every piece (8 MiB on one line took 10 s). So only Fabric's connections are used.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from tasks.ssh.scripts import WaitForOutput
+
+if TYPE_CHECKING:
+    from tasks.ssh.connection import VerifiedConnection
+
+_CHUNK = 64 * 1024
+#: Bytes that a command may print, on each of its two streams. Files are read in ranges of half this size. Without a
+#: limit, a host could use up the worker's memory.
+MAX_OUTPUT_BYTES = 32 << 20
+_RESPONSE_SECONDS = 5.0  # after a timeout, to find out whether the host still responds
+_HOLD_SECONDS = 30.0  # directory services can be slow; a sudo refusal with customized text is noticed only after this
+
+
+class ConnectionLost(Exception):
+    """The SSH connection was interrupted while a command was running; whether the command took effect is unknown."""
+
+
+class ProcessTimedOut(Exception):
+    """The command did not end in time, although the host responds; whether it took effect is unknown."""
+
+
+class OutputLimitExceeded(Exception):
+    """The command printed more than :data:`MAX_OUTPUT_BYTES`, and was stopped."""
+
+
+@dataclass(frozen=True)
+class ProcessResult:
+    """Exit code and output of a command."""
+
+    code: int
+    stdout: bytes
+    stderr: bytes
+
+
+class RemoteProcess:
+    """A command on a remote host; opens its SSH session immediately."""
+
+    def __init__(self, connection: VerifiedConnection) -> None:
+        channel = connection.create_session()
+        self._channel, self._transport = channel, connection.transport
+        self.start = channel.exec_command
+        self.read, self.read_error = channel.recv, channel.recv_stderr
+        self.write, self.end_input = channel.sendall, channel.shutdown_write
+        self.ended = channel.exit_status_ready
+        self.kill = self.close = channel.close
+
+    def wait(self) -> int:
+        """The exit status.
+
+        Raises:
+            ConnectionLost: The channel closed without an exit status.
+        """
+        code = int(self._channel.recv_exit_status())
+        patience = time.monotonic() + 1.0  # the transport is marked as ended slightly after its channels
+        while code == -1 and self._transport.is_active() and time.monotonic() < patience:
+            time.sleep(0.01)
+        if code == -1 and not self._transport.is_active():
+            raise ConnectionLost(str(self._transport.get_exception() or "connection closed by the host"))
+        return code
+
+    def responds(self) -> bool:
+        """Whether the host responds, but has not reported the end of the command before that.
+
+        If it does not respond, or if the report was delayed until now, the network was interrupted.
+        """
+        import paramiko
+
+        ended: bool = self.ended()
+        try:
+            self._transport.open_session(timeout=_RESPONSE_SECONDS).close()
+        except paramiko.ChannelException:
+            pass  # a refusal is a response
+        except (paramiko.SSHException, OSError, EOFError):
+            return False
+        return ended or not self.ended()
+
+
+class LocalProcess:
+    """A command on this machine, in its own process group."""
+
+    _process: Any = None
+
+    def start(self, command: str) -> None:
+        """With ``exec``, ``timeout`` replaces the shell: it then leads the session and can't create its own group."""
+        pipe = subprocess.PIPE
+        self._process = subprocess.Popen(  # noqa: S603 - the command is ours, from tasks.ssh.scripts
+            ["/bin/sh", "-c", f"exec {command}"], stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+        )
+        self.read, self.read_error = self._process.stdout.read1, self._process.stderr.read1
+        self.end_input, self.wait = self._process.stdin.close, self._process.wait
+
+    def write(self, data: bytes) -> None:
+        """Write and flush all of the data."""
+        self._process.stdin.write(data)
+        self._process.stdin.flush()
+
+    def ended(self) -> bool:
+        """Whether the command has ended."""
+        return self._process.poll() is not None
+
+    def responds(self) -> bool:
+        """See :meth:`RemoteProcess.responds`."""
+        return True
+
+    def kill(self) -> None:
+        """Kill the whole process group, if the command was started."""
+        with contextlib.suppress(ProcessLookupError, PermissionError, AttributeError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+
+    def close(self) -> None:
+        """Close the pipes and reap the process."""
+        with contextlib.suppress(OSError), self._process or contextlib.nullcontext():
+            pass
+
+
+def run_process(
+    process: RemoteProcess | LocalProcess, command: str, pieces: Iterator[bytes], timeout: float
+) -> ProcessResult:
+    """Run a command until it ends.
+
+    Args:
+        pieces: Its standard input. A command may end without reading all of it.
+
+    Raises:
+        CommandTimedOut: It did not end within ``timeout`` seconds.
+        TooMuchOutput: See there.
+        ConnectionLost: See :meth:`RemoteProcess.wait` and :meth:`RemoteProcess.responds`.
+        BaseException: Raised by ``pieces``; the command was stopped.
+    """
+    stdout: list[bytes] = []
+    stderr: list[bytes] = []
+    errors: list[BaseException] = []
+    late: list[Exception] = []
+
+    def give_up() -> None:
+        responds = process.responds()
+        late.append(ProcessTimedOut(timeout) if responds else ConnectionLost(f"no response within {timeout:g} s"))
+        with contextlib.suppress(OSError, EOFError):  # the caller may close the connection meanwhile
+            process.kill()
+
+    timer = threading.Timer(timeout, give_up)
+    timer.daemon = True
+    timer.start()  # before the command, because starting it can already hang
+    try:
+        process.start(command)
+        others = [
+            threading.Thread(target=_send, args=(process, pieces, stdout, stderr, errors), daemon=True),
+            threading.Thread(target=_collect, args=(process, process.read_error, stderr, errors), daemon=True),
+        ]
+        for thread in others:
+            thread.start()
+        _collect(process, process.read, stdout, errors)
+        for thread in others:
+            thread.join()
+        if errors:
+            raise errors[0]
+        code = -1 if late else process.wait()
+    except BaseException:
+        process.kill()
+        raise
+    finally:
+        timer.cancel()
+        process.close()
+    if late:
+        raise late[0]
+    return ProcessResult(code, b"".join(stdout), b"".join(stderr))
+
+
+def _collect(
+    process: RemoteProcess | LocalProcess, read: Callable[[int], bytes], into: list[bytes], errors: list[BaseException]
+) -> None:
+    left = MAX_OUTPUT_BYTES
+    while data := read(_CHUNK):
+        left -= len(data)
+        if left < 0:
+            errors.append(OutputLimitExceeded())
+            process.kill()
+            break
+        into.append(data)
+
+
+def _send(
+    process: RemoteProcess | LocalProcess,
+    pieces: Iterator[bytes],
+    stdout: list[bytes],
+    stderr: list[bytes],
+    errors: list[BaseException],
+) -> None:
+    """Send all of the input, then end of file."""
+    try:
+        for piece in pieces:
+            if not isinstance(piece, WaitForOutput):
+                try:
+                    process.write(piece)
+                except (OSError, EOFError):
+                    break
+            elif not _awaited(piece, process, stdout, stderr):
+                break
+    except BaseException as error:  # noqa: BLE001 - raised by the caller
+        errors.append(error)
+        process.kill()
+    with contextlib.suppress(OSError, EOFError):
+        process.end_input()  # a process that can't be killed (sudo) ends when its input ends
+
+
+def _awaited(
+    piece: WaitForOutput, process: RemoteProcess | LocalProcess, stdout: list[bytes], stderr: list[bytes]
+) -> bool:
+    """Wait until the remote side is ready; false if sudo refused the password or the time is up."""
+    until = time.monotonic() + _HOLD_SECONDS
+    while time.monotonic() < until and not process.ended() and b"".join(stdout).find(piece) < 0:
+        if b"try again" in b"".join(stderr).lower():
+            return False
+        time.sleep(0.01)
+    return b"".join(stdout).find(piece) >= 0

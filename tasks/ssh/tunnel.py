@@ -1,0 +1,152 @@
+"""Forwards ports through SSH, for ports that can only be reached from a host.
+
+A tunnel opens its own connection, because those of the pool run one operation at a time. After
+:data:`RECONNECT_AFTER_BYTES` bytes, new streams get a new connection; the old one keeps its open streams.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import tempfile
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+from tasks.config.cluster import Host
+from tasks.errors import AccessDenied, HostUnreachable
+from tasks.ssh.pool import RECONNECT_AFTER_BYTES
+
+if TYPE_CHECKING:
+    import httpx
+    import paramiko
+
+    from tasks.ssh.connection import VerifiedConnection
+
+_PIECE = 64 << 10
+
+
+class _Stream(Protocol):
+    def recv(self, size: int, /) -> bytes: ...
+
+    def sendall(self, data: bytes, /) -> Any: ...
+
+    def shutdown(self, how: int, /) -> Any: ...
+
+
+@contextlib.contextmanager
+def open_socket_via_host(host: Host, address: str, port: int, timeout: float) -> Iterator[socket.socket]:
+    """A connection to a port that a host can reach, through SSH unless the host is this machine."""
+    if host.connection == "local":
+        with socket.create_connection((address, port), timeout) as made:
+            yield made
+    else:
+        with open_ssh_tunnel(host, address, port) as path, socket.socket(socket.AF_UNIX) as made:
+            made.settimeout(timeout)
+            made.connect(str(path))
+            yield made
+
+
+@contextlib.contextmanager
+def open_http_client_via_host(
+    host: Host, url: str, verify: ssl.SSLContext | bool, timeout: float
+) -> Iterator[httpx.Client]:
+    """An HTTP client for a URL that a host can reach, through SSH unless the host is this machine.
+
+    Raises:
+        AccessDenied: The host's sshd does not allow forwarding.
+    """
+    import httpx
+
+    there = httpx.URL(url)
+    with contextlib.ExitStack() as stack:
+        path = None
+        if host.connection != "local":
+            port = there.port or {"https": 443, "http": 80}[there.scheme]
+            path, there = (
+                str(stack.enter_context(open_ssh_tunnel(host, there.host, port))),
+                there.copy_with(host="127.0.0.1"),
+            )
+        way = httpx.HTTPTransport(verify=verify, uds=path)
+        yield stack.enter_context(httpx.Client(base_url=there, transport=way, timeout=timeout, trust_env=False))
+
+
+@contextlib.contextmanager
+def open_ssh_tunnel(host: Host, address: str, port: int) -> Iterator[Path]:
+    """A socket on this machine that is forwarded to a port that the host can reach.
+
+    It is a unix socket in a private directory: any user of this machine could connect to a port.
+
+    Args:
+        address: As seen from the host.
+
+    Raises:
+        HostUnreachable: No connection to the host, or from the host to that port.
+        AccessDenied: The host does not allow forwarding, or refused the login.
+    """
+    way = _Tunnel(host, address, port)
+    with tempfile.TemporaryDirectory(prefix="etcd-flows-") as directory, socket.socket(socket.AF_UNIX) as server:
+        path = Path(directory, "s")
+        server.bind(str(path))
+        server.listen()
+        try:
+            way.open().close()  # fails here, not at first use, if the port can't be reached
+            threading.Thread(target=way.serve, args=(server,), name=f"tunnel-{host.name}", daemon=True).start()
+            yield path
+        finally:
+            with contextlib.suppress(OSError):
+                server.shutdown(socket.SHUT_RDWR)  # ends accept()
+            way.close()
+
+
+class _Tunnel:
+    def __init__(self, host: Host, address: str, port: int) -> None:
+        self._host = host
+        self._to = (address, port)
+        self._links: list[VerifiedConnection] = []
+        self._moved = 0
+        self._lock = threading.Lock()
+
+    def open(self) -> paramiko.Channel:
+        return self._link().forward(*self._to)
+
+    def _link(self) -> VerifiedConnection:
+        with self._lock:
+            if not self._links or not self._links[-1].is_alive or self._moved > RECONNECT_AFTER_BYTES:
+                from tasks.ssh.connection import VerifiedConnection, build_ssh_login
+
+                made = VerifiedConnection(build_ssh_login(self._host))
+                made.open()
+                self._links.append(made)
+                self._moved = 0
+            return self._links[-1]
+
+    def serve(self, server: socket.socket) -> None:
+        while True:
+            try:
+                near, _ = server.accept()
+            except OSError:
+                return  # the socket is closed
+            threading.Thread(target=self._lead, args=(near,), daemon=True).start()
+
+    def _lead(self, near: socket.socket) -> None:
+        # If the port can't be reached, the client's connection is closed.
+        with near, contextlib.suppress(HostUnreachable, AccessDenied), self.open() as far:
+            back = threading.Thread(target=self._pass, args=(far, near), daemon=True)
+            back.start()
+            self._pass(near, far)
+            back.join()
+
+    def _pass(self, source: _Stream, target: _Stream) -> None:
+        with contextlib.suppress(OSError, EOFError):
+            while piece := source.recv(_PIECE):
+                target.sendall(piece)
+                self._moved += len(piece)
+        with contextlib.suppress(OSError, EOFError):
+            target.shutdown(socket.SHUT_WR)
+
+    def close(self) -> None:
+        for link in self._links:
+            link.close()

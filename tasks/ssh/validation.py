@@ -1,0 +1,88 @@
+"""What hosts report: validated where it arrives, or refused. Root of any host can write what it wants.
+
+A parser creates its results with :func:`build_validated`, in a block of :func:`translate_parse_errors`. So no other
+code has to expect invalid values, whatever they are used for: scripts for other hosts, commands for people, or
+calculations.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any, TypeVar, cast
+from urllib.parse import urlsplit
+
+from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
+
+from tasks.errors import CommandFailed, replace_control_chars
+
+T = TypeVar("T")
+
+_URL = re.compile(r"(https?|unixs?)://[A-Za-z0-9.:%\[\]_-]{1,300}")
+
+
+def validate_member_url(url: str) -> str:
+    """Return the URL if it is one of a member.
+
+    Raises:
+        ValueError: It is not.
+    """
+    if not _URL.fullmatch(url) or urlsplit(url).port == 0:  # which checks port and brackets
+        raise ValueError("not the URL of a member")
+    return url
+
+
+SafeName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,252}$")]
+MemberUrl = Annotated[str, AfterValidator(validate_member_url)]
+SafeWord = Annotated[str, Field(pattern=r"^[A-Za-z0-9._:@+-]{0,100}$")]
+VersionString = Annotated[str, Field(pattern=r"^[0-9]+\.[0-9]+\.[0-9]+([-+][A-Za-z0-9.+-]*)?$", max_length=100)]
+#: An id of etcd.
+HexId = Annotated[str, Field(pattern=r"^[0-9a-f]{1,16}$")]
+#: Text that a user has typed. It is only displayed.
+PrintableText = Annotated[str, Field(max_length=500, pattern=r"^[^\x00-\x1f\x7f-\x9f]*$")]
+#: Text that a program has printed. It is only displayed.
+SanitizedText = Annotated[str, AfterValidator(replace_control_chars)]
+AbsolutePathOrEmpty = Annotated[str, Field(pattern=r"^(/[^\x00-\x1f\x7f]*)?$", max_length=4096)]
+#: Counts, sizes and revisions.
+UInt64 = Annotated[int, Field(ge=0, lt=1 << 64)]
+
+
+@functools.cache
+def _reader(kind: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)
+
+
+def build_validated(kind: type[T], /, **values: Any) -> T:
+    """Create a dataclass; each value is validated by the type of its field.
+
+    Raises:
+        ValueError: A value is invalid.
+    """
+    made: T = _reader(cast(Any, kind)).validate_python(values)
+    return made
+
+
+@contextmanager
+def translate_parse_errors(host: str, what: str = "the host's report") -> Iterator[None]:
+    """Parse a report in this block.
+
+    Args:
+        what: Names the report in the error.
+
+    Raises:
+        CommandFailed: It is incomplete, or has another format or invalid values.
+    """
+    try:
+        yield
+    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
+        why = ""
+        if isinstance(error, ValidationError):
+            first = error.errors(include_url=False, include_input=False)[0]
+            why = f" ({'.'.join(str(part) for part in first['loc'])}: {first['msg']})"
+        raise CommandFailed(
+            f"{what} is damaged or incomplete{why}",
+            host=host,
+            remedy="run again; if it happens again, check the programs on the host: an attacker may have replaced them",
+        ) from error

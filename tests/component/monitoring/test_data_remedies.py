@@ -1,0 +1,191 @@
+"""Likewise, alerts about data: corrupt, without space, or not stored anywhere else.
+
+The cluster file and the rules have short times and a small quota, so that these alerts fire and end within a minute.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from deployments.cli.commands import demo
+from tests.support.etcd.loopback import NAMES
+from tests.support.monitoring.alert_assertions import ended, fires
+from tests.support.monitoring.scraped_cluster import Told, telling
+from tests.support.prefect.restore_deployment import data_dir
+from tests.support.prefect.server import PrefectServer
+from tests.support.skips import NOT_RUN
+
+# Extended: alert_cases.py has each rule, and the commands have tests of their own.
+pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
+
+_MIB = 1 << 20
+_MORE = """\
+monitoring:
+  textfile_directory: ./textfiles
+  textfile_target: "127.0.0.1:{port}"
+  alerts: {{patience: 0, drill_age: 1m}}
+"""
+_SETTINGS = {
+    "etcd": "  quota: 64MiB\n  corruption_checks: false\n  extra: {ETCD_CORRUPT_CHECK_TIME: 2s}\n",
+    "snapshots": "  continuous: {interval: 2s}\n",
+}
+_LIMITS = {
+    " > 900\n": " > 30\n",  # EtcdChangesNotStored
+    "[5m])) > 0\n": "[30s])) > 0\n",  # EtcdCorrupt
+    "[6h:1m]": "[1m:1s]",  # EtcdDataLost
+    "[2h], 86400": "[15s], 86400",  # EtcdDiskFull
+}
+
+
+@pytest.fixture(scope="module")
+def told(server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
+    """Nothing has run yet but the bootstrap."""
+    folder = tmp_path_factory.mktemp("prometheus")
+    with telling(server, etcd_release_dir, folder, _MORE, settings=_SETTINGS, limits=_LIMITS) as made:
+        yield made
+
+
+def is_critical(told: Told, alert: str) -> bool:
+    """Whether it fires with that severity."""
+    return bool(told.prometheus.query(f'ALERTS{{alertname="{alert}", severity="critical", alertstate="firing"}}'))
+
+
+def test_changes_are_not_stored_and_drills_do_not_run(told: Told) -> None:
+    """Never, and no more since the worker died."""
+    members = told.members
+    members.run("snapshot-backup")
+    members.run("restore-drill")
+    for alert in ("EtcdChangesNeverStored", "EtcdChangesNotStored"):
+        fires(told, alert)
+        with members.following():
+            ended(told, alert)
+    fires(told, "EtcdDrillTooOld")
+    members.run("restore-drill")
+    ended(told, "EtcdDrillTooOld")
+
+
+def test_a_member_with_other_data(told: Told) -> None:
+    """A value is changed in its file; etcd's periodic check finds it."""
+    members, (first, damaged, _) = told.members, NAMES
+    members.ctl(damaged, "put precious good-value")
+    members.ctl(damaged, "get precious")
+    time.sleep(1)  # ten times as long as etcd collects writes before it commits them to the file
+    demo.kill_processes_under(members.root / damaged)
+    database = data_dir(members, damaged) / "member/snap/db"
+    content = database.read_bytes()
+    assert b"good-value" in content
+    database.write_bytes(content.replace(b"good-value", b"evil-value"))
+    members.run("bootstrap-cluster")
+
+    def refused() -> bool:
+        with contextlib.suppress(subprocess.CalledProcessError):
+            members.ctl(first, "put other x")
+        return is_critical(told, "EtcdCorrupt")
+
+    told.prometheus.eventually(refused, 60)
+    found = members.run("check-cluster", code=1)
+    assert f"{damaged} has corrupt data (alarm CORRUPT); the cluster refuses writes" in found["headline"]
+    advised = found["command"].split()
+    assert advised[1:] == ["replace-member", str(members.file), damaged, "--confirm", "demo"], advised
+    members.run("replace-member", *advised[3:])
+    ended(told, "EtcdCorrupt")
+    members.ctl(first, "put other y")
+    assert "good-value" in members.ctl(damaged, "get precious --consistency=s")
+
+
+def test_all_members_are_reset_to_an_old_image(told: Told) -> None:
+    members, images = told.members, told.folder / "images"
+    where = {name: data_dir(members, name) for name in NAMES}
+
+    def reset(path: Path, image: Path) -> None:
+        shutil.rmtree(path)
+        shutil.copytree(image, path)
+
+    def while_stopped(act: Callable[[Path, Path], object]) -> None:
+        for name in NAMES:
+            demo.kill_processes_under(members.root / name)
+        for name, path in where.items():
+            act(path, images / name)
+        members.run("bootstrap-cluster")
+
+    while_stopped(shutil.copytree)
+    for number in range(11):
+        members.ctl(NAMES[0], f"put written/{number} x")
+    members.run("snapshot-backup")
+    time.sleep(5)  # Prometheus has to see the new revision
+    while_stopped(reset)
+    assert "written" not in members.ctl(NAMES[0], "get written/ --prefix")
+    fires(told, "EtcdDataLost")
+    (found,) = [one for one in members.run("check-cluster", code=1)["findings"] if one["check"] == "backups"]
+    assert "it has newer data than the members" in found["text"]
+    members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
+    assert members.ctl(NAMES[0], "get written/ --prefix --keys-only").count("written/") == 11
+    ended(told, "EtcdDataLost")
+
+
+def test_a_database_near_its_quota(told: Told) -> None:
+    members, value = told.members, told.members.root / "value"
+    growing = ("EtcdDatabaseGrowsFast", "EtcdQuotaUsedSoon")
+    value.write_bytes(b"x" * _MIB)
+    for number in range(52):
+        members.ctl(NAMES[0], f"put large/{number} <{value}")
+    value.write_bytes(b"x" * (_MIB // 16))
+
+    def nearly_full() -> bool:  # slowly, since Prometheus needs seconds to notice
+        members.ctl(NAMES[0], f"put large/{time.time()} <{value}")
+        time.sleep(0.3)
+        return is_critical(told, "EtcdQuotaNearlyUsed")
+
+    told.prometheus.eventually(nearly_full, 120)
+    fires(told, *growing)
+    found = [one for one in members.run("check-cluster", code=1)["findings"] if one["check"] == "database"]
+    assert all("raise etcd.quota" in one["remedy"] for one in found), found
+    members.file.write_text(members.file.read_text().replace("quota: 64MiB", "quota: 1GiB"))
+    members.run("bootstrap-cluster")
+    ended(told, "EtcdQuotaNearlyUsed", *growing)
+    assert members.run("maintain-cluster", "--largest")["largest"][0]["prefix"] == "large/"
+
+
+@pytest.fixture
+def small_disk(told: Told) -> Iterator[Path]:
+    """An empty one, mounted where the last member has its data; that member is lost in the end."""
+    members, name = told.members, NAMES[2]
+    demo.kill_processes_under(members.root / name)
+    data = Path(members.spec.host(name).paths.data_dir)
+    options = f"mode=700,size={1400 * _MIB}"
+    if os.geteuid() or subprocess.run(["mount", "-t", "tmpfs", "-o", options, "none", data], check=False).returncode:
+        pytest.skip(f"{NOT_RUN}mounting a small disk needs root")
+    try:
+        yield data
+    finally:
+        demo.kill_processes_under(members.root / name)
+        subprocess.run(["umount", "-l", data], check=True)
+
+
+def test_a_disk_with_data_of_replaced_members(told: Told, small_disk: Path) -> None:
+    """Another program takes the space; a member that was replaced twice has left its data."""
+    members, name = told.members, NAMES[2]
+    advised = members.run("check-cluster", code=1)["command"].split()
+    assert advised[1:] == ["replace-member", str(members.file), name, "--confirm", "demo"], advised
+    members.run("replace-member", *advised[3:])
+    demo.kill_processes_under(members.root / name)
+    shutil.rmtree(data_dir(members, name) / "member/snap")
+    members.run("replace-member", *advised[3:])
+    with (small_disk / "other").open("wb") as other:
+        os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(small_disk).free - 1000 * _MIB)
+    found = members.run("check-cluster")["findings"]
+    assert [one["level"] for one in found if one["check"] == "disk"].count("warning") == 1
+    told.prometheus.eventually(lambda: is_critical(told, "EtcdDiskFull"), 60)
+    members.run("snapshot-backup")
+    members.run("restore-drill")
+    assert "`--keep 0` removes it" in members.run("prune-data-dirs", "--plan")["plan"]["notes"][-1]
+    members.run("prune-data-dirs", "--keep", "0", "--confirm", "demo")
+    ended(told, "EtcdDiskFull")

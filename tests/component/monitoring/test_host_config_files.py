@@ -1,0 +1,102 @@
+"""What enable-monitoring writes, before the judges that it is put to on the host: promtool and amtool."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tasks.cluster import metrics
+from tasks.monitoring.alertmanager import receiver_secret_files
+from tasks.monitoring.files import MonitoringInputs, monitoring_host
+from tasks.monitoring.programs import PROMETHEUS
+from tasks.monitoring.prometheus import render_prometheus_files
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tests.support.monitoring.plans import settled, watched
+from tests.support.monitoring.programs import program
+
+pytestmark = pytest.mark.component
+
+ALL_WAYS = """receivers: [
+  {name: chat, slack: {url: env:S, channel: '#x'}},
+  {name: mail, severity: critical, email: {to: a@b.c, sender: d@e.f, server: 'm:25', user: u, password: env:P}},
+  {name: hook, webhook: {secret_url: env:H, token: env:T}},
+  {name: open, severity: info, webhook: {url: 'https://x.example.com/a?b=c'}},
+  {name: duty, severity: critical, pagerduty: {key: env:K}},
+  {name: genie, severity: critical, opsgenie: {key: env:K}},
+  {name: alive, heartbeat: true, webhook: {secret_url: env:A}},
+]"""
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The files of a host on which two clusters are watched."""
+    root = tmp_path_factory.mktemp("host")
+    found = None
+    for name in ("prod-a", "prod-b"):
+        spec = watched(ALL_WAYS, name=name)
+        refs = receiver_secret_files(spec, monitoring_host(spec))
+        sums = {one.path: hashlib.sha256(str(one.secret).encode()).hexdigest() for one in refs}
+        found = settled(spec, MonitoringInputs({}, sums), found)
+    assert found is not None
+    for path, fact in found.files.items():
+        if path.startswith("/etc/") and fact.kind == "file":
+            (root / path[1:]).parent.mkdir(parents=True, exist_ok=True)
+            (root / path[1:]).write_bytes(fact.content or b"")
+    return root
+
+
+def test_prometheus_accepts_it(host: Path) -> None:
+    argv = [str(program("promtool")), "check", "config", str(host / "etc/prometheus/prometheus.yml")]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "2 rule files found" in done.stdout
+
+
+def test_alertmanager_accepts_it(host: Path) -> None:
+    argv = [str(program("amtool")), "check-config", str(host / "etc/alertmanager/alertmanager.yml")]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "15 receivers" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("labels", "told"),
+    [
+        ("cluster=prod-a severity=critical", {"chat", "mail", "hook", "open", "duty", "genie"}),
+        ("cluster=prod-a severity=none alertname=EtcdWatchdog", {"alive"}),
+        ("cluster=prod-a severity=warning", {"chat", "hook", "open"}),
+        ("cluster=prod-a severity=info", {"open"}),
+        ("cluster=prod-a severity=info etcd_flows_test=mail", {"mail"}),
+        ("cluster=other severity=critical", {"nobody"}),
+    ],
+)
+def test_who_is_told(host: Path, labels: str, told: set[str]) -> None:
+    config = f"--config.file={host / 'etc/alertmanager/alertmanager.yml'}"
+    argv = [str(program("amtool")), "config", "routes", "test", config, *labels.split()]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
+    assert {name.removeprefix("etcd-prod-a-") for name in done.stdout.strip().split(",")} == told
+
+
+def test_alert_rules_of_the_previous_cluster_file_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new heartbeat changes the limit of EtcdPeersSlow, which only enable-monitoring brings to Prometheus."""
+    program_here = replace(PROMETHEUS, service=f"..{tmp_path}")
+    monkeypatch.setattr(metrics, "PROMETHEUS", program_here)
+    spec = watched()
+    watch = monitoring_host(spec)
+    here = replace(watch.host, connection="local", ssh=watch.host.ssh.replace(sudo="none"))
+    spec = replace(spec, monitoring_host=replace(watch, host=here))
+    Path(program_here.clusters_dir).mkdir()
+    for name, text in render_prometheus_files(spec).items():
+        (Path(program_here.clusters_dir) / name).write_text(text)
+    events: list[ProgressEvent] = []
+    with subscribe_to_progress(events.append):
+        metrics.update_prometheus_targets(spec)
+        assert not events
+        metrics.update_prometheus_targets(replace(spec, etcd=spec.etcd.replace(heartbeat_ms=500)))
+    (told,) = events
+    assert told.kind == "warning"
+    assert "run `etcd-flows enable-monitoring" in told.text

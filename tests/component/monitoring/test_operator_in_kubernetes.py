@@ -1,0 +1,177 @@
+"""The files of `monitoring --for prometheus-operator` with the Prometheus operator.
+
+It is looked for in PATH, and no package has it: prometheus-operator, built from its repository, and
+kube-apiserver (see :mod:`tests.support.kubernetes.apiserver`).
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import gzip
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.lab.releases import VERSIONS
+from tests.lab.system import wait_until
+from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, loopback
+from tests.support.kubernetes.apiserver import TOKEN, ApiServer, api_server
+from tests.support.monitoring import programs
+from tests.support.monitoring.servers import Prometheus, prometheus
+from tests.support.ports import free_ports
+from tests.support.skips import NOT_RUN
+
+pytestmark = [
+    pytest.mark.component,
+    pytest.mark.extended,  # tests/unit/monitoring/test_files.py compares the files with the operator's schemas
+    pytest.mark.timeout(900),
+]
+#: As kube-prometheus-stack sets it up, whose Helm release is called ``stack``.
+PROMETHEUS: dict[str, Any] = {
+    "apiVersion": "monitoring.coreos.com/v1",
+    "kind": "Prometheus",
+    "metadata": {"name": "stack"},
+    "spec": {
+        f"{kind}{what}": {"matchLabels": {"release": "stack"}} if what == "Selector" else {}
+        for kind in ("rule", "scrapeConfig")
+        for what in ("Selector", "NamespaceSelector")
+    }
+    | {"scrapeInterval": "1s"},
+}
+MONITORING = "/namespaces/monitoring"
+
+
+def program(name: str) -> str:
+    """Where it is; the test is not run without it."""
+    found = shutil.which(name)
+    if found is None:
+        pytest.skip(f"{NOT_RUN}{name} is not in PATH")
+    return found
+
+
+@pytest.fixture(scope="module")
+def members(etcd_release_dir: Path) -> Iterator[LoopbackCluster]:
+    with loopback(etcd_release_dir, VERSIONS[0], {}) as made:
+        content = yaml.safe_load(made.file.read_text())
+        for number, host in enumerate(content["hosts"], 100):  # over TLS at an address of its own
+            host["metrics_address"] = f"{host['address'].rpartition('.')[0]}.{number}"
+        content["monitoring"] = {"metrics": {"scheme": "https"}}
+        made.file.write_text(yaml.safe_dump(content))
+        made.run("bootstrap-cluster")
+        yield made
+
+
+def export(members: LoopbackCluster, directory: Path, *words: str) -> str:
+    """Write the files; returns what is printed."""
+    argv = [*CLI, "monitoring", str(members.file), str(directory), *words]
+    return subprocess.run(argv, env=members.environment(), check=True, capture_output=True, text=True).stdout
+
+
+def resource(manifest: dict[str, Any]) -> str:
+    """Where the API has objects of its kind."""
+    version = manifest["apiVersion"]
+    return f"{'/apis/' if '/' in version else '/api/'}{version}{MONITORING}/{manifest['kind'].lower()}s".replace(
+        "prometheuss", "prometheuses"
+    )
+
+
+@contextlib.contextmanager
+def operator(api: ApiServer, directory: Path) -> Iterator[Path]:
+    """The operator at work, with its definitions installed; its log."""
+    argv, log = (
+        [program("prometheus-operator"), f"--web.listen-address=127.0.0.1:{free_ports(1)[0]}"],
+        directory / "log",
+    )
+    definitions = Path(os.environ.get("PROMETHEUS_OPERATOR_CRDS", "/nowhere"))
+    if not definitions.is_dir():
+        pytest.skip(f"{NOT_RUN}PROMETHEUS_OPERATOR_CRDS names no directory with the operator's definitions")
+    files = [*definitions.glob("*.yaml")]
+    for file in files:
+        content = yaml.safe_load(file.read_text().replace("- =\n", "- '='\n"))  # YAML 1.1 has another meaning for it
+        api.client.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", json=content).raise_for_status()
+
+    def served() -> bool:
+        versions = (api.client.get(f"/apis/monitoring.coreos.com/{version}") for version in ("v1", "v1alpha1"))
+        kinds = {one["kind"] for answer in versions if answer.is_success for one in answer.json()["resources"]}
+        return len(kinds) >= len(files)
+
+    wait_until("the API server has the operator's kinds", served, 60)
+    config = {
+        "clusters": [{"name": "it", "cluster": {"server": api.url, "insecure-skip-tls-verify": True}}],
+        "users": [{"name": "it", "user": {"token": TOKEN}}],
+        "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}],
+        "current-context": "it",
+    }
+    (directory / "kubeconfig").write_text(yaml.safe_dump(config))
+    environ = {**os.environ, "KUBECONFIG": str(directory / "kubeconfig")}
+    with log.open("wb") as said:
+        process = subprocess.Popen(argv, env=environ, stdout=said, stderr=said)
+    try:
+        yield log
+    finally:
+        process.kill()
+        process.wait()
+
+
+def written(api: ApiServer) -> str:
+    """The configuration; empty as long as there is none."""
+    answer = api.client.get(f"/api/v1{MONITORING}/secrets/prometheus-stack")
+    return (
+        gzip.decompress(base64.b64decode(answer.json()["data"]["prometheus.yaml.gz"])).decode()
+        if answer.is_success
+        else ""
+    )
+
+
+def unpacked(api: ApiServer, directory: Path) -> str:
+    """What the operator gives its Prometheus, as it would be mounted; returns the configuration."""
+    config = written(api)
+    (directory / "certs").mkdir()
+    (directory / "rules").mkdir()
+    for found in api.client.get(f"/api/v1{MONITORING}/secrets").raise_for_status().json()["items"]:
+        if "tls-assets" in found["metadata"]["name"]:
+            for name, content in found.get("data", {}).items():
+                (directory / "certs" / name).write_bytes(base64.b64decode(content))
+    for found in api.client.get(f"/api/v1{MONITORING}/configmaps").raise_for_status().json()["items"]:
+        if "rulefiles" in found["metadata"]["name"]:
+            for name, content in found["data"].items():
+                (directory / "rules" / name).write_text(content)
+    return config.replace("/etc/prometheus/certs", str(directory / "certs")).replace(
+        "/etc/prometheus/rules/prometheus-stack-rulefiles-0", str(directory / "rules")
+    )
+
+
+def assert_watched(server: Prometheus) -> None:
+    """All members are up under their names, and no rule fails."""
+    up = 'up{job="etcd", cluster="demo"} == 1'
+    server.eventually(lambda: {each["metric"]["instance"] for each in server.query(up)} == set(NAMES), 60)
+    rules = [rule for group in server.get("rules")["groups"] for rule in group["rules"]]
+    assert "EtcdQuorumLost" in {rule["name"] for rule in rules}
+    server.eventually(lambda: {rule["health"] for g in server.get("rules")["groups"] for rule in g["rules"]} == {"ok"})
+
+
+def test_the_operator_sets_up_scraping_and_rules(members: LoopbackCluster, tmp_path: Path) -> None:
+    files, prometheus_folder = tmp_path / "files", tmp_path / "prometheus"
+    prometheus_folder.mkdir()
+    export(members, files, "--for", "prometheus-operator", "--release", "stack")
+    with api_server(members, tmp_path) as api, operator(api, tmp_path) as log:
+        api.client.post("/api/v1/namespaces", json={"metadata": {"name": "monitoring"}}).raise_for_status()
+        manifests = [each for file in sorted(files.glob("*.yaml")) for each in yaml.safe_load_all(file.read_text())]
+        assert {"PrometheusRule", "ScrapeConfig", "Secret", "ConfigMap"} == {each["kind"] for each in manifests}
+        said = subprocess.run([programs.program("prometheus"), "--version"], capture_output=True, text=True, check=True)
+        version = (said.stdout + said.stderr).split("version ")[1].split("+")[0].split()[0]
+        ours = {**PROMETHEUS, "spec": {**PROMETHEUS["spec"], "version": f"v{version}"}}
+        for manifest in [*manifests, ours]:
+            answer = api.client.post(resource(manifest), json=manifest, params={"fieldValidation": "Strict"})
+            assert answer.is_success, answer.text
+        wait_until(f"the operator writes the configuration; {log}", lambda: "etcd-demo" in written(api), 120)
+        config = unpacked(api, prometheus_folder)
+    with prometheus(prometheus_folder, config) as server:
+        assert_watched(server)

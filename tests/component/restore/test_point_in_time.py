@@ -1,0 +1,126 @@
+"""Any moment of a running cluster: its changes are stored, a mistake is found, and the state before it is restored."""
+
+from __future__ import annotations
+
+import secrets
+import sys
+import time
+from datetime import UTC, datetime
+
+import pytest
+
+from tasks.snapshots.catalog.repository import open_repository
+from tests.lab.system import wait_until
+from tests.support.etcd.loopback import NAMES, LoopbackCluster
+from tests.support.prefect.restore_deployment import values
+
+pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def followed(members: LoopbackCluster) -> LoopbackCluster:
+    text = members.file.read_text()
+    members.file.write_text(text.replace("snapshots:\n", "snapshots:\n  continuous: {interval: 1s}\n"))
+    return members
+
+
+def stored(members: LoopbackCluster) -> int:
+    """The newest revision that the store has."""
+    with open_repository(members.spec) as library:
+        (catalog,) = library.catalogs
+        return max((segment.until for segment in catalog.segments), default=0)
+
+
+def put(members: LoopbackCluster, value: str) -> int:
+    """Write the key; returns the revision."""
+    members.ctl(NAMES[0], f"put kept {value}")
+    return int(members.ctl(NAMES[0], "get kept -w fields").split('"Revision" :')[1].split()[0])
+
+
+def test_a_mistake_is_undone_to_the_second(followed: LoopbackCluster) -> None:
+    members = followed
+    with members.following():
+        wait_until("the first segment is there", lambda: stored(members) > 0, 120)
+        good = put(members, "good")
+        wait_until("it is stored", lambda: stored(members) >= good, 60)
+        time.sleep(1.1)
+        before = datetime.now(UTC)
+        time.sleep(1.1)
+        bad = put(members, "bad")
+        wait_until("it is stored as well", lambda: stored(members) >= bad, 60)
+    found = members.run("history", "kept")["versions"]
+    assert [(one["revision"], one["what"]) for one in found] == [(bad, "changed"), (good, "created")]
+    assert found[1]["at"] < before.isoformat() < found[0]["at"]
+
+    planned = members.run("restore-keys", "--undo", str(bad))
+    members.run("restore-keys", "--apply", planned["plan"], "--confirm", "demo")
+    assert values(members) == {"good"}
+
+    latest = members.run("disaster-restore", "--snapshot", "latest", "--plan")["plan"]["notes"]
+    assert any(f"revision {stored(members)}, the state at" in note for note in latest), latest
+
+    put(members, "worse")
+    members.run("disaster-restore", "--snapshot", f"at {before:%Y-%m-%d %H:%M:%S}", "--confirm", "demo")
+    assert values(members) == {"good"}
+
+
+@pytest.mark.extended  # tests/unit/snapshots has where to resume; the test before restores what was followed
+def test_it_resumes_after_a_kill_and_a_restore(followed: LoopbackCluster) -> None:
+    """No gap where it was killed; a new timeline, with a snapshot of its own, after a restore."""
+    members = followed
+    with members.following():
+        first = put(members, "first")
+        wait_until("the new timeline is stored", lambda: stored(members) >= first, 120)
+    second = put(members, "second")
+    third = put(members, "third")
+    with members.following():
+        wait_until("it has caught up", lambda: stored(members) >= third, 120)
+    backups = members.root / "backups"
+    with members.following():
+        away = backups.rename(members.root / "away")
+        backups.write_text("the store is away")
+        waits = put(members, "waits")
+        time.sleep(10)
+        backups.unlink()
+        away.rename(backups)
+        wait_until("the store gets what has waited for it", lambda: stored(members) >= waits, 120)
+    missed = put(members, "missed")
+    members.ctl(NAMES[0], f"compact {put(members, 'third')}")
+    with members.following():
+        last = put(members, "last")
+        wait_until("it goes on after a gap", lambda: stored(members) >= last, 120)
+    refused = members.run("disaster-restore", "--snapshot", f"at revision {missed}", "--plan", code=2)
+    assert "had compacted it" in refused["errors"][0]["message"]
+    times = {one["revision"]: one["at"] for one in members.run("history", "kept")["versions"]}
+    assert times[second] is times[third] is None, "nobody was there to see when they were written"
+    planned = members.run("disaster-restore", "--snapshot", f"at revision {second}", "--plan")
+    assert any(f"revision {second}" in note for note in planned["plan"]["notes"]), planned
+    members.run("disaster-restore", "--snapshot", f"at revision {second}", "--confirm", "demo")
+    assert values(members) == {"second"}
+
+
+#: The command line, with a run whose clock is ten times as fast, and for which a few changes are many.
+HASTY = """
+import importlib, sys, time, types
+from deployments.cli.main import main
+from tasks.snapshots import continuous
+flow = importlib.import_module("flows.continuous_backup")
+flow.time = types.SimpleNamespace(
+    monotonic=lambda: 10 * time.monotonic(), time=time.time, sleep=lambda seconds: time.sleep(seconds / 10)
+)
+continuous.LEAST = 0
+main(sys.argv[1:])
+"""
+
+
+@pytest.mark.extended  # tests/unit/snapshots has when a snapshot is needed
+def test_many_changes_end_in_a_new_snapshot(followed: LoopbackCluster) -> None:
+    members = followed
+    members.run("snapshot-backup")
+    for number in range(20):
+        members.ctl(NAMES[0], f"put many/{number} {secrets.token_hex(10_000)}")
+    done = members.run("continuous-backup", "--minutes", "1", program=(sys.executable, "-c", HASTY))
+    with open_repository(members.spec) as library:
+        found = library.catalogs[0].newest_backup
+    assert found
+    assert (done["snapshots"], found.kind) == ([found.id], "scheduled")

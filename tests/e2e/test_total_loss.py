@@ -1,0 +1,94 @@
+"""Everything is gone but the store and two keys: the cluster comes back on another host, and is copied."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pyrage
+import yaml
+
+from tasks.etcd.client import connect_etcd
+from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import (
+    CLI,
+    CliResult,
+    ClusterCli,
+    assert_healthy,
+    assert_settled,
+    cluster_id,
+    timeline,
+)
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.restore.scenario import content, revision
+
+BEGIN = ("bootstrap-cluster", "--from-snapshot", "latest")
+
+
+def cli(product: ClusterCli, *words: str) -> str:
+    """A command whose first argument is not the cluster file; has to succeed."""
+    done = CliResult.of(product.start(*CLI, *words))
+    assert done.code == 0, done.output
+    return done.stdout
+
+
+def test_on_another_host_and_as_another_cluster(lab: Lab, make_product: MakeProduct, tmp_path: Path) -> None:
+    lost, fresh, staging = lab.fresh(3)
+    old, new, copy = make_product(), make_product(), make_product()
+    identity, key = pyrage.x25519.Identity.generate(), tmp_path / "age.key"
+    key.write_text(str(identity))
+    key.chmod(0o600)
+    snapshots: dict[str, Any] = {
+        "stores": [{"name": "offsite", "directory": str(tmp_path / "offsite")}],
+        "encryption": {"recipients": [str(identity.to_public())], "identity": f"file:{key}"},
+    }
+    (tmp_path / "offsite").mkdir()
+    old.describe([lost], snapshots=snapshots)
+    old.bootstrap()
+    lost.exec("for i in $(seq 30); do etcdctl put key/$i $i; done")
+    old.must("snapshot-backup")
+    uuid, values, newest = timeline(lost)["uuid"], content(lost), revision(lost)
+    signer = cli(old, "snapshots", "key", str(old.file)).split()[-1]
+    for name in ("client.crt", "client.key", "ca.crt"):  # a client of the cluster, elsewhere
+        shutil.copy(old.state / name, tmp_path / name)
+    shutil.rmtree(old.directory)
+
+    # --- the operator's new machine
+    place = ("--from", str(tmp_path / "offsite"), "--signer", signer, "--identity", str(key))
+    cli(new, "snapshots", "bundle", "prod-a", "found", *place, "--host", f"{fresh.name}={fresh.address}")
+    found = yaml.safe_load((new.directory / "found/cluster.yaml").read_text())
+    new.write(found | {"hosts": [fresh.ssh_spec()], "pki": {"state_dir": str(new.directory / "found/state")}})
+    alive = new.run(*BEGIN, "--accept", "old-members-off")
+    assert alive.code == 3, alive.output
+    assert f"https://{lost.address}:2379" in alive.output
+    lost.power_cut()
+    unseen = new.run(*BEGIN)
+    assert unseen.code == 3, unseen.output
+    assert "--accept old-members-off" in unseen.output
+    assert fresh.exec("ls -d /etc/etcd /var/lib/etcd* 2>/dev/null; true") == ""
+    new.must(*BEGIN, "--accept", "old-members-off")
+    assert_healthy([fresh])
+    assert_settled(fresh)
+    assert content(fresh) == values
+    assert revision(fresh) > newest + 1_000_000_000
+    assert timeline(fresh)["uuid"] == uuid
+    ca, cert, secret = (tmp_path / name for name in ("ca.crt", "client.crt", "client.key"))
+    with connect_etcd(f"https://{fresh.address}:2379", ca, cert, secret) as kept:
+        assert kept.get(b"key/30")
+    assert new.must(*BEGIN).json["plan"]["empty"]
+
+    # --- the same data, another identity, another CA; the original does not notice
+    before = cluster_id(fresh)
+    copy.describe([staging], name="staging", snapshots=snapshots)
+    begin = (*BEGIN, "--from-cluster", str(new.file))
+    refused = copy.run(*begin)
+    assert refused.code == 3, refused.output
+    assert "belongs to the cluster 'prod-a'" in refused.output
+    assert copy.must(*begin, "--clone").json["restored"]["clone"]
+    assert content(staging) == values
+    assert timeline(staging)["uuid"] != uuid
+    assert revision(staging) < 1000, "not raised"
+    assert_healthy([staging])
+    assert cluster_id(staging) != before == cluster_id(fresh)
+    assert copy.must(*begin, "--clone").json["plan"]["empty"]

@@ -1,0 +1,150 @@
+"""Many cluster files, Prefect's server on PostgreSQL and plain workers, with the settings of the shipped units."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import httpx
+
+from tests.lab.system import wait_until
+from tests.support.ci.wheel import ROOT
+from tests.support.ports import free_ports
+from tests.support.prefect.postgresql import Database, postgresql
+from tests.support.processes import family
+
+
+def _settings(unit: str) -> dict[str, str]:
+    """A unit's environment, without its directories."""
+    return dict(re.findall(r"^Environment=(\w+)=([^/\n]*)$", (ROOT / "docs/units" / unit).read_text(), re.MULTILINE))
+
+
+@dataclass
+class Fleet:
+    """Everything is below ``root``, the cluster files in ``clusters``."""
+
+    root: Path
+    database: Database
+    port: int
+    stack: ExitStack
+    processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+
+    @property
+    def environ(self) -> dict[str, str]:
+        """Of all processes."""
+        return {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "HOME": str(self.root),
+            "ETCD_FLOWS_CLUSTERS": str(self.root / "clusters"),
+            "PREFECT_API_URL": f"http://127.0.0.1:{self.port}/api",
+        }
+
+    def run(self, *words: str, code: int = 0) -> tuple[float, str]:
+        """Run ``etcd-flows``; returns its seconds and its output."""
+        began = time.monotonic()
+        done = subprocess.run(["etcd-flows", *words], env=self.environ, cwd="/", capture_output=True, text=True)
+        assert done.returncode == code, f"{words}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
+        return time.monotonic() - began, done.stdout
+
+    def start(self, name: str, *words: str, settings: Mapping[str, str] | None = None) -> None:
+        """Start a process, which writes to :meth:`log`."""
+        with (self.root / f"{name}.log").open("wb") as log:
+            environ = {**self.environ, **(settings or {})}
+            self.processes[name] = subprocess.Popen(
+                words, env=environ, cwd=self.root, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+        self.stack.callback(self.kill, name)
+
+    def log(self, name: str) -> str:
+        """What a process has printed."""
+        return (self.root / f"{name}.log").read_text()
+
+    def kill(self, name: str) -> None:
+        """As if its machine had lost its power."""
+        if process := self.processes.pop(name, None):
+            for pid in family(process.pid):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            process.wait()
+
+    def start_server(self) -> None:
+        """Returns when it responds."""
+
+        def responds() -> bool:
+            assert self.processes["server"].poll() is None, self.log("server")
+            with suppress(httpx.HTTPError):
+                return httpx.get(f"{self.environ['PREFECT_API_URL']}/ready").is_success
+            return False
+
+        settings = _settings("prefect-server.service") | {"PREFECT_SERVER_DATABASE_CONNECTION_URL": self.database.url}
+        self.start("server", "prefect", "server", "start", "--port", str(self.port), "--no-ui", settings=settings)
+        wait_until("Prefect's server responds", responds, 300, every=1)
+
+    def start_workers(self, count: int) -> list[str]:
+        """Returns their names when all poll."""
+        names = [f"worker-{number}" for number in range(count)]
+        for name in names:
+            words = ("prefect", "worker", "start", "--pool", "etcd-flows", "--type", "process", "--name", name)
+            self.start(name, *words, settings=_settings("etcd-flows-worker.service"))
+        wait_until("all workers poll", lambda: all("started" in self.log(name) for name in names), 300, every=1)
+        return names
+
+    def stored(self) -> Counter[str]:
+        """KB of each table in the database, with its indexes."""
+        rows = self.database.ask("SELECT relname, pg_total_relation_size(relid) / 1024 FROM pg_stat_user_tables")
+        return Counter({name: int(size) for name, size in (row.split("|") for row in rows.splitlines())})
+
+    def cpu(self) -> dict[str, float]:
+        """CPU seconds so far; those of a process that has ended count for its parent (proc(5), stat, 14 to 17)."""
+        workers = [one.pid for name, one in self.processes.items() if name.startswith("worker")]
+        own = sum(_ticks(pid, 2) for pid in workers)
+        ticks = {
+            "server": sum(map(_ticks, family(self.processes["server"].pid))),
+            "PostgreSQL": sum(map(_ticks, family(self.database.pid))),
+            "workers": own,
+            "runs": sum(_ticks(pid) for worker in workers for pid in family(worker)) - own,
+        }
+        return {name: count / os.sysconf("SC_CLK_TCK") for name, count in ticks.items()}
+
+    def memory(self) -> dict[str, int]:
+        """MB now; shared pages are divided among their users (proc(5), smaps, Pss)."""
+        workers = [family(one.pid) for name, one in self.processes.items() if name.startswith("worker")]
+        runs = [_megabytes(pid) for _, *started in workers for pid in started]
+        return {
+            "server": _megabytes(self.processes["server"].pid),
+            "PostgreSQL": sum(map(_megabytes, family(self.database.pid))),
+            "a worker": max(_megabytes(first) for first, *_ in workers),
+            "a run": max(runs, default=0),
+            "all runs": sum(runs),
+        }
+
+
+def _ticks(pid: int, fields: int = 4) -> int:
+    with suppress(OSError):  # it has just ended
+        return sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11 : 11 + fields]))
+    return 0
+
+
+def _megabytes(pid: int) -> int:
+    with suppress(OSError, IndexError):
+        return int(re.findall(r"^Pss: +(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.MULTILINE)[0]) >> 10
+    return 0
+
+
+@contextmanager
+def fleet(root: Path) -> Iterator[Fleet]:
+    """A running server without deployments and workers."""
+    (root / "clusters").mkdir()
+    with postgresql() as database, ExitStack() as stack:
+        made = Fleet(root, database, free_ports(1)[0], stack)
+        made.start_server()
+        yield made

@@ -1,0 +1,29 @@
+"""Helpers for tests: values."""
+
+from __future__ import annotations
+
+import json
+import os
+
+MIB = int(os.environ.get("BENCH_MIB", "1024"))
+
+
+def random_value(_number: int) -> bytes:
+    return os.urandom(1 << 20)
+
+
+def json_value(number: int) -> bytes:
+    """About 32 KiB of objects as an API server keeps them."""
+    pod = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "", "namespace": f"team-{number % 40}", "labels": {"app": f"service-{number % 300}"}},
+        "spec": {"containers": [{"name": "main", "image": "registry.example.com/app:1.2.3", "args": ["--serve"] * 8}]},
+        "status": {"phase": "Running", "conditions": [{"type": t, "status": "True"} for t in ("Ready", "Scheduled")]},
+    }
+    items = []
+    for index in range(60):
+        pod["metadata"]["name"] = f"service-{number}-{index}"  # type: ignore[index]
+        pod["metadata"]["uid"] = os.urandom(16).hex()  # type: ignore[index]
+        items.append(json.dumps(pod))
+    return "\n".join(items).encode()

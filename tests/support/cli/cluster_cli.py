@@ -1,0 +1,321 @@
+"""The product as its users have it: a cluster file, a command line in a process of its own, an exit code.
+
+What it did is looked at through the hosts' side door (:meth:`tests.lab.machine.Machine.exec`), never through the
+product itself.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from tests.lab.hosts import LabHost
+from tests.lab.lab import Lab
+from tests.support.cli.fork_server import FORK_SERVER, CliProcess
+from tests.support.cli.outputs import assert_as_published, name_of
+
+ROOT = Path(__file__).parents[3]
+CLI = (sys.executable, "-m", "deployments.cli.main")
+#: Runs the same command line, and kills it at one event: see that module.
+KILLED = (sys.executable, "-m", "tests.support.interruptions.killed_run")
+TIMEOUT = 300.0
+
+
+@dataclass(frozen=True)
+class CliResult:
+    """A run of the command line."""
+
+    code: int
+    stdout: str
+    stderr: str
+
+    @classmethod
+    def of(cls, run: CliProcess) -> CliResult:
+        """Wait for the end of a run."""
+        out, err = run.communicate(TIMEOUT)
+        assert run.returncode is not None
+        return cls(run.returncode, out, err)
+
+    @property
+    def output(self) -> str:
+        """All that was printed."""
+        return self.stdout + self.stderr
+
+    @property
+    def json(self) -> dict[str, Any]:
+        """What ``--json`` printed."""
+        try:
+            read: dict[str, Any] = json.loads(self.stdout)
+        except ValueError:
+            raise AssertionError(f"no JSON on stdout: {self}") from None
+        return read
+
+    @property
+    def errors(self) -> list[dict[str, Any]]:
+        """The errors in it."""
+        found: list[dict[str, Any]] = self.json["errors"]
+        return found
+
+
+@dataclass
+class ClusterCli:
+    """One cluster file, and an operator's home directory of its own.
+
+    Args:
+        directory: The operator's home.
+        environ: Further environment of every run.
+        forked: Whether most runs may be forked, as :mod:`tests.support.cli.fork_server` does. What others then see of
+            such a process in ``/proc`` is the command line and environment of the one that forked it.
+    """
+
+    lab: Lab
+    directory: Path
+    mirror: Path
+    cache: Path
+    environ: dict[str, str] = field(default_factory=dict)
+    forked: bool = True
+
+    @property
+    def file(self) -> Path:
+        """The cluster file."""
+        return self.directory / "cluster.yaml"
+
+    @property
+    def state(self) -> Path:
+        """Where the CA is kept."""
+        return self.directory / "state"
+
+    @property
+    def known_hosts(self) -> Path:
+        """The operator's file of host keys."""
+        return self.directory / "known_hosts"
+
+    @property
+    def backups(self) -> Path:
+        """The directory that :attr:`snapshots` stores them in."""
+        return self.directory / "backups"
+
+    @property
+    def snapshots(self) -> dict[str, Any]:
+        """For the cluster file: a store that is on none of the hosts."""
+        self.backups.mkdir(exist_ok=True)
+        return {"stores": [{"name": "local", "directory": str(self.backups)}]}
+
+    def describe(self, hosts: list[LabHost], *, name: str = "prod-a", version: str = "", **keys: Any) -> dict[str, Any]:
+        """Write a cluster file for these hosts; more top-level keys as arguments."""
+        etcd = {"release": {"source": str(self.mirror), "cache": str(self.cache)}} | keys.pop("etcd", {})
+        if version:
+            etcd["version"] = version
+        content = self.lab.cluster(name, hosts, etcd=etcd, pki={"state_dir": str(self.state)}, **keys)
+        self.write(content)
+        return content
+
+    def write(self, content: Mapping[str, Any]) -> None:
+        """Write the cluster file."""
+        self.file.write_text(yaml.safe_dump(dict(content), sort_keys=False))
+
+    def environment(self, **more: str) -> dict[str, str]:
+        """What a run has in its environment: nothing of ours but the way to the code."""
+        clean = {"HOME": str(self.directory), "PATH": os.environ["PATH"], "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT)}
+        return clean | self.environ | more
+
+    def run(self, *words: str, program: tuple[str, ...] = CLI, as_json: bool = True, **environ: str) -> CliResult:
+        """``etcd-flows WORD CLUSTER WORD...``; the verb comes first."""
+        verb, *rest = words
+        process = self.start(*program, verb, str(self.file), *rest, *(["--json"] if as_json else []), **environ)
+        try:
+            done = CliResult.of(process)
+        finally:
+            process.kill()
+        if as_json and done.stdout.strip():
+            group = program[len(CLI) :] if program[: len(CLI)] == CLI else ()
+            assert_as_published(name_of(*group, verb), done.stdout)
+        return done
+
+    def start(self, *argv: str, **environ: str) -> CliProcess:
+        """A process of its own, in the operator's home."""
+        return FORK_SERVER.start(argv, self.directory, self.environment(**environ), fresh=not self.forked)
+
+    def must(self, *words: str, **options: Any) -> CliResult:
+        """A run that has to succeed."""
+        done = self.run(*words, **options)
+        assert done.code == 0, done.output
+        return done
+
+    def bootstrap(self, *words: str, **options: Any) -> CliResult:
+        """``bootstrap-cluster``, which has to succeed."""
+        return self.must("bootstrap-cluster", *words, **options)
+
+    def type(self, command: str) -> CliResult:
+        """Run a command as it was advised; a plan is approved, and what has to be confirmed is."""
+        program, verb, file, *words = shlex.split(command)
+        assert (program, file) == ("etcd-flows", str(self.file)), command
+        sure = () if verb == "bootstrap-cluster" or "--confirm" in words else ("--confirm", "prod-a")
+        return self.run(verb, *(word for word in words if word != "--plan"), *sure)
+
+    def follow_advice(self) -> list[str]:
+        """Run what check-cluster advises, until it has nothing to advise; returns these commands."""
+        typed: list[str] = []
+        while command := self.run("check-cluster").json["command"]:
+            assert len(typed) < 4, f"no end: {typed}, {command}"
+            typed.append(command)
+            done = self.type(command)
+            if done.code and (source := re.search(r"choose the data to restore: (--[\w-]+ \S+)", done.output)):
+                done = self.type(f"{command} {source[1]}")
+            assert done.code in (0, 3), f"{typed}: {done.output}"
+        return typed
+
+
+@dataclass
+class RunningCluster:
+    """A running cluster, for tests that take it one after the other as the last has left it."""
+
+    product: ClusterCli
+    hosts: list[LabHost]
+
+    def others(self, host: LabHost) -> list[LabHost]:
+        """All but one."""
+        return [other for other in self.hosts if other is not host]
+
+    def leader(self) -> LabHost:
+        """Who leads."""
+        for host in self.hosts:
+            (status,) = json.loads(etcdctl(host, "endpoint status -w json"))
+            if status["Status"]["leader"] == status["Status"]["header"]["member_id"]:
+                return host
+        raise AssertionError("nobody leads")
+
+    def change(self, **etcd: Any) -> None:
+        """Put settings into the cluster file."""
+        content = yaml.safe_load(self.product.file.read_text())
+        content["etcd"] |= etcd
+        self.product.write(content)
+
+
+def form(product: ClusterCli, hosts: list[LabHost], **keys: Any) -> RunningCluster:
+    """Bootstrap a cluster with a store."""
+    product.describe(hosts, **{"snapshots": product.snapshots, **keys})
+    product.bootstrap()
+    return RunningCluster(product, hosts)
+
+
+# --- what is true on a host, seen through the side door ---------------------------------------------------------------
+
+
+def etcdctl(host: LabHost, command: str, check: bool = True) -> str:
+    """Root's etcdctl as root finds it, without any option of ours."""
+    return host.exec(f"etcdctl {command}", check=check)
+
+
+def assert_healthy(hosts: list[LabHost]) -> None:
+    """Every member answers, all are one cluster, and what is written on one is read on all."""
+    lines = json.loads(etcdctl(hosts[0], "endpoint health --cluster -w json"))
+    assert sorted(entry["endpoint"] for entry in lines) == sorted(f"https://{h.address}:2379" for h in hosts)
+    assert all(entry["health"] for entry in lines), lines
+    value = os.urandom(8).hex()
+    assert etcdctl(hosts[0], f"put probe {value}") == "OK\n"
+    assert {etcdctl(host, "get probe --print-value-only").strip() for host in hosts} == {value}
+    assert len({cluster_id(host) for host in hosts}) == 1
+
+
+def cluster_id(host: LabHost) -> str:
+    """etcd's own id of the cluster that the member is in."""
+    (status,) = json.loads(etcdctl(host, "endpoint status -w json"))
+    return f"{status['Status']['header']['cluster_id']:x}"
+
+
+#: Says which data the member uses.
+STATE = "/var/lib/etcd-flows/timeline.env"
+
+
+def state_of(host: LabHost) -> dict[str, str]:
+    """The host's state file."""
+    lines = host.read(STATE).splitlines()
+    return {name: value.strip('"') for name, _, value in (line.partition("=") for line in lines if "=" in line)}
+
+
+def timeline(host: LabHost) -> dict[str, Any]:
+    """What the member's data directory is a part of."""
+    found: dict[str, Any] = json.loads(host.read(f"{data_dir(host)}/timeline.json"))
+    return found
+
+
+def data_dir(host: LabHost) -> str:
+    """What the running member was started on."""
+    return host.exec("tr '\\0' '\\n' </proc/$(pidof etcd)/environ | sed -n s/^ETCD_DATA_DIR=//p").strip()
+
+
+def lose_data(host: LabHost) -> None:
+    """The member is killed, and all its data is gone, as with a new disk."""
+    host.exec("systemctl kill -s KILL etcd; systemctl stop etcd; find /var/lib/etcd -mindepth 1 -delete")
+
+
+def assert_settled(host: LabHost, member: str = "") -> None:
+    """One etcd runs on the data in the state file, also after a reboot, and nothing half-done is left.
+
+    Args:
+        member: Its name, if it is not the host's.
+    """
+    assert host.exec("systemctl is-enabled etcd").strip() == "enabled"
+    assert len(host.exec("pidof etcd").split()) == 1
+    state, used = state_of(host), timeline(host)
+    assert (state["HELD"], state["ETCD_DATA_DIR"], state["TIMELINE"]) == ("", data_dir(host), str(used["number"]))
+    assert used["member"] == (member or host.name)
+    assert host.exec(f"ls -A {data_dir(host)}").split() == ["member", "timeline.json"]
+    assert leftovers(host) == []
+
+
+def main_pid(host: LabHost) -> tuple[str, str]:
+    """Which process serves, and how often systemd had to restart it."""
+    pid, restarts = host.exec("systemctl show etcd -p MainPID -p NRestarts --value").split()
+    assert pid != "0", f"etcd does not run on {host.name}"
+    return pid, restarts
+
+
+#: Takes a fifth of the CPU time of coreutils' sha256sum; prints the same of a binary file.
+SHA256 = "openssl dgst -sha256 -r"
+
+
+def tree(host: LabHost, *paths: str) -> str:
+    """Everything about the files below some paths except when they were read: type, mode, owner, time, content."""
+    where = " ".join(paths)
+    return host.exec(
+        f"for p in {where}; do [ -e $p ] || continue; find $p -printf '%p %y %m %u:%g %s %T@ %l\\n';"
+        f" find $p -type f -exec {SHA256} {{}} +; done | LC_ALL=C sort",
+        timeout=120,
+    )
+
+
+#: Where the product writes on a host; and where it must not leave anything lying about.
+OURS = ("/etc", "/opt", "/usr/local", "/var/lib/etcd", "/var/lib/etcd-flows")
+
+
+#: What the hosts' packages consist of, where the product writes nothing: most files of a host.
+PACKAGES = "\\( -path /usr/bin -o -path /usr/lib -o -path /usr/sbin -o -path /usr/share -o -path /var/lib/dpkg \\)"
+
+
+def footprint(host: LabHost) -> str:
+    """Names, modes, owners and times of all files that a run could have touched, and the accounts."""
+    return host.exec(
+        "find / -xdev \\( -path /proc -o -path /sys -o -path /run -o -path /tmp -o -path /var/log -o -path /var/cache"
+        " -o -path /var/lib/systemd -o -path /var/lib/private -o -path /dev \\) -prune -o"
+        " -printf '%p %y %m %u:%g %s %T@\\n' | LC_ALL=C sort; cat /etc/passwd /etc/group"
+    )
+
+
+def leftovers(host: LabHost) -> list[str]:
+    """Half-written files and processes that a run left on the host."""
+    return host.exec(
+        f"find / -xdev {PACKAGES} -prune -o -name '.*.etcd-flows-*' -not -path '/proc/*' -print\n"
+        # The fixed command line of every remote script carries this mark.
+        "grep -asl 'etcd-flows.[e]tcd-flows-' /proc/[0-9]*/cmdline | sed 's,/cmdline,,'"
+    ).split()

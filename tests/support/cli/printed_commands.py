@@ -1,0 +1,53 @@
+"""Every command that the tests cause to be printed is parsed by the command line, which must accept it as it is."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable
+
+import click
+
+from tasks.config import commands
+
+_PLACEHOLDER = re.compile(r"[A-Z][A-Z-]+")
+
+
+class UnusableCommand(BaseException):
+    """A command that can't be pasted. No handler of the product's catches it."""
+
+
+def check_commands() -> None:
+    """Check all commands that this process makes from now on."""
+    commands.join_command_words = _checked
+
+
+def _checked(words: Iterable[str]) -> str:
+    line = shlex.join(given := [*words])
+    try:
+        parse(given[1:])
+    except Exception as error:
+        raise UnusableCommand(f"{line}: {error}") from error
+    return line
+
+
+def parse(words: list[str]) -> None:
+    """Parse a command as the command line does, without running it."""
+    from deployments.cli.main import main
+    from flows.declarations import FLOWS
+    from flows.runtime.cluster_flow import check_override_names
+
+    command: click.Command = main
+    name, *rest = "etcd-flows", *words
+    while isinstance(command, click.Group) and rest:
+        name, *rest = rest
+        command = command.commands[name]
+    if rest == ["--help"]:
+        return
+    if placeholders := [word for word in rest if _PLACEHOLDER.fullmatch(word)]:
+        raise ValueError(f"{placeholders} must be filled in")
+    given = command.make_context(name, rest).params
+    for declared in FLOWS:
+        if declared.flow.name == name:
+            names = {each.name for each in declared.options()}
+            check_override_names(declared.from_parameters({key: value for key, value in given.items() if key in names}))

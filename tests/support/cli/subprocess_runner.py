@@ -1,0 +1,31 @@
+"""Helpers for tests: subprocess runner."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.cli.outputs import unwrapped
+
+CLI = [sys.executable, "-m", "deployments.cli.main"]
+
+
+ROOT = Path(__file__).parents[3]
+
+
+GOOD = """\
+name: prod-a
+hosts:
+  - {name: etcd-01, address: 192.0.2.11}
+  - {name: etcd-02, address: 192.0.2.12}
+  - {name: etcd-03, address: 192.0.2.13}
+"""
+
+
+def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedProcess[str]:
+    env = {**os.environ, "PYTHONPATH": str(ROOT), **environ}
+    done = subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
+    done.stderr = unwrapped(done.stderr)  # where it is wrapped depends on the length of temporary paths
+    return done

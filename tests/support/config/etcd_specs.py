@@ -1,0 +1,71 @@
+"""Clusters as the loader would build them, for tests of the etcd room."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal
+
+from tasks.config.cluster import Cluster, Host, HostPaths, SshSettings
+from tasks.config.etcd import EtcdSettings, PkiSettings
+from tasks.config.monitoring import MetricsSettings, MonitoringSettings
+from tasks.config.release import ReleaseSpec
+from tasks.config.snapshots import SnapshotSettings
+
+LOCAL = SshSettings(address="127.0.0.1", user="me", known_hosts=Path("kh"), connect_timeout=5.0)
+
+
+def paths(prefix: str = "") -> HostPaths:
+    return HostPaths(
+        prefix=prefix,
+        install_dir=f"{prefix}/opt/bin",
+        pki_dir=f"{prefix}/etc/etcd/pki",
+        env_file=f"{prefix}/etc/etcd/etcd.env",
+        etcdctl_env=f"{prefix}/etc/etcd/etcdctl.env",
+        unit_file=f"{prefix}/etc/systemd/system/etcd.service",
+        data_dir=f"{prefix}/var/lib/etcd",
+        record_dir=f"{prefix}/var/lib/etcd-flows",
+        etcdctl_wrapper=f"{prefix}/usr/local/bin/etcdctl",
+    )
+
+
+def host(name: str = "etcd-01", address: str = "10.0.0.11", **changes: Any) -> Host:
+    plain = Host(
+        name=name,
+        address=address,
+        peer_address=address,
+        listen_address=address,
+        peer_listen_address=address,
+        client_port=2379,
+        peer_port=2380,
+        metrics_port=2381,
+        labels=(),
+        connection="local",
+        service="systemd",
+        ssh=LOCAL,
+        paths=paths(),
+    )
+    return replace(plain, **changes)
+
+
+def settings(**changes: Any) -> EtcdSettings:
+    return EtcdSettings(**{"start_timeout": 60.0, **changes})
+
+
+def cluster(
+    *hosts: Host,
+    version: str = "3.6.16",
+    source: str = "official",
+    metrics: Literal["basic", "extensive"] = "basic",
+    **changes: Any,
+) -> Cluster:
+    members = hosts or tuple(host(f"etcd-0{n}", f"10.0.0.1{n}") for n in (1, 2, 3))
+    return Cluster(
+        name="prod-a",
+        hosts=members,
+        release=ReleaseSpec(version, source, None, Path("cache")),
+        etcd=settings(**changes),
+        pki=PkiSettings(state_dir=Path("state")),
+        snapshots=SnapshotSettings(schedule="0 */6 * * *"),
+        monitoring=None if metrics == "basic" else MonitoringSettings(metrics=MetricsSettings(detail=metrics)),
+    )

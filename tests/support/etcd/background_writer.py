@@ -1,0 +1,66 @@
+"""A client that writes all the time, while the cluster is worked on."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import time
+import urllib.request
+from base64 import b64encode
+from threading import Event, Thread
+
+from tests.lab.hosts import LabHost
+from tests.support.cli.cluster_cli import ClusterCli, etcdctl
+
+
+class BackgroundWriter(Thread):
+    """Writes one key after the other, each through the first of the given hosts that accepts it, in a ``with`` block.
+
+    In the end, no write has failed twice, and all are there.
+
+    Args:
+        hosts: Those that the operator told it; may be changed at any time.
+    """
+
+    def __init__(self, product: ClusterCli, hosts: list[LabHost]) -> None:
+        super().__init__(daemon=True)
+        self.hosts, self.ended = hosts, Event()
+        self.written, self.most_rounds, self.longest = 0, 0, 0.0
+        self.trust = ssl.create_default_context(cafile=product.state / "ca.crt")
+        self.trust.load_cert_chain(product.state / "client.crt", product.state / "client.key")
+
+    def run(self) -> None:
+        while not self.ended.is_set():
+            rounds, began = 1, time.monotonic()
+            while not any(self._put(host) for host in self.hosts):
+                rounds += 1
+                time.sleep(0.1)
+            self.written += 1
+            self.most_rounds = max(self.most_rounds, rounds)
+            self.longest = max(self.longest, time.monotonic() - began)
+            time.sleep(0.02)
+
+    def _put(self, host: LabHost) -> bool:
+        pair = {"key": f"stream/{self.written}", "value": "x"}
+        data = json.dumps({name: b64encode(text.encode()).decode() for name, text in pair.items()}).encode()
+        try:
+            url = f"https://{host.address}:2379/v3/kv/put"
+            with urllib.request.urlopen(url, data, timeout=5, context=self.trust) as answer:
+                return bool(answer.status == 200)
+        except OSError:
+            return False
+
+    def __enter__(self) -> BackgroundWriter:
+        self.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.ended.set()
+        self.join(60)
+        if error[0] is None:
+            print(f"{self.written} keys written; the longest write took {self.longest:.2f} s")
+            assert self.written > 20, "it hardly wrote"
+            assert self.most_rounds <= 2, "a write failed more than once"
+            count = etcdctl(self.hosts[-1], "get stream/ --prefix --count-only -w fields")
+            assert f'"Count" : {self.written}\n' in count
+            etcdctl(self.hosts[-1], "del stream/ --prefix")

@@ -1,0 +1,134 @@
+"""Three members on this machine's loopback, as the demo has them: where neither systemd nor SSH is the point."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from deployments.cli.commands import demo
+from tasks.config.cluster import Cluster
+from tasks.config.load import load_cluster
+from tasks.etcd.members import etcdctl_command
+from tests.support.cli.fork_server import FORK_SERVER
+from tests.support.cli.outputs import assert_as_published, name_of
+
+ROOT = Path(__file__).parents[3]
+CLI = (sys.executable, "-m", "deployments.cli.main")
+NAMES = tuple(demo.DEMO_MEMBERS)
+
+
+def _command(program: tuple[str, ...], words: tuple[str, ...]) -> str:
+    """What the words run, of which the first may belong to the program: ``restores`` ``list``."""
+    return name_of(*(program[len(CLI) :] if program[: len(CLI)] == CLI else ()), *words)
+
+
+@dataclass
+class LoopbackCluster:
+    """A cluster file, its members' directories, and a store, all below one directory."""
+
+    root: Path
+    environ: dict[str, str]
+
+    @property
+    def file(self) -> Path:
+        """The cluster file; the cluster is called ``demo``."""
+        return self.root / "demo.yaml"
+
+    @property
+    def spec(self) -> Cluster:
+        """The cluster as its file says."""
+        return load_cluster(self.file).cluster
+
+    def environment(self) -> dict[str, str]:
+        """Of every run."""
+        clean = {"HOME": str(self.root), "PATH": os.environ["PATH"], "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT)}
+        return clean | self.environ
+
+    def argv(self, *words: str, program: tuple[str, ...] = CLI) -> list[str]:
+        """A command line; the verb comes first."""
+        return [*program, words[0], str(self.file), *words[1:], "--json"]
+
+    def run(self, *words: str, code: int = 0, program: tuple[str, ...] = CLI) -> dict[str, Any]:
+        """Run the command line; returns what it printed as JSON, with ``stderr`` in it."""
+        done = FORK_SERVER.run(self.argv(*words, program=program), self.root, self.environment())
+        assert done.returncode == code, f"{words}: {done.returncode}\n{done.stdout}{done.stderr}"
+        printed: dict[str, Any] = assert_as_published(_command(program, words), done.stdout) if done.stdout else {}
+        return {**printed, "stderr": done.stderr}
+
+    @contextmanager
+    def following(self) -> Iterator[None]:
+        """continuous-backup runs meanwhile; it is killed at the end, as if its worker had died."""
+        words = ("continuous-backup", str(self.file))
+        with (self.root / "follow.log").open("ab") as log:
+            run = subprocess.Popen([*CLI, *words], cwd=self.root, env=self.environment(), stderr=log)
+        try:
+            yield
+        finally:
+            run.kill()
+            run.wait()
+
+    def ctl(self, member: str, command: str) -> str:
+        """etcdctl on one member's own endpoint."""
+        line = f"{etcdctl_command(self.spec.host(member))} {command}"
+        return subprocess.run(["sh", "-c", line], check=True, capture_output=True, text=True, timeout=30).stdout
+
+    def pids(self) -> dict[str, int]:
+        """Which etcd serves each member."""
+        found = {}
+        for name in NAMES:
+            for pid, program in demo.find_processes_under(self.root / name).items():
+                with contextlib.suppress(OSError):
+                    # not one that only tells its version
+                    if program == "etcd" and b"ETCD_DATA_DIR=" in Path(f"/proc/{pid}/environ").read_bytes():
+                        found[name] = pid
+        return found
+
+    def records(self, member: str, path: str) -> Path:
+        """A file in a member's record directory."""
+        return Path(self.spec.host(member).paths.record_dir) / path
+
+
+@contextmanager
+def loopback(
+    mirror: Path,
+    version: str,
+    environ: dict[str, str],
+    more: str = "",
+    first: Mapping[str, str] | None = None,
+    settings: Mapping[str, str] | None = None,
+) -> Iterator[LoopbackCluster]:
+    """A bootstrapped cluster with a directory store, gone at the end with all that runs.
+
+    Args:
+        more: Further lines of its cluster file.
+        first: What is written otherwise in it until the cluster is there.
+        settings: Further lines of its sections, by their names.
+    """
+    root = Path(tempfile.mkdtemp(prefix="efl-loop-", dir="/tmp"))
+    try:
+        made = LoopbackCluster(root, environ)
+        text = demo.render_demo_cluster_file(root, version)
+        text = text.replace("source: ./release", f"source: {shlex.quote(str(mirror))}") + more
+        for section, lines in (settings or {}).items():
+            text = text.replace(f"\n{section}:\n", f"\n{section}:\n{lines}", 1)
+        begun = text
+        for later, before in (first or {}).items():
+            begun = begun.replace(later, before)
+        made.file.write_text(begun)
+        (root / "backups").mkdir()
+        made.run("bootstrap-cluster")
+        made.file.write_text(text)
+        yield made
+    finally:
+        demo.stop_processes_under(root)
+        shutil.rmtree(root, ignore_errors=True)

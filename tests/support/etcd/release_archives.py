@@ -1,0 +1,38 @@
+"""Helpers for tests: release archives."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import struct
+import tarfile
+from pathlib import Path
+
+VERSION = "3.6.16"
+
+
+NAME = f"etcd-v{VERSION}-linux-amd64.tar.gz"
+
+
+def elf(name: str, machine: int = 62, order: str = "<") -> bytes:
+    head = b"\x7fELF\x02" + (b"\x01" if order == "<" else b"\x02") + b"\x01" + bytes(9)
+    return head + struct.pack(f"{order}HH", 2, machine) + name.encode() * 100
+
+
+def pack(path: Path, files: dict[str, bytes]) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tarfile.open(path, "w:gz") as archive:
+        for name, content in files.items():
+            info = tarfile.TarInfo(name)
+            info.size = len(content)
+            archive.addfile(info, io.BytesIO(content))
+    return path
+
+
+def release_files(top: str = f"etcd-v{VERSION}-linux-amd64/", **changes: bytes) -> dict[str, bytes]:
+    names = ("etcd", "etcdctl", "etcdutl")
+    return {f"{top}README.md": b"hello", **{f"{top}{name}": changes.get(name, elf(name)) for name in names}}
+
+
+def sha(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()

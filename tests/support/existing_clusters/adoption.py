@@ -1,0 +1,152 @@
+"""Helpers for tests: adoption."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+
+import yaml
+
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tests.lab.hosts import LabHost
+from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
+from tests.support.existing_clusters import etcdadm, other_units
+from tests.support.existing_clusters.external_cluster import Theirs
+
+Binaries = Callable[[str], Path]
+
+
+VERSION, SURE = NEWEST_ETCD_VERSIONS["3.5"], ("--confirm", "prod-a")
+
+
+LAYOUTS = {"kubespray": other_units.KUBESPRAY, "Debian": other_units.DEBIAN, "by hand": other_units.BY_HAND}
+
+
+WRITER = """
+cat >/root/writer.sh <<'SH'
+echo $$ >/root/writer.pid
+n=0
+while [ -e /root/write ]; do
+  n=$((n + 1))
+  if ETCDCTL --command-timeout=2s put written/$n $n >/dev/null 2>&1; then
+    echo "$n $(date +%s%3N)" >>/root/acknowledged
+  fi
+  sleep 0.1
+done
+SH
+touch /root/write; rm -f /root/acknowledged /root/writer.pid
+setsid sh /root/writer.sh >/dev/null 2>&1 </dev/null &
+"""
+
+
+def etcdadm_cluster(hosts: list[LabHost], programs: Path) -> etcdadm.Authority:
+    """``etcdadm init`` on the first host, ``etcdadm join`` on the others, one after the other."""
+    ca = etcdadm.Authority()
+    there: list[tuple[str, str]] = []
+    for host in hosts:
+        there.append((host.name, host.address))
+        token = "3f2a9c01" if len(there) == 1 else None
+        for path, (content, mode) in etcdadm.files(ca, host.name, host.address, there, token).items():
+            host.write(path, content.decode(), mode)
+        for name in ("etcd", "etcdctl"):
+            shutil.copy(programs / name, host.root / "opt/bin" / name)
+        if len(there) > 1:
+            add = f"{etcdadm.WRAPPER} member add {host.name} --peer-urls=https://{host.address}:2380"
+            hosts[0].exec(f"for n in 1 2 3 4; do {add} && exit; sleep 2; done; {add}")  # etcdadm tries five times too
+        host.exec("systemctl daemon-reload && systemctl enable --now etcd")
+    return ca
+
+
+@dataclass
+class Adoption:
+    """A cluster of another tool, and an operator who wants full control of it."""
+
+    theirs: Theirs
+    ca: etcdadm.Authority
+    unit: str
+
+    @classmethod
+    def of(cls, tool: str, product: ClusterCli, hosts: list[LabHost], programs: Path) -> Adoption:
+        """Set up the cluster, and let ``init`` describe it."""
+        if layout := LAYOUTS.get(tool):
+            ca = other_units.cluster(layout, hosts, programs)
+            return cls(Theirs.found(product, hosts, layout.ctl, *layout.setup), ca, layout.unit)
+        ca, ctl = etcdadm_cluster(hosts, programs), f"{etcdadm.WRAPPER} --endpoints=https://{{address}}:2379"
+        return cls(Theirs.found(product, hosts, ctl, "/etc/etcd", etcdadm.UNIT_FILE, "/opt/bin"), ca, "etcd.service")
+
+    @property
+    def product(self) -> ClusterCli:
+        return self.theirs.product
+
+    @property
+    def hosts(self) -> list[LabHost]:
+        return self.theirs.hosts
+
+    def set(self, section: str = "etcd", **keys: object) -> None:
+        """Change the cluster file; None removes a key."""
+        content = yaml.safe_load(self.product.file.read_text())
+        content[section] = {key: one for key, one in (content.get(section, {}) | keys).items() if one is not None}
+        self.product.write(content)
+
+    def prepare(self) -> None:
+        """Do what the refusals of the plan say."""
+        self.set(existing=None)
+        for refused in self.product.run("adopt-cluster", "--plan").errors:
+            if added := re.fullmatch(r"add them.*?: (.*)", refused["remedy"]):
+                for section, keys in yaml.safe_load(f"{{{added[1]}}}").items():
+                    self.set(section, **keys)
+            else:
+                (copy,) = re.findall(r"from a host to (\S+)/ca.crt", refused["remedy"])
+                Path(copy).mkdir(0o700, parents=True, exist_ok=True)
+                Path(copy, "ca.crt").write_bytes(self.ca.cert)
+                Path(copy, "ca.key").touch(0o600)
+                Path(copy, "ca.key").write_bytes(self.ca.key)
+
+    def members(self) -> str:
+        """Ids, names and addresses."""
+        return self.theirs.etcdctl(self.hosts[0], "member list")
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """A client with a certificate of theirs writes to all members; no acknowledged write may be lost."""
+        host = self.hosts[0]
+        everywhere = ":2379,https://".join(one.address for one in self.hosts)
+        host.exec(WRITER.replace("ETCDCTL", self.theirs.ctl.format(name=host.name, address=everywhere)))
+        yield
+        host.exec("rm /root/write; while kill -0 $(cat /root/writer.pid) 2>/dev/null; do sleep 0.1; done")
+        rows = [line.split() for line in host.read("/root/acknowledged").splitlines()]
+        written = set(self.theirs.etcdctl(self.hosts[-1], "get written/ --prefix --keys-only").split())
+        assert len(rows) > 10, "the writer hardly wrote"
+        assert {f"written/{number}" for number, _ in rows} <= written
+        stall = max(int(b) - int(a) for (_, a), (_, b) in pairwise(rows))
+        print(f"{len(rows)} writes were acknowledged, the longest stall was {stall} ms")
+
+    def assert_ours(self) -> None:
+        """Nothing distinguishes it from a cluster that etcd-flows has built."""
+        assert_healthy(self.hosts)
+        assert self.product.bootstrap("--plan").json["plan"]["empty"]
+        assert self.product.must("adopt-cluster", "--plan").json["plan"]["empty"]
+        for host in self.hosts:
+            assert host.exec("stat -c %U /proc/$(pidof etcd); systemctl is-enabled etcd").split() == ["etcd", "enabled"]
+
+    def assert_theirs(self) -> None:
+        """Their unit runs with their files; with `existing` in the cluster file, nothing is left to do."""
+        for host in self.hosts:
+            self.theirs.wait(host)
+            assert host.exec(f"systemctl is-enabled {self.unit}").strip() == "enabled"
+            assert main_pid_of(host, self.unit) == host.exec("pidof etcd").strip()
+            assert not host.exec(
+                "grep -rls 'Written by etcd-flows' /etc /usr/local; ls -d /var/lib/etcd-flows/p*s/ || :"
+            )
+        self.set(existing=self.unit)
+        self.theirs.assert_as_before()
+        self.set(existing=None)
+
+
+def main_pid_of(host: LabHost, unit: str) -> str:
+    return host.exec(f"systemctl show {unit} -p MainPID --value").strip()

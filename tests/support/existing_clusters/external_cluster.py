@@ -1,0 +1,90 @@
+"""Helpers for tests: external cluster."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import dataclass
+
+import yaml
+
+from tests.lab.hosts import LabHost
+from tests.support.cli.cluster_cli import SHA256, ClusterCli, leftovers
+from tests.support.cli.docs_runner import DocsRunner, put_program
+
+
+def files(host: LabHost, *paths: str) -> str:
+    """Files below some paths: mode, owner, time of the last change, content."""
+    return host.exec(
+        f"find {' '.join(paths)} -type f -printf '%p %m %u:%g %T@\\n' -exec {SHA256} {{}} + 2>/dev/null | LC_ALL=C sort"
+    )
+
+
+def init(product: ClusterCli, hosts: list[LabHost]) -> None:
+    """Have ``init`` write the cluster file, for someone whose SSH configuration has the lab's key."""
+    home = product.directory
+    program = put_program(home).with_name("ssh")
+    program.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F "$HOME/.ssh/config" "$@"\n')
+    program.chmod(0o755)
+    (home / ".ssh").mkdir()
+    (home / ".ssh/config").write_text(f"User root\nIdentityFile {hosts[0].place.client_key}\n")
+    (home / ".ssh/known_hosts").write_text("".join(host.known_hosts_lines() for host in hosts))
+    product.backups.mkdir()
+    environ = product.environment()
+    environ["PATH"] = f"{program.parent}:{environ['PATH']}"
+    reader = DocsRunner("docs/existing-clusters.md", "tests/e2e/test_existing.py", home, environ)
+    reader.replace("kube-prod", "prod-a")
+    reader.replace("cp-1 cp-2 cp-3", " ".join(host.address for host in hosts))
+    reader.replace("/srv/backups", str(product.backups))
+    reader.follow("Restore and repair with SSH")
+    assert reader.passed_over() == []
+    content = yaml.safe_load((home / "prod-a.yaml").read_text())
+    content["etcd"]["release"] = {"source": str(product.mirror), "cache": str(product.cache)}
+    product.write(content)
+
+
+@dataclass
+class Theirs:
+    """A running cluster that another tool has set up.
+
+    Args:
+        ctl: etcdctl with a certificate of theirs, for the member with ``{name}`` and ``{address}``.
+        setup: Paths of what must never change.
+    """
+
+    product: ClusterCli
+    hosts: list[LabHost]
+    ctl: str
+    setup: tuple[str, ...]
+    before: list[str]
+
+    @classmethod
+    def found(cls, product: ClusterCli, hosts: list[LabHost], ctl: str, *setup: str) -> Theirs:
+        """A cluster that was just set up, and whose file ``init`` writes."""
+        before = [files(host, *setup) for host in hosts]
+        init(product, hosts)
+        return cls(product, hosts, ctl, setup, before)
+
+    def etcdctl(self, host: LabHost, command: str) -> str:
+        """Ask one member."""
+        return host.exec(f"{self.ctl.format(name=host.name, address=host.address)} {command}")
+
+    def wait(self, host: LabHost) -> None:
+        """Return when a member serves clients."""
+        host.exec(f"until {self.ctl.format(name=host.name, address=host.address)} endpoint health; do sleep 0.2; done")
+
+    def assert_as_before(self) -> None:
+        """All members have the same data, and nothing of their setup has changed; nothing is left to do."""
+        assert [files(host, *self.setup) for host in self.hosts] == self.before
+        checked = self.product.run("check-cluster").json
+        assert not checked["command"], checked
+        assert not [one for one in checked["findings"] if one["level"] == "error"], checked
+        assert len(self.hosts) == 1 or any("same data" in one["text"] for one in checked["findings"]), checked
+        assert [leftovers(host) for host in self.hosts] == [[]] * len(self.hosts)
+
+    def value(self, key: str) -> list[str]:
+        """The value of a key on each member."""
+        return [self.etcdctl(host, f"get {key} --print-value-only").strip() for host in self.hosts]
+
+
+#: The kubelet starts etcd again at once, which forms a cluster of its own, as its manifest says.
+EMPTY = "kill -9 $(pidof etcd); find /var/lib/etcd -mindepth 1 -delete; sleep 2"

@@ -1,0 +1,210 @@
+"""Clusters whose members other tools run as systemd units: each with its own files, settings and certificates."""
+
+from __future__ import annotations
+
+import posixpath
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.lab.hosts import LabHost
+from tests.support.existing_clusters import etcdadm
+
+
+@dataclass(frozen=True)
+class Layout:
+    """What a tool writes on a host. In all texts, ``{name}``, ``{address}`` and ``{initial}`` are the member's.
+
+    Args:
+        certificates: Names below ``pki`` by those that etcdadm has for them; keys end with ``-key.pem``.
+        files: Content by path; the first is the unit.
+    """
+
+    pki: str
+    certificates: Mapping[str, str]
+    programs: str
+    data: str
+    files: Mapping[str, str]
+    user: str = "root"
+
+    @property
+    def unit(self) -> str:
+        """Name of the unit."""
+        return posixpath.basename(next(iter(self.files)))
+
+    @property
+    def ctl(self) -> str:
+        """etcdctl on a host, for its own member."""
+        client = f"{self.pki}/{self.certificates['etcdctl-etcd-client']}"
+        login = f"--cacert={self.pki}/ca.pem --cert={client}.pem --key={client}-key.pem"
+        return f"{self.programs}/etcdctl --endpoints=https://{{address}}:2379 {login}"
+
+    @property
+    def setup(self) -> tuple[str, ...]:
+        """Paths of everything that the tool has written."""
+        return (self.pki, self.programs, *self.files)
+
+
+#: Debian's package etcd-server 3.5.16-4 (trixie), configured by hand. It enables no metrics.
+DEBIAN = Layout(
+    pki="/etc/ssl/etcd",
+    certificates={"server": "server", "peer": "peer", "etcdctl-etcd-client": "client"},
+    programs="/usr/bin",
+    data="/var/lib/etcd/default",
+    user="etcd",
+    files={
+        "/lib/systemd/system/etcd.service": """[Unit]
+Description=etcd - highly-available key value store
+After=network.target
+Wants=network-online.target
+
+[Service]
+Environment=DAEMON_ARGS=
+Environment=ETCD_NAME=%H
+Environment=ETCD_DATA_DIR=/var/lib/etcd/default
+EnvironmentFile=-/etc/default/%p
+Type=notify
+User=etcd
+PermissionsStartOnly=true
+ExecStart=/usr/bin/etcd $DAEMON_ARGS
+Restart=on-abnormal
+LimitNOFILE=65536
+
+[Install]
+WantedBy=multi-user.target
+Alias=etcd2.service
+""",
+        "/etc/default/etcd": """## etcd(1) daemon options
+ETCD_LISTEN_PEER_URLS="https://{address}:2380"
+ETCD_LISTEN_CLIENT_URLS="https://{address}:2379,https://127.0.0.1:2379"
+ETCD_INITIAL_ADVERTISE_PEER_URLS="https://{address}:2380"
+ETCD_ADVERTISE_CLIENT_URLS="https://{address}:2379"
+ETCD_INITIAL_CLUSTER="{initial}"
+ETCD_INITIAL_CLUSTER_TOKEN="by-hand"
+ETCD_CERT_FILE=/etc/ssl/etcd/server.pem
+ETCD_KEY_FILE=/etc/ssl/etcd/server-key.pem
+ETCD_TRUSTED_CA_FILE=/etc/ssl/etcd/ca.pem
+ETCD_CLIENT_CERT_AUTH=true
+ETCD_PEER_CERT_FILE=/etc/ssl/etcd/peer.pem
+ETCD_PEER_KEY_FILE=/etc/ssl/etcd/peer-key.pem
+ETCD_PEER_TRUSTED_CA_FILE=/etc/ssl/etcd/ca.pem
+DAEMON_ARGS="--peer-client-cert-auth --snapshot-count 5000"
+""",
+    },
+)
+
+#: Kubespray with `etcd_deployment_type: host`. One certificate is for clients and peers.
+KUBESPRAY = Layout(
+    pki="/etc/ssl/etcd/ssl",
+    certificates={"server": "member-{name}", "etcdctl-etcd-client": "admin-{name}"},
+    programs="/usr/local/bin",
+    data="/var/lib/etcd",
+    files={
+        "/etc/systemd/system/etcd.service": """[Unit]
+Description=etcd
+After=network.target
+
+[Service]
+Type=notify
+User=root
+EnvironmentFile=/etc/etcd.env
+ExecStart=/usr/local/bin/etcd
+NotifyAccess=all
+Restart=always
+RestartSec=10s
+LimitNOFILE=40000
+
+[Install]
+WantedBy=multi-user.target
+""",
+        "/etc/etcd.env": """ETCD_DATA_DIR=/var/lib/etcd
+ETCD_ADVERTISE_CLIENT_URLS=https://{address}:2379
+ETCD_INITIAL_ADVERTISE_PEER_URLS=https://{address}:2380
+ETCD_INITIAL_CLUSTER_STATE=new
+
+ETCD_METRICS=basic
+ETCD_LISTEN_CLIENT_URLS=https://{address}:2379,https://127.0.0.1:2379
+ETCD_ELECTION_TIMEOUT=5000
+ETCD_HEARTBEAT_INTERVAL=250
+ETCD_INITIAL_CLUSTER_TOKEN=k8s_etcd
+ETCD_LISTEN_PEER_URLS=https://{address}:2380
+ETCD_NAME={name}
+ETCD_INITIAL_CLUSTER={initial}
+ETCD_AUTO_COMPACTION_RETENTION=8
+
+# TLS settings
+ETCD_TRUSTED_CA_FILE=/etc/ssl/etcd/ssl/ca.pem
+ETCD_CERT_FILE=/etc/ssl/etcd/ssl/member-{name}.pem
+ETCD_KEY_FILE=/etc/ssl/etcd/ssl/member-{name}-key.pem
+ETCD_CLIENT_CERT_AUTH=true
+
+ETCD_PEER_TRUSTED_CA_FILE=/etc/ssl/etcd/ssl/ca.pem
+ETCD_PEER_CERT_FILE=/etc/ssl/etcd/ssl/member-{name}.pem
+ETCD_PEER_KEY_FILE=/etc/ssl/etcd/ssl/member-{name}-key.pem
+ETCD_PEER_CLIENT_CERT_AUTH=True
+""",
+    },
+)
+
+#: What an administrator may write: a unit with another name, and a configuration file.
+BY_HAND = Layout(
+    pki="/srv/tls",
+    certificates={"server": "db", "peer": "db-peer", "etcdctl-etcd-client": "client"},
+    programs="/srv/bin",
+    data="/srv/data",
+    user="etcd",
+    files={
+        "/etc/systemd/system/db.service": """[Service]
+Type=notify
+User=etcd
+ExecStart=/srv/bin/etcd --config-file /srv/db.yml
+Restart=always
+
+[Install]
+WantedBy=multi-user.target
+""",
+        "/srv/db.yml": """name: {name}
+data-dir: /srv/data
+listen-client-urls: https://{address}:2379
+advertise-client-urls: https://{address}:2379
+listen-peer-urls: https://{address}:2380
+initial-advertise-peer-urls: https://{address}:2380
+initial-cluster: "{initial}"
+client-transport-security:
+  client-cert-auth: true
+  trusted-ca-file: /srv/tls/ca.pem
+  cert-file: /srv/tls/db.pem
+  key-file: /srv/tls/db-key.pem
+peer-transport-security:
+  client-cert-auth: true
+  trusted-ca-file: /srv/tls/ca.pem
+  cert-file: /srv/tls/db-peer.pem
+  key-file: /srv/tls/db-peer-key.pem
+""",
+    },
+)
+
+
+def cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.Authority:
+    """Install and start all members at the same time; returns their CA."""
+    ca, initial = etcdadm.Authority(), ",".join(f"{host.name}=https://{host.address}:2380" for host in hosts)
+    for host in hosts:
+        host.exec(
+            f"useradd --system etcd; mkdir -p {layout.programs}; install -d -m 700 -o {layout.user} {layout.data}"
+        )
+        for name in ("etcd", "etcdctl"):
+            shutil.copy(programs / name, host.root / layout.programs.strip("/") / name)
+        host.write(f"{layout.pki}/ca.pem", ca.cert.decode())
+        for kind, name in layout.certificates.items():
+            cert, key = ca.leaf(kind, host.name, host.address)
+            there = f"{layout.pki}/{name.format(name=host.name)}"
+            host.write(f"{there}.pem", cert.decode())
+            host.write(f"{there}-key.pem", key.decode(), 0o600)
+        host.exec(f"chown -R {layout.user}: {layout.pki}")
+        for path, text in layout.files.items():
+            host.write(path, text.format(name=host.name, address=host.address, initial=initial))
+        host.exec(f"systemctl daemon-reload; systemctl enable {layout.unit}; systemctl start --no-block {layout.unit}")
+    ready = layout.ctl.format(name=hosts[0].name, address=hosts[0].address)
+    hosts[0].exec(f"until {ready} endpoint health --cluster 2>/dev/null; do sleep 0.2; done", timeout=60)
+    return ca

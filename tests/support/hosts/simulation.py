@@ -1,0 +1,228 @@
+"""Hosts as facts that steps change: what a plan does is played through without a host.
+
+Content is real (real certificates, real env files); only the disk and the service manager are a dictionary. It is no
+replacement for the lab, it explores what the lab is too slow for: every cut of every plan.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from tasks.cluster.facts import member_fact_query
+from tasks.cluster.quorum import Quorum
+from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.config.cluster import Cluster, Host
+from tasks.etcd.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig
+from tasks.etcd.data_dirs import (
+    CreateEmptyDataDir,
+    RecordTimeline,
+    RemoveOldDataDirs,
+    StopAndHoldMember,
+    SwitchToEmptyDataDir,
+    WriteStateFile,
+)
+from tasks.etcd.install import InstallRelease, etcd_binary_paths, install_receipt_path
+from tasks.etcd.liveness import WaitUntilLive
+from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
+from tasks.etcd.removal import StopMember
+from tasks.hosts.env_file import parse_env_file
+from tasks.hosts.facts import DataDir, DataDirFact, FileFact, HostFacts, ServiceFact
+from tasks.members.bootstrap import ClusterIdentity, plan_bootstrap
+from tasks.members.membership import MoveLeadership
+from tasks.pki.authority import CertificateAuthority
+from tasks.pki.plan import WriteCertificates, pki_files_to_write
+from tasks.pki.renewal import PKI_WRITE_MARKER
+from tasks.plans.model import Plan, Step
+from tasks.timelines.host_timelines import get_state_file
+from tasks.timelines.record import Timeline
+
+NOW = datetime.now(UTC)
+#: Number of the first timeline.
+FIRST = 20261201000000
+
+
+def bare(cluster: Cluster, host: Host) -> HostFacts:
+    """A host on which nothing was ever done."""
+    query = member_fact_query(cluster, host)
+    files = {path: FileFact(path, "absent") for path in query.stat | query.contents}
+    return HostFacts(
+        host=host.name,
+        hostname=host.name,
+        arch="amd64",
+        machine="x86_64",
+        os_id="debian",
+        os_version="12",
+        kernel="6",
+        systemd=252,
+        login_user="root",
+        cpus=2,
+        memory_bytes=8 << 30,
+        clock_offset=0.0,
+        clock_error=0.0,
+        missing_tools=(),
+        etcd_version=None,
+        etcd_user=False,
+        service=ServiceFact(False),
+        data_dir=DataDirFact("absent", (), "", 0, False, 1 << 40, host.paths.data_dir),
+        files=files,
+    )
+
+
+class SimulatedHosts:
+    """All hosts of a cluster, and the operator's CA.
+
+    Args:
+        statuses: Of the members that respond; None: of all that run, if they are a majority.
+        seen: What the members report together, if a test changes that.
+    """
+
+    def __init__(self, cluster: Cluster, authority: CertificateAuthority) -> None:
+        self.cluster = cluster
+        self.authority: CertificateAuthority | None = None
+        self._made = authority
+        self.facts = {host.name: bare(cluster, host) for host in cluster.hosts}
+        self.runs = 0
+        self.statuses: dict[str, MemberStatus] | None = None
+        self.seen: Quorum | None = None
+
+    def found(self) -> ClusterState:
+        """What a flow observes."""
+        names = [name for name, facts in self.facts.items() if facts.service.running]
+        running = names if 2 * len(names) > len(self.cluster.hosts) else []
+        statuses = self._statuses(running, "") if self.statuses is None else self.statuses
+        members = tuple(
+            MemberListEntry(h.name, h.name, (h.peer_url,), (h.client_url,), False) for h in self.cluster.hosts
+        )
+        found = build_cluster_state(
+            self.cluster, self.facts, views={name: ClusterView(one, members, ()) for name, one in statuses.items()}
+        )
+        return replace(found, quorum=self.seen) if self.seen else found
+
+    def plan(self) -> Plan:
+        """What bootstrap-cluster would do now; each run has other values for a new cluster."""
+        self.runs += 1
+        fresh = ClusterIdentity(FIRST + self.runs, f"uuid-{self.runs}", f"token-{self.runs}")
+        return plan_bootstrap(self.found(), self.authority, fresh)[1]
+
+    def answers(self, *names: str, leader: str) -> None:
+        """Have only these members answer, one of them as the leader."""
+        self.statuses = self._statuses(names, leader)
+
+    def _statuses(self, names: Iterable[str], leader: str) -> dict[str, MemberStatus]:
+        return {
+            name: MemberStatus(name, "", name, leader, "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1, ())
+            for name in names
+        }
+
+    def carry_out(self, step: Step) -> None:  # noqa: C901 - one case for each action
+        """Do what the step says."""
+        self.authority = self._made  # the CA exists before the first step on any host
+        host, action = self.cluster.host(step.host), step.action
+        match action:
+            case EnsureSystemUser():
+                self._change(host, etcd_user=True)
+            case InstallRelease(version=version):
+                for path in etcd_binary_paths(host):
+                    self.put(host, path, b"\x7fELF " + path.encode(), 0o755)
+                self.put(host, install_receipt_path(host), b"{}", 0o644)
+                self._change(host, etcd_version=version)
+            case WriteCertificates():
+                self._write_pki(host, action)
+            case WriteConfig():
+                self._write_config(host, action)
+            case StartMember():
+                self._start(host, action)
+            case WaitUntilReady() | WaitUntilLive() | MoveLeadership():
+                assert self.facts[host.name].service.running
+            case CreateEmptyDataDir(path=path, timeline=timeline, joins=joins):
+                self._directory(host, path, timeline, prepared=not joins, start_empty=True)
+            case RecordTimeline(path=path, timeline=timeline):
+                self._directory(host, path, timeline, log=True, database=True)
+            case WriteStateFile():
+                self._write_state(host, action)
+            case StopMember():
+                self.stop(host)
+            case RemoveOldDataDirs(paths=paths):
+                data = self.facts[host.name].data_dir
+                assert data.path not in paths
+                self._change(host, data_dir=replace(data, all=tuple(one for one in data.all if one.path not in paths)))
+            case _:
+                raise AssertionError(f"the simulation does not know {action}")
+
+    def _write_pki(self, host: Host, action: WriteCertificates) -> None:
+        issued = [(leaf, self._made.issue(leaf, NOW)) for leaf in action.leaves]
+        for file in pki_files_to_write(action, self._made, issued):
+            self.put(host, file.path, file.content, file.mode, file.owner, file.group)
+        for wanted in action.modes:
+            owner, group = (wanted.owner or "me:me").split(":")
+            seen = self.facts[host.name].files
+            seen[wanted.path] = replace(seen[wanted.path], mode=wanted.mode, owner=owner, group=group)
+        self.remove(host, f"{host.paths.pki_dir}/{PKI_WRITE_MARKER}")
+
+    def _write_config(self, host: Host, action: WriteConfig) -> None:
+        for directory in action.dirs:
+            facts = self.facts[host.name]
+            facts.files[directory.path] = FileFact(directory.path, "dir", directory.mode, "root", "root")
+        for file in action.files:
+            self.put(host, file.path, file.content, file.mode, file.owner, file.group)
+
+    def _directory(self, host: Host, path: str, timeline: Timeline, **known: bool) -> None:
+        """Have a data directory with a record."""
+        data = self.facts[host.name].data_dir
+        others = tuple(one for one in data.all if one.path != path)
+        new = DataDir(path, record=timeline.to_bytes().decode(), **known)
+        self._change(
+            host, data_dir=replace(data, all=(*others, new), owner=data.owner or self.cluster.data_owner(host))
+        )
+
+    def _write_state(self, host: Host, action: WriteStateFile) -> None:
+        facts, content = self.facts[host.name], action.state.to_bytes().decode()
+        assert facts.state in (action.before, content), "changed by another run"
+        self._change(host, state=content)
+        if isinstance(action, StopAndHoldMember):
+            self.stop(host)
+        gone = action.replaced if isinstance(action, SwitchToEmptyDataDir) else ()
+        data = facts.data_dir
+        every = tuple(replace(one, replaced=one.replaced or one.path in gone) for one in data.all)
+        log = any(one.log for one in every if one.path == action.state.data_dir)
+        kind = "etcd" if log else "empty"
+        self._change(host, data_dir=replace(data, kind=kind, path=action.state.data_dir, all=every))  # type: ignore[arg-type]
+
+    def stop(self, host: Host) -> None:
+        """Have no etcd running."""
+        service = replace(self.facts[host.name].service, active="inactive", enabled=False, main_pid=0, environ=None)
+        self._change(host, service=service)
+
+    def _start(self, host: Host, action: StartMember) -> None:
+        """Start etcd as the unit does: only on the data in the state file, and not if the member is held."""
+        facts = self.facts[host.name]
+        state, data = get_state_file(facts), facts.data_dir
+        assert facts.etcd_version
+        assert state
+        assert not state.held
+        used = next(one for one in data.all if one.path == state.data_dir)
+        assert used.log or used.start_empty, "its data is missing"
+        used = replace(used, log=True, database=True, prepared=False, start_empty=False)
+        every = tuple(used if one.path == used.path else one for one in data.all)
+        owner = action.new_owner.partition(":")[0] or data.owner
+        environ = parse_env_file(facts.file(host.paths.env_file).text) | parse_env_file(facts.state)
+        environ = {name: value for name, value in environ.items() if name.startswith("ETCD_") or name == "GOMAXPROCS"}
+        service = ServiceFact(True, "active", enabled=True, main_pid=7, environ=environ, exe_replaced=False)
+        there = replace(data, kind="etcd", path=used.path, all=every, owner=owner, mode=0o700)
+        self._change(host, service=service, data_dir=there)
+
+    def put(self, host: Host, path: str, content: bytes, mode: int, owner: str = "root", group: str = "root") -> None:
+        """Have a file on a host."""
+        keep = None if path.endswith(".key") else content
+        fact = FileFact(path, "file", mode, owner, group, len(content), hashlib.sha256(content).hexdigest(), keep)
+        self.facts[host.name].files[path] = fact
+
+    def remove(self, host: Host, path: str) -> None:
+        """Have no such file on a host."""
+        self.facts[host.name].files[path] = FileFact(path, "absent")
+
+    def _change(self, host: Host, **changes: object) -> None:
+        self.facts[host.name] = replace(self.facts[host.name], **changes)  # type: ignore[arg-type]

@@ -1,0 +1,243 @@
+"""Interruptions of a run: what is done to it at points of its plan, and what must be true afterwards.
+
+Each kind is done to the host, or to the run, while a command of the step is under way there.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass
+from difflib import unified_diff
+from pathlib import Path
+
+import pytest
+
+from tasks.output.units import plural
+from tests.lab.hosts import LabHost
+from tests.lab.system import LabError, wait_until
+from tests.support.cli.cluster_cli import (
+    SHA256,
+    TIMEOUT,
+    CliResult,
+    ClusterCli,
+    assert_healthy,
+    assert_settled,
+    etcdctl,
+    leftovers,
+    timeline,
+)
+from tests.support.interruptions.report import PROPERTY, InterruptionRow
+
+Record = Callable[[str, object], None]  # pytest's record_property
+
+
+@dataclass(frozen=True)
+class InterruptionKind:
+    """A kind of interruption; :data:`tests.support.interruptions.report.WHAT` says in words what it does.
+
+    Args:
+        act: Done at the point, to the run's process and to the host.
+        mend: Done to the host once the run has ended.
+    """
+
+    name: str
+    act: Callable[[int, LabHost], None]
+    mend: Callable[[LabHost], None] = lambda host: None
+
+
+def _kill(pid: int, host: LabHost) -> None:
+    os.killpg(pid, signal.SIGKILL)
+
+
+def _cut(pid: int, host: LabHost) -> None:
+    host.drop_ssh_sessions()
+
+
+def _lose(pid: int, host: LabHost) -> None:
+    host.refuse_ssh()
+
+
+def _unplug(pid: int, host: LabHost) -> None:
+    host.power_cut()
+
+
+KILLED = InterruptionKind("killed", _kill)
+CUT = InterruptionKind("cut", _cut)
+LOST = InterruptionKind("lost", _lose, LabHost.open_ssh)
+POWER = InterruptionKind("power cut", _unplug, LabHost.boot)
+KINDS = (KILLED, CUT, LOST, POWER)
+#: For the arrivals at a point before the one that is meant.
+PASSED = InterruptionKind("passed", lambda pid, host: None)
+
+
+@dataclass(frozen=True)
+class InjectedFault:
+    """An interruption that came to pass, on which host in which step."""
+
+    kind: InterruptionKind
+    host: LabHost
+    step: str
+
+
+@dataclass(frozen=True)
+class InterruptedRun:
+    """A run that was interrupted; what it did to hosts has been mended."""
+
+    done: CliResult
+    hits: tuple[InjectedFault, ...]
+    seconds: float
+    flow: str
+
+    @property
+    def said(self) -> str:
+        """How it ended, in a line."""
+        if self.done.code == -signal.SIGKILL:
+            return "killed"
+        if self.done.code == 0:
+            return "done: it went on by itself"
+        if missing := self.done.json.get("missing"):
+            return f"done without {', '.join(missing)}"
+        errors = self.done.errors
+        return f"exit {self.done.code}: " + "; ".join(f"{e['host'] or 'cluster'}: {e['message']}" for e in errors)
+
+    def note(self, note: Record, rerun: str, seconds: float, phase: str = "") -> None:
+        """Keep it for the report (``note``: pytest's ``record_property``).
+
+        Args:
+            rerun: How the next run ended.
+            seconds: How long that took.
+            phase: Where a step occurs in several.
+        """
+        where = f"{phase}: " if phase else ""
+        for hit in self.hits:
+            if hit.kind is PASSED:
+                continue
+            row = InterruptionRow(
+                self.flow, where + hit.step, hit.kind.name, self.said, rerun, round(self.seconds + seconds, 1)
+            )
+            note(PROPERTY, asdict(row))
+
+
+def interrupt(
+    product: ClusterCli,
+    hosts: list[LabHost],
+    points: Iterable[tuple[str, InterruptionKind]],
+    *words: str,
+    flow: str = "bootstrap-cluster",
+) -> InterruptedRun:
+    """Run a flow and interrupt it at each of some points; all of them have to be reached.
+
+    Args:
+        points: As in :mod:`tests.support.interruptions.breakpoint_run`. One given twice with ``*`` is for the first
+            host and for the second.
+        words: Further words of the command line.
+    """
+    wanted = list(points)
+    began = time.monotonic()
+    directory = Path(tempfile.mkdtemp(dir=product.directory))
+    names = {host.name: host for host in hosts}
+    argv = [
+        sys.executable,
+        "-m",
+        "tests.support.interruptions.breakpoint_run",
+        str(directory),
+        ",".join(point for point, _ in wanted),
+    ]
+    process = product.start(*argv, flow, str(product.file), *words, "--json")
+    hits: list[InjectedFault] = []
+    try:
+        pending = dict(enumerate(wanted))
+        while process.poll() is None:
+            assert time.monotonic() < began + TIMEOUT, "the interrupted run does not end"
+            for number in [n for n in pending if (directory / f"{n}.reached").exists()]:
+                step = (directory / f"{number}.reached").read_text()
+                hits.append(InjectedFault(pending.pop(number)[1], names[step.partition("/")[0]], step))
+                hits[-1].kind.act(process.pid, hits[-1].host)
+                (directory / f"{number}.go").touch()
+            time.sleep(0.02)
+    finally:
+        process.kill()
+    for hit in hits:
+        hit.kind.mend(hit.host)
+    done = CliResult.of(process)
+    shutil.rmtree(directory)
+    missed = [point for point, _ in pending.values()]
+    assert not missed, f"not reached: {missed}\n{done.output}"
+    return InterruptedRun(done, tuple(hits), time.monotonic() - began, flow)
+
+
+def then(run: InterruptedRun, product: ClusterCli, note: Record, *words: str, phase: str = "") -> CliResult:
+    """Run the flow again, which must end well, and keep how it went for the report."""
+    began = time.monotonic()
+    done = product.run(run.flow, *words)
+    run.note(note, ending(done), time.monotonic() - began, phase)
+    assert done.code == 0, done.output
+    return done
+
+
+def ending(done: CliResult) -> str:
+    """How the next run ended, in words."""
+    if done.code != 0:
+        return f"EXIT {done.code}"
+    steps = sum(len(phase["steps"]) for phase in done.json["plan"]["phases"])
+    return f"healthy after {plural(steps, 'step')}" if steps else "healthy, nothing to do"
+
+
+# --- what must be true ------------------------------------------------------------------------------------------------
+
+
+def quiet(run: InterruptedRun, hosts: list[LabHost]) -> None:
+    """What an interrupted run had started on the hosts ends by itself once its connection is gone, and tidies up.
+
+    A host that has lost its power keeps temporary files until the next run writes the same ones.
+    """
+    hosts = [host for host in hosts if not any(hit.host is host and hit.kind is POWER for hit in run.hits)]
+    try:
+        wait_until("the remote scripts have ended", lambda: not any(leftovers(host) for host in hosts), 30)
+    except LabError:
+        pytest.fail(f"left on the hosts: {[leftovers(host) for host in hosts]}")
+
+
+def shape(host: LabHost) -> str:
+    """All that a bootstrap makes on a host: names, kinds, modes, owners; the programs by content. No times, no data."""
+    return host.exec(
+        "find /etc /opt /usr/local /var/lib/etcd /var/lib/etcd-flows"
+        " \\( -path '/var/lib/etcd/*/member' -o -path '/var/lib/etcd-flows/lock*' \\) -prune -o"
+        # useradd's own locks, which a power cut leaves and the next useradd passes over
+        " -regextype egrep -regex '/etc/(passwd|shadow|group|gshadow|subuid|subgid)[.]([0-9]+|lock)' -o"
+        " -printf '%p %y %m %u:%g %l\\n' | sed -E 's/[0-9]{14}/TIMELINE/' | LC_ALL=C sort; "
+        + SHA256
+        + " /opt/bin/*; id etcd"
+    )
+
+
+def assert_converged(rerun: CliResult, hosts: list[LabHost], shapes: Mapping[str, str]) -> None:
+    """One healthy cluster with one timeline, and every host looks as if nothing had ever been interrupted.
+
+    Args:
+        rerun: The run after the interrupted one.
+        shapes: Of the hosts after a bootstrap that nobody interrupted.
+    """
+    assert_healthy(hosts)
+    assert len({(one["number"], one["uuid"], one["token"]) for one in map(timeline, hosts)}) == 1
+    for host in hosts:
+        assert_settled(host)
+        differs = "\n".join(unified_diff(shapes[host.name].splitlines(), shape(host).splitlines(), lineterm="", n=0))
+        assert not differs, f"{host.name} differs from a host that nobody interrupted:\n{differs}"
+        # A run that finds nothing to do takes no lock, and so leaves a dead one to the next that does.
+        locks = host.exec("ls -A /var/lib/etcd-flows/lock 2>/dev/null; true").split()
+        assert not locks or rerun.json["plan"]["empty"], f"{host.name} is still locked"
+    assert etcdctl(hosts[0], "get etcd-flows/ --prefix --keys-only").split() == [], "gates clean up after themselves"
+
+
+def shapes_of(product: ClusterCli, hosts: list[LabHost]) -> dict[str, str]:
+    """Bootstrap hosts and let nobody interrupt it; what they look like then, by name."""
+    product.describe(hosts)
+    product.bootstrap()
+    return {host.name: shape(host) for host in hosts}

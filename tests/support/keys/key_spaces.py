@@ -1,0 +1,109 @@
+"""Key spaces and objects for tests."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from tasks.etcd.rpc import KeyPage, KeyValue
+from tasks.keys.keyspace import Keyspace
+from tasks.snapshots.database.contents import encode_varint
+
+
+def kv(key: bytes, value: bytes = b"", created: int = 1, changed: int = 1, lease: int = 0) -> KeyValue:
+    return KeyValue(key, value, created, changed, 1, lease)
+
+
+@dataclass
+class InMemoryKeySpace:
+    """Serves pages out of a dictionary, as a member does; remembers how large they were, and what that took.
+
+    Args:
+        largest: Bytes of values in a page.
+        counted: Keys that a member counts for all pages.
+    """
+
+    data: Mapping[bytes, bytes]
+    largest: int = 0
+    counted: int = 0
+
+    def __call__(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
+        found = [key for key in sorted(self.data) if start <= key and (end is None or key < end)]
+        page = tuple(kv(key, b"" if keys_only else self.data[key]) for key in found[:limit])
+        self.largest = max(self.largest, sum(len(item.value) for item in page))
+        self.counted += len(found)
+        return KeyPage(page, len(found) > limit, revision)
+
+
+def space(data: Mapping[bytes, bytes]) -> Keyspace:
+    return Keyspace("test", 1, InMemoryKeySpace(data))
+
+
+def field(number: int, content: bytes) -> bytes:
+    """A length-delimited field of protobuf; short ones only."""
+    assert len(content) < 1 << 14
+    length = bytes([len(content)]) if len(content) < 128 else bytes([len(content) & 127 | 128, len(content) >> 7])
+    tag = number << 3 | 2
+    return (bytes([tag]) if tag < 128 else bytes([tag & 127 | 128, tag >> 7])) + length + content
+
+
+def protobuf_object(
+    name: str, uid: str, *owners: tuple[str, str, str], deleted: int = 0, account: tuple[str, str] | None = None
+) -> bytes:
+    """A value as kube-apiserver writes built-in resources: owners are kind, name and UID, and control the object.
+
+    Args:
+        deleted: Unix time at which its deletion was requested, with a grace period of 30 s.
+        account: Name and UID of the ServiceAccount whose token it is.
+    """
+    metadata = field(1, name.encode()) + field(5, uid.encode()) + b"\x38\x07"  # generation: 7
+    for key, value in _annotations(account).items():
+        metadata += field(12, field(1, key.encode()) + field(2, value.encode()))
+    if deleted:
+        metadata += field(9, b"\x08" + encode_varint(deleted + 30) + b"\x10\x00") + b"\x50\x1e"
+    for kind, owner, owner_uid in owners:
+        reference = field(1, kind.encode()) + field(3, owner.encode()) + field(4, owner_uid.encode()) + b"\x30\x01"
+        metadata += field(13, reference)
+    raw = field(1, metadata) + field(2, b"spec of " + name.encode())
+    unknown = field(1, field(1, b"v1") + field(2, b"Pod")) + field(2, raw)
+    return b"k8s\0" + unknown
+
+
+def volume(name: str, claim: str, uid: str, policy: str = "Delete", phase: str = "Bound") -> bytes:
+    """A PersistentVolume in protobuf.
+
+    Args:
+        claim: ``NAMESPACE/NAME``.
+        uid: Of the claim; empty if the volume is only reserved for it.
+    """
+    namespace, _, claimed = claim.partition("/")
+    reference = field(1, b"PersistentVolumeClaim") + field(2, namespace.encode()) + field(3, claimed.encode())
+    reference += field(4, uid.encode()) if uid else b""
+    spec = field(2, b"disk of " + name.encode()) + field(4, reference) + field(5, policy.encode())
+    metadata = field(1, name.encode()) + field(5, b"uid-of-" + name.encode())
+    return b"k8s\0" + field(2, field(1, metadata) + field(2, spec) + field(3, field(1, phase.encode())))
+
+
+def claim(name: str, uid: str, bound_to: str, *owners: tuple[str, str, str], deleted: int = 0) -> bytes:
+    """A PersistentVolumeClaim in JSON; an API server can store built-in resources as that too."""
+    found = json.loads(json_object(name, uid, *owners, deleted=deleted))
+    return json.dumps({**found, "kind": "PersistentVolumeClaim", "spec": {"volumeName": bound_to}}).encode()
+
+
+def _annotations(account: tuple[str, str] | None) -> dict[str, str]:
+    return {f"kubernetes.io/service-account.{n}": v for n, v in zip(("name", "uid"), account or (), strict=False)}
+
+
+def json_object(
+    name: str, uid: str, *owners: tuple[str, str, str], deleted: int = 0, account: tuple[str, str] | None = None
+) -> bytes:
+    """A custom resource; see :func:`protobuf_object`."""
+    references = [{"kind": kind, "name": name, "uid": uid, "controller": True} for kind, name, uid in owners]
+    metadata: dict[str, object] = {"name": name, "uid": uid, "ownerReferences": references}
+    metadata["annotations"] = _annotations(account)
+    if deleted:
+        end = datetime.fromtimestamp(deleted + 30, UTC)
+        metadata |= {"deletionTimestamp": f"{end:%Y-%m-%dT%H:%M:%SZ}", "deletionGracePeriodSeconds": 30}
+    return json.dumps({"kind": "Widget", "metadata": metadata}).encode()

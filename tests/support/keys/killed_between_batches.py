@@ -1,0 +1,41 @@
+"""Carries out a plan and is killed by itself before a certain batch; for test_restore_keys.py."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+from tasks.config.load import load_cluster
+from tasks.keys.apply import KeyWriteProgress, TransactionLimits, apply_key_plan, connect_to_members
+from tasks.keys.keyspace import open_snapshot_keyspace
+from tasks.keys.plan import key_plans_dir, load_key_plan
+from tasks.snapshots.catalog.find import find_snapshot
+from tasks.snapshots.catalog.repository import open_repository
+
+
+def main(file: str, digest: str, operations: int, keys: int) -> None:
+    """Be killed when so many keys have had their turn; print what was done otherwise."""
+
+    def maybe(applied: KeyWriteProgress) -> None:
+        if applied.processed == keys:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    spec = load_cluster(file).cluster
+    plan = load_key_plan(key_plans_dir(spec.pki), digest)
+    with open_repository(spec) as library:
+        entry = find_snapshot(library.catalogs, plan.header.snapshot)
+        store = library.stores[entry.store]
+        with (
+            open_snapshot_keyspace(spec, entry, store, Path(file).parent) as snapshot,
+            connect_to_members(spec) as cluster,
+        ):
+            applied = apply_key_plan(
+                plan, snapshot, cluster, TransactionLimits(operations=operations), before_each=maybe
+            )
+    print(sum(applied.done.values()), applied.already, applied.left)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))

@@ -1,0 +1,39 @@
+"""Helpers for tests: bootstrap plans."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tasks.pki.authority import CertificateAuthority, create_ca
+from tasks.plans.model import Plan
+from tests.support.config import etcd_specs as specs
+from tests.support.hosts.simulation import NOW, SimulatedHosts
+
+
+@pytest.fixture(scope="module")
+def new_hosts(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., SimulatedHosts]:
+    pki = specs.cluster().pki.replace(state_dir=tmp_path_factory.mktemp("state") / "pki")
+    authority: CertificateAuthority = create_ca(pki, "prod-a", NOW)
+
+    def make(**changes: Any) -> SimulatedHosts:
+        cluster = replace(specs.cluster(**changes), pki=pki)
+        return SimulatedHosts(cluster, authority)
+
+    return make
+
+
+def finish(hosts: SimulatedHosts) -> Plan:
+    plan = hosts.plan()
+    for step in plan.steps:
+        hosts.carry_out(step)
+    return plan
+
+
+def changed_heartbeat(hosts: SimulatedHosts) -> Plan:
+    finish(hosts)
+    hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(heartbeat_ms=200))
+    return hosts.plan()

@@ -1,0 +1,142 @@
+"""Hosts in all conditions, as facts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Literal
+
+from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.config.cluster import Host
+from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable
+from tasks.etcd.data_dirs import build_state_file
+from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
+from tasks.hosts.env_file import parse_env_file, render_env_file
+from tasks.hosts.facts import DataDir, FileFact, HostFacts, ServiceFact
+from tasks.timelines.record import Timeline, TimelineSource, new_timeline, timeline_data_dir
+from tests.support.config import etcd_specs as specs
+from tests.support.hosts.simulation import bare
+
+CLUSTER = replace(specs.cluster(), source=None)
+HOSTS = CLUSTER.hosts
+OLD, NOW = (
+    new_timeline(CLUSTER, number, "uuid-1", f"token-{number}", TimelineSource(kind))  # type: ignore[arg-type]
+    for number, kind in ((20261201000000, "empty"), (20261222001830, "snapshot"))
+)
+
+Condition = Literal[
+    "runs",  # with the others, if they are a quorum
+    "stopped",
+    "held",  # for a restore that was not committed
+    "prepared",  # a restore was committed on another host
+    "old",  # it missed the last restore
+    "emptied",
+    "deleted",  # the data of a running member
+    "by hand",  # a running member that etcd-flows did not create
+    "damaged",
+    "corrupt",  # it differs from that of the others
+    "reinstalled",  # the data disk was kept
+    "new",
+    "removed",  # from the member list; it runs no more
+    "unmounted",
+    "denied",  # the login
+    "foreign",  # another cluster's data
+    "off",
+]
+
+
+def member(host: Host, *, running: bool = True, timeline: Timeline = NOW, **changes: Any) -> HostFacts:
+    """A host whose member has data of a timeline.
+
+    Args:
+        changes: Of the data directory.
+    """
+    path, found = timeline_data_dir(host, timeline.number), bare(CLUSTER, host)
+    used = replace(
+        DataDir(path, log=True, database=True, record=timeline.for_member(host.name).to_bytes().decode()), **changes
+    )
+    kind: Any = "etcd" if used.log else "absent"
+    state = build_state_file(host, found, timeline).to_bytes().decode()
+    service = ServiceFact(True, enabled=True)
+    if running:
+        service = replace(service, active="active", main_pid=9, environ=parse_env_file(state))
+    data = replace(found.data_dir, kind=kind, path=path, all=(used,) if used.log else ())
+    return replace(found, state=state, data_dir=data, service=service, etcd_version="3.6.16", etcd_user=True)
+
+
+def facts_in(host: Host, condition: Condition) -> HostFacts | EtcdFlowsError:
+    """A host in a condition."""
+    there, stopped = member(host), member(host, running=False)
+    held = build_state_file(host, stopped, NOW, held=True).to_bytes().decode()
+    prepared = DataDir(
+        timeline_data_dir(host, NOW.number), prepared=True, record=NOW.for_member(host.name).to_bytes().decode()
+    )
+    old = member(host, running=False, timeline=OLD)
+    restored = replace(old.data_dir, all=(*old.data_dir.all, prepared))
+    empty = member(host, running=False, log=False)
+    unmanaged = replace(there.data_dir, path=host.paths.data_dir, all=(DataDir(host.paths.data_dir, log=True),))
+    own = {"ETCD_NAME": host.name, "ETCD_DATA_DIR": host.paths.data_dir, "ETCD_CLIENT_CERT_AUTH": "true"}
+    own |= {"ETCD_LISTEN_PEER_URLS": host.peer_url, "ETCD_LISTEN_CLIENT_URLS": host.client_url}
+    settings = FileFact(host.paths.env_file, "file", content=render_env_file(own.items()).encode())
+    by_hand = replace(
+        there,
+        state="",
+        data_dir=unmanaged,
+        files={**there.files, settings.path: settings},
+        service=replace(there.service, environ=own),
+    )
+    failed = ServiceFact(True, "failed", enabled=True, failure="walpb: crc mismatch")
+    known: dict[Condition, HostFacts | EtcdFlowsError] = {
+        "runs": there,
+        "corrupt": there,
+        "stopped": stopped,
+        "removed": stopped,
+        "held": replace(stopped, state=held),
+        "prepared": replace(old, data_dir=restored),
+        "old": old,
+        "emptied": empty,
+        "deleted": replace(there, data_dir=empty.data_dir),
+        "by hand": by_hand,
+        "damaged": replace(stopped, service=failed),
+        "reinstalled": replace(stopped, state="", service=ServiceFact(False), etcd_version=None),
+        "new": bare(CLUSTER, host),
+        "unmounted": replace(empty, data_dir=replace(empty.data_dir, not_mounted="/var/lib/etcd")),
+        "denied": AccessDenied("login as ops was refused", host=host.name, remedy="check ssh.user"),
+        "foreign": member(host, running=False, record=replace(NOW, cluster="prod-b").to_bytes().decode()),
+        "off": HostUnreachable("no route to host", host=host.name),
+    }
+    return known[condition]
+
+
+def make_cluster_views(
+    conditions: Sequence[Condition], alarms: Sequence[str] = (), listed: int = 3
+) -> Mapping[str, ClusterView]:
+    """What the members with a quorum report; the first one is the leader.
+
+    Args:
+        listed: Number of members, if there are others than those in the cluster file.
+    """
+    names = [host.name for host in HOSTS]
+    up = [n for n, one in enumerate(conditions) if one in ("runs", "corrupt", "deleted", "by hand")]
+    members = [
+        MemberListEntry(f"a{n}", host.name, (host.peer_url,), (host.client_url,), False)
+        for n, (host, one) in enumerate(zip(HOSTS, conditions, strict=True))
+        if one != "removed"
+    ]
+    unknown = MemberListEntry("b9", "etcd-09", ("https://x:2380",), ("https://x:2379",), False)
+    members += [unknown] * (listed - len(HOSTS))
+    if 2 * len(up) <= len(members):
+        return {}
+    said = (*alarms, *(f"memberID:{int(f'a{n}', 16)} alarm:CORRUPT" for n in up if conditions[n] == "corrupt"))
+    status = MemberStatus("", "", "", f"a{up[0]}", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1, ())
+    return {names[n]: ClusterView(replace(status, name=names[n], member_id=f"a{n}"), tuple(members), said) for n in up}
+
+
+def make_cluster_state(
+    *conditions: Condition, alarms: Sequence[str] = (), listed: int = 3, dead: Sequence[str] = ()
+) -> ClusterState:
+    """A cluster whose hosts are in these conditions."""
+    each = {host.name: facts_in(host, one) for host, one in zip(HOSTS, conditions, strict=True)}
+    errors = {name: one for name, one in each.items() if isinstance(one, EtcdFlowsError)}
+    facts = {name: one for name, one in each.items() if isinstance(one, HostFacts)}
+    return build_cluster_state(CLUSTER, facts, errors, make_cluster_views(conditions, alarms, listed), dead=dead)

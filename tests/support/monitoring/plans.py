@@ -1,0 +1,24 @@
+"""Helpers for tests: plans."""
+
+from __future__ import annotations
+
+from tasks.config.cluster import Cluster
+from tasks.monitoring.files import MonitoringInputs
+from tests.support.config.cluster_files import MINIMAL, cluster
+from tests.support.monitoring.simulated_host import SimulatedMonitoringHost
+
+
+def watched(more: str = "", name: str = "prod-a", metrics: str = "http") -> Cluster:
+    text = f"monitoring: {{host: {{machine: 10.0.0.21}}, metrics: {{scheme: {metrics}}}, {more}}}\n"
+    return cluster(MINIMAL.replace("prod-a", name) + text)
+
+
+def settled(
+    spec: Cluster, inputs: MonitoringInputs | None = None, host: SimulatedMonitoringHost | None = None
+) -> SimulatedMonitoringHost:
+    """A host on which enable-monitoring has run."""
+    host = host or SimulatedMonitoringHost()
+    for step in host.plan(spec, inputs).steps:
+        host.carry_out(step)
+    assert host.plan(spec, inputs).empty
+    return host

@@ -1,0 +1,74 @@
+"""Helpers for tests: scraped cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+
+from deployments.cli.commands.monitoring import write_changed_files
+from tasks.monitoring.prometheus import render_prometheus_files
+from tests.lab.releases import VERSIONS
+from tests.support.etcd.loopback import LoopbackCluster, loopback
+from tests.support.monitoring.servers import Prometheus, node_exporter, prometheus
+from tests.support.ports import free_ports
+from tests.support.prefect.server import PrefectServer
+
+#: Seconds that the newest backup may be old.
+AGE = 30
+
+
+@dataclass
+class Told:
+    """A cluster whose flows tell Prometheus what they know."""
+
+    members: LoopbackCluster
+    prometheus: Prometheus
+    folder: Path
+    recorder: PrefectServer
+
+    @property
+    def file(self) -> Path:
+        """What the flows write."""
+        return self.members.root / "textfiles" / "etcd_flows_demo.prom"
+
+
+@contextmanager
+def telling(
+    server: PrefectServer,
+    release: Path,
+    folder: Path,
+    more: str,
+    first: Mapping[str, str] | None = None,
+    settings: Mapping[str, str] | None = None,
+    limits: Mapping[str, str] | None = None,
+) -> Iterator[Told]:
+    """Likewise, with other settings.
+
+    Args:
+        more: Further lines of the cluster file, with places for ``port`` and ``age``.
+        first, settings: See :func:`tests.support.etcd.loopback.loopback`.
+        limits: Times in the alert rules, and by which shorter ones they are replaced.
+    """
+    environ = {"PREFECT_API_URL": server.url, "PREFECT_HOME": str(server.home / "client")}
+    (port,) = free_ports(1)
+    with loopback(release, VERSIONS[0], environ, more.format(port=port, age=AGE / 60), first, settings) as members:
+        textfiles = members.root / "textfiles"
+        textfiles.mkdir()
+        write_changed_files(folder / "etcd", render_prometheus_files(members.spec))
+        for rules in (folder / "etcd").glob("*.rules.yml"):
+            text = rules.read_text()
+            for shipped, short in (limits or {}).items():
+                assert shipped in text
+                text = text.replace(shipped, short)
+            rules.write_text(text)
+        config = {
+            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+            "rule_files": ["etcd/*.rules.yml"],
+            "scrape_config_files": ["etcd/*.scrape.yml"],
+        }
+        with node_exporter(folder, textfiles, port), prometheus(folder, yaml.safe_dump(config)) as running:
+            yield Told(members, running, folder, server)

@@ -1,0 +1,125 @@
+"""A monitoring host as facts that steps change: a plan is played through without a host."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import replace
+
+from tasks.config.cluster import Cluster
+from tasks.etcd.actions import EnsureSystemUser
+from tasks.hosts.facts import DataDirFact, FileFact, HostFacts, ServiceFact
+from tasks.monitoring import actions
+from tasks.monitoring.facts import MonitoringFacts, MonitoringUnitFact
+from tasks.monitoring.files import MonitoringInputs, monitoring_fact_paths
+from tasks.monitoring.plan import plan_monitoring_host, plan_stop_monitoring_phases
+from tasks.monitoring.programs import (
+    ALERTMANAGER,
+    MONITORING_PROGRAMS,
+    get_monitoring_program,
+    pending_reload_path,
+)
+from tasks.monitoring.verification import VerifyAlertReceivers, VerifyScrapeTargets
+from tasks.plans.model import Plan, Step
+
+
+def machine(name: str) -> HostFacts:
+    """A machine on which nothing of ours was ever done."""
+    data = DataDirFact("absent", (), "", 0, False, 1 << 40)
+    return HostFacts(
+        *(name, name, "amd64", "x86_64", "debian", "12", "6", 252, "root", 2, 8 << 30, 0.0, 0.0, (), None, False),
+        ServiceFact(False),
+        data,
+        {},
+    )
+
+
+class SimulatedMonitoringHost:
+    """Files, units and accounts of one, shared by all clusters that are watched there."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, FileFact] = {}
+        self.units: dict[str, MonitoringUnitFact] = {}
+        self.accounts: set[str] = set()
+
+    def facts(self, cluster: Cluster) -> MonitoringFacts:
+        """What a run of this cluster sees."""
+        stat, contents = monitoring_fact_paths(cluster)
+        seen = {path: self.files.get(path, FileFact(path, "absent")) for path in stat | contents}
+        shown = {path: fact if path in contents else replace(fact, content=None) for path, fact in seen.items()}
+        roots = tuple(f"{one.clusters_dir}/" for one in MONITORING_PROGRAMS)
+        below = frozenset(path for path in self.files if path.startswith(roots))
+        below |= {path.rpartition("/")[0] for path in self.files if path.endswith("/release.json")}
+        parts = {
+            path: (fact.content or b"").decode()
+            for path, fact in self.files.items()
+            if path.startswith(f"{ALERTMANAGER.clusters_dir}/") and path.endswith(".json")
+        }
+        host = replace(machine("watcher"), files=shown)
+        return MonitoringFacts(host, dict(self.units), frozenset(self.accounts), below, parts)
+
+    def plan(self, cluster: Cluster, inputs: MonitoringInputs | None = None) -> Plan:
+        """What enable-monitoring would do now."""
+        return plan_monitoring_host(cluster, self.facts(cluster), inputs or MonitoringInputs({}, {}), None)
+
+    def put(self, path: str, content: bytes, mode: int = 0o644, group: str = "root") -> None:
+        """Have a file there."""
+        digest = hashlib.sha256(content).hexdigest()
+        self.files[path] = FileFact(path, "file", mode, "root", group, len(content), digest, content)
+
+    def carry_out(self, step: Step) -> None:
+        """Do what the step says."""
+        match step.action:
+            case EnsureSystemUser(user=user):
+                self.accounts.add(user)
+            case actions.InstallMonitoringProgram(name=name, version=version):
+                self._install(name, version)
+            case actions.ConfigureMonitoringProgram() as action:
+                self._configure(action)
+            case actions.StartOrReloadProgram() as action:
+                unit = get_monitoring_program(action.name)
+                self.units[unit.unit] = MonitoringUnitFact(True, True, True, unit.unit_file, action.marker)
+                self.put(pending_reload_path(unit), b"")
+            case VerifyScrapeTargets(notes=notes):
+                for path in notes:
+                    self.files.pop(path, None)
+            case VerifyAlertReceivers(record=record, proven=proven):
+                self.put(record, proven.encode())
+            case actions.RemoveMonitoringPrograms() as action:
+                self._remove(action)
+            case _:
+                raise AssertionError(f"the scene does not know {step.action}")
+
+    def leave(self, cluster: Cluster) -> list[Step]:
+        """Take a cluster off it; returns the steps."""
+        steps = [step for phase in plan_stop_monitoring_phases(cluster, self.facts(cluster)) for step in phase.steps]
+        for step in steps:
+            self.carry_out(step)
+        return steps
+
+    def _remove(self, action: actions.RemoveMonitoringPrograms) -> None:
+        homes = tuple(home.removesuffix("*") for home in action.homes)
+        for path in list(self.files):
+            if path in action.paths or (homes and path.startswith(homes)):
+                del self.files[path]
+        for unit in action.units:
+            self.units.pop(unit, None)
+
+    def _install(self, name: str, version: str) -> None:
+        one = get_monitoring_program(name)
+        sums = {}
+        for binary in one.product.programs:
+            self.put(one.binary_path(version, binary), binary.encode(), 0o755)
+            sums[binary] = hashlib.sha256(binary.encode()).hexdigest()
+        self.put(one.receipt_path(version), json.dumps({"binaries": sums}).encode())
+
+    def _configure(self, action: actions.ConfigureMonitoringProgram) -> None:
+        self.put(pending_reload_path(get_monitoring_program(action.name)), b"")
+        for file in action.files:
+            content = file.content if file.content is not None else str(file.secret).encode()
+            self.put(file.path, content, file.mode, file.group)
+        for path in action.remove:
+            self.files.pop(path, None)
+        for path, owner in action.dirs:
+            parent = path.removesuffix("/textfile")
+            self.files[parent] = FileFact(parent, "dir", 0o755, owner, owner)

@@ -1,0 +1,100 @@
+"""Clusters, and the files of a host kept in memory, for tests of the PKI room."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from tasks.config.cluster import Cluster, Host, HostPaths, SshSettings
+from tasks.config.etcd import EtcdSettings, PkiSettings
+from tasks.config.release import ReleaseSpec
+from tasks.hosts.facts import DataDirFact, FileFact, HostFacts, ServiceFact
+from tasks.pki.authority import CertificateAuthority
+from tasks.pki.plan import WriteCertificates
+from tasks.pki.renewal import pki_fact_paths, pki_write_marker_path
+from tasks.ssh.shell import FileWrite
+
+NOW = datetime(2026, 8, 1, 12, 0, tzinfo=UTC)
+
+
+def make_pki(state_dir: Path, **changes: Any) -> PkiSettings:
+    return PkiSettings(**{"state_dir": state_dir, **changes})
+
+
+def make_host(name: str = "etcd-01", address: str = "10.0.0.11", **changes: Any) -> Host:
+    ssh = SshSettings(address=address, known_hosts=Path("/k"))
+    etc = "/etc/etcd"
+    paths = HostPaths(
+        "",
+        "/opt/bin",
+        f"{etc}/pki",
+        f"{etc}/etcd.env",
+        f"{etc}/etcdctl.env",
+        "/etc/systemd/system/etcd.service",
+        "/var/lib/etcd",
+        "/var/lib/etcd-flows",
+        "/usr/local/bin/etcdctl",
+    )
+    base = Host(name, address, address, address, address, 2379, 2380, 2381, (), "ssh", "systemd", ssh, paths)
+    return replace(base, **changes)
+
+
+def make_cluster(state_dir: Path, hosts: Iterable[Host] | None = None, **pki: Any) -> Cluster:
+    release = ReleaseSpec("3.6.16", "official", None, state_dir)
+    chosen = tuple(hosts) if hosts is not None else tuple(make_host(f"etcd-0{i}", f"10.0.0.1{i}") for i in (1, 2, 3))
+    return Cluster("prod-a", chosen, release, EtcdSettings(), make_pki(state_dir, **pki))
+
+
+@dataclass
+class InMemoryDisk:
+    """A host's files, written and observed as the real ones are, but in memory; can be cut off after n operations."""
+
+    host: Host
+    files: dict[str, FileFact] = field(default_factory=dict)
+    login: str = "root"
+
+    def write(self, file: FileWrite) -> None:
+        self.put(file.path, file.content, file.mode, file.owner, file.group)
+
+    def put(self, path: str, content: bytes, mode: int = 0o644, owner: str = "root", group: str = "root") -> None:
+        directory = path.rpartition("/")[0]
+        self.files.setdefault(directory, FileFact(directory, "dir", 0o755, "root", "root"))
+        self.files[path] = FileFact(path, "file", mode, owner, group, len(content), None, content)
+
+    def facts(self) -> HostFacts:
+        looked_at, read = pki_fact_paths(self.host)
+        files = {path: self.files.get(path, FileFact(path, "absent")) for path in (*looked_at, *read)}
+        for path in looked_at:
+            files[path] = replace(files[path], content=None)
+        return HostFacts(
+            self.host.name, self.host.name, "amd64", "x86_64", "debian", "12", "6.1", 252, self.login, 2, 2**32, 0.0,
+            0.1, (), None, True, ServiceFact(True), DataDirFact("absent", (), "", 0, False, None), files,
+        )  # fmt: skip
+
+    def apply(
+        self,
+        action: WriteCertificates,
+        authority: CertificateAuthority,
+        *,
+        now: datetime = NOW,
+        operations: int = 10**6,
+    ) -> None:
+        """Apply an action by the same list of writes, but stop after so many operations."""
+        from tasks.pki.plan import pki_files_to_write
+
+        assert json.loads(action.fingerprint())["host"] == self.host.name
+        issued = [(leaf, authority.issue(leaf, now)) for leaf in action.leaves]
+        writes = pki_files_to_write(action, authority, issued)
+        for file in writes[:operations]:
+            self.write(file)
+        if operations <= len(writes):
+            return
+        for wanted in action.modes:
+            owner, group = (wanted.owner or "me:me").split(":")
+            self.files[wanted.path] = replace(self.files[wanted.path], mode=wanted.mode, owner=owner, group=group)
+        if action.leaves or action.clear_marker:
+            self.files.pop(pki_write_marker_path(self.host), None)

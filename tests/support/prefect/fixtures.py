@@ -1,0 +1,40 @@
+"""Helpers for tests: fixtures."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib.util import find_spec
+
+import pytest
+
+from deployments.server.process import SERVER_SETTINGS
+from tests.lab.lab import Lab
+from tests.support.prefect.server import IDLE, PrefectServer
+from tests.support.skips import NOT_RUN
+
+
+@pytest.fixture(scope="package")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrefectServer]:
+    """Its API is at ``server.url``; it ends with the last of these tests, since it costs even when it is idle."""
+    if find_spec("supervisor") is None:
+        pytest.skip(f"{NOT_RUN}the extra [demo] is not installed")
+    # Nobody here asks for task runs; recording them is 40% of the server's CPU time.
+    without = {"PREFECT_SERVER_SERVICES_TASK_RUN_RECORDER_ENABLED": "false"}
+    made = PrefectServer(tmp_path_factory.mktemp("prefect"), **SERVER_SETTINGS, **without)
+    try:
+        made.wait_ready()
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.fixture(scope="module")
+def prefect_server(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrefectServer]:
+    """A Prefect server on loopback, in the lab's network namespace."""
+    without = {f"PREFECT_SERVER_SERVICES_{service}_ENABLED": "false" for service in IDLE}
+    server = PrefectServer(tmp_path_factory.mktemp("prefect"), **without)
+    try:
+        server.wait_ready()
+        yield server
+    finally:
+        server.stop()

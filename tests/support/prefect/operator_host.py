@@ -1,0 +1,130 @@
+"""A lab host that runs etcd-flows as a service, installed as docs/operations.md says.
+
+Hosts have no way out to a package index, so what `pip` would get from there is lent to them, read only: the tests' own
+packages, and the Python that they are for. Our own package is installed by `pip` from the wheel.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import sysconfig
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+
+from tests.lab.hosts import LabHost
+from tests.lab.system import run
+from tests.support.ci.wheel import ROOT
+from tests.support.cli.outputs import read
+
+OPERATIONS = (ROOT / "docs/operations.md").read_text()
+PACKAGES = ("python3-venv",)
+HOME = "/var/lib/etcd-flows-operator"
+_LENT = "/srv/packages"
+_OTHERS = "/srv/other-packages"
+_PYTHON = "/srv/python"
+_BASE = Path(sys.base_prefix)
+_MIRROR = "/srv/etcd"
+
+
+def commands(mark: str) -> list[str]:
+    """What the page has root type, in the block after ``<!-- on a host: MARK -->``; without the making of Python's
+    environment."""
+    block = re.search(rf"<!-- on a host: {mark} -->\n```console\n(.*?)```", OPERATIONS, re.DOTALL)
+    assert block, f"docs/operations.md has no block {mark!r}"
+    lines = [re.sub(r"\s+#\s.*", "", line[2:]) for line in block[1].splitlines() if line.startswith("# ")]
+    return [line for line in lines if "pip install" not in line]
+
+
+@dataclass(frozen=True)
+class OperatorHost:
+    """One such machine."""
+
+    host: LabHost
+
+    def install(self, wheel: Path, mirror: Path, packages: Path | None = None) -> None:
+        """Everything up to the documented commands: Python's environment with our package, and a source of releases.
+
+        Args:
+            packages: Take precedence over the tests' own.
+        """
+        self._lend(Path(sysconfig.get_path("purelib")), _LENT)
+        self._lend(mirror, _MIRROR)
+        if packages:
+            self._lend(packages, _OTHERS)
+        if Path("/usr") != _BASE:
+            self._lend(_BASE, _PYTHON)
+            self.host.write("/etc/ld.so.conf.d/lent.conf", f"{_PYTHON}/lib\n")  # if its own library is a shared one
+            self.host.exec("ldconfig")
+        self.check_out(wheel, "etcd-flows", *([_OTHERS] if packages else []))
+
+    def check_out(self, wheel: Path, name: str, *first: str) -> None:
+        """A checkout in /root, and its environment in /opt, both with this name."""
+        prefix = "/usr" if Path("/usr") == _BASE else _PYTHON  # the hosts' release is this machine's
+        self.host.exec(f"{prefix}/bin/python3 -m venv /opt/{name}", timeout=300)
+        python = f"python{sys.version_info.major}.{sys.version_info.minor}"
+        self.host.write(f"/opt/{name}/lib/{python}/site-packages/lent.pth", "\n".join((*first, _LENT)))
+        program = Path(sys.executable).with_name("prefect").read_text().partition("\n")[2]
+        self.host.write(f"/opt/{name}/bin/prefect", f"#!/opt/{name}/bin/python\n{program}", 0o755)
+        checkout = self.host.root / "root" / name
+        checkout.mkdir()
+        run("cp", "-r", ROOT / "docs", wheel, checkout)
+        self.host.exec(f"cd /root/{name} && /opt/{name}/bin/pip install --no-index --no-deps *.whl", timeout=300)
+
+    def _lend(self, directory: Path, place: str, *, writable: bool = False) -> None:
+        held, point = self.host.directory / "lent" / Path(place).name, self.host.root / place.lstrip("/")
+        for made in (held, point):
+            made.mkdir(parents=True)
+        run("mount", "--bind", directory, held)
+        if not writable:
+            run("mount", "-o", "remount,bind,ro", held)
+        run("mount", "--bind", held, point)  # seen inside, since the host's root is mounted shared
+
+    def follow(self, mark: str, *members: LabHost, checkout: str = "etcd-flows", typed: str = "") -> None:
+        """Type what the page says; with these hosts in the place of the page's, and ``typed`` at prompts."""
+        for line in commands(mark):
+            mine = line.replace("10.0.0.11 10.0.0.12 10.0.0.13", " ".join(each.address for each in members))
+            self.host.exec(f"cd /root/{checkout} && {mine}", stdin=typed, timeout=400)
+
+    def flows(self, *words: str, code: int = 0) -> str:
+        """``etcd-flows ...`` by the wrapper, as an administrator types it."""
+        done = self.host.exec_result(f"etcd-flows {' '.join(words)}", timeout=300)
+        assert done.returncode == code, done.stdout + done.stderr
+        return read(words, done.stdout, done.stderr, {})[0]
+
+    def share(self, directory: Path) -> None:
+        """Mount what is the store of several operators."""
+        self._lend(directory, "/srv/backups", writable=True)
+
+    def describe(self, member: LabHost, schedule: str) -> None:
+        """A cluster file for one member that is reached with the operator's own key; a store that it may write to."""
+        self.host.write(
+            "/etc/etcd-flows/clusters/prod-a.yaml",
+            yaml.safe_dump(
+                {
+                    "name": "prod-a",
+                    "hosts": [{"name": member.name, "address": member.address}],
+                    "ssh": {"user": "root"},
+                    "etcd": {"release": {"source": _MIRROR}},
+                    "pki": {"shared": True},
+                    "snapshots": {"schedule": schedule, "stores": [{"name": "local", "directory": "/srv/backups"}]},
+                }
+            ),
+        )
+        member.exec("cat >>/root/.ssh/authorized_keys", stdin=self.host.read(f"{HOME}/.ssh/id_ed25519.pub"))
+        self.host.write(f"{HOME}/.ssh/known_hosts", member.known_hosts_lines())
+        self.host.exec("install -d -m 700 -o etcd-flows -g etcd-flows /srv/backups")
+
+    def snapshots(self) -> list[str]:
+        """Ids of the stored snapshots, the newest first; read from the store's files, which takes little CPU time."""
+        names = self.host.exec("find /srv/backups -path '*/manifests/*.json' -printf '%f\\n'").split()
+        return sorted((name.removesuffix(".json") for name in names), reverse=True)
+
+    def exposure(self, unit: str) -> float:
+        """How `systemd-analyze security` rates it, from 0 (confined) to 10."""
+        said = self.host.exec(f"systemd-analyze security --no-pager {unit}")
+        found = re.search(r"Overall exposure level for \S+: ([\d.]+)", said)
+        assert found, said
+        return float(found[1])

@@ -1,0 +1,229 @@
+"""disaster-restore as people start it in the UI: registered by `deploy`, run by a worker; and the UI's API."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+import urllib.error
+import urllib.request
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+from tasks.timelines.record import parse_state_file
+from tests.lab.system import wait_until
+from tests.support.cli.fork_server import FORK_SERVER
+from tests.support.etcd.loopback import CLI, NAMES, ROOT, LoopbackCluster
+from tests.support.prefect.server import PrefectServer
+from tests.support.processes import family
+
+#: Run by each Python of the worker: stops a run at an event, or before it runs ("start"), if a file names that event.
+CUSTOMIZED = """
+import os, sys, time
+from pathlib import Path
+point = Path(os.environ["ETCD_FLOWS_TEST_POINT"])
+def stop_at(here):
+    if point.exists() and point.read_text() == here:
+        point.with_name("there").touch()
+        while point.exists():
+            time.sleep(0.02)
+if "prefect" in " ".join(sys.orig_argv):
+    if "prefect.engine" in sys.orig_argv:
+        import tests.support.site.sitecustomize
+        stop_at("start")
+    from tasks.output import progress
+    progress._listeners.append(lambda event: stop_at(f"{event.kind}/{event.host}/{event.step}"))
+"""
+
+
+def customize(directory: Path) -> str:
+    """Write it there; returns the directory, for PYTHONPATH."""
+    directory.mkdir()
+    (directory / "sitecustomize.py").write_text(CUSTOMIZED)
+    return str(directory)
+
+
+class RestoreDeployment:
+    """The deployment, and the API that the UI uses."""
+
+    def __init__(self, server: PrefectServer, members: LoopbackCluster) -> None:
+        self.members = members
+        self.url = server.url
+        self.worker: subprocess.Popen[bytes] | None = None
+        self.point = members.root / "point" / "event"
+        self.point.parent.mkdir()
+        self.customized = customize(members.root / "customized")
+        self.command("deploy")
+
+    def environment(self) -> dict[str, str]:
+        """Of the worker, and of commands that are about it."""
+        environ = self.members.environment() | {"ETCD_FLOWS_CLUSTERS": str(self.members.root)}
+        environ |= {"PREFECT_WORKER_QUERY_SECONDS": "1", "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30"}
+        return environ | {"ETCD_FLOWS_TEST_POINT": str(self.point)}
+
+    def command(self, *words: str) -> str:
+        """The command line; returns what it printed."""
+        done = FORK_SERVER.run([*CLI, *words], self.members.root, self.environment())
+        assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+    def python(self, script: str, *words: str) -> None:
+        """Run a script that asks Prefect's API."""
+        argv = [sys.executable, "-c", script, *words]
+        subprocess.run(argv, env=self.environment(), cwd=ROOT, timeout=120, check=True)
+
+    def start_worker(self) -> None:
+        """One that takes runs at once."""
+        environ = self.environment()
+        environ["PYTHONPATH"] = f"{self.customized}{os.pathsep}{environ['PYTHONPATH']}"
+        words = ["-m", "prefect", "worker", "start", "--pool", "etcd-flows", "--type", "process"]
+        with self.log.open("ab") as log:
+            self.worker = subprocess.Popen(
+                [sys.executable, *words],
+                cwd=self.members.root,
+                env=environ,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    @property
+    def log(self) -> Path:
+        """What the worker and the runs say."""
+        return self.members.root / "worker.log"
+
+    def kill_worker(self) -> None:
+        """With all that it runs, as if its machine had lost its power."""
+        assert self.worker
+        for pid in family(self.worker.pid):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.worker.wait(30)
+
+    def runs(self) -> str:
+        """The environments of the worker's processes: each names the run that the process works on."""
+        assert self.worker
+        found = ""
+        for pid in family(self.worker.pid):
+            with contextlib.suppress(OSError):
+                found += Path(f"/proc/{pid}/environ").read_text(errors="replace")
+        return found
+
+    def stop(self) -> None:
+        """Without waiting for runs that still go on."""
+        if self.worker and self.worker.poll() is None:
+            self.kill_worker()
+
+    def stop_at(self, event: str) -> None:
+        """Runs that come to this event stop there until the file is removed, as do those stopped elsewhere."""
+        self.there.unlink(missing_ok=True)
+        self.point.with_name("new").write_text(event)
+        self.point.with_name("new").rename(self.point)
+
+    @property
+    def there(self) -> Path:
+        """Is made when a run has come to that event."""
+        return self.point.with_name("there")
+
+    def ask(self, path: str, body: dict[str, Any] | None = None) -> Any:
+        """GET, or POST with a body."""
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(f"{self.url}{path}", data, {"content-type": "application/json"})  # noqa: S310
+        until = time.monotonic() + 120
+        while True:
+            try:
+                with urllib.request.urlopen(request, timeout=120) as answer:  # noqa: S310 - our own server
+                    text = answer.read()
+                return json.loads(text) if text else None
+            except urllib.error.HTTPError as error:
+                # its database is busy; Prefect's own clients ask again too
+                if error.code != 503 or time.monotonic() > until:
+                    raise
+                time.sleep(0.5)
+
+    def heard(self, event: str, word: str) -> None:
+        """An event has come in whose payload has the word in it."""
+
+        def there() -> bool:
+            found = self.ask("/events/filter", {"filter": {"event": {"name": [event]}}})["events"]
+            return any(word in json.dumps(one["payload"]) for one in found)
+
+        wait_until(f"{event} with {word}", there, 60)
+
+    def begin(self, flow: str = "disaster-restore", **parameters: Any) -> str:
+        """Have it run; returns the run's id."""
+        deployment = self.ask(f"/deployments/name/{flow}/demo-{flow}")["id"]
+        return str(self.ask(f"/deployments/{deployment}/create_flow_run", {"parameters": parameters})["id"])
+
+    def state(self, run: str) -> tuple[str, str]:
+        """Type and message of the run's state."""
+        state = self.ask(f"/flow_runs/{run}")["state"]
+        return str(state["type"]), str(state.get("message") or "")
+
+    def wait(self, run: str, kind: str, seconds: float = 120) -> str:
+        """Wait for a state; returns its message."""
+        ends = {"COMPLETED", "FAILED", "CRASHED", "CANCELLED"}
+        wait_until(f"{run} is {kind}", lambda: self.state(run)[0] in {kind} | ends, seconds)
+        found, message = self.state(run)
+        assert found == kind, message
+        return message
+
+    def answer(self, run: str, **given: str) -> str:
+        """Fill in the form; returns the API's status."""
+        return str(self.ask(f"/flow_runs/{run}/resume", {"run_input": given})["status"])
+
+    def paused(self, run: str, times: int) -> dict[str, Any]:
+        """Wait until it was paused this many times; returns the state."""
+
+        def pauses() -> list[dict[str, Any]]:
+            states = self.ask(f"/flow_run_states/?flow_run_id={run}")
+            return [state for state in states if state["type"] == "PAUSED"]
+
+        wait_until(f"{run} is paused", lambda: len(pauses()) >= times or self.state(run)[0] == "FAILED", 120)
+        assert self.state(run)[0] == "PAUSED", self.state(run)
+        return max(pauses(), key=lambda state: str(state["timestamp"]))
+
+    def restore(self) -> str:
+        """Begin one that needs no approval."""
+        return self.begin(confirm="demo", snapshot="latest", again=True, accept=["no-safety-snapshot"])
+
+    def cancel(self, run: str) -> None:
+        """As the UI's button does."""
+        self.ask(f"/flow_runs/{run}/set_state", {"state": {"type": "CANCELLING"}})
+
+    def pause(self, run: str) -> None:
+        """As the UI's menu does it."""
+        until = (datetime.now(UTC) + timedelta(minutes=5)).isoformat()
+        details = {"pause_timeout": until, "pause_reschedule": True}
+        state = {"type": "PAUSED", "name": "Suspended", "state_details": details}
+        self.ask(f"/flow_runs/{run}/set_state", {"state": state, "force": True})
+
+    def description(self, run: str, state: dict[str, Any]) -> str:
+        """What the form says above its fields."""
+        keys = state["state_details"]["run_input_keyset"]
+        self.ask(f"/flow_runs/{run}/input/{keys['schema']}")
+        return str(self.ask(f"/flow_runs/{run}/input/{keys['description']}"))
+
+
+def data_dir(members: LoopbackCluster, name: str) -> Path:
+    """Where the member's data is now."""
+    state = parse_state_file(Path(members.spec.host(name).paths.state_file).read_text())
+    assert state
+    return Path(state.data_dir)
+
+
+def values(members: LoopbackCluster) -> set[str]:
+    """What members hold for the key that the restores of these tests bring back."""
+    return {members.ctl(name, "get kept --print-value-only").strip() for name in NAMES}
+
+
+def locked(members: LoopbackCluster) -> bool:
+    """Whether any host is."""
+    # A walk leaves out what vanishes while it looks.
+    return any(dirs for name in NAMES for _, dirs, _ in os.walk(members.records(name, "lock")))

@@ -1,0 +1,106 @@
+"""Helpers for tests: server."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from deployments.server.process import LOW_LOAD_SETTINGS, SERVER_LAUNCH_CODE
+from tests.support.prefect.database import copy_database
+
+START_SECONDS = 180
+
+
+#: What looks after deployments, schedules and automations: there are none where every run is a command line's. And what
+#: records task runs and events, which no test here asks for: 60% of the server's CPU time.
+IDLE = (
+    "SCHEDULER", "LATE_RUNS", "PAUSE_EXPIRATIONS", "CANCELLATION_CLEANUP", "FOREMAN", "TRIGGERS", "REPOSSESSOR",
+    "TASK_RUN_RECORDER", "EVENT_PERSISTER", "EVENT_LOGGER",
+)  # fmt: skip
+
+
+class PrefectServer:
+    """A running server.
+
+    Args:
+        url: Of its API.
+        home: Its PREFECT_HOME, with the database.
+        settings: Further environment variables of it.
+    """
+
+    def __init__(self, home: Path, **settings: str) -> None:
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            self._port = probe.getsockname()[1]
+        self.home = home
+        self.url = f"http://127.0.0.1:{self._port}/api"
+        self.log = home / "server.log"
+        environ = {
+            **LOW_LOAD_SETTINGS,
+            **os.environ,
+            "PREFECT_HOME": str(home),
+            "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
+        }
+        environ["PREFECT_API_BLOCKS_REGISTER_ON_START"] = "false"  # whoever saves a block adds its type
+        environ.pop("PREFECT_API_URL", None)
+        self._environ = environ | settings
+        if "PREFECT_API_DATABASE_CONNECTION_URL" not in settings:
+            copy_database(home)
+        self.start()
+
+    def start(self) -> None:
+        """Start it, for the first time or again, on the same port and database; does not wait."""
+        with self.log.open("ab") as log, socket.create_server(("127.0.0.1", self._port)) as listener:
+            self._process = subprocess.Popen(
+                [sys.executable, "-c", SERVER_LAUNCH_CODE, str(listener.fileno())],
+                env=self._environ,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                pass_fds=[listener.fileno()],
+            )
+
+    @property
+    def pid(self) -> int:
+        """Its process number."""
+        return self._process.pid
+
+    def wait_ready(self) -> None:
+        """Return when it answers."""
+        deadline = time.monotonic() + START_SECONDS
+        while time.monotonic() < deadline:
+            assert self._process.poll() is None, self.log.read_text()[-2000:]
+            with (
+                contextlib.suppress(urllib.error.URLError, OSError),
+                urllib.request.urlopen(f"{self.url}/health", timeout=1) as answer,  # noqa: S310 - our own URL
+            ):
+                assert answer.status == 200
+                return
+            time.sleep(0.2)
+        pytest.fail(f"Prefect's server did not respond within {START_SECONDS} s: {self.log.read_text()[-2000:]}")
+
+    def kill(self) -> None:
+        """As if its machine had lost its power."""
+        os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait(30)
+
+    def stop(self) -> None:
+        """End it and what it started."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGTERM)
+        try:
+            self._process.wait(20)
+        except subprocess.TimeoutExpired:
+            os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()

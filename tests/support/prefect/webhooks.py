@@ -1,0 +1,45 @@
+"""Helpers for tests: webhooks."""
+
+from __future__ import annotations
+
+import http.server
+import json
+import threading
+import time
+from typing import Any
+
+SAVE_BLOCK = """
+import sys
+from prefect.blocks.notifications import CustomWebhookNotificationBlock
+told = {"subject": "{{subject}}", "body": "{{body}}"}
+CustomWebhookNotificationBlock(name="on-call", url=sys.argv[1], json_data=told).save("on-call")
+"""
+
+
+class Webhook:
+    """Takes what is posted to it."""
+
+    def __init__(self) -> None:
+        self.bodies: list[dict[str, str]] = []
+        bodies = self.bodies
+
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                bodies.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+                self.send_response(200)
+                self.end_headers()
+
+            def log_message(self, format: str, *args: Any) -> None:
+                pass
+
+        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server.server_address[1]}/"
+        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+
+    def wait_for(self, subjects: set[str]) -> dict[str, str]:
+        """The bodies of these messages, as soon as all have come."""
+        until = time.monotonic() + 120
+        while not subjects <= {each["subject"] for each in self.bodies}:
+            assert time.monotonic() < until, self.bodies
+            time.sleep(0.2)
+        return {each["subject"]: each["body"] for each in self.bodies}

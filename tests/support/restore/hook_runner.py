@@ -1,0 +1,24 @@
+"""Helpers for tests: hook runner."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tasks.config.cluster import RestoreHook
+from tasks.config.secrets import SecretRef
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.restore.hooks import run_hook
+from tasks.ssh.shell import Shell, close_all_connections
+from tests.support.config import etcd_specs as specs
+
+
+def run(command: str, timeout: float = 30.0, secrets: tuple[tuple[str, SecretRef], ...] = ()) -> list[str]:
+    """Run a hook; what it showed."""
+    here = replace(specs.host("local"), ssh=specs.LOCAL.replace(sudo="none"))
+    said: list[ProgressEvent] = []
+    try:
+        with subscribe_to_progress(said.append):
+            run_hook(Shell(here), RestoreHook("a-hook", here, command, timeout, secrets))
+    finally:
+        close_all_connections()
+    return [event.text.strip() for event in said]

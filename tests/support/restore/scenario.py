@@ -1,0 +1,110 @@
+"""A cluster with data to lose, and what has to be true when it has been brought back."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.lab.hosts import LabHost
+from tests.support.cli.cluster_cli import (
+    CliResult,
+    ClusterCli,
+    assert_healthy,
+    assert_settled,
+    cluster_id,
+    etcdctl,
+    timeline,
+)
+
+#: What a cluster of these tests has when its snapshot is taken, and what clients do to it afterwards.
+BEFORE = {"kept": "before", "doomed": "1"} | {f"filler/{n}": str(n) for n in range(20)}
+AFTER = {"kept": "after", "later": "1"} | {f"filler/{n}": str(n) for n in range(20)}
+
+
+@dataclass
+class RestoreScenario:
+    """A cluster, a snapshot of it in a file, and what has been written since.
+
+    Args:
+        file: The snapshot on the operator's machine, made with plain etcdctl.
+    """
+
+    product: ClusterCli
+    hosts: list[LabHost]
+    file: Path
+
+    @property
+    def words(self) -> tuple[str, ...]:
+        """``disaster-restore`` of the file, confirmed."""
+        return ("--file", str(self.file), "--confirm", "prod-a", "--again")
+
+    def restore(self, *words: str, code: int = 0, **options: object) -> CliResult:
+        """``disaster-restore --file``, which has to end so."""
+        done = self.product.run("disaster-restore", *self.words, *words, **options)  # type: ignore[arg-type]
+        assert done.code == code, done.output
+        return done
+
+    def write_more(self) -> None:
+        """What a restore takes away again: another value, a new key, a key gone."""
+        etcdctl(self.hosts[0], "put kept after")
+        etcdctl(self.hosts[0], "put later 1")
+        etcdctl(self.hosts[0], "del doomed")
+
+
+def revision(host: LabHost) -> int:
+    """The member's newest revision."""
+    (status,) = json.loads(etcdctl(host, "endpoint status -w json"))
+    return int(status["Status"]["header"]["revision"])
+
+
+def content(host: LabHost) -> dict[str, str]:
+    """All keys and values, as this member has them; without what tests write to see whether it can be written to."""
+    lines = iter(etcdctl(host, "get '' --prefix").splitlines())
+    return {key: value for key, value in zip(lines, lines, strict=True) if key != "probe"}
+
+
+def hashes(hosts: list[LabHost]) -> set[int]:
+    """Hash of each member's data at the newest revision that all have."""
+    at = min(map(revision, hosts))
+    found = [json.loads(etcdctl(host, f"endpoint hashkv --rev {at} -w json")) for host in hosts]
+    return {one[0]["HashKV"]["hash"] for one in found}
+
+
+def fetch_snapshot(host: LabHost, directory: Path) -> Path:
+    """A snapshot of what a member holds, taken with etcdctl and brought to the operator."""
+    host.exec("rm -f /root/snap.db; etcdctl snapshot save /root/snap.db")
+    file = directory / "snap.db"
+    file.write_bytes((host.root / "root/snap.db").read_bytes())
+    return file
+
+
+def prepare(product: ClusterCli, hosts: list[LabHost], **keys: object) -> RestoreScenario:
+    """Bootstrap, write, take a snapshot with etcdctl, write on."""
+    product.describe(hosts, snapshots=product.snapshots, **keys)  # type: ignore[arg-type]
+    product.bootstrap()
+    hosts[0].exec(
+        "etcdctl put kept before; etcdctl put doomed 1; for i in $(seq 0 19); do etcdctl put filler/$i $i; done"
+    )
+    scene = RestoreScenario(product, hosts, fetch_snapshot(hosts[0], product.directory))
+    scene.write_more()
+    return scene
+
+
+def assert_one_cluster(hosts: list[LabHost], wanted: dict[str, str]) -> None:
+    """One healthy cluster of these hosts, with exactly this data on each; nothing half-done is left."""
+    assert_healthy(hosts)
+    for host in hosts:
+        assert content(host) == wanted, host.name
+        assert_settled(host)
+    assert len(hashes(hosts)) == 1
+    assert len({cluster_id(host) for host in hosts}) == 1
+    assert len({timeline(host)["number"] for host in hosts}) == 1
+
+
+def assert_restored(scene: RestoreScenario) -> None:
+    """The cluster has the snapshot's data, and clients see that."""
+    assert_one_cluster(scene.hosts, BEFORE)
+    assert all(revision(host) > 1_000_000_000 for host in scene.hosts)
+    again = scene.product.bootstrap().json
+    assert again["plan"]["empty"], again["plan"]

@@ -1,0 +1,61 @@
+"""What is restored, and where from."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from tasks.config.cluster import Cluster
+from tasks.etcd.members import HashKV
+from tasks.restore.fetch_source import FetchedSource, SnapshotChoice, fetch_source
+from tasks.restore.model import RestoredData
+from tasks.restore.source import RestoreSource
+from tasks.snapshots.database.bolt_file import BoltEditor
+from tasks.snapshots.database.contents import append_checksum
+from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.timelines.record import TimelineSource as Origin
+from tasks.timelines.record import new_timeline
+from tests.support.config import etcd_specs as specs
+from tests.support.snapshots.bolt_files import empty
+from tests.support.snapshots.segments import changes
+from tests.support.snapshots.store_builder import add_stored_snapshot
+
+NUMBER = 20261124150000
+SNAPSHOT = "20261124T143000Z-6f3a9c1e"
+
+
+def cluster(count: int = 3) -> Cluster:
+    """A cluster with this number of hosts."""
+    hosts = (specs.host(f"etcd-0{n}", f"10.0.0.1{n}") for n in range(1, count + 1))
+    return specs.cluster(*hosts)
+
+
+def restoration(spec: Cluster, name: str = SNAPSHOT, *, clone: bool = False, **changed: Any) -> RestoredData:
+    """The restore of a small snapshot."""
+    source = RestoreSource(name, None, 20512, "a" * 64, True, 100, 20, 1.0, timeline=20261101000000)
+    origin = Origin("snapshot", name, source.timeline, source.revision)
+    timeline = new_timeline(spec, NUMBER, "uuid-1", "fresh", origin, clone=clone)
+    return replace(RestoredData(timeline, source, "a" * 64, 20512, True, 100, 20, 1_000_000_000), **changed)
+
+
+def fetch(spec: Cluster, wanted: SnapshotChoice, scratch: Path) -> FetchedSource:
+    """Fetch what is to be restored."""
+    scratch.mkdir()
+    return fetch_source(spec, wanted, (), scratch)
+
+
+def take(tmp_path: Path, taken: datetime, until: int, *into: DirectoryStore) -> str:
+    """Put a snapshot that etcd's tools could open into stores; returns its id."""
+    path = empty(tmp_path / f"{until}.db")
+    with BoltEditor(path) as editor:
+        editor.append(b"key", list(changes(1, until, taken).records))
+        editor.commit()
+    append_checksum(path)
+    data, known = path.read_bytes(), HashKV(until, 0, 1)
+    (found,) = {
+        add_stored_snapshot(one, taken, data=data, revision_min=until, revision_max=until, hashkv=known).id
+        for one in into
+    }
+    return found

@@ -1,0 +1,12 @@
+"""Helpers for tests: skips."""
+
+from __future__ import annotations
+
+import pytest
+
+NOT_RUN = "NOT RUN: "
+
+
+def not_run(reason: str) -> pytest.MarkDecorator:
+    """Mark a test that this machine can't run: reported loudly at the end, and a failure on CI."""
+    return pytest.mark.skip(reason=NOT_RUN + reason)

@@ -1,0 +1,55 @@
+"""Helpers for tests: backup runner."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal
+
+from tasks.pki.client import ClientCertPaths
+from tasks.snapshots.backup.pipeline import UploadProgress
+from tasks.snapshots.backup.source_member import find_snapshot_sources
+from tasks.snapshots.backup.take_snapshot import BackupRequest, CompletedBackup, UploadTarget, take_and_store_snapshot
+from tasks.snapshots.catalog.listing import CatalogEntry, read_catalog
+from tasks.snapshots.format.age_keys import EncryptionKeys
+from tasks.snapshots.format.signing import format_public_key
+from tasks.snapshots.stores.base import SnapshotStore
+from tests.support.etcd.members import Member
+from tests.support.snapshots.store_builder import KEY
+
+RUN_ID = "00000000-0000-4000-8000-000000000001"
+
+
+TRUSTED = format_public_key(KEY)
+
+
+def files_of(member: Member) -> ClientCertPaths:
+    folder = Path(member.host.paths.pki_dir)
+    return ClientCertPaths(folder / "ca.crt", folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key")
+
+
+def run(
+    members: list[Member],
+    *stores: Any,
+    locks: EncryptionKeys | None = None,
+    compression: Literal["auto", "none"] = "auto",
+    told: list[str] | None = None,
+    seen: list[UploadProgress] | None = None,
+) -> CompletedBackup:
+    cluster = members[0].cluster
+    snapshots = cluster.snapshots.replace(compression=compression)
+    order = BackupRequest(replace(cluster, snapshots=snapshots), None, "manual", RUN_ID, "ops", "a test")
+    into = UploadTarget(
+        stores={store.name: store for store in stores},
+        locks=locks,
+        key=KEY,
+        progress=(seen if seen is not None else []).append,
+    )
+    files = files_of(members[0])
+    return take_and_store_snapshot(
+        order, into, find_snapshot_sources(cluster, files), files, (told if told is not None else []).append
+    )
+
+
+def entries(store: SnapshotStore) -> list[CatalogEntry]:
+    return list(read_catalog(store, "prod-a", TRUSTED).entries)

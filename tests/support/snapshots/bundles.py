@@ -1,0 +1,43 @@
+"""Helpers for tests: bundles."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tasks.config.cluster import Cluster
+from tasks.config.release import ReleaseSpec
+from tasks.pki.authority import create_ca
+from tasks.snapshots.catalog.recovery_bundle import make_recovery_bundle
+from tasks.snapshots.format.age_keys import EncryptionKeys
+from tests.support.snapshots.encryption import LOCKS
+from tests.support.snapshots.samples import ID, sample_cluster
+from tests.support.snapshots.signing_keys import TRUSTED
+
+NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
+
+
+FILE = b"name: prod-a\n# every secret by reference\n"
+
+
+def cluster_with_ca(base: Path) -> Cluster:
+    """With a CA and a cluster file."""
+    (base / "prod-a.yaml").write_bytes(FILE)
+    made = sample_cluster(base / "state", encryption={"identity": "file:/run/secrets/age-key"})
+    create_ca(made.pki, made.name, NOW)
+    mirror = ReleaseSpec("3.6.16", "https://joe:hunter2@mirror.example.com/etcd", "ab" * 32, base)
+    return replace(made, source=base / "prod-a.yaml", release=mirror)
+
+
+def bundle(cluster: Cluster, locks: EncryptionKeys | None = LOCKS) -> bytes:
+    return make_recovery_bundle(
+        cluster,
+        locks,
+        signer=TRUSTED,
+        cluster_uuid="6d1d4d6c-7c55-4c6e-8d3b-0d9f3c1b2a10",
+        snapshot_id=ID,
+        etcd_version="3.6.16",
+        tool_version="0.1.0",
+        now=NOW,
+    )

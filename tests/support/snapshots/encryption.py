@@ -1,0 +1,48 @@
+"""Helpers for tests: encryption."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pyrage
+
+from tasks.config.secrets import Secret
+from tasks.snapshots.format.age import age_decrypt, age_encrypt
+from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+
+IDENTITY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX"
+
+
+RECIPIENT = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj"
+
+
+OTHER = pyrage.x25519.Identity.generate()
+
+
+LOCKS = EncryptionKeys((RECIPIENT,))
+
+
+KEYS = DecryptionKeys(Secret(IDENTITY))
+
+
+CHUNK = 64 * 1024
+
+
+def plain(size: int) -> bytes:
+    return (bytes(range(251)) * (size // 251 + 1))[:size]
+
+
+def pieces(data: bytes, size: int) -> Iterator[bytes]:
+    return (data[at : at + size] for at in range(0, len(data), size))
+
+
+def encrypted(data: bytes, locks: EncryptionKeys = LOCKS, piece: int = 100_000) -> bytes:
+    out = list[bytes]()
+    age_encrypt(pieces(data, piece), locks, out.append)
+    return b"".join(out)
+
+
+def decrypted(data: bytes, keys: DecryptionKeys | None = KEYS, piece: int = 70_000) -> bytes:
+    out = list[bytes]()
+    age_decrypt(pieces(data, piece), keys, out.append)
+    return b"".join(out)

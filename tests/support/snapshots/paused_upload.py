@@ -1,0 +1,82 @@
+"""Writes a snapshot into a store and stops at every stage until told to go on; for test_killed_upload.py."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import boto3.session  # noqa: F401 - loaded once, by the process that the writers are forked from
+
+from tasks.snapshots.stores import directory, s3_bucket
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.snapshots.stores.s3 import S3Store
+from tasks.snapshots.stores.s3_upload import MIN_PART_BYTES
+from tests.support.s3.server import User, nowhere
+
+DATA = "data/1/snapshot.db"
+MANIFEST = "manifests/1.json"
+PART = MIN_PART_BYTES
+
+
+_test: Connection
+
+
+def stop_at(stage: str) -> None:
+    _test.send(stage)
+    _test.recv()
+
+
+def around(name: str, inner: Callable[..., Any]) -> Callable[..., Any]:
+    """A function that also stops before and after its work."""
+
+    def outer(*args: Any, **options: Any) -> Any:
+        stop_at(f"before {name}")
+        result = inner(*args, **options)
+        stop_at(f"after {name}")
+        return result
+
+    return outer
+
+
+def store_of(told: dict[str, Any]) -> SnapshotStore:
+    if "directory" in told:
+        # Every step of the kernel that matters is a stage.
+        os.fsync = around("fsync", os.fsync)
+        os.replace = around("rename", os.replace)
+        directory.DirectoryUpload._check = around(  # type: ignore[method-assign]
+            "reading back", directory.DirectoryUpload._check
+        )
+        return DirectoryStore("local", Path(told["directory"]), "prod-a")
+    call = s3_bucket.S3Bucket.call
+
+    def stopping(self: s3_bucket.S3Bucket, operation: str, **params: Any) -> dict[str, Any]:
+        if operation in ("upload_part", "head_object"):  # several at once, or nothing is changed by it
+            return call(self, operation, **params)
+        done: dict[str, Any] = around(operation, call)(self, operation, **params)
+        return done
+
+    s3_bucket.S3Bucket.call = stopping  # type: ignore[method-assign]
+    settings = nowhere().replace(**told["s3"], **User(*told["keys"]).settings)
+    return S3Store("offsite", settings, "prod-a")
+
+
+def write(test: Connection, told: dict[str, Any]) -> None:
+    """All of it, in a process of its own."""
+    global _test
+    _test = test
+    store = store_of(told)
+    parts = [bytes([number]) * PART for number in range(3)]
+    with store.upload(DATA) as upload:
+        for number, part in enumerate(parts, 1):
+            upload.write(part)
+            stop_at(f"{number} parts written")
+        upload.write(b"end")
+        upload.commit(hashlib.sha256(b"".join(parts) + b"end").hexdigest())
+    stop_at("data complete")
+    store.put(MANIFEST, b"{}", only_new=True)
+    stop_at("manifest complete")

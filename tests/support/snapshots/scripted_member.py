@@ -1,0 +1,40 @@
+"""Helpers for tests: scripted member."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from tasks.etcd.watch import KeyChange
+
+
+class Member:
+    """Client and watch of a member with one change a revision.
+
+    Args:
+        newest: The cluster's newest revision.
+        ahead: Seconds by which this machine's clock is ahead.
+    """
+
+    host = "etcd-01"
+
+    def __init__(self, newest: int, ahead: float = 0.0) -> None:
+        self.newest, self.ahead, self.sent, self.waited_for = newest, ahead, 0, 0
+
+    def newest_revision(self) -> int:
+        return self.newest
+
+    def changes(self, start: int) -> Member:
+        self.sent = start - 1
+        return self
+
+    def now(self) -> float:
+        return time.time() + self.ahead
+
+    def take(self, until: int, _timeout: float) -> tuple[list[KeyChange], Sequence[tuple[float, int]]]:
+        found = [KeyChange(one, b"k", b"%d" % one, False, 0) for one in range(self.sent + 1, self.newest + 1)]
+        self.sent, self.waited_for = self.newest, until
+        return found, [(self.now(), self.newest)] if found else []
+
+    def __exit__(self, *error: object) -> None:
+        pass

@@ -1,0 +1,70 @@
+"""Helpers for tests: segments."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any
+
+from tasks.etcd.members import HashKV
+from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.snapshots.database.contents import encode_varint
+from tasks.snapshots.stores.directory import DirectoryStore
+from tests.support.snapshots.store_builder import KEY, add_stored_snapshot
+
+LINEAGE = "cdf818194e3a8c32"
+
+
+FIRST = f"{LINEAGE}.20260101T000000Z-00000000"
+
+
+MINUTE = timedelta(minutes=1)
+
+
+def changes(after: int, until: int, began: datetime, **more: Any) -> SegmentContents:
+    """One change for each revision, spread over a minute."""
+    revisions = range(after + 1, until + 1)
+    start = began.timestamp()
+    made = SegmentContents(
+        lineage=FIRST,
+        after=after,
+        until=until,
+        began=start,
+        ended=start + 60,
+        marks=tuple((start + 60 * number / len(revisions), one) for number, one in enumerate(revisions)),
+        leases={},
+        records=tuple((one.to_bytes(8, "big") + b"_" + bytes(8), put(one)) for one in revisions),
+    )
+    return replace(made, **more)
+
+
+def put(revision: int) -> bytes:
+    """The record of a key that each revision changes."""
+    return message((1, b"k"), (2, 2), (3, revision), (4, revision))
+
+
+def add(store: DirectoryStore, *segments: SegmentContents) -> None:
+    for one in segments:
+        store.put(*encode_segment(one, None, KEY))
+
+
+def damage(store: DirectoryStore, segment: SegmentContents) -> str:
+    """Store changes that can't be read."""
+    name, data = encode_segment(segment, None, KEY)
+    store.put(name, data[:-1])
+    return name
+
+
+def snapshot(store: DirectoryStore, taken: datetime, revision: int, **more: Any) -> str:
+    compacted = HashKV(revision, more.pop("compacted", 0), 1)
+    return add_stored_snapshot(store, taken, revision_min=revision, revision_max=revision, hashkv=compacted, **more).id
+
+
+def message(*fields: tuple[int, bytes | int]) -> bytes:
+    """A protobuf message of numbers and texts."""
+    return b"".join(
+        encode_varint(number << 3) + encode_varint(value)
+        if isinstance(value, int)
+        else encode_varint(number << 3 | 2) + encode_varint(len(value)) + value
+        for number, value in fields
+    )

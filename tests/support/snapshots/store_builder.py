@@ -1,0 +1,137 @@
+"""Snapshots for tests: real bytes with a trailer, signed manifests, in a real store. Only etcd is missing."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from tasks.snapshots.catalog.listing import Catalog, CatalogEntry, read_catalog
+from tasks.snapshots.catalog.sidecars import (
+    VerificationLevel,
+    make_pin_sidecar,
+    make_verification_sidecar,
+    write_sidecar,
+)
+from tasks.snapshots.format.manifest import Manifest, manifest_key, manifest_to_json, snapshot_data_key
+from tasks.snapshots.format.signing import SigningKey, format_public_key, sign_json
+from tasks.snapshots.stores.base import SnapshotStore
+
+NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
+KEY = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(range(32))))
+STRANGER = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(32)))
+TRUSTED = format_public_key(KEY)
+
+
+def database(text: str, pages: int = 4) -> bytes:
+    """Bytes that look like a snapshot as far as the trailer goes."""
+    body = hashlib.shake_256(text.encode()).digest(pages * 512)
+    return body + hashlib.sha256(body).digest()
+
+
+def manifest_of(taken: datetime, data: bytes, number: int = 0, **changes: Any) -> Manifest:
+    snapshot = f"{taken:%Y%m%dT%H%M%SZ}-{number:08x}"
+    sha = hashlib.sha256(data).hexdigest()
+    manifest = Manifest(
+        id=snapshot,
+        kind="scheduled",
+        cluster="prod-a",
+        cluster_uuid="6f3a9c1e-0000-4000-8000-000000000000",
+        etcd_cluster_id="cdf818194e3a8c32",
+        members=(),
+        source="etcd-02",
+        via="stream",
+        etcd_version="3.6.14",
+        revision_min=1000,
+        revision_max=1010,
+        raft_term=3,
+        raft_index=2000,
+        hashkv=None,
+        compression="none",
+        encryption="none",
+        recipients=(),
+        db_bytes=len(data),
+        db_sha256=sha,
+        object=snapshot_data_key(snapshot, "none", "none"),
+        object_bytes=len(data),
+        object_sha256=sha,
+        proof="read back",
+        started=taken.timestamp(),
+        finished=(taken + timedelta(seconds=4)).timestamp(),
+        held_seconds=3.5,
+        tool_version="0.1.0",
+        run_id="run-1",
+    )
+    return replace(manifest, **changes)
+
+
+def add_stored_snapshot(
+    store: SnapshotStore,
+    taken: datetime = NOW,
+    number: int = 0,
+    *,
+    key: SigningKey | None = KEY,
+    level: VerificationLevel | None = None,
+    bad: str = "",
+    pinned: bool = False,
+    encode: Callable[[bytes], bytes] = lambda data: data,
+    pages: int = 4,
+    data: bytes | None = None,
+    **changes: Any,
+) -> Manifest:
+    """Put a whole snapshot into a store, as a backup does.
+
+    Args:
+        key: That signs the manifest; None for an unsigned one.
+        level: That a verification came to.
+        bad: What a verification found.
+        encode: Compression and encryption, to go with ``changes``.
+        data: The database; bytes that look like one by default.
+    """
+    data = database(f"{taken}{number}", pages) if data is None else data
+    stored = encode(data)
+    manifest = manifest_of(taken, data, number, **changes)
+    manifest = replace(
+        manifest,
+        object=snapshot_data_key(manifest.id, manifest.compression, manifest.encryption),
+        object_bytes=len(stored),
+        object_sha256=hashlib.sha256(stored).hexdigest(),
+    )
+    upload(store, manifest.object, stored)
+    store.put(manifest_key(manifest.id), sealed(manifest, key))
+    if level or bad:
+        write_sidecar(
+            store, make_verification_sidecar(manifest, level or "stored", taken + timedelta(hours=1), bad=bad), KEY
+        )
+    if pinned:
+        write_sidecar(store, make_pin_sidecar(manifest, taken + timedelta(hours=1), "kept for the audit"), KEY)
+    return manifest
+
+
+def upload(store: SnapshotStore, key: str, data: bytes) -> str:
+    """Write a large object; returns how the store verified it."""
+    with store.upload(key) as made:
+        for start in range(0, len(data), 300_000):
+            made.write(data[start : start + 300_000])
+        return made.commit(hashlib.sha256(data).hexdigest())
+
+
+def sealed(manifest: Manifest, key: SigningKey | None) -> bytes:
+    """The manifest as stored."""
+    if key is None:
+        return json.dumps(manifest_to_json(manifest), indent=2).encode()
+    return sign_json(manifest_key(manifest.id), manifest_to_json(manifest), key)
+
+
+def catalog_of(store: SnapshotStore, trusted: str | None = TRUSTED) -> Catalog:
+    return read_catalog(store, "prod-a", trusted)
+
+
+def only(store: SnapshotStore, trusted: str | None = TRUSTED) -> CatalogEntry:
+    (entry,) = catalog_of(store, trusted).entries
+    return entry

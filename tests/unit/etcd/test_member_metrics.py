@@ -1,0 +1,51 @@
+"""What members measure, and when that contradicts the settings."""
+
+from __future__ import annotations
+
+import pytest
+
+from tasks.etcd.health import MemberMetrics, member_metrics_findings, parse_member_metrics
+from tests.support.config import etcd_specs as specs
+
+TEXT = """\
+# TYPE etcd_disk_wal_fsync_duration_seconds histogram
+etcd_disk_wal_fsync_duration_seconds_bucket{le="0.008"} 900
+etcd_disk_wal_fsync_duration_seconds_bucket{le="0.064"} 995
+etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"} 1000
+etcd_disk_wal_fsync_duration_seconds_sum 4.2
+etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="0.0004"} 1900
+etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="0.8192"} 2000
+etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="+Inf"} 2000
+etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.0004"} 200
+etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.0512"} 1000
+etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="+Inf"} 1000
+etcd_network_peer_round_trip_time_seconds_bucket{To="c3",le="0.0004"} 2
+etcd_network_peer_round_trip_time_seconds_bucket{To="c3",le="0.8192"} 106
+etcd_network_peer_round_trip_time_seconds_bucket{To="c3",le="+Inf"} 106
+etcd_debugging_mvcc_watcher_total 1.2e+03
+etcd_debugging_mvcc_slow_watcher_total 3
+etcd_debugging_lease_granted_total 12
+etcd_debugging_lease_revoked_total 2
+"""
+
+
+def test_what_a_member_writes() -> None:
+    """A few slow messages, or too few messages, say nothing about the timeouts that the network needs."""
+    assert parse_member_metrics(TEXT) == MemberMetrics(0.064, 0.0512, 1200, 3, 10)
+    assert parse_member_metrics("") == MemberMetrics(None, None, 0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("vitals", "checks"),
+    [
+        (MemberMetrics(0.016, 0.001, 5, 0, 1), ["latency"]),
+        (MemberMetrics(None, None, 0, 0, 0), ["latency"]),
+        (MemberMetrics(0.256, 0.001, 5, 0, 1), ["disk latency"]),
+        (MemberMetrics(0.004, 0.2, 5, 0, 1), ["network latency"]),
+        (MemberMetrics(0.004, 0.001, 5, 2, 1), ["watchers"]),
+    ],
+)
+def test_what_is_told(vitals: MemberMetrics, checks: list[str]) -> None:
+    found = list(member_metrics_findings(specs.cluster(), {"etcd-01": vitals}))
+    assert [each.check for each in found] == checks
+    assert all(each.remedy for each in found if each.level != "ok")

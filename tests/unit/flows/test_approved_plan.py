@@ -1,0 +1,30 @@
+"""The plan that was shown is the plan that is applied."""
+
+from __future__ import annotations
+
+from flows.steps.runner import needs_consent
+from tasks.etcd.removal import RemoveMemberFiles, StopMember
+from tasks.plans.model import Phase, Plan, Step, make_plan
+
+STOP = {name: Step(name, "stop", "stop etcd", StopMember(), destructive=True) for name in ("etcd-01", "etcd-02")}
+
+
+def remove(data: str | None) -> Step:
+    return Step("etcd-01", "remove", "remove files", RemoveMemberFiles((), (), data), destructive=True)
+
+
+def plan(*steps: Step) -> Plan:
+    """Each step in a phase of its own."""
+    return make_plan("destroy-cluster", "prod-a", [Phase(step.key, (step,)) for step in steps])
+
+
+def test_when_a_changed_plan_needs_consent() -> None:
+    both = plan(STOP["etcd-01"], STOP["etcd-02"])
+    assert not needs_consent(both, both)
+    assert not needs_consent(both, plan(STOP["etcd-02"], STOP["etcd-01"])), "the leader has moved: another order"
+    assert needs_consent(plan(STOP["etcd-01"]), both)
+    assert needs_consent(both, plan(STOP["etcd-01"]))
+    assert needs_consent(plan(remove(None)), plan(remove("/var/lib/etcd"))), "the same step deletes data now"
+    assert not needs_consent(both, plan()), "another run has done it all"
+    added = Step("etcd-03", "start", "start etcd", StopMember())
+    assert not needs_consent(plan(), plan(added)), "it only adds"

@@ -1,0 +1,38 @@
+"""What can be refused without any host is refused before one is contacted: the addresses here lead nowhere."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from flows.bootstrap_cluster import bootstrap_cluster
+from flows.declarations.backups import DisasterRestore
+from flows.declarations.clusters import BootstrapCluster
+from flows.declarations.options import FlowOptions
+from flows.disaster_restore import disaster_restore
+from tasks.errors import EtcdFlowsError
+
+HOSTS = "name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\npki: {state_dir: ./state}\n"
+STORE = "snapshots: {stores: [{name: local, directory: .}]}\n"
+NONE, UNKNOWN = "no store for snapshots is configured", "the cluster file has no store 'away'; it has local"
+
+
+@pytest.mark.parametrize(
+    ("options", "file", "said"),
+    [
+        (DisasterRestore(snapshot="latest", plan_only=True), HOSTS, NONE),
+        (DisasterRestore(store="away", plan_only=True), HOSTS + STORE, UNKNOWN),
+        (DisasterRestore(dead=("etcd-09",), plan_only=True), HOSTS, "the cluster file has no such member"),
+        (DisasterRestore(confirm="prod-b"), HOSTS, "prod-b"),
+        (BootstrapCluster.from_parameters({"from_snapshot": "latest"}), HOSTS, NONE),
+        (BootstrapCluster.from_parameters({"from_snapshot": "latest", "store": "away"}), HOSTS + STORE, UNKNOWN),
+    ],
+)
+def test_refused_at_once(options: FlowOptions, file: str, said: str, tmp_path: Path) -> None:
+    cluster = tmp_path / "prod-a.yaml"
+    cluster.write_text(file)
+    flow = disaster_restore if isinstance(options, DisasterRestore) else bootstrap_cluster
+    with pytest.raises(EtcdFlowsError) as refused:
+        flow(str(cluster), options)  # type: ignore[arg-type]
+    assert said in refused.value.message

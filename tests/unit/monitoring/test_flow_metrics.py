@@ -1,0 +1,300 @@
+"""What the flows tell Prometheus: from catalogs, facts and outcomes to a file, and how the file changes."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from tasks.config.cluster import Cluster
+from tasks.config.monitoring import MonitoringSettings
+from tasks.config.restore import DrillSettings
+from tasks.config.snapshots import StoreSettings
+from tasks.errors import EtcdFlowsError
+from tasks.monitoring.flow_metrics import (
+    METRIC_FAMILIES,
+    MULTI_SUBJECT_GROUPS,
+    MetricSample,
+    MetricUpdate,
+    build_metric_update,
+    configured_limit_metrics,
+    edit_remote_file,
+    last_drill_metrics,
+    max_backup_age_seconds,
+    merge_metric_updates,
+    parse_metrics_textfile,
+    publish_metric_updates,
+    render_metrics_textfile,
+    restore_result_metrics,
+    run_result_metrics,
+    store_metrics,
+    unreadable_store_metrics,
+)
+from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
+from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.ssh.shell import close_all_connections, open_shell
+from tests.support.config import etcd_specs
+from tests.support.snapshots.segments import LINEAGE, MINUTE, add, changes, snapshot
+from tests.support.snapshots.store_builder import KEY, NOW, STRANGER, TRUSTED, add_stored_snapshot, catalog_of
+
+HOUR = timedelta(hours=1)
+STORE = (("store", "local"),)
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> DirectoryStore:
+    return DirectoryStore("local", tmp_path / "backups", "prod-a")
+
+
+def told(update: MetricUpdate | None) -> dict[str, float]:
+    assert update is not None
+    return {sample.name.removeprefix("etcd_flows_"): sample.value for sample in update.samples}
+
+
+def cluster(**changes: Any) -> Cluster:
+    plain = etcd_specs.cluster()
+    stored = plain.snapshots.replace(
+        schedule="0 */6 * * *", stores=(StoreSettings(name="local", directory=Path("/srv")),)
+    )
+    return replace(plain, snapshots=stored, monitoring=MonitoringSettings(**changes))
+
+
+def test_a_store_is_judged_by_the_newest_sound_backup_that_it_lists(store: DirectoryStore) -> None:
+    add_stored_snapshot(store, NOW - 3 * HOUR, level="opened")
+    good = add_stored_snapshot(store, NOW - 2 * HOUR, pages=8)
+    add_stored_snapshot(store, NOW - HOUR, key=STRANGER)  # forged
+    add_stored_snapshot(store, NOW - HOUR, 1, bad="a page is torn")
+    add_stored_snapshot(store, NOW, kind="safety")  # before a restore: no backup of the schedule
+    store.put("manifests/20261124T150000Z-00000009.json", b"noise")
+    found = told(store_metrics(catalog_of(store), NOW + HOUR))
+    assert found == {
+        "store_readable": 1,
+        "store_read_timestamp_seconds": (NOW + HOUR).timestamp(),
+        "snapshots": 2,
+        "snapshots_unsound": 3,
+        "snapshot_taken_timestamp_seconds": (NOW - 2 * HOUR).timestamp(),
+        "snapshot_revision": 1000,
+        "snapshot_database_bytes": good.db_bytes,
+        "snapshot_stored_bytes": good.object_bytes,
+        "snapshot_level": 1,
+        "snapshot_verified_taken_timestamp_seconds": (NOW - 3 * HOUR).timestamp(),
+    }
+
+
+def test_an_empty_store_is_told_as_that(store: DirectoryStore) -> None:
+    assert told(store_metrics(catalog_of(store), NOW)) == {
+        "store_readable": 1,
+        "store_read_timestamp_seconds": NOW.timestamp(),
+        "snapshots": 0,
+        "snapshots_unsound": 0,
+    }
+
+
+def test_changes_are_stored_again_after_a_rollback(store: DirectoryStore) -> None:
+    """Those of the restored cluster began later, and are over."""
+    for lineage, began, minutes in ((LINEAGE, 30, 30), ("b0b", 20, 1)):
+        base = snapshot(store, NOW - began * MINUTE, 100, etcd_cluster_id=lineage)
+        start = NOW - began * MINUTE
+        add(store, changes(100, 150, start, lineage=f"{lineage}.{base}", ended=(start + minutes * MINUTE).timestamp()))
+    assert told(store_metrics(catalog_of(store), NOW))["changes_stored_timestamp_seconds"] == NOW.timestamp()
+
+
+def test_what_a_store_no_longer_has_is_no_longer_told(store: DirectoryStore, tmp_path: Path) -> None:
+    add_stored_snapshot(store, NOW, level="restored")
+    before = merge_metric_updates((), [store_metrics(catalog_of(store), NOW)], {"local"})
+    assert MetricSample("etcd_flows_snapshot_level", 3, STORE) in before
+    empty = DirectoryStore("local", tmp_path / "empty", "prod-a")
+    after = merge_metric_updates(before, [store_metrics(read_catalog(empty, "prod-a", TRUSTED), NOW + HOUR)], {"local"})
+    assert MetricSample("etcd_flows_snapshots", 0, STORE) in after
+    assert not [sample for sample in after if sample.name.startswith("etcd_flows_snapshot_")]
+
+
+def test_a_store_that_can_t_be_read_keeps_what_was_known_and_its_time(store: DirectoryStore) -> None:
+    add_stored_snapshot(store, NOW)
+    before = merge_metric_updates((), [store_metrics(catalog_of(store), NOW)], {"local"})
+    after = merge_metric_updates(before, [unreadable_store_metrics("local")], {"local"})
+    assert set(before) - set(after) == {MetricSample("etcd_flows_store_readable", 1, STORE)}
+    assert set(after) - set(before) == {MetricSample("etcd_flows_store_readable", 0, STORE)}
+
+
+def test_a_failed_run_keeps_when_the_last_good_one_was() -> None:
+    known = merge_metric_updates(
+        (), [run_result_metrics("backup", NOW, 4.5), run_result_metrics("drill", NOW, 9.0)], ()
+    )
+    known = merge_metric_updates(known, [run_result_metrics("backup", NOW + HOUR, None)], ())
+    found = {sample.name.removeprefix("etcd_flows_"): sample.value for sample in known}
+    assert (found["backup_success"], found["drill_success"]) == (0, 1)
+    assert found["backup_ended_timestamp_seconds"] == (NOW + HOUR).timestamp()
+    assert found["backup_succeeded_timestamp_seconds"] == NOW.timestamp()
+    assert found["backup_duration_seconds"] == 4.5
+
+
+def test_a_restore_that_failed_says_nothing_of_an_earlier_one_s_time() -> None:
+    known = merge_metric_updates((), [restore_result_metrics(NOW, good=True, writable=8.0, proven=9.0)], ())
+    known = merge_metric_updates(
+        known, [restore_result_metrics(NOW + HOUR, good=False, writable=None, proven=None)], ()
+    )
+    assert {sample.name for sample in known} == {
+        "etcd_flows_restore_success",
+        "etcd_flows_restore_ended_timestamp_seconds",
+    }
+
+
+def test_drills_held_elsewhere_are_found_in_the_stores(store: DirectoryStore) -> None:
+    assert last_drill_metrics([catalog_of(store)]) is None
+    manifest = add_stored_snapshot(store, NOW)
+    write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW, seconds=12.0), KEY)
+    write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW + HOUR, bad="a key is missing"), KEY)
+    write_sidecar(
+        store, make_verification_sidecar(manifest, "restored", NOW + 2 * HOUR, seconds=1.0), STRANGER
+    )  # forged
+    found = last_drill_metrics([catalog_of(store)])
+    assert told(found) == {
+        "drill_success": 0,
+        "drill_ended_timestamp_seconds": (NOW + HOUR).timestamp(),
+        "drill_succeeded_timestamp_seconds": NOW.timestamp(),
+        "drill_duration_seconds": 12.0,
+    }
+    assert found is not None
+    own = run_result_metrics("drill", NOW + 3 * HOUR, None)  # could not be held, so no store knows of it
+    assert set(merge_metric_updates((), [own, found], ())) == set(own.samples)
+    assert set(found.samples) <= set(
+        merge_metric_updates(run_result_metrics("drill", NOW - HOUR, 3.0).samples, [found], ())
+    )
+
+
+def test_stores_and_members_that_are_gone_are_not_told_of() -> None:
+    old = (
+        build_metric_update("store", "former", {"snapshots": 2}),
+        build_metric_update("member", "etcd-09", {"clock_offset_seconds": 1.0}),
+    )
+    known = merge_metric_updates((), [*old, run_result_metrics("backup", NOW, 1.0)], {"former", "etcd-09"})
+    assert {sample.subject for sample in known} == {"", "former", "etcd-09"}
+    assert {sample.subject for sample in merge_metric_updates(known, (), {"local", "etcd-01"})} == {""}
+
+
+@pytest.mark.parametrize(
+    ("schedule", "told_age", "hours"),
+    [("0 */6 * * *", None, 9), ("0 3 * * 1-5", None, 108), (None, None, 36), ("0 */6 * * *", "2h", 2)],
+)
+def test_how_old_the_newest_backup_may_be(schedule: str | None, told_age: str | None, hours: float) -> None:
+    plain = cluster(alerts={"backup_age": told_age})
+    assert max_backup_age_seconds(replace(plain, snapshots=plain.snapshots.replace(schedule=schedule))) == hours * 3600
+
+
+def test_the_cluster_file_s_aims_are_told() -> None:
+    assert told(configured_limit_metrics(replace(cluster(), drill=DrillSettings(rto=timedelta(minutes=15))), NOW)) == {
+        "rto_target_seconds": 900,
+        "backup_age_limit_seconds": 9 * 3600,
+        "drill_age_limit_seconds": 35 * 86400,
+        "written_timestamp_seconds": NOW.timestamp(),
+    }
+    assert "rto_target_seconds" not in told(configured_limit_metrics(cluster(), NOW))
+
+
+_MANY = {"store": "local", "member": "etcd-01"}
+
+
+@st.composite
+def samples(draw: st.DrawFn) -> MetricSample:
+    family = draw(st.sampled_from(METRIC_FAMILIES))
+    labels: list[tuple[str, str]] = (
+        [(family.group, _MANY[family.group])] if family.group in MULTI_SUBJECT_GROUPS else []
+    )
+    if "certificate" in family.name:
+        labels.append(("certificate", draw(st.text('aä"\\\n{}=, ', max_size=8))))
+    value = draw(st.floats(allow_nan=False) | st.integers(0, 2**53).map(float))
+    return MetricSample(family.name, value, tuple(sorted(labels)))
+
+
+@settings(suppress_health_check=[HealthCheck.too_slow])  # the first draw of all reads all modules
+@given(st.lists(samples(), unique_by=lambda sample: (sample.name, sample.labels)))
+def test_what_is_written_is_read_back(given_samples: list[MetricSample]) -> None:
+    text = render_metrics_textfile("prod-a", given_samples)
+    assert set(parse_metrics_textfile(text)) == set(given_samples)
+    assert (
+        render_metrics_textfile("prod-a", merge_metric_updates(parse_metrics_textfile(text), (), _MANY.values()))
+        == text
+    )
+
+
+def test_times_are_not_rounded() -> None:
+    at = datetime(2026, 11, 24, 14, 30, 0, 250000, tzinfo=UTC)
+    (sample,) = parse_metrics_textfile(
+        render_metrics_textfile("prod-a", [MetricSample("etcd_flows_backup_ended_timestamp_seconds", at.timestamp())])
+    )
+    assert sample.value == at.timestamp()
+
+
+def test_the_file_is_whole_readable_for_others_and_changed_by_one_at_a_time(tmp_path: Path) -> None:
+    spec = cluster(textfile_directory=tmp_path)
+    many = spec.snapshots.replace(stores=tuple(StoreSettings(name=f"s{n}", directory=Path("/srv")) for n in range(8)))
+    spec = replace(spec, snapshots=many)
+    said_of = [build_metric_update("store", f"s{number}", {"snapshots": number}) for number in range(8)]
+    threads = [
+        threading.Thread(target=publish_metric_updates, args=(spec, [update], pytest.fail)) for update in said_of
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    (file,) = (path for path in tmp_path.iterdir() if not path.name.endswith(".lock"))
+    assert file.name == "etcd_flows_prod-a.prom"
+    assert file.stat().st_mode & 0o777 == 0o644
+    assert {sample.subject: sample.value for sample in parse_metrics_textfile(file.read_text())} == {
+        f"s{n}": n for n in range(8)
+    }
+
+
+def test_a_file_that_is_none_is_begun_anew_and_that_is_said(tmp_path: Path) -> None:
+    file = tmp_path / "etcd_flows_prod-a.prom"
+    file.write_bytes(b"etcd_flows_snapshots{\xff\n")
+    words: list[str] = []
+    publish_metric_updates(cluster(textfile_directory=tmp_path), [run_result_metrics("backup", NOW, 1.0)], words.append)
+    assert "can't be read" in words[0]
+    assert len(parse_metrics_textfile(file.read_text())) == 4
+
+
+def test_a_directory_that_is_not_there_is_not_made(tmp_path: Path) -> None:
+    with pytest.raises(EtcdFlowsError, match=r"could not write .*: No such file") as caught:
+        publish_metric_updates(
+            cluster(textfile_directory=tmp_path / "typo"), [run_result_metrics("backup", NOW, 1.0)], pytest.fail
+        )
+    assert "monitoring.textfile_directory" in (caught.value.remedy or "")
+    assert not (tmp_path / "typo").exists()
+
+
+def test_without_a_place_nothing_is_written() -> None:
+    publish_metric_updates(etcd_specs.cluster(), [run_result_metrics("backup", NOW, 1.0)], pytest.fail)
+    publish_metric_updates(cluster(), [run_result_metrics("backup", NOW, 1.0)], pytest.fail)
+
+
+def test_on_a_host_it_is_changed_by_one_at_a_time(tmp_path: Path) -> None:
+    here = replace(etcd_specs.host("watcher"), ssh=etcd_specs.LOCAL.replace(sudo="none"))
+    file = tmp_path / "etcd_flows_prod-a.prom"
+    meddled: list[str] = []
+
+    def edit(text: str) -> str:
+        if not meddled:
+            file.write_text("another run was quicker\n")
+        meddled.append(text)
+        return text + "ours\n"
+
+    try:
+        with open_shell(here) as shell:
+            edit_remote_file(shell, str(file), edit)
+        assert meddled == ["", "another run was quicker\n"]
+        assert file.read_text() == "another run was quicker\nours\n"
+        assert file.stat().st_mode & 0o777 == 0o644
+        with open_shell(here) as shell, pytest.raises(EtcdFlowsError):
+            edit_remote_file(shell, str(tmp_path / "typo" / "x.prom"), lambda text: text)
+        assert not (tmp_path / "typo").exists()
+    finally:
+        close_all_connections()

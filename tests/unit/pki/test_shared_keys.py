@@ -1,0 +1,119 @@
+from __future__ import annotations
+
+from functools import partial
+from itertools import permutations
+from pathlib import Path
+from unittest.mock import ANY
+
+import pytest
+
+from tasks.errors import InputError, Refused
+from tasks.pki import state_dir
+from tasks.pki.shared_keys import CHANGED_AT_KEY, KeyFileContents, SharedKeys
+
+
+class Home:
+    """Where the keys are shared; each machine has a copy in a directory of its own."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.files: KeyFileContents | None = None
+
+    def machine(self, name: str) -> SharedKeys:
+        return SharedKeys(self.directory / name, "the home", lambda: self.files, partial(setattr, self, "files"))
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    return Home(tmp_path)
+
+
+def write(machine: SharedKeys, **files: str) -> None:
+    """As the code that makes keys does."""
+    state_dir.ensure_state_dir(machine.directory)
+    with state_dir.lock_directory(machine.directory):
+        for name, content in files.items():
+            state_dir.write_file_atomically(machine.directory / f"{name}.key", content.encode(), 0o600)
+
+
+def key(machine: SharedKeys, name: str = "ca") -> bytes | None:
+    return state_dir.read_local_file(machine.directory / f"{name}.key", private=True)
+
+
+def test_each_machine_gets_the_keys_and_every_later_change(home: Home) -> None:
+    first, second = home.machine("first"), home.machine("second")
+    second.synchronize()
+    assert home.files is None, "nothing is there, so nothing is shared"
+    write(first, ca="1", client="A")
+    first.synchronize()
+    second.synchronize()
+    assert (key(second), key(second, "client")) == (b"1", b"A")
+
+    second.sync_on_change()
+    write(second, ca="2")
+    assert home.files == {"ca.key": "2", "client.key": "A", CHANGED_AT_KEY: ANY}, "before any host depends on it"
+    first.synchronize()
+    assert (key(first), key(first, "client")) == (b"2", b"A")
+
+
+def test_lost_files_come_back(home: Home) -> None:
+    only = home.machine("only")
+    write(only, **{"ca": "1", "ca-next": "2", "client": "A"})
+    only.synchronize()
+    (only.directory / "ca.key").unlink()
+    (only.directory / "ca-next.key").unlink()
+    write(only, client="B")
+    for _ in range(2):
+        only.synchronize()
+        assert home.files == {"ca.key": "1", "client.key": "B", CHANGED_AT_KEY: ANY}
+        assert key(only) == b"1"
+        for name in ("ca.key", "client.key"):
+            (only.directory / name).unlink()
+
+
+def test_keys_that_may_be_in_use_are_never_replaced(home: Home) -> None:
+    first, second = home.machine("first"), home.machine("second")
+    write(first, ca="1")
+    write(second, ca="2")
+    first.synchronize()
+    for _ in range(2):
+        with pytest.raises(Refused, match="not the same, and both may be in use"):
+            second.synchronize()
+    assert (key(first), key(second)) == (b"1", b"2")
+
+    for each in second.directory.glob("*.key"):  # what the refusal says
+        each.rename(home.directory / "away")
+    second.synchronize()
+    assert key(second) == b"1"
+    write(first, ca="3")
+    write(second, ca="4")
+    first.synchronize()
+    with pytest.raises(Refused):
+        second.synchronize()
+
+
+def test_a_change_that_cannot_be_shared_stops_the_run(home: Home) -> None:
+    def unavailable(_: KeyFileContents) -> None:
+        raise InputError("the API does not respond")
+
+    only = SharedKeys(home.directory / "only", "the home", lambda: None, unavailable)
+    only.sync_on_change()
+    with pytest.raises(InputError):
+        write(only, ca="1")
+    assert key(only) == b"1", "the next run shares it"
+
+
+@pytest.mark.parametrize("order", [*permutations(("newest", "behind", "new"))], ids="-".join)
+def test_a_restored_home_does_not_replace_newer_keys(home: Home, order: tuple[str, ...]) -> None:
+    """As after a restore of Prefect's database, whichever worker has the first run."""
+    newest, behind = home.machine("newest"), home.machine("behind")
+    newest.sync_on_change()
+    write(newest, ca="1")
+    dump = home.files
+    write(newest, ca="2")
+    behind.synchronize()
+    write(newest, ca="3")
+    home.files = dump
+    for name in order * 2:
+        home.machine(name).synchronize()
+    assert [key(home.machine(name)) for name in order] == [b"3"] * 3

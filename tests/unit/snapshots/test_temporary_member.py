@@ -1,0 +1,65 @@
+"""What the ends of etcd's programs say about a snapshot, and what they only say about this machine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tasks.errors import SnapshotDamaged, SnapshotError
+from tasks.etcd.worker_tools import LocalEtcdBinaries
+from tasks.snapshots.verify.temporary_member import (
+    TemporaryMemberExited,
+    check_database_pages,
+    etcdutl_restore_error,
+    parse_etcdutl_status,
+    temporary_member_start_error,
+    temporary_member_timeout,
+)
+
+
+def test_programs_that_may_not_be_started_here(tmp_path: Path) -> None:
+    """As on a file system that is mounted noexec."""
+    program = tmp_path / "etcdutl"
+    program.write_text("#!/bin/sh\n")
+    with pytest.raises(SnapshotError, match="can't be started") as told:
+        check_database_pages(tmp_path / "snapshot.db", LocalEtcdBinaries("3.6.17", tmp_path))
+    assert "etcd.release.cache" in (told.value.remedy or "")
+
+
+@pytest.mark.parametrize(
+    ("code", "said", "damaged"),
+    [
+        (1, "Error: snapshot file integrity check failed. 2 errors found.\npage 7: multiple references", True),
+        (2, "panic: assertion failed: Page expected to be: 7, but self identifies as 0\n\ngoroutine 1", True),
+        (2, "unexpected fault address 0x7f0\nfatal error: fault\n[signal SIGBUS: bus error code=0x2]", True),
+        (-9, "", False),
+        (137, "Killed", False),
+        (1, "Error: mmap failed: cannot allocate memory", False),
+        (2, "fatal error: runtime: out of memory", False),
+        (2, "sh: 3: cannot create /var/tmp/etcd-flows-drill-x/beat: Directory nonexistent", False),
+        (127, "sh: 5: /var/tmp/etcd-flows-drill-x/bin/etcdutl: not found", False),
+    ],
+)
+def test_only_a_fault_in_the_file_is_damage(code: int, said: str, damaged: bool) -> None:
+    """A mark "damaged" makes `latest` an older snapshot."""
+    with pytest.raises(SnapshotError) as told:
+        parse_etcdutl_status("snapshot.db", code, "", said)
+    assert isinstance(told.value, SnapshotDamaged) == damaged
+    for error in (told.value, etcdutl_restore_error("snapshot.db", code, said)):
+        assert ("another" in (error.remedy or "")) == damaged
+
+
+@pytest.mark.parametrize(
+    ("code", "log", "exited"),
+    [
+        (1, '{"level":"fatal","msg":"discovery failed","error":"wal: crc mismatch"}', True),
+        (1, '{"level":"fatal","msg":"discovery failed","error":"write wal/0.tmp: no space left on device"}', False),
+        (137, "", False),
+        (None, '{"level":"warn","msg":"slow fdatasync"}', False),
+    ],
+)
+def test_a_member_that_is_slow_or_killed_may_have_good_data(code: int | None, log: str, exited: bool) -> None:
+    """Only without good data a survivor's database is used without its log."""
+    assert isinstance(temporary_member_start_error(log, code, 120), TemporaryMemberExited) == exited
+    assert temporary_member_timeout(8 << 30) > 3600

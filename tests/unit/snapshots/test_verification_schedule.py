@@ -1,0 +1,93 @@
+"""Which stored snapshots are to be opened next."""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from flows.verify_snapshots import _open_all
+from tasks.config.secrets import Secret
+from tasks.errors import InputError, StoreError, StoreUnavailable
+from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.repository import read_repository
+from tasks.snapshots.format.age_keys import DecryptionKeys
+from tasks.snapshots.format.manifest import manifest_key
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.snapshots.verify.integrity import VerificationResult, select_unverified_copies, verify_snapshot_copy
+from tests.support.config import etcd_specs as specs
+from tests.support.snapshots.store_builder import KEY, NOW, STRANGER, TRUSTED, add_stored_snapshot, catalog_of
+from tests.support.snapshots.verification import opens
+
+DAY = timedelta(days=1)
+
+
+@pytest.fixture
+def stores(tmp_path: Path) -> list[DirectoryStore]:
+    found = [DirectoryStore(name, tmp_path / name, "prod-a") for name in ("local", "offsite")]
+    for name in ("local", "offsite"):
+        (tmp_path / name).mkdir()
+    return found
+
+
+def test_the_newest_that_nobody_opened_come_first_in_all_stores(stores: list[DirectoryStore]) -> None:
+    local, offsite = stores
+    old = add_stored_snapshot(local, NOW - 3 * DAY, level="stored")
+    add_stored_snapshot(local, NOW - 2 * DAY, level="opened")
+    again = add_stored_snapshot(offsite, NOW - 2 * DAY)
+    add_stored_snapshot(local, NOW - DAY, level="restored")
+    newest = [add_stored_snapshot(store, NOW).id for store in stores]
+    for unsound in ({"key": None}, {"key": STRANGER}, {"bad": "page 7"}, {"cluster": "prod-b"}):
+        add_stored_snapshot(offsite, NOW + DAY, len(str(unsound)), **unsound)
+    todo = select_unverified_copies([catalog_of(store) for store in stores], None)
+    assert [(entry.id, entry.store) for entry in todo.chosen] == [
+        (newest[0], "local"),
+        (newest[1], "offsite"),
+        (again.id, "offsite"),
+        (old.id, "local"),
+    ]
+    assert todo.undecryptable == ()
+
+
+def test_what_no_key_opens_takes_nobodys_turn(stores: list[DirectoryStore]) -> None:
+    ours, theirs = pyrage.x25519.Identity.generate(), pyrage.x25519.Identity.generate()
+    keys = DecryptionKeys(identity=Secret(f"{ours}\n"))
+    locked = add_stored_snapshot(stores[0], NOW, recipients=(str(theirs.to_public()),), encryption="age")
+    catalogs = [catalog_of(stores[0])]
+    with pytest.raises(InputError, match=locked.id):
+        select_unverified_copies(catalogs, keys).check_key_available()
+    both = (str(theirs.to_public()), str(ours.to_public()))
+    older = add_stored_snapshot(stores[0], NOW - DAY, recipients=both, encryption="age")
+    todo = select_unverified_copies([catalog_of(stores[0])], keys)
+    todo.check_key_available()
+    assert [entry.id for entry in todo.chosen] == [older.id]
+    assert [entry.id for entry in todo.undecryptable] == [locked.id]
+    add_stored_snapshot(stores[0], NOW + DAY, recipients=both[1:], encryption="age", level="opened")
+    stores[0].delete(manifest_key(older.id))
+    todo = select_unverified_copies([catalog_of(stores[0])], keys)
+    todo.check_key_available()  # an earlier key was lost: nobody can open what it locked
+    assert (todo.chosen, [entry.id for entry in todo.undecryptable]) == ((), [locked.id])
+
+
+@pytest.mark.parametrize(("error", "verified"), [(StoreError, 2), (StoreUnavailable, 0)])
+def test_one_that_cannot_be_read_does_not_hide_the_others(
+    stores: list[DirectoryStore], error: type[StoreError], verified: int
+) -> None:
+    """A broken sector stays one; a store that does not respond would take a minute for each."""
+    *_, newest = (add_stored_snapshot(stores[0], NOW - age * DAY) for age in (2, 1, 0))
+
+    def check(entry: CatalogEntry, store: SnapshotStore) -> VerificationResult:
+        if entry.id == newest.id:
+            raise error("Input/output error")
+        return verify_snapshot_copy(entry, store, None, opener=opens())
+
+    library = read_repository(specs.cluster(), {"local": stores[0]}, TRUSTED)
+    done = _open_all(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() + 60)
+    assert (done.exit_code, sum(look.ok for look in done.looks)) == (1, verified)
+    assert (
+        _open_all(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() - 1).left == 3
+    )

@@ -1,0 +1,431 @@
+"""Which deployments there are, and what has to be done to those that a server has."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from itertools import takewhile
+from pathlib import Path
+from pkgutil import resolve_name
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+from uuid import uuid4
+
+import httpx
+import pytest
+from cronsim import CronSim
+from hypothesis import given
+from hypothesis import strategies as st
+from prefect.exceptions import ObjectNotFound, PrefectHTTPStatusError
+
+from deployments.cli.cluster_files import duplicate_cluster_errors, load_all_clusters
+from deployments.cli.commands import pause, serve
+from deployments.cli.commands.trigger import parse_flow_parameters
+from deployments.server.api import REGISTRATION_INCOMPLETE, PrefectApiError, translate_api_errors
+from deployments.server.automations import build_automation_specs, missed_backup_automation, register_automations
+from deployments.server.register import RegistrationPlan, _version, plan_registration, register_deployments
+from deployments.server.specs import (
+    DEFAULT_QUEUE,
+    SCHEDULE_SLUG,
+    SCHEDULED_QUEUE,
+    SNAPSHOTS_QUEUE,
+    build_deployment_specs,
+    diff_registrations,
+    run_deploy,
+)
+from flows.declarations import FLOWS
+from flows.declarations.options import FlowOptions
+from tasks.config.cluster import Cluster
+from tasks.config.load import load_cluster
+from tasks.config.schedule import expand_hashed_cron
+from tasks.config.snapshots import StoreSettings
+from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleErrors
+from tasks.snapshots.catalog.retention import max_backup_age_for_cron
+from tests.support.config import etcd_specs
+from tests.support.monitoring.plans import watched
+
+HOSTS = "hosts: [{name: etcd-01, address: 10.0.0.11}]\n"
+
+
+def continuous() -> Cluster:
+    bare = etcd_specs.cluster()
+    stores = (StoreSettings(name="local", directory=Path("/srv")),)
+    more = bare.snapshots.continuous.replace(interval=timedelta(seconds=10))
+    return replace(bare, snapshots=bare.snapshots.replace(schedule="0 */6 * * *", stores=stores, continuous=more))
+
+
+def server(*names: str, pool: str = "own") -> Any:
+    """Prefect's API with deployments of snapshot-backup for these clusters."""
+    client = Mock(read_flows=lambda **_: [SimpleNamespace(id=uuid4(), name="snapshot-backup")])
+    plain = {"version": "1", "work_pool_name": pool, "schedules": [], "pull_steps": []}
+    client.request.return_value.json.return_value = [
+        {**plain, "id": str(uuid4()), "name": f"{name}-snapshot-backup"} for name in names
+    ]
+    return client
+
+
+def test_a_schedule_only_where_there_is_a_store() -> None:
+    bare = etcd_specs.cluster()
+    wanted = bare.snapshots.replace(
+        schedule="0 */6 * * *", stores=(StoreSettings(name="local", directory=Path("/srv")),)
+    )
+    stored = replace(bare, snapshots=wanted)
+    found = {each.name: each for each in build_deployment_specs({"b": stored, "a": bare})}
+    assert len(found) == 2 * (len(FLOWS) - 1), "no monitoring host"
+    assert found["snapshot-backup/a"].cron is None
+    assert found["snapshot-backup/b"].cron == "0 */6 * * *"
+    assert found["check-cluster/a"].cron
+    assert found["disaster-restore/b"].cron is None
+
+
+@pytest.mark.parametrize("options", FLOWS, ids=lambda options: options.flow.name)
+@pytest.mark.parametrize(
+    ("members", "offered", "why"),
+    [
+        ("endpoints: [http://127.0.0.1:9]", ("members",), "works only with `hosts`"),
+        (
+            f"{HOSTS}etcd: {{existing: etcd.service}}",
+            ("members", "hosts"),
+            "changes programs, settings",
+        ),
+    ],
+    ids=["endpoints", "existing"],
+)
+def test_a_flow_that_another_tools_cluster_does_not_offer_refuses_it_and_gets_no_deployment(
+    options: type[FlowOptions], members: str, offered: tuple[str, ...], why: str, tmp_path: Path
+) -> None:
+    file = tmp_path / "kube.yaml"
+    file.write_text(f"name: kube\n{members}\npki: {{state_dir: state}}\n")
+    cluster = load_cluster(file).cluster
+    deployed = {each.flow.name for each in build_deployment_specs({"kube": cluster})}
+    assert (options.flow.name in deployed) is (options.flow.needs in offered and options.flow.applies_to(cluster))
+    if options.flow.needs not in offered:
+        run = resolve_name(f"flows.{options.flow.module_name}:{options.flow.module_name}")
+        required = {each.name: "trust" for each in options.options() if each.required}
+        with pytest.raises(InputError, match=f"{options.flow.name} {why}"):
+            run(str(file), options.from_parameters(required))
+        assert [*tmp_path.iterdir()] == [file]
+
+
+def test_long_runs_take_no_slots_of_backups() -> None:
+    """A verification takes up to an hour."""
+    found = build_deployment_specs({"a": continuous()})
+    queues = {each.flow.name: each.queue for each in found}
+    assert {name for name, queue in queues.items() if queue == SNAPSHOTS_QUEUE} == {"verify-snapshots", "restore-drill"}
+    assert (queues["snapshot-backup"], queues["continuous-backup"]) == (SCHEDULED_QUEUE, DEFAULT_QUEUE)
+    client = Mock()
+    client.read_work_queue_by_name.side_effect = ObjectNotFound(Exception())
+    register_deployments(client, RegistrationPlan({}, {}, {}, "pool"), scheduled_limit=5)
+    created = {call.args[0]: call.args[3] for call in client.create_work_queue.call_args_list}
+    assert created == {SCHEDULED_QUEUE: 5, SNAPSHOTS_QUEUE: 2}
+
+
+def test_drills_only_where_what_is_stored_can_be_read(tmp_path: Path) -> None:
+    store = "stores: [{name: local, directory: /srv}]"
+    locked = "encryption: {recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]"
+    files = {
+        "clear": f"snapshots: {{{store}}}",
+        "monthly": f"snapshots: {{{store}}}\ndrill: {{schedule: 0 5 1 * *}}",
+        "never": f"snapshots: {{{store}}}\ndrill: {{schedule: never}}",
+        "unread": f"snapshots: {{{store}, {locked}}}}}",
+        "read": f"snapshots: {{{store}, {locked}, identity: file:/run/secrets/age}}}}",
+        "bare": "drill: {schedule: 0 5 1 * *}",
+    }
+    for name, text in files.items():
+        (tmp_path / f"{name}.yaml").write_text(f"name: {name}\n{HOSTS}{text}\n")
+    found = build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))
+    drills = [each for each in found if each.flow.name == "restore-drill"]
+    assert {each.cluster: each.cron for each in drills} == {
+        "clear": expand_hashed_cron("H H * * 0", "clear", "drill"),
+        "monthly": "0 5 1 * *",
+        "never": None,
+        "unread": None,
+        "read": expand_hashed_cron("H H * * 0", "read", "drill"),
+        "bare": None,
+    }
+
+
+@pytest.mark.parametrize(
+    ("schedule", "plain"),
+    [
+        ("H H/6 * * *", "26 5-23/6 * * *"),
+        ("H/15 * * * *", "11-59/15 * * * *"),
+        ("H H H H H", "26 23 14 3 4"),
+        ("0 */6 * * THU", "0 */6 * * THU"),
+        (None, None),
+    ],
+)
+def test_the_times_of_a_cluster_are_the_same_on_every_machine(schedule: str | None, plain: str | None) -> None:
+    assert expand_hashed_cron(schedule, "prod-a", "backup") == plain
+
+
+def test_the_runs_of_many_clusters_are_spread_over_the_day(tmp_path: Path) -> None:
+    for number in range(200):
+        text = f"name: c{number}\n{HOSTS}snapshots: {{stores: [{{name: local, directory: /srv}}]}}\n"
+        (tmp_path / f"c{number}.yaml").write_text(text)
+    sunday, starts = datetime(2026, 1, 3, 23, 59, 59, tzinfo=UTC), Counter[datetime]()
+    for each in build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)})):
+        if each.cron:
+            starts.update(takewhile(lambda time: time < sunday + timedelta(days=1), CronSim(each.cron, sunday)))
+    assert starts.total() == 200 * (24 + 4 + 3), "checks, backups, and a verification, a renewal and a drill"
+    assert max(starts.values()) < 20
+
+
+def test_monitoring_only_where_there_is_a_host(tmp_path: Path) -> None:
+    (tmp_path / "a.yaml").write_text("name: alpha\n" + HOSTS + "monitoring: {}\n")
+    (tmp_path / "b.yaml").write_text("name: beta\n" + HOSTS + "monitoring: {host: {machine: local}}\n")
+    found = {each.name for each in build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))}
+    assert "enable-monitoring/b" in found
+    assert "enable-monitoring/a" not in found
+
+
+def test_every_flow_is_offered() -> None:
+    flows = Path(__file__).parents[2] / "flows"
+    texts = {path.stem: path.read_text() for path in flows.glob("*.py")}
+    found = {name for name, text in texts.items() if "\n@cluster_flow(" in text}
+    assert found == {each.flow.module_name for each in FLOWS}, "declare it in flows/declarations"
+
+
+def test_the_version_tells_every_difference() -> None:
+    (one, *_) = build_deployment_specs({"a": etcd_specs.cluster()})
+    versions = {
+        one.version({}, "1"),
+        one.version({}, "2"),
+        one.version({"more": 1}, "1"),
+        replace(one, flow=replace(one.flow, schedule=lambda _: "1 * * * *")).version({}, "1"),
+    }
+    assert len(versions) == 4
+    assert one.version({}, "1") in versions
+
+
+@pytest.mark.parametrize(
+    ("cron", "hours"), [("0 */6 * * *", 9), ("0 3 * * *", 36), ("0 8,20 * * *", 18), ("0 4 * * 0", 252)]
+)
+def test_when_a_backup_counts_as_missed(cron: str, hours: float) -> None:
+    assert max_backup_age_for_cron(cron) == timedelta(hours=hours)
+
+
+def test_often_backups_are_not_missed_at_once() -> None:
+    assert max_backup_age_for_cron("*/5 * * * *") == timedelta(minutes=15)
+
+
+def test_what_is_no_schedule_is_said() -> None:
+    with pytest.raises(InputError, match="99"):
+        max_backup_age_for_cron("99 * * * *")
+
+
+@given(
+    st.dictionaries(st.sampled_from("abcdef"), st.sampled_from("12")),
+    st.dictionaries(st.sampled_from("abcdef"), st.sampled_from("12")),
+)
+def test_changes_lead_to_what_is_wanted(wanted: dict[str, str], present: dict[str, str]) -> None:
+    after = dict(present)
+    for name, change in diff_registrations(wanted, present).items():
+        if change == "remove":
+            del after[name]
+        elif change != "keep":
+            assert (change == "create") == (name not in present)
+            after[name] = wanted[name]
+    assert after == wanted
+
+
+def test_clusters_of_another_machine_stay() -> None:
+    """Their backups would end, and so would the alert that says so."""
+    wanted, client = build_deployment_specs({"prod-a": continuous()}), server("prod-a", "prod-b")
+    plan = plan_registration(client, wanted, "")
+    assert (plan.changes["snapshot-backup/prod-b"], plan.pool) == ("keep", "own")
+    assert "etcd-flows deploy --remove" in plan.as_text()
+    removed = plan_registration(client, wanted, "", ["prod-b"])
+    assert removed.changes["snapshot-backup/prod-b"] == "remove"
+    assert "--remove" not in removed.as_text()
+    assert (
+        plan_registration(server("prod-a"), build_deployment_specs({}), "").changes["snapshot-backup/prod-a"] == "keep"
+    )
+
+
+def test_a_schedule_that_was_deleted_or_edited_in_the_ui_is_restored() -> None:
+    """Backups would have ended, and no restart of `serve` would bring them back."""
+    backup = next(
+        each for each in build_deployment_specs({"prod-a": continuous()}) if each.name == "snapshot-backup/prod-a"
+    )
+    client, there = server("prod-a"), {"cron": backup.cron, "timezone": "UTC"}
+    (found,) = client.request.return_value.json.return_value
+    found["version"] = _version(backup)
+    own = {"slug": "own", "active": True, "schedule": {"interval": 60.0}}
+    cases = {"keep": [[there]], "change": [[], [there | {"cron": "0 0 * * *"}], [there | {"timezone": "Asia/Tokyo"}]]}
+    for change, lists in cases.items():
+        for schedules in lists:
+            found["schedules"] = [
+                own,
+                *({"slug": SCHEDULE_SLUG, "active": False, "schedule": one} for one in schedules),
+            ]
+            assert plan_registration(client, (backup,), "").changes == {"snapshot-backup/prod-a": change}
+
+
+def test_an_old_copy_of_a_cluster_file_does_not_end_backups() -> None:
+    client, flows = server("prod-a"), ("restore-drill", "snapshot-backup", "verify-snapshots")
+    client.read_flows = lambda **_: [SimpleNamespace(id=uuid4(), name=name) for name in flows]
+    schedule = {"slug": SCHEDULE_SLUG, "active": True, "schedule": {"cron": "0 */6 * * *"}}
+    answer = client.request.return_value.json
+    (one,) = answer.return_value
+    answer.side_effect = [[{**one, "name": f"prod-a-{name}", "schedules": [schedule]}] for name in flows] * 2
+    old = build_deployment_specs({"prod-a": etcd_specs.cluster()})
+    plan = plan_registration(client, old, "")
+    assert plan.changes["snapshot-backup/prod-a"] == "keep"
+    assert "prod-a is left as it is" in plan.as_text()
+    ending = ", ".join(f"{name} (now 0 */6 * * * UTC)" for name in flows)
+    assert f"the schedules of {ending}\n" in plan.as_text(), "the command that it names ends all of them"
+    assert "--remove" not in plan.as_text()
+    meant = plan_registration(client, old, "", named=["prod-a"])
+    assert (meant.changes["snapshot-backup/prod-a"], dict(meant.left)) == ("change", {})
+
+
+def test_a_plan_shows_if_an_old_copy_would_make_backups_rarer() -> None:
+    client, wanted = server("prod-a"), build_deployment_specs({"prod-a": continuous()})
+    schedule = {"slug": SCHEDULE_SLUG, "active": True, "schedule": {"cron": "*/15 * * * *"}}
+    client.request.return_value.json.return_value[0]["schedules"] = [schedule]
+    text = plan_registration(client, wanted, "").as_text()
+    assert "snapshot-backup/prod-a  (0 */6 * * * UTC, instead of */15 * * * *)" in text
+    schedule["schedule"] = {"interval": 900.0}  # edited in the UI
+    assert "snapshot-backup/prod-a  (0 */6 * * * UTC)" in plan_registration(client, wanted, "").as_text()
+
+
+def test_alerts_stay_unless_told_otherwise() -> None:
+    specs, block = build_automation_specs({"a": continuous()}), uuid4()
+    present = [
+        each.to_prefect(block) for each in (*specs, missed_backup_automation("prod-b", timedelta(hours=9), "beta"))
+    ]
+    client = Mock(read_automations=lambda **_: present)
+
+    def planned(notify: str, *clusters: str) -> dict[str, str]:
+        return dict(register_automations(client, specs, notify, clusters=clusters, plan_only=True))
+
+    assert "etcd-flows: backup missed: a" in planned(""), "`deploy --remove` takes the file's name"
+    assert {*planned("").values()} == {"keep"}, "messages are sent to the same block, and prod-b has a file elsewhere"
+    assert planned("", "prod-b")["etcd-flows: backup missed: prod-b"] == "remove"
+    assert {*planned("none", "prod-b").values()} == {"change", "remove"}
+
+
+def test_clusters_by_their_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    environ = {"ETCD_FLOWS_CLUSTERS": str(tmp_path)}
+    with pytest.raises(InputError, match="no cluster file in"):
+        load_all_clusters(environ)
+    (tmp_path / "b.yaml").write_text("name: beta\n" + HOSTS)
+    (tmp_path / "a.yml").write_text("name: alpha\n" + HOSTS)
+    assert {name: cluster.name for name, cluster in load_all_clusters(environ).items()} == {"a": "alpha", "b": "beta"}
+    (tmp_path / "copy.yaml").write_text("name: beta\n" + HOSTS.replace("10.0.0.11", "10.0.0.99"))
+    (error,) = duplicate_cluster_errors(load_all_clusters(environ).values())
+    assert f"both {tmp_path / 'b.yaml'} and {tmp_path / 'copy.yaml'} have `name: beta`" in error.message
+    monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
+    with pytest.raises(InputError, match="have `name: beta`"):
+        run_deploy("pool", "", plan_only=True, as_json=True)
+    for name in ("b", "copy"):
+        (tmp_path / f"{name}.yaml").write_text(f"name: {name}\npki: {{state_dir: ./state}}\n{HOSTS}")
+    (error,) = duplicate_cluster_errors(load_all_clusters(environ).values())
+    assert f"have `pki.state_dir: {tmp_path / 'state'}`" in error.message
+    (tmp_path / "copy.yaml").unlink()
+    (tmp_path / "a-link.yaml").symlink_to(tmp_path / "b.yaml")
+    assert set(load_all_clusters(environ)) == {"a", "b"}, "a link is no other cluster"
+    (tmp_path / "a-link.yaml").unlink()
+    (tmp_path / "a.yml").write_text("name: alpha\nhost: 1\n")
+    (tmp_path / "b.yaml").write_text("name: [")
+    with pytest.raises(MultipleErrors) as caught:
+        load_all_clusters(environ)
+    assert "a.yml" in str(caught.value)
+    assert "b.yaml" in str(caught.value)
+    (tmp_path / "a.yml").write_text("name: alpha\n" + HOSTS)
+    warned: list[EtcdFlowsError] = []
+    assert set(load_all_clusters(environ, warned.append)) == {"a"}, "`serve` goes on with the others"
+    assert "b.yaml" in str(warned[0])
+    assert "scheduled backups included, fail until" in str(warned[0]), "it is still registered"
+
+
+@pytest.mark.parametrize(
+    ("files", "named", "remove", "refused"),
+    [
+        ("mine typo", "mine", "", ""),
+        ("mine typo", "", "old", ""),
+        ("mine copy-1 copy-2", "mine", "", ""),
+        ("", "", "old", ""),
+        ("mine typo", "", "", "shedule"),
+        ("mine typo", "typo", "", "shedule"),
+        ("mine copy-1 copy-2", "copy-1", "", "have `name: copy`"),
+        ("mine typo", "", "typo", "it has a cluster file"),
+        ("mine", "old", "", "no cluster file old.yaml"),
+    ],
+)
+def test_files_of_others_do_not_prevent_a_registration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: str, named: str, remove: str, refused: str
+) -> None:
+    for name in files.split():
+        text = "snapshots: {shedule: 0 1 * * *}\n" if name == "typo" else ""
+        (tmp_path / f"{name}.yaml").write_text(f"name: {name.partition('-')[0]}\n{HOSTS}{text}")
+    monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
+    monkeypatch.setattr(
+        "deployments.server.specs.configure_prefect_client", Mock(side_effect=EtcdFlowsError("it went on"))
+    )
+    with pytest.raises(EtcdFlowsError, match=refused or "it went on"):
+        run_deploy("", "", remove.split(), named.split(), plan_only=True, as_json=False)
+
+
+def test_a_copied_cluster_file_does_not_stop_the_service(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The backups of all clusters depend on it."""
+    for name in ("a", "copy"):
+        (tmp_path / f"{name}.yaml").write_text("name: alpha\n" + HOSTS)
+    monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
+    monkeypatch.setattr("signal.signal", Mock())
+    monkeypatch.setattr(
+        serve, "LocalPrefectServer", Mock(from_environment=Mock(side_effect=EtcdFlowsError("it went on")))
+    )
+    assert serve.run_serve(Mock()) == EtcdFlowsError.exit_code
+    said = capsys.readouterr().err
+    assert "it went on" in said
+    assert "have `name: alpha`" in said
+
+
+@pytest.mark.parametrize(("until", "runs"), [("1h", "are paused until 20"), ("now", "are active again, but")])
+def test_a_monitoring_host_that_is_down_does_not_hide_a_pause(
+    monkeypatch: pytest.MonkeyPatch, until: str, runs: str
+) -> None:
+    monkeypatch.setattr(pause, "load_cluster_with_secrets", lambda _: watched())
+    monkeypatch.setattr(pause, "_schedules", Mock())
+    monkeypatch.setattr(pause, "open_shell", Mock(side_effect=HostUnreachable("timed out", state="nothing was run")))
+    with pytest.raises(HostUnreachable) as caught:
+        pause.run_pause("prod-a", until, as_json=False)
+    assert f"scheduled runs {runs}" in str(caught.value.state)
+
+
+def test_shipped_examples_are_nobodys_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(Path(__file__).parents[2])
+    with pytest.raises(InputError, match="no cluster file in"):
+        load_all_clusters({})
+
+
+@pytest.mark.parametrize(
+    ("code", "state", "kind"),
+    [(422, "", InputError), (504, "", PrefectApiError), (422, REGISTRATION_INCOMPLETE, PrefectApiError)],
+)
+def test_only_refused_parameters_are_to_be_corrected(code: int, state: str, kind: type[EtcdFlowsError]) -> None:
+    """A proxy may give up on a request that started a run, and `deploy` has no form."""
+    request = httpx.Request("POST", "http://127.0.0.1/api")
+    failed = PrefectHTTPStatusError("failed", request=request, response=httpx.Response(code, request=request))
+    with pytest.raises(kind) as caught, translate_api_errors("http://127.0.0.1/api", state):
+        raise failed
+    assert ("correct the parameters" in str(caught.value)) == (kind is InputError)
+    assert ("nothing was started" in str(caught.value)) == (kind is InputError)
+
+
+def test_parameters_as_typed() -> None:
+    assert parse_flow_parameters(["a=true", "b=x=y", 'c=["etcd-01"]', "d=", "e=12"]) == {
+        "a": True,
+        "b": "x=y",
+        "c": ["etcd-01"],
+        "d": "",
+        "e": 12,
+    }
+    with pytest.raises(InputError):
+        parse_flow_parameters(["--plan"])

@@ -1,0 +1,108 @@
+"""Ten times as much data takes about ten times as long, not a hundred times."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from threading import Thread
+
+import pytest
+
+from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes
+from tasks.snapshots.backup.continuous import find_outdated_base_snapshot, find_resume_point
+from tasks.snapshots.catalog.find import find_snapshot, summarize_catalog
+from tasks.snapshots.catalog.latest import find_latest_stored_state
+from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
+from tasks.snapshots.catalog.recovery_target import SegmentIndex, find_base_snapshot_ids, find_segments_before_base
+from tasks.snapshots.catalog.repository import newest_stored_time
+from tasks.snapshots.catalog.segments import ChangeSegment
+from tasks.snapshots.catalog.sidecars import VerificationStatus
+from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease
+from tasks.snapshots.stores.directory import DirectoryStore
+from tests.support.restore.sources import cluster, restoration
+from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of, manifest_of
+
+CLUSTER_ID = "cdf818194e3a8c32"
+TIMES = 8
+
+
+def leases(count: int) -> Callable[[], object]:
+    found = tuple(DatabaseLease(f"{n:x}", 30 if n % 2 else 90_000, (b"/a/%d" % n,)) for n in range(count))
+    contents = DatabaseContents(200, 200, 0, count, found, (), False, (), (), "3.6", 5, 2, ("a",))
+    return partial(
+        snapshot_contents_notes,
+        cluster(),
+        restoration(cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
+        contents,
+    )
+
+
+def stored(snapshots: int) -> Catalog:
+    """Hourly snapshots, and changes in files that were never merged."""
+    entries = []
+    for number in range(snapshots):
+        taken, revision = NOW - timedelta(hours=number), 1_000_000 - 60 * number
+        made = manifest_of(taken, b"", number, revision_min=revision, revision_max=revision, notes=())
+        entries.append(CatalogEntry("local", made, (), VerificationStatus("stored")))
+    lineage, files = f"{CLUSTER_ID}.{entries[-1].id}", []
+    for number in range(6 * snapshots):
+        until, ended = 1_000_000 - 10 * number, NOW.timestamp() - 600 * number
+        files.append(ChangeSegment("local", f"{until}", lineage, until - 10, until, ended - 600, ended, 100))
+    return Catalog("local", "/srv", "prod-a", None, tuple(entries), segments=SegmentIndex(reversed(files)))
+
+
+def asked(question: Callable[[Catalog], object]) -> Callable[[int], Callable[[], object]]:
+    def prepare(count: int) -> Callable[[], object]:
+        catalog = stored(count)
+        return lambda: question(replace(catalog, segments=SegmentIndex(catalog.segments)))
+
+    return prepare
+
+
+def test_a_directory_is_not_read_with_a_thread_for_each_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, 10,000 snapshots took two minutes to list."""
+    store, count, started, start = DirectoryStore("local", tmp_path, "prod-a"), 120, list[Thread](), Thread.start
+    for number in range(count):
+        add_stored_snapshot(store, NOW, number)
+
+    def count_and_start(thread: Thread) -> None:
+        started.append(thread)
+        start(thread)
+
+    monkeypatch.setattr(Thread, "start", count_and_start)
+    assert len(catalog_of(store).entries) == count
+    assert len(started) < count / 2
+
+
+@pytest.mark.parametrize(
+    ("prepare", "count"),
+    [
+        pytest.param(leases, 500, id="leases in a snapshot"),
+        *(
+            pytest.param(asked(question), 100, id=name)
+            for name, question in {
+                "list": lambda one: summarize_catalog(one, NOW),
+                "latest": lambda one: find_latest_stored_state([one], NOW),
+                "at a time": lambda one: find_snapshot([one], "at 2026-11-24 12:00"),
+                "at a revision": lambda one: find_snapshot([one], "at revision 999500"),
+                "newest state": newest_stored_time,
+                "retention": find_base_snapshot_ids,
+                "old changes": lambda one: find_segments_before_base(one, 3600, NOW.timestamp()),
+                "resume": lambda one: find_resume_point([one], CLUSTER_ID, NOW),
+                "new snapshot": lambda one: find_outdated_base_snapshot([one], one.segments[0].lineage),
+            }.items()
+        ),
+    ],
+)
+def test_work_grows_with_the_data(prepare: Callable[[int], Callable[[], object]], count: int) -> None:
+    def cpu(work: Callable[[], object]) -> float:
+        began = time.thread_time()
+        work()
+        return time.thread_time() - began
+
+    small, large = prepare(count), prepare(TIMES * count)
+    assert min(cpu(large) for _ in range(3)) < 3 * TIMES * min(cpu(small) for _ in range(3))
