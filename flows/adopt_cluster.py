@@ -31,7 +31,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.members.adoption import find_previous_units, plan_adoption
 from tasks.members.bootstrap import ClusterIdentity
 from tasks.output.progress import emit
-from tasks.pki.operator import load_ca_without_key
+from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import RunContext
 from tasks.plans.render import publish_plan
 

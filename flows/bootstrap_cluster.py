@@ -22,6 +22,7 @@ from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change, run_draft
 from flows.steps.snapshots import NO_SAFETY_SNAPSHOT, run_plan_saving_history
 from tasks.cluster.advice import ACCEPT_EMPTY_CLUSTER, advise_next_step
+from tasks.cluster.authority import ensure_operator_certificate
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.facts import add_lost_host_remedies, gather_all_facts, gather_certificate_facts, gather_facts
 from tasks.cluster.inspect import (
@@ -50,7 +51,7 @@ from tasks.output.outputs import From
 from tasks.output.progress import emit
 from tasks.output.tables import Table
 from tasks.output.units import plural
-from tasks.pki.operator import ensure_operator_certificate, load_ca_without_key
+from tasks.pki.authority import load_ca_without_key
 from tasks.plans import render
 from tasks.plans.model import Plan, RunContext, make_plan
 from tasks.plans.render import publish_plan
@@ -155,7 +156,7 @@ def _apply(draft: Draft, materials: RunContext, accept: Collection[str]) -> Draf
     """Apply the plan. Hooks that start the clients after a restore, and did not run, are run last."""
     hooks = [phase for phase in draft.plan.phases if any(isinstance(step.action, RunHook) for step in phase.steps)]
     rest = tuple(phase for phase in draft.plan.phases if phase not in hooks)
-    run_plan_saving_history(replace(draft, plan=replace(draft.plan, phases=rest)), materials, accept=accept)
+    run_plan_saving_history(replace(draft, plan=make_plan(FLOW, draft.plan.cluster, rest)), materials, accept=accept)
     for phase in hooks:
         run_hooks(phase, materials, RestoreProgress())
     return draft

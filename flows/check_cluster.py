@@ -50,7 +50,7 @@ from tasks.output.artifacts import publish_findings
 from tasks.output.events import publish_event
 from tasks.output.progress import emit
 from tasks.output.units import plural
-from tasks.pki.operator import load_ca_without_key
+from tasks.pki.authority import load_ca_without_key
 from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
 from tasks.pki.rotation import read_ca_rotation
 from tasks.restore.hooks import pending_hook_names

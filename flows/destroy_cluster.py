@@ -29,6 +29,7 @@ from tasks.members.previous_setup import NO_RESTART, plan_adoption_rollback, pre
 from tasks.output.progress import emit
 from tasks.pki.plan import removable_pki_files
 from tasks.plans.model import Phase, Plan, RunContext, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.plans.render import publish_plan
 from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
 
@@ -149,6 +150,6 @@ def _uninstall(cluster: Cluster, facts: Mapping[str, HostFacts], *, delete_data:
         for host in cluster.hosts
     ]
     return [
-        Phase("stop the members", tuple(step for step in stop if step)),
-        Phase("remove etcd's files", tuple(step for step in remove if step)),
+        HostPhase("stop-member", "stop the members", tuple(step for step in stop if step)),
+        HostPhase("uninstall-etcd", "remove etcd's files", tuple(step for step in remove if step)),
     ]

@@ -96,7 +96,7 @@ def _restore(draft: RestoreDraft, materials: RunContext, options: DisasterRestor
     inputs, spec, course = draft.inputs, materials.cluster, RestoreProgress()
     restoration = inputs.restoration
     safety = take_safety_snapshot(draft.found, options.accept, "before a restore") if inputs.answers else ""
-    materials.stored = bool(safety)
+    materials.outcome.safety_snapshot = safety
     publish_event("restore.started", spec.name, restore_event_payload(restoration))
     try:
         apply_restore(draft, materials, course)

@@ -36,8 +36,8 @@ from tasks.output import tables
 from tasks.output.artifacts import publish_table
 from tasks.output.progress import emit
 from tasks.output.tables import Table, format_narrow_table, make_table
+from tasks.pki.authority import load_ca_without_key
 from tasks.pki.client import client_cert_paths
-from tasks.pki.operator import load_ca_without_key
 from tasks.plans import render
 from tasks.plans.model import Plan
 from tasks.plans.render import publish_plan

@@ -13,7 +13,7 @@ from flows.restoring.joining import store_data_dirs_as_snapshots
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from flows.runtime.load import load_flow_cluster
-from flows.steps.runner import Change, Draft, apply_change, one_for_all, run_phase
+from flows.steps.runner import Change, Draft, apply_change, one_for_all
 from tasks.cluster.facts import gather_facts, warn_unreachable_hosts
 from tasks.cluster.inspect import advise_from_live_state, inspect_members
 from tasks.cluster.metrics import publish_host_metrics
@@ -32,6 +32,7 @@ from tasks.members.old_data_dirs import (
 )
 from tasks.members.plan import StoreDataDirAsSnapshot
 from tasks.output.outputs import From, picked
+from tasks.plans.executor import run_phase
 from tasks.plans.model import RunContext, make_plan
 from tasks.plans.render import publish_plan
 from tasks.preflight.run import check_no_host_errors

@@ -17,7 +17,7 @@ from flows.reports.common import PlannedJson, PlannedResult
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from flows.runtime.load import load_flow_cluster
-from flows.steps.runner import Change, Draft, apply_change, run_phase_or_compare_data
+from flows.steps.runner import Change, Draft, apply_change
 from tasks.cluster.facts import gather_facts, warn_unreachable_hosts
 from tasks.cluster.inspect import advise_from_live_state, inspect_members
 from tasks.config.cluster import Cluster, Host
@@ -27,6 +27,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.members.checks import find_host, foreign_host_reason, membership_change_errors, quorum_loss_errors
 from tasks.members.plan import plan_member_removal
 from tasks.output.progress import emit
+from tasks.plans.executor import run_phase
 from tasks.plans.model import RunContext
 from tasks.plans.render import publish_plan
 
@@ -62,7 +63,7 @@ def remove_member(cluster: str, options: RemoveMember) -> RemovalResult:
 
 def _apply(draft: Draft, materials: RunContext) -> Draft:
     for phase in draft.plan.phases:
-        run_phase_or_compare_data(phase, materials)
+        run_phase(phase, materials)
     return draft
 
 

@@ -27,8 +27,8 @@ from tasks.errors import EtcdFlowsError
 from tasks.hosts.facts import HostFacts
 from tasks.members.rolling import plan_certificate_rollout
 from tasks.output.progress import emit
+from tasks.pki.authority import load_ca_without_key
 from tasks.pki.certificates import EXTERNAL_CLIENT_CERT_NAMES, format_utc_minute
-from tasks.pki.operator import load_ca_without_key
 from tasks.pki.plan import WriteCertificates, plan_certificates
 from tasks.pki.renewal import RENEW_AT_HALF_LIFETIME, host_cert_expiries, host_cert_path
 from tasks.plans.model import Step, make_plan

@@ -33,7 +33,8 @@ from tasks.pki import rotation
 from tasks.pki.plan import plan_certificates
 from tasks.pki.renewal import KUBE_APISERVER_CERT_PATH, host_cert_path
 from tasks.pki.rotation import CaRotation
-from tasks.plans.model import Phase, Step, make_plan
+from tasks.plans.model import Step, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.plans.render import publish_plan
 from tasks.preflight.run import check_no_host_errors
 
@@ -183,7 +184,9 @@ def draft_ca_rotation_stage(cluster: Cluster, facts: Mapping[str, HostFacts], kn
         phases = plan_rolling_restart(cluster, facts, seen, leader, steps)
     elif stage == "trust" and signer.cert.not_valid_after_utc <= now:
         notes = ["the CA has expired, so the members serve clients only after `--stage issue`", *notes]
-        phases = [Phase("restart the members", tuple(step for host in steps.values() for step in host))]
+        phases = [
+            HostPhase("restart-member", "restart the members", tuple(step for host in steps.values() for step in host))
+        ]
     else:
         raise advise_from_live_state(inspect_members(cluster, facts, views=views)).to_error()
     return Draft(make_plan(FLOW, cluster.name, phases, notes))

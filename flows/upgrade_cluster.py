@@ -14,7 +14,7 @@ from flows.declarations.clusters import UpgradeCluster
 from flows.reports.common import PlannedResult
 from flows.runtime.cluster_flow import cluster_flow
 from flows.runtime.load import load_flow_cluster
-from flows.steps.runner import Change, Draft, apply_change, one_for_all, run_phase_or_compare_data
+from flows.steps.runner import Change, Draft, apply_change, one_for_all
 from tasks.cluster.facts import add_lost_host_remedies, gather_all_facts, gather_facts
 from tasks.cluster.inspect import inspect_members
 from tasks.cluster.member_status import get_member_statuses, publish_member_table, require_healthy_members
@@ -28,6 +28,7 @@ from tasks.etcd.versions import minor_version_of, parse_version
 from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
 from tasks.output.units import format_duration
+from tasks.plans.executor import run_phase
 from tasks.plans.model import Phase, RunContext, make_plan
 from tasks.plans.render import publish_plan
 from tasks.preflight.run import check_no_host_errors
@@ -173,7 +174,7 @@ def _run(phase: Phase, found: ClusterState, materials: RunContext, accept: Colle
         with one_for_all(phase, materials):
             take_safety_snapshot(found, accept, "before an upgrade of etcd")
     elif phase.steps:
-        run_phase_or_compare_data(phase, materials)
+        run_phase(phase, materials)
 
 
 def _go_back(stage: VersionChange, cluster: Cluster, materials: RunContext, error: EtcdFlowsError) -> None:
@@ -191,7 +192,7 @@ def _go_back(stage: VersionChange, cluster: Cluster, materials: RunContext, erro
                 if not any(
                     isinstance(step.action, SnapshotBeforeUpgrade | CompareMemberHashes) for step in phase.steps
                 ):
-                    run_phase_or_compare_data(phase, materials)
+                    run_phase(phase, materials)
     except EtcdFlowsError as second:
         error.state = f"members run etcd {', '.join(sorted(running))}; going back failed as well: {second.message}"
         return

@@ -1,69 +1,122 @@
 """The tasks of a flow, and the run that executes them.
 
-A task is a function that flows call by ``submit``, usually once per host and on all hosts at the same time. This module
-runs tasks in threads. A flow that Prefect runs has another :class:`Run`, which makes each of them a Prefect task (see
-:mod:`flows.runtime.prefect.run`). The retries are the same.
+A task is a function that can be retried, and that flows usually ``submit`` once per host, to all hosts in parallel.
+
+The tasks that a flow starts are the nodes of its graph. Each depends on the tasks that the flow has waited for before
+it started it. Tasks that another task starts are a part of that one: they have the same retries, but are no nodes.
+
+This module runs tasks in threads. A flow that Prefect runs has another :class:`Run`, which makes each node a Prefect
+task (see :mod:`flows.runtime.prefect.run`).
 """
 
 from __future__ import annotations
 
+import inspect
 import threading
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_exponential, wait_random
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Result = TypeVar("Result", covariant=True)
+T_co = TypeVar("T_co", covariant=True)
 
-#: How often a task is tried again, after about 1, 2 and 4 seconds.
+#: How often a task is retried, after about 1, 2 and 4 seconds.
 RETRIES = 3
 #: Tasks that run at the same time: more than a cluster has members.
 THREADS = 32
 
+#: Decides whether a task is retried after an error.
+RetryCondition = Callable[[BaseException], bool]
 
-class Pending(Protocol[Result]):
+
+class Pending(Protocol[T_co]):
     """The result of a submitted task."""
 
-    def result(self) -> Result:
+    def result(self) -> T_co:
         """Wait for the result. Raises the task's error."""
+
+
+_inside_task: ContextVar[bool] = ContextVar("inside_task", default=False)
+
+
+@dataclass(frozen=True)
+class TaskCall(Generic[T]):
+    """One execution of a task, with its arguments.
+
+    Args:
+        name: What the task does, as Prefect's UI lists it: ``stop-member``.
+        label: Name of this execution in the graph: ``stop etcd-01``. At most three words, since longer labels are cut.
+        function: The work, with all its arguments.
+        retry_if: None to never retry.
+    """
+
+    name: str
+    label: str
+    function: Callable[[], T]
+    retry_if: RetryCondition | None = None
+
+    def submit(self) -> Pending[T]:
+        """Start the task in a thread, and return immediately."""
+        if _inside_task.get():
+            return current_run().submit_in_thread(self)
+        return current_run().submit_node(self)
+
+    def run(self) -> T:
+        """Execute the task in this thread, and return its result."""
+        if _inside_task.get():
+            return current_run().run_with_retries(self)
+        return current_run().run_node(self)
+
+    def attempt(self) -> T:
+        """Call the function once; for implementations of :class:`Run`."""
+        token = _inside_task.set(True)
+        try:
+            return self.function()
+        finally:
+            _inside_task.reset(token)
 
 
 @dataclass(eq=False)
 class Task(Generic[P, T]):
-    """A task, created by :func:`task`.
-
-    Args:
-        name: Name of the task in Prefect's UI.
-        run_name: Name of one execution, with its parameters in braces.
-        retry_if: Whether to try again after an error; None to never do so.
-    """
+    """A function that was made a task by :func:`task`."""
 
     function: Callable[P, T]
     name: str
-    run_name: str
-    retry_if: Callable[[BaseException], bool] | None
+    label: str
+    retry_if: RetryCondition | None
 
     def submit(self, *args: P.args, **kwargs: P.kwargs) -> Pending[T]:
-        """Start the task, and return immediately."""
-        return cast("Pending[T]", current_run().submit(self, *args, **kwargs))
+        """Start the task in a thread, and return immediately."""
+        return self._bind(*args, **kwargs).submit()
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Execute the task, and return its result."""
-        return cast(T, current_run().call(self, *args, **kwargs))
+        """Execute the task in this thread, and return its result."""
+        return self._bind(*args, **kwargs).run()
+
+    def _bind(self, *args: P.args, **kwargs: P.kwargs) -> TaskCall[T]:
+        arguments = inspect.signature(self.function).bind(*args, **kwargs).arguments
+        label = self.label.format(**arguments)
+        return TaskCall(self.name, label, partial(self.function, *args, **kwargs), self.retry_if)
 
 
-def task(
-    name: str, run_name: str, retry_if: Callable[[BaseException], bool] | None = None
-) -> Callable[[Callable[P, T]], Task[P, T]]:
-    """Make a function a task of flows; see :class:`Task`."""
-    return lambda function: Task(function, name, run_name, retry_if)
+def task(name: str, label: str = "", retry_if: RetryCondition | None = None) -> Callable[[Callable[P, T]], Task[P, T]]:
+    """Make a function a task.
+
+    Args:
+        name: What it does, as Prefect's UI lists it: ``fetch-release``.
+        label: Name of one execution in the graph, with parameters in braces: ``probe {host.name}``. By default the
+            name, with spaces.
+        retry_if: None to never retry.
+    """
+    return lambda function: Task(function, name, label or name.replace("-", " "), retry_if)
 
 
 class Run:
@@ -85,22 +138,30 @@ class Run:
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="task")
         self._ended = threading.Event()
 
-    def submit(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Pending[Any]:
-        """Start a task in a thread."""
-        return self._threads.submit(copy_context().run, self.call, task, *args, **kwargs)
+    def submit_node(self, call: TaskCall[T]) -> Pending[T]:
+        """Start a task that is a node of the flow's graph."""
+        return self.submit_in_thread(call)
 
-    def call(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Execute a task, and try again after errors that its ``retry_if`` accepts."""
-        if task.retry_if is None:
-            return task.function(*args, **kwargs)
+    def run_node(self, call: TaskCall[T]) -> T:
+        """Execute a task that is a node of the flow's graph."""
+        return self.run_with_retries(call)
+
+    def submit_in_thread(self, call: TaskCall[T]) -> Pending[T]:
+        """Start :meth:`run_with_retries` in a thread."""
+        return self._threads.submit(copy_context().run, self.run_with_retries, call)
+
+    def run_with_retries(self, call: TaskCall[T]) -> T:
+        """Execute a task, and retry it after errors that its ``retry_if`` accepts."""
+        if call.retry_if is None:
+            return call.attempt()
         attempts = Retrying(
             stop=stop_after_attempt(RETRIES + 1),
             wait=wait_exponential() + wait_random(0, 0.5),
-            retry=retry_if_exception(task.retry_if),
+            retry=retry_if_exception(call.retry_if),
             sleep=self._pause,
             reraise=True,
         )
-        return attempts(task.function, *args, **kwargs)
+        return attempts(call.attempt)
 
     def _pause(self, seconds: float) -> None:
         if self._ended.wait(seconds):

@@ -168,7 +168,8 @@ def translate_api_errors(url: str, state: str = "") -> Iterator[None]:
             raise PrefectApiError(
                 f"the Prefect API at {url} rejects these credentials",
                 state="nothing was done",
-                remedy=f"set PREFECT_API_AUTH_STRING; `{format_cli_command('serve')}` keeps it in the file `auth` in its "
+                remedy=f"set PREFECT_API_AUTH_STRING; `{format_cli_command('serve')}` keeps it in the file "
+                "`auth` in its "
                 "--state directory",
             ) from error
         if state or code >= 500:

@@ -12,7 +12,7 @@ from typing import Annotated
 from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.common import MemberJson, PlannedJson, PlannedResult
 from flows.runtime.approval import check_confirmation
-from flows.steps.runner import Change, Draft, apply_change, one_for_all, run_phase_or_compare_data
+from flows.steps.runner import Change, Draft, apply_change, one_for_all
 from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
 from tasks.cluster.facts import gather_all_facts, gather_facts, warn_unreachable_hosts
 from tasks.cluster.hashes import has_member_diverged
@@ -43,8 +43,9 @@ from tasks.output.outputs import From
 from tasks.output.progress import emit
 from tasks.output.tables import Table, make_table
 from tasks.output.units import plural
-from tasks.pki.operator import load_ca_without_key
+from tasks.pki.authority import load_ca_without_key
 from tasks.pki.plan import PkiPlan, is_issuing_peer_cert, plan_certificates
+from tasks.plans.executor import run_phase
 from tasks.plans.model import Phase, RunContext, Step, make_plan
 from tasks.plans.render import TimelineJson, publish_plan
 from tasks.preflight.checks import validate_waiver_names
@@ -132,7 +133,7 @@ def _apply(
                 with one_for_all(phase, materials):
                     store_data_dirs_as_snapshots(draft.found, phase, accept)
             else:
-                run_phase_or_compare_data(phase, materials)
+                run_phase(phase, materials)
             took.append((phase.name, time.monotonic() - began))
     except EtcdFlowsError as error:
         error.state = error.state or "the other members are running; the previous data is unchanged"

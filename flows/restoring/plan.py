@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 from flows.runtime.approval import Approval
-from flows.steps.runner import Draft, one_for_all, run_phase
+from flows.steps.runner import Draft, one_for_all
 from tasks.cluster.facts import gather_all_facts, gather_reachable_facts
 from tasks.cluster.inspect import inspect_members
 from tasks.cluster.state import ClusterState
@@ -26,9 +26,11 @@ from tasks.members.bootstrap import plan_start_stopped_members
 from tasks.members.checks import disk_space_errors, host_ownership_errors
 from tasks.output.progress import emit
 from tasks.output.units import format_age, format_size
-from tasks.pki.operator import load_ca_without_key
+from tasks.pki.authority import load_ca_without_key
 from tasks.pki.plan import plan_certificates
+from tasks.plans.executor import run_phase
 from tasks.plans.model import Phase, RunContext, Step
+from tasks.plans.phases import HostPhase
 from tasks.restore.estimates import LastKnownState, describe_data_loss
 from tasks.restore.fetch_source import PreparedSnapshot, trial_start
 from tasks.restore.hooks import RunHook, encode_pending_hooks, plan_post_verification_hooks
@@ -245,10 +247,10 @@ def _finish(draft: RestoreDraft, materials: RunContext, course: RestoreProgress,
         if not errors or len(facts) < restoration.majority:
             raise error
         emit("warning", f"continuing without {', '.join(errors)}: {error.message}")
-        course.missing, here, phases = tuple(errors), materials.only(facts), draft.plan.phases
+        course.missing, here, phases = tuple(errors), materials.with_only_hosts(facts), draft.plan.phases
         # It may be unknown whether the first host was switched. All are held, so it is safe to switch another one.
         switches = (step for phase in phases for step in phase.steps if step.name == "switch" and step.host in facts)
-        run_phase(Phase("switch the other hosts to the restored data", tuple(switches)), here)
+        run_phase(HostPhase("switch-member", "switch the other hosts to the restored data", tuple(switches)), here)
         found = inspect_members(
             draft.inputs.cluster, gather_all_facts(here.cluster), errors, dead=restoration.lost_hosts
         )
@@ -271,7 +273,7 @@ def _back(materials: RunContext, course: RestoreProgress, *, gated: bool) -> str
     emit("phase", "nothing was replaced: start the members on their previous data")
     try:
         facts, errors = gather_reachable_facts(materials.cluster)
-        materials, steps = materials.only(facts), list[Step]()
+        materials, steps = materials.with_only_hosts(facts), list[Step]()
         cluster = materials.cluster
         for host in cluster.hosts:
             state = get_state_file(facts[host.name])
@@ -279,10 +281,10 @@ def _back(materials: RunContext, course: RestoreProgress, *, gated: bool) -> str
                 free = WriteStateFile(replace(state, held=False), facts[host.name].state)
                 steps += [Step(host.name, "state", "lift its hold", free)]
                 steps += [Step(host.name, "start", "start etcd", StartMember(restart=False))]
-        run_phase(Phase("start the members", tuple(steps)), materials)
+        run_phase(HostPhase("start-member", "start the members", tuple(steps)), materials)
         gated = gated and len(facts) > len(errors)
         gates = tuple(bootstrap.plan_readiness_check(cluster, host) for host in cluster.hosts if steps and gated)
-        run_phase(Phase("wait until the member is ready", gates), materials)
+        run_phase(HostPhase("wait-for-member", "wait until the member is ready", gates), materials)
     except EtcdFlowsError as error:
         check = cluster.command("check-cluster")
         return f"the members could not all be started on their previous data ({error.message}); run: {check}"

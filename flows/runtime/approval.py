@@ -101,34 +101,33 @@ def check_confirmation(cluster: Cluster, confirm: str) -> None:
         )
 
 
-def require_approval(plan: Plan, digest: str, asked: ApprovalRequest, snapshot: str = "") -> Approval:
+def require_approval(plan: Plan, request: ApprovalRequest) -> Approval:
     """Return the approval of this plan.
 
     Raises:
         ApprovalNeeded: The plan has not been approved yet.
     """
-    given, why_again = asked.answer, asked.expiry_reason
-    if given is not None:
-        if given.cluster.strip() != plan.cluster:
-            why_again = f"{given.cluster!r} was typed, which is not this cluster's name."
-        elif asked.digest != digest:
-            why_again = _CHANGED
-        else:
-            emit("info", f"approved by {given.requested_by or 'an unnamed person'}: {given.reason}")
-            return given
-    raise approval_needed_error(plan, digest, asked, snapshot, why_again)
+    answer = request.answer
+    if answer is None:
+        raise approval_needed_error(plan, request, request.expiry_reason)
+    if answer.cluster.strip() != plan.cluster:
+        raise approval_needed_error(plan, request, f"{answer.cluster!r} was typed, which is not this cluster's name.")
+    if request.digest != plan.digest:
+        raise approval_needed_error(plan, request)
+    emit("info", f"approved by {answer.requested_by or 'an unnamed person'}: {answer.reason}")
+    return answer
 
 
 _CHANGED = "The hosts have changed since the plan was approved, and so has the plan."
 
 
-def approval_needed_error(
-    plan: Plan, digest: str, asked: ApprovalRequest, snapshot: str, why_again: str = _CHANGED
-) -> ApprovalNeeded:
-    """Create the exception for a plan that needs approval, by default because it has changed; see
-    :func:`require_approval`.
+def approval_needed_error(plan: Plan, request: ApprovalRequest, why_again: str = _CHANGED) -> ApprovalNeeded:
+    """Create the exception that suspends the run until a plan is approved.
+
+    Args:
+        why_again: Why an earlier approval is not valid; empty if there was none. By default, the plan has changed.
     """
     if why_again:
         emit("warning", f"approval needed again: {why_again}")
     emit("info", "the plan is waiting for approval")
-    return ApprovalNeeded(plan, f"{digest}\n{snapshot}", asked, why_again)
+    return ApprovalNeeded(plan, f"{plan.digest}\n{request.snapshot}", request, why_again)

@@ -19,8 +19,9 @@ from tasks.monitoring.files import (
 )
 from tasks.monitoring.plan import plan_stop_monitoring_phases
 from tasks.monitoring.tasks import inspect_monitoring_host
-from tasks.pki.operator import load_ca_without_key
-from tasks.plans.model import Phase, Plan, make_plan
+from tasks.pki.authority import load_ca_without_key
+from tasks.plans.model import Plan, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.ssh.parallel import collect_task_results
 
 
@@ -92,7 +93,13 @@ def _client_draft(spec: Cluster, facts: Mapping[str, MonitoringFacts], flow: str
     # Where there is no key yet, enable-monitoring has not been run.
     there = [seen.host for seen in facts.values() if folder and seen.host.file(f"{folder}/client.key").present]
     steps = (plan_prometheus_client_cert(spec, host, load_ca_without_key(spec), renew_at) for host in there)
-    return Draft(make_plan(flow, spec.name, [Phase("renew on the monitoring host", tuple(filter(None, steps)))]))
+    return Draft(
+        make_plan(
+            flow,
+            spec.name,
+            [HostPhase("renew-certificate", "renew on the monitoring host", tuple(filter(None, steps)))],
+        )
+    )
 
 
 def renew_prometheus_certificate(spec: Cluster, shown: Draft, flow: str, renew_at: float) -> None:

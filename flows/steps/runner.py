@@ -10,28 +10,22 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Generic, Self, TypeVar, cast
 
+from flows.runtime.apply import PlanChanged, needs_consent
 from flows.runtime.approval import Approval, ApprovalRequest, approval_needed_error, require_approval
-from tasks.cluster.facts import gather_all_facts
-from tasks.cluster.hashes import check_members_have_same_data
+from tasks.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
 from tasks.cluster.locking import Facts, Locked, cluster_lock
-from tasks.cluster.quorum import CompareMemberHashes
-from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError, LockLost, Refused, TransientHostError
-from tasks.etcd.members import cluster_with_running_settings
+from tasks.config.cluster import Cluster
 from tasks.etcd.releases import fetch_etcd_releases
 from tasks.output.progress import emit
-from tasks.pki.operator import ensure_ca_for_plan, ensure_operator_certificate
 from tasks.pki.plan import EMPTY_PKI_PLAN, PkiPlan
-from tasks.plans.model import HostAction, Phase, Plan, RunContext, Step
+from tasks.plans.executor import run_phase
+from tasks.plans.model import Outcome as PlanOutcome
+from tasks.plans.model import Phase, Plan, RunContext
 from tasks.plans.render import publish_plan
 from tasks.releases.fetch import CachedRelease
-from tasks.run import task
-from tasks.ssh.errors import NOTHING_RUN_STATE, is_transient_host_error
-from tasks.ssh.parallel import run_task_on_hosts
-from tasks.ssh.shell import open_shell
 
 
 @dataclass(frozen=True)
@@ -123,7 +117,7 @@ def apply_change(change: Change[Facts, AnyDraft, Outcome]) -> Outcome | None:
     if shown.plan.empty:
         return None
     releases = change.fetch(change.cluster, shown.plan)  # first: it may take long, or fail
-    given = require_approval(shown.plan, shown.question, asking, shown.snapshot) if asking else None
+    given = require_approval(shown.plan, replace(asking, snapshot=shown.snapshot)) if asking else None
     lock = change.lock or cast(Any, cluster_lock(change.cluster, shown.plan.flow))
     with lock as locked:
         now = change.plan(locked.facts)
@@ -131,8 +125,8 @@ def apply_change(change: Change[Facts, AnyDraft, Outcome]) -> Outcome | None:
         now = now.approved(given) if given else now
         if now.plan.digest != shown.plan.digest:
             releases = change.fetch(change.cluster, now.plan)
-        authority = ensure_ca_for_plan(change.cluster, now.pki, now.plan)
-        return change.apply(now, RunContext(change.cluster, releases, authority, locked.lock))
+        authority = ensure_ca_for_plan(change.cluster, replace(now.plan, authority=now.pki.authority))
+        return change.apply(now, RunContext(change.cluster, locked.lock, PlanOutcome(now.plan), releases, authority))
 
 
 def _compare(change: Change[Any, AnyDraft, Any], now: AnyDraft) -> None:
@@ -145,64 +139,9 @@ def _compare(change: Change[Any, AnyDraft, Any], now: AnyDraft) -> None:
     if not change.exact and not needs_consent(change.shown.plan, now.plan):
         emit("warning", "the hosts have changed since the plan was shown: the plan was recomputed")
     elif change.asking is not None:
-        raise approval_needed_error(now.plan, now.question, change.asking, now.snapshot)
+        raise approval_needed_error(now.plan, replace(change.asking, snapshot=now.snapshot))
     else:
         raise PlanChanged
-
-
-def needs_consent(shown: Plan, now: Plan) -> bool:
-    """Whether a plan stops members or deletes something, and has other steps than the plan that was shown. Pure."""
-    before, after = ({(step.key, step.action.fingerprint()) for step in plan.steps} for plan in (shown, now))
-    return before != after and any(step.destructive for step in now.steps)
-
-
-class PlanChanged(Refused):
-    """The plan that would be applied is not the one that was shown; nothing of it was applied."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "the hosts have changed since the plan was shown, and so has the plan",
-            state="this run stopped no member and deleted no data",
-            remedy="check the new plan (--plan), then run again",
-        )
-
-
-@task("apply-steps", "{phase}-{host.name}", is_transient_host_error)
-def apply_steps(phase: str, host: Host, steps: tuple[Step, ...], materials: RunContext) -> None:
-    """Apply the steps of one host in one phase, in order, over one connection.
-
-    A retry starts again with the first step: every step is idempotent.
-    """
-    for step in steps:
-        action = step.action
-        if not isinstance(action, HostAction):
-            raise AssertionError(f"{step.key} is applied with its whole phase")
-        started = time.monotonic()
-        emit("start", step.summary, host=host.name, step=step.name)
-        try:
-            with open_shell(host, materials.lock.guard(host)) as shell:
-                action.apply(shell, host, materials)
-        except EtcdFlowsError as error:
-            emit("failed", step.summary, host=host.name, step=step.name, seconds=time.monotonic() - started)
-            if error.state == NOTHING_RUN_STATE:  # true only for the last attempt
-                error.state = "this step may have run partly; earlier steps of this run were not undone"
-            raise
-        emit("done", step.summary, host=host.name, step=step.name, seconds=time.monotonic() - started)
-
-
-def run_phase(phase: Phase, materials: RunContext) -> None:
-    """Apply one phase; see :func:`run_draft`. If it fails, its ``undo`` steps are run."""
-    materials.lock.check_held()
-    emit("phase", phase.name)
-    try:
-        _run_steps(phase, materials)
-    except LockLost:
-        raise
-    except EtcdFlowsError as error:
-        materials.lock.check_held()
-        if phase.undo:
-            _roll_back(phase, materials, error)
-        raise
 
 
 @contextmanager
@@ -216,48 +155,3 @@ def one_for_all(phase: Phase, materials: RunContext) -> Iterator[None]:
     yield
     for step in phase.steps:
         emit("done", step.summary, host=step.host, step=step.name, seconds=time.monotonic() - started)
-
-
-def _roll_back(phase: Phase, materials: RunContext, error: EtcdFlowsError) -> None:
-    """Run the undo steps of a failed phase, and describe the current state in the error."""
-    host = phase.undo[0].host
-    emit("phase", f"roll back: {phase.name}")
-    try:
-        _run_steps(Phase(f"roll back {host}", phase.undo), materials)
-    except EtcdFlowsError as second:
-        error.state = (
-            f"restoring {host}'s previous settings failed as well ({second.message}); the remaining members were not "
-            "changed"
-        )
-        if isinstance(second, TransientHostError):
-            error.remedy = f"make {host} reachable, then run again: it resumes from the current state"
-        else:
-            error.remedy = (
-                f"see the logs of etcd on {host}; correct the cluster file, or, if you have upgraded etcd, put "
-                "its previous programs back on all hosts; then run again"
-            )
-        return
-    error.state = f"{host} has its previous settings again and is healthy; the remaining members were not changed"
-    if not isinstance(error, TransientHostError):
-        error.remedy = "correct the setting in the cluster file and run again"
-
-
-def _run_steps(phase: Phase, materials: RunContext) -> None:
-    hosts = [materials.lock.host(name) for name in phase.hosts]
-    run_task_on_hosts(
-        hosts, lambda host: apply_steps.submit(phase.name, host, phase.of(host.name), materials), phase.name
-    )
-
-
-def run_phase_or_compare_data(phase: Phase, materials: RunContext) -> None:
-    """Run a phase: on each of its hosts, or once for all of them if it compares the data of members.
-
-    Raises:
-        GateFailed: The members have different data.
-    """
-    if not any(isinstance(step.action, CompareMemberHashes) for step in phase.steps):
-        run_phase(phase, materials)
-        return
-    with one_for_all(phase, materials):
-        compared = materials.cluster.with_only_hosts(phase.hosts)
-        check_members_have_same_data(cluster_with_running_settings(compared, gather_all_facts(compared)).hosts)

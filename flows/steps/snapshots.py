@@ -12,7 +12,8 @@ from textwrap import shorten
 from typing import Annotated, Any, Literal, TypedDict
 
 from flows.reports.common import PlannedJson, Result
-from flows.steps.runner import AnyDraft, one_for_all, run_phase
+from flows.steps.runner import AnyDraft, one_for_all
+from tasks.cluster.authority import ensure_operator_certificate
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.summary import offer_snapshots_in_forms
 from tasks.config.cluster import Cluster, Host
@@ -24,7 +25,7 @@ from tasks.output.outputs import From, picked
 from tasks.output.progress import emit
 from tasks.output.tables import Table, format_narrow_table, make_table
 from tasks.output.units import format_age, format_size, plural
-from tasks.pki.operator import ensure_operator_certificate
+from tasks.plans.executor import run_phase
 from tasks.plans.model import Plan, RunContext
 from tasks.plans.render import publish_plan
 from tasks.snapshots.backup.run import take_snapshot

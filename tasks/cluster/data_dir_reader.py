@@ -6,7 +6,6 @@ its write-ahead log is read directly. The result is stored as a snapshot, and re
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
@@ -22,7 +21,6 @@ from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.pki.state_dir import make_private_dir
-from tasks.restore.source import RestoreSource
 from tasks.snapshots.backup import data_dir_copy
 from tasks.snapshots.backup.data_dir_copy import DataDirListing, DataDirSnapshotCapture
 from tasks.snapshots.backup.importing import ImportableDatabase, import_database
@@ -61,24 +59,6 @@ class DataDirCopy:
     def database(self) -> Path:
         """The copied database."""
         return self.copy / "member" / self.data.database_path
-
-    def to_planned_source(self, cluster: Cluster) -> RestoreSource:
-        """What it would be as a snapshot, for a plan: nothing is stored yet."""
-        contents = read_database_contents(self.database)
-        return RestoreSource(
-            self.data.where,
-            None,
-            self.status.db_bytes,
-            "",
-            self.etcd_starts,
-            self.status.revision,
-            contents.keys,
-            self.data.last_write_time or time.time(),
-            version=self.status.version,
-            cluster=cluster.name,
-            timeline=self.timeline.number if self.timeline else 0,
-            contents=contents,
-        )
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,12 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.output.progress import emit
+from tasks.plans.model import RunContext, Step
+from tasks.plans.phases import ClusterPhase
 from tasks.snapshots.backup.run import take_snapshot
+
+#: Name of the task that stores it.
+SAFETY_SNAPSHOT_TASK = "safety-snapshot"
 
 
 def _not_stored(why: str, remedy: str | None = None) -> Refused:
@@ -25,6 +30,16 @@ def check_safety_snapshot_store(cluster: Cluster, accept: Collection[str]) -> No
         raise _not_stored("no store for snapshots is configured in the cluster file")
 
 
+def plan_safety_snapshot(state: ClusterState, accept: Collection[str], reason: str) -> ClusterPhase:
+    """The phase that stores the members' current data; see :func:`take_safety_snapshot`. Its id is in the outcome."""
+
+    def store(context: RunContext) -> None:
+        context.outcome.safety_snapshot = take_safety_snapshot(state, accept, reason)
+
+    step = Step("", "safety-snapshot", "take a snapshot, and write it to all stores")
+    return ClusterPhase(SAFETY_SNAPSHOT_TASK, "store the members' current data", (step,), store)
+
+
 def take_safety_snapshot(found: ClusterState, accept: Collection[str], reason: str) -> str:
     """Store the members' current data as a snapshot of the kind ``safety``; the caller holds the cluster's lock.
 
@@ -34,7 +49,6 @@ def take_safety_snapshot(found: ClusterState, accept: Collection[str], reason: s
     Raises:
         Refused: It could not be taken, and this was not accepted.
     """
-    emit("phase", "store the members' current data")
     try:
         return take_snapshot(
             found.cluster, found.find_timeline(found.current_timeline_number), "safety", reason

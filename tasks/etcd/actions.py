@@ -208,7 +208,9 @@ while :; do
     pid=$2 before=$(work "$2")
   fi
   if {ready}; then break; fi
-  if [ "$1" = failed ] || [ "$3" -ge {MAX_SERVICE_RESTARTS} ] || [ "$others" -ge {MAX_SERVICE_RESTARTS} ]; then bad {_FAILS}; fi
+  if [ "$1" = failed ] || [ "$3" -ge {MAX_SERVICE_RESTARTS} ] || [ "$others" -ge {MAX_SERVICE_RESTARTS} ]; then
+    bad {_FAILS}
+  fi
   if [ "$(now)" -ge "$end" ]; then
     [ $(( $(work "$pid") - before )) -lt {math.ceil(seconds / 2)} ] || exit {_LOADING}
     bad {_LATE}

@@ -125,7 +125,7 @@ def unsupported_setting_errors(cluster: Cluster) -> tuple[str, ...]:
 
 
 def member_config_dirs(host: Host) -> tuple[DirectorySpec, ...]:
-    """The directories that :func:`render_config_files` and the service need, parents first, without the data directory."""
+    """The directories that the config files and the service need, parents first, without the data directory."""
     if host.service == "systemd":
         etc = host.paths.env_file.rpartition("/")[0]
         return (DirectorySpec(etc, 0o755, "root", "root"),)

@@ -72,7 +72,7 @@ class StopAndHoldMember(WriteStateFile):
     def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Hold and stop the member. If a verified snapshot of its data exists, etcd may be killed."""
         super().apply(shell, host, materials)
-        script = stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS if materials.stored else None)
+        script = stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS if materials.outcome.safety_snapshot else None)
         shell.run(script, timeout=SERVICE_STOP_SECONDS + 60, what="stopping etcd")
 
 
@@ -309,6 +309,8 @@ for path in {shlex.join(paths)}; do
   done
   rm -rf -- "$path/member/wal" "$path/wal"
   rm -rf -- "$path"
-  case $path in */member) rm -f -- "${{path%/member}}/{TIMELINE_RECORD_FILE}" "${{path%/member}}/{REPLACED_MARKER}" ;; esac
+  case $path in
+    */member) rm -f -- "${{path%/member}}/{TIMELINE_RECORD_FILE}" "${{path%/member}}/{REPLACED_MARKER}" ;;
+  esac
 done
 """

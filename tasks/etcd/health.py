@@ -171,7 +171,8 @@ def version_finding(statuses: Sequence[MemberStatus], expected: str = "") -> Fin
         return Finding("warning", "version", text, None, "upgrade etcd-flows, or use another tool for this cluster")
     if notes := version_features(versions[0]).known_bugs:
         text = f"etcd {versions[0]}: {notes[0]}"
-        newest = f'set `version: "{NEWEST_ETCD_VERSIONS[minor_version_of(versions[0])]}"` below `etcd` in the cluster file, then run '
+        newest_version = NEWEST_ETCD_VERSIONS[minor_version_of(versions[0])]
+        newest = f'set `version: "{newest_version}"` below `etcd` in the cluster file, then run '
         remedy = newest + format_command("upgrade-cluster") if expected else "upgrade to the newest patch release"
         return Finding("warning", "version", text, None, remedy)
     if versions == [expected or versions[-1]]:

@@ -53,7 +53,8 @@ def start_guard_script(host: Host) -> str:
     lines = (
         """say() { printf '{"level":"fatal","msg":"refused to start: %s"}\\n' "$1" >&2; exit 1; }""",
         '[ "$HELD" != yes ] || say "this member is held for a restore; check-cluster shows how to continue"',
-        f'cd "$ETCD_DATA_DIR" 2>/dev/null && {{ ls member/wal/*.wal || [ -e {START_EMPTY_MARKER} ]; }} >/dev/null 2>&1 || '
+        f'cd "$ETCD_DATA_DIR" 2>/dev/null && {{ ls member/wal/*.wal || [ -e {START_EMPTY_MARKER} ]; }} '
+        ">/dev/null 2>&1 || "
         f'say "{missing}"',
         f"[ ! -e {PREPARED_RECORD_FILE} ] || {{ mv -f {PREPARED_RECORD_FILE} {TIMELINE_RECORD_FILE} && sync .; }}",
     )

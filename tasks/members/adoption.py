@@ -55,6 +55,7 @@ from tasks.pki.certificates import HOST_CERT_NAMES, certificate_fingerprint, cer
 from tasks.pki.plan import EMPTY_PKI_PLAN, PkiPlan, plan_certificates
 from tasks.pki.renewal import host_cert_path, host_key_path, read_host_certificates
 from tasks.plans.model import Phase, PlainAction, Plan, RunContext, Step, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
 from tasks.timelines import rules
@@ -131,7 +132,8 @@ def plan_adoption(
     moves = {host.name: _Move(cluster, host, setups[host.name], found.facts[host.name]) for host in hosts}
     prepare = (*(step for host in (*down, *left) for step in moves[host.name].prepare(facts[host.name])), *pki.steps)
     phases = [
-        Phase(
+        HostPhase(
+            "save-setup",
             "keep the previous setup",
             tuple(plan_save_previous_setup(one, setups[one.name], _pairs(cluster, one)) for one in new),
         ),
@@ -139,13 +141,19 @@ def plan_adoption(
             replace(phase, steps=tuple(plan_on_previous_setup(setups[step.host], step) for step in phase.steps))
             for phase in data
         ),
-        Phase("prepare the hosts", prepare),
-        Phase("finish an interrupted change", tuple(step for host in down for step in moves[host.name].switch())),
+        HostPhase("install-etcd", "prepare the hosts", prepare),
+        HostPhase(
+            "switch-member",
+            "finish an interrupted change",
+            tuple(step for host in down for step in moves[host.name].switch()),
+        ),
         plan_pending_restart_hooks(cluster, facts),
-        Phase("verify that all members are healthy", tuple(_read_step(host) for host in cluster.hosts)),
+        HostPhase(
+            "check-member", "verify that all members are healthy", tuple(_read_step(host) for host in cluster.hosts)
+        ),
         *(moves[host.name].phase() for host in left),
         *(moves[host.name].restrict() for host in hosts if host in (*down, *left) or _is_open(host, found)),
-        Phase("finish the adoption", tuple(moves[host.name].finish() for host in hosts)),
+        HostPhase("finish-adoption", "finish the adoption", tuple(moves[host.name].finish() for host in hosts)),
     ]
     return pki, make_plan(FLOW, cluster.name, phases, (*_notes(cluster, found), *pki.notes))
 
@@ -234,7 +242,12 @@ class _Move:
             cluster, host, (Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership()), *self.switch())
         )
         undo = (plan_restore_previous_setup(host, self.setup), *plan_start_previous_unit(cluster, host, self.setup))
-        return Phase(f"adopt {host.name}", steps, (*undo, *wrap_in_restart_hooks(cluster, host, (), after=True)))
+        return HostPhase(
+            "adopt-member",
+            f"adopt {host.name}",
+            steps,
+            undo=(*undo, *wrap_in_restart_hooks(cluster, host, (), after=True)),
+        )
 
     def restrict(self) -> Phase:
         """Refuse clients' certificates on the peer port (rule 28), which is possible once all members have ours."""
@@ -246,7 +259,9 @@ class _Move:
             bootstrap.plan_readiness_check(cluster, host),
         )
         name = f"let {host.name} accept only members as peers"
-        return Phase(name, wrap_in_restart_hooks(cluster, host, steps) if cluster.etcd.allowed_peer_names else ())
+        return HostPhase(
+            "run-hooks", name, wrap_in_restart_hooks(cluster, host, steps) if cluster.etcd.allowed_peer_names else ()
+        )
 
     def finish(self) -> Step:
         return Step(

@@ -41,6 +41,7 @@ from tasks.members.rolling import (
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.plans.model import Phase, Plan, Step, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import get_data_dir_timeline, get_state_file, known_timeline_numbers
 from tasks.timelines.record import (
@@ -128,21 +129,24 @@ def plan_bootstrap(
     # Without a quorum, no member passes the gate until enough of them are changed: so all pass it at the end.
     apart = bool(changed) and seen is None and 2 * len(statuses) <= len(cluster.hosts)
     unproven |= set(changed) if apart else set()
-    gate = Phase(
+    gate = HostPhase(
+        "wait-for-member",
         "wait until the member is ready",
         tuple(bootstrap.plan_readiness_check(cluster, host) for host in cluster.hosts if host.name in unproven),
     )
     phases = [
-        Phase("prepare the hosts", tuple(step for step in prepare if isinstance(step, Step))),
+        HostPhase("install-etcd", "prepare the hosts", tuple(step for step in prepare if isinstance(step, Step))),
         *_addresses([host for host in cluster.hosts if host.name not in rolling], seen),
         *data,
-        Phase("start the members", tuple(start)),
+        HostPhase("start-member", "start the members", tuple(start)),
         *(() if apart else (gate,)),
         *_rolling(cluster, facts, changed, statuses, seen, apart=apart),
         *((gate,) if apart else ()),
     ]
     if seen:
-        phases.append(Phase("remove data that an interrupted restore has left unused", tuple(_unused(found))))
+        phases.append(
+            HostPhase("remove-data", "remove data that an interrupted restore has left unused", tuple(_unused(found)))
+        )
     if has_only_nospace_alarms(seen):
         phases += plan_nospace_recovery(cluster, statuses, facts, cluster.etcd.quota)
     notes = (
@@ -175,8 +179,8 @@ def plan_data_dir_assignment(
              for step in steps if step.what == "stop"]  # fmt: skip
     return [
         *adopted,
-        Phase("stop members that run on previous data", tuple(stops)),
-        Phase("choose the data of the members", tuple(writes)),
+        HostPhase("stop-member", "stop members that run on previous data", tuple(stops)),
+        HostPhase("assign-data", "choose the data of the members", tuple(writes)),
     ], then
 
 
@@ -193,7 +197,10 @@ def _create(found: ClusterState, fresh: ClusterIdentity) -> list[Phase]:
         )
         state = build_state_file(host, facts[host.name], timeline)
         write.append(Step(host.name, "state", f"point etcd to {path}", WriteStateFile(state, facts[host.name].state)))
-    return [Phase("create the data directories", tuple(make)), Phase("choose the data of the members", tuple(write))]
+    return [
+        HostPhase("create-directory", "create the data directories", tuple(make)),
+        HostPhase("assign-data", "choose the data of the members", tuple(write)),
+    ]
 
 
 def current_or_adopted_timeline(found: ClusterState, fresh: ClusterIdentity) -> Timeline:
@@ -237,7 +244,9 @@ def plan_first_timeline(
         states[host.name] = state = build_state_file(host, facts, timeline, path)
         writes.append(Step(host.name, "state", f"note that the member uses {path}", WriteStateFile(state, facts.state)))
     names = ("record the data of the cluster", "write the state files")
-    return [Phase(name, tuple(steps)) for name, steps in zip(names, (records, writes), strict=True)], states
+    return [
+        HostPhase("record-timeline", name, tuple(steps)) for name, steps in zip(names, (records, writes), strict=True)
+    ], states
 
 
 def plan_state_file_write(found: ClusterState, step: rules.TimelineStep) -> Step:
@@ -277,8 +286,9 @@ def plan_start_stopped_members(found: ClusterState) -> Plan:
     gated = rules.has_timeline_quorum(then, found.current_timeline_number)
     phases = (
         *data,
-        Phase("start the members", tuple(step for step in start if step)),
-        Phase(
+        HostPhase("start-member", "start the members", tuple(step for step in start if step)),
+        HostPhase(
+            "wait-for-member",
             "wait until the member is ready",
             tuple(bootstrap.plan_readiness_check(cluster, host) for host in hosts if gated),
         ),
@@ -300,7 +310,13 @@ def _addresses(hosts: Iterable[Host], seen: Quorum | None) -> list[Phase]:
         host = next((host for host in moved if host.peer_url not in taken), moved[0])
         url = f"{host.peer_url.rpartition(':')[0]}:1" if host.peer_url in taken else host.peer_url
         via = (*seen.other_healthy_members(host), *seen.healthy)[0]
-        phases.append(Phase(f"update the address of {host.name}", (plan_peer_url_update(via, host, known[host], url),)))
+        phases.append(
+            HostPhase(
+                "update-address",
+                f"update the address of {host.name}",
+                (plan_peer_url_update(via, host, known[host], url),),
+            )
+        )
         known[host] = replace(known[host], peer_urls=(url,))
         moved = [host for host in moved if host.peer_url not in known[host].peer_urls]
     return phases
@@ -345,7 +361,7 @@ def _rolling(
             )
             undo += wrap_in_restart_hooks(cluster, host, (), after=True)
         role = ", the leader" if healthy and statuses[host.name].is_leader else ""
-        return [*address, Phase(f"change {host.name}{role}", steps, undo)]
+        return [*address, HostPhase("restart-member", f"change {host.name}{role}", steps, undo=undo)]
 
     phases = [
         plan_pending_restart_hooks(cluster, facts),
@@ -357,7 +373,9 @@ def _rolling(
             for host in cluster.hosts
             if host.name in statuses
         ]
-        phases.append(Phase("verify that the members are healthy before the first change", tuple(healthy)))
+        phases.append(
+            HostPhase("check-member", "verify that the members are healthy before the first change", tuple(healthy))
+        )
         phases += [phase for host in leading for phase in change(host, healthy=True)]
     return phases
 

@@ -40,6 +40,7 @@ from tasks.members.rolling import plan_rolling_restart, restart_downtime_notes
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.plans.model import Phase, PlainAction, RunContext, Step, fingerprint
+from tasks.plans.phases import HostPhase
 from tasks.ssh.shell import Shell
 
 #: Seconds for a compaction or defragmentation; a gigabyte takes 5 to 10 s.
@@ -130,7 +131,8 @@ class Defragment:
                 f"the database is still full: {format_size(after.db_bytes)} of {format_size(quota)}",
                 host=host.name,
                 state="the NOSPACE alarm stays: clients can read and delete, but not write",
-                remedy=f"set etcd.quota to {format_size_setting(2 * after.db_bytes)} or more in the cluster file, then run: "
+                remedy=f"set etcd.quota to {format_size_setting(2 * after.db_bytes)} or more in the cluster file, "
+                "then run: "
                 f"{self.grow}",
             )
 
@@ -258,7 +260,11 @@ def plan_nospace_recovery(
 
     def defragment(host: Host) -> Phase:
         action = Defragment(cluster.etcd.quota, facts[host.name].data_dir.path, grow)
-        return Phase(f"defragment {host.name}", (Step(host.name, "defragment", "free up database space", action),))
+        return HostPhase(
+            "defragment-member",
+            f"defragment {host.name}",
+            (Step(host.name, "defragment", "free up database space", action),),
+        )
 
     gates = [
         bootstrap.plan_readiness_check(cluster, host, facts[host.name] if unchanged else None, full_passes=False)
@@ -273,14 +279,18 @@ def plan_nospace_recovery(
     lost = "" if cluster.snapshots.stores else "no store for snapshots is configured: old values are lost"
     compact = Step(via, "compact", "discard the history of all keys; their current values stay", CompactHistory(), lost)
     freeing = [
-        Phase("store a snapshot", () if lost else (store,)),
-        Phase("compact the database", (compact,)),
+        HostPhase("store-history", "store a snapshot", () if lost else (store,)),
+        HostPhase("compact-history", "compact the database", (compact,)),
         *(defragment(host) for host in hosts),
     ]
     return [
         *(() if largest <= QUOTA_SAFE_RATIO * quota else freeing),
-        Phase("clear the NOSPACE alarm", (Step(via, "disarm", "accept writes again", DisarmAlarm("NOSPACE", _FREED)),)),
-        Phase("verify that clients can write", tuple(gates)),
+        HostPhase(
+            "clear-alarm",
+            "clear the NOSPACE alarm",
+            (Step(via, "disarm", "accept writes again", DisarmAlarm("NOSPACE", _FREED)),),
+        ),
+        HostPhase("check-member", "verify that clients can write", tuple(gates)),
     ]
 
 

@@ -20,7 +20,8 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.tasks import make_host_task
 from tasks.members.plan import StoreDataDirAsSnapshot
 from tasks.output.units import format_size
-from tasks.plans.model import Phase, Plan, Step, make_plan
+from tasks.plans.model import Plan, Step, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.snapshots.catalog.listing import CatalogEntry
 from tasks.snapshots.catalog.retention import SAFETY_SNAPSHOT_KEEP_DAYS
 from tasks.ssh.shell import Shell
@@ -121,7 +122,10 @@ def plan_data_dir_pruning(
             removals.append(Step(host.name, "remove", summary, RemoveOldDataDirs(paths), changes=changes))
     if kept:
         notes = (*notes, f"{format_size(kept)} of old data is kept (--keep {keep}); `--keep 0` removes it too")
-    phases = [Phase("store old data", tuple(stores)), Phase("remove old data directories", tuple(removals))]
+    phases = [
+        HostPhase("store-data", "store old data", tuple(stores)),
+        HostPhase("remove-data", "remove old data directories", tuple(removals)),
+    ]
     return make_plan(FLOW, cluster.name, phases, notes)
 
 

@@ -11,13 +11,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from tasks.cluster.facts import gather_all_facts
+from tasks.cluster.hashes import check_members_have_same_data
 from tasks.cluster.quorum import CompareMemberHashes, Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.etcd.actions import StartMember
 from tasks.etcd.bootstrap import plan_readiness_check
 from tasks.etcd.data_dirs import CreateEmptyDataDir, SwitchToEmptyDataDir, build_state_file, data_dirs_to_replace
-from tasks.etcd.members import MemberListEntry
+from tasks.etcd.members import MemberListEntry, cluster_with_running_settings
 from tasks.etcd.removal import StopMember, plan_stop_member, plan_uninstall_member
 from tasks.hosts.facts import HostFacts
 from tasks.members.membership import (
@@ -32,7 +34,8 @@ from tasks.members.membership import (
 )
 from tasks.output.units import plural
 from tasks.pki.plan import removable_pki_files
-from tasks.plans.model import Phase, PlainAction, Plan, Step, make_plan
+from tasks.plans.model import Phase, PlainAction, Plan, RunContext, Step, make_plan
+from tasks.plans.phases import ClusterPhase, HostPhase
 from tasks.timelines.host_timelines import get_state_file, running_timeline_number
 from tasks.timelines.record import Timeline, timeline_data_dir
 
@@ -48,12 +51,22 @@ def plan_peer_url_update(via: str, host: Host, entry: MemberListEntry, peer_url:
     return Step(via, f"address-{host.name}", summary, UpdatePeerUrl(entry.member_id, peer_url), changes=changes)
 
 
-def plan_hash_comparison(name: str, hosts: Iterable[str]) -> Phase:
-    """Compare the data of these members."""
-    return Phase(
-        name,
-        tuple(Step(h, "compare", "compare the hash of its data at one revision", CompareMemberHashes()) for h in hosts),
-    )
+def plan_hash_comparison(name: str, hosts: Iterable[str]) -> ClusterPhase:
+    """The phase that compares the data of members; it fails with ``HealthCheckFailed`` if their hashes differ.
+
+    Args:
+        name: Heading of the phase.
+        hosts: Names of the members.
+    """
+    names = tuple(hosts)
+
+    def compare(context: RunContext) -> None:
+        members = context.cluster.with_only_hosts(names)
+        check_members_have_same_data(cluster_with_running_settings(members, gather_all_facts(members)).hosts)
+
+    summary = "compare the hash of its data at one revision"
+    steps = tuple(Step(host, "compare", summary, CompareMemberHashes()) for host in names)
+    return ClusterPhase("compare-members", name, steps, compare)
 
 
 def format_fault_tolerance(now: int, then: int) -> str:
@@ -122,7 +135,7 @@ def plan_member_join(
         if name != host.name and seen.has_corrupt_alarm(one.member_id)
     ]
     path = facts.data_dir.path if continues else timeline_data_dir(host, timeline.number, now)
-    phases = [Phase(f"prepare {host.name}", () if continues else tuple(prepare))]
+    phases: list[Phase] = [HostPhase("install-etcd", f"prepare {host.name}", () if continues else tuple(prepare))]
     if not continues:
         phases += _begin(found, host, replace(timeline, members=_members(host, seen)), path, via)
     avoid = MoveLeadership(
@@ -137,16 +150,22 @@ def plan_member_join(
         copied.append(Step(host.name, "catch-up-again", "wait until it has caught up again", catch_up))
     promote = Step(via, f"promote-{host.name}", f"promote {host.name}", PromoteLearner(host.name, host.peer_url))
     phases += [
-        Phase("move the leadership away from corrupt members", leave),
-        Phase(f"copy the data to {host.name}", tuple(copied)),
-        Phase(f"promote {host.name}", (promote,)),
+        HostPhase("move-leadership", "move the leadership away from corrupt members", leave),
+        HostPhase("catch-up-member", f"copy the data to {host.name}", tuple(copied)),
+        HostPhase("promote-learner", f"promote {host.name}", (promote,)),
     ]
     phases.append(plan_hash_comparison("compare the data of all members", (*others, host.name)))
     if seen.has_any_corrupt_alarm and not corrupt:
         state = "the members have the same data, but refuse writes while there is a CORRUPT alarm"
         disarm = DisarmAlarm("CORRUPT", state)
-        phases.append(Phase("clear the alarm", (Step(via, "disarm", "clear the CORRUPT alarm", disarm),)))
-    phases.append(Phase("verify that it serves clients", () if corrupt else (plan_readiness_check(cluster, host),)))
+        phases.append(
+            HostPhase("clear-alarm", "clear the alarm", (Step(via, "disarm", "clear the CORRUPT alarm", disarm),))
+        )
+    phases.append(
+        HostPhase(
+            "check-member", "verify that it serves clients", () if corrupt else (plan_readiness_check(cluster, host),)
+        )
+    )
     return make_plan(flow, cluster.name, phases, notes)
 
 
@@ -167,26 +186,33 @@ def _begin(found: ClusterState, host: Host, timeline: Timeline, path: str, via: 
         phases.append(plan_hash_comparison("compare the data of the other members", seen.other_healthy_members(host)))
     if facts.service.running or facts.service.enabled:
         step = Step(name, "stop", "stop etcd", StopMember(), destructive=True)
-        phases.append(Phase(f"stop {name}", (step,)))
+        phases.append(HostPhase("stop-member", f"stop {name}", (step,)))
     if unique and found.cluster.snapshots.stores:
         why = "the other members may lack some of its writes"
         step = Step(name, "store", f"store the data in {unique} as a snapshot", StoreDataDirAsSnapshot(unique), why)
-        phases.append(Phase("store the previous data", (step,)))
+        phases.append(HostPhase("store-data", "store the previous data", (step,)))
     if entry:
         summary = f"remove the member {entry.member_id} (the previous {name})"
         step = Step(via, f"remove-{name}", summary, RemoveFromMemberList(entry.member_id), destructive=True)
-        phases.append(Phase(f"remove the previous {name} from the cluster", (step,)))
+        phases.append(HostPhase("remove-member", f"remove the previous {name} from the cluster", (step,)))
     empty = CreateEmptyDataDir(path, timeline.for_member(name), joins=True)
     switch = SwitchToEmptyDataDir(state, facts.state, data_dirs_to_replace(facts))
     kept = f"; {facts.data_dir.path} is kept" if facts.data_dir.kind == "etcd" else ""
     add = AddLearner(name, host.peer_url)
     return [
         *phases,
-        Phase(f"create a data directory on {name}", (Step(name, "directory", f"create {path}{kept}", empty),)),
-        Phase(
-            f"add {name} as a learner", (Step(via, f"add-{name}", f"add {name} ({host.peer_url}) as a learner", add),)
+        HostPhase(
+            "create-directory",
+            f"create a data directory on {name}",
+            (Step(name, "directory", f"create {path}{kept}", empty),),
         ),
-        Phase(
+        HostPhase(
+            "add-learner",
+            f"add {name} as a learner",
+            (Step(via, f"add-{name}", f"add {name} ({host.peer_url}) as a learner", add),),
+        ),
+        HostPhase(
+            "start-member",
             f"start {name}",
             (
                 Step(name, "switch", f"point etcd to {path}", switch),
@@ -213,14 +239,16 @@ def plan_member_removal(
         phases.append(plan_hash_comparison("compare the data of all members", seen.healthy))
         if host.name in seen.healthy:
             phases.append(
-                Phase(
-                    "move the leadership", (Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership()),)
+                HostPhase(
+                    "move-leadership",
+                    "move the leadership",
+                    (Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership()),),
                 )
             )
         summary = f"remove the member {entry.member_id} ({host.name})"
         action = RemoveFromMemberList(entry.member_id)
         step = Step(seen.other_healthy_members(host)[0], f"remove-{host.name}", summary, action, destructive=True)
-        phases.append(Phase(f"remove {host.name} from the cluster", (step,)))
+        phases.append(HostPhase("remove-member", f"remove {host.name} from the cluster", (step,)))
         now = len(seen.voters)
         notes.append(format_fault_tolerance(now, now - (not entry.learner)))
     if owner:
@@ -232,8 +260,10 @@ def plan_member_removal(
         remove = plan_uninstall_member(
             cluster, host, facts, removable_pki_files(cluster, host, facts), delete_data=False, removed=True
         )
-        phases.append(Phase(f"stop {host.name}", tuple(step for step in (stop,) if step)))
-        phases.append(Phase(f"uninstall etcd on {host.name}", tuple(step for step in (remove,) if step)))
+        phases.append(HostPhase("stop-member", f"stop {host.name}", tuple(step for step in (stop,) if step)))
+        phases.append(
+            HostPhase("uninstall-etcd", f"uninstall etcd on {host.name}", tuple(step for step in (remove,) if step))
+        )
         if facts.data_dir.kind == "etcd":
             notes.append(f"its data in {facts.data_dir.path} is kept")
     return make_plan("remove-member", cluster.name, phases, notes)

@@ -32,6 +32,7 @@ from tasks.pki.certificates import certificate_fingerprint, format_utc_minute
 from tasks.pki.plan import removable_pki_files
 from tasks.pki.renewal import read_host_certificates
 from tasks.plans.model import Phase, Step
+from tasks.plans.phases import HostPhase
 
 #: The safety check to override to put a previous setup back without starting it.
 NO_RESTART = "no-restart"
@@ -76,17 +77,21 @@ def plan_adoption_rollback(
     ]
     stops = tuple(step for host in ours if (step := plan_stop_member(host, facts[host.name])))
     removals = (_remove(cluster, host, facts[host.name], delete_data, adopted=host in setups) for host in hosts)
-    phases = [
-        Phase("check the previous setup", tuple(checks)),
-        Phase("start the return to the previous setup", tuple(marks)),
-        Phase("stop the members", stops),
-        Phase("remove etcd's files", tuple(step for step in removals if step)),
-        Phase(
-            "put the previous setup back", tuple(plan_restore_previous_setup(host, one) for host, one in setups.items())
+    phases: list[Phase] = [
+        HostPhase("check-setup", "check the previous setup", tuple(checks)),
+        HostPhase("mark-host", "start the return to the previous setup", tuple(marks)),
+        HostPhase("stop-member", "stop the members", stops),
+        HostPhase("uninstall-etcd", "remove etcd's files", tuple(step for step in removals if step)),
+        HostPhase(
+            "restore-setup",
+            "put the previous setup back",
+            tuple(plan_restore_previous_setup(host, one) for host, one in setups.items()),
         ),
-        Phase("start the previous setup", tuple(step for steps in starts for step in steps)),
-        Phase(
-            "finish", tuple(Step(host.name, "forget", "remove the copies", RemovePreviousSetup()) for host in setups)
+        HostPhase("start-member", "start the previous setup", tuple(step for steps in starts for step in steps)),
+        HostPhase(
+            "clean-up-host",
+            "finish",
+            tuple(Step(host.name, "forget", "remove the copies", RemovePreviousSetup()) for host in setups),
         ),
     ]
     unit, left = next(iter(setups.values())).unit, ", ".join(host.name for host in setups if host not in started)

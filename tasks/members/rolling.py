@@ -18,6 +18,7 @@ from tasks.members.membership import MOVE_LEADERSHIP_SUMMARY, MoveLeadership
 from tasks.output.units import plural
 from tasks.pki.plan import VerifyServedCertificates
 from tasks.plans.model import Phase, PlainAction, RunContext, Step
+from tasks.plans.phases import HostPhase
 from tasks.ssh.shell import Shell
 
 #: Timeout in seconds for a command in the cluster file; a kube-apiserver with open watches takes a minute or more to
@@ -80,7 +81,7 @@ def plan_pending_restart_hooks(cluster: Cluster, facts: Mapping[str, HostFacts])
         for host in cluster.hosts
         if cluster.maintenance.after_restart and facts[host.name].file(drained_marker_path(host)).present
     ]
-    return Phase("finish an interrupted restart: run maintenance.after_restart", tuple(steps))
+    return HostPhase("run-hooks", "finish an interrupted restart: run maintenance.after_restart", tuple(steps))
 
 
 def plan_rolling_restart(
@@ -117,12 +118,15 @@ def plan_rolling_restart(
     def gate(host: Host) -> Step:
         return bootstrap.plan_readiness_check(cluster, host, facts[host.name])
 
-    phases = [left, Phase("verify that all members are healthy", tuple(gate(host) for host in cluster.hosts))]
+    phases = [
+        left,
+        HostPhase("check-member", "verify that all members are healthy", tuple(gate(host) for host in cluster.hosts)),
+    ]
     for host in hosts:
         lead = Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership())
         restart = wrap_in_restart_hooks(cluster, host, (lead, *steps[host.name], gate(host)))
         back = (*undo[host.name], *wrap_in_restart_hooks(cluster, host, (), after=True)) if undo else ()
-        phases.append(Phase(f"restart {host.name}", restart, back))
+        phases.append(HostPhase("restart-member", f"restart {host.name}", restart, undo=back))
     return phases
 
 
@@ -165,12 +169,12 @@ def plan_certificate_rollout(
             if heals
             else []
         )
-        ready = Phase("wait until the members are ready", tuple(gates or map(check, running)))
-        return [Phase("issue the certificates", tuple(steps)), ready]
-    phases = []
+        ready = HostPhase("wait-for-member", "wait until the members are ready", tuple(gates or map(check, running)))
+        return [HostPhase("issue-certificates", "issue the certificates", tuple(steps)), ready]
+    phases = list[Phase]()
     for step in steps:
         checked = (step, check(step.host)) if step.host in running else (step,)
-        phases.append(Phase(f"issue the certificates of {step.host}", checked))
+        phases.append(HostPhase("issue-certificates", f"issue the certificates of {step.host}", checked))
     return phases
 
 

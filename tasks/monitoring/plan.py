@@ -69,6 +69,7 @@ from tasks.monitoring.shared_host import (
 from tasks.monitoring.verification import VerifyAlertReceivers, VerifyScrapeTargets
 from tasks.pki.authority import CertificateAuthority
 from tasks.plans.model import Phase, Plan, Step, make_plan
+from tasks.plans.phases import HostPhase
 
 MONITORING_FLOW_NAME = "enable-monitoring"
 
@@ -105,10 +106,12 @@ def plan_monitoring_host(
     told = _test_receivers(scene)
     pending = any(runs.values()) or told
     phases = [
-        Phase("prepare the monitoring host", (*_accounts(scene), *installs)),
-        Phase("configure", tuple(step for step in (client, *configured.values()) if step)),
-        Phase("run", tuple(step for step in runs.values() if step)),
-        Phase("verify", tuple(step for step in (_verify(scene) if pending else None, told) if step)),
+        HostPhase("install-programs", "prepare the monitoring host", (*_accounts(scene), *installs)),
+        HostPhase("configure-host", "configure", tuple(step for step in (client, *configured.values()) if step)),
+        HostPhase("start-programs", "run", tuple(step for step in runs.values() if step)),
+        HostPhase(
+            "verify-monitoring", "verify", tuple(step for step in (_verify(scene) if pending else None, told) if step)
+        ),
     ]
     return make_plan(
         MONITORING_FLOW_NAME,
@@ -356,7 +359,7 @@ def plan_stop_monitoring_phases(cluster: Cluster, facts: MonitoringFacts) -> tup
     others = {path: text for path, text in facts.parts.items() if parts[path]["cluster"] != cluster.name}
     there, strangers = _files(cluster, facts), _has_other_clusters(cluster, facts)
     steps = _leave(cluster, facts, others, there) if others or strangers else plan_program_removal(host, facts, there)
-    return (Phase(f"stop monitoring {cluster.name} on {host}", tuple(steps)),) if steps else ()
+    return (HostPhase("remove-monitoring", f"stop monitoring {cluster.name} on {host}", tuple(steps)),) if steps else ()
 
 
 def _files(cluster: Cluster, facts: MonitoringFacts) -> tuple[str, ...]:

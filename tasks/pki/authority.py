@@ -20,6 +20,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
 from tasks.config.etcd import PkiSettings
 from tasks.config.secrets import resolve_secret
@@ -304,3 +305,8 @@ def _load_key(pem: bytes, path: Path, settings: PkiSettings) -> PrivateKey:
             f"{path} is neither an EC, an RSA nor an Ed25519 key", "use a key of one of these types"
         )
     return key
+
+
+def load_ca_without_key(cluster: Cluster) -> CertificateAuthority | None:
+    """The operator's CA certificate, or None if there is none yet. Its key is not read: planning needs none."""
+    return load_ca(cluster.pki, with_key=False)

@@ -44,7 +44,7 @@ from tasks.pki.renewal import (
     read_host_certificates,
     render_pki_write_marker,
 )
-from tasks.plans.model import PlainAction, RunContext, Step
+from tasks.plans.model import NO_AUTHORITY_CHANGE, AuthorityChange, PlainAction, RunContext, Step
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.ssh.tunnel import open_socket_via_host
 from tasks.ssh.validation import translate_parse_errors
@@ -54,8 +54,7 @@ from tasks.ssh.validation import translate_parse_errors
 class PkiPlan:
     """The planned changes to certificates."""
 
-    create_authority: bool  # no CA exists yet: create one before the steps
-    adopt_authority: bytes | None  # content of the hosts' ca.crt, to be stored in the state directory before the steps
+    authority: AuthorityChange  # what happens to the CA before the steps
     steps: tuple[Step, ...]  # at most one for each host
     notes: tuple[str, ...] = ()
 
@@ -64,7 +63,7 @@ class PkiPlan:
 RENEW_AT_STRICT_CHECK_ONLY = 1e-9
 
 #: For plans that don't change certificates.
-EMPTY_PKI_PLAN = PkiPlan(False, None, ())
+EMPTY_PKI_PLAN = PkiPlan(NO_AUTHORITY_CHANGE, ())
 
 
 def plan_certificates(
@@ -121,7 +120,7 @@ def plan_certificates(
         *_left_out(cluster, facts, left_out),
         *_notes(cluster, facts, key_here=key_here, adopt=bool(ca.pem_to_import)),
     )
-    return PkiPlan(create, ca.pem_to_import, tuple(steps), notes)
+    return PkiPlan(AuthorityChange(create, ca.pem_to_import), tuple(steps), notes)
 
 
 def _without_others(verdicts: Sequence[CertificateDecision]) -> tuple[list[CertificateDecision], list[str]]:
@@ -458,6 +457,7 @@ class VerifyServedCertificates(PlainAction):
             what,
             host=host.name,
             state=f"the new certificates are on this host; {others}",
-            remedy=f"{describe_log_location(host)} show the reason. If etcd can't read the new files, correct that before you "
+            remedy=f"{describe_log_location(host)} show the reason. If etcd can't read the new files, correct "
+            "that before you "
             "restart etcd, or it won't start. Then run this again",
         )

@@ -1,32 +1,31 @@
-"""Plans: what a flow will do, as data.
+"""Plans: what a flow will do, in which order, and what happens if something fails.
 
-A plan is computed by pure functions from the cluster file and the observed facts. ``--plan`` prints the same object
-that a run applies; there is no second code path.
+A plan is computed by pure functions from the cluster file and the observed facts. It is the one description of a run:
+``--plan`` prints it, :mod:`tasks.plans.executor` applies it, and its phases are the tasks in Prefect's graph.
 
-A *step* is one action on one host. The steps of a host run in order; the hosts of a *phase* run in parallel; phases run
-one after the other. Every step is idempotent: it can be interrupted at any point and run again.
+* A *step* is one action on one host. It is idempotent: it can be interrupted at any point and run again.
+* A *phase* has steps, and runs them. Each phase starts after the previous one has succeeded.
+* A *stage* is a sequence of phases, and what to do if one of them fails.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass, field, fields
-from typing import Protocol, runtime_checkable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Iterable, Mapping
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from tasks.config.cluster import Cluster, Host
+from tasks.errors import EtcdFlowsError
 from tasks.hosts.lock import ClusterLock
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
 
 
 class Action(Protocol):
-    """What a step does. Actions are frozen dataclasses and contain no secrets, so that a plan can be shown and stored.
-
-    An action that is neither a :class:`HostAction` nor a removal from a store concerns the whole cluster (hooks,
-    verification): the flow applies it once for all steps of its phase.
-    """
+    """What a step does. Actions are frozen dataclasses and contain no secrets, so that a plan can be shown."""
 
     def fingerprint(self) -> str:
         """A text without secrets that is equal for two actions if and only if they do the same."""
@@ -36,49 +35,12 @@ class Action(Protocol):
 class HostAction(Action, Protocol):
     """An action on one host, which can be interrupted at any point and applied again."""
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Change the host.
 
         Args:
             shell: A shell on that host; it refuses to work once the cluster's lock is lost.
         """
-
-
-class RunContext:
-    """What actions need in addition to their own fields.
-
-    Not a dataclass, since Prefect inspects those, and this contains the CA's key.
-
-    Args:
-        releases: Verified releases by version and architecture; on a monitoring host, by the product's name.
-        authority: The CA (:class:`tasks.pki.authority.CertificateAuthority`), None if no certificate has to be issued.
-        stored: Whether this run has stored and verified a snapshot of the members' current data.
-    """
-
-    __slots__ = ("authority", "cluster", "lock", "releases", "stored")
-
-    def __init__(
-        self,
-        cluster: Cluster,
-        releases: Mapping[str, CachedRelease],
-        authority: object | None,
-        lock: ClusterLock,
-        *,
-        stored: bool = False,
-    ) -> None:
-        self.cluster = cluster
-        self.lock = lock
-        self.releases = releases
-        self.authority = authority
-        self.stored = stored
-
-    def only(self, names: Container[str]) -> RunContext:
-        """The same for only these of the hosts."""
-        cluster = self.cluster.with_only_hosts(names)
-        return RunContext(cluster, self.releases, self.authority, self.lock, stored=self.stored)
-
-    def __repr__(self) -> str:
-        return f"<materials for {self.cluster.name}>"
 
 
 def fingerprint(*parts: object) -> str:
@@ -92,20 +54,31 @@ class PlainAction:
 
     def fingerprint(self) -> str:
         """See :class:`Action`."""
-        return fingerprint(type(self).__name__, *(getattr(self, each.name) for each in fields(self)))
+        return fingerprint(type(self).__name__, *(getattr(self, column.name) for column in fields(self)))
 
 
 @dataclass(frozen=True)
 class Step:
-    """One idempotent action on one host."""
+    """One line of a plan: an idempotent action on one host.
+
+    Args:
+        host: Name of the host or store; empty for a step that concerns the whole cluster.
+        name: Short name, unique for the host within its phase: ``release``, ``config``, ``start``.
+        summary: What will be done, in one line.
+        action: In a :class:`~tasks.plans.phases.HostPhase`, a :class:`HostAction`. In other phases, whatever
+            distinguishes this step from one that does something else.
+        why: The observed reason: ``etcd 3.5.16 is installed, 3.6.16 is wanted``.
+        changes: Lines in diff style, without secrets: ``+ ETCD_NAME=etcd-01``.
+        destructive: Whether it stops a running member, or deletes its data or its installation.
+    """
 
     host: str
-    name: str  # short name, unique for the host within its phase ("release", "pki", "config", "start")
-    summary: str  # what will be done, in one line
-    action: Action
-    why: str = ""  # the observed reason ("etcd 3.5.16 is installed, 3.6.16 is wanted")
-    changes: tuple[str, ...] = ()  # lines in diff style ("+ ETCD_NAME=etcd-01", "- ..."), secrets left out
-    destructive: bool = False  # whether it stops a running member, or deletes its data or its installation
+    name: str
+    summary: str
+    action: Action = field(default_factory=PlainAction)
+    why: str = ""
+    changes: tuple[str, ...] = ()
+    destructive: bool = False
 
     @property
     def key(self) -> str:
@@ -114,36 +87,134 @@ class Step:
 
 
 @dataclass(frozen=True)
-class Phase:
-    """Steps that may run in parallel on different hosts; the steps of one host run in the order given here."""
+class Phase(ABC):
+    """Steps, and how to run them; see :mod:`tasks.plans.phases`.
 
+    Args:
+        task: Name of its task in Prefect, after what it does: ``stop-member``.
+        name: Its heading in the plan and in the log: ``stop and hold all members``.
+        undo: For a phase on hosts: steps that restore a healthy member's previous settings if it fails.
+        meanwhile: For a phase on hosts: another phase that runs at the same time. The next phase starts when both have
+            ended.
+        milestone: A name under which reports find the times of this phase in the :class:`Outcome`.
+    """
+
+    task: str
     name: str
     steps: tuple[Step, ...]
-    undo: tuple[Step, ...] = ()  # run in order if the phase fails; only for members that were healthy before
+    _: KW_ONLY
+    undo: tuple[Step, ...] = ()
+    meanwhile: Phase | None = None
+    milestone: str = ""
 
-    def of(self, host: str) -> tuple[Step, ...]:
-        """The steps of one host, in order."""
-        return tuple(step for step in self.steps if step.host == host)
+    @abstractmethod
+    def run(self, context: RunContext) -> None:
+        """Apply the steps, as the tasks in :attr:`labels`. Returns or raises only after all of them have ended."""
+
+    @property
+    @abstractmethod
+    def labels(self) -> tuple[str, ...]:
+        """Names of its task runs in the graph, which run in parallel: ``stop etcd-01``."""
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """The hosts that have steps in this phase, in the order of first appearance."""
-        return tuple(dict.fromkeys(step.host for step in self.steps))
+        """Names of the hosts that have steps in this phase, in the order of their first steps."""
+        return tuple(dict.fromkeys(step.host for step in self.steps if step.host))
+
+    def steps_on(self, host: str) -> tuple[Step, ...]:
+        """The steps of one host, in order."""
+        return tuple(step for step in self.steps if step.host == host)
+
+
+class PhaseFailure(NamedTuple):
+    """A phase that has failed, and its error."""
+
+    phase: Phase
+    error: EtcdFlowsError
+
+
+class Recovery(NamedTuple):
+    """What to do if a phase of a stage fails.
+
+    Args:
+        summary: For the plan; it follows the words "if this fails:".
+        run: If it returns, the rest of the stage is skipped, and the next stage starts. Otherwise it raises the error
+            that ends the run, which says in which state the cluster is.
+    """
+
+    summary: str
+    run: Callable[[RunContext, PhaseFailure], None]
+
+
+class Stage:
+    """Phases in order, and what to do if one of them fails. Phases without steps are left out.
+
+    Args:
+        title: What is true while these phases run, for the plan and its diagram.
+        on_failure: None to end the run with the error. It is not used once the cluster's lock is lost.
+        on_success: Called after the last phase, or after ``on_failure`` has recovered.
+    """
+
+    def __init__(
+        self,
+        *phases: Phase,
+        title: str = "",
+        on_failure: Recovery | None = None,
+        on_success: Callable[[RunContext], None] | None = None,
+    ) -> None:
+        self.phases = tuple(phase for phase in phases if phase.steps)
+        self.title = title
+        self.on_failure = on_failure
+        self.on_success = on_success
+
+
+class AuthorityChange(NamedTuple):
+    """What has to happen to the operator's CA before a plan's certificates can be issued.
+
+    Args:
+        create: Whether there is none yet, neither on this machine nor on the hosts.
+        adopt: Content of the hosts' ``ca.crt``, if it has to be copied to the state directory.
+    """
+
+    create: bool = False
+    adopt: bytes | None = None
+
+
+#: For plans that issue no certificates, or only with the CA that is there.
+NO_AUTHORITY_CHANGE = AuthorityChange()
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Everything that one run will do."""
+    """Everything that one run will do; create it with :func:`make_plan`.
+
+    Args:
+        flow: Name of the flow.
+        cluster: Name of the cluster.
+        notes: Warnings and consequences, shown before the approval.
+    """
 
     flow: str
     cluster: str
-    phases: tuple[Phase, ...]
-    notes: tuple[str, ...] = field(default=())  # warnings and consequences, shown before approval
+    stages: tuple[Stage, ...]
+    notes: tuple[str, ...] = ()
+    authority: AuthorityChange = NO_AUTHORITY_CHANGE
 
     @property
     def empty(self) -> bool:
-        """True if there is nothing to do: the hosts already match the cluster file."""
-        return not self.phases
+        """Whether there is nothing to do: the hosts already match the cluster file."""
+        return not self.stages
+
+    @property
+    def phases(self) -> tuple[Phase, ...]:
+        """All phases in order. One that runs at the same time as another follows that one."""
+        phases = list[Phase]()
+        for stage in self.stages:
+            for phase in stage.phases:
+                phases.append(phase)
+                if phase.meanwhile:
+                    phases.append(phase.meanwhile)
+        return tuple(phases)
 
     @property
     def steps(self) -> tuple[Step, ...]:
@@ -151,15 +222,113 @@ class Plan:
         return tuple(step for phase in self.phases for step in phase.steps)
 
     @property
+    def hosts(self) -> tuple[str, ...]:
+        """Names of the hosts or stores that have steps."""
+        return tuple(dict.fromkeys(step.host for step in self.steps if step.host))
+
+    @property
     def digest(self) -> str:
         """SHA-256 over everything that would be done; equal digests mean equal plans."""
-        text = hashlib.sha256()
+        digest = hashlib.sha256()
         for phase in self.phases:
             for step in phase.steps:
-                text.update(f"{phase.name}\0{step.key}\0{step.action.fingerprint()}\0".encode())
-        return text.hexdigest()
+                digest.update(f"{phase.name}\0{step.key}\0{step.action.fingerprint()}\0".encode())
+        return digest.hexdigest()
+
+    def has_task(self, task: str) -> bool:
+        """Whether a phase runs the task with this name."""
+        return any(phase.task == task for phase in self.phases)
+
+    def with_notes(self, *notes: str) -> Plan:
+        """The same plan with further notes; its digest stays the same."""
+        return replace(self, notes=(*self.notes, *notes))
 
 
-def make_plan(flow: str, cluster: str, phases: Iterable[Phase], notes: Iterable[str] = ()) -> Plan:
-    """Build a plan without the phases that have no steps."""
-    return Plan(flow, cluster, tuple(phase for phase in phases if phase.steps), tuple(notes))
+def make_plan(
+    flow: str,
+    cluster: str,
+    parts: Iterable[Phase | Stage],
+    notes: Iterable[str] = (),
+    authority: AuthorityChange = NO_AUTHORITY_CHANGE,
+) -> Plan:
+    """Build a plan, without the phases that have no steps.
+
+    Args:
+        parts: In order. If a phase outside of a stage fails, the run ends with its error.
+    """
+    stages = (part if isinstance(part, Stage) else Stage(part) for part in parts)
+    return Plan(flow, cluster, tuple(stage for stage in stages if stage.phases), tuple(notes), authority)
+
+
+class PhaseRecord(NamedTuple):
+    """When a phase has started and ended, in seconds of the monotonic clock."""
+
+    phase: Phase
+    started: float
+    ended: float
+    succeeded: bool
+
+    @property
+    def seconds(self) -> float:
+        """How long it took."""
+        return self.ended - self.started
+
+
+@dataclass
+class Outcome:
+    """What has happened while a plan was applied; filled in by the executor and the phases.
+
+    Args:
+        plan: The plan as it was computed under the lock.
+        records: Of all phases that have run, those of recoveries included, in order.
+        safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
+        failed_hooks: Why hooks failed that did not end the run, by name.
+        lost_hosts: Hosts that have stopped responding; the run has continued without them.
+    """
+
+    plan: Plan
+    records: list[PhaseRecord] = field(default_factory=list)
+    safety_snapshot: str = ""
+    failed_hooks: dict[str, str] = field(default_factory=dict)
+    lost_hosts: tuple[str, ...] = ()
+
+    @property
+    def timings(self) -> tuple[tuple[str, float], ...]:
+        """Name and seconds of each phase that has succeeded."""
+        return tuple((record.phase.name, record.seconds) for record in self.records if record.succeeded)
+
+    def has_started(self, milestone: str) -> bool:
+        """Whether a phase with this milestone has run, successfully or not."""
+        return any(record.phase.milestone == milestone for record in self.records)
+
+    def seconds_between(self, first: str, last: str) -> float | None:
+        """Seconds from the start of the phase with one milestone to the first success of a phase with another one.
+
+        Returns:
+            None if one of the two was not in this run.
+        """
+        starts = [record.started for record in self.records if record.phase.milestone == first]
+        ends = [record.ended for record in self.records if record.phase.milestone == last and record.succeeded]
+        if not starts or not ends:
+            return None
+        return ends[0] - starts[0]
+
+
+@dataclass(frozen=True, repr=False)
+class RunContext:
+    """What phases and actions need in addition to their own fields. It has no ``repr``, since it has the CA's key.
+
+    Args:
+        releases: Verified releases by version and architecture; on a monitoring host, by the product's name.
+        authority: The CA (:class:`tasks.pki.authority.Authority`); None if no certificate has to be issued.
+    """
+
+    cluster: Cluster
+    lock: ClusterLock
+    outcome: Outcome
+    releases: Mapping[str, CachedRelease] = field(default_factory=dict)
+    authority: object | None = None
+
+    def with_only_hosts(self, names: Container[str]) -> RunContext:
+        """The same context, with the same outcome, for only these of the cluster's hosts."""
+        return replace(self, cluster=self.cluster.with_only_hosts(names))

@@ -10,14 +10,14 @@ from tasks.output.progress import emit
 from tasks.output.tables import join_markdown, markdown_bullets, markdown_code
 from tasks.output.units import format_host_names, plural
 from tasks.plans import render
-from tasks.plans.model import HostAction, Phase, Plan
+from tasks.plans.model import Phase, Plan
 
 
 def as_text(plan: Plan) -> str:
     """The plan for a terminal: steps, hosts, reasons and changes."""
     if plan.empty:
         return "\n".join([f"{plan.cluster}: nothing to do.", *notes(plan)])
-    count = f"{plural(len(plan.steps), 'step')} on {plural(len({step.host for step in plan.steps}), 'host')}"
+    count = f"{plural(len(plan.steps), 'step')} on {plural(len(plan.hosts), 'host')}"
     lines = [f"{plan.flow} {plan.cluster}: {count} (plan {plan.digest[:12]})", *notes(plan)]
     for number, phase in enumerate(plan.phases, 1):
         together = _in_parallel(phase)
@@ -35,7 +35,7 @@ def as_text(plan: Plan) -> str:
 
 def _in_parallel(phase: Phase) -> bool:
     """Whether several hosts work at the same time; hooks, for example, run one after the other."""
-    return len(phase.hosts) > 1 and all(isinstance(step.action, HostAction) for step in phase.steps)
+    return len(phase.labels) > 1
 
 
 def notes(plan: Plan) -> list[str]:
@@ -48,7 +48,7 @@ def as_markdown(plan: Plan, place: str = "host") -> str:
     head = f"# {plan.flow} {plan.cluster}"
     if plan.empty:
         return join_markdown(head, "Nothing to do.", markdown_bullets(plan.notes))
-    count = f"{plural(len(plan.steps), 'step')} on {plural(len({step.host for step in plan.steps}), place)}."
+    count = f"{plural(len(plan.steps), 'step')} on {plural(len(plan.hosts), place)}."
     phases = [part for number, phase in enumerate(plan.phases, 1) for part in _phase(number, phase, place)]
     return join_markdown(
         head, count, markdown_bullets(plan.notes), *phases, f"Plan digest {markdown_code(plan.digest)}"
@@ -60,7 +60,7 @@ def _phase(number: int, phase: Phase, place: str) -> Iterator[str]:
     yield f"## {number}. {phase.name}" + (f" ({plural(count, place)} in parallel)" if _in_parallel(phase) else "")
     alike: dict[tuple[tuple[str, str, tuple[str, ...]], ...], list[str]] = {}
     for host in phase.hosts:
-        todo = tuple((step.summary, step.why, tuple(step.changes)) for step in phase.of(host))
+        todo = tuple((step.summary, step.why, tuple(step.changes)) for step in phase.steps_on(host))
         alike.setdefault(todo, []).append(host)
     for todo, names in alike.items():
         yield "\n".join(_of_hosts(format_host_names(names), todo))
@@ -118,5 +118,5 @@ def publish_plan(plan: Plan, place: str = "host") -> None:
     text, key = render.as_markdown(plan, place), artifact_key(f"{plan.flow}-plan", plan.cluster)
     publish_markdown(key, text, f"Plan of {plan.flow}")
     if not plan.empty:
-        places = plural(len({step.host for step in plan.steps}), place)
+        places = plural(len(plan.hosts), place)
         emit("info", f"plan {plan.digest[:12]}: {plural(len(plan.steps), 'step')} on {places}")

@@ -193,7 +193,8 @@ def _store(
                 f"get the release again: {url}/{wanted.tarball_name}, and {listing} next to it; if they still differ, "
                 "one of them was modified, or is for another version or architecture"
                 if sums
-                else f"compare {wanted.pin_setting} with {url}/{listing}, and correct it only if it differs. Otherwise the "
+                else f"compare {wanted.pin_setting} with {url}/{listing}, and correct it only if it differs. "
+                "Otherwise the "
                 "tarball was modified or damaged: get it again"
             )
             raise ReleaseError(

@@ -50,7 +50,8 @@ def _version(cluster: Cluster, source: RestoreSource, accept: Collection[str]) -
     if not version_features(wanted).bump_revision and "no-bump" not in accept:
         message = f"etcdutl {wanted} can't raise revisions (3.5.10 and later can): clients that cache them, such as "
         message += "Kubernetes, would silently work with wrong data"
-        remedy = f'set `version: "{NEWEST_ETCD_VERSIONS["3.5"]}"` below `etcd` in the cluster file, then run this again; only if no '
+        newest = NEWEST_ETCD_VERSIONS["3.5"]
+        remedy = f'set `version: "{newest}"` below `etcd` in the cluster file, then run this again; only if no '
         found.append(Refused(message, remedy=f"{remedy}client caches revisions: --accept no-bump"))
     # The version of the data counts, not that of the member that it was read from: it may have been newer, in an
     # upgrade that was abandoned.

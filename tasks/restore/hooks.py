@@ -19,6 +19,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
 from tasks.output.units import replace_unprintable
 from tasks.plans.model import Phase, Step, fingerprint
+from tasks.plans.phases import HostPhase
 from tasks.ssh.shell import Shell
 
 BEFORE_STOP_PHASE = "run the hooks before the stop"
@@ -64,7 +65,11 @@ def drop_hooks_on_lost_hosts(cluster: Cluster, gone: Collection[str]) -> Restore
 
 def plan_before_stop_hooks(cluster: Cluster) -> Phase:
     """All hooks before the stop, in their order."""
-    return Phase(BEFORE_STOP_PHASE, tuple(_step(hook, RunHook(hook, "before")) for hook in cluster.restore.before_stop))
+    return HostPhase(
+        "run-hooks",
+        BEFORE_STOP_PHASE,
+        tuple(_step(hook, RunHook(hook, "before")) for hook in cluster.restore.before_stop),
+    )
 
 
 def plan_post_verification_hooks(cluster: Cluster, only: Collection[str] | None = None) -> Phase:
@@ -76,7 +81,9 @@ def plan_post_verification_hooks(cluster: Cluster, only: Collection[str] | None 
     hooks = cluster.restore.after_verification
     if only is not None and {hook.name for hook in hooks}.issuperset(only):
         hooks = tuple(hook for hook in hooks if hook.name in only)
-    return Phase(AFTER_VERIFICATION_PHASE, tuple(_step(hook, RunHook(hook, "after")) for hook in hooks))
+    return HostPhase(
+        "run-hooks", AFTER_VERIFICATION_PHASE, tuple(_step(hook, RunHook(hook, "after")) for hook in hooks)
+    )
 
 
 def _step(hook: RestoreHook, action: RunHook) -> Step:

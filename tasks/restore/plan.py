@@ -24,6 +24,7 @@ from tasks.etcd.members import last_error_line
 from tasks.members.bootstrap import ClusterIdentity, current_or_adopted_timeline, plan_first_timeline
 from tasks.output.units import format_size, plural
 from tasks.plans.model import Phase, PlainAction, Plan, RunContext, Step, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.restore import hooks
 from tasks.restore.model import RestoredData
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
@@ -67,14 +68,20 @@ def plan_restore(
     adopted, states = previous_states(found, restoration)
     holds = [plan_stop_and_hold(host, facts[host.name], states[host.name]) for host in hosts if host.name in states]
     phases = [
-        Phase("prepare the hosts", tuple(prepare)),
+        HostPhase("install-etcd", "prepare the hosts", tuple(prepare)),
         *adopted,
-        Phase("copy the data to all hosts, next to the data in use", tuple(_bring(hosts, restoration, file))),
+        HostPhase(
+            "copy-data", "copy the data to all hosts, next to the data in use", tuple(_bring(hosts, restoration, file))
+        ),
         *([] if restoration.creates_cluster else [hooks.plan_before_stop_hooks(cluster)]),
-        Phase("stop and hold all members", tuple(holds)),
-        Phase("check that no member has newer data", () if named else tuple(_compare(found, hosts, source))),
+        HostPhase("stop-member", "stop and hold all members", tuple(holds)),
+        HostPhase(
+            "check-revision",
+            "check that no member has newer data",
+            () if named else tuple(_compare(found, hosts, source)),
+        ),
         *_starts(found, hosts, restoration, states),
-        Phase("verify the restored data", tuple(_verify(host, restoration) for host in hosts)),
+        HostPhase("verify-data", "verify the restored data", tuple(_verify(host, restoration) for host in hosts)),
         *([] if restoration.creates_cluster else [hooks.plan_post_verification_hooks(cluster)]),
     ]
     return make_plan(flow, cluster.name, phases, notes)
@@ -166,7 +173,7 @@ def _starts(
             Step(host.name, "start", "start etcd", StartMember(restart=False)),
             gate if number >= restoration.majority else plan_liveness_check(found.cluster, host),
         )
-        yield Phase(f"start {host.name} ({number} of {len(hosts)})", steps)
+        yield HostPhase("start-member", f"start {host.name} ({number} of {len(hosts)})", steps)
 
 
 def _verify(host: Host, restoration: RestoredData) -> Step:

@@ -27,6 +27,7 @@ from tasks.restore.estimates import LastKnownState
 from tasks.restore.fetch_source import FetchedSource, SnapshotChoice, fetch_source
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.backup.run import take_snapshot
+from tasks.snapshots.database.contents import read_database_contents
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import get_data_dir_timeline
 from tasks.timelines.record import timeline_start_time
@@ -201,7 +202,7 @@ def _from_copy(
     if not best.etcd_starts:
         note += ", without its write-ahead log: the last writes are lost"
     if plan_only:
-        return FetchedSource(best.to_planned_source(found.cluster), notes=(note,))
+        return FetchedSource(_planned_source(best, found.cluster), notes=(note,))
     _demand_store(found.cluster)
     stored = reader.store_as_snapshot(best, "safety" if best.etcd_starts else "imported")
     known = replace(wanted, snapshot=stored, data_dir="")
@@ -233,3 +234,22 @@ def _named(found: ClusterState, named: str, reader: DataDirReader) -> DataDirCop
         (get_data_dir_timeline(one) for one in facts.data_dir.all if one.path == path.removesuffix("/member")), None
     )
     return reader.copy_and_inspect(host, path, timeline)
+
+
+def _planned_source(copy: DataDirCopy, cluster: Cluster) -> RestoreSource:
+    """What a copied data directory would be as a snapshot, for a plan: nothing is stored yet."""
+    contents = read_database_contents(copy.database)
+    return RestoreSource(
+        copy.data.where,
+        None,
+        copy.status.db_bytes,
+        "",
+        copy.etcd_starts,
+        copy.status.revision,
+        contents.keys,
+        copy.data.last_write_time or time.time(),
+        version=copy.status.version,
+        cluster=cluster.name,
+        timeline=copy.timeline.number if copy.timeline else 0,
+        contents=contents,
+    )

@@ -29,13 +29,10 @@ def run_on_hosts(hosts: Sequence[MemberT], work: Callable[[MemberT], T]) -> tupl
     return results, errors
 
 
-HostT = TypeVar("HostT", Host, Host | MemberEndpoint)
-
-
 ErrorsByHost = dict[str, EtcdFlowsError]
 
 
-def run_task_on_hosts(hosts: Iterable[HostT], submit: Callable[[HostT], Pending[T]], doing: str) -> dict[str, T]:
+def run_task_on_hosts(hosts: Iterable[MemberT], submit: Callable[[MemberT], Pending[T]], doing: str) -> dict[str, T]:
     """Run a step on every host in parallel. Returns the results by host name.
 
     If one fails, the others are still waited for, so that none is running after the flow has ended.

@@ -35,6 +35,7 @@ from tasks.hosts.facts import FileFact, HostFacts
 from tasks.members.plan import plan_hash_comparison
 from tasks.members.rolling import plan_rolling_restart, restart_downtime_notes
 from tasks.plans.model import Phase, PlainAction, RunContext, Step
+from tasks.plans.phases import HostPhase
 from tasks.ssh.shell import Shell
 
 
@@ -210,13 +211,19 @@ def _put_back(found: ClusterState, version: str, running: Collection[str]) -> Ve
     ill = [host for host in cluster.hosts if host.name not in running]
     if any(facts[host.name].etcd_version == version for host in ill):
         raise advise_next_step(found).to_error()
-    phases = [Phase(f"install etcd {version}", tuple(_installs(version, ill, facts)))]
+    phases = [HostPhase("install-etcd", f"install etcd {version}", tuple(_installs(version, ill, facts)))]
     for host in ill:
         files = WriteConfig((), bootstrap.desired_config_files(cluster, host, facts[host.name]))
         config = Step(host.name, "config", f"write the settings for etcd {version}", files)
         restart = bootstrap.plan_restart_member(cluster, host, facts[host.name], ("it is not healthy",))
         gate = bootstrap.plan_readiness_check(cluster, host)
-        phases.append(Phase(f"return {host.name} to etcd {version}", (_use(host, version), config, restart, gate)))
+        phases.append(
+            HostPhase(
+                "roll-back-member",
+                f"return {host.name} to etcd {version}",
+                (_use(host, version), config, restart, gate),
+            )
+        )
     return VersionChange(version, version, tuple(phases))
 
 
@@ -230,18 +237,26 @@ def _announce(cluster: Cluster, running: Collection[str], enabled: str) -> Itera
     if all(parse_version(one)[:2] > parse_version(cluster.release.version)[:2] for one in running):
         if enabled != line:
             command = RunDowngradeCommand(f"enable {line}")
-            yield Phase("announce the downgrade", (Step(first, "downgrade", f"enable a downgrade to {line}", command),))
+            yield HostPhase(
+                "enable-downgrade",
+                "announce the downgrade",
+                (Step(first, "downgrade", f"enable a downgrade to {line}", command),),
+            )
         yield _await_format(cluster)
     elif enabled not in ("", line):
         summary = f"cancel the downgrade to etcd {enabled}"
-        yield Phase(summary, (Step(first, "downgrade", summary, RunDowngradeCommand("cancel")),))
+        yield HostPhase(
+            "cancel-downgrade", summary, (Step(first, "downgrade", summary, RunDowngradeCommand("cancel")),)
+        )
 
 
 def _await_format(cluster: Cluster) -> Phase:
     line = minor_version_of(cluster.release.version)
     summary = f"wait until the data has the format of etcd {line}"
-    return Phase(
-        summary, tuple(Step(host.name, "format", summary, WaitForStorageVersion(line)) for host in cluster.hosts)
+    return HostPhase(
+        "wait-for-member",
+        summary,
+        tuple(Step(host.name, "format", summary, WaitForStorageVersion(line)) for host in cluster.hosts),
     )
 
 
@@ -257,20 +272,28 @@ def _stage(
     version, names = cluster.release.version, [host.name for host in cluster.hosts]
     moved = [host for host in cluster.hosts if running[host.name] != version]
     yield plan_hash_comparison("compare the data of the members", names)
-    yield Phase(
-        "store a snapshot", (Step(names[0], "backup", "store the members' current data", SnapshotBeforeUpgrade()),)
+    yield HostPhase(
+        "safety-snapshot",
+        "store a snapshot",
+        (Step(names[0], "backup", "store the members' current data", SnapshotBeforeUpgrade()),),
     )
     yield _as_running(cluster, running, facts)
     facts = {name: _after(cluster.with_version(running[name]), cluster.host(name), one) for name, one in facts.items()}
-    yield Phase(f"install etcd {version} next to the current version", tuple(_installs(version, moved, facts)))
+    yield HostPhase(
+        "install-etcd", f"install etcd {version} next to the current version", tuple(_installs(version, moved, facts))
+    )
     if minor_version_of(version) == "3.6":
         summary = "check that there are no keys of the v2 API"
         old = {name: one for name, one in running.items() if minor_version_of(one) == "3.5"}
         checks = {name: CheckV2Store(one, facts[name].data_dir.path) for name, one in old.items()}
-        yield Phase(summary, tuple(Step(name, "v2", summary, check) for name, check in checks.items()))
+        yield HostPhase(
+            "check-member", summary, tuple(Step(name, "v2", summary, check) for name, check in checks.items())
+        )
         if old:
             summary = "record who may vote in the format of etcd 3.6"
-            yield Phase(summary, (Step(next(iter(old)), "votes", summary, RewriteVotingMembers(seen.voters)),))
+            yield HostPhase(
+                "confirm-voters", summary, (Step(next(iter(old)), "votes", summary, RewriteVotingMembers(seen.voters)),)
+            )
     yield from _announce(cluster, tuple(running.values()), enabled)
     change, undo = {}, {}
     for host in moved:
@@ -309,7 +332,7 @@ def _as_running(cluster: Cluster, running: Mapping[str, str], facts: Mapping[str
             steps.append(_use(host, version) if kept else _install(host, version, one, use=True))
             config = bootstrap.plan_write_config(cluster.with_version(version), host, one)
             steps += [config] if config else []
-    return Phase("undo what was prepared for the restart of a member", tuple(steps))
+    return HostPhase("clean-up-host", "undo what was prepared for the restart of a member", tuple(steps))
 
 
 def _use(host: Host, version: str) -> Step:

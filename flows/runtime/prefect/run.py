@@ -10,13 +10,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from functools import cache
-from typing import Any, cast
+from typing import Any, TypeVar
 from uuid import UUID
 
 import httpx
-import prefect
-from prefect.cache_policies import NO_CACHE
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.actions import ArtifactCreate, ArtifactUpdate, DeploymentUpdate
 from prefect.client.schemas.filters import (
@@ -25,21 +22,23 @@ from prefect.client.schemas.filters import (
     DeploymentFilter,
     DeploymentFilterTags,
 )
-from prefect.client.schemas.objects import ArtifactCollection, State, TaskRun
+from prefect.client.schemas.objects import ArtifactCollection
 from prefect.client.schemas.sorting import ArtifactCollectionSort
 from prefect.context import FlowRunContext
 from prefect.events import emit_event
 from prefect.exceptions import MissingContextError
 from prefect.logging import get_run_logger
 from prefect.runtime import deployment, flow_run
-from prefect.tasks import exponential_backoff
 
 from flows.declarations.options import DEPLOYMENT_TAG
+from flows.runtime.prefect.graph import TaskGraph
 from tasks.output.artifacts import artifact_key
 from tasks.output.progress import ProgressEvent, emit, format_progress_event, subscribe_to_progress
 from tasks.output.tables import defuse_markdown, format_narrow_table, make_table
 from tasks.output.units import plural
-from tasks.run import RETRIES, Pending, Run, Task
+from tasks.run import Pending, Run, TaskCall
+
+T = TypeVar("T")
 
 #: End of the name of our own logger, to distinguish its lines from Prefect's.
 STEP_LOGGER_NAME = "steps"
@@ -50,19 +49,21 @@ class PrefectRun(Run):
     """The current flow run of Prefect."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.id = str(flow_run.id)
         self.url = flow_run.ui_url or ""
         self.deployed = deployment.id is not None
         self.attempt = flow_run.run_count or 1
         self._outbox = ArtifactOutbox()
+        self._graph = TaskGraph()
 
-    def submit(self, work: Task[..., Any], /, *args: Any, **kwargs: Any) -> Pending[Any]:
-        """Submit a task."""
-        return cast("Pending[Any]", to_prefect_task(work).submit(*args, **kwargs))
+    def submit_node(self, call: TaskCall[T]) -> Pending[T]:
+        """Submit a Prefect task."""
+        return self._graph.submit(call)
 
-    def call(self, work: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Execute a task."""
-        return to_prefect_task(work)(*args, **kwargs)
+    def run_node(self, call: TaskCall[T]) -> T:
+        """Execute a Prefect task in this thread."""
+        return self._graph.run(call)
 
     def publish(self, key: str, data: str | float, description: str) -> None:
         """Create an artifact, or replace the one with this key that is waiting to be sent."""
@@ -93,6 +94,7 @@ class PrefectRun(Run):
         A run of a deployment waits until the API is available, since its result would be lost otherwise. A run from the
         command line, which prints its result, waits for :data:`OUTBOX_FLUSH_SECONDS`.
         """
+        super().close()
         self._outbox.close(wait=self.deployed)
 
 
@@ -109,33 +111,6 @@ def _to_run_log(event: ProgressEvent) -> None:
     except MissingContextError:
         return
     logger.getChild(STEP_LOGGER_NAME).log(_LEVELS.get(event.kind, logging.INFO), format_progress_event(event).strip())  # type: ignore[union-attr]
-
-
-@cache
-def to_prefect_task(work: Task[..., Any]) -> prefect.Task[..., Any]:
-    """The Prefect task of a work. Its results are never cached: Prefect knows its inputs, not the state of a host."""
-    retry_if = work.retry_if
-    return prefect.task(
-        name=work.name,
-        task_run_name=work.run_name,
-        retries=RETRIES if retry_if else 0,
-        retry_delay_seconds=exponential_backoff(backoff_factor=1),
-        retry_jitter_factor=0.5,
-        retry_condition_fn=_condition(retry_if) if retry_if else None,
-        cache_policy=NO_CACHE,
-        persist_result=False,
-        log_prints=False,
-    )(work.function)
-
-
-def _condition(
-    retry_if: Callable[[BaseException], bool],
-) -> Callable[[prefect.Task[..., Any], TaskRun, State[Any]], bool]:
-    def condition(_task: prefect.Task[..., Any], _run: TaskRun, state: State[Any]) -> bool:
-        error = state.result(raise_on_failure=False)
-        return isinstance(error, BaseException) and retry_if(error)
-
-    return condition
 
 
 #: Seconds between two attempts to send.

@@ -18,7 +18,8 @@ from tasks.config.commands import format_command
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.errors import InputError, Refused, StoreError
 from tasks.output.units import format_age, format_size, plural
-from tasks.plans.model import Phase, PlainAction, Plan, Step, make_plan
+from tasks.plans.model import PlainAction, Plan, Step, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.snapshots.catalog.find import (
     describe_lost_snapshots,
     format_store_copy_command,
@@ -145,9 +146,13 @@ def plan_prune(
         (review, find_expired_segments(review.catalog, changes, review.reviewed_at)) for review in reviews if changes
     ]
     phases = [
-        Phase("remove snapshots", tuple(removals)),
-        Phase("remove orphaned objects", tuple(leftovers)),
-        Phase("remove old changes", tuple(_changes_step(review, segments) for review, segments in old if segments)),
+        HostPhase("prune-store", "remove snapshots", tuple(removals)),
+        HostPhase("prune-store", "remove orphaned objects", tuple(leftovers)),
+        HostPhase(
+            "prune-store",
+            "remove old changes",
+            tuple(_changes_step(review, segments) for review, segments in old if segments),
+        ),
     ]
     return make_plan(PRUNE_FLOW_NAME, cluster, phases, [note for review in reviews for note in _notes(review)])
 
@@ -387,7 +392,9 @@ def plan_undelete(cluster: str, found: Iterable[DeletedSnapshots], named: Collec
         for lost in found
         if lost.older
     ]
-    return make_plan("undelete", cluster, [Phase("recover snapshots", tuple(_steps(found)))], notes)
+    return make_plan(
+        "undelete", cluster, [HostPhase("recover-store", "recover snapshots", tuple(_steps(found)))], notes
+    )
 
 
 def apply_undelete_step(store: SnapshotStore, step: Step) -> None:

@@ -502,6 +502,7 @@ def _present_copy(entry: CatalogEntry, there: Catalog) -> CatalogEntry | None:
     raise StoreConflict(
         f"store {there.store} has another manifest of {entry.id}",
         state="nothing was copied",
-        remedy=f"one of the two is wrong: `{format_command('snapshots show', entry.id)}` shows both; find out who wrote "
+        remedy=f"one of the two is wrong: `{format_command('snapshots show', entry.id)}` shows both; "
+        "find out who wrote "
         "them",
     )

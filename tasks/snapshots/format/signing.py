@@ -139,7 +139,8 @@ def ensure_signing_key(cluster: Cluster) -> SigningKey:
             f"the key in {where} belongs to {format_public_key(key)}, but snapshots.signing.public_key pins a "
             "different "
             "key: its signatures would not be trusted",
-            remedy=f"use the private key of the pinned public key; or pin {format_public_key(key)}, and add the previous "
+            remedy=f"use the private key of the pinned public key; or pin {format_public_key(key)}, and add "
+            "the previous "
             "one to snapshots.signing.previous_keys",
         )
     return key

@@ -23,7 +23,7 @@ from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tasks.findings import Finding
 from tasks.hosts.lock import acquire_cluster_lock, new_lock_owner
 from tasks.members.membership import AddLearner, PromoteLearner, RemoveFromMemberList, read_member_list
-from tasks.plans.model import RunContext
+from tasks.plans.model import Outcome, RunContext, make_plan
 from tasks.snapshots.database.contents import DatabaseEdits, edit_database
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.ssh.shell import Shell, close_all_connections, open_shell
@@ -180,7 +180,9 @@ def test_a_learner_is_promoted_through_a_follower_while_authentication_is_enable
     lock, _ = acquire_cluster_lock(hosts, new_lock_owner("run", "replace-member", "prod-a"))
     try:
         shell = Shell(follower.host, lock.guard(follower.host))
-        materials = RunContext(replace(new.cluster, hosts=tuple(hosts)), {}, None, lock)
+        materials = RunContext(
+            replace(new.cluster, hosts=tuple(hosts)), lock, Outcome(make_plan("test", new.cluster.name, ()))
+        )
         RemoveFromMemberList(old).apply(shell, follower.host, materials)
         AddLearner(new.host.name, new.host.peer_url).apply(shell, follower.host, materials)
         shutil.rmtree(new.host.paths.data_dir)

@@ -38,7 +38,7 @@ from tasks.hosts.gather import read_host_facts
 from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
 from tasks.output.progress import subscribe_to_progress
 from tasks.pki.authority import load_ca
-from tasks.plans.model import HostAction, Plan, RunContext
+from tasks.plans.model import HostAction, Outcome, Plan, RunContext
 from tasks.preflight.probe import ProbeQuery, run_host_probe
 from tasks.snapshots.backup.data_dir_copy import list_remote_data_dir
 from tasks.ssh.errors import classify_ssh_error
@@ -294,7 +294,9 @@ def apply_steps(plan: Plan, cluster: Cluster) -> Iterator[EtcdFlowsError]:
     lock = ClusterLock(cluster.hosts, new_lock_owner("run", plan.flow, cluster.name))
     for host in cluster.hosts:
         lock.guard(host)._holding.set()
-    materials = RunContext(cluster, fetch_etcd_releases(cluster, plan), load_ca(cluster.pki, with_key=True), lock)
+    materials = RunContext(
+        cluster, lock, Outcome(plan), fetch_etcd_releases(cluster, plan), load_ca(cluster.pki, with_key=True)
+    )
     for step in plan.steps:
         host = cluster.host(step.host)
         if isinstance(step.action, HostAction):

@@ -82,7 +82,7 @@ def planned(cluster: Cluster, authority: CertificateAuthority | None) -> PkiPlan
 def converge(cluster: Cluster) -> CertificateAuthority:
     plan = planned(cluster, load_ca(cluster.pki, with_key=False))
     now = datetime.now(UTC)
-    authority = create_ca(cluster.pki, cluster.name, now) if plan.create_authority else load_ca(cluster.pki)
+    authority = create_ca(cluster.pki, cluster.name, now) if plan.authority.create else load_ca(cluster.pki)
     assert authority is not None
     for step in plan.steps:
         assert isinstance(step.action, WriteCertificates)

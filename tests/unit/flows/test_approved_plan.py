@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from flows.steps.runner import needs_consent
+from flows.runtime.apply import needs_consent
 from tasks.etcd.removal import RemoveMemberFiles, StopMember
-from tasks.plans.model import Phase, Plan, Step, make_plan
+from tasks.plans.model import Plan, Step, make_plan
+from tasks.plans.phases import HostPhase
 
 STOP = {name: Step(name, "stop", "stop etcd", StopMember(), destructive=True) for name in ("etcd-01", "etcd-02")}
 
@@ -15,7 +16,7 @@ def remove(data: str | None) -> Step:
 
 def plan(*steps: Step) -> Plan:
     """Each step in a phase of its own."""
-    return make_plan("destroy-cluster", "prod-a", [Phase(step.key, (step,)) for step in steps])
+    return make_plan("destroy-cluster", "prod-a", [HostPhase("change-host", step.key, (step,)) for step in steps])
 
 
 def test_when_a_changed_plan_needs_consent() -> None:

@@ -102,12 +102,12 @@ def test_an_approval_is_for_now(
     begin: Begin, monkeypatch: pytest.MonkeyPatch, ended: list[State[Any]], hours: float, expired: str
 ) -> None:
     """Else the snapshot is chosen again as well: there may be a newer one."""
-    plan, question = make_plan("disaster-restore", "prod-a", ()), ("digest True True", "file:my snapshot.db")
+    plan, snapshot = make_plan("disaster-restore", "prod-a", ()), "file:my snapshot.db"
     rejected = bool(ended) and ended[-1].is_cancelled()
     given = None if rejected else {"cluster": "prod-a", "reason": "disks lost"}
     monkeypatch.setattr(suspend, "read_flow_run_input", lambda _: given)
     with pytest.raises(approval.ApprovalNeeded) as needed:
-        approval.require_approval(plan, question[0], approval.ApprovalRequest(60, "", ""), question[1])
+        approval.require_approval(plan, approval.ApprovalRequest(60, "", "", snapshot=snapshot))
     waits: State[Any] = Paused(name=suspend.AWAITING_APPROVAL_STATE, timestamp=at(0.1), pause_key=needed.value.question)
     waits.state_details.run_input_keyset = {"response": "key"}
     resumed: State[Any] = Scheduled(timestamp=at(0.2))
@@ -118,8 +118,8 @@ def test_an_approval_is_for_now(
     if rejected or expired:
         assert (asked.answer, asked.snapshot) == (None, "")
         return
-    assert asked.snapshot == question[1]
-    assert approval.require_approval(plan, question[0], asked, question[1]).reason == "disks lost"
+    assert asked.snapshot == snapshot
+    assert approval.require_approval(plan, asked).reason == "disks lost"
 
 
 def test_a_scheduled_run_may_be_skipped(begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:

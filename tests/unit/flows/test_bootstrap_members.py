@@ -15,6 +15,7 @@ from flows.check_cluster import _drained
 from flows.restoring import joining
 from flows.steps import snapshots as space
 from flows.steps.runner import Draft
+from tasks.cluster import inspect
 from tasks.cluster import member_status as members
 from tasks.cluster.facts import member_fact_query
 from tasks.cluster.quorum import Quorum
@@ -33,7 +34,9 @@ from tasks.members.membership import AddLearner, DisarmAlarm, MoveLeadership, Up
 from tasks.members.plan import plan_hash_comparison
 from tasks.members.rolling import plan_rolling_restart
 from tasks.pki.plan import WriteCertificates
-from tasks.plans.model import Action, HostAction, Phase, RunContext, Step, make_plan
+from tasks.plans.executor import run_phase
+from tasks.plans.model import Action, HostAction, Outcome, RunContext, Step, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.ssh.shell import ScriptOutput, Shell
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import SimulatedHosts
@@ -101,9 +104,9 @@ def test_a_member_that_runs_at_its_listed_address_is_not_started_elsewhere(
     moved(hosts, "etcd-02")
     if not running:
         stop(hosts, "etcd-02")
-    monkeypatch.setattr(members, "answering_at", lambda urls, _: urls)
+    monkeypatch.setattr(inspect, "answering_at", lambda urls, _: urls)
     with nullcontext() if running else pytest.raises(Refused, match="etcd-02 runs at https://"):
-        members.check_not_running_elsewhere(hosts.found(), hosts.facts)
+        inspect.check_not_running_elsewhere(hosts.found(), hosts.facts)
 
 
 @pytest.mark.parametrize("running", [False, True])
@@ -167,7 +170,7 @@ def test_members_are_asked_as_they_run_until_new_settings_are_in_force(
         service = replace(seen.service, program="/opt/bin/etcd")
         hosts.facts[host.name] = replace(seen, files=files, service=service, etcd_version=None)
     phases = {phase.name: phase for phase in hosts.plan().phases}
-    (before,) = phases["verify that the members are healthy before the first change"].of("etcd-02")
+    (before,) = phases["verify that the members are healthy before the first change"].steps_on("etcd-02")
     change = phases["change etcd-02"]
     after, undone = ([step.action for step in steps if step.name == "gate"] for steps in (change.steps, change.undo))
     assert isinstance(before.action, WaitUntilReady)
@@ -214,9 +217,7 @@ def test_flows_ask_members_as_they_run(
         joining._demand_quorum(cluster, cluster.hosts[0])
     assert "etcd on etcd-01 may be stopped" in str(caught.value.state), "by an earlier step of the run"
     with pytest.raises(MultipleErrors, match="querying the members"):
-        members.run_phase_or_compare_data(
-            plan_hash_comparison("", [host.name for host in cluster.hosts]), Mock(cluster=cluster)
-        )
+        run_phase(plan_hash_comparison("", [host.name for host in cluster.hosts]), Mock(cluster=cluster))
     assert asked == ["https://127.0.0.1:2379"] * 5
 
 
@@ -350,9 +351,9 @@ def test_no_store_works(monkeypatch: pytest.MonkeyPatch, needed: bool, accept: l
         "defragment": Defragment(1, "", ""),
         "disarm": DisarmAlarm("NOSPACE", ""),
     }
-    phases = [Phase(name, (Step("etcd-01", name, "", action),)) for name, action in actions.items()]
+    phases = [HostPhase("change-host", name, (Step("etcd-01", name, "", action),)) for name, action in actions.items()]
     draft = Draft(make_plan("maintain-cluster", "prod-a", phases))
-    materials = RunContext(specs.cluster(), {}, None, Mock(spec=ClusterLock))
+    materials = RunContext(specs.cluster(), Mock(spec=ClusterLock), Outcome(draft.plan))
     if wanted:
         space.run_plan_saving_history(draft, materials, accept)
     else:

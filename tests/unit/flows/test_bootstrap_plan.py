@@ -44,7 +44,7 @@ def test_bare_hosts(new_hosts: Callable[..., SimulatedHosts]) -> None:
         "start the members",
         "wait until the member is ready",
     ]
-    assert [step.name for step in plan.phases[0].of("etcd-02")] == ["account", "release", "pki", "config"]
+    assert [step.name for step in plan.phases[0].steps_on("etcd-02")] == ["account", "release", "pki", "config"]
     assert all(phase.hosts == ("etcd-01", "etcd-02", "etcd-03") for phase in plan.phases)
 
 
@@ -86,7 +86,7 @@ def test_it_converges_from_every_cut(new_hosts: Callable[..., SimulatedHosts], c
         for phase in hosts.plan().phases:
             names = list(phase.hosts)
             order.shuffle(names)  # type: ignore[attr-defined]
-            steps = [step for name in names for step in phase.of(name)][:left]
+            steps = [step for name in names for step in phase.steps_on(name)][:left]
             for step in steps:
                 hosts.carry_out(step)
             left -= len(steps)

@@ -16,7 +16,8 @@ from tasks.cluster import locking
 from tasks.config.cluster import Cluster
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, LockHeld, Refused
 from tasks.members.membership import DisarmAlarm
-from tasks.plans.model import Phase, Step, make_plan
+from tasks.plans.model import Step, make_plan
+from tasks.plans.phases import HostPhase
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.broken_hosts import break_hosts
 
@@ -78,7 +79,13 @@ def test_a_full_disk_does_not_keep_clients_from_writing(
     """A majority is enough to free up space in the database, but not to restart members."""
     spec, held = specs.cluster(), list[str]()
     plan = make_plan(
-        "", "", [Phase("", tuple(Step(h, step, "", DisarmAlarm("NOSPACE", "")) for h, step in steps.items()))]
+        "",
+        "",
+        [
+            HostPhase(
+                "change-host", "", tuple(Step(h, step, "", DisarmAlarm("NOSPACE", "")) for h, step in steps.items())
+            )
+        ],
     )
 
     def apply(change: Change[Any, Any, Any]) -> None:

@@ -107,11 +107,11 @@ def refused(world: World, cluster: Cluster | None = None) -> str:
 
 def test_bare_hosts_get_everything_and_a_rerun_nothing(world: World) -> None:
     plan = world.converge()
-    assert plan.create_authority
+    assert plan.authority.create
     assert issued_names(plan) == {name: list(HOST_CERT_NAMES) for name in world.disks}
     assert plan.steps[0].summary.startswith("issue all certificates")
     again = world.plan()
-    assert (again.create_authority, again.adopt_authority, again.steps) == (False, None, ())
+    assert (again.authority.create, again.authority.adopt, again.steps) == (False, None, ())
     modes = {
         path.rpartition("/")[2]: (f.mode, f"{f.owner}:{f.group}") for path, f in world.disks["etcd-01"].files.items()
     }
@@ -357,7 +357,7 @@ def test_host_with_another_ca(settled: World) -> None:
 def test_hosts_ca_is_adopted_without_its_key(settled: World) -> None:
     settled.authority = None
     plan = settled.plan()
-    assert (plan.create_authority, plan.adopt_authority, plan.steps) == (False, AUTHORITY.cert_pem, ())
+    assert (plan.authority.create, plan.authority.adopt, plan.steps) == (False, AUTHORITY.cert_pem, ())
     assert "no certificate can be renewed" in plan.notes[0]
     settled.authority = parse_ca(AUTHORITY.cert_pem, "x")
     assert settled.plan().steps == ()

@@ -12,12 +12,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from tasks.cluster.authority import ensure_ca_for_plan
 from tasks.errors import InputError, ManifestError, PkiError
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.pki.certificates import private_key_to_pem
-from tasks.pki.operator import ensure_ca_for_plan
-from tasks.pki.plan import PkiPlan
-from tasks.plans.model import make_plan
+from tasks.plans.model import AuthorityChange, make_plan
 from tasks.snapshots.catalog.repository import load_existing_signing_key
 from tasks.snapshots.format.manifest import manifest_to_json
 from tasks.snapshots.format.signing import (
@@ -119,7 +118,9 @@ def test_the_first_backup_makes_a_private_key_and_later_ones_use_it(tmp_path: Pa
 def test_a_new_ca_comes_with_a_signing_key(tmp_path: Path) -> None:
     """So each copy of the state directory has it, even if that is made before the first backup."""
     cluster = sample_cluster(tmp_path / "state")
-    assert ensure_ca_for_plan(cluster, PkiPlan(True, None, ()), make_plan("bootstrap-cluster", cluster.name, ()))
+    assert ensure_ca_for_plan(
+        cluster, make_plan("bootstrap-cluster", cluster.name, (), authority=AuthorityChange(create=True))
+    )
     assert load_trusted_public_keys(cluster)
 
 

@@ -8,31 +8,26 @@ from tasks.config.cluster import Cluster
 from tasks.output.progress import emit
 from tasks.pki.authority import CertificateAuthority, create_ca, import_ca_certificate, load_ca
 from tasks.pki.client import ensure_client_certificate
-from tasks.pki.plan import PkiPlan, WriteCertificates
+from tasks.pki.plan import WriteCertificates
 from tasks.plans.model import Plan
 from tasks.snapshots.format.signing import ensure_signing_key
 
 
-def load_ca_without_key(cluster: Cluster) -> CertificateAuthority | None:
-    """The operator's CA certificate, or None if there is none yet. Its key is not read: planning needs none."""
-    return load_ca(cluster.pki, with_key=False)
-
-
-def ensure_ca_for_plan(cluster: Cluster, pki: PkiPlan, plan: Plan) -> CertificateAuthority | None:
+def ensure_ca_for_plan(cluster: Cluster, plan: Plan) -> CertificateAuthority | None:
     """The CA as the plan's steps need it: created, taken over from the hosts, or read with its key.
 
     Returns:
         None if no step needs it.
     """
     now = datetime.now(UTC)
-    if pki.create_authority:
+    if plan.authority.create:
         emit("info", f"created a new CA in {cluster.pki.state_dir}: keep that directory safe and backed up")
         authority, signing = create_ca(cluster.pki, cluster.name, now), cluster.snapshots.signing
         if signing.private_key is None and signing.public_key is None:
             ensure_signing_key(cluster)  # now, so that all copies of that directory have it
         return authority
-    if pki.adopt_authority is not None:
-        import_ca_certificate(cluster.pki, pki.adopt_authority)
+    if plan.authority.adopt is not None:
+        import_ca_certificate(cluster.pki, plan.authority.adopt)
     needing = [step.action.needs_ca_key for step in plan.steps if isinstance(step.action, WriteCertificates)]
     return load_ca(cluster.pki, with_key=any(needing)) if needing else None
 

@@ -1,0 +1,74 @@
+"""The executor: applies a plan stage by stage, phase by phase. All flows that change something use it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+
+from tasks.errors import EtcdFlowsError, LockLost
+from tasks.output.progress import emit
+from tasks.plans.model import Phase, PhaseFailure, PhaseRecord, Recovery, RunContext, Stage
+
+
+def run_stages(stages: Iterable[Stage], context: RunContext) -> None:
+    """Run stages in order. If a phase fails, the recovery of its stage decides whether the run continues.
+
+    Raises:
+        LockLost: Another run has taken the cluster's lock; nothing more is changed, and nothing is rolled back.
+        EtcdFlowsError: A phase has failed, and its stage has not recovered.
+    """
+    for stage in stages:
+        _run_stage(stage, context)
+        if stage.on_success:
+            stage.on_success(context)
+
+
+def _run_stage(stage: Stage, context: RunContext) -> None:
+    for phase in stage.phases:
+        try:
+            run_phase(phase, context)
+        except LockLost:
+            raise
+        except EtcdFlowsError as error:
+            if stage.on_failure is None:
+                raise
+            stage.on_failure.run(context, PhaseFailure(phase, error))
+            return
+
+
+def run_phases(phases: Iterable[Phase], context: RunContext) -> None:
+    """Run phases in order, as part of a recovery; those without steps are left out.
+
+    Raises:
+        EtcdFlowsError: A phase has failed; the following ones were not run.
+    """
+    run_stages([Stage(*phases)], context)
+
+
+def run_phase(phase: Phase, context: RunContext) -> None:
+    """Run one phase, and record its start and end in the outcome.
+
+    Raises:
+        LockLost: The lock was lost before the phase has started, or before it has failed.
+        EtcdFlowsError: The phase has failed.
+    """
+    context.lock.check_held()
+    emit("phase", phase.name)
+    started = time.monotonic()
+    try:
+        phase.run(context)
+    except EtcdFlowsError:
+        context.outcome.records.append(PhaseRecord(phase, started, time.monotonic(), succeeded=False))
+        context.lock.check_held()
+        raise
+    context.outcome.records.append(PhaseRecord(phase, started, time.monotonic(), succeeded=True))
+
+
+def stop_with_state(state: str) -> Recovery:
+    """A recovery that changes nothing: the run ends, and its error says that the cluster is in this state."""
+
+    def stop(context: RunContext, failure: PhaseFailure) -> None:
+        failure.error.state = state
+        raise failure.error
+
+    return Recovery(f"the run stops; {state}", stop)
