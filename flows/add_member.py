@@ -5,9 +5,9 @@ from __future__ import annotations
 from flows.declarations.clusters import AddMember
 from flows.restoring.joining import JoinResult, join_member
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
+from tasks.config.cluster import Cluster
 
 
 @cluster_flow(AddMember)
-def add_member(cluster: str, options: AddMember) -> JoinResult:
-    return join_member(load_flow_cluster(cluster, options), options)
+def add_member(cluster: Cluster, options: AddMember) -> JoinResult:
+    return join_member(cluster, options)

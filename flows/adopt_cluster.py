@@ -14,7 +14,6 @@ from flows.declarations.clusters import AdoptCluster
 from flows.reports.common import PlannedResult
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change, run_with_client
 from tasks.cluster.facts import gather_all_facts, gather_certificate_facts, gather_facts
 from tasks.cluster.inspect import inspect_members
@@ -37,8 +36,8 @@ from tasks.plans.render import publish_plan
 
 
 @cluster_flow(AdoptCluster)
-def adopt_cluster(cluster: str, options: AdoptCluster) -> PlannedResult:
-    spec = load_flow_cluster(cluster, options)
+def adopt_cluster(cluster: Cluster, options: AdoptCluster) -> PlannedResult:
+    spec = cluster
     if not options.plan_only:
         check_confirmation(spec, options.confirm)
     check_safety_snapshot_store(spec, options.accept)

@@ -18,7 +18,6 @@ from flows.reports.restore import RestoreResult, add_member_statuses, publish_re
 from flows.restoring.inputs import RestoreRequest, build_restore_inputs
 from flows.restoring.plan import RestoreDraft, RestoreProgress, again, apply_restore, make_draft, run_hooks
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change, run_draft
 from flows.steps.snapshots import NO_SAFETY_SNAPSHOT, run_plan_saving_history
 from tasks.cluster.advice import ACCEPT_EMPTY_CLUSTER, advise_next_step
@@ -66,10 +65,10 @@ FLOW = BootstrapCluster.flow.name
 
 
 @cluster_flow(BootstrapCluster)
-def bootstrap_cluster(cluster: str, options: BootstrapCluster) -> BootstrapResult | RestoreResult:
+def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapResult | RestoreResult:
     waived = validate_waiver_names(options.waive)
     _check_words(options)
-    spec = load_flow_cluster(cluster, options)
+    spec = cluster
     owner, wanted = load_cluster(options.from_cluster).cluster if options.from_cluster else spec, _wanted(options)
     check_store_configured(owner, wanted)
     set_current_cluster(spec)

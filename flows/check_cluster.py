@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from flows.declarations.clusters import CheckCluster
 from flows.reports.common import CheckResult
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from tasks.cluster.advice import Advice, advise_from_endpoints
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.hashes import get_member_hashes
@@ -63,8 +62,8 @@ ClusterCheckOutcome = tuple[tuple[Finding, ...], list[MetricUpdate], Advice, Clu
 
 
 @cluster_flow(CheckCluster)
-def check_cluster(cluster: str, options: CheckCluster) -> CheckResult:
-    spec = load_flow_cluster(cluster, options)
+def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckResult:
+    spec = cluster
     try:
         findings, updates, advice, overview = (_look if spec.hosts else _ask)(spec, deep=options.deep)
     except InputError:

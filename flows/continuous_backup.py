@@ -18,7 +18,6 @@ from typing import Annotated, Any, TypedDict
 from flows.declarations.backups import ContinuousBackup
 from flows.reports.common import Result
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.snapshots import apply_retention
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.locking import capture_lock
@@ -151,8 +150,8 @@ class ContinuousResult(Result):
 
 
 @cluster_flow(ContinuousBackup)
-def continuous_backup(cluster: str, options: ContinuousBackup) -> ContinuousResult:
-    spec = load_flow_cluster(cluster, options)
+def continuous_backup(cluster: Cluster, options: ContinuousBackup) -> ContinuousResult:
+    spec = cluster
     end = time.monotonic() + 60 * options.minutes
     result = ContinuousResult(spec.name)
     # If an unscheduled run is still active, wait for its end, so that changes are stored without a gap.

@@ -13,7 +13,6 @@ from flows.declarations.clusters import DestroyCluster
 from flows.reports.common import PlannedResult
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.monitoring import apply_monitoring_removal, concatenate_plans, plan_monitoring_removal
 from flows.steps.runner import Change, Draft, apply_change, run_draft
 from tasks.cluster.facts import gather_facts
@@ -39,8 +38,8 @@ SAFETY_SNAPSHOT_NOTE = "a snapshot is stored first"
 
 
 @cluster_flow(DestroyCluster)
-def destroy_cluster(cluster: str, options: DestroyCluster) -> PlannedResult:
-    spec = load_flow_cluster(cluster, options)
+def destroy_cluster(cluster: Cluster, options: DestroyCluster) -> PlannedResult:
+    spec = cluster
     if not options.plan_only:
         check_confirmation(spec, options.confirm)
     spec, facts, silent = gather_facts(spec)

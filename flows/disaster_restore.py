@@ -24,7 +24,6 @@ from flows.restoring.inputs import check_restore_allowed, find_completed_restore
 from flows.restoring.plan import RestoreDraft, RestoreProgress, again, apply_restore, unknown_loss
 from flows.runtime.approval import build_approval_request, check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, apply_change
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.facts import gather_facts
@@ -32,6 +31,7 @@ from tasks.cluster.inspect import inspect_members
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.safety_snapshot import take_safety_snapshot
 from tasks.cluster.state import from_data_dir_args
+from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.events import publish_event
 from tasks.output.progress import emit
@@ -45,11 +45,11 @@ from tasks.snapshots.backup.run import take_snapshot
 
 
 @cluster_flow(DisasterRestore, on_cancellation=[publish_restore_interrupted], on_crashed=[publish_restore_interrupted])
-def disaster_restore(cluster: str, options: DisasterRestore) -> RestoreResult:
+def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreResult:
     asks = None
     if not options.plan_only:
         asks = build_approval_request(options.confirm, options.approval_seconds, options.requested_by, options.reason)
-    spec = load_flow_cluster(cluster, options)
+    spec = cluster
     if not options.plan_only and asks is None:
         check_confirmation(spec, options.confirm)
     if unknown := [name for name in options.dead if name not in {host.name for host in spec.hosts}]:

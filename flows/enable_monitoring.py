@@ -13,7 +13,6 @@ from typing import Annotated, Any
 from flows.declarations.clusters import EnableMonitoring
 from flows.reports.common import PlannedJson, PlannedResult
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.monitoring import apply_monitoring_removal, lock_monitoring_host, plan_monitoring_removal
 from flows.steps.runner import Change, Draft, apply_change, run_draft
 from tasks.config.cluster import Cluster
@@ -47,8 +46,8 @@ from tasks.ssh.parallel import run_task_on_hosts
 
 
 @cluster_flow(EnableMonitoring)
-def enable_monitoring(cluster: str, options: EnableMonitoring) -> MonitoringResult:
-    spec = load_flow_cluster(cluster, options)
+def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> MonitoringResult:
+    spec = cluster
     if options.remove:
         return disable_monitoring(spec, plan_only=options.plan_only)
     host, inputs = monitoring_host(spec).host, read_monitoring_inputs(spec)

@@ -15,7 +15,6 @@ from typing import Annotated, TypedDict
 from flows.declarations.clusters import MaintainCluster
 from flows.reports.common import PlannedJson, PlannedResult
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change
 from flows.steps.snapshots import run_plan_saving_history
 from tasks.cluster.facts import add_lost_host_remedies, gather_facts
@@ -44,8 +43,8 @@ MAX_LISTED_PREFIXES, PREFIX_DEPTH = 10, 2
 
 
 @cluster_flow(MaintainCluster)
-def maintain_cluster(cluster: str, options: MaintainCluster) -> MaintenanceResult:
-    spec = load_flow_cluster(cluster, options)
+def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceResult:
+    spec = cluster
     emit("phase", "check the members")
     spec, facts, unreachable = gather_facts(spec)
     reachable = spec.with_only_hosts(facts)

@@ -5,15 +5,15 @@ from __future__ import annotations
 from flows.declarations.clusters import PreflightCluster
 from flows.reports.common import CheckResult
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from tasks.cluster.facts import gather_facts
+from tasks.config.cluster import Cluster
 from tasks.preflight.checks import validate_waiver_names
 from tasks.preflight.run import run_preflight_checks
 
 
 @cluster_flow(PreflightCluster)
-def preflight_cluster(cluster: str, options: PreflightCluster) -> CheckResult:
+def preflight_cluster(cluster: Cluster, options: PreflightCluster) -> CheckResult:
     waived = validate_waiver_names(options.waive)
-    spec = load_flow_cluster(cluster, options)
+    spec = cluster
     spec, facts, errors = gather_facts(spec)
     return CheckResult(spec.name, run_preflight_checks(spec, facts, errors, waived), good="ready")

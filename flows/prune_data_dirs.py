@@ -12,7 +12,6 @@ from flows.reports.common import PlannedJson, PlannedResult
 from flows.restoring.joining import store_data_dirs_as_snapshots
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change, one_for_all
 from tasks.cluster.facts import gather_facts, warn_unreachable_hosts
 from tasks.cluster.inspect import advise_from_live_state, inspect_members
@@ -82,8 +81,8 @@ class PruneDirsResult(PlannedResult):
 
 
 @cluster_flow(PruneDataDirs)
-def prune_data_dirs(cluster: str, options: PruneDataDirs) -> PruneDirsResult:
-    spec = load_flow_cluster(cluster, options)
+def prune_data_dirs(cluster: Cluster, options: PruneDataDirs) -> PruneDirsResult:
+    spec = cluster
     if not options.plan_only:
         check_confirmation(spec, options.confirm)
     spec, facts, unreachable = gather_facts(spec)

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from flows.declarations.backups import PruneSnapshots
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.snapshots import PruneResult, apply_retention
 from tasks.cluster.metrics import publish_metrics
+from tasks.config.cluster import Cluster
 from tasks.snapshots.catalog.repository import open_cluster_stores, select_stores
 
 
 @cluster_flow(PruneSnapshots)
-def prune_snapshots(cluster: str, options: PruneSnapshots) -> PruneResult:
-    spec = load_flow_cluster(cluster, options)
+def prune_snapshots(cluster: Cluster, options: PruneSnapshots) -> PruneResult:
+    spec = cluster
     with open_cluster_stores(spec) as stores:
         chosen = select_stores(stores, options.store)
         result = apply_retention(spec, chosen, named=options.remove, plan_only=options.plan_only)

@@ -16,7 +16,6 @@ from flows.declarations.clusters import RemoveMember
 from flows.reports.common import PlannedJson, PlannedResult
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change
 from tasks.cluster.facts import gather_facts, warn_unreachable_hosts
 from tasks.cluster.inspect import advise_from_live_state, inspect_members
@@ -33,8 +32,8 @@ from tasks.plans.render import publish_plan
 
 
 @cluster_flow(RemoveMember)
-def remove_member(cluster: str, options: RemoveMember) -> RemovalResult:
-    spec = load_flow_cluster(cluster, options)
+def remove_member(cluster: Cluster, options: RemoveMember) -> RemovalResult:
+    spec = cluster
     host = find_host(spec, options.member)
     if not options.plan_only:
         check_confirmation(spec, options.confirm)

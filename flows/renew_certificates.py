@@ -14,7 +14,6 @@ from functools import partial
 from flows.declarations.clusters import RenewCertificates
 from flows.reports.common import PlannedResult
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.monitoring import concatenate_plans, plan_prometheus_cert_renewal, renew_prometheus_certificate
 from flows.steps.runner import Change, Draft, apply_change, run_with_client
 from tasks.cluster.facts import gather_facts
@@ -39,8 +38,8 @@ FLOW = RenewCertificates.flow.name
 
 
 @cluster_flow(RenewCertificates)
-def renew_certificates(cluster: str, options: RenewCertificates) -> PlannedResult:
-    spec = load_flow_cluster(cluster, options)
+def renew_certificates(cluster: Cluster, options: RenewCertificates) -> PlannedResult:
+    spec = cluster
     emit("phase", "check the certificates")
     spec, facts, unreachable = gather_facts(spec)
     seen = [host for host in spec.hosts if host.name in facts]

@@ -15,7 +15,6 @@ from typing import Annotated, Any, TypedDict
 from flows.declarations.backups import RestoreDrill
 from flows.reports.common import Result
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from tasks.cluster.metrics import publish_metrics
 from tasks.config.cluster import Cluster
 from tasks.errors import DecryptionError, EtcdFlowsError, InputError
@@ -38,8 +37,8 @@ from tasks.snapshots.verify.integrity import record_verification
 
 
 @cluster_flow(RestoreDrill)
-def restore_drill(cluster: str, options: RestoreDrill) -> DrillResult:
-    spec = load_flow_cluster(cluster, options)
+def restore_drill(cluster: Cluster, options: RestoreDrill) -> DrillResult:
+    spec = cluster
     try:
         with open_repository(spec, options.store) as library:
             library.check_any_store_readable()

@@ -17,7 +17,6 @@ from flows.declarations.backups import RestoreKeys
 from flows.reports.keys import KeysPlanned, KeysResult, KeysWritten
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from tasks.cluster.facts import gather_facts, read_current_timeline
 from tasks.cluster.inspect import inspect_members
 from tasks.cluster.locking import capture_lock, cluster_lock
@@ -53,8 +52,8 @@ _LITTLE = 1 << 20  # bytes; up to this amount, the quota is not checked
 
 
 @cluster_flow(RestoreKeys)
-def restore_keys(cluster: str, options: RestoreKeys) -> KeysResult:
-    spec = load_flow_cluster(cluster, options)
+def restore_keys(cluster: Cluster, options: RestoreKeys) -> KeysResult:
+    spec = cluster
     chosen = (options.keys, options.prefixes, options.resources, options.namespaces, options.names)
     if options.apply and (options.snapshot or options.undo or any(chosen)):
         raise InputError("--apply can't be combined with a state or keys", remedy="use --apply and --confirm only")

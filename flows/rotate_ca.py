@@ -16,7 +16,6 @@ from flows.declarations.clusters import RotateCa
 from flows.reports.common import PlannedResult
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change, run_with_client
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.inspect import advise_from_live_state, inspect_members
@@ -42,8 +41,8 @@ FLOW = RotateCa.flow.name
 
 
 @cluster_flow(RotateCa)
-def rotate_ca(cluster: str, options: RotateCa) -> PlannedResult:
-    spec = load_flow_cluster(cluster, options)
+def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedResult:
+    spec = cluster
     if not options.plan_only:
         check_confirmation(spec, options.confirm)
     listed, facts, errors = gather_facts(spec)

@@ -12,7 +12,6 @@ from typing import Annotated, Any, Literal, TypedDict
 from flows.declarations.backups import SnapshotBackup
 from flows.reports.common import Result
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.snapshots import apply_retention, verify_copies
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.locking import capture_lock
@@ -41,8 +40,8 @@ from tasks.snapshots.verify.integrity import hold_local_command_lock
 
 
 @cluster_flow(SnapshotBackup)
-def snapshot_backup(cluster: str, options: SnapshotBackup) -> BackupPlan | BackupResult:
-    spec = load_flow_cluster(cluster, options)
+def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> BackupPlan | BackupResult:
+    spec = cluster
     try:
         with open_cluster_stores(spec) as stores:
             return _planned(spec, stores, options)

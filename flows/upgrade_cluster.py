@@ -13,7 +13,6 @@ from functools import partial
 from flows.declarations.clusters import UpgradeCluster
 from flows.reports.common import PlannedResult
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from flows.steps.runner import Change, Draft, apply_change, one_for_all
 from tasks.cluster.facts import add_lost_host_remedies, gather_all_facts, gather_facts
 from tasks.cluster.inspect import inspect_members
@@ -41,8 +40,8 @@ NO_REHEARSAL = "no-rehearsal"
 
 
 @cluster_flow(UpgradeCluster)
-def upgrade_cluster(cluster: str, options: UpgradeCluster) -> UpgradeResult:
-    spec = load_flow_cluster(cluster, options)
+def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeResult:
+    spec = cluster
     if not spec.release.version_set:
         remedy = f'add `version: "{DEFAULT_ETCD_VERSION}"` below `etcd`'
         raise InputError("the cluster file does not say to which version of etcd to upgrade", remedy=remedy)

@@ -18,7 +18,6 @@ from typing import Annotated, Any, TypedDict
 from flows.declarations.backups import VerifySnapshots
 from flows.reports.common import Result
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.load import load_flow_cluster
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing
 from tasks.output import tables
@@ -49,8 +48,8 @@ from tasks.snapshots.verify.integrity import (
 
 
 @cluster_flow(VerifySnapshots)
-def verify_snapshots(cluster: str, options: VerifySnapshots) -> VerifyResult:
-    spec = load_flow_cluster(cluster, options)
+def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> VerifyResult:
+    spec = cluster
     try:
         result = _verify(spec, options)
     except LockHeld:

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from flows.declarations.options import FlowOptions
 from flows.reports.common import Result
+from flows.runtime.load import load_flow_cluster
+from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.output.progress import report_slow_steps
 from tasks.run import Run, current_run
@@ -26,12 +28,12 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
     """A flow. Calling it runs it in this process, without Prefect; :attr:`prefect` is the same flow for Prefect.
 
     Args:
-        function: The flow's code; takes the cluster and the options.
+        function: The flow's code; takes the cluster, as its file describes it, and the options.
         hooks: Further arguments of ``prefect.flow``, such as ``on_cancellation``.
     """
 
     options_class: type[OptionsT]
-    function: Callable[[str, OptionsT], ResultT]
+    function: Callable[[Cluster, OptionsT], ResultT]
     hooks: dict[str, Any] = field(default_factory=dict)
 
     def __call__(self, cluster: str, options: OptionsT) -> ResultT:
@@ -51,7 +53,7 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
         check_override_names(options)
         with report_slow_steps():
             try:
-                return self.function(cluster, options)
+                return self.function(load_flow_cluster(cluster, options), options)
             finally:
                 close_all_connections()
                 current_run().close()
@@ -66,7 +68,7 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
 
 def cluster_flow(
     declared: type[OptionsT], **hooks: Any
-) -> Callable[[Callable[[str, OptionsT], ResultT]], ClusterFlow[OptionsT, ResultT]]:
+) -> Callable[[Callable[[Cluster, OptionsT], ResultT]], ClusterFlow[OptionsT, ResultT]]:
     """Make a function the flow that is declared; see :class:`ClusterFlow`."""
     return lambda function: ClusterFlow(declared, function, hooks)
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Collection, Iterable, Mapping
 
 from tasks.cluster.advice import Advice, NewestBackup, advise_next_step
+from tasks.cluster.facts import gather_facts
 from tasks.cluster.fencing import find_responding_urls as answering_at
 from tasks.cluster.member_status import get_cluster_views, get_member_list
 from tasks.cluster.state import ClusterState, build_cluster_state
@@ -14,8 +15,9 @@ from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.members import ClusterView
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
+from tasks.output.progress import emit
 from tasks.pki.client import client_cert_paths
-from tasks.run import current_run
+from tasks.run import current_run, task
 from tasks.snapshots.catalog.latest import (
     find_latest_stored_state,
     map_cluster_ids_to_timelines,
@@ -23,6 +25,30 @@ from tasks.snapshots.catalog.latest import (
     stale_backup_error,
 )
 from tasks.snapshots.catalog.repository import open_repository
+
+
+@task("inspect-cluster")
+def inspect_cluster(cluster: Cluster, lost_hosts: Collection[str] = ()) -> ClusterState:
+    """Read the facts of all hosts, and what the members report. Hosts that do not respond are part of the result.
+
+    Args:
+        lost_hosts: Names of hosts that the operator has declared permanently lost.
+
+    Returns:
+        The state; its cluster has the version of etcd determined, if the cluster file sets none.
+
+    Raises:
+        InputError: ``etcd.extra`` is invalid for the etcd version of the cluster.
+        Refused: Two hosts are the same machine.
+    """
+    emit("phase", "check hosts and members")
+    cluster, facts, errors = gather_facts(cluster)
+    return inspect_members(cluster, facts, errors, dead=lost_hosts)
+
+
+def refresh_state(state: ClusterState, facts: Mapping[str, HostFacts]) -> ClusterState:
+    """The state with newer facts of its hosts, such as those read under the lock; the members are queried again."""
+    return inspect_members(state.cluster, facts, state.host_errors, dead=state.lost_hosts)
 
 
 def inspect_members(

@@ -42,6 +42,7 @@ class ClusterState:
         damaged: Why etcd can't use its data, by host.
         unreachable_hosts: Hosts that do not respond.
         lost_hosts: Hosts that the operator has given up.
+        host_errors: Why there are no facts of a host, by name.
     """
 
     cluster: Cluster
@@ -54,6 +55,7 @@ class ClusterState:
     damaged: Mapping[str, str] = field(default_factory=dict)
     unreachable_hosts: tuple[str, ...] = ()
     lost_hosts: tuple[str, ...] = ()
+    host_errors: Mapping[str, EtcdFlowsError] = field(default_factory=dict)
 
     @property
     def current_timeline_number(self) -> int:
@@ -111,6 +113,7 @@ def build_cluster_state(
         damaged,
         tuple(host.name for host in cluster.hosts if host.name not in facts and host.name not in obstacles),
         tuple(dead),
+        dict(errors),
     )
 
 
