@@ -158,7 +158,7 @@ def continuous_backup(cluster: Cluster, options: ContinuousBackup) -> Continuous
     with hold_local_command_lock(cluster_state_dir(spec), "continuous-backup", 60 * options.minutes):
         late, missing = _Late(spec), ""
         while time.monotonic() < end:
-            spec = _read_again(cluster, spec)
+            spec = _read_again(spec)
             try:
                 if missing:
                     _begin(spec, result, missing)
@@ -182,10 +182,10 @@ def continuous_backup(cluster: Cluster, options: ContinuousBackup) -> Continuous
     return result
 
 
-def _read_again(cluster: str, spec: Cluster) -> Cluster:
+def _read_again(spec: Cluster) -> Cluster:
     """Reload the cluster file; if it has errors, keep the previous settings."""
     try:
-        return load_cluster(cluster).cluster
+        return load_cluster(str(spec.source)).cluster
     except InputError as error:
         emit("warning", f"continuing with the previous settings: {error.message}")
         return spec

@@ -181,7 +181,7 @@ def _begin(found: ClusterState, host: Host, timeline: Timeline, path: str, via: 
     facts, seen, name = found.facts[host.name], found.quorum, host.name
     entry = seen.membership_of(host) if seen else None
     state = replace(build_state_file(host, facts, timeline, path), joins=True)
-    unique, phases = find_diverged_data_dir(found, host), []
+    unique, phases = find_diverged_data_dir(found, host), list[Phase]()
     if entry and seen:
         phases.append(plan_hash_comparison("compare the data of the other members", seen.other_healthy_members(host)))
     if facts.service.running or facts.service.enabled:
