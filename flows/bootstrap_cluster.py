@@ -19,7 +19,6 @@ from flows.restoring.inputs import RestoreRequest, build_restore_inputs
 from flows.restoring.plan import RestoreDraft, RestoreProgress, again, apply_restore, make_draft, run_hooks
 from flows.runtime.cluster_flow import cluster_flow
 from flows.steps.runner import Change, Draft, apply_change, run_draft
-from flows.steps.snapshots import NO_SAFETY_SNAPSHOT, run_plan_saving_history
 from tasks.cluster.advice import ACCEPT_EMPTY_CLUSTER, advise_next_step
 from tasks.cluster.authority import ensure_operator_certificate
 from tasks.cluster.data_dir_reader import restore_scratch_dir
@@ -45,6 +44,7 @@ from tasks.etcd.releases import fetch_etcd_releases
 from tasks.findings import Finding, worst_finding_level
 from tasks.hosts.facts import HostFacts
 from tasks.members.bootstrap import ClusterIdentity, plan_bootstrap, plan_start_stopped_members
+from tasks.members.defragment import NO_SAFETY_SNAPSHOT
 from tasks.output import tables
 from tasks.output.outputs import From
 from tasks.output.progress import emit
@@ -52,6 +52,7 @@ from tasks.output.tables import Table
 from tasks.output.units import plural
 from tasks.pki.authority import load_ca_without_key
 from tasks.plans import render
+from tasks.plans.executor import run_stages
 from tasks.plans.model import Plan, RunContext, make_plan
 from tasks.plans.render import publish_plan
 from tasks.preflight.checks import validate_waiver_names
@@ -88,7 +89,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         _refuse_lost(found)
     fresh = ClusterIdentity.generate()
     # Members that have just lost a leader elect another one meanwhile, and restart in another order.
-    shown = draft_bootstrap(found if options.plan_only else inspect_members(spec, facts), fresh)
+    shown = draft_bootstrap(found if options.plan_only else inspect_members(spec, facts), fresh, options.accept)
     findings = () if shown.plan.empty else run_preflight_checks(spec, facts, {}, waived)
     findings += _missing_release(spec, shown.plan) if options.plan_only else ()
     plan = _name_upgrade(add_waiver_notes(shown.plan, findings), spec, wanted_version, plan_only=options.plan_only)
@@ -98,9 +99,10 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     if options.plan_only:
         return BootstrapResult(plan=plan, applied=False, findings=findings)
     check_no_host_errors(findings, {})
-    apply = partial(_apply, accept=options.accept)
     first = () if spec.is_externally_managed or any(seen.state for seen in facts.values()) else _first_steps(spec)
-    if done := apply_change(Change(spec, shown, lambda now: draft_bootstrap(inspect_members(spec, now), fresh), apply)):
+    if done := apply_change(
+        Change(spec, shown, lambda now: draft_bootstrap(inspect_members(spec, now), fresh, options.accept), _apply)
+    ):
         plan = add_waiver_notes(done.plan, findings)
         facts = gather_certificate_facts(spec)
     if spec.monitoring_host or done:
@@ -151,11 +153,11 @@ def _first_steps(cluster: Cluster) -> tuple[str, ...]:
     return connect, f"to take the first backup: {backup}" if cluster.snapshots.stores else without
 
 
-def _apply(draft: Draft, materials: RunContext, accept: Collection[str]) -> Draft:
+def _apply(draft: Draft, materials: RunContext) -> Draft:
     """Apply the plan. Hooks that start the clients after a restore, and did not run, are run last."""
     hooks = [phase for phase in draft.plan.phases if any(isinstance(step.action, RunHook) for step in phase.steps)]
-    rest = tuple(phase for phase in draft.plan.phases if phase not in hooks)
-    run_plan_saving_history(replace(draft, plan=make_plan(FLOW, draft.plan.cluster, rest)), materials, accept=accept)
+    ensure_operator_certificate(materials.cluster, materials.authority)
+    run_stages([stage for stage in draft.plan.stages if stage.phases[0] not in hooks], materials)
     for phase in hooks:
         run_hooks(phase, materials, RestoreProgress())
     return draft
@@ -217,18 +219,18 @@ def _start_with_data(found: ClusterState, unreachable: ErrorsByHost, *, plan_onl
     )
 
 
-def draft_bootstrap(found: ClusterState, fresh: ClusterIdentity) -> Draft:
+def draft_bootstrap(found: ClusterState, fresh: ClusterIdentity, accept: Collection[str] = ()) -> Draft:
     """Plan the bootstrap from what hosts and members report."""
     spec, facts = found.cluster, found.facts
     check_not_running_elsewhere(found, facts)
     try:
-        pki, plan = plan_bootstrap(found, load_ca_without_key(spec), fresh)
+        pki, plan = plan_bootstrap(found, load_ca_without_key(spec), fresh, accept)
     except EtcdFlowsError as error:
         if wait := advise_if_locked(found):
             raise wait.to_error() from error
         raise
     left = pending_hook_names(facts, spec)
-    phases = [*plan.phases, plan_post_verification_hooks(spec, left)] if left else plan.phases
+    phases = [*plan.stages, *([plan_post_verification_hooks(spec, left)] if left else [])]
     return Draft(make_plan(plan.flow, plan.cluster, phases, plan.notes), pki)
 
 

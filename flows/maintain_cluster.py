@@ -7,7 +7,7 @@ alarm NOSPACE, compact first, run `etcdctl alarm disarm` afterwards, then find o
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, TypedDict
@@ -15,8 +15,7 @@ from typing import Annotated, TypedDict
 from flows.declarations.clusters import MaintainCluster
 from flows.reports.common import PlannedJson, PlannedResult
 from flows.runtime.cluster_flow import cluster_flow
-from flows.steps.runner import Change, Draft, apply_change
-from flows.steps.snapshots import run_plan_saving_history
+from flows.steps.runner import Change, Draft, apply_change, run_with_client
 from tasks.cluster.facts import add_lost_host_remedies, gather_facts
 from tasks.cluster.inspect import advise_from_live_state, inspect_members
 from tasks.cluster.locking import cluster_lock
@@ -49,7 +48,14 @@ def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceR
     spec, facts, unreachable = gather_facts(spec)
     reachable = spec.with_only_hosts(facts)
     only_list = options.largest and not options.every
-    draft = partial(draft_maintenance, spec, unreachable=unreachable, every=options.every, only_list=only_list)
+    draft = partial(
+        draft_maintenance,
+        spec,
+        unreachable=unreachable,
+        every=options.every,
+        only_list=only_list,
+        accept=options.accept,
+    )
 
     def sizes() -> dict[str, int]:
         return {name: status.db_bytes for name, status in get_member_statuses(reachable, facts).items()}
@@ -60,7 +66,6 @@ def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceR
     before = sizes()
     done = None
     if not options.plan_only:
-        apply = partial(run_plan_saving_history, accept=options.accept)
         unlocked: ErrorsByHost = {}
 
         def again(facts: Mapping[str, HostFacts]) -> Draft:
@@ -70,7 +75,7 @@ def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceR
             return draft(facts)
 
         lock = cluster_lock(reachable, FLOW, spec.quorum if full else None, unlocked)
-        done = apply_change(Change(reachable, shown, again, apply, lock))
+        done = apply_change(Change(reachable, shown, again, run_with_client, lock))
     after = sizes() if done else before
     largest: tuple[PrefixJson, ...] = ()
     if options.largest or (full and done):
@@ -89,7 +94,13 @@ def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceR
 
 
 def draft_maintenance(
-    cluster: Cluster, facts: Mapping[str, HostFacts], unreachable: ErrorsByHost, *, every: bool, only_list: bool = False
+    cluster: Cluster,
+    facts: Mapping[str, HostFacts],
+    unreachable: ErrorsByHost,
+    *,
+    every: bool,
+    only_list: bool = False,
+    accept: Collection[str] = (),
 ) -> Draft:
     """Plan to free up space, unless something else has to be done first. For a full database, a quorum is enough.
 
@@ -112,7 +123,7 @@ def draft_maintenance(
         quota = min(status.quota_bytes or 0 for status in statuses.values())
         down = [host.name for host in cluster.hosts if host.name not in statuses]
         again = f"{', '.join(down)}: not changed. If the NOSPACE alarm returns after a restart there, run this again"
-        phases = plan_nospace_recovery(cluster, statuses, facts, quota, unchanged=True)
+        phases = plan_nospace_recovery(cluster, statuses, facts, quota, accept, unchanged=True)
         return Draft(make_plan(FLOW, cluster.name, phases, [again] if down else []))
     phases, notes = plan_defragmentation(cluster, facts, seen, statuses, every)
     return Draft(make_plan(FLOW, cluster.name, phases, notes))

@@ -21,7 +21,7 @@ from tasks.config.cluster import Cluster
 from tasks.etcd.releases import fetch_etcd_releases
 from tasks.output.progress import emit
 from tasks.pki.plan import EMPTY_PKI_PLAN, PkiPlan
-from tasks.plans.executor import run_phase
+from tasks.plans.executor import run_stages
 from tasks.plans.model import Outcome as PlanOutcome
 from tasks.plans.model import Phase, Plan, RunContext
 from tasks.plans.render import publish_plan
@@ -65,8 +65,7 @@ def run_draft(draft: AnyDraft, materials: RunContext) -> AnyDraft:
     Raises:
         LockLost: Another run has taken the cluster's lock; nothing more is changed, and nothing is rolled back.
     """
-    for phase in draft.plan.phases:
-        run_phase(phase, materials)
+    run_stages(draft.plan.stages, materials)
     return draft
 
 

@@ -1,7 +1,4 @@
-"""Taking, verifying and pruning snapshots, for all flows that do so.
-
-Also applying plans that free up space in a full database, since the history of all keys is stored first.
-"""
+"""Taking, verifying and pruning snapshots, for all flows that do so."""
 
 from __future__ import annotations
 
@@ -12,23 +9,17 @@ from textwrap import shorten
 from typing import Annotated, Any, Literal, TypedDict
 
 from flows.reports.common import PlannedJson, Result
-from flows.steps.runner import AnyDraft, one_for_all
-from tasks.cluster.authority import ensure_operator_certificate
-from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.summary import offer_snapshots_in_forms
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotError, raise_if_errors
-from tasks.members.defragment import CompactHistory, Defragment, SnapshotBeforeCompaction
 from tasks.output import tables
 from tasks.output.artifacts import publish_table
 from tasks.output.outputs import From, picked
 from tasks.output.progress import emit
 from tasks.output.tables import Table, format_narrow_table, make_table
 from tasks.output.units import format_age, format_size, plural
-from tasks.plans.executor import run_phase
-from tasks.plans.model import Plan, RunContext
+from tasks.plans.model import Plan
 from tasks.plans.render import publish_plan
-from tasks.snapshots.backup.run import take_snapshot
 from tasks.snapshots.catalog.find import build_snapshots_table, find_snapshot, group_snapshot_copies, summarize_catalog
 from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.prune import (
@@ -218,47 +209,6 @@ def _open(spec: Cluster, store: SnapshotStore, snapshot: str) -> None:
         raise SnapshotError(found.bad, state="the snapshot is kept and marked as damaged", remedy=found.remedy)
     keys = (found.contents and found.contents.keys) or 0
     emit("done", f"{store.name}: opened, {plural(keys, 'key')}, as in the manifest", seconds=found.seconds)
-
-
-#: The safety check to override if no store works: overwritten and deleted values are lost then.
-NO_SAFETY_SNAPSHOT = "no-safety-snapshot"
-
-
-def run_plan_saving_history(draft: AnyDraft, materials: RunContext, accept: Collection[str] = ()) -> AnyDraft:
-    """Like :func:`flows.steps.runner.run_with_client`, but also store the history of all keys if the plan says so."""
-    ensure_operator_certificate(materials.cluster, materials.authority)
-    compacts = True
-    for phase in draft.plan.phases:
-        actions = [step.action for step in phase.steps]
-        if history := next((action for action in actions if isinstance(action, SnapshotBeforeCompaction)), None):
-            with one_for_all(phase, materials):
-                compacts = _store_history(history, materials, accept)
-        elif compacts or not any(isinstance(action, CompactHistory | Defragment) for action in actions):
-            run_phase(phase, materials)
-    return draft
-
-
-def _store_history(history: SnapshotBeforeCompaction, materials: RunContext, accept: Collection[str]) -> bool:
-    """Store a snapshot, which has all revisions that are not compacted yet; returns whether they may be compacted."""
-    cluster = materials.cluster
-    try:
-        take_snapshot(cluster, read_current_timeline(cluster, materials.lock), "safety", "before a compaction")
-    except EtcdFlowsError as error:
-        if not history.needed:
-            emit("warning", f"nothing is compacted, since the history of all keys can't be stored: {error.message}")
-            return False
-        if NO_SAFETY_SNAPSHOT in accept:
-            emit("warning", f"the history of all keys is not stored (--accept {NO_SAFETY_SNAPSHOT}): {error.message}")
-            return True
-        first = error.remedy or "make a store available (snapshots.stores in the cluster file), then run this again"
-        instead = f"or {history.instead}" if history.instead else ""
-        consent = f"only if overwritten and deleted values are not needed: --accept {NO_SAFETY_SNAPSHOT}"
-        raise SnapshotError(
-            f"the history of all keys could not be stored before its compaction: {error.message}",
-            state="nothing was compacted; the NOSPACE alarm stays: clients can read and delete, but not write",
-            remedy="; ".join(filter(None, (first, instead, consent))),
-        ) from error
-    return True
 
 
 #: Maximum rows of a table in text; ``--json`` has all.

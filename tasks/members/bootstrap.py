@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import secrets
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
@@ -40,7 +40,7 @@ from tasks.members.rolling import (
 )
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
-from tasks.plans.model import Phase, Plan, Step, make_plan
+from tasks.plans.model import Phase, Plan, Stage, Step, make_plan
 from tasks.plans.phases import HostPhase
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import get_data_dir_timeline, get_state_file, known_timeline_numbers
@@ -74,7 +74,7 @@ class ClusterIdentity:
 
 
 def plan_bootstrap(
-    found: ClusterState, authority: CertificateAuthority | None, fresh: ClusterIdentity
+    found: ClusterState, authority: CertificateAuthority | None, fresh: ClusterIdentity, accept: Collection[str] = ()
 ) -> tuple[PkiPlan, Plan]:
     """The whole plan, from the cluster file and the facts of all hosts; nothing is read or changed.
 
@@ -134,7 +134,7 @@ def plan_bootstrap(
         "wait until the member is ready",
         tuple(bootstrap.plan_readiness_check(cluster, host) for host in cluster.hosts if host.name in unproven),
     )
-    phases = [
+    phases: list[Phase | Stage] = [
         HostPhase("install-etcd", "prepare the hosts", tuple(step for step in prepare if isinstance(step, Step))),
         *_addresses([host for host in cluster.hosts if host.name not in rolling], seen),
         *data,
@@ -148,7 +148,7 @@ def plan_bootstrap(
             HostPhase("remove-data", "remove data that an interrupted restore has left unused", tuple(_unused(found)))
         )
     if has_only_nospace_alarms(seen):
-        phases += plan_nospace_recovery(cluster, statuses, facts, cluster.etcd.quota)
+        phases += plan_nospace_recovery(cluster, statuses, facts, cluster.etcd.quota, accept)
     notes = (
         *interrupted,
         *_version_notes(cluster.with_only_hosts([name for name, step in installs.items() if step is None]), facts),

@@ -15,13 +15,15 @@ store works, the compaction is also skipped if a little space is left; otherwise
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
+from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster, Host
 from tasks.config.values import format_size_setting
-from tasks.errors import CommandFailed, HealthCheckFailed, Refused
+from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed, Refused, SnapshotError
 from tasks.etcd import bootstrap
 from tasks.etcd.actions import shell_for_running_member
 from tasks.etcd.health import is_fragmented
@@ -39,8 +41,9 @@ from tasks.members.membership import DisarmAlarm, move_leadership
 from tasks.members.rolling import plan_rolling_restart, restart_downtime_notes
 from tasks.output.progress import emit
 from tasks.output.units import format_size
-from tasks.plans.model import Phase, PlainAction, RunContext, Step, fingerprint
-from tasks.plans.phases import HostPhase
+from tasks.plans.model import Phase, PhaseFailure, PlainAction, Recovery, RunContext, Stage, Step, fingerprint
+from tasks.plans.phases import ClusterPhase, host_phase
+from tasks.snapshots.backup.run import take_snapshot
 from tasks.ssh.shell import Shell
 
 #: Seconds for a compaction or defragmentation; a gigabyte takes 5 to 10 s.
@@ -49,11 +52,15 @@ DEFRAGMENT_TIMEOUT_SECONDS = 900.0
 QUOTA_FULL_RATIO = 0.9
 #: Share of the quota up to which no space has to be freed; the alert EtcdQuotaNearlyUsed starts there.
 QUOTA_SAFE_RATIO = 0.75
+#: The safety check to override if no store works: overwritten and deleted values are lost then.
+NO_SAFETY_SNAPSHOT = "no-safety-snapshot"
+#: Name of the task that stores a snapshot before a compaction.
+STORE_HISTORY_TASK = "store-history"
 
 
 @dataclass(frozen=True)
 class SnapshotBeforeCompaction(PlainAction):
-    """Store a snapshot of the cluster; the flow does that.
+    """Store a snapshot of the cluster, which contains all revisions that are not compacted yet.
 
     Args:
         needed: Whether clients can't write without the compaction that follows; otherwise the compaction is skipped if
@@ -63,6 +70,39 @@ class SnapshotBeforeCompaction(PlainAction):
 
     needed: bool
     instead: str
+
+    def store(self, context: RunContext, accept: Collection[str]) -> None:
+        """Take the snapshot, and write it to all stores.
+
+        Args:
+            accept: The safety checks that the operator overrides.
+
+        Raises:
+            SnapshotError: The snapshot was not stored, the compaction is needed, and the loss was not accepted.
+            EtcdFlowsError: The snapshot was not stored, and the compaction is not needed.
+        """
+        cluster = context.cluster
+        try:
+            take_snapshot(cluster, read_current_timeline(cluster, context.lock), "safety", "before a compaction")
+        except EtcdFlowsError as error:
+            if not self.needed:
+                raise
+            if NO_SAFETY_SNAPSHOT not in accept:
+                raise self._not_stored_error(error) from error
+            emit("warning", f"the history of all keys is not stored (--accept {NO_SAFETY_SNAPSHOT}): {error.message}")
+
+    def _not_stored_error(self, cause: EtcdFlowsError) -> SnapshotError:
+        remedies = [
+            cause.remedy or "make a store available (snapshots.stores in the cluster file), then run this again"
+        ]
+        if self.instead:
+            remedies.append(f"or {self.instead}")
+        remedies.append(f"only if overwritten and deleted values are not needed: --accept {NO_SAFETY_SNAPSHOT}")
+        return SnapshotError(
+            f"the history of all keys could not be stored before its compaction: {cause.message}",
+            state="nothing was compacted; the NOSPACE alarm stays: clients can read and delete, but not write",
+            remedy="; ".join(remedies),
+        )
 
 
 @dataclass(frozen=True)
@@ -241,57 +281,84 @@ def plan_nospace_recovery(
     statuses: Mapping[str, MemberStatus],
     facts: Mapping[str, HostFacts],
     quota: int,
+    accept: Collection[str] = (),
     *,
     unchanged: bool = False,
-) -> list[Phase]:
+) -> list[Phase | Stage]:
     """Free up database space where that is needed, and let the cluster accept writes again.
 
     Args:
-        statuses: Of the members that respond.
+        statuses: Of the members that respond, by name.
         quota: The quota in bytes when the plan is applied; 0 if unknown.
+        accept: The safety checks that the operator overrides; ``no-safety-snapshot`` matters here.
         unchanged: Whether the members will still run with their current settings, not with the cluster file's.
     """
     hosts = [host for host in cluster.hosts if host.name in statuses]
     hosts.sort(key=lambda host: statuses[host.name].is_leader)  # a defragmentation blocks its member
-    via, grow = hosts[0].name, cluster.command("bootstrap-cluster")
-    if down := [host.name for host in cluster.hosts if host not in hosts]:
-        lost = lost_member_remedy(cluster, down[0], len(cluster.hosts))
-        grow += f". This works only while all members are running. If {down[0]} is permanently lost, {lost}"
-
-    def defragment(host: Host) -> Phase:
-        action = Defragment(cluster.etcd.quota, facts[host.name].data_dir.path, grow)
-        return HostPhase(
-            "defragment-member",
-            f"defragment {host.name}",
-            (Step(host.name, "defragment", "free up database space", action),),
-        )
-
-    gates = [
+    largest_db_bytes = max(status.db_bytes for status in statuses.values())
+    parts = list[Phase | Stage]()
+    if largest_db_bytes > QUOTA_SAFE_RATIO * quota:
+        is_needed = largest_db_bytes > QUOTA_FULL_RATIO * quota
+        parts.append(_plan_freeing_space(cluster, hosts, facts, accept, is_needed=is_needed))
+    disarm = Step(hosts[0].name, "disarm", "accept writes again", DisarmAlarm("NOSPACE", _FREED))
+    write_checks = [
         bootstrap.plan_readiness_check(cluster, host, facts[host.name] if unchanged else None, full_passes=False)
         for host in hosts
     ]
-    largest = max(status.db_bytes for status in statuses.values())
-    larger = (
-        f"set etcd.quota to {format_size_setting(2 * cluster.etcd.quota)} or more in the cluster file, then run: {grow}"
-    )
-    history = SnapshotBeforeCompaction(largest > QUOTA_FULL_RATIO * quota, "" if down else larger)
-    store = Step(via, "store-history", "store a snapshot, which has the history of all keys", history)
-    lost = "" if cluster.snapshots.stores else "no store for snapshots is configured: old values are lost"
-    compact = Step(via, "compact", "discard the history of all keys; their current values stay", CompactHistory(), lost)
-    freeing = [
-        HostPhase("store-history", "store a snapshot", () if lost else (store,)),
-        HostPhase("compact-history", "compact the database", (compact,)),
-        *(defragment(host) for host in hosts),
-    ]
-    return [
-        *(() if largest <= QUOTA_SAFE_RATIO * quota else freeing),
-        HostPhase(
-            "clear-alarm",
-            "clear the NOSPACE alarm",
-            (Step(via, "disarm", "accept writes again", DisarmAlarm("NOSPACE", _FREED)),),
-        ),
-        HostPhase("check-member", "verify that clients can write", tuple(gates)),
-    ]
+    parts.append(host_phase("clear-alarm", "clear the NOSPACE alarm", [disarm]))
+    parts.append(host_phase("check-member", "verify that clients can write", write_checks))
+    return parts
+
+
+def _plan_freeing_space(
+    cluster: Cluster, hosts: Sequence[Host], facts: Mapping[str, HostFacts], accept: Collection[str], *, is_needed: bool
+) -> Stage:
+    """Store the history, compact, and defragment the members on these hosts in order.
+
+    Args:
+        is_needed: Whether clients can't write without it.
+    """
+    grow_command = cluster.command("bootstrap-cluster")
+    down_members = [host.name for host in cluster.hosts if host not in hosts]
+    if down_members:
+        remedy = lost_member_remedy(cluster, down_members[0], len(cluster.hosts))
+        grow_command += (
+            f". This works only while all members are running. If {down_members[0]} is permanently lost, {remedy}"
+        )
+        alternative = ""
+    else:
+        larger_quota = format_size_setting(2 * cluster.etcd.quota)
+        alternative = f"set etcd.quota to {larger_quota} or more in the cluster file, then run: {grow_command}"
+
+    phases = list[Phase]()
+    recovery = None
+    data_loss = ""
+    if cluster.snapshots.stores:
+        snapshot = SnapshotBeforeCompaction(is_needed, alternative)
+        store = Step(hosts[0].name, "store-history", "store a snapshot, which has the history of all keys", snapshot)
+        phases.append(
+            ClusterPhase(STORE_HISTORY_TASK, "store a snapshot", (store,), partial(snapshot.store, accept=accept))
+        )
+        if not is_needed:
+            recovery = Recovery("without the snapshot, nothing is compacted; otherwise the run stops", _skip_compaction)
+    else:
+        data_loss = "no store for snapshots is configured: old values are lost"
+
+    summary = "discard the history of all keys; their current values stay"
+    compact = Step(hosts[0].name, "compact", summary, CompactHistory(), data_loss)
+    phases.append(host_phase("compact-history", "compact the database", [compact]))
+    for host in hosts:
+        action = Defragment(cluster.etcd.quota, facts[host.name].data_dir.path, grow_command)
+        defragment = Step(host.name, "defragment", "free up database space", action)
+        phases.append(host_phase("defragment-member", f"defragment {host.name}", [defragment]))
+    return Stage(*phases, on_failure=recovery)
+
+
+def _skip_compaction(context: RunContext, failure: PhaseFailure) -> None:
+    """Continue with the alarm if only the snapshot has failed: there is a little space left without a compaction."""
+    if failure.phase.task != STORE_HISTORY_TASK:
+        raise failure.error
+    emit("warning", f"nothing is compacted, since the history of all keys can't be stored: {failure.error.message}")
 
 
 def _failed(shell: Shell, what: str, stderr: str) -> CommandFailed:

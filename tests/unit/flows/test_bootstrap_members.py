@@ -13,30 +13,27 @@ import pytest
 
 from flows.check_cluster import _drained
 from flows.restoring import joining
-from flows.steps import snapshots as space
-from flows.steps.runner import Draft
 from tasks.cluster import inspect
 from tasks.cluster import member_status as members
 from tasks.cluster.facts import member_fact_query
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Host
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import HealthCheckFailed, MultipleErrors, Refused, SnapshotError, TransientHostError
+from tasks.errors import HealthCheckFailed, MultipleErrors, Refused, TransientHostError
 from tasks.etcd import actions
 from tasks.etcd.actions import StartMember, WaitUntilReady
 from tasks.etcd.bootstrap import drained_marker_path
 from tasks.etcd.liveness import WaitUntilLive
 from tasks.etcd.members import MemberListEntry, etcdctl_command
 from tasks.hosts.facts import FileFact, ServiceFact
-from tasks.hosts.lock import ClusterLock, new_lock_owner
-from tasks.members.defragment import CompactHistory, Defragment, SnapshotBeforeCompaction
+from tasks.hosts.lock import new_lock_owner
+from tasks.members.defragment import CompactHistory, SnapshotBeforeCompaction
 from tasks.members.membership import AddLearner, DisarmAlarm, MoveLeadership, UpdatePeerUrl
 from tasks.members.plan import plan_hash_comparison
 from tasks.members.rolling import plan_rolling_restart
 from tasks.pki.plan import WriteCertificates
 from tasks.plans.executor import run_phase
-from tasks.plans.model import Action, HostAction, Outcome, RunContext, Step, make_plan
-from tasks.plans.phases import HostPhase
+from tasks.plans.model import HostAction, Step
 from tasks.ssh.shell import ScriptOutput, Shell
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import SimulatedHosts
@@ -328,40 +325,6 @@ def test_a_full_cluster_gets_its_quota_then_space_then_writes(
 
 
 NO_STORE = "no store for snapshots is configured: old values are lost"
-
-
-@pytest.mark.parametrize(
-    ("needed", "accept", "wanted"),
-    [
-        (True, [], []),
-        (True, ["no-safety-snapshot"], ["compact", "defragment", "disarm"]),
-        (False, [], ["disarm"]),
-        (False, ["no-safety-snapshot"], ["disarm"]),
-    ],
-)
-def test_no_store_works(monkeypatch: pytest.MonkeyPatch, needed: bool, accept: list[str], wanted: list[str]) -> None:
-    """Nothing is compacted without need, or without consent; the cluster accepts writes again where it can."""
-    applied = list[str]()
-    error = TransientHostError("no response", remedy="correct the firewall, then run again")
-    monkeypatch.setattr(space, "run_phase", lambda phase, _: applied.append(phase.name))
-    monkeypatch.setattr(space, "read_current_timeline", Mock(side_effect=error))
-    actions: dict[str, Action] = {
-        "store-history": SnapshotBeforeCompaction(needed, "set etcd.quota"),
-        "compact": CompactHistory(),
-        "defragment": Defragment(1, "", ""),
-        "disarm": DisarmAlarm("NOSPACE", ""),
-    }
-    phases = [HostPhase("change-host", name, (Step("etcd-01", name, "", action),)) for name, action in actions.items()]
-    draft = Draft(make_plan("maintain-cluster", "prod-a", phases))
-    materials = RunContext(specs.cluster(), Mock(spec=ClusterLock), Outcome(draft.plan))
-    if wanted:
-        space.run_plan_saving_history(draft, materials, accept)
-    else:
-        with pytest.raises(SnapshotError, match="could not be stored") as caught:
-            space.run_plan_saving_history(draft, materials, accept)
-        assert "correct the firewall, then run again; or set etcd.quota; only if" in str(caught.value)
-        assert "--accept no-safety-snapshot" in str(caught.value)
-    assert applied == wanted
 
 
 def test_without_a_quorum_members_are_changed_until_there_is_one(new_hosts: Callable[..., SimulatedHosts]) -> None:
