@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from functools import partial
 
 from flows.declarations.clusters import DestroyCluster
 from flows.reports.common import PlannedResult
+from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.steps.monitoring import apply_monitoring_removal, concatenate_plans, plan_monitoring_removal
 from flows.steps.runner import Change, Draft, apply_change, run_draft
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.inspect import inspect_members
@@ -25,9 +26,14 @@ from tasks.etcd.removal import plan_stop_member, plan_uninstall_member
 from tasks.etcd.unmanaged import member_conflict_errors, unmanaged_etcd_errors
 from tasks.hosts.facts import HostFacts
 from tasks.members.previous_setup import NO_RESTART, plan_adoption_rollback, previous_setups_by_host
+from tasks.monitoring.removal import (
+    inspect_and_plan_monitoring_removal,
+    lock_for_monitoring_removal,
+    plan_monitoring_removal,
+)
 from tasks.output.progress import emit
 from tasks.pki.plan import removable_pki_files
-from tasks.plans.model import Phase, Plan, RunContext, make_plan
+from tasks.plans.model import Phase, Plan, RunContext, concatenate_plans, make_plan
 from tasks.plans.phases import HostPhase
 from tasks.plans.render import publish_plan
 from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
@@ -69,15 +75,16 @@ def destroy_cluster(cluster: Cluster, options: DestroyCluster) -> PlannedResult:
                 )
             raise
 
-    shown, leaving = draft(facts), plan_monitoring_removal(spec, FLOW)
-    plan = concatenate_plans(shown.plan, leaving.plan)
+    shown, leaving = draft(facts), inspect_and_plan_monitoring_removal(spec, FLOW)
+    plan = concatenate_plans(shown.plan, leaving)
     publish_plan(plan)
     if options.plan_only:
         return PlannedResult(plan, applied=False)
     destroyed = apply_change(Change(spec, shown, draft, apply)) or shown
-    plan = concatenate_plans(
-        destroyed.plan, apply_monitoring_removal(spec, leaving, FLOW).plan
-    )  # last: the cluster may serve until here
+    # Last, since the cluster may serve until here.
+    monitoring_lock = lock_for_monitoring_removal(spec, FLOW)
+    removed = apply_plan(spec, leaving, monitoring_lock, partial(plan_monitoring_removal, spec, FLOW))
+    plan = concatenate_plans(destroyed.plan, removed.plan if removed else leaving)
     user = any(host.service == "systemd" for host in spec.hosts)
     account = f"; the system user {spec.etcd.user} stays on the hosts" if user else ""
     emit("info", f"the CA stays in {spec.pki.state_dir}{account}")

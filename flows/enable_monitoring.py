@@ -6,14 +6,14 @@ check that the rules load, configure the receivers, and send a test alert.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Annotated, Any
 
 from flows.declarations.clusters import EnableMonitoring
 from flows.reports.common import PlannedJson, PlannedResult
+from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from flows.steps.monitoring import apply_monitoring_removal, lock_monitoring_host, plan_monitoring_removal
 from flows.steps.runner import Change, Draft, apply_change, run_draft
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused, raise_if_errors
@@ -21,8 +21,14 @@ from tasks.monitoring.actions import InstallMonitoringProgram
 from tasks.monitoring.alertmanager import alertmanager_fragment_path
 from tasks.monitoring.facts import MonitoringFacts
 from tasks.monitoring.files import monitoring_host, read_monitoring_inputs
+from tasks.monitoring.locking import lock_monitoring_host
 from tasks.monitoring.plan import MONITORING_FLOW_NAME, monitoring_setup_errors, plan_monitoring_host
 from tasks.monitoring.programs import get_monitoring_program, program_release
+from tasks.monitoring.removal import (
+    inspect_and_plan_monitoring_removal,
+    lock_for_monitoring_removal,
+    plan_monitoring_removal,
+)
 from tasks.monitoring.shared_host import with_newest_program_versions
 from tasks.monitoring.tasks import (
     fetch_monitoring_release,
@@ -53,13 +59,13 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
     host, inputs = monitoring_host(spec).host, read_monitoring_inputs(spec)
     facts = run_task_on_hosts([host], lambda _: inspect_monitoring_host.submit(spec), "checking the monitoring host")
 
-    def draft(facts: Mapping[str, MonitoringFacts]) -> MonitoringDraft:
-        found, authority = facts[host.name], load_ca_without_key(spec)
+    def draft(found: MonitoringFacts) -> MonitoringDraft:
+        authority = load_ca_without_key(spec)
         settled = with_newest_program_versions(spec, monitoring_host(spec), found.parts, found.below)
         raise_if_errors(monitoring_setup_errors(spec, found, authority))
         return MonitoringDraft(plan_monitoring_host(spec, found, inputs, authority), settled=settled)
 
-    shown = draft(facts)
+    shown = draft(facts[host.name])
     publish_plan(shown.plan)
     if any(isinstance(step.action, VerifyScrapeTargets) for step in shown.plan.steps):
         check_members_scrapable(spec, first=alertmanager_fragment_path(spec.name) not in facts[host.name].parts)
@@ -86,11 +92,13 @@ class MonitoringDraft(Draft):
 def disable_monitoring(spec: Cluster, *, plan_only: bool) -> MonitoringResult:
     """Remove a cluster from its monitoring host."""
     monitoring_host(spec)
-    leaving = plan_monitoring_removal(spec, MONITORING_FLOW_NAME)
-    publish_plan(leaving.plan)
+    leaving = inspect_and_plan_monitoring_removal(spec, MONITORING_FLOW_NAME)
+    publish_plan(leaving)
     if plan_only:
-        return MonitoringResult(plan=leaving.plan, applied=False)
-    plan = apply_monitoring_removal(spec, leaving, MONITORING_FLOW_NAME).plan
+        return MonitoringResult(plan=leaving, applied=False)
+    lock = lock_for_monitoring_removal(spec, MONITORING_FLOW_NAME)
+    outcome = apply_plan(spec, leaving, lock, partial(plan_monitoring_removal, spec, MONITORING_FLOW_NAME))
+    plan = outcome.plan if outcome else leaving
     return MonitoringResult(plan=plan, applied=not plan.empty)
 
 

@@ -13,8 +13,8 @@ from functools import partial
 
 from flows.declarations.clusters import RenewCertificates
 from flows.reports.common import PlannedResult
+from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from flows.steps.monitoring import concatenate_plans, plan_prometheus_cert_renewal, renew_prometheus_certificate
 from flows.steps.runner import Change, Draft, apply_change, run_with_client
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.locking import cluster_lock
@@ -25,12 +25,14 @@ from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.facts import HostFacts
 from tasks.members.rolling import plan_certificate_rollout
+from tasks.monitoring.locking import lock_monitoring_host
+from tasks.monitoring.renewal import inspect_and_plan_prometheus_renewal, plan_prometheus_renewal
 from tasks.output.progress import emit
 from tasks.pki.authority import load_ca_without_key
 from tasks.pki.certificates import EXTERNAL_CLIENT_CERT_NAMES, format_utc_minute
 from tasks.pki.plan import WriteCertificates, plan_certificates
 from tasks.pki.renewal import RENEW_AT_HALF_LIFETIME, host_cert_expiries, host_cert_path
-from tasks.plans.model import Step, make_plan
+from tasks.plans.model import Step, concatenate_plans, make_plan
 from tasks.plans.render import publish_plan
 from tasks.preflight.run import check_no_host_errors
 
@@ -47,8 +49,8 @@ def renew_certificates(cluster: Cluster, options: RenewCertificates) -> PlannedR
     reachable, renew_at = replace(spec, hosts=members), 1.0 if options.every else RENEW_AT_HALF_LIFETIME
     draft = partial(draft_renewal, reachable, renew_at=renew_at)
     shown = draft(facts)
-    client, unseen = plan_prometheus_cert_renewal(spec, FLOW, renew_at)
-    plan = concatenate_plans(shown.plan, client.plan)
+    client, unseen = inspect_and_plan_prometheus_renewal(spec, FLOW, renew_at)
+    plan = concatenate_plans(shown.plan, client)
     publish_plan(plan)
     if options.plan_only:
         return PlannedResult(plan, applied=False)
@@ -56,7 +58,9 @@ def renew_certificates(cluster: Cluster, options: RenewCertificates) -> PlannedR
     if apply_change(Change(reachable, shown, draft, run_with_client, lock)):
         publish_host_metrics(spec, [host.name for host in members])
     try:
-        renew_prometheus_certificate(spec, client, FLOW, renew_at)
+        apply_plan(
+            spec, client, lock_monitoring_host(spec, FLOW), partial(plan_prometheus_renewal, spec, FLOW, renew_at)
+        )
     except EtcdFlowsError as error:
         error.state = "the reachable members have valid certificates; renewing Prometheus's client certificate failed"
         unseen["monitoring"] = error

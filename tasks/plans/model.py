@@ -260,6 +260,11 @@ def make_plan(
     return Plan(flow, cluster, tuple(stage for stage in stages if stage.phases), tuple(notes), authority)
 
 
+def concatenate_plans(first: Plan, second: Plan) -> Plan:
+    """Combine two plans that are applied one after the other, each under its own lock, to show them as one."""
+    return replace(first, stages=(*first.stages, *second.stages), notes=(*first.notes, *second.notes))
+
+
 class PhaseRecord(NamedTuple):
     """When a phase has started and ended, in seconds of the monotonic clock."""
 
