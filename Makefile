@@ -72,7 +72,7 @@ lint: $(VENV)/.dev
 test: MARKED = -m 'not extended'
 test-all: MARKED = --hypothesis-profile=thorough
 test test-all: $(VENV)/.dev test-tools lab-tools releases s3-server prometheus
-	$(PYTEST) $(PARALLEL) $(MARKED) --durations=15 tests/e2e tests/component tests/unit || $(BIN)/python -m tests.again $$?
+	$(PYTEST) $(PARALLEL) $(MARKED) --durations=15 tests/e2e tests/component tests/unit
 
 test-fast: $(VENV)/.dev test-tools s3-server prometheus
 	$(PYTEST) $(PARALLEL) -m 'not extended' --durations=5 tests/component tests/unit

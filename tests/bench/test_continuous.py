@@ -39,20 +39,20 @@ FOLLOW = f"""
 import sys, time
 from pathlib import Path
 import flows.continuous_backup  # for its memory
-from tasks.etcd.client import connect_etcd as connect
-from tasks.snapshots.backup.continuous import ChangeWatcher as Follower
+from tasks.etcd.client import connect_etcd
+from tasks.snapshots.backup.continuous import ChangeWatcher
 from tasks.snapshots.catalog.segments import SegmentWriter
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import KEY
 url, folder, ca, cert, key = sys.argv[1:]
 stores = {{"local": DirectoryStore("local", Path(folder), "prod-a")}}
 writer = SegmentWriter(stores, None, KEY, Path(folder) / "waiting")
-with connect(url, Path(ca), Path(cert), Path(key)) as client:
-    with Follower(client, "1", client.newest_revision(), time.time()) as follower:
+with connect_etcd(url, Path(ca), Path(cert), Path(key)) as client:
+    with ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
         print("ready", flush=True)
         while True:
             time.sleep({INTERVAL})
-            if changes := follower.segment():
+            if changes := watcher.next_segment():
                 writer.write(changes)
 """
 

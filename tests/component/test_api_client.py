@@ -73,7 +73,9 @@ def test_why_an_api_can_not_be_used(proxy: Proxy) -> None:
 
 def test_the_command_line_asks_as_prefect_is_configured(proxy: Proxy, tmp_path: Path) -> None:
     settings = {"PREFECT_API_URL": proxy.url, "PREFECT_API_SSL_CERT_FILE": str(proxy.ca), "PREFECT_HOME": str(tmp_path)}
-    script = "from deployments.server.api import PrefectApi as Api; print(Api.of_settings('').problem(60))"
+    script = (
+        "from deployments.server.api import PrefectApi; print(PrefectApi.from_prefect_settings('').probe_problem(60))"
+    )
     environ = {**os.environ, **settings, "PREFECT_API_AUTH_STRING": LOGIN}
     words = [sys.executable, "-c", script]
     done = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=120, check=True)

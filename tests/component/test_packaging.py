@@ -74,7 +74,7 @@ def test_a_restore_is_approved_with_the_newest_packages(wheel: Path, tmp_path: P
     venv = tmp_path / "venv"
     subprocess.run([ROOT / ".ci/venv", venv], env={**os.environ, "PYTHON": sys.executable}, check=True, timeout=300)
     subprocess.run([venv / "bin/pip", "install", "-q", f"{wheel}[demo,dev]"], check=True, timeout=900)
-    approval = "tests/component/restore/test_deployed.py::test_approved_and_a_plan_that_became_another"
+    approval = "tests/component/test_serve.py::test_a_restore_is_approved_by_plain_http"
     words: list[str | Path] = [venv / "bin/python", "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", approval]
     done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
     assert done.returncode == 0, done.stdout[-4000:]

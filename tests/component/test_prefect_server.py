@@ -22,7 +22,7 @@ WRITERS = """
 import asyncio, sys
 import sqlalchemy
 from prefect.server.database.configurations import AioSqliteConfiguration
-from deployments.server.process import use_immediate_transactions as begin_immediately
+from deployments.server.process import use_immediate_transactions
 
 async def write(config, engine):
     async with await config.session(engine) as session:
@@ -42,20 +42,20 @@ async def main(config):
         print((await connection.execute(sqlalchemy.text("SELECT number FROM written"))).all())
 
 if sys.argv[2] == "at once":
-    begin_immediately()
+    use_immediate_transactions()
 asyncio.run(main(AioSqliteConfiguration(f"sqlite+aiosqlite:///{sys.argv[1]}")))
 """
 
 BLOCK = """
 from prefect.blocks.system import Secret
-from flows.runtime.load import read_secret_block as read_block
+from flows.runtime.load import read_secret_block
 from tasks.errors import InputError
 
 Secret(value="Canary").save("etcd-sudo")
-assert read_block("secret/etcd-sudo") == read_block("etcd-sudo") == "Canary"
+assert read_secret_block("secret/etcd-sudo") == read_secret_block("etcd-sudo") == "Canary"
 for name in ("secret/no-such-block", "webhook/etcd-sudo"):
     try:
-        read_block(name)
+        read_secret_block(name)
     except InputError as error:
         assert "Canary" not in str(error)
     else:

@@ -84,9 +84,14 @@ def test_only_a_snapshot(members: LoopbackCluster) -> None:
 def test_all_is_removed_after_a_kill(members: LoopbackCluster, tmp_path: Path) -> None:
     """The watchdog acts once the last heartbeat is old."""
     program = f"""
-from tests.component.test_rehearsal import *
-members = LoopbackCluster(Path({str(members.root)!r}), {{}})
-rehearsed(members, OLD, NEXT, place=DrillPlace(members.spec.hosts[0], {str(tmp_path)!r}))
+from pathlib import Path
+from tasks.cluster.facts import gather_all_facts
+from tasks.config.cluster import DrillHost
+from tasks.upgrades.rehearsal import rehearse_upgrade
+from tests.support.etcd.loopback import LoopbackCluster
+cluster = LoopbackCluster(Path({str(members.root)!r}), {{}}).spec
+drill_host = DrillHost(cluster.hosts[0], {str(tmp_path)!r})
+rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, place=drill_host)
 """
     run = subprocess.Popen([sys.executable, "-c", program])
     until(lambda: any(tmp_path.glob("*/*/pid")), "a copy runs", 60)

@@ -224,9 +224,10 @@ with get_client(sync_client=True) as client:
 MISS_SOON = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.server.automations import missed_backup_automation as missed_backup, register_automations
+from deployments.server.automations import missed_backup_automation, register_automations
 with get_client(sync_client=True) as client:
-    register_automations(client, (missed_backup("alpha", timedelta(seconds=15), "alpha"),), "custom-webhook/on-call")
+    automation = missed_backup_automation("alpha", timedelta(seconds=15), "alpha")
+    register_automations(client, (automation,), "custom-webhook/on-call")
 """
 
 

@@ -37,22 +37,22 @@ ROOT = Path(__file__).parents[2]
 MARK_SOON = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.server.automations import crash_automations as crashes, register_automations
+from deployments.server.automations import crash_automations, register_automations
 with get_client(sync_client=True) as client:
-    register_automations(client, crashes(timedelta(seconds=45)), "")
+    register_automations(client, crash_automations(timedelta(seconds=45)), "")
 """
 
 # What is to be done where a page of the server's list holds few, and where the runs are to be another pool's.
 PLANNED = """
 import json, os
 from prefect.client.orchestration import get_client
-from deployments.server import register as registry
-from deployments.server.specs import build_deployment_specs as declared
-from deployments.cli.cluster_files import load_all_clusters as served_clusters
-registry._PAGE = 2
+from deployments.server import register
+from deployments.server.specs import build_deployment_specs
+from deployments.cli.cluster_files import load_all_clusters
+register._PAGE = 2
 wanted = build_deployment_specs(load_all_clusters(os.environ))
 with get_client(sync_client=True) as client:
-    plans = [registry.plan_registration(client, wanted, pool).changes for pool in ("etcd-flows", "others")]
+    plans = [register.plan_registration(client, wanted, pool).changes for pool in ("etcd-flows", "others")]
 print(json.dumps(plans))
 """
 

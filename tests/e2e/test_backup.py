@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -26,8 +25,6 @@ from tests.support.s3.fixtures import running_s3
 from tests.support.s3.server import S3Server
 
 __all__ = ["running_s3"]
-
-KILLED = (sys.executable, "-m", "tests.e2e.killed_at_store")
 
 
 @dataclass

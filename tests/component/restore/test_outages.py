@@ -28,9 +28,9 @@ OUTAGE = 60
 MARK_SOON = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.server.automations import crash_automations as crashes, register_automations
+from deployments.server.automations import crash_automations, register_automations
 with get_client(sync_client=True) as client:
-    register_automations(client, crashes(timedelta(seconds=45)), "custom-webhook/on-call")
+    register_automations(client, crash_automations(timedelta(seconds=45)), "custom-webhook/on-call")
 """
 
 

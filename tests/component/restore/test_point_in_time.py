@@ -103,12 +103,12 @@ def test_it_resumes_after_a_kill_and_a_restore(followed: LoopbackCluster) -> Non
 HASTY = """
 import importlib, sys, time, types
 from deployments.cli.main import main
-from tasks.snapshots import continuous
+from tasks.snapshots.backup import continuous
 flow = importlib.import_module("flows.continuous_backup")
 flow.time = types.SimpleNamespace(
     monotonic=lambda: 10 * time.monotonic(), time=time.time, sleep=lambda seconds: time.sleep(seconds / 10)
 )
-continuous.LEAST = 0
+continuous.MIN_BYTES_FOR_NEW_BASE = 0
 main(sys.argv[1:])
 """
 

@@ -28,6 +28,6 @@ def break_hosts(monkeypatch: pytest.MonkeyPatch, broken: Sequence[str]) -> list[
         return SimpleNamespace(hosts=hosts, release=release), dict.fromkeys(names, SimpleNamespace(stdout=b""))
 
     monkeypatch.setattr(locking, "acquire_cluster_lock", acquire)
-    for name in ("fact_query", "script_for", "parse"):
+    for name in ("member_fact_query", "build_facts_script", "parse_host_facts"):
         monkeypatch.setattr(locking, name, lambda *_: None)
     return released

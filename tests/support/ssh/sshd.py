@@ -13,6 +13,7 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -40,6 +41,12 @@ def free_port(address: str = "127.0.0.1") -> int:
     with socket.socket(family) as probe:
         probe.bind((address, 0))
         return int(probe.getsockname()[1])
+
+
+def _send_signal(pids: Iterable[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 @dataclass
@@ -125,20 +132,26 @@ class Sshd:
 
     def cut(self, how: int = signal.SIGKILL) -> None:
         """Kill (or freeze) the server's side of all connections."""
-        for pid in self.sessions():
-            with contextlib.suppress(OSError):
-                os.kill(pid, how)
+        _send_signal(self.sessions(), how)
 
     def stop(self) -> None:
-        if self.process:
-            self.cut()
-            self.process.terminate()
-            self.process.wait(10)
-            self.process = None
-            until = time.monotonic() + 60
-            while self.listens():  # a child that was just forked, for the probe above say, has the socket too
-                assert time.monotonic() < until, "sshd has ended, and its port is still open"
-                time.sleep(0.02)
+        """Take the server away like a host that loses power: no connection survives, and no new one is accepted."""
+        if self.process is None:
+            return
+        # Freeze before killing. Otherwise a client reconnects before the listener ends, and that session survives.
+        self.process.send_signal(signal.SIGSTOP)
+        frozen: set[int] = set()
+        while running := set(self.sessions()) - frozen:
+            _send_signal(running, signal.SIGSTOP)
+            frozen |= running
+        _send_signal(frozen, signal.SIGKILL)
+        self.process.kill()
+        self.process.wait()
+        self.process = None
+        deadline = time.monotonic() + 60
+        while self.listens():  # a child that was just forked has the listening socket too, until it has exited
+            assert time.monotonic() < deadline, "sshd has ended, and its port is still open"
+            time.sleep(0.02)
 
     def host(self, **ssh: object) -> Host:
         settings = SshSettings(
