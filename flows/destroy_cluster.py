@@ -18,6 +18,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from flows.steps.runner import Change, Draft, apply_change, run_draft
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.inspect import inspect_members
+from tasks.cluster.monitoring_lock import lock_for_monitoring_removal
 from tasks.cluster.safety_snapshot import take_safety_snapshot
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
@@ -26,11 +27,7 @@ from tasks.etcd.removal import plan_stop_member, plan_uninstall_member
 from tasks.etcd.unmanaged import member_conflict_errors, unmanaged_etcd_errors
 from tasks.hosts.facts import HostFacts
 from tasks.members.previous_setup import NO_RESTART, plan_adoption_rollback, previous_setups_by_host
-from tasks.monitoring.removal import (
-    inspect_and_plan_monitoring_removal,
-    lock_for_monitoring_removal,
-    plan_monitoring_removal,
-)
+from tasks.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
 from tasks.output.progress import emit
 from tasks.pki.plan import removable_pki_files
 from tasks.plans.model import Phase, Plan, RunContext, concatenate_plans, make_plan

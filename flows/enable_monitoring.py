@@ -15,20 +15,16 @@ from flows.reports.common import PlannedJson, PlannedResult
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
 from flows.steps.runner import Change, Draft, apply_change, run_draft
+from tasks.cluster.monitoring_lock import lock_for_monitoring_removal, lock_monitoring_host
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused, raise_if_errors
 from tasks.monitoring.actions import InstallMonitoringProgram
 from tasks.monitoring.alertmanager import alertmanager_fragment_path
 from tasks.monitoring.facts import MonitoringFacts
 from tasks.monitoring.files import monitoring_host, read_monitoring_inputs
-from tasks.monitoring.locking import lock_monitoring_host
 from tasks.monitoring.plan import MONITORING_FLOW_NAME, monitoring_setup_errors, plan_monitoring_host
 from tasks.monitoring.programs import get_monitoring_program, program_release
-from tasks.monitoring.removal import (
-    inspect_and_plan_monitoring_removal,
-    lock_for_monitoring_removal,
-    plan_monitoring_removal,
-)
+from tasks.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
 from tasks.monitoring.shared_host import with_newest_program_versions
 from tasks.monitoring.tasks import (
     fetch_monitoring_release,

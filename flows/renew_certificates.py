@@ -20,12 +20,12 @@ from tasks.cluster.facts import gather_facts
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.member_status import get_cluster_views
 from tasks.cluster.metrics import publish_host_metrics
+from tasks.cluster.monitoring_lock import lock_monitoring_host
 from tasks.cluster.quorum import find_quorum
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.facts import HostFacts
 from tasks.members.rolling import plan_certificate_rollout
-from tasks.monitoring.locking import lock_monitoring_host
 from tasks.monitoring.renewal import inspect_and_plan_prometheus_renewal, plan_prometheus_renewal
 from tasks.output.progress import emit
 from tasks.pki.authority import load_ca_without_key

@@ -6,15 +6,8 @@ removed. Collected data and users are kept.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
-from tasks.cluster.locking import Locked
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError
 from tasks.monitoring.facts import MonitoringFacts
-from tasks.monitoring.files import monitoring_host
-from tasks.monitoring.locking import lock_monitoring_host
 from tasks.monitoring.plan import plan_stop_monitoring_phases
 from tasks.monitoring.tasks import inspect_monitoring_host
 from tasks.plans.model import Plan, make_plan
@@ -47,18 +40,3 @@ def plan_monitoring_removal(cluster: Cluster, flow: str, facts: MonitoringFacts)
         Refused: Another cluster's part on the host can't be read.
     """
     return make_plan(flow, cluster.name, plan_stop_monitoring_phases(cluster, facts))
-
-
-@contextmanager
-def lock_for_monitoring_removal(cluster: Cluster, flow: str) -> Iterator[Locked[MonitoringFacts]]:
-    """Lock the monitoring host. Any error, also that of the lock, says that the cluster may still be monitored.
-
-    The removal must be the last part of its flow, since the error also says that all earlier steps are complete.
-    """
-    try:
-        with lock_monitoring_host(cluster, flow) as locked:
-            yield locked
-    except EtcdFlowsError as error:
-        host_name = monitoring_host(cluster).host.name
-        error.state = f"{cluster.name} may still be monitored on {host_name}; all earlier steps are complete"
-        raise

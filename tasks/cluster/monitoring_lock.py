@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 from tasks.cluster.locking import Locked, host_lock
 from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
 from tasks.monitoring.facts import MonitoringFacts, monitoring_facts_script, parse_monitoring_facts
 from tasks.monitoring.files import monitoring_fact_query, monitoring_host
 
@@ -24,3 +25,18 @@ def lock_monitoring_host(cluster: Cluster, flow: str) -> Iterator[Locked[Monitor
     scripts = {monitor.host.name: monitoring_facts_script(query, monitor)}
     with host_lock([monitor.host], cluster.name, flow, scripts) as (lock, outputs):
         yield Locked(lock, parse_monitoring_facts(query, outputs[monitor.host.name].stdout))
+
+
+@contextmanager
+def lock_for_monitoring_removal(cluster: Cluster, flow: str) -> Iterator[Locked[MonitoringFacts]]:
+    """Lock the monitoring host. Any error, also that of the lock, says that the cluster may still be monitored.
+
+    The removal must be the last part of its flow, since the error also says that all earlier steps are complete.
+    """
+    try:
+        with lock_monitoring_host(cluster, flow) as locked:
+            yield locked
+    except EtcdFlowsError as error:
+        host_name = monitoring_host(cluster).host.name
+        error.state = f"{cluster.name} may still be monitored on {host_name}; all earlier steps are complete"
+        raise
