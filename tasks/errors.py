@@ -196,13 +196,14 @@ class MultipleErrors(EtcdFlowsError):
 
     def __init__(self, message: str, errors: Sequence[EtcdFlowsError]) -> None:
         super().__init__(message)
+        self.title = self.message
         self.errors = tuple(errors)
         self.exit_code = max(error.exit_code for error in errors)
         self.message = f"{message}: {'; '.join(error.summary for error in errors)}"  # where only the message is shown
 
     def __str__(self) -> str:
         of_all = super().__str__().removeprefix(self.message).replace("\n  ", "\n")
-        return "\n".join([str(self.args[0]), *(f"- {error}" for error in self.errors)]) + of_all
+        return "\n".join([self.title, *(f"- {error}" for error in self.errors)]) + of_all
 
 
 def raise_if_errors(

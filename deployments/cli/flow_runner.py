@@ -23,11 +23,14 @@ from deployments.server.api import PrefectApi, apply_prefect_settings, find_pref
 from tasks.config.commands import format_cli_command, format_command
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.output.blocks import Text
+from tasks.output.outputs import as_report
+from tasks.output.plain import format_plain
 from tasks.output.progress import ProgressEvent, format_progress_event, subscribe_to_progress
 
 if TYPE_CHECKING:
-    from flows.reports.common import Result
     from flows.runtime.cluster_flow import ClusterFlow
+    from tasks.output.report import Report
 
 #: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded.
 API_TIMEOUT_BEFORE_RUN, API_TIMEOUT_AFTER_RUN = 1.0, 5.0
@@ -55,24 +58,24 @@ def run_flow_command(flow: str, cluster: str, *, as_json: bool, verbose: bool, p
         )
         _print_stderr(f"interrupted: {again}")
         return 1
+    report = as_report(result)
     if as_json:
-        print_json(result.as_json(), ok=result.exit_code == 0)
+        print_json(report.to_json(), ok=report.exit_code == 0)
     else:
-        if verbose and (details := result.details()):
-            click.echo(f"{details}\n")
-        click.echo(result.as_text())
-    return result.exit_code
+        details = [*report.render_details(), Text("")] if verbose else []
+        click.echo(format_plain([*details, *report.render()]))
+    return report.exit_code
 
 
 def _run_in_prefect(
     flow: ClusterFlow[Any, Any], cluster: str, parameters: Mapping[str, Any], api: PrefectApi
-) -> Result:
+) -> Report:
     """Run the flow in Prefect, and return its result even if Prefect can't record the end of the run."""
     from prefect.settings import get_current_settings
 
-    from flows.runtime.prefect.flow import result_to_prefect_state
+    from flows.runtime.prefect.flow import build_prefect_flow
 
-    ended: list[Result | EtcdFlowsError] = []
+    ended: list[Report | EtcdFlowsError] = []
 
     def function(cluster: str, options: Any) -> Any:
         try:
@@ -83,10 +86,11 @@ def _run_in_prefect(
         finally:
             if api.probe_problem(API_TIMEOUT_AFTER_RUN):
                 get_current_settings().client.max_retries = 0  # else Prefect tries for minutes to record the end
-        return result_to_prefect_state(result)
+        return result
 
     try:
-        state: Any = replace(flow, function=function).prefect(cluster=cluster, return_state=True, **parameters)
+        prefect_flow = build_prefect_flow(replace(flow, function=function), end_in_state=True)
+        state: Any = prefect_flow(cluster=cluster, return_state=True, **parameters)
         if not ended:
             state.result()  # raises what has prevented the run
     except Exception as error:
@@ -157,6 +161,8 @@ class TerminalProgress:
     def __call__(self, event: ProgressEvent) -> None:
         """Print an event; a listener of :mod:`tasks.output.progress`."""
         if self._quiet and event.kind not in ("warning", "failed"):
+            return
+        if event.kind == "progress":
             return
         if event.kind == "start" and not self._verbose:
             return

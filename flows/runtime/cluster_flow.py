@@ -8,11 +8,13 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from flows.declarations.options import FlowOptions
-from flows.reports.common import Result
 from flows.runtime.load import load_flow_cluster
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
+from tasks.output.artifacts import publish_blocks
+from tasks.output.outputs import as_report
 from tasks.output.progress import report_slow_steps
+from tasks.output.report import Report
 from tasks.run import Run, current_run
 from tasks.ssh.shell import close_all_connections
 
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
     from prefect import Flow
 
 OptionsT = TypeVar("OptionsT", bound=FlowOptions)
-ResultT = TypeVar("ResultT", bound=Result)
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True)
@@ -49,14 +51,22 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
             return self.run(cluster, options)
 
     def run(self, cluster: str, options: OptionsT) -> ResultT:
-        """Run the flow as part of the current run; at its end, all connections are closed."""
+        """Run the flow as part of the current run, publish its report as an artifact, and close all connections."""
         check_override_names(options)
         with report_slow_steps():
             try:
-                return self.function(load_flow_cluster(cluster, options), options)
+                loaded_cluster = load_flow_cluster(cluster, options)
+                report = self.function(loaded_cluster, options)
+                self._publish_report(loaded_cluster, as_report(report))
+                return report
             finally:
                 close_all_connections()
                 current_run().close()
+
+    def _publish_report(self, cluster: Cluster, report: Report) -> None:
+        flow_name = self.options_class.flow.name
+        blocks = [*report.render(), *report.render_details()]
+        publish_blocks(report.artifact_name or flow_name, cluster.name, blocks, f"{flow_name} of {cluster.name}")
 
     @cached_property
     def prefect(self) -> Flow[..., ResultT]:

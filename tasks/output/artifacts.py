@@ -7,8 +7,18 @@ from collections.abc import Iterable
 
 from tasks.findings import Finding
 from tasks.output import tables
+from tasks.output.blocks import Block
+from tasks.output.markdown import format_markdown
 from tasks.output.tables import format_narrow_table, join_markdown, markdown_bullets
 from tasks.run import current_run
+
+
+def publish_blocks(name: str, cluster_name: str, blocks: Iterable[Block], description: str) -> None:
+    """Publish blocks as the run's artifact ``CLUSTER-NAME``. Returns immediately.
+
+    Tables are Markdown, too: Prefect's own tables hide what does not fit into the view, and all rows after the tenth.
+    """
+    current_run().publish(artifact_key(name, cluster_name), format_markdown(blocks), description)
 
 
 def publish_table(name: str, cluster: str, table: str, description: str, notes: Iterable[str] = ()) -> None:

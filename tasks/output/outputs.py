@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, is_dataclass
 from functools import cache, partial
 from operator import attrgetter
 from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
+
+from tasks.output.blocks import Block, Text
+from tasks.output.report import RenderOnly, Report
 
 
 @dataclass(frozen=True)
@@ -51,3 +54,25 @@ def _plain(value: Any, kind: Any) -> Any:
     if is_typeddict(kind):
         return picked(kind, value)
     return asdict(value) if is_dataclass(value) else value  # type: ignore[arg-type]
+
+
+class _ConvertedResult(Report):
+    result: RenderOnly[Any]
+
+    @property
+    def exit_code(self) -> int:
+        return int(self.result.exit_code)
+
+    def render(self) -> Iterator[Block]:
+        yield Text(self.result.as_text())
+
+    def render_details(self) -> Iterator[Block]:
+        yield Text(self.result.details())
+
+    def to_json(self) -> dict[str, Any]:
+        return {"ok": self.exit_code == 0, **self.result.as_json()}
+
+
+def as_report(result: Any) -> Report:
+    """Wrap the result of a flow that does not return a report yet."""
+    return result if isinstance(result, Report) else _ConvertedResult(result=result)

@@ -8,25 +8,44 @@ from __future__ import annotations
 import contextvars
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
-ProgressKind = Literal["phase", "start", "done", "failed", "info", "warning"]
+from tasks.output.blocks import Block
+from tasks.output.plain import format_plain
+from tasks.output.units import format_duration, format_size
+
+#: ``phase`` starts a phase; ``start``, ``done`` and ``failed`` are about a step; ``info`` and ``warning`` are messages;
+#: ``progress`` is about a transfer.
+ProgressKind = Literal["phase", "start", "done", "failed", "info", "warning", "progress"]
+TransferUnit = Literal["bytes", "items"]
+
+
+@dataclass(frozen=True)
+class TransferProgress:
+    """How far a download, an upload or a copy is."""
+
+    done: int
+    total: int | None  # None if unknown
+    seconds: float  # since it started
+    unit: TransferUnit = "bytes"
+    finished: bool = False  # also if it has failed
 
 
 @dataclass(frozen=True)
 class ProgressEvent:
-    """A progress event."""
+    """Something that happens in a run."""
 
-    # ``phase`` starts a phase; ``start``, ``done``, ``failed`` are about a step; ``info``, ``warning`` are messages.
     kind: ProgressKind
     text: str
     host: str | None = None
     step: str | None = None
     seconds: float | None = None  # duration of the step, for ``done`` and ``failed``
     at: float = field(default_factory=time.time)
+    transfer: TransferProgress | None = None  # only for ``progress``
+    blocks: tuple[Block, ...] = ()  # what the text was formatted from, if it is more than a sentence
 
 
 ProgressListener = Callable[[ProgressEvent], None]
@@ -39,7 +58,16 @@ def emit(
     kind: ProgressKind, text: str, *, host: str | None = None, step: str | None = None, seconds: float | None = None
 ) -> None:
     """Publish an event. Listeners run in the caller's thread, one event at a time."""
-    event = ProgressEvent(kind, text, host, step, seconds)
+    _dispatch(ProgressEvent(kind, text, host, step, seconds))
+
+
+def emit_blocks(kind: ProgressKind, blocks: Iterable[Block]) -> None:
+    """Publish a message that is more than a sentence, such as a table of findings or a plan."""
+    blocks = tuple(blocks)
+    _dispatch(ProgressEvent(kind, format_plain(blocks), blocks=blocks))
+
+
+def _dispatch(event: ProgressEvent) -> None:
     with _lock:
         for listener in _listeners:
             listener(event)
@@ -58,11 +86,81 @@ def subscribe_to_progress(listener: ProgressListener) -> Iterator[None]:
 
 
 def format_progress_event(event: ProgressEvent) -> str:
-    """One event as one line of text."""
-    where = f"{event.host}: " if event.host else ""
+    """Format an event as plain text, with a mark for its kind in front."""
+    host = f"{event.host}: " if event.host else ""
     mark = {"phase": "==", "done": " +", "failed": " !", "warning": " !"}.get(event.kind, "  ")
-    end = " ..." if event.kind == "start" else "" if event.seconds is None else f" ({event.seconds:.1f} s)"
-    return f"{mark} {where}{event.text}{end}"
+    line = f"{mark} {host}{event.text}"
+    if event.kind == "start":
+        return f"{line} ..."
+    if event.transfer:
+        return f"{line}: {format_amounts(event.transfer)}"
+    return line if event.seconds is None else f"{line} ({event.seconds:.1f} s)"
+
+
+#: Seconds before a transfer is first reported, and between two of its events.
+_FIRST_TRANSFER_EVENT, _TRANSFER_EVENT_INTERVAL = 0.3, 0.1
+#: Minimum seconds between two progress lines in a log.
+PROGRESS_LINE_INTERVAL = 5.0
+
+
+class ProgressMeter:
+    """Publishes ``progress`` events for a download, an upload or a copy. One that ends immediately has none.
+
+    Args:
+        activity: A few words, such as ``downloading etcd``; the same host must not have two with the same words.
+    """
+
+    def __init__(self, activity: str, *, host: str | None = None, unit: TransferUnit = "bytes") -> None:
+        self._activity = activity
+        self._host = host
+        self._unit = unit
+        self._started = time.monotonic()
+        self._next_event = self._started + _FIRST_TRANSFER_EVENT
+        self._published: TransferProgress | None = None
+
+    def __enter__(self) -> ProgressMeter:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        if self._published:
+            self._publish(replace(self._published, finished=True))
+
+    def update(self, done: int, total: int | None) -> None:
+        """Report how much is done so far; ``total`` is None if it is unknown. It may be called very often."""
+        now = time.monotonic()
+        if now >= self._next_event:
+            self._next_event = now + _TRANSFER_EVENT_INTERVAL
+            self._publish(TransferProgress(done, total, now - self._started, self._unit))
+
+    def _publish(self, transfer: TransferProgress) -> None:
+        self._published = transfer
+        _dispatch(ProgressEvent("progress", self._activity, self._host, transfer=transfer))
+
+
+def format_amounts(transfer: TransferProgress) -> str:
+    """Describe a transfer's progress: ``1.2 GiB of 4.0 GiB, 85.0 MiB/s, 34 s left``."""
+    format_amount = format_size if transfer.unit == "bytes" else "{:.0f}".format
+    rate = transfer.done / transfer.seconds
+    total = f" of {format_amount(transfer.total)}" if transfer.total else ""
+    text = f"{format_amount(transfer.done)}{total}, {format_amount(rate)}/s"
+    if rate and transfer.total and transfer.done < transfer.total:
+        text += f", {format_duration((transfer.total - transfer.done) / rate)} left"
+    return text
+
+
+def throttle_progress(listener: ProgressListener) -> ProgressListener:
+    """Adapt a listener that writes lines: it gets one ``progress`` event per :data:`PROGRESS_LINE_INTERVAL` at most."""
+    last_line_at = 0.0
+
+    def throttled(event: ProgressEvent) -> None:
+        nonlocal last_line_at
+        if event.transfer:
+            if event.transfer.finished or min(event.transfer.seconds, event.at - last_line_at) < PROGRESS_LINE_INTERVAL:
+                return
+            last_line_at = event.at
+        listener(event)
+
+    return throttled
 
 
 #: Seconds after which running work is reported for the first time, and between further reports.

@@ -1,24 +1,17 @@
-"""Tables and findings as text for terminals and as Markdown for Prefect's artifacts."""
+"""Being replaced by :mod:`tasks.output.blocks` and its formats; do not use it in new code."""
 
 from __future__ import annotations
 
 import re
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import zip_longest
 
-from tasks.findings import Finding
-from tasks.output.units import format_host_names, terminal_width
-
-
-@dataclass(frozen=True)
-class Table:
-    """A table of text cells."""
-
-    headings: tuple[str, ...]
-    rows: tuple[tuple[str, ...], ...]
+from tasks.output.blocks import Table as Table
+from tasks.output.findings import findings_table as findings_table
+from tasks.output.findings import format_remedies as format_remedies
+from tasks.output.units import terminal_width
 
 
 def make_table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> Table:
@@ -136,34 +129,3 @@ def defuse_markdown(text: str) -> str:
 
 def _whole(cell: str) -> str:
     return cell.replace(" ", _NO_BREAK) if len(cell) <= _SHORT else cell
-
-
-def findings_table(findings: Iterable[Finding], place: str = "host", every: str = "") -> Table:
-    """Findings, the worst first. The same finding on several hosts is one row.
-
-    Args:
-        place: Heading of the column with the hosts.
-        every: Text instead of the names if a finding applies to all hosts and there are several.
-    """
-    findings = tuple(findings)
-    names = {finding.host for finding in findings if finding.host}
-    order = {"error": 0, "waived": 1, "warning": 2, "ok": 3}
-    rows: dict[tuple[str, str, str], list[str]] = {}
-    for finding in sorted(findings, key=lambda finding: order[finding.level]):
-        rows.setdefault((finding.level, finding.check, finding.text), []).append(finding.host or "")
-    places = {
-        key: every if every and len(names) > 1 and names <= set(where) else format_host_names(where)
-        for key, where in rows.items()
-    }
-    return make_table(("", "check", place, "result"), [(lv, ck, places[lv, ck, seen], seen) for lv, ck, seen in rows])
-
-
-def format_remedies(cluster: str, findings: Iterable[Finding]) -> list[str]:
-    """The remedies, one line for each different one."""
-    found: dict[tuple[str, str], list[str]] = {}
-    for finding in findings:
-        if finding.level != "ok" and finding.remedy:
-            found.setdefault((finding.check, finding.remedy), []).append(finding.host or cluster)
-    return [
-        f"  {format_host_names(dict.fromkeys(where))}: {check}: {remedy}" for (check, remedy), where in found.items()
-    ]

@@ -11,7 +11,10 @@ from dataclasses import fields, is_dataclass
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Union, get_args, get_origin, get_type_hints, is_typeddict
 
+from pydantic.json_schema import models_json_schema
+
 from flows.declarations import FLOWS
+from tasks.output.report import Report
 
 JsonSchema = dict[str, Any]
 
@@ -56,7 +59,12 @@ def build_output_schema(name: str) -> JsonSchema:
     """The schema of a command's ``--json`` output: its result, or an error."""
     from deployments.cli.output import RefusedJson
 
-    results = [type_to_json_schema(kind) for kind in _types(name)]
+    models = [(kind, "serialization") for kind in _types(name) if issubclass(kind, Report)]
+    definitions = models_json_schema(models)[1].get("$defs", {})  # type: ignore[arg-type]
+    results = [
+        definitions.pop(kind.__name__) if issubclass(kind, Report) else type_to_json_schema(kind)
+        for kind in _types(name)
+    ]
     for result in results:
         _add_ok(result, {"type": "boolean", "description": "Whether the exit code is 0."})
     refused = type_to_json_schema(RefusedJson)
@@ -66,6 +74,7 @@ def build_output_schema(name: str) -> JsonSchema:
         "$id": f"urn:etcd-flows:output:{name}",
         "title": f"etcd-flows {name} --json",
         "anyOf": [*results, refused],
+        "$defs": definitions,
     }
 
 
@@ -80,7 +89,7 @@ def _types(name: str) -> list[Any]:
         return _alternatives(getattr(importlib.import_module(module), found))
     (module,) = (each.flow.module_name for each in FLOWS if each.flow.name == name)
     returned = get_type_hints(getattr(importlib.import_module(f"flows.{module}"), module).function)["return"]
-    return [result.shape for result in _alternatives(returned)]
+    return [getattr(result, "shape", result) for result in _alternatives(returned)]
 
 
 def _alternatives(kind: Any) -> list[Any]:

@@ -4,57 +4,65 @@ from __future__ import annotations
 
 import inspect
 import platform
-import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import PurePath
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, cast, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_args, get_origin
 
 from prefect import Flow, flow
 from prefect.client.orchestration import get_client
 from prefect.exceptions import Pause
 from prefect.runtime import flow_run
-from prefect.states import Completed, Failed
+from prefect.states import Completed, Failed, State
 from prefect.task_runners import ThreadPoolTaskRunner
 from pydantic import Field
 
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import FlowOption, FlowOptions
-from flows.reports.common import Result
 from flows.runtime.approval import ApprovalNeeded
 from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
 from flows.runtime.prefect.schedules import scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
 from tasks.config.commands import format_cli_command
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.output.blocks import Block, Text
+from tasks.output.errors import render_error
 from tasks.output.events import publish_event
+from tasks.output.outputs import as_report
+from tasks.output.plain import format_state_message
+from tasks.output.report import Report
 from tasks.run import THREADS, current_run
 
 if TYPE_CHECKING:
     from flows.runtime.cluster_flow import ClusterFlow
 
-ResultT = TypeVar("ResultT", bound=Result)
+ResultT = TypeVar("ResultT")
 
 #: Characters of a run's name that Prefect's lists still show on one line.
 MAX_RUN_NAME_LENGTH = 100
 _CLUSTER = "Path of a cluster file, or the name of one in the clusters directory."
 
 
-def build_prefect_flow(of: ClusterFlow[Any, ResultT]) -> Flow[..., ResultT]:
-    """Create the Prefect flow. A run of a deployment ends in a state that describes its result."""
+def build_prefect_flow(of: ClusterFlow[Any, ResultT], *, end_in_state: bool = False) -> Flow[..., ResultT]:
+    """Create the Prefect flow. A run of a deployment ends in a state that describes its report.
+
+    Args:
+        end_in_state: Other runs do so too, instead of returning their report.
+    """
     declared, signature = of.options_class, _signature(of.options_class)
 
-    def run(*args: Any, **kwargs: Any) -> ResultT:
-        given = dict(signature.bind(*args, **kwargs).arguments)
-        cluster = given.pop("cluster")
+    def run(*args: Any, **kwargs: Any) -> Any:
+        parameters = dict(signature.bind(*args, **kwargs).arguments)
+        cluster_name = parameters.pop("cluster")
+
+        def run_flow() -> ResultT:
+            return of.run(cluster_name, declared.from_parameters(parameters))
+
         with use_prefect_run():
-            if not current_run().deployed:
-                return of.run(cluster, declared.from_parameters(given))
-            return run_to_prefect_state(
-                lambda: of.run(cluster, declared.from_parameters(given)),
-                {flag: each.name for each in declared.options() for flag in each.cli_flags},
-            )
+            if current_run().deployed:
+                return run_to_prefect_state(lambda: as_report(run_flow()), declared.options())
+            report = run_flow()
+            return report_to_prefect_state(as_report(report)) if end_in_state else report
 
     run.__name__ = run.__qualname__ = declared.flow.module_name
     run.__module__ = of.function.__module__
@@ -110,9 +118,6 @@ def _plain(default: Any) -> Any:
 
 #: Names of states by exit code; ``etcd-flows trigger`` converts them back.
 STATE_NAMES_BY_EXIT_CODE = {1: "Failed", 2: "BadInput", 3: "Refused"}
-#: Maximum characters of a message that Prefect's UI shows well.
-MAX_STATE_MESSAGE_LENGTH = 4000
-_LINES = 4
 
 
 class RunPaused(BaseException):
@@ -123,76 +128,59 @@ class RunPaused(BaseException):
     """
 
 
-def run_to_prefect_state(run: Callable[[], ResultT], flags: Mapping[str, str] = MappingProxyType({})) -> ResultT:
-    """Run a flow of a deployment, and end in a state that matches the result and exit code on the command line.
+def run_to_prefect_state(run: Callable[[], Report], options: Iterable[FlowOption] = ()) -> State[Any]:
+    """Run a flow of a deployment, and end in a state that matches the report and exit code on the command line.
 
     Otherwise the UI would show a partial backup as completed.
 
     Args:
-        flags: Parameters of the flow by their option on the command line, see :func:`format_parameter_hint`.
+        options: The flow's options, for :func:`render_parameter_names`.
     """
     try:
-        ended = _settled(run, flags)
-    except ApprovalNeeded as needed:
-        suspend_until_approved(needed)
+        state = _run_unless_skipped(run, options)
+    except ApprovalNeeded as approval:
+        suspend_until_approved(approval)
     except Pause:
         raise RunPaused("it was paused in the middle; rerun the flow to resume") from None
     wait_for_prefect_api()
-    return ended
+    return state
 
 
-def _settled(run: Callable[[], ResultT], flags: Mapping[str, str]) -> ResultT:
+def _run_unless_skipped(run: Callable[[], Report], options: Iterable[FlowOption]) -> State[Any]:
     try:
-        if why := scheduled_run_skip_reason():
-            return cast(ResultT, Completed(name="Skipped", message=why))
-        result = run()
+        if reason := scheduled_run_skip_reason():
+            return Completed(name="Skipped", message=reason)
+        report = run()
     except EtcdFlowsError as error:
         _report_invalid(error)
-        said = str(error)
-        return cast(ResultT, _failed(error.exit_code, said + format_parameter_hint(said, flags)))
-    return cast(ResultT, result_to_prefect_state(result))
+        blocks = list(render_error(error))
+        if error.exit_code > 1:  # bad input or a refusal, whose remedy is often another option
+            blocks += render_parameter_names(options)
+        return _make_failed_state(error.exit_code, blocks)
+    return report_to_prefect_state(report)
 
 
-def result_to_prefect_state(result: Result) -> object:
-    """The state in which a run with this result ends."""
-    code, text = result.exit_code, result.as_text()
-    return (
-        _failed(code, move_tables_to_end(text))
-        if code
-        else Completed(message=summarize_for_state_message(text)[:MAX_STATE_MESSAGE_LENGTH])
-    )
+def report_to_prefect_state(report: Report) -> State[Any]:
+    """Create the state in which a run with this report ends."""
+    if report.exit_code:
+        return _make_failed_state(report.exit_code, report.render())
+    return Completed(message=format_state_message(report.render(), failed=False))
 
 
-def summarize_for_state_message(text: str) -> str:
-    """The first paragraph that is not a table: the UI joins lines, and tables are artifacts of the run.
-
-    If the paragraph is long, as a plan is, only its first line.
-    """
-    part = next((part for part in text.split("\n\n") if part and not _is_table(part)), text)
-    lines = part.splitlines()
-    return part if len(lines) <= _LINES or _is_table(part) else f"{lines[0]}\nthe full result is in the run's artifacts"
+def _make_failed_state(exit_code: int, blocks: Iterable[Block]) -> State[Any]:
+    name = STATE_NAMES_BY_EXIT_CODE.get(exit_code, "Failed")
+    return Failed(name=name, message=format_state_message(blocks, failed=True))
 
 
-def move_tables_to_end(text: str) -> str:
-    """The text with its tables at the end, since they are unreadable where the UI joins lines."""
-    parts = text.split("\n\n")
-    return "\n\n".join(sorted((part.strip("\n") for part in parts), key=_is_table))
-
-
-def mark_continuation_lines(text: str) -> str:
-    """Mark the start of an error's further lines, such as ``what to do``, since the UI joins lines."""
-    return re.sub(r"^  (?=[^ ].*: )|^(?=(state|what to do): )", "  | ", text, flags=re.MULTILINE)
-
-
-def format_parameter_hint(text: str, flags: Mapping[str, str]) -> str:
-    """Names of parameters in forms and the API, for the command-line options in a text; empty if there are none."""
-    found = dict.fromkeys(re.findall(r"(?<![\w-])--[a-z]+(?:-[a-z]+)*", text))
-    said = ", ".join(f"{option} is {flags[option]}" for option in found if option in flags)
-    return f"\n  parameter names: {said}" if said else ""
-
-
-def _is_table(part: str) -> bool:
-    return any(line.strip() and not line.strip(" -") for line in part.splitlines())
+def render_parameter_names(options: Iterable[FlowOption]) -> Iterator[Block]:
+    """Yield the parameters whose names in forms and the API differ from their options, which our errors use."""
+    differences = [
+        f"{option.cli_flags[0]} is {option.name}"
+        for option in options
+        if option.cli_flags and option.cli_flags[0] != f"--{option.name.replace('_', '-')}"
+    ]
+    if differences:
+        yield Text(f"parameter names: {', '.join(differences)}")
 
 
 def wait_for_prefect_api() -> None:
@@ -212,10 +200,3 @@ def _report_invalid(error: EtcdFlowsError) -> None:
         why = f"its flows can't run on worker {platform.node()}: {error.message}"
         why += f" (if the cluster no longer exists, run: {format_cli_command('deploy', '--remove', name)})"
         publish_event("cluster.unhealthy", name, {"why": why})
-
-
-def _failed(code: int, text: str) -> object:
-    return Failed(
-        name=STATE_NAMES_BY_EXIT_CODE.get(code, "Failed"),
-        message=mark_continuation_lines(text)[:MAX_STATE_MESSAGE_LENGTH],
-    )

@@ -33,7 +33,7 @@ from prefect.runtime import deployment, flow_run
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.graph import TaskGraph
 from tasks.output.artifacts import artifact_key
-from tasks.output.progress import ProgressEvent, emit, format_progress_event, subscribe_to_progress
+from tasks.output.progress import ProgressEvent, emit, format_progress_event, subscribe_to_progress, throttle_progress
 from tasks.output.tables import defuse_markdown, format_narrow_table, make_table
 from tasks.output.units import plural
 from tasks.run import Pending, Run, TaskCall
@@ -101,7 +101,7 @@ class PrefectRun(Run):
 @contextmanager
 def use_prefect_run() -> Iterator[None]:
     """Make Prefect's current flow run the one that executes tasks and gets reports, and write progress to its log."""
-    with PrefectRun(), subscribe_to_progress(_to_run_log):
+    with PrefectRun(), subscribe_to_progress(throttle_progress(_to_run_log)):
         yield
 
 

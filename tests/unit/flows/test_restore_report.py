@@ -11,9 +11,10 @@ import pytest
 from flows.reports.restore import RestoreResult
 from flows.restoring import plan
 from flows.restoring.plan import RestoreProgress, apply_restore
-from flows.runtime.prefect.flow import mark_continuation_lines, move_tables_to_end
 from tasks.cluster.member_status import MEMBER_SUMMARY_COLUMNS
 from tasks.errors import HealthCheckFailed
+from tasks.output.outputs import as_report
+from tasks.output.plain import format_state_message
 from tasks.output.tables import make_table
 from tasks.plans.model import make_plan
 from tests.support.restore.sources import cluster, restoration
@@ -76,6 +77,6 @@ def test_the_report_says_first_what_people_ask_first() -> None:
     ]
     assert [told.index(words) for words in order] == sorted(told.index(words) for words in order)
     assert "f4aa" not in told, "a table that is wider than the view runs into what stands beside it"
-    shown = mark_continuation_lines(move_tables_to_end(result.as_text()))
+    shown = format_state_message(as_report(result).render(), failed=True)
     assert shown.index("hook start-api FAILED on cp-1: exit code 1") < shown.index("etcd-01")
     assert result.exit_code == 1

@@ -16,13 +16,14 @@ from flows import check_cluster, renew_certificates, rotate_ca
 from flows.declarations.clusters import RenewCertificates
 from flows.reports.common import PlannedResult
 from flows.rotate_ca import ca_stage_order_errors, draft_ca_rotation_stage, select_hosts_for_ca_stage
-from flows.runtime.prefect.flow import summarize_for_state_message
 from flows.steps.runner import Change, Draft
 from tasks.cluster.quorum import Quorum
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, LockHeld, MultipleErrors, PkiError, Refused
 from tasks.etcd.actions import WaitUntilReady
 from tasks.etcd.members import MemberListEntry
 from tasks.etcd.unmanaged import user_change_errors
+from tasks.output.outputs import as_report
+from tasks.output.plain import format_state_message
 from tasks.pki import rotation
 from tasks.pki.authority import create_ca, load_ca
 from tasks.pki.certificates import certificate_to_pem
@@ -179,7 +180,7 @@ def test_a_renewal_says_when_copies_on_other_machines_expire(
     monkeypatch.setattr(renew_certificates, "datetime", SimpleNamespace(now=lambda _: NOW + timedelta(days=1)))
     monkeypatch.setattr(renew_certificates, "get_cluster_views", lambda *_: {})
     plan = renew_certificates.draft_renewal(hosts.cluster, hosts.facts, 1.0).plan
-    said = summarize_for_state_message(PlannedResult(plan, applied=True).as_text())
+    said = format_state_message(as_report(PlannedResult(plan, applied=True)).render(), failed=False)
     assert "note: copies of apiserver-etcd-client.crt on other machines expire from 20" in said
 
 

@@ -1,0 +1,91 @@
+"""Errors as blocks and as JSON, from their fields."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tasks.errors import EtcdFlowsError, MultipleErrors
+from tasks.output.blocks import Block, Command, Headline, Text, Tone
+from tasks.output.report import RenderOnly, Report, ReportPart
+
+
+def render_error(error: EtcdFlowsError, label: str = "", tone: Tone = "error") -> Iterator[Block]:
+    """Yield what failed, the current state, and what to do.
+
+    Args:
+        label: A word in front of the message, such as ``failed`` or ``warning``.
+    """
+    prefix = f"{label}: " if label else ""
+    if isinstance(error, MultipleErrors):
+        yield Headline(prefix + error.title, tone)
+        for cause in error.errors:
+            yield from _render_cause(cause)
+        yield from _render_next_steps(error, indent=0)
+    else:
+        yield Headline(prefix + error.summary, tone)
+        yield from _render_next_steps(error, indent=2)
+
+
+def _render_cause(error: EtcdFlowsError) -> Iterator[Block]:
+    if isinstance(error, MultipleErrors):
+        yield Text(f"- {error.title}")
+        for cause in error.errors:
+            yield from _render_cause(cause)
+    else:
+        yield Text(f"- {error.summary}")
+    yield from _render_next_steps(error, indent=2)
+
+
+def _render_next_steps(error: EtcdFlowsError, indent: int) -> Iterator[Block]:
+    if error.state:
+        yield Text(f"state: {error.state}", indent=indent)
+    if error.remedy:
+        yield Text(f"what to do: {error.remedy}", indent=indent)
+    yield Command(error.command, "then run", indent=indent)
+
+
+class ErrorDetails(ReportPart):
+    """One error."""
+
+    message: str
+    """What failed, and why."""
+    host: str | None
+    state: str | None
+    """The current state of the cluster."""
+    remedy: str | None
+    """What to correct."""
+    command: str
+    """Continues the work once that is corrected; empty if it is the same command."""
+
+    @classmethod
+    def from_error(cls, error: EtcdFlowsError) -> ErrorDetails:
+        """Copy the fields of an error."""
+        return cls(
+            message=error.message, host=error.host, state=error.state, remedy=error.remedy, command=error.command
+        )
+
+
+class ErrorReport(Report):
+    """Output of any command that failed."""
+
+    error: str
+    """Kind of the error, a class of tasks/errors.py."""
+    errors: list[ErrorDetails]
+    exception: RenderOnly[EtcdFlowsError]
+
+    @classmethod
+    def from_error(cls, error: EtcdFlowsError) -> ErrorReport:
+        """Describe an error. One that only groups others is listed itself only if it has a state or a remedy."""
+        errors = list(error.errors) if isinstance(error, MultipleErrors) else []
+        if error.state or error.remedy or not errors:
+            errors.append(error)
+        return cls(error=type(error).__name__, errors=list(map(ErrorDetails.from_error, errors)), exception=error)
+
+    @property
+    def exit_code(self) -> int:
+        """That of the error."""
+        return self.exception.exit_code
+
+    def render(self) -> Iterator[Block]:
+        """Yield the error, its state and what to do."""
+        return render_error(self.exception, "failed")
