@@ -1,4 +1,4 @@
-"""Helpers are in tests/support and tests/lab, so that a test file can be changed or deleted without breaking another."""
+"""Helpers are in tests/support and tests/lab, so that changing or deleting a test file breaks no other."""
 
 from __future__ import annotations
 
