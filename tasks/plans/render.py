@@ -1,81 +1,99 @@
-"""Plans as text, Markdown and JSON."""
+"""Showing plans. There is one rendering, to blocks; the terminal's text and the artifact are formatted from it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Annotated, TypedDict
+from collections.abc import Iterator
+from typing import Annotated, NamedTuple, TypedDict
 
-from tasks.output.artifacts import artifact_key, publish_markdown
+from tasks.output.artifacts import publish_blocks
+from tasks.output.blocks import Block, Headline, Notes, Text, Verbatim
+from tasks.output.plain import format_plain
 from tasks.output.progress import emit
-from tasks.output.tables import join_markdown, markdown_bullets, markdown_code
 from tasks.output.units import format_host_names, plural
-from tasks.plans import render
-from tasks.plans.model import Phase, Plan
+from tasks.plans.model import Phase, Plan, Stage
+
+
+def render_plan(plan: Plan, place: str = "host") -> Iterator[Block]:
+    """Yield the plan as people read it: notes, stages, numbered phases, and steps with their reasons and changes.
+
+    Args:
+        place: What the steps are applied to: ``host`` or ``store``.
+    """
+    if plan.empty:
+        yield Headline(f"{plan.cluster}: nothing to do.")
+        yield Notes(plan.notes, label="note")
+        return
+    yield Headline(f"{plan.flow} {plan.cluster}: {_format_step_count(plan, place)} (plan {plan.digest[:12]})")
+    yield Notes(plan.notes, label="note")
+    first_number = 1
+    for stage in plan.stages:
+        yield from _render_stage(stage, first_number, place)
+        first_number += len(stage.phases)
+
+
+def _format_step_count(plan: Plan, place: str) -> str:
+    steps = plural(len(plan.steps), "step")
+    return f"{steps} on {plural(len(plan.hosts), place)}" if plan.hosts else steps
+
+
+def _render_stage(stage: Stage, first_number: int, place: str) -> Iterator[Block]:
+    if stage.title:
+        yield Headline(stage.title)
+    for number, phase in enumerate(stage.phases, first_number):
+        yield from _render_phase(f"{number}. {phase.name}", phase, place)
+        if phase.meanwhile:
+            yield from _render_phase(f"   meanwhile: {phase.meanwhile.name}", phase.meanwhile, place)
+    if stage.on_failure:
+        last_number = first_number + len(stage.phases) - 1
+        scope = f"  (phases {first_number} to {last_number})" if last_number > first_number else ""
+        yield Text(f"if this fails: {stage.on_failure.summary}{scope}", indent=2)
+
+
+class _StepText(NamedTuple):
+    """What is shown of a step. Hosts whose steps read the same share one line."""
+
+    summary: str
+    why: str
+    changes: tuple[str, ...]
+
+
+def _render_phase(title: str, phase: Phase, place: str) -> Iterator[Block]:
+    if len(phase.labels) > 1:  # not for hooks, for example: they have several hosts, but run one after the other
+        title += f"  [{plural(len(phase.hosts), place)} in parallel]"
+    hosts_by_text = dict[_StepText, list[str]]()
+    for step in phase.steps:
+        hosts = hosts_by_text.setdefault(_StepText(step.summary, step.why, tuple(step.changes)), [])
+        if step.host:
+            hosts.append(step.host)
+    lines = list[str]()
+    for text, hosts in hosts_by_text.items():
+        prefix = f"{format_host_names(hosts)}: " if hosts else ""
+        reason = f"  ({text.why})" if text.why else ""
+        lines.append(f"{prefix}{text.summary}{reason}")
+        if text.changes:  # no items of the list: Markdown would take their + and - for bullets
+            yield _list_steps(title, lines)
+            yield Verbatim("\n".join(f"     {change}" for change in text.changes))
+            title, lines = "", []
+    yield _list_steps(title, lines)
+    if phase.undo:
+        yield Text("if it does not become healthy, its previous settings are restored and the run stops", indent=2)
+
+
+def _list_steps(title: str, lines: list[str]) -> Notes:
+    """Lines below a phase's title; without a title, they continue the previous list, and are indented like it."""
+    if title:
+        return Notes(lines, title)
+    return Notes([f"  {line}" for line in lines])
 
 
 def as_text(plan: Plan) -> str:
-    """The plan for a terminal: steps, hosts, reasons and changes."""
-    if plan.empty:
-        return "\n".join([f"{plan.cluster}: nothing to do.", *notes(plan)])
-    count = f"{plural(len(plan.steps), 'step')} on {plural(len(plan.hosts), 'host')}"
-    lines = [f"{plan.flow} {plan.cluster}: {count} (plan {plan.digest[:12]})", *notes(plan)]
-    for number, phase in enumerate(plan.phases, 1):
-        together = _in_parallel(phase)
-        lines.append(f"{number}. {phase.name}" + (f"  [{len(phase.hosts)} hosts in parallel]" if together else ""))
-        alike: dict[tuple[str, str, tuple[str, ...]], list[str]] = {}
-        for step in phase.steps:
-            alike.setdefault((step.summary, step.why, tuple(step.changes)), []).append(step.host)
-        for (summary, why, changes), names in alike.items():
-            lines.append(f"   {format_host_names(names)}: {summary}" + (f"  ({why})" if why else ""))
-            lines += [f"      {change}" for change in changes]
-        if phase.undo:
-            lines.append("   if it does not become healthy, its previous settings are restored and the run stops")
-    return "\n".join(lines)
-
-
-def _in_parallel(phase: Phase) -> bool:
-    """Whether several hosts work at the same time; hooks, for example, run one after the other."""
-    return len(phase.labels) > 1
+    """The plan as plain text."""
+    return format_plain(render_plan(plan))
 
 
 def notes(plan: Plan) -> list[str]:
     """The plan's notes, one line each."""
     return [f"note: {note}" for note in plan.notes]
-
-
-def as_markdown(plan: Plan, place: str = "host") -> str:
-    """The plan for Prefect's artifact view. It uses lists, since their lines wrap."""
-    head = f"# {plan.flow} {plan.cluster}"
-    if plan.empty:
-        return join_markdown(head, "Nothing to do.", markdown_bullets(plan.notes))
-    count = f"{plural(len(plan.steps), 'step')} on {plural(len(plan.hosts), place)}."
-    phases = [part for number, phase in enumerate(plan.phases, 1) for part in _phase(number, phase, place)]
-    return join_markdown(
-        head, count, markdown_bullets(plan.notes), *phases, f"Plan digest {markdown_code(plan.digest)}"
-    )
-
-
-def _phase(number: int, phase: Phase, place: str) -> Iterator[str]:
-    count = len(phase.hosts)
-    yield f"## {number}. {phase.name}" + (f" ({plural(count, place)} in parallel)" if _in_parallel(phase) else "")
-    alike: dict[tuple[tuple[str, str, tuple[str, ...]], ...], list[str]] = {}
-    for host in phase.hosts:
-        todo = tuple((step.summary, step.why, tuple(step.changes)) for step in phase.steps_on(host))
-        alike.setdefault(todo, []).append(host)
-    for todo, names in alike.items():
-        yield "\n".join(_of_hosts(format_host_names(names), todo))
-    if phase.undo:
-        yield "If it does not become healthy, its previous settings are restored and the run stops."
-
-
-def _of_hosts(names: str, todo: Sequence[tuple[str, str, tuple[str, ...]]]) -> Iterator[str]:
-    """The steps for hosts that all have the same steps."""
-    alone = len(todo) == 1
-    if not alone:
-        yield f"* **{names}**"
-    for number, (summary, why, changes) in enumerate(todo, 1):
-        yield (f"* **{names}**: " if alone else f"  {number}. ") + summary + (f" *({why})*" if why else "")
-        yield from (f"{'  ' if alone else '     '}* {markdown_code(change)}" for change in changes)
 
 
 class TimelineJson(TypedDict):
@@ -115,8 +133,6 @@ class PlanJson(TypedDict):
 
 def publish_plan(plan: Plan, place: str = "host") -> None:
     """Publish the plan as an artifact of the run, and log a one-line summary."""
-    text, key = render.as_markdown(plan, place), artifact_key(f"{plan.flow}-plan", plan.cluster)
-    publish_markdown(key, text, f"Plan of {plan.flow}")
+    publish_blocks(f"{plan.flow}-plan", plan.cluster, render_plan(plan, place), f"Plan of {plan.flow}")
     if not plan.empty:
-        places = plural(len(plan.hosts), place)
-        emit("info", f"plan {plan.digest[:12]}: {plural(len(plan.steps), 'step')} on {places}")
+        emit("info", f"plan {plan.digest[:12]}: {_format_step_count(plan, place)}")
