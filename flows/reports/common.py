@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from datetime import datetime
-from tasks.config.cluster import Cluster
-from tasks.etcd.members import MemberStatus
-from tasks.hosts.facts import HostFacts
-from tasks.output.blocks import Block, Headline, Notes, Table, Text
-from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
-from tasks.output.units import format_size
-from tasks.pki.renewal import host_cert_expiries
-from tasks.plans.model import Outcome
-from tasks.plans.render import render_plan
 from dataclasses import asdict, dataclass, replace
+from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NotRequired, TypedDict
 
+from tasks.config.cluster import Cluster
+from tasks.etcd.members import MemberStatus
 from tasks.findings import Finding, FindingLevel, worst_finding_level
+from tasks.hosts.facts import HostFacts
 from tasks.output import tables
+from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.outputs import From, picked
-from tasks.output.units import plural
+from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.output.units import format_size, plural
+from tasks.pki.renewal import host_cert_expiries
 from tasks.plans import render
-from tasks.plans.model import Plan
-from tasks.plans.render import PlanJson
+from tasks.plans.model import Outcome, Plan
+from tasks.plans.render import PlanJson, render_plan
 
 if TYPE_CHECKING:
     from tasks.cluster.advice import Advice

@@ -18,7 +18,9 @@ def make_example_plan() -> Plan:
         Step("etcd-01", "pki", "issue server", why="it is missing"),
     )
     prepare = HostPhase("prepare-host", "prepare", prepare_steps, meanwhile=trial)
-    stop = HostPhase("stop-member", "stop", (Step("etcd-01", "hold", "stop etcd"), Step("etcd-02", "hold", "stop etcd")))
+    stop = HostPhase(
+        "stop-member", "stop", (Step("etcd-01", "hold", "stop etcd"), Step("etcd-02", "hold", "stop etcd"))
+    )
     start = HostPhase("start-member", "start", (Step("etcd-01", "start", "start etcd"),))
     outage = Stage(stop, start, title="Outage", on_failure=stop_with_state("the cluster is down"))
     return make_plan("disaster-restore", "prod-a", [prepare, outage], notes=("first", "second"))
