@@ -34,7 +34,7 @@ from deployments.cli.commands import demo
 from deployments.cli.commands.demo import render_demo_cluster_file
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from tests.lab import releases
-from tests.support.ssh.sshd import free_port
+from tests.support.ports import free_port
 
 IMAGES = Path(__file__).resolve().parent / "images"
 ROOT = IMAGES.parents[1]

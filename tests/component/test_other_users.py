@@ -16,10 +16,10 @@ from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.server.api import LocalPrefectServer
 from tests.lab.system import wait_until
 from tests.support.cli.outputs import as_written
-from tests.support.config.minimal_cluster import CLUSTER, ROOT
+from tests.support.cli.subprocess_runner import ROOT
+from tests.support.config.cluster_files import CLUSTER
 from tests.support.ports import free_ports
-from tests.support.processes import family
-from tests.support.users import NOBODY
+from tests.support.processes import NOBODY, family
 
 pytestmark = [pytest.mark.component, pytest.mark.skipif(os.geteuid() != 0, reason="starts a process of another user")]
 

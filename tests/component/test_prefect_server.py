@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.cli.outputs import as_written
+from tests.support.ports import free_port
 from tests.support.prefect.database import newer_database
 from tests.support.prefect.server import PrefectServer
-from tests.support.ssh.sshd import free_port
 
 pytestmark = pytest.mark.component
 

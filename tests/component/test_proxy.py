@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd import pki
-from tests.support.ssh.sshd import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.component
 

@@ -18,7 +18,8 @@ from flows.runtime.prefect.blocks import read_secret_block
 from tasks.errors import InputError
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.cli.outputs import as_written
-from tests.support.config.minimal_cluster import CLUSTER, ROOT
+from tests.support.cli.subprocess_runner import ROOT
+from tests.support.config.cluster_files import CLUSTER
 from tests.support.prefect.server import PrefectServer
 
 pytestmark = pytest.mark.component

@@ -11,8 +11,7 @@ import pytest
 
 from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
-from tests.support.prefect.api import ask
-from tests.support.prefect.server import PrefectServer
+from tests.support.prefect.server import PrefectServer, ask
 
 
 @pytest.mark.extended  # tests/component/test_without_prefect.py

@@ -46,7 +46,7 @@ from tasks.ssh.runner import ProcessResult
 from tasks.ssh.shell import ScriptOutput, Shell
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, loopback
-from tests.support.users import NOBODY
+from tests.support.processes import NOBODY
 
 pytestmark = [pytest.mark.component, pytest.mark.timeout(900)]
 

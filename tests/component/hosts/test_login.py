@@ -17,7 +17,8 @@ from tasks.config.secrets import SecretRef
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, InputError
 from tasks.ssh.errors import is_transient_host_error
 from tasks.ssh.shell import open_shell
-from tests.support.ssh.sshd import Sshd, free_port, keygen
+from tests.support.ports import free_port
+from tests.support.ssh.sshd import Sshd, keygen
 
 pytestmark = pytest.mark.component
 

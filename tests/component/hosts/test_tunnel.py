@@ -15,7 +15,8 @@ import pytest
 from tasks.errors import AccessDenied, HostUnreachable
 from tasks.ssh import tunnel as module
 from tasks.ssh.tunnel import open_ssh_tunnel
-from tests.support.ssh.sshd import Sshd, free_port
+from tests.support.ports import free_port
+from tests.support.ssh.sshd import Sshd
 
 pytestmark = pytest.mark.component
 DATA = os.urandom(3 << 20)

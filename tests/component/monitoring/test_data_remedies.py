@@ -17,8 +17,7 @@ import pytest
 
 from deployments.cli.commands import demo
 from tests.support.etcd.loopback import NAMES
-from tests.support.monitoring.alert_assertions import ended, fires
-from tests.support.monitoring.scraped_cluster import Told, telling
+from tests.support.monitoring.scraped_cluster import Told, ended, fires, telling
 from tests.support.prefect.restore_deployment import data_dir
 from tests.support.prefect.server import PrefectServer
 from tests.support.skips import NOT_RUN

@@ -16,8 +16,7 @@ from tests.support.etcd.loopback import NAMES
 from tests.support.monitoring.dashboard_queries import PanelQuery, choices, list_panel_queries
 from tests.support.monitoring.programs import program
 from tests.support.monitoring.scraped_cluster import AGE, Told
-from tests.support.prefect.api import ask
-from tests.support.prefect.server import PrefectServer
+from tests.support.prefect.server import PrefectServer, ask
 
 pytestmark = pytest.mark.component
 

@@ -21,8 +21,7 @@ from tasks.monitoring.prometheus import render_prometheus_files
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.signing import ensure_signing_key
 from tests.support.etcd.loopback import NAMES
-from tests.support.monitoring.alert_assertions import ended, fires
-from tests.support.monitoring.scraped_cluster import Told, telling
+from tests.support.monitoring.scraped_cluster import Told, ended, fires, telling
 from tests.support.prefect.restore_deployment import data_dir
 from tests.support.prefect.server import PrefectServer
 from tests.support.snapshots.store_builder import add_stored_snapshot

@@ -7,7 +7,6 @@ import grp
 import http.client
 import os
 import shutil
-import socket
 import ssl
 import subprocess
 import time
@@ -35,6 +34,7 @@ from tasks.pki.renewal import pki_fact_paths
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.timelines.record import StateFile
 from tests.support.pki.factory import make_cluster, make_host
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.component
 GROUP = grp.getgrgid(os.getgid()).gr_name
@@ -44,14 +44,6 @@ GROUP = grp.getgrgid(os.getgid()).gr_name
 def binaries(etcd_binaries: Callable[..., Path]) -> Path:
     """A directory with etcd and etcdctl."""
     return etcd_binaries()
-
-
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
 
 
 def local_cluster(base: Path, key_type: str) -> Cluster:

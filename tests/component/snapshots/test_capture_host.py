@@ -11,7 +11,7 @@ from tasks.errors import SnapshotError
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tasks.snapshots.backup.capture import STALE_CAPTURE_SECONDS, capture_snapshot_over_ssh
 from tests.support.etcd.members import Member
-from tests.support.snapshots.revisions import revision_in
+from tests.support.snapshots.etcd_tools import revision_in
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]

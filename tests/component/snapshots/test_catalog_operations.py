@@ -36,7 +36,7 @@ from tasks.snapshots.verify.temporary_member import SnapshotInspection, inspect_
 from tests.support.cli.outputs import assert_as_published, invoke
 from tests.support.etcd.members import Member, binaries
 from tests.support.s3.server import S3Server
-from tests.support.snapshots.encoders import CODECS, KEYS, LOCKS, encoder
+from tests.support.snapshots.encryption import CODECS, KEYS, LOCKS, encoder
 from tests.support.snapshots.store_builder import KEY, add_stored_snapshot, catalog_of, only
 
 pytestmark = pytest.mark.component

@@ -25,8 +25,7 @@ from tasks.snapshots.verify.temporary_member import (
     run_temporary_member,
     serve_snapshot_temporarily,
 )
-from tests.support.etcd.members import Member, raw
-from tests.support.etcd.sample_writes import write
+from tests.support.etcd.members import Member, raw, write
 from tests.support.snapshots.etcd_tools import save, tools_of
 
 pytestmark = pytest.mark.component

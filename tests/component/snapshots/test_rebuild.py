@@ -14,8 +14,7 @@ from tasks.snapshots.catalog.recovery_target import RecoveryTarget
 from tasks.snapshots.database.contents import append_checksum
 from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
 from tasks.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
-from tests.support.etcd.members import Member, raw
-from tests.support.etcd.sample_writes import write
+from tests.support.etcd.members import Member, raw, write
 from tests.support.snapshots.etcd_tools import save, tools_of
 
 pytestmark = pytest.mark.component

@@ -18,11 +18,11 @@ from tasks.errors import StoreError, StoreMissing, StoreUnavailable
 from tasks.snapshots.stores import s3_bucket
 from tasks.snapshots.stores.s3 import S3Store
 from tests.support.etcd import pki
+from tests.support.ports import free_port
 from tests.support.s3.proxy import FaultProxy
 from tests.support.s3.server import S3Server, User, nowhere
 from tests.support.skips import NOT_RUN
 from tests.support.snapshots import store_builder
-from tests.support.ssh.sshd import free_port
 
 SECRET = "SKtheverysecretofthistest"
 #: With nginx's own limit, 1 MiB.

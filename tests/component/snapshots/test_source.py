@@ -14,7 +14,7 @@ from tasks.pki.client import ClientCertPaths
 from tasks.snapshots.backup.capture import capture_snapshot_over_grpc
 from tasks.snapshots.backup.source_member import find_snapshot_sources
 from tests.support.etcd.members import Member
-from tests.support.snapshots.revisions import revision_in
+from tests.support.snapshots.etcd_tools import revision_in
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]

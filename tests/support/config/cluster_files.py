@@ -39,3 +39,11 @@ def problems(text: str | bytes, environ: dict[str, str] | None = None) -> tuple[
 
 def with_hosts(*hosts: str, rest: str = "") -> str:
     return "name: prod-a\nhosts:\n" + "".join(f"  - {{{host}}}\n" for host in hosts) + rest
+
+
+CLUSTER = """\
+name: {name}
+hosts: [{{name: etcd-01, address: 192.0.2.11}}]
+pki: {{state_dir: ./state}}
+snapshots: {{stores: [{{name: local, directory: {store}}}]}}
+"""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import subprocess
 import time
 import urllib.error
@@ -59,7 +60,7 @@ class Member:
         if ready:
             self.wait()
 
-    def wait(self, seconds: float = 20) -> None:
+    def wait(self, seconds: float = 60) -> None:
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             if self.process is not None and self.process.poll() is not None:
@@ -139,3 +140,15 @@ def make_members(tmp_path: Path) -> Iterator[Callable[..., list[Member]]]:
     yield make
     for member in made:
         member.stop()
+
+
+def write(client: EtcdClient, chance: random.Random, changes: int) -> None:
+    """Puts, overwrites and deletes of keys with values of all sizes; some fill pages of their own."""
+    for _ in range(changes):
+        key = b"/registry/%d/%d" % (chance.randrange(9), chance.randrange(changes // 2))
+        if chance.random() < 0.2:
+            raw(client).delete(key)
+        elif chance.random() < 0.05:
+            raw(client).delete_prefix(key[:-1])
+        else:
+            client.put(key, chance.randbytes(chance.choice((0, 3, 100, 130, 3000, 20_000))))

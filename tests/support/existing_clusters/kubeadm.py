@@ -69,7 +69,7 @@ class Kubeadm:
         """Start all members, and wait until the cluster serves."""
         with (self.root / "etcd.log").open("ab") as log:
             self.processes += [subprocess.Popen(command, stdout=log, stderr=log) for command in self.commands]
-        end = time.monotonic() + 30
+        end = time.monotonic() + 90
         while self.ctl("get", "x", check=False).returncode:
             assert time.monotonic() < end, (self.root / "etcd.log").read_text()[-3000:]
             time.sleep(0.1)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import socket
 import ssl
 import subprocess
 import threading
@@ -22,6 +21,7 @@ import httpx
 import pytest
 
 from tests.support.etcd.loopback import CLI, LoopbackCluster
+from tests.support.ports import free_port
 from tests.support.skips import NOT_RUN
 
 MAPS = "/api/v1/namespaces/default/configmaps"
@@ -83,9 +83,7 @@ def api_server(members: LoopbackCluster, directory: Path) -> Iterator[ApiServer]
     printed = subprocess.run([*CLI, *words], env=members.environment(), check=True, capture_output=True, text=True)
     options = [line.strip() for line in printed.stdout.splitlines() if line.startswith("  --")]
     assert len(options) == 4
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     key, tokens = directory / "accounts.key", directory / "tokens.csv"
     tokens.write_text(f"{TOKEN},admin,1,system:masters\n")
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)

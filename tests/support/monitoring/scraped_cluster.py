@@ -72,3 +72,14 @@ def telling(
         }
         with node_exporter(folder, textfiles, port), prometheus(folder, yaml.safe_dump(config)) as running:
             yield Told(members, running, folder, server)
+
+
+def fires(told: Told, *alerts: str) -> None:
+    """Each of them, within a minute."""
+    told.prometheus.eventually(lambda: {(alert, "firing") for alert in alerts} <= told.prometheus.alerts(), 60)
+
+
+def ended(told: Told, *alerts: str) -> None:
+    """None of them fires any more, and Prometheus still has data."""
+    told.prometheus.eventually(lambda: not {*alerts} & {name for name, _ in told.prometheus.alerts()}, 60)
+    assert told.prometheus.query("up")

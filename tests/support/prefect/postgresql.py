@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -15,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+
+from tests.support.ports import free_port
 
 #: It refuses to run as root.
 _USER = ("setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups")
@@ -57,9 +58,7 @@ def postgresql() -> Iterator[Database]:
     postgres, initdb = _program("postgres"), _program("initdb")
     root = Path(tempfile.mkdtemp(prefix="efl-pg-", dir="/tmp"))
     as_user = _USER if os.geteuid() == 0 else ()
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     try:
         if as_user:
             shutil.chown(root, "nobody", "nogroup")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import socket
@@ -12,10 +13,12 @@ import time
 import urllib.error
 import urllib.request
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from deployments.server.process import LOW_LOAD_SETTINGS, SERVER_LAUNCH_CODE
+from tests.support.ports import free_port
 from tests.support.prefect.database import copy_database
 
 START_SECONDS = 180
@@ -39,9 +42,7 @@ class PrefectServer:
     """
 
     def __init__(self, home: Path, **settings: str) -> None:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self._port = probe.getsockname()[1]
+        self._port = free_port()
         self.home = home
         self.url = f"http://127.0.0.1:{self._port}/api"
         self.log = home / "server.log"
@@ -104,3 +105,13 @@ class PrefectServer:
         except subprocess.TimeoutExpired:
             os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
+
+
+def ask(server: PrefectServer, path: str, body: dict[str, Any]) -> list[dict[str, Any]]:
+    """Read from Prefect's API."""
+    request = urllib.request.Request(  # noqa: S310 - our own server
+        f"{server.url}{path}", json.dumps(body).encode(), {"content-type": "application/json"}
+    )
+    with urllib.request.urlopen(request, timeout=20) as answer:  # noqa: S310
+        found: list[dict[str, Any]] = json.load(answer)
+    return found

@@ -18,7 +18,7 @@ from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.timelines.record import TimelineSource as Origin
 from tasks.timelines.record import new_timeline
 from tests.support.config import etcd_specs as specs
-from tests.support.snapshots.bolt_files import empty
+from tests.support.snapshots.etcd_tools import empty
 from tests.support.snapshots.segments import changes
 from tests.support.snapshots.store_builder import add_stored_snapshot
 

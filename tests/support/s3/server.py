@@ -9,7 +9,6 @@ import os
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -26,6 +25,7 @@ from tasks.config.snapshots import S3Settings
 from tasks.snapshots.stores.s3 import S3Store
 from tasks.snapshots.stores.s3_bucket import make_s3_client, read_s3_credentials
 from tests.support.etcd import pki
+from tests.support.ports import free_ports
 from tests.support.s3.packages import S3Unavailable, ceph, libraries
 
 REGION = "us-east-1"
@@ -216,7 +216,7 @@ class S3Server:
         for folder in ("mon", "osd", "rgw"):
             (self._home / folder).mkdir()
         pki.make(self._home / "pki")
-        mon, mon_v1, self._http, self._https = _free_ports(4)
+        mon, mon_v1, self._http, self._https = free_ports(4)
         library, _ = libraries(self._root)
         text = _CONF.format(
             fsid=uuid.uuid4(), home=self._home, lib=library, mon=mon, mon_v1=mon_v1, http=self._http, https=self._https
@@ -299,12 +299,3 @@ class S3Server:
             f"--display-name={user.uid}",
             *keys,
         )
-
-
-def _free_ports(count: int) -> list[int]:
-    probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    try:
-        return [probe.getsockname()[1] for probe in probes]
-    finally:
-        for probe in probes:
-            probe.close()

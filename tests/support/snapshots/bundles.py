@@ -13,7 +13,7 @@ from tasks.snapshots.catalog.recovery_bundle import make_recovery_bundle
 from tasks.snapshots.format.age_keys import EncryptionKeys
 from tests.support.snapshots.encryption import LOCKS
 from tests.support.snapshots.samples import ID, sample_cluster
-from tests.support.snapshots.signing_keys import TRUSTED
+from tests.support.snapshots.store_builder import TRUSTED
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pyrage
 
 from tasks.config.secrets import Secret
 from tasks.snapshots.format.age import age_decrypt, age_encrypt
 from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 
 IDENTITY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX"
 
@@ -46,3 +47,15 @@ def decrypted(data: bytes, keys: DecryptionKeys | None = KEYS, piece: int = 70_0
     out = list[bytes]()
     age_decrypt(pieces(data, piece), keys, out.append)
     return b"".join(out)
+
+
+def encoder(codec: SnapshotCodec) -> Callable[[bytes], bytes]:
+    return lambda data: compress_and_encrypt(data, codec)
+
+
+CODECS = {
+    "clear": SnapshotCodec(),
+    "zstd": SnapshotCodec("zstd"),
+    "age": SnapshotCodec("none", LOCKS),
+    "zstd and age": SnapshotCodec("zstd", LOCKS),
+}

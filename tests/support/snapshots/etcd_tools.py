@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
 from pathlib import Path
 
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.worker_tools import LocalEtcdBinaries
+from tasks.snapshots.database.bolt_file import create_empty_bolt_file
 from tests.support.etcd.members import binaries
 
 
@@ -18,4 +21,16 @@ def save(client: EtcdClient, path: Path) -> Path:
     """A snapshot of what the member has now."""
     with client.stream_snapshot() as stream, path.open("wb") as file:
         file.writelines(stream)
+    return path
+
+
+def revision_in(snapshot: bytes, version: str, path: Path) -> int:
+    """What etcd's own tool finds in it."""
+    path.write_bytes(snapshot)
+    argv = [str(binaries(version) / "etcdutl"), "snapshot", "status", str(path), "-w", "json"]
+    return int(json.loads(subprocess.run(argv, capture_output=True, check=True).stdout)["revision"])
+
+
+def empty(path: Path) -> Path:
+    create_empty_bolt_file(path)
     return path

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,8 +11,10 @@ from tasks.config.cluster import Cluster
 from tasks.config.etcd import EtcdSettings, PkiSettings
 from tasks.config.release import ReleaseSpec
 from tasks.config.snapshots import SnapshotSettings
-from tasks.etcd.members import HashKV
+from tasks.etcd.members import HashKV, MemberStatus
+from tasks.snapshots.backup.capture import SnapshotSourceFacts
 from tasks.snapshots.format.manifest import Manifest, ManifestMember, snapshot_data_key
+from tasks.snapshots.verify.temporary_member import SnapshotInspection
 
 ID = "20261124T143000Z-6f3a9c1e"
 
@@ -72,3 +75,44 @@ def sample_cluster(state_dir: Path, **snapshots: Any) -> Cluster:
         pki=PkiSettings(state_dir=state_dir),
         snapshots=sample_settings(**snapshots),
     )
+
+
+FACTS = SnapshotSourceFacts("etcd-01", "stream", "c", (), "3.6.14", 1, 1, 1, 1, None)
+
+
+LEADER = "a"
+
+
+def member(name: str, applied: int = 100, **changes: object) -> MemberStatus:
+    plain = MemberStatus(
+        name=name,
+        endpoint=f"https://{name}:2379",
+        member_id=name,
+        leader_id=LEADER,
+        cluster_id="c",
+        version="3.6.16",
+        db_bytes=0,
+        db_in_use_bytes=0,
+        quota_bytes=None,
+        raft_index=applied,
+        raft_applied=applied,
+        raft_term=2,
+        learner=False,
+        revision=1,
+        errors=(),
+    )
+    return replace(plain, **changes)  # type: ignore[arg-type]
+
+
+INSIDE = SnapshotInspection(1005, HashKV(1005, 900, 77), HashKV(1005, 900, 77), 42, "3.6.0", 1.0)
+
+
+def opens(contents: SnapshotInspection = INSIDE) -> Callable[[Path, Path, Manifest], SnapshotInspection]:
+    """A database that opens; whether real ones do is tested with etcd."""
+
+    def opener(file: Path, scratch: Path, _manifest: Manifest) -> SnapshotInspection:
+        assert file.parent == scratch
+        assert scratch.stat().st_mode & 0o77 == 0
+        return contents
+
+    return opener

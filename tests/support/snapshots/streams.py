@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
+import json
 import random
 from collections.abc import Callable, Iterator
+from functools import cache
 
-from tasks.snapshots.format.codec import MIB
+from tasks.snapshots.format.codec import MIB, SnapshotCodec
 from tasks.snapshots.stores.base import ObjectUpload
-from tests.support.snapshots.codec_samples import objects
+from tests.support.snapshots.encryption import LOCKS
 
 
 def snapshot(size: int = 5 * MIB) -> bytes:
@@ -44,3 +47,22 @@ class Memory(ObjectUpload):
 
     def abort(self) -> None:
         self.ended = self.ended or "aborted"
+
+
+CODECS = [SnapshotCodec(), SnapshotCodec("zstd"), SnapshotCodec("none", LOCKS), SnapshotCodec("zstd", LOCKS)]
+
+
+@cache
+def objects(size: int) -> bytes:
+    """Kubernetes-like JSON, as an etcd holds it."""
+    rng, out, total = random.Random(4), list[bytes](), 0
+    for number in itertools.count():
+        uid = "".join(rng.choices("0123456789abcdef", k=32))
+        labels = {"app": f"web-{number % 50}", "pod-template-hash": uid[:10]}
+        meta = {"name": f"web-{uid[:8]}", "uid": uid, "resourceVersion": str(number), "labels": labels}
+        spec = {"containers": [{"name": f"c{n}", "image": f"registry/web:{uid[:7]}", "env": labels} for n in range(6)]}
+        out.append(json.dumps({"kind": "Pod", "metadata": meta, "spec": spec}).encode())
+        total += len(out[-1])
+        if total >= size:
+            return b"".join(out)[:size]
+    raise AssertionError

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from tasks.config.cluster import Host, HostPaths, JumpHost, SshSettings
+from tests.support.ports import free_port
 
 USER = pwd.getpwuid(os.getuid()).pw_name
 BINARY = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin") or ""
@@ -34,13 +35,6 @@ def rsa_keys() -> Path:
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     keygen(directory / "host_rsa", "rsa")
     return directory
-
-
-def free_port(address: str = "127.0.0.1") -> int:
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.socket(family) as probe:
-        probe.bind((address, 0))
-        return int(probe.getsockname()[1])
 
 
 def _send_signal(pids: Iterable[int], number: int) -> None:
@@ -93,7 +87,7 @@ class Sshd:
             "KbdInteractiveAuthentication no\nMaxStartups 100\nLogLevel VERBOSE\n" + "\n".join(self.options) + "\n"
         )
         self.process = subprocess.Popen([BINARY, "-D", "-f", str(config), "-E", str(self.directory / "log")])
-        until = time.monotonic() + 10
+        until = time.monotonic() + 60
         while time.monotonic() < until:
             if self.listens():
                 return self

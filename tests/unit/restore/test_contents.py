@@ -26,7 +26,7 @@ from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease, r
 from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import cluster, restoration
-from tests.support.snapshots.bolt_files import empty
+from tests.support.snapshots.etcd_tools import empty
 
 LEADER = DatabaseLease("a1", 30, (b"/db/main/leader", b"/db/main/members/pg1", b"/locks/x/leader"))
 EVENTS = DatabaseLease("b2", 3600, tuple(b"/registry/events/default/%d" % n for n in range(40)))

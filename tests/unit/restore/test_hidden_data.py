@@ -30,7 +30,7 @@ from tasks.snapshots.stores.base import LastSeenRecord, LastSeenSnapshot
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.integrity import hold_local_command_lock
 from tests.support.restore.sources import fetch, take
-from tests.support.snapshots.sample_facts import FACTS
+from tests.support.snapshots.samples import FACTS
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, catalog_of, database
 
 HOUR = timedelta(hours=1)

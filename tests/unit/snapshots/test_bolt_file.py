@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tasks.errors import SnapshotDamaged
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.snapshots.database.contents import read_database_contents
-from tests.support.snapshots.bolt_files import empty
+from tests.support.snapshots.etcd_tools import empty
 
 PAGE = 4096
 

@@ -14,7 +14,7 @@ from tasks.snapshots.format.age_keys import DecryptionKeys
 from tests.support.snapshots.bundles import FILE, bundle, cluster_with_ca
 from tests.support.snapshots.encryption import KEYS, OTHER
 from tests.support.snapshots.samples import ID, sample_cluster
-from tests.support.snapshots.signing_keys import KEY, TRUSTED
+from tests.support.snapshots.store_builder import KEY, TRUSTED
 
 
 @pytest.fixture(scope="module")

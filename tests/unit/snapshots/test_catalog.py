@@ -25,7 +25,7 @@ from tasks.snapshots.format.signing import format_public_key
 from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config import etcd_specs as specs
-from tests.support.snapshots.member_statuses import member
+from tests.support.snapshots.samples import member
 from tests.support.snapshots.store_builder import KEY, NOW, STRANGER, add_stored_snapshot, catalog_of, database, only
 
 HOUR = timedelta(hours=1)

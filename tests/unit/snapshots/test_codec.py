@@ -20,8 +20,8 @@ from tasks.snapshots.format.codec import (
     decode_snapshot_stream,
 )
 from tasks.ssh.compression import zstd
-from tests.support.snapshots.codec_samples import CODECS, objects
 from tests.support.snapshots.encryption import KEYS, LOCKS
+from tests.support.snapshots.streams import CODECS, objects
 
 
 def pieces(data: bytes, size: int) -> Iterator[bytes]:

@@ -28,7 +28,7 @@ from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.codec import SnapshotCodec
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.support.snapshots.encoders import CODECS, IDENTITY, KEYS, encoder
+from tests.support.snapshots.encryption import CODECS, KEYS, encoder
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, database, only
 
 BIG = 4000  # pages: 2 MB, several pieces
@@ -98,7 +98,7 @@ def test_a_wrong_key_is_told_from_changed_bytes(store: DirectoryStore, tmp_path:
     with pytest.raises(DecryptionError) as caught:
         download_snapshot(only(store), store, wrong, tmp_path / "back.db")
     assert "the bytes in local are unchanged" in str(caught.value)
-    assert f"add the secret key of {IDENTITY.to_public()}" in str(caught.value)
+    assert f"add the secret key of {RECIPIENT}" in str(caught.value)
     with pytest.raises(EtcdFlowsError):
         download_snapshot(only(store), store, None, tmp_path / "back.db")
     assert [path.name for path in tmp_path.iterdir()] == ["store"]

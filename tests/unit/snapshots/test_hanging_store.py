@@ -24,7 +24,7 @@ from tasks.snapshots.format.manifest import new_snapshot_id
 from tasks.snapshots.stores import directory
 from tasks.snapshots.stores.directory import DirectoryStore, DirectoryUpload
 from tests.support.config import etcd_specs as specs
-from tests.support.snapshots.sample_facts import FACTS
+from tests.support.snapshots.samples import FACTS
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_snapshot, catalog_of, database
 
 

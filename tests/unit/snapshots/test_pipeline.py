@@ -18,9 +18,8 @@ from tasks.snapshots.backup.pipeline import TransferStats, UploadProgress, strea
 from tasks.snapshots.format.codec import MIB, SnapshotCodec, decrypt_and_decompress
 from tasks.snapshots.stores.base import ObjectUpload
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.support.snapshots.codec_samples import CODECS
 from tests.support.snapshots.encryption import KEYS, LOCKS
-from tests.support.snapshots.streams import Memory, snapshot, stream
+from tests.support.snapshots.streams import CODECS, Memory, snapshot, stream
 
 
 def failing(at: int, error: Exception) -> Memory:

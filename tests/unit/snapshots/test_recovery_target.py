@@ -40,8 +40,8 @@ from tasks.snapshots.catalog.segments import (
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.support.snapshots.bolt_files import empty
-from tests.support.snapshots.encoders import KEYS, LOCKS
+from tests.support.snapshots.encryption import KEYS, LOCKS
+from tests.support.snapshots.etcd_tools import empty
 from tests.support.snapshots.segments import FIRST, LINEAGE, MINUTE, add, changes, damage, snapshot
 from tests.support.snapshots.store_builder import KEY, NOW, catalog_of
 

@@ -30,7 +30,7 @@ from tasks.snapshots.format.signing import (
     verify_signed_object,
 )
 from tests.support.snapshots.samples import sample_cluster, sample_manifest
-from tests.support.snapshots.signing_keys import KEY, TRUSTED
+from tests.support.snapshots.store_builder import KEY, TRUSTED
 
 OTHER = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(32)))
 NAME = "manifests/20261124T143000Z-6f3a9c1e.json"

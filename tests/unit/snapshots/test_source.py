@@ -20,7 +20,7 @@ from tasks.snapshots.backup import capture, source_member
 from tasks.snapshots.backup.source_member import MAX_FOLLOWER_LAG_ENTRIES, SnapshotSources, rank_snapshot_sources
 from tasks.ssh.shell import Shell
 from tests.support.config import etcd_specs as specs
-from tests.support.snapshots.member_statuses import member
+from tests.support.snapshots.samples import member
 
 
 def order(*statuses: MemberStatus) -> list[str]:

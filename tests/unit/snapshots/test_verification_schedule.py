@@ -20,8 +20,8 @@ from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.integrity import VerificationResult, select_unverified_copies, verify_snapshot_copy
 from tests.support.config import etcd_specs as specs
+from tests.support.snapshots.samples import opens
 from tests.support.snapshots.store_builder import KEY, NOW, STRANGER, TRUSTED, add_stored_snapshot, catalog_of
-from tests.support.snapshots.verification import opens
 
 DAY = timedelta(days=1)
 

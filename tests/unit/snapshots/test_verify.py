@@ -40,7 +40,8 @@ from tasks.snapshots.verify.drill import run_local_drill
 from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
 from tests.support.config import etcd_specs as specs
-from tests.support.snapshots.encoders import CODECS, KEYS, encoder
+from tests.support.snapshots.encryption import CODECS, KEYS, encoder
+from tests.support.snapshots.samples import INSIDE, opens
 from tests.support.snapshots.segments import LINEAGE, add, changes
 from tests.support.snapshots.store_builder import (
     KEY,
@@ -52,7 +53,6 @@ from tests.support.snapshots.store_builder import (
     only,
     sealed,
 )
-from tests.support.snapshots.verification import INSIDE, opens
 
 HOUR = timedelta(hours=1)
 
