@@ -13,8 +13,8 @@ import socket
 import threading
 from collections.abc import Iterator
 
-#: Below Linux's ephemeral range, which starts at 32768, and apart from the ports of the demo.
-_PORTS = range(10_000, 22_000)
+#: Below Linux's ephemeral range, which starts at 32768, and above the ports of the demo.
+_PORTS = range(13_000, 32_000)
 _BLOCK_SIZE = 200
 
 _lock = threading.Lock()

@@ -28,7 +28,7 @@ from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.codec import SnapshotCodec
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.support.snapshots.encryption import CODECS, KEYS, encoder
+from tests.support.snapshots.encryption import CODECS, KEYS, RECIPIENT, encoder
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, database, only
 
 BIG = 4000  # pages: 2 MB, several pieces
