@@ -18,7 +18,7 @@ _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u20
 
 
 def replace_control_chars(text: str) -> str:
-    """Replace control characters in text from elsewhere, so that it can be shown on a terminal."""
+    """Replace control characters in untrusted text with U+FFFD, so that it is safe to print on a terminal."""
     return _CONTROL.sub("\ufffd", text)
 
 
@@ -54,11 +54,11 @@ class EtcdFlowsError(Exception):
 
     def __str__(self) -> str:
         parts = (("state", self.state), ("what to do", self.remedy), ("then run", self.command))
-        tail = "".join(f"\n  {label}: {text}" for label, text in parts if text)
-        return f"{self.summary}{tail}"
+        advice = "".join(f"\n  {label}: {text}" for label, text in parts if text)
+        return f"{self.summary}{advice}"
 
-    def or_else(self, way: str) -> EtcdFlowsError:
-        """The same error; if its host may be lost, the remedy also says what to do if that is permanent."""
+    def or_else(self, alternative: str) -> EtcdFlowsError:
+        """Return this error. For a host that may be permanently lost, add ``alternative`` to the remedy."""
         return self
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -93,9 +93,9 @@ class HostError(EtcdFlowsError):
 class TransientHostError(HostError):
     """A failure that may be temporary (network, timeout, lost connection): worth a retry."""
 
-    def or_else(self, way: str) -> EtcdFlowsError:
-        """See :meth:`EtcdFlowsError.or_else`."""
-        remedy = "; ".join(part for part in (self.remedy, f"if the host is permanently lost, {way}") if part)
+    def or_else(self, alternative: str) -> EtcdFlowsError:
+        """Return a copy whose remedy also says what to do if the host is permanently lost."""
+        remedy = "; ".join(part for part in (self.remedy, f"if the host is permanently lost, {alternative}") if part)
         return type(self)(self.message, host=self.host, state=self.state, remedy=remedy)
 
 
@@ -178,8 +178,8 @@ class ChangesUnreadable(SnapshotDamaged):
         other: How to use the changes nevertheless, for the remedy.
     """
 
-    def __init__(self, message: str, before: str, other: str, **more: str) -> None:
-        super().__init__(message, remedy=f"{other}; or use the last state before these changes: {before}", **more)
+    def __init__(self, message: str, before: str, other: str, **details: str) -> None:
+        super().__init__(message, remedy=f"{other}; or use the last state before these changes: {before}", **details)
         self.before, self.other = before, other
 
 
@@ -202,15 +202,19 @@ class MultipleErrors(EtcdFlowsError):
         self.message = f"{message}: {'; '.join(error.summary for error in errors)}"  # where only the message is shown
 
     def __str__(self) -> str:
-        of_all = super().__str__().removeprefix(self.message).replace("\n  ", "\n")
-        return "\n".join([self.title, *(f"- {error}" for error in self.errors)]) + of_all
+        shared_advice = super().__str__().removeprefix(self.message).replace("\n  ", "\n")
+        return "\n".join([self.title, *(f"- {error}" for error in self.errors)]) + shared_advice
 
 
 def raise_if_errors(
-    reasons: Sequence[EtcdFlowsError], message: str = "refused, nothing was changed on any host"
+    errors: Sequence[EtcdFlowsError], message: str = "refused, nothing was changed on any host"
 ) -> None:
-    """Raise the only reason to stop, or all of them as :class:`MultipleErrors`; do nothing if there are none."""
-    if len(reasons) == 1:
-        raise reasons[0]
-    if reasons:
-        raise MultipleErrors(message, reasons)
+    """Raise a single error as it is, or several as :class:`MultipleErrors`; do nothing if there are none.
+
+    Args:
+        message: The headline above several errors.
+    """
+    if len(errors) == 1:
+        raise errors[0]
+    if errors:
+        raise MultipleErrors(message, errors)

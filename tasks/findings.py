@@ -23,7 +23,7 @@ class Finding:
 
 
 def worst_finding_level(findings: Iterable[Finding]) -> FindingLevel:
-    """The most severe level among the findings; ``ok`` if there are none."""
+    """Return the most severe level among the findings; ``ok`` if there are none."""
     levels = {finding.level for finding in findings}
-    order: tuple[FindingLevel, ...] = ("error", "waived", "warning")
-    return next((level for level in order if level in levels), "ok")
+    by_severity: tuple[FindingLevel, ...] = ("error", "waived", "warning")
+    return next((level for level in by_severity if level in levels), "ok")

@@ -34,7 +34,7 @@ from tasks.releases.sources import (
     read_release_checksums,
 )
 
-_CHUNK = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ def fetch_product_release(
         release.cache.mkdir(parents=True, exist_ok=True, mode=0o755)
         with (release.cache / f".lock-{product.top_directory(release.version, arch)}").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            return _fetch(release, ReleaseRequest(product, release.version, arch), progress)
+            return _fetch_under_lock(release, ReleaseRequest(product, release.version, arch), progress)
     except OSError as error:
         raise ReleaseError(
             f"the cache {release.cache} can't be used: {error.strerror or error}",
@@ -96,28 +96,32 @@ def fetch_product_release(
         ) from error
 
 
-def _fetch(release: ReleaseSpec, wanted: ReleaseRequest, progress: ReleaseProgressCallback) -> CachedRelease:
-    places = list_release_sources(wanted.product, release.source, wanted.version, wanted.arch)
-    record, pinned = _record_path(release, wanted), (release.sha256 or "").lower()
+def _fetch_under_lock(
+    release: ReleaseSpec, request: ReleaseRequest, progress: ReleaseProgressCallback
+) -> CachedRelease:
+    sources = list_release_sources(request.product, release.source, request.version, request.arch)
+    record, pinned = _checksum_record_path(release, request), (release.sha256 or "").lower()
     # The checksum file of a local directory can always be read, so it is used instead of the recorded checksum.
-    known = pinned or ("" if places[0].local else _recorded(record))
-    if known and (cached := _from_cache(release.cache, known, wanted)):
+    known_sha256 = pinned or ("" if sources[0].local else _read_recorded_checksum(record))
+    if known_sha256 and (cached := _find_in_cache(release.cache, known_sha256, request)):
         return cached
     if pinned:  # then no checksum file is needed: the first place that has the tarball is used
-        return _store(release.cache, places, pinned, wanted, progress)
-    place, expected = find_release_checksum(places, wanted)
-    local = _from_cache(release.cache, expected, wanted)
-    local = local or _store(release.cache, (place,), expected, wanted, progress, place.redacted_checksum_file)
-    record.write_text(json.dumps({"version": wanted.version, "arch": wanted.arch, "sha256": expected}))
-    return local
+        return _download_into_cache(release.cache, sources, pinned, request, progress)
+    source, expected = find_release_checksum(sources, request)
+    cached_release = _find_in_cache(release.cache, expected, request)
+    cached_release = cached_release or _download_into_cache(
+        release.cache, (source,), expected, request, progress, source.redacted_checksum_file
+    )
+    record.write_text(json.dumps({"version": request.version, "arch": request.arch, "sha256": expected}))
+    return cached_release
 
 
-def _record_path(release: ReleaseSpec, wanted: ReleaseRequest) -> Path:
+def _checksum_record_path(release: ReleaseSpec, request: ReleaseRequest) -> Path:
     source = hashlib.sha256(release.source.encode()).hexdigest()[:12]
-    return release.cache / f"{wanted.product.top_directory(wanted.version, wanted.arch)}-{source}.json"
+    return release.cache / f"{request.product.top_directory(request.version, request.arch)}-{source}.json"
 
 
-def _recorded(record: Path) -> str:
+def _read_recorded_checksum(record: Path) -> str:
     """The recorded checksum; empty if there is none, or the record is incomplete because a run was killed."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         text = json.loads(record.read_text())["sha256"]
@@ -125,98 +129,107 @@ def _recorded(record: Path) -> str:
     return ""
 
 
-def find_release_checksum(found: Sequence[TarballSource], wanted: ReleaseRequest) -> tuple[TarballSource, str]:
-    """The place that has the release, and the expected checksum according to its checksum file."""
-    for candidate in found:
-        sums = read_release_checksums(candidate)
-        if sums is None:
+def find_release_checksum(sources: Sequence[TarballSource], request: ReleaseRequest) -> tuple[TarballSource, str]:
+    """Return the first source that has a checksum file, and the tarball's SHA-256 in that file, in hex.
+
+    Raises:
+        ReleaseError: No source has a checksum file, or that file has no line for the tarball.
+    """
+    for source in sources:
+        checksums = read_release_checksums(source)
+        if checksums is None:
             continue
-        if (expected := sums.get(candidate.name)) is not None:
-            return candidate, expected
+        if (expected := checksums.get(source.name)) is not None:
+            return source, expected
         raise ReleaseError(
-            f"{candidate.redacted_checksum_file} has no line for {candidate.name}",
-            remedy=f"add that line, or pin the sum of linux-{wanted.arch}: {wanted.pin_setting} in the cluster file",
+            f"{source.redacted_checksum_file} has no line for {source.name}",
+            remedy=f"add that line, or pin the sum of linux-{request.arch}: {request.pin_setting} in the cluster file",
         )
     raise ReleaseError(
-        f"no checksum found for {wanted.product.name} {wanted.version} for {wanted.arch}: no "
-        + " and no ".join(candidate.redacted_checksum_file for candidate in found),
+        f"no checksum found for {request.product.name} {request.version} for {request.arch}: no "
+        + " and no ".join(source.redacted_checksum_file for source in sources),
         remedy=(
-            f"put the release's {wanted.product.sums} next to the tarball, or set {wanted.pin_setting} in the "
+            f"put the release's {request.product.sums} next to the tarball, or set {request.pin_setting} in the "
             "cluster file"
         ),
     )
 
 
-def _from_cache(cache: Path, sha256: str, wanted: ReleaseRequest) -> CachedRelease | None:
+def _find_in_cache(cache: Path, sha256: str, request: ReleaseRequest) -> CachedRelease | None:
     """The cached release with that checksum; None if there is none. A corrupt tarball is deleted."""
-    tarball = cache / sha256 / wanted.tarball_name
+    tarball = cache / sha256 / request.tarball_name
     if not tarball.is_file():
         return None
-    if _sha256(tarball) != sha256:
+    if _file_sha256(tarball) != sha256:
         tarball.unlink()
         (tarball.parent / "binaries.json").unlink(missing_ok=True)
         return None
-    return CachedRelease(wanted.version, wanted.arch, tarball, sha256, _binaries(tarball.parent, tarball, wanted))
+    return CachedRelease(
+        request.version, request.arch, tarball, sha256, _list_binaries(tarball.parent, tarball, request)
+    )
 
 
-def _binaries(place: Path, tarball: Path, wanted: ReleaseRequest) -> Mapping[str, BinaryInfo]:
+def _list_binaries(cache_dir: Path, tarball: Path, request: ReleaseRequest) -> Mapping[str, BinaryInfo]:
     """The programs in a tarball. They are recorded in the cache, since reading a tarball takes a while."""
-    record = place / "binaries.json"
+    record = cache_dir / "binaries.json"
     with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
         return {name: BinaryInfo(**info) for name, info in json.loads(record.read_text()).items()}
-    found = inspect_release_tarball(wanted.product, tarball, wanted.version, wanted.arch)
-    record.write_text(json.dumps({name: asdict(info) for name, info in found.items()}))
-    return found
+    binaries = inspect_release_tarball(request.product, tarball, request.version, request.arch)
+    record.write_text(json.dumps({name: asdict(info) for name, info in binaries.items()}))
+    return binaries
 
 
-def _store(
+def _download_into_cache(
     cache: Path,
-    places: Sequence[TarballSource],
+    sources: Sequence[TarballSource],
     expected: str,
-    wanted: ReleaseRequest,
+    request: ReleaseRequest,
     progress: ReleaseProgressCallback,
-    sums: str = "",
+    checksum_file: str = "",
 ) -> CachedRelease:
     """Copy the tarball from the first place that has it, verify it, and add it to the cache.
 
     Args:
-        sums: Source of the expected checksum; empty if it is pinned in the cluster file.
+        checksum_file: Source of the expected checksum; empty if it is pinned in the cluster file.
     """
     with tempfile.TemporaryDirectory(prefix=".part-", dir=cache) as folder:
-        part = Path(folder) / wanted.tarball_name
-        with part.open("wb") as file:
-            candidate = download_release_tarball(places, file, progress)
-        got = _sha256(part)
-        if got != expected:
-            url, listing = wanted.product.search_locations(wanted.product.page, wanted.version)[0], wanted.product.sums
+        partial = Path(folder) / request.tarball_name
+        with partial.open("wb") as file:
+            source = download_release_tarball(sources, file, progress)
+        actual = _file_sha256(partial)
+        if actual != expected:
+            url, checksum_file_name = (
+                request.product.search_locations(request.product.page, request.version)[0],
+                request.product.sums,
+            )
             remedy = (
-                f"get the release again: {url}/{wanted.tarball_name}, and {listing} next to it; if they still differ, "
+                f"get the release again: {url}/{request.tarball_name}, and {checksum_file_name} next to it; "
+                "if they still differ, "
                 "one of them was modified, or is for another version or architecture"
-                if sums
-                else f"compare {wanted.pin_setting} with {url}/{listing}, and correct it only if it differs. "
-                "Otherwise the "
-                "tarball was modified or damaged: get it again"
+                if checksum_file
+                else f"compare {request.pin_setting} with {url}/{checksum_file_name}, and correct it only if it differs. "
+                "Otherwise the tarball was modified or damaged: get it again"
             )
             raise ReleaseError(
-                f"{candidate.redacted_tarball} has the wrong SHA-256: {got}; "
-                f"expected by {sums or f'the pinned {wanted.pin_setting}'}: {expected}",
+                f"{source.redacted_tarball} has the wrong SHA-256: {actual}; "
+                f"expected by {checksum_file or f'the pinned {request.pin_setting}'}: {expected}",
                 state="its temporary copy was deleted; no host was touched",
                 remedy=remedy,
             )
-        place = cache / expected
-        place.mkdir(exist_ok=True)
-        binaries = _binaries(place, part, wanted)
-        tarball = part.replace(place / wanted.tarball_name)
-    return CachedRelease(wanted.version, wanted.arch, tarball, expected, binaries)
+        cache_dir = cache / expected
+        cache_dir.mkdir(exist_ok=True)
+        binaries = _list_binaries(cache_dir, partial, request)
+        tarball = partial.replace(cache_dir / request.tarball_name)
+    return CachedRelease(request.version, request.arch, tarball, expected, binaries)
 
 
-def _sha256(path: Path) -> str:
+def _file_sha256(path: Path) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-_MAGIC = b"\x7fELF"
-_HEADER = 20
+_ELF_MAGIC = b"\x7fELF"
+_ELF_HEADER_BYTES = 20
 
 
 @dataclass(frozen=True)
@@ -237,30 +250,30 @@ def inspect_release_tarball(
         ReleaseError: The file is not a tarball, contains unsafe paths, lacks a program, or is for another version or
             architecture.
     """
-    found: dict[str, BinaryInfo] = {}
+    binaries: dict[str, BinaryInfo] = {}
     try:
         with tarfile.open(tarball, "r|gz") as archive:
             for member in archive:
-                path = _safe(member.name, tarball)
-                wanted = product.is_program(path.parts) and member.isfile()
-                if wanted and (content := archive.extractfile(member)) is not None:
-                    _check_top(product, path, product.top_directory(version, arch), tarball)
-                    found[path.name] = _examine(product, content, member, arch, tarball)
+                path = _check_member_path(member.name, tarball)
+                is_program = product.is_program(path.parts) and member.isfile()
+                if is_program and (content := archive.extractfile(member)) is not None:
+                    _check_top_directory(product, path, product.top_directory(version, arch), tarball)
+                    binaries[path.name] = _inspect_binary(product, content, member, arch, tarball)
     except (tarfile.TarError, zlib.error, EOFError, OSError) as error:
         raise ReleaseError(
             f"{tarball} can't be read as a .tar.gz ({error or type(error).__name__})",
             remedy="get the release again; a web page saved under that name is the usual cause",
         ) from error
-    missing = [name for name in product.programs if name not in found]
+    missing = [name for name in product.programs if name not in binaries]
     if missing:
         raise ReleaseError(
             f"{tarball} does not contain {', '.join(missing)}",
             remedy=f"use the release tarball of {product.name} {version} as published",
         )
-    return found
+    return binaries
 
 
-def _safe(name: str, tarball: Path) -> PurePosixPath:
+def _check_member_path(name: str, tarball: Path) -> PurePosixPath:
     path = PurePosixPath(name)
     if path.is_absolute() or ".." in path.parts:
         raise ReleaseError(
@@ -271,49 +284,49 @@ def _safe(name: str, tarball: Path) -> PurePosixPath:
     return path
 
 
-def _check_top(product: ReleaseProduct, path: PurePosixPath, wanted: str, tarball: Path) -> None:
+def _check_top_directory(product: ReleaseProduct, path: PurePosixPath, expected: str, tarball: Path) -> None:
     """Check the top-level directory, which identifies the release. A tarball without one is accepted."""
-    top = path.parts[0] if len(path.parts) > 1 else wanted
-    if top.startswith(product.stem.partition("{")[0]) and top != wanted:
+    top = path.parts[0] if len(path.parts) > 1 else expected
+    if top.startswith(product.stem.partition("{")[0]) and top != expected:
         raise ReleaseError(
-            f"{tarball} contains {top}, expected {wanted}",
+            f"{tarball} contains {top}, expected {expected}",
             remedy=f"correct {product.key}.version or the source of the release",
         )
 
 
-def _examine(
+def _inspect_binary(
     product: ReleaseProduct, content: IO[bytes], member: tarfile.TarInfo, arch: str, tarball: Path
 ) -> BinaryInfo:
-    header = content.read(_HEADER)
-    _check_machine(product, header, member.name, arch, tarball)
+    header = content.read(_ELF_HEADER_BYTES)
+    _check_architecture(product, header, member.name, arch, tarball)
     digest = hashlib.sha256(header)
-    while chunk := content.read(_CHUNK):
+    while chunk := content.read(_CHUNK_BYTES):
         digest.update(chunk)
     return BinaryInfo(digest.hexdigest(), member.size, member.name)
 
 
-def _check_machine(product: ReleaseProduct, header: bytes, name: str, arch: str, tarball: Path) -> None:
-    if len(header) < _HEADER or not header.startswith(_MAGIC):
+def _check_architecture(product: ReleaseProduct, header: bytes, name: str, arch: str, tarball: Path) -> None:
+    if len(header) < _ELF_HEADER_BYTES or not header.startswith(_ELF_MAGIC):
         raise ReleaseError(f"{name} in {tarball} is not a Linux program", remedy="use the linux tarball of the release")
-    order = ">" if header[5] == 2 else "<"
-    (machine,) = struct.unpack(f"{order}H", header[18:20])
+    byte_order = ">" if header[5] == 2 else "<"
+    (machine,) = struct.unpack(f"{byte_order}H", header[18:20])
     if machine != product.machines[arch]:
-        names = {number: known for known, number in product.machines.items()}
+        names = {number: arch_name for arch_name, number in product.machines.items()}
         raise ReleaseError(
             f"{name} in {tarball} is built for {names.get(machine, f'machine {machine}')}, the hosts are {arch}",
             remedy=f"use the linux-{arch} tarball",
         )
 
 
-def make_download_logger(what: str, version: str, arch: str) -> Callable[[int, int | None], None]:
-    """Create a function that logs the progress of a download."""
-    shown = 0
+def make_download_logger(product_name: str, version: str, arch: str) -> Callable[[int, int | None], None]:
+    """Create a progress callback that logs a line for every 8 MiB of a download."""
+    logged_bytes = 0
 
-    def progress(done: int, total: int | None) -> None:
-        nonlocal shown
-        if done - shown >= 8 << 20:
-            shown = done
-            of = f" of {format_size(total)}" if total else ""
-            emit("info", f"fetching {what} {version} {arch}: {format_size(done)}{of}")
+    def progress(downloaded_bytes: int, total: int | None) -> None:
+        nonlocal logged_bytes
+        if downloaded_bytes - logged_bytes >= 8 << 20:
+            logged_bytes = downloaded_bytes
+            total_suffix = f" of {format_size(total)}" if total else ""
+            emit("info", f"fetching {product_name} {version} {arch}: {format_size(downloaded_bytes)}{total_suffix}")
 
     return progress

@@ -19,10 +19,10 @@ from tasks.errors import ReleaseError
 
 _ATTEMPTS = 5
 _FIRST_WAIT = 0.5  # seconds; doubled each time
-_TIMEOUT, _CONNECT = 30.0, 10.0  # seconds without data; the whole download has no limit
-_PASSING = frozenset({408, 425, 429, 500, 502, 503, 504})
-_CHUNK = 1 << 18
-_HTTP = ("http://", "https://")
+_READ_TIMEOUT, _CONNECT_TIMEOUT = 30.0, 10.0  # seconds without data; the whole download has no limit
+_TRANSIENT_HTTP_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
+_CHUNK_BYTES = 1 << 18
+_HTTP_SCHEMES = ("http://", "https://")
 _BARE_SUM = re.compile(r"[0-9a-fA-F]{64}")  # a checksum file for a single tarball may contain only this
 _SUM_LINE = re.compile(r"([0-9a-fA-F]{64})[ \t]+[*]?(\S+)")
 
@@ -30,14 +30,14 @@ _SUM_LINE = re.compile(r"([0-9a-fA-F]{64})[ \t]+[*]?(\S+)")
 ReleaseProgressCallback = Callable[[int, int | None], None]
 
 
-def ignore_progress(done: int, total: int | None) -> None:
-    """Ignore the progress."""
-    del done, total
+def ignore_progress(downloaded_bytes: int, total: int | None) -> None:
+    """Do nothing: the default progress callback."""
+    del downloaded_bytes, total
 
 
 @dataclass(frozen=True)
 class TarballSource:
-    """A place where a release may be."""
+    """A location where a release's tarball may be, with its checksum file."""
 
     tarball: str
     sums: str  # URL or path of its checksum file
@@ -52,21 +52,21 @@ class TarballSource:
     @property
     def redacted_tarball(self) -> str:
         """URL or path of the tarball, for messages."""
-        return _shown(self.tarball)
+        return _redact_query(self.tarball)
 
     @property
     def redacted_checksum_file(self) -> str:
         """URL or path of the checksum file, for messages."""
-        return _shown(self.sums)
+        return _redact_query(self.sums)
 
 
-def _shown(place: str) -> str:
+def _redact_query(location: str) -> str:
     """The URL or path without a query, which may contain a token."""
-    return place.partition("?")[0]
+    return location.partition("?")[0]
 
 
 def list_release_sources(product: ReleaseProduct, source: str, version: str, arch: str) -> tuple[TarballSource, ...]:
-    """Places to try, in order: the layout of the project's own site (``v3.6.16/<tarball>``), then a single directory.
+    """List the locations to try, in order: the official layout (``v3.6.16/<tarball>``), then a flat directory.
 
     Args:
         source: ``official``, an http(s) URL of a mirror or of one tarball, a directory, or a tarball's path.
@@ -75,9 +75,9 @@ def list_release_sources(product: ReleaseProduct, source: str, version: str, arc
         ReleaseError: The path does not exist.
     """
     name = product.tarball_name(version, arch)
-    local = not source.startswith(_HTTP) and source != "official"
+    is_local = not source.startswith(_HTTP_SCHEMES) and source != "official"
     base = product.page if source == "official" else source.rstrip("/") or "/"
-    if local and not Path(base).exists():
+    if is_local and not Path(base).exists():
         raise ReleaseError(
             f"the release source {base} does not exist",
             remedy=f"correct {product.key}.release.source in the cluster file: official, a URL, a directory or a "
@@ -85,25 +85,28 @@ def list_release_sources(product: ReleaseProduct, source: str, version: str, arc
         )
     if base.endswith((".tar.gz", ".tgz")):
         sums = f"{base.rpartition('/')[0]}/{product.sums}"
-        return (TarballSource(base, sums, local, product.key),)
-    places = product.search_locations(base, version)[: 1 if source == "official" else None]
-    return tuple(TarballSource(f"{place}/{name}", f"{place}/{product.sums}", local, product.key) for place in places)
+        return (TarballSource(base, sums, is_local, product.key),)
+    locations = product.search_locations(base, version)[: 1 if source == "official" else None]
+    return tuple(
+        TarballSource(f"{location}/{name}", f"{location}/{product.sums}", is_local, product.key)
+        for location in locations
+    )
 
 
-def read_release_checksums(candidate: TarballSource) -> dict[str, str] | None:
-    """SHA-256 by file name; None if there is no checksum file.
+def read_release_checksums(source: TarballSource) -> dict[str, str] | None:
+    """Read a source's checksum file: SHA-256 in hex, by file name. None if there is no checksum file.
 
     Raises:
         ReleaseError: The source can't be read.
     """
     content = BytesIO()
     try:
-        download_release_file(candidate.sums, candidate.key, content)
+        download_release_file(source.sums, source.key, content)
     except ReleaseFileMissing:
         return None
     lines = content.getvalue().decode(errors="replace").splitlines()
     if len(lines) == 1 and _BARE_SUM.fullmatch(lines[0].strip()):
-        return {candidate.name: lines[0].strip().lower()}
+        return {source.name: lines[0].strip().lower()}
     matches = (_SUM_LINE.fullmatch(line.strip()) for line in lines)
     return {match[2].rpartition("/")[2]: match[1].lower() for match in matches if match}
 
@@ -112,55 +115,63 @@ class ReleaseFileMissing(ReleaseError):
     """The file does not exist at this place."""
 
 
-class _PassingError(Exception):
+class _TransientDownloadError(Exception):
     """A temporary error; the message is the reason."""
 
 
 def download_release_tarball(
-    places: Sequence[TarballSource],
-    into: IO[bytes],
+    sources: Sequence[TarballSource],
+    output: IO[bytes],
     progress: ReleaseProgressCallback = ignore_progress,
     *,
     probe: bool = False,
 ) -> TarballSource:
-    """Copy the tarball from the first place that has it; see :func:`download_release_file`."""
-    for place in places[:-1]:
+    """Copy the tarball from the first source that has it, and return that source.
+
+    See :func:`download_release_file` for the arguments and errors.
+    """
+    for source in sources[:-1]:
         with suppress(ReleaseFileMissing):
-            download_release_file(place.tarball, place.key, into, progress, probe=probe)
-            return place
-    download_release_file(places[-1].tarball, places[-1].key, into, progress, probe=probe)
-    return places[-1]
+            download_release_file(source.tarball, source.key, output, progress, probe=probe)
+            return source
+    download_release_file(sources[-1].tarball, sources[-1].key, output, progress, probe=probe)
+    return sources[-1]
 
 
 def download_release_file(
-    place: str, key: str, into: IO[bytes], progress: ReleaseProgressCallback = ignore_progress, *, probe: bool = False
+    location: str,
+    product_key: str,
+    output: IO[bytes],
+    progress: ReleaseProgressCallback = ignore_progress,
+    *,
+    probe: bool = False,
 ) -> None:
     """Copy a file from a source. An interrupted download starts over.
 
     Args:
-        place: URL or path.
-        key: The product's key in the cluster file, for error messages.
+        location: URL or path.
+        product_key: The product's key in the cluster file, for error messages.
         probe: Only check that the file can be read.
 
     Raises:
-        MissingError: The file does not exist.
+        ReleaseFileMissing: The file does not exist.
         ReleaseError: The file can't be read, or the download was interrupted too often.
     """
     for attempt in range(1, _ATTEMPTS + 1):
-        into.seek(0)
-        into.truncate()
+        output.seek(0)
+        output.truncate()
         try:
-            for chunk, total in _read(place, key):
-                into.write(chunk)
-                progress(into.tell(), total)
+            for chunk, total in _read_chunks(location, product_key):
+                output.write(chunk)
+                progress(output.tell(), total)
                 if probe:
                     break
-        except _PassingError as error:
+        except _TransientDownloadError as error:
             if attempt == _ATTEMPTS:
                 raise ReleaseError(
-                    f"{_shown(place)} can't be downloaded: {error} ({attempt} attempts)",
+                    f"{_redact_query(location)} can't be downloaded: {error} ({attempt} attempts)",
                     remedy="check this machine's network and proxy (HTTPS_PROXY, NO_PROXY), or set "
-                    f"{key}.release.source to a mirror, a directory or a tarball",
+                    f"{product_key}.release.source to a mirror, a directory or a tarball",
                 ) from error
             # Jitter, so that workers that were interrupted together do not retry together.
             time.sleep(_FIRST_WAIT * 2 ** (attempt - 1) * random.uniform(0.5, 1.5))  # noqa: S311
@@ -168,46 +179,52 @@ def download_release_file(
             return
 
 
-def _read(place: str, key: str) -> Iterator[tuple[bytes, int | None]]:
+def _read_chunks(location: str, product_key: str) -> Iterator[tuple[bytes, int | None]]:
     """The content in chunks, each with the total size if it is known."""
-    if place.startswith(_HTTP):
-        yield from _download(place, key)
+    if location.startswith(_HTTP_SCHEMES):
+        yield from _download_chunks(location, product_key)
         return
     try:
-        with Path(place).open("rb") as file:
+        with Path(location).open("rb") as file:
             total = os.fstat(file.fileno()).st_size
-            while chunk := file.read(_CHUNK):
+            while chunk := file.read(_CHUNK_BYTES):
                 yield chunk, total
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
-        raise _missing(place, key) from error
+        raise _missing_file_error(location, product_key) from error
     except OSError as error:
         raise ReleaseError(
-            f"{place} can't be read: {error.strerror or error}",
-            remedy=f"put the release there, or correct {key}.release.source and {key}.version in the cluster file",
+            f"{location} can't be read: {error.strerror or error}",
+            remedy=(
+                f"put the release there, or correct {product_key}.release.source and {product_key}.version in the "
+                "cluster file"
+            ),
         ) from error
 
 
-def _missing(place: str, key: str) -> ReleaseFileMissing:
+def _missing_file_error(location: str, product_key: str) -> ReleaseFileMissing:
     return ReleaseFileMissing(
-        f"{_shown(place)} does not exist",
-        remedy=f"check {key}.version and {key}.release.source in the cluster file; put a tarball with that name there",
+        f"{_redact_query(location)} does not exist",
+        remedy=(
+            f"check {product_key}.version and {product_key}.release.source in the cluster file; put a tarball "
+            "with that name there"
+        ),
     )
 
 
-def _download(url: str, key: str) -> Iterator[tuple[bytes, int | None]]:
+def _download_chunks(url: str, product_key: str) -> Iterator[tuple[bytes, int | None]]:
     # "identity" and raw bytes: some servers declare a .tar.gz as "gzip encoded", but it must not be decompressed here.
     import httpx
 
-    timeout = httpx.Timeout(_TIMEOUT, connect=_CONNECT)
+    timeout = httpx.Timeout(_READ_TIMEOUT, connect=_CONNECT_TIMEOUT)
     headers = {"accept-encoding": "identity", "user-agent": "etcd-flows"}
     try:
         with (
-            httpx.Client(verify=_trust(), timeout=timeout, follow_redirects=True, headers=headers) as client,
+            httpx.Client(verify=_make_tls_context(), timeout=timeout, follow_redirects=True, headers=headers) as client,
             client.stream("GET", url) as response,
         ):
-            _judge(response.status_code, url, key)
+            _check_http_status(response.status_code, url, product_key)
             length = response.headers.get("content-length", "")
-            for chunk in response.iter_raw(_CHUNK):
+            for chunk in response.iter_raw(_CHUNK_BYTES):
                 yield chunk, int(length) if length.isdigit() else None
     except httpx.TransportError as error:
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
@@ -215,26 +232,27 @@ def _download(url: str, key: str) -> Iterator[tuple[bytes, int | None]]:
                 f"the certificate of {urlsplit(url).hostname} is not trusted by this machine",
                 remedy="add its CA to the machine's trust store, or set SSL_CERT_FILE to its file",
             ) from error
-        raise _PassingError(f"{type(error).__name__}: {error}".rstrip(": ")) from error
+        raise _TransientDownloadError(f"{type(error).__name__}: {error}".rstrip(": ")) from error
     except (httpx.InvalidURL, httpx.TooManyRedirects) as error:
         raise ReleaseError(
-            f"{_shown(url)} can't be downloaded: {type(error).__name__}", remedy=f"correct {key}.release.source"
+            f"{_redact_query(url)} can't be downloaded: {type(error).__name__}",
+            remedy=f"correct {product_key}.release.source",
         ) from error
 
 
-def _judge(status: int, url: str, key: str) -> None:
+def _check_http_status(status: int, url: str, product_key: str) -> None:
     if status in (404, 410):
-        raise _missing(url, key)
-    if status in _PASSING:
-        raise _PassingError(f"HTTP status {status}")
+        raise _missing_file_error(url, product_key)
+    if status in _TRANSIENT_HTTP_STATUSES:
+        raise _TransientDownloadError(f"HTTP status {status}")
     if status != 200:
-        remedy = f"set {key}.release.source to a mirror or a directory that has it"
+        remedy = f"set {product_key}.release.source to a mirror or a directory that has it"
         if status in (401, 403, 407):
             remedy = "serve the mirror without a login, and check the proxy's user and password"
-        raise ReleaseError(f"{_shown(url)} can't be downloaded: HTTP status {status}", remedy=remedy)
+        raise ReleaseError(f"{_redact_query(url)} can't be downloaded: HTTP status {status}", remedy=remedy)
 
 
-def _trust() -> ssl.SSLContext:
+def _make_tls_context() -> ssl.SSLContext:
     """The machine's trust store, including the site's own CA; SSL_CERT_FILE and SSL_CERT_DIR replace it."""
     context = ssl.create_default_context()
     if not context.cert_store_stats()["x509_ca"] and not context.get_ca_certs():
@@ -258,15 +276,15 @@ class ReleaseProduct:
     machines: Mapping[str, int]  # e_machine of the ELF header (elf.h), by released architecture
 
     def top_directory(self, version: str, arch: str) -> str:
-        """The top-level directory in the tarball."""
+        """Return the name of the tarball's top-level directory."""
         return self.stem.format(version=version, arch=arch)
 
     def tarball_name(self, version: str, arch: str) -> str:
-        """File name of the tarball."""
+        """Return the tarball's file name."""
         return f"{self.top_directory(version, arch)}.tar.gz"
 
     def search_locations(self, base: str, version: str) -> tuple[str, ...]:
-        """Places to try below a mirror or directory, in order: the project's own layout, then the directory itself."""
+        """List the directories to try below a mirror or directory: the official layout, then ``base`` itself."""
         return f"{base}/{self.tree.format(version=version)}", base
 
     def is_program(self, parts: tuple[str, ...]) -> bool:

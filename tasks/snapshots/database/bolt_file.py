@@ -29,19 +29,19 @@ _MAGIC, _VERSION = 0xED0CDAED, 2
 _BRANCH, _LEAF, _META_FLAG, _IS_BUCKET = 0x01, 0x02, 0x04, 0x01
 _NO_FREE_LIST = 0xFFFF_FFFF_FFFF_FFFF
 _PAGE_SIZES = (4096, 8192, 16384, 32768, 65536)
-_DEEPEST = 32  # levels; a valid tree of 2^64 pages has fewer
+_MAX_TREE_DEPTH = 32  # levels; a valid tree of 2^64 pages has fewer
 
 BoltItem = tuple[bytes, bytes]
 _T = TypeVar("_T")
 
 
-class _Leaf(NamedTuple):
+class _LeafItem(NamedTuple):
     """An item of a leaf page, and the offset of its value."""
 
     flags: int
     key: bytes
     value: bytes
-    at: int = 0
+    offset: int = 0
 
 
 class _Meta(NamedTuple):
@@ -68,7 +68,7 @@ class BoltFile:
                 self.data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
             except ValueError:
                 raise self.damage_error("is empty") from None
-        self.meta = self._newest_meta()
+        self.meta = self._read_newest_meta()
         if len(self.data) < self.meta.pages * self.meta.page_size:
             raise self.damage_error(f"is truncated: {len(self.data)} of {self.meta.pages * self.meta.page_size} bytes")
 
@@ -78,27 +78,32 @@ class BoltFile:
     def __exit__(self, *_: object) -> None:
         self.data.close()
 
-    def damage_error(self, what: str) -> SnapshotDamaged:
-        """The error for a file that can't be read completely."""
-        return SnapshotDamaged(f"{self._name} {what}", state="the file was only read", remedy="use another snapshot")
+    def damage_error(self, problem: str) -> SnapshotDamaged:
+        """Build the error for a damaged file; ``problem`` follows the file's name in the message ("is empty")."""
+        return SnapshotDamaged(f"{self._name} {problem}", state="the file was only read", remedy="use another snapshot")
 
     def buckets(self) -> dict[bytes, bytes]:
-        """The value of each bucket, by name."""
-        return {name: item.value for name, item in self._buckets().items()}
+        """Return the raw value of each bucket (root page and sequence), by name."""
+        return {name: item.value for name, item in self._bucket_items().items()}
 
-    def _buckets(self) -> dict[bytes, _Leaf]:
-        items = (item for base in self._leaf_pages(self.meta.root) for item in self._leaf_at(base))
+    def _bucket_items(self) -> dict[bytes, _LeafItem]:
+        items = (
+            item
+            for page_offset in self._leaf_page_offsets(self.meta.root)
+            for item in self._parse_leaf_page(page_offset)
+        )
         return {item.key: item for item in items if item.flags & _IS_BUCKET}
 
     def items(self, bucket: bytes) -> Iterator[BoltItem]:
-        """Keys and values of a bucket, in order; none if there is no such bucket."""
+        """Yield the keys and values of a bucket, sorted by key; nothing if there is no such bucket."""
         data = self.data
         for key, value, end in self.item_offsets(bucket):
             yield data[key:value], data[value:end]
 
     def item_offsets(self, bucket: bytes, start: bytes = b"") -> Iterator[tuple[int, int, int]]:
-        """Offsets in :attr:`data` of each item of a bucket, without copying it: start of the key, start and end of the
-        value.
+        """Yield the offsets in :attr:`data` of each item of a bucket: key start, value start, value end.
+
+        Unlike :meth:`items`, this copies nothing.
 
         Args:
             start: Pages that have only smaller keys are skipped.
@@ -106,90 +111,96 @@ class BoltFile:
         Raises:
             SnapshotDamaged: The tree of pages is broken.
         """
-        found = self._buckets().get(bucket)
-        if found is None:
+        bucket_item = self._bucket_items().get(bucket)
+        if bucket_item is None:
             return
-        root, _ = _BUCKET.unpack_from(found.value)
-        bases = self._leaf_pages(root, start) if root else (found.at + _BUCKET.size,)
-        data, head, size = self.data, _PAGE.size, _LEAF_ITEM.size
+        root, _ = _BUCKET.unpack_from(bucket_item.value)
+        page_offsets = self._leaf_page_offsets(root, start) if root else (bucket_item.offset + _BUCKET.size,)
+        data, header_size, item_size = self.data, _PAGE.size, _LEAF_ITEM.size
         try:
-            for base in bases:
-                at = base + head
-                table = data[at : at + _PAGE.unpack_from(data, base)[2] * size]
-                for _, pos, ksize, vsize in _LEAF_ITEM.iter_unpack(table):
-                    key = at + pos
-                    value = key + ksize
-                    yield key, value, value + vsize
-                    at += size
+            for page_offset in page_offsets:
+                offset = page_offset + header_size
+                table = data[offset : offset + _PAGE.unpack_from(data, page_offset)[2] * item_size]
+                for _, position, key_size, value_size in _LEAF_ITEM.iter_unpack(table):
+                    key = offset + position
+                    value = key + key_size
+                    yield key, value, value + value_size
+                    offset += item_size
         except struct.error as error:
             raise self.damage_error(f"has a broken page: {error}") from error
 
     def last_key(self, bucket: bytes) -> bytes:
-        """The last key of a bucket; empty if it has none. Reads one page of each level."""
-        found = self._buckets().get(bucket)
-        if found is None:
+        """Return the last key of a bucket; empty if it has none. Reads one page of each level."""
+        bucket_item = self._bucket_items().get(bucket)
+        if bucket_item is None:
             return b""
-        page, _ = _BUCKET.unpack_from(found.value)
+        page, _ = _BUCKET.unpack_from(bucket_item.value)
         while page and (children := self.child_pages(page)) is not None:
             page = children[-1][1]
-        items = self.leaf_items(page) if page else self._leaf_at(found.at + _BUCKET.size)
+        items = self.leaf_items(page) if page else self._parse_leaf_page(bucket_item.offset + _BUCKET.size)
         return items[-1].key if items else b""
 
     def child_pages(self, page: int) -> list[tuple[bytes, int]] | None:
-        """First key and page of each child; None if the page is a leaf."""
-        base = self._page(page)
-        _, flags, count, _ = _PAGE.unpack_from(self.data, base)
+        """Return the first key and the page number of each child of a branch page; None for a leaf page."""
+        page_offset = self._page_offset(page)
+        _, flags, count, _ = _PAGE.unpack_from(self.data, page_offset)
         if flags & _LEAF:
             return None
-        found = []
-        for at in range(base + _PAGE.size, base + _PAGE.size + count * _BRANCH_ITEM.size, _BRANCH_ITEM.size):
-            pos, ksize, child = _BRANCH_ITEM.unpack_from(self.data, at)
-            found.append((self.data[at + pos : at + pos + ksize], child))
-        return found
+        children = []
+        for offset in range(
+            page_offset + _PAGE.size, page_offset + _PAGE.size + count * _BRANCH_ITEM.size, _BRANCH_ITEM.size
+        ):
+            position, key_size, child = _BRANCH_ITEM.unpack_from(self.data, offset)
+            children.append((self.data[offset + position : offset + position + key_size], child))
+        return children
 
-    def leaf_items(self, page: int) -> list[_Leaf]:
-        """Items of a leaf page."""
-        return self._leaf_at(self._page(page))
+    def leaf_items(self, page: int) -> list[_LeafItem]:
+        """Return the items of the leaf page with this page number."""
+        return self._parse_leaf_page(self._page_offset(page))
 
-    def _leaf_at(self, base: int) -> list[_Leaf]:
-        found, at = list[_Leaf](), base + _PAGE.size
-        for _ in range(_PAGE.unpack_from(self.data, base)[2]):
-            flags, pos, ksize, vsize = _LEAF_ITEM.unpack_from(self.data, at)
-            key, value = at + pos, at + pos + ksize
-            found.append(_Leaf(flags, self.data[key:value], self.data[value : value + vsize], value))
-            at += _LEAF_ITEM.size
-        return found
+    def _parse_leaf_page(self, page_offset: int) -> list[_LeafItem]:
+        items, offset = list[_LeafItem](), page_offset + _PAGE.size
+        for _ in range(_PAGE.unpack_from(self.data, page_offset)[2]):
+            flags, position, key_size, value_size = _LEAF_ITEM.unpack_from(self.data, offset)
+            key, value = offset + position, offset + position + key_size
+            items.append(_LeafItem(flags, self.data[key:value], self.data[value : value + value_size], value))
+            offset += _LEAF_ITEM.size
+        return items
 
-    def _leaf_pages(self, page: int, start: bytes = b"", depth: int = 0) -> Iterator[int]:
+    def _leaf_page_offsets(self, page: int, start: bytes = b"", depth: int = 0) -> Iterator[int]:
         """Offsets of all leaf pages below a page, in order; skips those that have only keys before ``start``."""
-        if depth > _DEEPEST:
+        if depth > _MAX_TREE_DEPTH:
             raise self.damage_error("has a page that refers to itself")
         children = self.child_pages(page)
         if children is None:
-            yield self._page(page)
+            yield self._page_offset(page)
             return
-        following = [key for key, _ in children[1:]]
-        for _, child in children[bisect_right(following, start) :]:
-            yield from self._leaf_pages(child, start, depth + 1)
+        separators = [key for key, _ in children[1:]]
+        for _, child in children[bisect_right(separators, start) :]:
+            yield from self._leaf_page_offsets(child, start, depth + 1)
 
-    def _page(self, page: int) -> int:
+    def _page_offset(self, page: int) -> int:
         """Offset of a branch or leaf page."""
-        base = page * self.meta.page_size
+        page_offset = page * self.meta.page_size
         if 2 <= page < self.meta.pages:
-            number, flags, _, overflow = _PAGE.unpack_from(self.data, base)
+            number, flags, _, overflow = _PAGE.unpack_from(self.data, page_offset)
             if number == page and flags in (_BRANCH, _LEAF) and page + overflow < self.meta.pages:
-                return base
+                return page_offset
         raise self.damage_error(f"has a broken page ({page})")
 
-    def _newest_meta(self) -> _Meta:
+    def _read_newest_meta(self) -> _Meta:
         metas = []
-        for base in (0, *_PAGE_SIZES):
-            if base + _PAGE.size + _META.size + 8 > len(self.data):
+        for page_offset in (0, *_PAGE_SIZES):
+            if page_offset + _PAGE.size + _META.size + 8 > len(self.data):
                 break
-            raw = self.data[base + _PAGE.size : base + _PAGE.size + _META.size]
+            raw = self.data[page_offset + _PAGE.size : page_offset + _PAGE.size + _META.size]
             magic, version, page_size, _, root, _, _, pages, transaction = _META.unpack(raw)
-            (checksum,) = struct.unpack_from("<Q", self.data, base + _PAGE.size + _META.size)
-            if (magic, version) == (_MAGIC, _VERSION) and base in (0, page_size) and checksum == _fnv(raw):
+            (checksum,) = struct.unpack_from("<Q", self.data, page_offset + _PAGE.size + _META.size)
+            if (
+                (magic, version) == (_MAGIC, _VERSION)
+                and page_offset in (0, page_size)
+                and checksum == _fnv1a_hash(raw)
+            ):
                 metas.append(_Meta(page_size, root, pages, transaction))
         if not metas:
             raise self.damage_error("is not an etcd database")
@@ -199,14 +210,14 @@ class BoltFile:
 def create_empty_bolt_file(path: Path) -> None:
     """Write an empty file, as bbolt does, without a list of free pages."""
     size = _PAGE_SIZES[0]
-    pages = [_meta_page(size, 2, 3, transaction) for transaction in (0, 1)]
+    pages = [_encode_meta_page(size, 2, 3, transaction) for transaction in (0, 1)]
     path.write_bytes(b"".join(page.ljust(size, b"\0") for page in (*pages, _PAGE.pack(2, _LEAF, 0, 0))))
     path.chmod(0o600)
 
 
-def _meta_page(page_size: int, root: int, pages: int, transaction: int) -> bytes:
+def _encode_meta_page(page_size: int, root: int, pages: int, transaction: int) -> bytes:
     body = _META.pack(_MAGIC, _VERSION, page_size, 0, root, 0, _NO_FREE_LIST, pages, transaction)
-    return _PAGE.pack(transaction % 2, _META_FLAG, 0, 0) + body + struct.pack("<Q", _fnv(body))
+    return _PAGE.pack(transaction % 2, _META_FLAG, 0, 0) + body + struct.pack("<Q", _fnv1a_hash(body))
 
 
 class BoltEditor:
@@ -217,19 +228,19 @@ class BoltEditor:
     """
 
     def __init__(self, path: Path) -> None:
-        self._old = BoltFile(path)
-        self._page_size = self._old.meta.page_size
-        self._next = self._old.meta.pages
-        self._buckets = self._old.buckets()
+        self._original = BoltFile(path)
+        self._page_size = self._original.meta.page_size
+        self._next_page = self._original.meta.pages
+        self._bucket_values = self._original.buckets()
         self._file: BinaryIO = path.open("r+b")
-        self._file.seek(self._next * self._page_size)
+        self._file.seek(self._next_page * self._page_size)
 
     def __enter__(self) -> BoltEditor:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._file.close()
-        self._old.data.close()
+        self._original.data.close()
 
     def replace(self, bucket: bytes, items: Iterable[BoltItem]) -> None:
         """Replace the contents of a bucket, or create it.
@@ -237,129 +248,140 @@ class BoltEditor:
         Args:
             items: In the order of their keys.
         """
-        self._set_root(bucket, self._tree([_Leaf(0, *item) for item in items]))
+        self._set_root(bucket, self._write_tree([_LeafItem(0, *item) for item in items]))
 
     def append(self, bucket: bytes, items: Iterable[BoltItem]) -> None:
-        """Add items at the end of a bucket; only once per edit. Writes only the right edge of the bucket's tree.
+        """Add items offset the end of a bucket; only once per edit. Writes only the right edge of the bucket's tree.
 
         Args:
             items: In the order of their keys, which are greater than all keys in the bucket.
         """
-        added = [_Leaf(0, *item) for item in items]
-        page, _ = _BUCKET.unpack_from(self._buckets.get(bucket, bytes(_BUCKET.size)))
+        added = [_LeafItem(0, *item) for item in items]
+        page, _ = _BUCKET.unpack_from(self._bucket_values.get(bucket, bytes(_BUCKET.size)))
         if not page:
-            self._set_root(bucket, self._tree([*(_Leaf(0, *item) for item in self._old.items(bucket)), *added]))
+            self._set_root(
+                bucket, self._write_tree([*(_LeafItem(0, *item) for item in self._original.items(bucket)), *added])
+            )
             return
         edge: list[list[tuple[bytes, int]]] = []
-        while (children := self._old.child_pages(page)) is not None:
+        while (children := self._original.child_pages(page)) is not None:
             edge.append(children)
             page = children[-1][1]
-        level = self._leaves([*self._old.leaf_items(page), *added])
+        level = self._write_leaves([*self._original.leaf_items(page), *added])
         for children in reversed(edge):
             level[0] = (children[-1][0], level[0][1])  # keep the parent's separator: it is not above the first key
-            level = self._branches([*children[:-1], *level])
-        self._set_root(bucket, self._top(level))
+            level = self._write_branches([*children[:-1], *level])
+        self._set_root(bucket, self._write_up_to_root(level))
 
     def truncate(self, bucket: bytes, end: bytes) -> None:
         """Remove all items of a bucket from the key ``end`` on; only once per edit. Pages before it are unchanged."""
-        root, _ = _BUCKET.unpack_from(self._buckets.get(bucket, bytes(_BUCKET.size)))
+        root, _ = _BUCKET.unpack_from(self._bucket_values.get(bucket, bytes(_BUCKET.size)))
         if not root:
-            self.replace(bucket, [item for item in self._old.items(bucket) if item[0] < end])
+            self.replace(bucket, [item for item in self._original.items(bucket) if item[0] < end])
             return
         level = [(b"", int(root))]
-        while self._old.child_pages(level[0][1]) is not None:
-            below = [child for _, page in level for child in self._old.child_pages(page) or ()]
+        while self._original.child_pages(level[0][1]) is not None:
+            below = [child for _, page in level for child in self._original.child_pages(page) or ()]
             level = [child for child in below if child[0] < end] or below[:1]
         _, last = level.pop()
-        rest = [item for item in self._old.leaf_items(last) if item.key < end]
-        self._set_root(bucket, self._top(level + self._leaves(rest) if rest or not level else level))
+        rest = [item for item in self._original.leaf_items(last) if item.key < end]
+        self._set_root(bucket, self._write_up_to_root(level + self._write_leaves(rest) if rest or not level else level))
 
     def commit(self) -> None:
-        """Switch the file to the changed buckets."""
-        root = self._tree([_Leaf(_IS_BUCKET, name, value) for name, value in sorted(self._buckets.items())])
-        self._file.truncate(self._next * self._page_size)
-        newest = self._old.meta.transaction
+        """Make the changes take effect, by writing a new root and both meta pages."""
+        root = self._write_tree(
+            [_LeafItem(_IS_BUCKET, name, value) for name, value in sorted(self._bucket_values.items())]
+        )
+        self._file.truncate(self._next_page * self._page_size)
+        newest = self._original.meta.transaction
         for transaction in (newest + 1, newest + 2):  # a transaction writes the meta page of its own parity
             self._file.seek(transaction % 2 * self._page_size)
-            self._file.write(_meta_page(self._page_size, root, self._next, transaction))
+            self._file.write(_encode_meta_page(self._page_size, root, self._next_page, transaction))
         self._file.flush()
 
     def _set_root(self, bucket: bytes, root: int) -> None:
-        _, sequence = _BUCKET.unpack_from(self._buckets.get(bucket, bytes(_BUCKET.size)))
-        self._buckets[bucket] = _BUCKET.pack(root, sequence)
+        _, sequence = _BUCKET.unpack_from(self._bucket_values.get(bucket, bytes(_BUCKET.size)))
+        self._bucket_values[bucket] = _BUCKET.pack(root, sequence)
 
-    def _tree(self, items: list[_Leaf]) -> int:
+    def _write_tree(self, items: list[_LeafItem]) -> int:
         """Write items as a new tree; returns its root page."""
-        return self._top(self._leaves(items))
+        return self._write_up_to_root(self._write_leaves(items))
 
-    def _top(self, level: list[tuple[bytes, int]]) -> int:
+    def _write_up_to_root(self, level: list[tuple[bytes, int]]) -> int:
         while len(level) > 1:
-            level = self._branches(level)
+            level = self._write_branches(level)
         return level[0][1]
 
-    def _leaves(self, items: list[_Leaf]) -> list[tuple[bytes, int]]:
-        groups = _split(items, lambda item: _LEAF_ITEM.size + len(item.key) + len(item.value), self._room, least=1)
-        return [(group[0].key if group else b"", self._leaf(group)) for group in groups]
+    def _write_leaves(self, items: list[_LeafItem]) -> list[tuple[bytes, int]]:
+        groups = _split_into_pages(
+            items, lambda item: _LEAF_ITEM.size + len(item.key) + len(item.value), self._page_capacity, min_items=1
+        )
+        return [(group[0].key if group else b"", self._write_leaf_page(group)) for group in groups]
 
-    def _branches(self, children: list[tuple[bytes, int]]) -> list[tuple[bytes, int]]:
-        groups = _split(children, lambda child: _BRANCH_ITEM.size + len(child[0]), self._room, least=2)
-        return [(group[0][0], self._branch(group)) for group in groups]
+    def _write_branches(self, children: list[tuple[bytes, int]]) -> list[tuple[bytes, int]]:
+        groups = _split_into_pages(
+            children, lambda child: _BRANCH_ITEM.size + len(child[0]), self._page_capacity, min_items=2
+        )
+        return [(group[0][0], self._write_branch_page(group)) for group in groups]
 
     @property
-    def _room(self) -> int:
+    def _page_capacity(self) -> int:
         return self._page_size - _PAGE.size
 
-    def _leaf(self, items: list[_Leaf]) -> int:
+    def _write_leaf_page(self, items: list[_LeafItem]) -> int:
         head, body = bytearray(), bytearray()
         for number, (flags, key, value, _) in enumerate(items):
-            pos = (len(items) - number) * _LEAF_ITEM.size + len(body)
-            head += _LEAF_ITEM.pack(flags, pos, len(key), len(value))
+            position = (len(items) - number) * _LEAF_ITEM.size + len(body)
+            head += _LEAF_ITEM.pack(flags, position, len(key), len(value))
             body += key + value
-        return self._write(_LEAF, len(items), head + body)
+        return self._write_page(_LEAF, len(items), head + body)
 
-    def _branch(self, children: list[tuple[bytes, int]]) -> int:
+    def _write_branch_page(self, children: list[tuple[bytes, int]]) -> int:
         head, body = bytearray(), bytearray()
         for number, (key, page) in enumerate(children):
-            pos = (len(children) - number) * _BRANCH_ITEM.size + len(body)
-            head += _BRANCH_ITEM.pack(pos, len(key), page)
+            position = (len(children) - number) * _BRANCH_ITEM.size + len(body)
+            head += _BRANCH_ITEM.pack(position, len(key), page)
             body += key
-        return self._write(_BRANCH, len(children), head + body)
+        return self._write_page(_BRANCH, len(children), head + body)
 
-    def _write(self, flags: int, count: int, body: bytearray) -> int:
-        page, pages = self._next, -(-(_PAGE.size + len(body)) // self._page_size)
+    def _write_page(self, flags: int, count: int, body: bytearray) -> int:
+        page, pages = self._next_page, -(-(_PAGE.size + len(body)) // self._page_size)
         padding = pages * self._page_size - _PAGE.size - len(body)
         self._file.write(_PAGE.pack(page, flags, count, pages - 1) + body + bytes(padding))
-        self._next += pages
+        self._next_page += pages
         return page
 
 
-def _split(items: list[_T], size: Callable[[_T], int], room: int, *, least: int) -> list[list[_T]]:
-    """Split items into pages: as many as fit, but at least ``least`` (a page with large items has overflow pages).
+def _split_into_pages(
+    items: list[_T], size_of: Callable[[_T], int], capacity: int, *, min_items: int
+) -> list[list[_T]]:
+    """Split items into pages: as many as fit, but offset least ``min_items`` (a page with large items has overflow
+    pages).
 
-    bbolt panics (``parent must have at least 2 children``) when it deletes from the only child of a branch.
+    bbolt panics (``parent must have offset least 2 children``) when it deletes from the only child of a branch.
     """
-    groups, used = [list[_T]()], 0
+    groups, used_bytes = [list[_T]()], 0
     for item in items:
-        needed = size(item)
-        if len(groups[-1]) >= least and used + needed > room:
+        needed = size_of(item)
+        if len(groups[-1]) >= min_items and used_bytes + needed > capacity:
             groups.append([])
-            used = 0
+            used_bytes = 0
         groups[-1].append(item)
-        used += needed
-    if len(groups) > 1 and len(groups[-1]) < least:
-        rest = groups.pop() if len(groups[-2]) < 2 * least - len(groups[-1]) else []
+        used_bytes += needed
+    if len(groups) > 1 and len(groups[-1]) < min_items:
+        rest = groups.pop() if len(groups[-2]) < 2 * min_items - len(groups[-1]) else []
         if rest:
             groups[-1] += rest
         else:
-            missing = least - len(groups[-1])
+            missing = min_items - len(groups[-1])
             groups[-1] = groups[-2][-missing:] + groups[-1]
             del groups[-2][-missing:]
     return groups
 
 
-def _fnv(data: bytes) -> int:
+def _fnv1a_hash(data: bytes) -> int:
     """FNV-1a with 64 bits, the checksum of meta pages."""
-    found = 0xCBF2_9CE4_8422_2325
+    checksum = 0xCBF2_9CE4_8422_2325
     for byte in data:
-        found = ((found ^ byte) * 0x100_0000_01B3) & 0xFFFF_FFFF_FFFF_FFFF
-    return found
+        checksum = ((checksum ^ byte) * 0x100_0000_01B3) & 0xFFFF_FFFF_FFFF_FFFF
+    return checksum

@@ -44,32 +44,32 @@ class DatabaseDigest:
 
 
 class SnapshotHasher:
-    """Hashes a snapshot in one pass, for both its own checksum and that in its trailer."""
+    """Computes in one pass the SHA-256 of a whole snapshot, and the one that its trailer must contain."""
 
     def __init__(self) -> None:
-        self._before = hashlib.sha256()
-        self._last = b""
-        self._bytes = 0
+        self._hasher = hashlib.sha256()
+        self._tail = b""
+        self._size = 0
 
     def feed(self, data: bytes) -> None:
         """Hash the next bytes."""
-        self._bytes += len(data)
+        self._size += len(data)
         if len(data) >= CHECKSUM_TRAILER_BYTES:
-            self._before.update(self._last)
-            self._before.update(memoryview(data)[:-CHECKSUM_TRAILER_BYTES])
-            self._last = data[-CHECKSUM_TRAILER_BYTES:]
+            self._hasher.update(self._tail)
+            self._hasher.update(memoryview(data)[:-CHECKSUM_TRAILER_BYTES])
+            self._tail = data[-CHECKSUM_TRAILER_BYTES:]
         else:
-            joined = self._last + data
-            self._before.update(joined[:-CHECKSUM_TRAILER_BYTES])
-            self._last = joined[-CHECKSUM_TRAILER_BYTES:]
+            joined = self._tail + data
+            self._hasher.update(joined[:-CHECKSUM_TRAILER_BYTES])
+            self._tail = joined[-CHECKSUM_TRAILER_BYTES:]
 
     def finish(self) -> DatabaseDigest:
-        """The result; more may be fed afterwards."""
-        whole = self._before.copy()
-        whole.update(self._last)
-        has_trailer = self._bytes % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES and self._bytes > CHECKSUM_TRAILER_BYTES
+        """Return the digest of the bytes so far; more may be fed afterwards."""
+        file_hasher = self._hasher.copy()
+        file_hasher.update(self._tail)
+        has_trailer = self._size % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES and self._size > CHECKSUM_TRAILER_BYTES
         return DatabaseDigest(
-            self._bytes, whole.hexdigest(), has_trailer, has_trailer and self._before.digest() == self._last
+            self._size, file_hasher.hexdigest(), has_trailer, has_trailer and self._hasher.digest() == self._tail
         )
 
 
@@ -77,20 +77,20 @@ class SnapshotHasher:
 REVISION_KEY_STRUCT = struct.Struct(">QcQ")
 #: Keys in the bucket ``meta`` with the revision up to which a database is compacted.
 COMPACTION_META_KEYS = (b"scheduledCompactRev", b"finishedCompactRev")
-_NUMBER = struct.Struct(">Q")
+_UINT64 = struct.Struct(">Q")
 _TOMBSTONE_KEY_BYTES = 18
 _VARINT = rb"[\x80-\xff]*[\x00-\x7f]"
 #: Start of a value that Kubernetes has encrypted: provider, version, and the name of the key.
 K8S_ENCRYPTED_PREFIX_REGEX = rb"k8s:enc:([\w-]+):v\d+:(?:([\w.-]{1,100}):)?"
 #: A record after its key: create_revision, mod_revision, version, and the length of the value unless it is empty.
-_AFTER_KEY = re.compile(
+_FIELDS_AFTER_KEY = re.compile(
     b"\\x10%b\\x18%b\\x20(%b)(?:\\x2a(%b)(?:%b)?)?" % (*((_VARINT,) * 4), K8S_ENCRYPTED_PREFIX_REGEX), re.DOTALL
 )
 _LEASE_TAG = 0x30
 _ROOT_ROLE = b"\x1a\x04root"  # in authpb.User: field 3, a role
-_NO_PASSWORD = b"\x22\x02\x08\x01"  # likewise: field 4, its options
-_LAST_BYTE = 0x7F  # of a varint: a greater byte is followed by another one
-_ALARMS = {1: "NOSPACE", 2: "CORRUPT"}
+_NO_PASSWORD = b"\x22\x02\x08\x01"  # in authpb.User: field 4, its options
+_MAX_FINAL_VARINT_BYTE = 0x7F  # a greater byte is followed by another one
+_ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ class DatabaseLease:
 
 @dataclass(frozen=True)
 class DatabaseContents:
-    """The contents of a database."""
+    """A summary of an etcd database: revisions, number of keys, leases, alarms, users and members."""
 
     revision: int
     # Revision of its newest remaining record. It is lower than `revision` if the newest one was compacted; etcdutl
@@ -127,7 +127,7 @@ class DatabaseContents:
 
 @dataclass(frozen=True)
 class DatabaseEdits:
-    """The changes to make in a prepared database."""
+    """The edits that prepare a database for a restore. False if there is nothing to edit."""
 
     revoke: tuple[DatabaseLease, ...] = ()  # leases to revoke: they and their keys are deleted
     revision: int = 0  # the revision of these deletions; greater than the newest
@@ -144,7 +144,7 @@ class DatabaseEdits:
 def read_database_contents(path: Path) -> DatabaseContents:
     """Read a snapshot or a copy of ``member/snap/db``; all of its records are read once.
 
-    The use of memory depends on the number of live keys with a lease or an encrypted value, not on the size of the
+    Memory use depends on the number of live keys with a lease or an encrypted value, not on the size of the
     file; if a compaction was running during the snapshot, on the number of all keys.
 
     Raises:
@@ -153,101 +153,104 @@ def read_database_contents(path: Path) -> DatabaseContents:
     """
     with BoltFile(path) as file, report_if_slow(f"reading the keys in {path.name}"):
         try:
-            return _read(file)
+            return _read_contents(file)
         except (struct.error, IndexError, ValueError) as error:
             raise file.damage_error(f"is damaged: {error}") from error
 
 
 def read_compacted_revision(file: BoltFile) -> int:
-    """The revision up to which a database is compacted, or a compaction has started; 0 for never."""
+    """Return the revision of the last compaction, finished or only started; 0 if there was none."""
     meta = dict(file.items(b"meta"))
-    return max(_number(meta.get(name)) for name in COMPACTION_META_KEYS)
+    return max(_decode_uint64(meta.get(name)) for name in COMPACTION_META_KEYS)
 
 
 def find_missing_leases(path: Path, after: int) -> set[int]:
-    """Ids of leases that live keys refer to, but that the database does not have.
+    """Return the ids of leases that live keys refer to, but that the database lacks.
 
     Args:
         after: Only keys that were changed after this revision count; others are not read.
     """
     with BoltFile(path) as file:
         history = _read_history(file, 0, complete=True, after=after)
-        return set(history.leased.values()) - {_number(key) for key, _ in file.items(b"lease")}
+        return set(history.leased.values()) - {_decode_uint64(key) for key, _ in file.items(b"lease")}
 
 
-def _read(file: BoltFile) -> DatabaseContents:
+def _read_contents(file: BoltFile) -> DatabaseContents:
     meta, auth, users = (dict(file.items(name)) for name in (b"meta", b"auth", b"authUsers"))
     compacted = read_compacted_revision(file)
-    history = _read_history(file, compacted, complete=_number(meta.get(b"finishedCompactRev")) == compacted)
+    history = _read_history(file, compacted, complete=_decode_uint64(meta.get(b"finishedCompactRev")) == compacted)
     return DatabaseContents(
         revision=max(history.revision, compacted, 1),
         last_record=history.revision,
         compact_revision=compacted,
         keys=history.keys,
-        leases=_leases(file, history.leased),
-        alarms=tuple(sorted({kind for _, kind in _alarms(file)})),
+        leases=_read_leases(file, history.leased),
+        alarms=tuple(sorted({kind for _, kind in _read_alarms(file)})),
         auth_enabled=auth.get(b"authEnabled") == b"\x01",
         users=tuple(key.decode(errors="replace") for key in users),
         root_users=tuple(key.decode(errors="replace") for key, value in users.items() if _ROOT_ROLE in value),
         storage_version=".".join(meta.get(b"storageVersion", b"").decode().split(".")[:2]),
-        consistent_index=_number(meta.get(b"consistent_index")),
-        term=_number(meta.get(b"term")),
-        members=tuple(text for member in file.items(b"members") for text in _identifiers(*member)),
-        auth_revision=_number(auth.get(b"authRevision")),
+        consistent_index=_decode_uint64(meta.get(b"consistent_index")),
+        term=_decode_uint64(meta.get(b"term")),
+        members=tuple(text for member in file.items(b"members") for text in _member_identifiers(*member)),
+        auth_revision=_decode_uint64(auth.get(b"authRevision")),
         encrypted=tuple(
             sorted({" ".join(part.decode() for part in key if part) for key in history.encrypted.values()})
         ),
     )
 
 
-def _identifiers(key: bytes, value: bytes) -> Iterator[str]:
+def _member_identifiers(key: bytes, value: bytes) -> Iterator[str]:
     """Id and peer URLs of a member."""
     yield key.decode(errors="replace")
     with contextlib.suppress(ValueError):
         yield from json.loads(value).get("peerURLs") or ()
 
 
-def edit_database(path: Path, changes: DatabaseEdits) -> None:
+def edit_database(path: Path, edits: DatabaseEdits) -> None:
     """Change a database in place; no other process may have it open. A checksum at its end is removed.
 
     Raises:
         SnapshotDamaged: The file is not an etcd database, or is damaged.
         OSError: The file can't be written.
     """
-    revoked = {lease.id for lease in changes.revoke}
+    revoked = {lease.id for lease in edits.revoke}
     with BoltFile(path) as file:
-        enabled = b"\x01" if changes.enable_auth else b"\x00"
+        enabled = b"\x01" if edits.enable_auth else b"\x00"
         auth = [(key, enabled if key == b"authEnabled" else value) for key, value in file.items(b"auth")]
-        leases = [(key, value) for key, value in file.items(b"lease") if f"{_number(key):x}" not in revoked]
-        users = dict(file.items(b"authUsers")) | {name.encode(): _admin(name.encode()) for name in changes.admins}
+        leases = [(key, value) for key, value in file.items(b"lease") if f"{_decode_uint64(key):x}" not in revoked]
+        users = dict(file.items(b"authUsers")) | {
+            name.encode(): _encode_root_user(name.encode()) for name in edits.admins
+        }
     with BoltEditor(path) as editor:
-        if changes.disable_auth or changes.enable_auth:
+        if edits.disable_auth or edits.enable_auth:
             editor.replace(b"auth", auth)
-        if changes.admins:
+        if edits.admins:
             editor.replace(b"authUsers", sorted(users.items()))
-        if changes.clear_alarms:
+        if edits.clear_alarms:
             editor.replace(b"alarm", [])
         if revoked:
             editor.replace(b"lease", leases)
-            editor.append(b"key", _deletions(changes))
+            editor.append(b"key", _revocation_records(edits))
         editor.commit()
 
 
-def _admin(name: bytes) -> bytes:
-    """An ``authpb.User``."""
+def _encode_root_user(name: bytes) -> bytes:
+    """Encode an ``authpb.User`` with the role root and no password."""
     return b"\x0a" + encode_varint(len(name)) + name + _ROOT_ROLE + _NO_PASSWORD
 
 
-def check_local_disk_space(where: Path, needed: int) -> None:
-    """Check that a directory's disk has ``needed`` bytes free.
+def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
+    """Check that a directory's disk has ``needed_bytes`` bytes free.
 
     Raises:
         SnapshotError: It has less.
     """
-    free = shutil.disk_usage(where).free
-    if free < needed:
+    free = shutil.disk_usage(directory).free
+    if free < needed_bytes:
         raise SnapshotError(
-            f"{where} on the machine that runs this has {format_size(free)} free, {format_size(needed)} is needed",
+            f"{directory} on the machine that runs this has {format_size(free)} free, "
+            f"{format_size(needed_bytes)} is needed",
             state="nothing was written there",
             remedy="free up disk space there, or choose a directory on another disk (with --scratch, if the "
             "command has that option)",
@@ -261,7 +264,7 @@ def is_database_auth_enabled(path: Path) -> bool:
 
 
 def disable_auth_and_nospace(path: Path) -> bool:
-    """Let a scratch member work without a login and accept writes: disable authentication, clear a ``NOSPACE`` alarm.
+    """Disable authentication and clear a ``NOSPACE`` alarm, so that a temporary member accepts any request.
 
     Args:
         path: The database, changed in place if needed; that removes a checksum at its end.
@@ -270,30 +273,33 @@ def disable_auth_and_nospace(path: Path) -> bool:
         Whether it was changed.
     """
     with BoltFile(path) as file:
-        full = {kind for _, kind in _alarms(file)} == {"NOSPACE"}
-    changes = DatabaseEdits(clear_alarms=full, disable_auth=is_database_auth_enabled(path))
-    if changes:
-        edit_database(path, changes)
-    return bool(changes)
+        has_only_nospace_alarm = {kind for _, kind in _read_alarms(file)} == {"NOSPACE"}
+    edits = DatabaseEdits(clear_alarms=has_only_nospace_alarm, disable_auth=is_database_auth_enabled(path))
+    if edits:
+        edit_database(path, edits)
+    return bool(edits)
 
 
 def append_checksum(path: Path) -> DatabaseDigest:
-    """Append the SHA-256 that ``etcdutl snapshot restore`` compares, unless the file already has one."""
-    count = path.stat().st_size
+    """Append the SHA-256 trailer that ``etcdutl snapshot restore`` verifies, and return the file's digest.
+
+    A file that already has a trailer is unchanged; that trailer is not verified.
+    """
+    size = path.stat().st_size
     with path.open("r+b") as file:
         digest = hashlib.file_digest(file, "sha256")
-        if count % SECTOR_BYTES != CHECKSUM_TRAILER_BYTES:
+        if size % SECTOR_BYTES != CHECKSUM_TRAILER_BYTES:
             checksum = digest.digest()
             file.write(checksum)
             digest.update(checksum)
-            count += CHECKSUM_TRAILER_BYTES
-    return DatabaseDigest(count, digest.hexdigest(), has_trailer=True, trailer_matches=True)
+            size += CHECKSUM_TRAILER_BYTES
+    return DatabaseDigest(size, digest.hexdigest(), has_trailer=True, trailer_matches=True)
 
 
-def _deletions(changes: DatabaseEdits) -> Iterator[tuple[bytes, bytes]]:
+def _revocation_records(edits: DatabaseEdits) -> Iterator[tuple[bytes, bytes]]:
     """Records as etcd writes them when it revokes a lease: one revision, keys in order."""
-    for number, key in enumerate(sorted(key for lease in changes.revoke for key in lease.keys)):
-        yield REVISION_KEY_STRUCT.pack(changes.revision, b"_", number) + b"t", b"\x0a" + encode_varint(len(key)) + key
+    for number, key in enumerate(sorted(key for lease in edits.revoke for key in lease.keys)):
+        yield REVISION_KEY_STRUCT.pack(edits.revision, b"_", number) + b"t", b"\x0a" + encode_varint(len(key)) + key
 
 
 @dataclass(frozen=True)
@@ -316,107 +322,113 @@ def _read_history(file: BoltFile, compacted: int, *, complete: bool, after: int 
         complete: Whether the last compaction was finished; if not, a key may still have older records.
         after: Only records after this revision are read.
     """
-    leased, encrypted, older = dict[bytes, int](), dict[bytes, tuple[bytes, bytes]](), set[bytes]()
+    leased, encrypted, uncompacted_keys = dict[bytes, int](), dict[bytes, tuple[bytes, bytes]](), set[bytes]()
     revision = keys = 0
-    for revision, key, deleted, begins, lease, sealed in iter_mvcc_records(file, after):
+    for revision, key, deleted, created, lease, encryption_key in iter_mvcc_records(file, after):
         if revision > compacted:
-            keys += begins - deleted
+            keys += created - deleted
         elif complete:
             keys += not deleted
         elif deleted:
-            older.discard(key)
+            uncompacted_keys.discard(key)
         else:
-            older.add(key)
+            uncompacted_keys.add(key)
         if lease:
             leased[key] = lease
         elif leased:
             leased.pop(key, None)
-        if sealed:
-            encrypted[key] = sealed
+        if encryption_key:
+            encrypted[key] = encryption_key
         elif encrypted:
             encrypted.pop(key, None)
-    return _History(revision, keys + len(older), leased, encrypted)
+    return _History(revision, keys + len(uncompacted_keys), leased, encrypted)
 
 
 def iter_mvcc_records(
     file: BoltFile, after: int = 0
 ) -> Iterator[tuple[int, bytes, bool, bool, int, tuple[bytes, bytes] | None]]:
-    """All records in order: revision, key, whether it was deleted, whether it was created, its lease, and the provider
-    and key that encrypted its value.
+    """Yield the records of the bucket ``key`` that are later than the revision ``after``, oldest first.
+
+    Yields:
+        The revision, the key, whether the record deletes the key, whether it creates the key, the lease id (0 for
+        none), and the provider and key name with which Kubernetes encrypted the value (None if it did not).
+
+    Raises:
+        SnapshotDamaged: A record or a page is unreadable.
     """
-    data, match, unpack = file.data, _AFTER_KEY.match, _NUMBER.unpack_from
-    for at, value, end in file.item_offsets(b"key", after.to_bytes(8, "big")):
-        (revision,) = unpack(data, at)
+    data, match, unpack = file.data, _FIELDS_AFTER_KEY.match, _UINT64.unpack_from
+    for offset, value, end in file.item_offsets(b"key", after.to_bytes(8, "big")):
+        (revision,) = unpack(data, offset)
         if revision <= after:
             continue
         if value == end:
             yield revision, b"", True, True, 0, None  # written by a restore that raised the revisions
             continue
-        size, start = data[value + 1], value + 2
-        if size > _LAST_BYTE:
-            size, start = read_varint(data, value + 1)
-        behind = start + size
-        key = data[start:behind]
-        if value - at == _TOMBSTONE_KEY_BYTES:
+        key_size, key_start = data[value + 1], value + 2
+        if key_size > _MAX_FINAL_VARINT_BYTE:
+            key_size, key_start = read_varint(data, value + 1)
+        key_end = key_start + key_size
+        key = data[key_start:key_end]
+        if value - offset == _TOMBSTONE_KEY_BYTES:
             yield revision, key, True, False, 0, None
             continue
-        fields = match(data, behind, end)
+        fields = match(data, key_end, end)
         if fields is None:
             raise file.damage_error(f"has an unreadable record at revision {revision}")
         version, length, provider, name = fields.groups()
-        tail = fields.end(2) + read_varint(length, 0)[0] if length else fields.end()
-        lease = read_varint(data, tail + 1)[0] if tail < end and data[tail] == _LEASE_TAG else 0
+        value_end = fields.end(2) + read_varint(length, 0)[0] if length else fields.end()
+        lease = read_varint(data, value_end + 1)[0] if value_end < end and data[value_end] == _LEASE_TAG else 0
         yield revision, key, False, version == b"\x01", lease, (provider, name) if provider else None
 
 
-def _leases(file: BoltFile, leased: dict[bytes, int]) -> tuple[DatabaseLease, ...]:
-    keys: dict[int, list[bytes]] = {}
+def _read_leases(file: BoltFile, leased: dict[bytes, int]) -> tuple[DatabaseLease, ...]:
+    keys_by_lease: dict[int, list[bytes]] = {}
     for key, lease in leased.items():
-        keys.setdefault(lease, []).append(key)
-    found = []
+        keys_by_lease.setdefault(lease, []).append(key)
+    leases = []
     for name, value in file.items(b"lease"):
-        number = _number(name)
+        lease_id = _decode_uint64(name)
         ttl = parse_protobuf_varints(value).get(2, 0)
-        found.append(DatabaseLease(f"{number:x}", ttl, tuple(sorted(keys.get(number, ())))))
-    return tuple(sorted(found, key=lambda lease: (-lease.ttl, lease.id)))
+        leases.append(DatabaseLease(f"{lease_id:x}", ttl, tuple(sorted(keys_by_lease.get(lease_id, ())))))
+    return tuple(sorted(leases, key=lambda lease: (-lease.ttl, lease.id)))
 
 
-def _alarms(file: BoltFile) -> Iterator[tuple[bytes, str]]:
+def _read_alarms(file: BoltFile) -> Iterator[tuple[bytes, str]]:
     for key, _ in file.items(b"alarm"):
         kind = parse_protobuf_varints(key).get(2, 0)
         if kind:
-            yield key, _ALARMS.get(kind, f"alarm {kind}")
+            yield key, _ALARM_NAMES.get(kind, f"alarm {kind}")
 
 
-def iter_protobuf_fields(message: bytes, wanted: int) -> Iterator[bytes]:
-    """The fields with a given number in a protobuf message (protobuf.dev/programming-guides/encoding).
+def iter_protobuf_fields(message: bytes, field_number: int) -> Iterator[bytes]:
+    """Yield the fields with a given number in a protobuf message (protobuf.dev/programming-guides/encoding).
 
     Length-delimited fields are returned without their length, varints undecoded; see :func:`read_varint`.
 
     Raises:
         ValueError: The data is not a protobuf message.
     """
-    at = 0
+    offset = 0
     try:
-        while at < len(message):
-            tag, at = read_varint(message, at)
+        while offset < len(message):
+            tag, offset = read_varint(message, offset)
             match tag & 7:
                 case 0:
-                    begin = at
-                    _, at = read_varint(message, at)
-                    if tag >> 3 == wanted:
-                        yield message[begin:at]
+                    start = offset
+                    _, offset = read_varint(message, offset)
+                    if tag >> 3 == field_number:
+                        yield message[start:offset]
                 case 1:
-                    at += 8
+                    offset += 8
                 case 2:
-                    length, at = read_varint(message, at)
-                    if at + length > len(message):
+                    length, offset = read_varint(message, offset)
+                    if offset + length > len(message):
                         raise ValueError("truncated")
-                    if tag >> 3 == wanted:
-                        yield message[at : at + length]
-                    at += length
+                    if tag >> 3 == field_number:
+                        yield message[offset : offset + length]
+                    offset += length
                 case 5:
-                    at += 4
+                    offset += 4
                 case _:
                     raise ValueError("no field of today's protobuf")
     except IndexError:
@@ -424,38 +436,38 @@ def iter_protobuf_fields(message: bytes, wanted: int) -> Iterator[bytes]:
 
 
 def parse_protobuf_varints(message: bytes) -> dict[int, int]:
-    """The varints at the start of a protobuf message, by field number."""
-    found, at = dict[int, int](), 0
-    while at < len(message):
-        tag, at = read_varint(message, at)
+    """Return the varints at the start of a protobuf message, by field number."""
+    varints, offset = dict[int, int](), 0
+    while offset < len(message):
+        tag, offset = read_varint(message, offset)
         if tag & 7:
             break
-        found[tag >> 3], at = read_varint(message, at)
-    return found
+        varints[tag >> 3], offset = read_varint(message, offset)
+    return varints
 
 
-def read_varint(data: bytes | mmap.mmap, at: int) -> tuple[int, int]:
+def read_varint(data: bytes | mmap.mmap, offset: int) -> tuple[int, int]:
     """Decode a protobuf varint; returns the number and the offset after it."""
     number = shift = 0
     while True:
-        byte = data[at]
-        at += 1
+        byte = data[offset]
+        offset += 1
         number |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return number, at
+            return number, offset
         shift += 7
 
 
 def encode_varint(number: int) -> bytes:
     """Encode a number as a protobuf varint."""
-    found = bytearray()
+    encoded = bytearray()
     while number > 0x7F:
-        found.append(number & 0x7F | 0x80)
+        encoded.append(number & 0x7F | 0x80)
         number >>= 7
-    found.append(number)
-    return bytes(found)
+    encoded.append(number)
+    return bytes(encoded)
 
 
-def _number(value: bytes | None) -> int:
+def _decode_uint64(value: bytes | None) -> int:
     """Decode 8 bytes, big-endian; 0 if there are none."""
     return int.from_bytes(value[:8], "big") if value else 0

@@ -5,8 +5,8 @@ etcd itself has appended. The file gets its name only if all match, and after it
 
 A copy is identical byte for byte, including the signed manifest: copying needs no private key, and the copy can be
 trusted like the original. Only what a trusted key signed is copied. The manifest does not show how the *target* store
-verified the data: that is recorded in a mark, if the signing key is available. So the copy of an opened snapshot counts
-as opened.
+verified the data: that is recorded in a sidecar, if the signing key is available. So a copy keeps the verification
+level of its original.
 
 Each store has its own retention: the next prune there removes a copy that no rule keeps, unless it is pinned. Active
 pins are copied too.
@@ -44,8 +44,13 @@ from tasks.pki.state_dir import fsync_directory
 from tasks.snapshots.catalog.listing import PARALLEL_STORE_READS, Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_bundle import MAX_BUNDLE_BYTES, check_bundle_checksum, recovery_bundle_key
 from tasks.snapshots.catalog.recovery_target import RebuiltState, RecoveryTarget
-from tasks.snapshots.catalog.segments import MAX_SEGMENT_BYTES as SEGMENT_BYTES
-from tasks.snapshots.catalog.segments import ChangeSegment, SegmentContents, list_segments, read_segment
+from tasks.snapshots.catalog.segments import (
+    MAX_SEGMENT_BYTES,
+    ChangeSegment,
+    SegmentContents,
+    list_segments,
+    read_segment,
+)
 from tasks.snapshots.catalog.sidecars import (
     VERIFICATION_LEVELS,
     VerificationLevel,
@@ -65,9 +70,9 @@ from tasks.snapshots.stores.base import SnapshotStore
 DownloadProgressCallback = Callable[[int, int], None]
 
 #: Bytes to leave free on the disk, in addition to the database.
-_SPARE = 64 << 20
+_SPARE_DISK_BYTES = 64 << 20
 #: Stored bytes of changes to read ahead; decompressed, they need several times as much memory.
-_AHEAD = 8 << 20
+_PREFETCH_BYTES = 8 << 20
 
 
 @dataclass(frozen=True)
@@ -96,6 +101,8 @@ def download_snapshot(
     is this database, it is unchanged.
 
     Args:
+        entry: The snapshot. If it has a recovery target, the database is rebuilt as of that revision or time.
+        keys: The keys that decrypt it; None if there are none.
         destination: The file; its directory must exist.
 
     Raises:
@@ -105,80 +112,84 @@ def download_snapshot(
         SnapshotDamaged: The result is not the database that was captured.
         SnapshotError: The disk is full.
         StoreError: The store failed.
+        ChangesUnreadable: Stored changes that the recovery target needs can't be read.
+        Refused: The snapshot no longer contains the target revision.
     """
     manifest = entry.manifest
-    present = _present(entry, destination)
-    if present:
-        return present
-    part = _part_path(destination)
-    left = part.stat().st_size if part.is_file() else 0  # by an interrupted fetch; it is overwritten
+    existing = _find_existing_download(entry, destination)
+    if existing:
+        return existing
+    partial = _partial_path(destination)
+    leftover_bytes = partial.stat().st_size if partial.is_file() else 0  # by an interrupted fetch; it is overwritten
     try:
-        check_local_disk_space(destination.parent, manifest.db_bytes + _SPARE - left)
+        check_local_disk_space(destination.parent, manifest.db_bytes + _SPARE_DISK_BYTES - leftover_bytes)
     except OSError as error:
         raise InputError(
             f"{destination.parent} can't be used: {error.strerror}", remedy="give a path in an existing directory"
         ) from error
-    with _part(destination) as file:
-        found = _decoded(manifest, store, keys, file, progress, hashed=not entry.recovery_target)
-        fetched = FetchedSnapshot(destination, found.bytes, found.sha256, found.has_trailer, manifest.id)
+    with _open_partial_file(destination) as file:
+        digest = _decode_into_file(manifest, store, keys, file, progress, hashed=not entry.recovery_target)
+        fetched = FetchedSnapshot(destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
         with _translate_disk_errors(destination):
             file.flush()
             if entry.recovery_target:
-                fetched = _at_moment(fetched, _part_path(destination), entry, entry.recovery_target, store, keys)
+                fetched = _rebuild_at_target(
+                    fetched, _partial_path(destination), entry, entry.recovery_target, store, keys
+                )
             os.fsync(file.fileno())
-            _part_path(destination).replace(destination)
+            _partial_path(destination).replace(destination)
             fsync_directory(destination.parent)
     return fetched
 
 
-def _at_moment(
+def _rebuild_at_target(
     fetched: FetchedSnapshot,
     path: Path,
     entry: CatalogEntry,
-    moment: RecoveryTarget,
+    target: RecoveryTarget,
     store: SnapshotStore,
     keys: DecryptionKeys | None,
 ) -> FetchedSnapshot:
-    """Rebuild the file as of another moment, with a new checksum."""
+    """Rebuild the file as of the recovery target, and append a new checksum."""
     if entry.segments:
         *segments, last = entry.segments
         try:
-            (newest,) = _changes(entry, (last,), store, keys)
+            (last_contents,) = _read_segments(entry, (last,), store, keys)
         except ChangesUnreadable:
-            deque(_changes(entry, segments, store, keys), 0)  # raises if an earlier one is unreadable too
+            deque(_read_segments(entry, segments, store, keys), 0)  # raises if an earlier one is unreadable too
             raise
-        rebuilt = replay_changes_to_target(path, moment, _changes(entry, segments, store, keys), newest)
+        rebuilt = replay_changes_to_target(path, target, _read_segments(entry, segments, store, keys), last_contents)
     else:
-        rebuilt = truncate_to_revision(path, moment.revision, entry.missing_state_remedy)
-    sealed = append_checksum(path)
-    if moment.is_latest and sealed.sha256 == entry.manifest.db_sha256:
+        rebuilt = truncate_to_revision(path, target.revision, entry.missing_state_remedy)
+    digest = append_checksum(path)
+    if target.is_latest and digest.sha256 == entry.manifest.db_sha256:
         return fetched
     name = f"{entry.id}@{rebuilt.revision}"
-    return FetchedSnapshot(fetched.path, sealed.bytes, sealed.sha256, True, name, rebuilt)
+    return FetchedSnapshot(fetched.path, digest.bytes, digest.sha256, True, name, rebuilt)
 
 
-def _changes(
+def _read_segments(
     entry: CatalogEntry, segments: Iterable[ChangeSegment], store: SnapshotStore, keys: DecryptionKeys | None
 ) -> Iterator[SegmentContents]:
-    reached = 0
-    for segment, result in prefetch_segments(segments, lambda one: read_segment(one, store, keys)):
-        if segment.until <= reached:  # a larger one had these changes
+    reached_revision = 0
+    for segment, get_result in prefetch_segments(segments, lambda segment: read_segment(segment, store, keys)):
+        if segment.until <= reached_revision:  # a larger one had these changes
             continue
         try:
-            changes = _read_changes(segment, result, store, keys)
+            changes = _prefetched_or_merged_segment(segment, get_result, store, keys)
         except StoreUnavailable:
             raise
         except (SnapshotError, StoreError) as error:
             before = f"{entry.id}@{segment.after}" if segment.after > entry.manifest.revision_min else entry.id
-            intact = type(error) is StoreError or isinstance(error, DecryptionError | ManifestError)
-            other = (error.remedy if intact else None) or "use another store (--store)"
+            may_be_intact = type(error) is StoreError or isinstance(error, DecryptionError | ManifestError)
+            remedy = (error.remedy if may_be_intact else None) or "use another store (--store)"
             raise ChangesUnreadable(
                 f"the changes after snapshot {before} can't be used: {error.message}",
                 before,
-                other,
+                remedy,
                 state="everything before them can be read; nothing was changed",
             ) from error
-        reached = changes.until
+        reached_revision = changes.until
         yield changes
 
 
@@ -189,33 +200,34 @@ def prefetch_segments(
 
     Yields each segment with a function that returns its changes, or raises what ``read`` has raised.
     """
-    ahead = deque[tuple[ChangeSegment, Future[SegmentContents]]]()
+    queue = deque[tuple[ChangeSegment, Future[SegmentContents]]]()
     with ThreadPoolExecutor(PARALLEL_STORE_READS, thread_name_prefix="changes") as readers:
         for segment in segments:
-            while ahead and (
-                len(ahead) == PARALLEL_STORE_READS or sum(one.bytes for one, _ in ahead) + segment.bytes > _AHEAD
+            while queue and (
+                len(queue) == PARALLEL_STORE_READS
+                or sum(queued.bytes for queued, _ in queue) + segment.bytes > _PREFETCH_BYTES
             ):
-                first, future = ahead.popleft()
+                first, future = queue.popleft()
                 yield first, future.result
-            ahead.append((segment, readers.submit(read, segment)))
-        yield from ((one, future.result) for one, future in ahead)
+            queue.append((segment, readers.submit(read, segment)))
+        yield from ((queued, future.result) for queued, future in queue)
 
 
-def _read_changes(
-    segment: ChangeSegment, result: Callable[[], SegmentContents], store: SnapshotStore, keys: DecryptionKeys | None
+def _prefetched_or_merged_segment(
+    segment: ChangeSegment, get_result: Callable[[], SegmentContents], store: SnapshotStore, keys: DecryptionKeys | None
 ) -> SegmentContents:
     """The result of reading a segment; if it was merged into a larger one since the listing, read that one."""
     try:
-        return result()
+        return get_result()
     except StoreMissing:
-        for one in list_segments(store, segment.trusted):
+        for candidate in list_segments(store, segment.trusted):
             if (
-                not one.is_untrusted
-                and one.lineage == segment.lineage
-                and one.after <= segment.after
-                and segment.until <= one.until
+                not candidate.is_untrusted
+                and candidate.lineage == segment.lineage
+                and candidate.after <= segment.after
+                and segment.until <= candidate.until
             ):
-                return read_segment(one, store, keys)
+                return read_segment(candidate, store, keys)
         raise
 
 
@@ -226,17 +238,17 @@ class VerifyingSnapshotReader:
         self._manifest = manifest
         self._store = store
         self._progress = progress
-        self._hash = hashlib.sha256()
-        self._bytes = 0
-        self._pieces = store.read(manifest.object)
+        self._hasher = hashlib.sha256()
+        self._read_bytes = 0
+        self._chunks = store.read(manifest.object)
 
     def __iter__(self) -> Iterator[bytes]:
-        for piece in self._pieces:
-            self._hash.update(piece)
-            self._bytes += len(piece)
+        for chunk in self._chunks:
+            self._hasher.update(chunk)
+            self._read_bytes += len(chunk)
             if self._progress:
-                self._progress(self._bytes, self._manifest.object_bytes)
-            yield piece
+                self._progress(self._read_bytes, self._manifest.object_bytes)
+            yield chunk
 
     def check_against_manifest(self) -> None:
         """Read the rest, and compare all bytes with the manifest.
@@ -247,21 +259,21 @@ class VerifyingSnapshotReader:
         for _ in self:
             pass
         manifest = self._manifest
-        if (self._bytes, self._hash.hexdigest()) == (manifest.object_bytes, manifest.object_sha256):
+        if (self._read_bytes, self._hasher.hexdigest()) == (manifest.object_bytes, manifest.object_sha256):
             return
-        what = "truncated" if self._bytes < manifest.object_bytes else "longer than the original"
-        if self._bytes == manifest.object_bytes:
-            what = "modified, by a failing disk or on purpose"
+        damage = "truncated" if self._read_bytes < manifest.object_bytes else "longer than the original"
+        if self._read_bytes == manifest.object_bytes:
+            damage = "modified, by a failing disk or on purpose"
         raise StoreCorrupt(
-            f"the data in {self._store.name} is {what}: {self._bytes} bytes with SHA-256 "
-            f"{self._hash.hexdigest()[:12]}..., expected {manifest.object_bytes} bytes with "
+            f"the data in {self._store.name} is {damage}: {self._read_bytes} bytes with SHA-256 "
+            f"{self._hasher.hexdigest()[:12]}..., expected {manifest.object_bytes} bytes with "
             f"{manifest.object_sha256[:12]}...",
             state="this copy of the snapshot is unusable",
             remedy="use another snapshot, or this one from another store; verify the others in this store",
         )
 
 
-def _decoded(
+def _decode_into_file(
     manifest: Manifest,
     store: SnapshotStore,
     keys: DecryptionKeys | None,
@@ -277,35 +289,37 @@ def _decoded(
             has the SHA-256 in the manifest. A database that is changed afterwards is hashed then, and hashing takes
             half of the time.
     """
-    pieces = VerifyingSnapshotReader(manifest, store, progress)
-    check, count = SnapshotHasher(), 0
+    reader = VerifyingSnapshotReader(manifest, store, progress)
+    hasher, written_bytes = SnapshotHasher(), 0
 
-    def write(piece: bytes) -> None:
-        nonlocal count
-        count += len(piece)
-        if count > manifest.db_bytes:
+    def write(chunk: bytes) -> None:
+        nonlocal written_bytes
+        written_bytes += len(chunk)
+        if written_bytes > manifest.db_bytes:
             raise SnapshotDamaged(
                 f"{manifest.id} decompresses to more than the {manifest.db_bytes} bytes captured",
                 remedy="use another copy (--store) or another snapshot",
             )
         if hashed:
-            check.feed(piece)
+            hasher.feed(chunk)
         with _translate_disk_errors(Path(file.name)):
-            file.write(piece)
+            file.write(chunk)
 
     try:
-        decode_snapshot_stream(pieces, manifest.compression, manifest.encryption, keys, write)
+        decode_snapshot_stream(reader, manifest.compression, manifest.encryption, keys, write)
     except SnapshotError as error:
-        pieces.check_against_manifest()  # if the stored bytes were changed, this error explains more
-        raise _explained(error, manifest, store) from error
-    pieces.check_against_manifest()
-    found = (
-        check.finish() if hashed else DatabaseDigest(count, manifest.db_sha256, has_trailer=True, trailer_matches=True)
-    )
-    return _judged(manifest, found)
+        reader.check_against_manifest()  # if the stored bytes were changed, this error explains more
+        raise _decoding_error(error, manifest, store) from error
+    reader.check_against_manifest()
+    if hashed:
+        digest = hasher.finish()
+    else:
+        digest = DatabaseDigest(written_bytes, manifest.db_sha256, has_trailer=True, trailer_matches=True)
+    _check_database_digest(manifest, digest)
+    return digest
 
 
-def _explained(error: SnapshotError, manifest: Manifest, store: SnapshotStore) -> SnapshotError:
+def _decoding_error(error: SnapshotError, manifest: Manifest, store: SnapshotStore) -> SnapshotError:
     """The error for stored bytes that are unchanged, but can't be decoded."""
     state = f"the bytes in {store.name} are unchanged; no file was written"
     if not isinstance(error, DecryptionError):
@@ -313,23 +327,24 @@ def _explained(error: SnapshotError, manifest: Manifest, store: SnapshotStore) -
     return DecryptionError(error.message, state=state, remedy=missing_age_key_remedy(manifest.recipients))
 
 
-def _judged(manifest: Manifest, found: DatabaseDigest) -> DatabaseDigest:
-    wrong = ""
-    if (found.bytes, found.sha256) != (manifest.db_bytes, manifest.db_sha256):
-        wrong = (
-            f"differs from the database that was captured ({found.bytes} bytes, expected {manifest.db_bytes}; "
+def _check_database_digest(manifest: Manifest, digest: DatabaseDigest) -> None:
+    problem = ""
+    if (digest.bytes, digest.sha256) != (manifest.db_bytes, manifest.db_sha256):
+        problem = (
+            f"differs from the database that was captured ({digest.bytes} bytes, expected {manifest.db_bytes}; "
             "checksum mismatch)"
         )
-    elif manifest.via != "raw" and not found.trailer_matches:
-        wrong = "lacks the SHA-256 that etcd appends"
-    if wrong:
+    elif manifest.via != "raw" and not digest.trailer_matches:
+        problem = "lacks the SHA-256 that etcd appends"
+    if problem:
         raise SnapshotDamaged(
-            f"the content of snapshot {manifest.id} {wrong}", state="no file was written", remedy="use another snapshot"
+            f"the content of snapshot {manifest.id} {problem}",
+            state="no file was written",
+            remedy="use another snapshot",
         )
-    return found
 
 
-def _present(entry: CatalogEntry, destination: Path) -> FetchedSnapshot | None:
+def _find_existing_download(entry: CatalogEntry, destination: Path) -> FetchedSnapshot | None:
     """The destination, if it already is this database; None if it does not exist."""
     manifest = entry.manifest
     if not destination.exists() and not destination.is_symlink():
@@ -347,14 +362,14 @@ def _present(entry: CatalogEntry, destination: Path) -> FetchedSnapshot | None:
     )
 
 
-def _part_path(destination: Path) -> Path:
+def _partial_path(destination: Path) -> Path:
     return destination.with_name(f".{destination.name}.part")
 
 
 @contextmanager
-def _part(destination: Path) -> Iterator[BinaryIO]:
+def _open_partial_file(destination: Path) -> Iterator[BinaryIO]:
     """A hidden file next to the destination, locked by one process; removed at the end unless it was renamed."""
-    path = _part_path(destination)
+    path = _partial_path(destination)
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     except OSError as error:
@@ -406,16 +421,16 @@ class CopiedSnapshot:
 
 
 def find_snapshots_to_copy(source: Catalog, target: Catalog) -> list[CatalogEntry]:
-    """The valid snapshots that one store has and the other lacks, the oldest first."""
-    there = {entry.id for entry in target.entries if not entry.unsound}
-    return [entry for entry in reversed(source.entries) if not entry.unsound and entry.id not in there]
+    """Return the valid snapshots of the source that the target lacks or has only damaged, oldest first."""
+    copied_ids = {entry.id for entry in target.entries if not entry.unsound}
+    return [entry for entry in reversed(source.entries) if not entry.unsound and entry.id not in copied_ids]
 
 
 def copy_snapshot(
     entry: CatalogEntry,
     source: SnapshotStore,
     target: SnapshotStore,
-    there: Catalog,
+    target_catalog: Catalog,
     key: SigningKey | None,
     now: Callable[[], datetime],
     progress: DownloadProgressCallback | None = None,
@@ -425,15 +440,18 @@ def copy_snapshot(
     The manifest is written last, so an interruption leaves no incomplete snapshot.
 
     Args:
-        key: The key that signs the mark; None if it is not available.
+        target_catalog: The target's catalog.
+        key: Signs the sidecar that records the verification of the copy; None if it is not available.
+        now: Returns the current time.
 
     Raises:
         StoreConflict: The target has a different snapshot with that id.
         StoreCorrupt: The data in the source differs from its manifest, or the data in the target from what was sent.
+        ManifestError: The manifest in the source was replaced since it was listed.
     """
-    manifest, trusted = entry.manifest, there.trusted_keys
-    present = _present_copy(entry, there)
-    if present and not present.unsound:
+    manifest, trusted = entry.manifest, target_catalog.trusted_keys
+    existing = _find_existing_copy(entry, target_catalog)
+    if existing and not existing.unsound:
         return CopiedSnapshot(entry.id, source.name, target.name, 0, "")
     document = source.get(manifest_key(entry.id))
     if manifest_from_json(verify_signed_json(manifest_key(entry.id), document, trusted)) != manifest:
@@ -442,67 +460,71 @@ def copy_snapshot(
             state="nothing was copied",
             remedy="find out what else writes there",
         )
-    reading = VerifyingSnapshotReader(manifest, source, progress)
+    reader = VerifyingSnapshotReader(manifest, source, progress)
     with target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
-        for piece in reading:
-            upload.write(piece)
-        reading.check_against_manifest()
+        for chunk in reader:
+            upload.write(chunk)
+        reader.check_against_manifest()
         proof = upload.commit(manifest.object_sha256)
     if entry.bundle:
         bundle = source.get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
         check_bundle_checksum(bundle, manifest.bundle_sha256)
         target.put(recovery_bundle_key(entry.id), bundle)
     for name in entry.verification.pins:  # before the manifest: retention could remove a snapshot without its pins
-        where = sidecar_key(entry.id, name)
+        pin_key = sidecar_key(entry.id, name)
         with suppress(ManifestError):  # one that no trusted key signed stays where it is
-            signed = source.get(where)
-            verify_signed_object(where, signed, trusted)
-            target.put(where, signed)
-    if not present:
+            signed = source.get(pin_key)
+            verify_signed_object(pin_key, signed, trusted)
+            target.put(pin_key, signed)
+    if not existing:
         with suppress(StoreConflict):  # ids are unique, so another run has stored it in the meantime
             target.put(manifest_key(entry.id), document, only_new=True)
     if key is not None:
         level: VerificationLevel = max("stored", entry.level, key=VERIFICATION_LEVELS.index)
-        mark = make_verification_sidecar(manifest, level, now())
+        sidecar = make_verification_sidecar(manifest, level, now())
         write_sidecar(
-            target, replace(mark, reason=f"copied from {source.name} ({entry.level}), all bytes compared"), key
+            target, replace(sidecar, reason=f"copied from {source.name} ({entry.level}), all bytes compared"), key
         )
     return CopiedSnapshot(entry.id, source.name, target.name, manifest.object_bytes, proof)
 
 
 def copy_signed_objects(source: SnapshotStore, target: SnapshotStore, folder: str, trusted: str | None) -> int:
-    """Copy small objects that the target lacks, and count them; only those that a trusted key signed.
+    """Copy the small objects below ``folder`` that the target lacks, and return how many were copied.
 
-    Their names are unique (design rule 49).
+    Objects that no trusted key signed are skipped.
+
+    Names are unique (design rule 49), so an object with the same name has the same content.
     """
     copied = 0
     for _ in range(2):  # continuous-backup may merge some at the same time
-        there = {found.key for found in target.list(folder)}
-        for found in source.list(folder):
-            if found.key not in there:
+        target_keys = {listed.key for listed in target.list(folder)}
+        for listed in source.list(folder):
+            if listed.key not in target_keys:
                 with suppress(StoreMissing, ManifestError):
-                    data = source.get(found.key, SEGMENT_BYTES)
-                    verify_signed_object(found.key, data, trusted)
-                    target.put(found.key, data)
+                    data = source.get(listed.key, MAX_SEGMENT_BYTES)
+                    verify_signed_object(listed.key, data, trusted)
+                    target.put(listed.key, data)
                     copied += 1
     return copied
 
 
-def _present_copy(entry: CatalogEntry, there: Catalog) -> CatalogEntry | None:
+def _find_existing_copy(entry: CatalogEntry, target_catalog: Catalog) -> CatalogEntry | None:
     """The same snapshot in the target. Manifests of a backup to both stores differ in notes, end and proof only."""
-    found = next((other for other in there.entries if other.id == entry.id), None)
-    unreadable = any(one.id == entry.id for one in there.ignored)
-    if found is not None:
-        ours = entry.manifest
-        same = replace(found.manifest, proof=ours.proof, finished=ours.finished, notes=ours.notes) == ours
-        if same:
-            return found
-    if found is None and not unreadable:
+    existing = next((candidate for candidate in target_catalog.entries if candidate.id == entry.id), None)
+    unreadable = any(ignored.id == entry.id for ignored in target_catalog.ignored)
+    if existing is not None:
+        original = entry.manifest
+        is_same = (
+            replace(existing.manifest, proof=original.proof, finished=original.finished, notes=original.notes)
+            == original
+        )
+        if is_same:
+            return existing
+    if existing is None and not unreadable:
         return None
     raise StoreConflict(
-        f"store {there.store} has another manifest of {entry.id}",
+        f"store {target_catalog.store} has another manifest of {entry.id}",
         state="nothing was copied",
         remedy=f"one of the two is wrong: `{format_command('snapshots show', entry.id)}` shows both; "
-        "find out who wrote "
-        "them",
+        "find out who wrote them",
     )

@@ -1,4 +1,4 @@
-"""Rebuild a snapshot as of another moment: remove the changes after it, or add those that followed the snapshot.
+"""Rebuild a snapshot as of a recovery target: remove the changes after it, or replay those after the snapshot.
 
 Also prepare a snapshot for a restore, with or without its history. A rebuilt snapshot has the same hash as a member had
 at that revision (``HashKV``; compared in tests with etcd 3.5, 3.6 and 3.7). The cost depends on the number of changes,
@@ -32,7 +32,7 @@ from tasks.snapshots.database.contents import (
     read_compacted_revision,
 )
 
-#: TTL in seconds for a lease that ended after the moment, so that its own TTL is unknown. Short, since its keys, such
+#: TTL in seconds for a lease that ended after the target, so that its own TTL is unknown. Short, since its keys, such
 #: as that of a leader, were deleted later.
 FALLBACK_LEASE_TTL_SECONDS = 60
 #: Bytes of changes to add in one edit.
@@ -40,44 +40,48 @@ REPLAY_BATCH_BYTES = 16 << 20
 
 
 def replay_changes_to_target(
-    path: Path, moment: RecoveryTarget, segments: Iterable[SegmentContents], last: SegmentContents
+    path: Path, target: RecoveryTarget, segments: Iterable[SegmentContents], last: SegmentContents
 ) -> RebuiltState:
-    """Add the changes after a snapshot, up to a moment. The largest segment has to fit into memory.
+    """Replay the changes after a snapshot, up to a recovery target. The largest segment must fit into memory.
 
     Args:
         path: The database, changed in place; a checksum at its end is removed.
         segments: All segments but the last, in order, without gaps.
-        last: The segment that contains the moment.
+        last: The segment that contains the target.
 
     Raises:
-        Refused: The snapshot is later than the moment, and no longer contains that state.
+        Refused: The snapshot is later than the target, and no longer contains that state.
     """
-    newest, ttls = _newest(path), dict[int, int]()
-    base, limit = newest, moment.revision or last.revision_at(moment.time)
-    if 0 < moment.revision < newest and not moment.is_latest:  # the manifest has only a range of revisions
-        return truncate_to_revision(path, moment.revision)
-    for batch in _batches(_records(chain(segments, (last,)), newest, limit, ttls)):
+    newest, ttls = _read_newest_revision(path), dict[int, int]()
+    snapshot_revision, target_revision = newest, target.revision or last.revision_at(target.time)
+    if 0 < target.revision < newest and not target.is_latest:  # the manifest has only a range of revisions
+        return truncate_to_revision(path, target.revision)
+    for batch in _split_into_batches(_records_in_range(chain(segments, (last,)), newest, target_revision, ttls)):
         with BoltEditor(path) as editor:
             editor.append(b"key", batch)
             editor.commit()
         newest = parse_record_revision(batch[-1][0])
     if ttls:  # includes all leases of the changed keys
-        _add_leases(path, ttls, base)
-    spread = max((moment.time - begin for begin, end in last.unwatched if begin < moment.time < end), default=0.0)
-    return RebuiltState(newest, 0.0 if moment.time else last.time_of_revision(newest), spread)
+        _add_missing_leases(path, ttls, snapshot_revision)
+    uncertainty_seconds = max(
+        (target.time - begin for begin, end in last.unwatched if begin < target.time < end), default=0.0
+    )
+    return RebuiltState(newest, 0.0 if target.time else last.time_of_revision(newest), uncertainty_seconds)
 
 
-def _records(segments: Iterable[SegmentContents], newest: int, limit: int, ttls: dict[int, int]) -> Iterator[BoltItem]:
+def _records_in_range(
+    segments: Iterable[SegmentContents], newest: int, target_revision: int, ttls: dict[int, int]
+) -> Iterator[BoltItem]:
     """Yield the changes after a revision, up to another one; collects the TTLs of leases in ``ttls``."""
     for changes in segments:
         ttls |= changes.leases
         for record in changes.records:
-            if newest < parse_record_revision(record[0]) <= limit:
+            if newest < parse_record_revision(record[0]) <= target_revision:
                 yield record
         newest = max(newest, changes.until)
 
 
-def _batches(records: Iterable[BoltItem]) -> Iterator[list[BoltItem]]:
+def _split_into_batches(records: Iterable[BoltItem]) -> Iterator[list[BoltItem]]:
     """Split records into batches that do not depend on the segments: a resumed restore needs identical bytes."""
     batch, size = list[BoltItem](), 0
     for record in records:
@@ -90,33 +94,33 @@ def _batches(records: Iterable[BoltItem]) -> Iterator[list[BoltItem]]:
         yield batch
 
 
-def truncate_to_revision(path: Path, revision: int, otherwise: str = "use another snapshot") -> RebuiltState:
+def truncate_to_revision(path: Path, revision: int, remedy: str = "use another snapshot") -> RebuiltState:
     """Remove all changes after a revision.
 
     Args:
         path: The database, changed in place; a checksum at its end is removed.
-        otherwise: What to do if the database lacks that state.
+        remedy: The remedy of the error if the database lacks that revision.
 
     Raises:
         Refused: The database no longer contains that state.
     """
-    newest = _newest(path)
+    newest = _read_newest_revision(path)
     with BoltFile(path) as file:
         compacted = read_compacted_revision(file)
         if not compacted <= revision <= newest:
             raise Refused(
-                f"the snapshot has the revisions {max(compacted, 1)} to {newest}, but not {revision}", remedy=otherwise
+                f"the snapshot has the revisions {max(compacted, 1)} to {newest}, but not {revision}", remedy=remedy
             )
-        later = _changed_after(file, revision)
+        later_changes = _count_later_changes(file, revision)
     with BoltEditor(path) as editor:
         editor.truncate(b"key", REVISION_KEY_STRUCT.pack(revision + 1, b"\0", 0))
         editor.commit()
-    _add_leases(path, {}, 0)
-    return RebuiltState(revision, later_changes_by_prefix=later)
+    _add_missing_leases(path, {}, 0)
+    return RebuiltState(revision, later_changes_by_prefix=later_changes)
 
 
-def write_edited_snapshot(source: Path, target: Path, changes: DatabaseEdits) -> DatabaseDigest:
-    """Write a changed copy of a snapshot, with a new checksum.
+def write_edited_snapshot(source: Path, target: Path, edits: DatabaseEdits) -> DatabaseDigest:
+    """Write an edited copy of a snapshot with a new checksum, and return its digest.
 
     Args:
         target: May be the source, which is then changed in place.
@@ -126,12 +130,12 @@ def write_edited_snapshot(source: Path, target: Path, changes: DatabaseEdits) ->
     """
     try:
         with report_if_slow(f"preparing {target.name} for the restore"):
-            if changes.drop_history:
+            if edits.drop_history:
                 write_compacted_copy(source, target)
             elif source != target:
                 shutil.copyfile(source, target)
                 target.chmod(0o600)
-            edit_database(target, changes)
+            edit_database(target, edits)
             return append_checksum(target)
     except OSError as error:
         raise SnapshotError(
@@ -144,45 +148,43 @@ def write_edited_snapshot(source: Path, target: Path, changes: DatabaseEdits) ->
 def write_compacted_copy(source: Path, target: Path) -> None:
     """Write a copy with only the newest record of each key, as after etcd's compaction and defragmentation.
 
-    The use of memory depends on the number of keys.
+    Memory use depends on the number of keys.
 
     Args:
         target: May be the source.
     """
-    part, last = target.with_name(f"{target.name}.part"), dict[bytes, int]()
-    create_empty_bolt_file(part)
+    partial, last_revision_by_key = target.with_name(f"{target.name}.part"), dict[bytes, int]()
+    create_empty_bolt_file(partial)
     with BoltFile(source) as file:
         for revision, key, deleted, *_ in iter_mvcc_records(file):
             if deleted and key:
-                last.pop(key, None)
+                last_revision_by_key.pop(key, None)
             else:
-                last[key] = revision
-        newest = parse_record_revision(
-            file.last_key(b"key")
-        )  # kept even if it is a deletion: new revisions continue from it
-        kept = (
-            (file.data[at:value], file.data[value:end])
-            for (at, value, end), (revision, key, *_) in zip(
+                last_revision_by_key[key] = revision
+        # The newest record is kept even if it is a deletion: new revisions continue from it.
+        newest = parse_record_revision(file.last_key(b"key"))
+        live_records = (
+            (file.data[key_start:value], file.data[value:end])
+            for (key_start, value, end), (revision, key, *_) in zip(
                 file.item_offsets(b"key"), iter_mvcc_records(file), strict=True
             )
-            if revision in (last.get(key), newest)
+            if revision in (last_revision_by_key.get(key), newest)
         )
-        for batch in _batches(kept):
-            with BoltEditor(part) as editor:
+        for batch in _split_into_batches(live_records):
+            with BoltEditor(partial) as editor:
                 editor.append(b"key", batch)
                 editor.commit()
         compacted = REVISION_KEY_STRUCT.pack(max(newest, read_compacted_revision(file)), b"_", 0)
-        with BoltEditor(part) as editor:
+        with BoltEditor(partial) as editor:
             for name in sorted(file.buckets().keys() - {b"key"}):  # a resumed restore needs the same bytes
                 editor.replace(name, file.items(name))
-            editor.replace(
-                b"meta", sorted((dict(file.items(b"meta")) | dict.fromkeys(COMPACTION_META_KEYS, compacted)).items())
-            )
+            meta = dict(file.items(b"meta")) | dict.fromkeys(COMPACTION_META_KEYS, compacted)
+            editor.replace(b"meta", sorted(meta.items()))
             editor.commit()
-    part.replace(target)
+    partial.replace(target)
 
 
-def _add_leases(path: Path, ttls: Mapping[int, int], after: int) -> None:
+def _add_missing_leases(path: Path, ttls: Mapping[int, int], after: int) -> None:
     """Add the leases that the database lacks, for keys that were changed after a revision.
 
     Without them, etcd would keep these keys forever.
@@ -193,27 +195,28 @@ def _add_leases(path: Path, ttls: Mapping[int, int], after: int) -> None:
     with BoltFile(path) as file:
         leases = dict(file.items(b"lease"))
     leases |= {
-        lease.to_bytes(8, "big"): _lease(lease, ttls.get(lease, FALLBACK_LEASE_TTL_SECONDS)) for lease in missing
+        lease.to_bytes(8, "big"): _encode_lease(lease, ttls.get(lease, FALLBACK_LEASE_TTL_SECONDS)) for lease in missing
     }
     with BoltEditor(path) as editor:
         editor.replace(b"lease", sorted(leases.items()))
         editor.commit()
 
 
-def _newest(path: Path) -> int:
+def _read_newest_revision(path: Path) -> int:
     with BoltFile(path) as file:
         return max(parse_record_revision(file.last_key(b"key")), read_compacted_revision(file))
 
 
-def _changed_after(file: BoltFile, revision: int) -> Counter[bytes]:
+def _count_later_changes(file: BoltFile, revision: int) -> Counter[bytes]:
+    """Count the keys that were changed after a revision, by prefix of up to three path components."""
     keys = {
         next(iter_protobuf_fields(file.data[value:end], 1), b"")
-        for at, value, end in file.item_offsets(b"key")
-        if parse_record_revision(file.data[at : at + 8]) > revision
+        for key_start, value, end in file.item_offsets(b"key")
+        if parse_record_revision(file.data[key_start : key_start + 8]) > revision
     }
     return Counter(b"/".join(key.split(b"/")[:-1][:3]) for key in keys)
 
 
-def _lease(lease: int, ttl: int) -> bytes:
+def _encode_lease(lease: int, ttl: int) -> bytes:
     """``leasepb.Lease``: id and granted TTL."""
     return b"\x08" + encode_varint(lease) + b"\x10" + encode_varint(ttl)

@@ -16,23 +16,23 @@ from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 ByteWriter = Callable[[bytes], object]
 
 
-class _Stream:
-    """The files that pyrage reads and writes. It does not keep the type of an exception, so that is kept here."""
+class _CallbackStream:
+    """The file object that pyrage reads and writes. It records exceptions, since pyrage loses their type."""
 
-    def __init__(self, pieces: Iterable[bytes], write: ByteWriter) -> None:
-        self._pieces, self._write = iter(pieces), write
-        self._left = memoryview(b"")
+    def __init__(self, chunks: Iterable[bytes], write: ByteWriter) -> None:
+        self._chunks, self._write = iter(chunks), write
+        self._unread = memoryview(b"")
         self.error: BaseException | None = None
 
     def read(self, size: int) -> bytes:
         try:
-            while not self._left and (piece := next(self._pieces, None)) is not None:
-                self._left = memoryview(piece)
+            while not self._unread and (chunk := next(self._chunks, None)) is not None:
+                self._unread = memoryview(chunk)
         except BaseException as error:
             self.error = error
             raise
-        taken, self._left = self._left[:size], self._left[size:]
-        return bytes(taken)
+        data, self._unread = self._unread[:size], self._unread[size:]
+        return bytes(data)
 
     def write(self, data: bytes) -> int:
         try:
@@ -46,31 +46,38 @@ class _Stream:
         """There is no buffer."""
 
 
-def age_encrypt(pieces: Iterable[bytes], locks: EncryptionKeys, write: ByteWriter) -> None:
-    """Encrypt data; ``write`` gets the result in pieces. Exceptions of both are raised unchanged."""
-    stream = _Stream(pieces, write)
+def age_encrypt(chunks: Iterable[bytes], keys: EncryptionKeys, write: ByteWriter) -> None:
+    """Encrypt a stream, and pass the result to ``write`` in chunks.
+
+    Exceptions from ``chunks`` and ``write`` are raised unchanged.
+    """
+    stream = _CallbackStream(chunks, write)
     try:
-        pyrage.encrypt_io(stream, stream, [pyrage.x25519.Recipient.from_str(one) for one in locks.recipients])
+        pyrage.encrypt_io(
+            stream, stream, [pyrage.x25519.Recipient.from_str(recipient) for recipient in keys.recipients]
+        )
     except (pyrage.EncryptError, OSError) as error:
         raise (stream.error or error) from None
 
 
-def age_decrypt(pieces: Iterable[bytes], keys: DecryptionKeys | None, write: ByteWriter) -> None:
-    """Decrypt data; ``write`` gets the result in pieces, all of it verified. Exceptions of both are unchanged.
+def age_decrypt(chunks: Iterable[bytes], keys: DecryptionKeys | None, write: ByteWriter) -> None:
+    """Decrypt a stream, and pass the result to ``write`` in chunks that are already authenticated.
+
+    Exceptions from ``chunks`` and ``write`` are raised unchanged.
 
     Raises:
         DecryptionError: The key is wrong, or bytes were changed, removed, moved or added.
     """
-    stream, identities = _Stream(pieces, write), keys.identities if keys else ()
+    stream, identities = _CallbackStream(chunks, write), keys.identities if keys else ()
     try:
         pyrage.decrypt_io(stream, stream, identities or [pyrage.x25519.Identity.generate()])
     except (pyrage.DecryptError, OSError) as error:
         if stream.error:
             raise stream.error from None
-        given = f"can't be decrypted with {', '.join(keys.public_keys)}" if keys else "no key was given"
+        key_problem = f"can't be decrypted with {', '.join(keys.public_keys)}" if keys else "no key was given"
         if str(error) == "No matching keys found":
             raise DecryptionError(
-                f"the snapshot is encrypted, and {given}",
+                f"the snapshot is encrypted, and {key_problem}",
                 state="the snapshot itself may be intact; if its header was modified, its SHA-256 differs from the "
                 "manifest",
                 remedy="check snapshots.encryption.identity (for `snapshots bundle --from`: --identity); if the key "

@@ -16,7 +16,11 @@ _SECRET_PREFIX = "AGE-SECRET-KEY-1"  # noqa: S105 - the start of every secret ke
 
 @dataclass(frozen=True)
 class EncryptionKeys:
-    """Keys that encrypt."""
+    """The public age keys that snapshots are encrypted for.
+
+    Raises:
+        InputError: A recipient is not a public age key.
+    """
 
     recipients: tuple[str, ...]  # public keys, `age1...`; they can't decrypt
 
@@ -33,7 +37,7 @@ class EncryptionKeys:
 
 @dataclass(frozen=True)
 class DecryptionKeys:
-    """Keys that decrypt."""
+    """The secret age keys that decrypt snapshots."""
 
     # Text with one or several lines `AGE-SECRET-KEY-1...`, as `age-keygen` writes it
     identity: Secret = field(repr=False)
@@ -45,13 +49,17 @@ class DecryptionKeys:
 
     @property
     def identities(self) -> tuple[pyrage.x25519.Identity, ...]:
-        """The secret keys."""
+        """The parsed secret keys.
+
+        Raises:
+            InputError: The text is not a list of secret age keys.
+        """
         lines = [line.strip() for line in self.identity.reveal().splitlines()]
-        wanted = [line for line in lines if line and not line.startswith("#")]
+        key_lines = [line for line in lines if line and not line.startswith("#")]
         try:
-            if not wanted or not all(line.startswith(_SECRET_PREFIX) for line in wanted):
+            if not key_lines or not all(line.startswith(_SECRET_PREFIX) for line in key_lines):
                 raise pyrage.IdentityError
-            return tuple(pyrage.x25519.Identity.from_str(line) for line in wanted)
+            return tuple(pyrage.x25519.Identity.from_str(line) for line in key_lines)
         except pyrage.IdentityError:
             # Not chained: the error's message may contain the key.
             pass
@@ -62,7 +70,7 @@ class DecryptionKeys:
 
 
 def load_encryption_keys(snapshots: SnapshotSettings) -> EncryptionKeys | None:
-    """The keys that encrypt new snapshots; None if encryption is off.
+    """Return the keys that encrypt new snapshots; None if encryption is off.
 
     Raises:
         InputError: A recipient is invalid.
@@ -72,7 +80,7 @@ def load_encryption_keys(snapshots: SnapshotSettings) -> EncryptionKeys | None:
 
 
 def load_decryption_keys(snapshots: SnapshotSettings) -> DecryptionKeys | None:
-    """The keys that decrypt, from the cluster file; None if it sets none.
+    """Load the secret keys that the cluster file refers to; None if it refers to none.
 
     Raises:
         InputError: The identity is not available, or invalid.
@@ -85,7 +93,7 @@ def load_decryption_keys(snapshots: SnapshotSettings) -> DecryptionKeys | None:
 
 
 def missing_age_key_remedy(recipients: Sequence[str]) -> str:
-    """How to decrypt a snapshot that was encrypted for these public keys."""
+    """Return the remedy for a snapshot that is encrypted for these public keys, whose secret keys are missing."""
     return (
         f"add the secret key of {' or '.join(recipients)} to the file or secret that snapshots.encryption.identity "
         "refers to, one key per line"

@@ -31,19 +31,19 @@ ZSTD_WINDOW_LOG_MAX = 23
 
 @dataclass(frozen=True)
 class SnapshotCodec:
-    """How a snapshot is stored."""
+    """The compression and encryption with which a snapshot is stored."""
 
     compression: Literal["none", "zstd"] = "none"
     encryption_keys: EncryptionKeys | None = field(default=None)
 
     @property
     def encryption(self) -> Encryption:
-        """As the manifest calls it."""
+        """The name of the encryption, as in the manifest."""
         return "age" if self.encryption_keys else "none"
 
     @property
     def recipients(self) -> tuple[str, ...]:
-        """The public keys that it is encrypted for."""
+        """The public keys that the snapshot is encrypted for; empty without encryption."""
         return self.encryption_keys.recipients if self.encryption_keys else ()
 
     @property
@@ -53,7 +53,7 @@ class SnapshotCodec:
 
 
 def make_compressor(codec: SnapshotCodec) -> zstd.ZstdCompressor | None:
-    """A zstd compressor; None if the snapshot is not compressed."""
+    """Create a zstd compressor; None if the codec does not compress."""
     options: dict[int, int] = {
         zstd.CompressionParameter.compression_level: ZSTD_LEVEL,
         zstd.CompressionParameter.checksum_flag: 1,
@@ -73,97 +73,102 @@ def compress_and_encrypt(data: bytes, codec: SnapshotCodec) -> bytes:
 
 
 def choose_compression(
-    pieces: Iterator[bytes], setting: Literal["auto", "zstd", "none"]
+    chunks: Iterator[bytes], setting: Literal["auto", "zstd", "none"]
 ) -> tuple[Literal["none", "zstd"], Iterator[bytes]]:
     """Decide whether to compress a snapshot.
 
     Args:
-        pieces: The snapshot. For ``auto``, its first :data:`COMPRESSION_SAMPLE_BYTES` are compressed as a test, piece
-            by piece: in one call that would take three times as much memory.
+        chunks: The snapshot. For ``auto``, its first :data:`COMPRESSION_SAMPLE_BYTES` are compressed as a test, chunk
+            by chunk: in one call that would take three times as much memory.
 
     Returns:
-        The compression, and all pieces of the snapshot.
+        The compression, and all chunks of the snapshot.
     """
     if setting != "auto":
-        return setting, pieces
-    engine = zstd.ZstdCompressor(level=ZSTD_LEVEL)
-    first: list[bytes] = []
-    total = smaller = 0
-    while total < COMPRESSION_SAMPLE_BYTES and (piece := next(pieces, None)) is not None:
-        first.append(piece)
-        total += len(piece)
-        smaller += len(engine.compress(piece))
-    smaller += len(engine.flush())
-    return "zstd" if smaller <= total * MAX_COMPRESSED_RATIO else "none", _chained(first, pieces)
+        return setting, chunks
+    compressor = zstd.ZstdCompressor(level=ZSTD_LEVEL)
+    sample: list[bytes] = []
+    sample_bytes = compressed_bytes = 0
+    while sample_bytes < COMPRESSION_SAMPLE_BYTES and (chunk := next(chunks, None)) is not None:
+        sample.append(chunk)
+        sample_bytes += len(chunk)
+        compressed_bytes += len(compressor.compress(chunk))
+    compressed_bytes += len(compressor.flush())
+    return "zstd" if compressed_bytes <= sample_bytes * MAX_COMPRESSED_RATIO else "none", _chain_and_release(
+        sample, chunks
+    )
 
 
 def decode_snapshot_stream(
-    pieces: Iterable[bytes],
+    chunks: Iterable[bytes],
     compression: Compression,
     encryption: Encryption,
     keys: DecryptionKeys | None,
     write: ByteWriter,
 ) -> None:
-    """Decrypt and decompress a snapshot; ``write`` gets it in pieces of at most about 1 MiB.
+    """Decrypt and decompress a snapshot, and pass it to ``write`` in chunks of at most about 1 MiB.
 
     Raises:
         DecryptionError: The key is wrong, or bytes were changed, removed or added.
         SnapshotError: The data can't be decompressed: it is damaged.
     """
-    unpacker = _Unpacker(write) if compression == "zstd" else None
-    feed = unpacker.feed if unpacker else write
+    decompressor = _StreamDecompressor(write) if compression == "zstd" else None
+    feed = decompressor.feed if decompressor else write
     if encryption == "age":
-        age_decrypt(pieces, keys, feed)
+        age_decrypt(chunks, keys, feed)
     else:
-        for piece in pieces:
-            feed(piece)
-    if unpacker:
-        unpacker.finish()
+        for chunk in chunks:
+            feed(chunk)
+    if decompressor:
+        decompressor.finish()
 
 
 def decrypt_and_decompress(
     data: bytes, compression: Compression, encryption: Encryption, keys: DecryptionKeys | None
 ) -> bytes:
-    """The same for data that fits into memory."""
+    """Decrypt and decompress data that fits into memory. Raises the errors of :func:`decode_snapshot_stream`."""
     plain = list[bytes]()
     decode_snapshot_stream([data], compression, encryption, keys, plain.append)
     return b"".join(plain)
 
 
-def _chained(first: list[bytes], rest: Iterator[bytes]) -> Iterator[bytes]:
-    while first:
-        yield first.pop(0)
+def _chain_and_release(sample: list[bytes], rest: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the sample, then the rest. Each chunk of the sample is dropped once it is yielded, to free its memory."""
+    while sample:
+        yield sample.pop(0)
     yield from rest
 
 
-class _Unpacker:
+class _StreamDecompressor:
     """Decompresses one zstd frame; zstd verifies its checksum."""
 
     def __init__(self, write: ByteWriter) -> None:
-        self._engine = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
+        self._decompressor = zstd.ZstdDecompressor(
+            options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX}
+        )
         self._write = write
 
-    def feed(self, piece: bytes) -> None:
-        engine, rest = self._engine, piece
-        while not engine.eof and (rest or not engine.needs_input):
+    def feed(self, chunk: bytes) -> None:
+        decompressor, pending = self._decompressor, chunk
+        while not decompressor.eof and (pending or not decompressor.needs_input):
             try:
-                plain = engine.decompress(rest, DECOMPRESS_CHUNK_BYTES)
+                plain = decompressor.decompress(pending, DECOMPRESS_CHUNK_BYTES)
             except zstd.ZstdError as error:
-                raise _damaged(f"zstd: {error}") from None
+                raise _decompression_error(f"zstd: {error}") from None
             if plain:
                 self._write(plain)
-            rest = engine.unused_data
-        if rest:
-            raise _damaged("there are additional bytes after its end")
+            pending = decompressor.unused_data
+        if pending:
+            raise _decompression_error("there are additional bytes after its end")
 
     def finish(self) -> None:
-        if not self._engine.eof:
-            raise _damaged("it is truncated")
+        if not self._decompressor.eof:
+            raise _decompression_error("it is truncated")
 
 
-def _damaged(why: str) -> SnapshotError:
+def _decompression_error(reason: str) -> SnapshotError:
     return SnapshotError(
-        f"the snapshot is damaged and can't be decompressed: {why}",
+        f"the snapshot is damaged and can't be decompressed: {reason}",
         state="none of it is used",
         remedy="use another snapshot, or the same one from another store",
     )

@@ -26,9 +26,9 @@ from tasks.etcd.members import HashKV
 from tasks.hosts.json_records import JsonRecordFormat
 from tasks.timelines.record import Timeline
 
-_ID = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}")
+_SNAPSHOT_ID_PATTERN = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}")
 
-#: What people read about a snapshot whose data may be damaged: etcd 3.5 does not report which member is affected.
+#: The note on a snapshot whose data may be damaged: etcd 3.5 does not report which member is affected.
 CORRUPT_ALARM_NOTE = "taken during a CORRUPT alarm, so it may be the damaged copy"
 SnapshotKind = Literal["scheduled", "manual", "safety", "imported"]
 ManifestCount = Annotated[int, Field(ge=0)]
@@ -41,11 +41,11 @@ class ManifestMember:
     """A member at the time of the snapshot.
 
     Args:
-        name: Of the member; empty while it has never started.
-        id: etcd's, in hex.
-        peer_urls: Advertised to peers.
-        client_urls: Advertised to clients.
-        learner: Whether it had no vote.
+        name: The member's name; empty if it has never started.
+        id: etcd's member id, in hex.
+        peer_urls: The URLs advertised to peers.
+        client_urls: The URLs advertised to clients.
+        learner: Whether it was a learner.
     """
 
     name: str
@@ -57,46 +57,49 @@ class ManifestMember:
 
 @dataclass(frozen=True)
 class Manifest:
-    """A snapshot.
+    """The signed description of a snapshot in one store.
 
     Args:
         id: See :func:`new_snapshot_id`.
-        kind: Why it was made; ``safety`` before a restore, or during an alarm CORRUPT, ``imported`` from elsewhere.
-        cluster: Name in the cluster file.
+        kind: Why the snapshot was taken. ``safety``: before a restore, or during a CORRUPT alarm; ``imported``: taken
+            by another tool.
+        cluster: The cluster's name in the cluster file.
         cluster_uuid: Our own identity of the cluster, kept across restores; empty if not known (imported).
-        etcd_cluster_id: etcd's, in hex; changes with every restore.
+        etcd_cluster_id: etcd's cluster id, in hex; changes with every restore.
         members: All members; empty if not known.
         source: Name of the member it was read from, or of the file it was imported from.
         via: ``stream`` (gRPC to the worker), ``host`` (etcdctl on the member), ``file`` (imported), ``raw`` (a copy of
             ``member/snap/db``, which has no trailer).
-        etcd_version: Of the member.
-        revision_min: The snapshot holds at least this revision.
-        revision_max: And at most this one; equal if known exactly.
-        raft_term: At the time.
-        raft_index: At the time.
-        hashkv: The member's own hash just before, None if not known.
-        compression: Of the stored bytes.
-        encryption: Of the stored bytes.
-        recipients: Public keys that can open it; empty if it is not encrypted.
-        db_bytes: Size of the snapshot itself, trailer included.
-        db_sha256: Of the snapshot itself, trailer included.
+        etcd_version: The etcd version of the source member.
+        revision_min: Lower bound of the snapshot's revision.
+        revision_max: Upper bound of the snapshot's revision; equal to the lower one if it is known exactly.
+        raft_term: The source member's raft term at the capture.
+        raft_index: The source member's raft index at the capture.
+        hashkv: The source member's own hash just before the capture; None if unknown.
+        compression: The compression of the stored object.
+        encryption: The encryption of the stored object.
+        recipients: Public keys that the snapshot is encrypted for; empty if it is not encrypted.
+        db_bytes: Size of the database file, including its checksum trailer.
+        db_sha256: SHA-256 of the database file, including its checksum trailer, in hex.
         object: Key of the data in the store.
-        object_bytes: Size of what is stored.
-        object_sha256: Of what is stored.
+        object_bytes: Size of the stored object.
+        object_sha256: SHA-256 of the stored object, in hex.
         proof: How the stored data was verified, see :meth:`tasks.snapshots.stores.base.ObjectUpload.commit`.
-        started: Unix time at which the capture began.
+        started: Unix time at which the capture started.
         finished: Unix time at which the last byte was stored.
         held_seconds: How long the member kept its read transaction open for it.
-        tool_version: Of etcd-flows.
-        run_id: Of the run that made it.
-        requested_by: As claimed.
-        reason: As claimed.
-        notes: What people should know ("foreign: no hash of its own").
-        written: Unix time of the last write that it can have, if it is of older data; 0 if it is as of ``started``.
-        timeline: Of the member that was read; None if its host could not be asked.
+        tool_version: The version of etcd-flows that took the snapshot.
+        run_id: The id of the run that took the snapshot.
+        requested_by: Who requested the snapshot, as stated by the caller; not authenticated.
+        reason: Why the snapshot was requested, as stated by the caller.
+        notes: Remarks for the operator ("foreign: no hash of its own").
+        written: For a snapshot of older data, the Unix time of the last write that it can contain; 0 if the data is as
+            of ``started``.
+        timeline: The source member's timeline; None if its host could not be queried.
         alarm: Whether there was a CORRUPT alarm.
         for_changes: Whether continuous-backup took it, as the start of the changes that it stores.
-        bundle_sha256: Of its recovery bundle (:mod:`tasks.snapshots.catalog.recovery_bundle`); empty if it has none.
+        bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.snapshots.catalog.recovery_bundle`); empty if there
+            is none.
     """
 
     id: str
@@ -142,40 +145,40 @@ class Manifest:
         return datetime.fromtimestamp(self.started, UTC)
 
 
-_FORMAT = JsonRecordFormat("etcd-flows-snapshot/1", Manifest, strict=True)
+_MANIFEST_FORMAT = JsonRecordFormat("etcd-flows-snapshot/1", Manifest, strict=True)
 
 
 def new_snapshot_id(now: datetime) -> str:
-    """Create an id: ``20261124T143000Z-6f3a9c1e``."""
+    """Create a snapshot id from the time and a random part: ``20261124T143000Z-6f3a9c1e``."""
     return f"{now.astimezone(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}"
 
 
 def parse_snapshot_id_time(snapshot_id: str) -> datetime:
-    """When a snapshot's capture started, UTC, according to its id."""
+    """Return the UTC time in a snapshot id, which is when the capture started."""
     return datetime.strptime(snapshot_id[:16], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
 
 
 def is_snapshot_id(text: str) -> bool:
     """Whether the text is a snapshot's id."""
     with suppress(ValueError):  # not a date, such as the 30th of February
-        return _ID.fullmatch(text) is not None and bool(datetime.fromisoformat(text[:16]))
+        return _SNAPSHOT_ID_PATTERN.fullmatch(text) is not None and bool(datetime.fromisoformat(text[:16]))
     return False
 
 
 def manifest_key(snapshot_id: str) -> str:
-    """Key of a snapshot's manifest in the store."""
+    """Return the key of a snapshot's manifest: ``manifests/ID.json``."""
     return f"manifests/{snapshot_id}.json"
 
 
 def snapshot_data_key(snapshot_id: str, compression: str, encryption: str) -> str:
-    """Key of a snapshot's data in the store."""
+    """Return the key of a snapshot's data: ``data/ID/snapshot.db[.zst][.age]``."""
     suffix = {"zstd": ".zst"}.get(compression, "") + (".age" if encryption == "age" else "")
     return f"data/{snapshot_id}/snapshot.db{suffix}"
 
 
 def manifest_to_json(manifest: Manifest) -> dict[str, Any]:
-    """The manifest as plain data, as it is signed and stored."""
-    return _FORMAT.to_data(manifest)
+    """Convert a manifest to the JSON data that is signed and stored."""
+    return _MANIFEST_FORMAT.to_data(manifest)
 
 
 def manifest_from_json(data: Any) -> Manifest:
@@ -185,7 +188,7 @@ def manifest_from_json(data: Any) -> Manifest:
         ManifestError: The data is not a manifest, or has a format that this version does not know.
     """
     try:
-        manifest = _FORMAT.from_data(data)
+        manifest = _MANIFEST_FORMAT.from_data(data)
         if not is_snapshot_id(manifest.id):
             raise ValueError(f"{manifest.id[:60]!r} is not a snapshot id")
         if manifest.object != snapshot_data_key(manifest.id, manifest.compression, manifest.encryption):

@@ -7,8 +7,8 @@ A signed object is its content, followed by a line with the signature::
 The signature covers ``etcd-flows NAME``, a newline and the content. NAME is the object's key in the store, so no object
 can be renamed, or exchanged for another one. It is verified before anything in the content is parsed or decompressed.
 
-Only what a trusted key signed counts. Public-key encryption does not show who encrypted: anyone who can write to a
-store could add a snapshot. So the trusted key is in the cluster file or the state directory, never in the store.
+Only objects that a trusted key signed are used. Public-key encryption does not show who encrypted: anyone who can write
+to a store could add a snapshot. So the trusted key is in the cluster file or the state directory, never in the store.
 """
 
 from __future__ import annotations
@@ -35,8 +35,10 @@ from tasks.pki.certificates import private_key_to_pem
 
 SIGNING_KEY_FILE = "snapshot-signing.key"
 
-_SIGNATURE = re.compile(rb'\{"signer": "(ed25519:[A-Za-z0-9+/]{43}=)", "signature": "([A-Za-z0-9+/]{86}==)"\}\n')
-_SIGNATURE_BYTES = 172
+_SIGNATURE_LINE_PATTERN = re.compile(
+    rb'\{"signer": "(ed25519:[A-Za-z0-9+/]{43}=)", "signature": "([A-Za-z0-9+/]{86}==)"\}\n'
+)
+_SIGNATURE_LINE_BYTES = 172
 
 
 @dataclass(frozen=True)
@@ -47,28 +49,33 @@ class SigningKey:
 
 
 def format_public_key(key: SigningKey | Ed25519PublicKey) -> str:
-    """A public key as in the cluster file: ``ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=``."""
+    """Format a public key as in the cluster file: ``ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=``."""
     public = key.private.public_key() if isinstance(key, SigningKey) else key
     return f"ed25519:{base64.b64encode(public.public_bytes_raw()).decode()}"
 
 
 def sign_object(name: str, content: bytes, key: SigningKey) -> bytes:
-    """Sign the content of an object; returns what to store under that name."""
-    value = base64.b64encode(compute_signature(name, content, key)).decode()
-    return content + f'{{"signer": "{format_public_key(key)}", "signature": "{value}"}}\n'.encode()
+    """Return the content followed by its signature line, to be stored under the object key ``name``."""
+    signature = base64.b64encode(compute_signature(name, content, key)).decode()
+    return content + f'{{"signer": "{format_public_key(key)}", "signature": "{signature}"}}\n'.encode()
 
 
 def compute_signature(name: str, content: bytes, key: SigningKey) -> bytes:
-    """The signature alone, 64 bytes."""
-    return key.private.sign(_signed(name, content))
+    """Return the raw signature (64 bytes) of an object's name and content."""
+    return key.private.sign(_signed_message(name, content))
 
 
-def find_trusted_signer(name: str, content: bytes, value: bytes, trusted: str | None) -> str:
-    """The trusted public key that made a :func:`compute_signature`; empty if none did."""
+def find_trusted_signer(name: str, content: bytes, signature: bytes, trusted: str | None) -> str:
+    """Return the trusted public key that made a raw signature; empty if none did.
+
+    Args:
+        signature: The result of :func:`compute_signature`.
+        trusted: Public keys separated by spaces, see :func:`load_trusted_public_keys`.
+    """
     for key in (trusted or "").split():
         with suppress(InvalidSignature, ValueError):
             raw = base64.b64decode(key.partition(":")[2], validate=True)
-            Ed25519PublicKey.from_public_bytes(raw).verify(value, _signed(name, content))
+            Ed25519PublicKey.from_public_bytes(raw).verify(signature, _signed_message(name, content))
             return key
     return ""
 
@@ -83,23 +90,26 @@ def verify_signed_object(name: str, data: bytes, trusted: str | None) -> bytes:
     Raises:
         ManifestError: No trusted key signed this content under this name.
     """
-    content, found = data[:-_SIGNATURE_BYTES], _SIGNATURE.fullmatch(data[-_SIGNATURE_BYTES:])
-    if found is None:
-        raise ManifestError("not signed, or damaged", remedy=_FIND_OUT)
-    signer = found[1].decode()
+    content, signature_line = (
+        data[:-_SIGNATURE_LINE_BYTES],
+        _SIGNATURE_LINE_PATTERN.fullmatch(data[-_SIGNATURE_LINE_BYTES:]),
+    )
+    if signature_line is None:
+        raise ManifestError("not signed, or damaged", remedy=_TAMPERING_REMEDY)
+    signer = signature_line[1].decode()
     if signer not in (trusted or "").split():
         raise ManifestError(
             f"signed by {signer}, which is not trusted here",
             remedy="only if that is the key of a machine of yours (`snapshots key` prints it there): add it to "
             "snapshots.signing.previous_keys in the cluster file",
         )
-    if not find_trusted_signer(name, content, base64.b64decode(found[2]), signer):
-        raise ManifestError("modified after the trusted key signed it", remedy=_FIND_OUT)
+    if not find_trusted_signer(name, content, base64.b64decode(signature_line[2]), signer):
+        raise ManifestError("modified after the trusted key signed it", remedy=_TAMPERING_REMEDY)
     return content
 
 
 def sign_json(name: str, payload: dict[str, Any], key: SigningKey) -> bytes:
-    """Sign plain data as readable JSON."""
+    """Serialize a payload as indented JSON and sign it with :func:`sign_object`."""
     return sign_object(name, f"{json.dumps(payload, indent=2, ensure_ascii=False)}\n".encode(), key)
 
 
@@ -112,15 +122,15 @@ def verify_signed_json(name: str, data: bytes, trusted: str | None) -> Any:
     return json.loads(verify_signed_object(name, data, trusted))
 
 
-def _signed(name: str, content: bytes) -> bytes:
+def _signed_message(name: str, content: bytes) -> bytes:
     return f"etcd-flows {name}\n".encode() + content
 
 
-_FIND_OUT = "use another store (--store) or another snapshot, and find out who changed this one"
+_TAMPERING_REMEDY = "use another store (--store) or another snapshot, and find out who changed this one"
 
 
 def ensure_signing_key(cluster: Cluster) -> SigningKey:
-    """The key that signs this cluster's manifests; created in the state directory if there is none.
+    """Return the key that signs this cluster's manifests; create one in the state directory if there is none.
 
     Raises:
         InputError: The key that the cluster file sets is unavailable or invalid, or does not match the pinned public
@@ -129,36 +139,33 @@ def ensure_signing_key(cluster: Cluster) -> SigningKey:
     """
     settings = cluster.snapshots.signing
     if settings.private_key is not None:
-        where = str(settings.private_key)
-        key = _load(resolve_secret(settings.private_key).reveal().encode(), where)
+        key_source = str(settings.private_key)
+        key = _parse_private_key(resolve_secret(settings.private_key).reveal().encode(), key_source)
     else:
         path = cluster.pki.state_dir / SIGNING_KEY_FILE
-        where, key = str(path), _kept_or_new(path, settings.public_key, shared=cluster.pki.shared)
+        key_source, key = str(path), _read_or_create_key_file(path, settings.public_key, shared=cluster.pki.shared)
     if settings.public_key not in (None, format_public_key(key)):
         raise InputError(
-            f"the key in {where} belongs to {format_public_key(key)}, but snapshots.signing.public_key pins a "
-            "different "
-            "key: its signatures would not be trusted",
+            f"the key in {key_source} belongs to {format_public_key(key)}, but snapshots.signing.public_key pins a "
+            "different key: its signatures would not be trusted",
             remedy=f"use the private key of the pinned public key; or pin {format_public_key(key)}, and add "
-            "the previous "
-            "one to snapshots.signing.previous_keys",
+            "the previous one to snapshots.signing.previous_keys",
         )
     return key
 
 
 def load_trusted_public_keys(cluster: Cluster) -> str | None:
-    """Public keys that may sign this cluster's manifests, the current and earlier ones, separated by spaces.
-
-    None if none is known.
+    """Return the current and previous public signing keys, separated by spaces; None if none is known.
 
     Raises:
         InputError, PkiError: There is a private key, but it can't be used.
     """
-    return " ".join(filter(None, (load_current_public_key(cluster), *cluster.snapshots.signing.previous_keys))) or None
+    public_keys = (load_current_public_key(cluster), *cluster.snapshots.signing.previous_keys)
+    return " ".join(key for key in public_keys if key) or None
 
 
 def load_current_public_key(cluster: Cluster) -> str | None:
-    """Public key that now signs this cluster's manifests: the pinned one, else that of the private key.
+    """Return the current public signing key: the pinned one, else that of the private key.
 
     None if neither is known, as on a new machine without the state directory, or if the secret is not available:
     reading needs no secret.
@@ -170,13 +177,13 @@ def load_current_public_key(cluster: Cluster) -> str | None:
     if settings.public_key is not None:
         return settings.public_key
     if settings.private_key is None:
-        kept = _kept(cluster.pki.state_dir / SIGNING_KEY_FILE)
-        return format_public_key(kept) if kept else None
+        existing_key = _read_key_file(cluster.pki.state_dir / SIGNING_KEY_FILE)
+        return format_public_key(existing_key) if existing_key else None
     try:
         secret = resolve_secret(settings.private_key)
     except InputError:
         return None
-    return format_public_key(_load(secret.reveal().encode(), str(settings.private_key)))
+    return format_public_key(_parse_private_key(secret.reveal().encode(), str(settings.private_key)))
 
 
 def has_signing_key(cluster: Cluster) -> bool:
@@ -190,20 +197,20 @@ def has_signing_key(cluster: Cluster) -> bool:
     return True
 
 
-def _kept(path: Path) -> SigningKey | None:
+def _read_key_file(path: Path) -> SigningKey | None:
     if not path.parent.exists():
         return None
     pem = state_dir.read_local_file(path, private=True)
-    return _load(pem, str(path)) if pem is not None else None
+    return _parse_private_key(pem, str(path)) if pem is not None else None
 
 
-def _kept_or_new(path: Path, pinned: str | None, *, shared: bool) -> SigningKey:
+def _read_or_create_key_file(path: Path, pinned_public_key: str | None, *, shared: bool) -> SigningKey:
     state_dir.ensure_state_dir(path.parent)
     with state_dir.lock_directory(path.parent):
-        kept = _kept(path)
-        if kept is not None:
-            return kept
-        if pinned is not None:
+        existing_key = _read_key_file(path)
+        if existing_key is not None:
+            return existing_key
+        if pinned_public_key is not None:
             raise InputError(
                 f"snapshots.signing.public_key is pinned, but its private key is not at {path}",
                 remedy="put the key there (mode 0600), or set snapshots.signing.private_key to it; if it is "
@@ -211,16 +218,16 @@ def _kept_or_new(path: Path, pinned: str | None, *, shared: bool) -> SigningKey:
             )
         key = SigningKey(Ed25519PrivateKey.generate())
         state_dir.write_file_atomically(path, private_key_to_pem(key.private, None), 0o600)
-    others = "" if shared else "; for backups from several machines, set `shared: true` below `pki`"
+    sharing_hint = "" if shared else "; for backups from several machines, set `shared: true` below `pki`"
     emit(
         "warning",
-        f"created a key in {path.parent} to sign snapshots{others}. After a total loss, you need its public key: "
+        f"created a key in {path.parent} to sign snapshots{sharing_hint}. After a total loss, you need its public key: "
         f"print it with `{format_command('snapshots key')}`",
     )
     return key
 
 
-def _load(pem: bytes, where: str) -> SigningKey:
+def _parse_private_key(pem: bytes, key_source: str) -> SigningKey:
     try:
         key = load_pem_private_key(pem, None)
     except (ValueError, TypeError):
@@ -228,7 +235,7 @@ def _load(pem: bytes, where: str) -> SigningKey:
         key = None
     if not isinstance(key, Ed25519PrivateKey):
         raise InputError(
-            f"{where} contains no unencrypted Ed25519 private key (PEM)",
+            f"{key_source} contains no unencrypted Ed25519 private key (PEM)",
             remedy="copy the key from the machine that takes the backups; only if there are no backups yet, create "
             "one: openssl genpkey -algorithm ed25519",
         )

@@ -27,24 +27,29 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_PART_BYTES = 200  # file names have at most 255 bytes; a file being written has a suffix
-_KEY_BYTES = 700  # S3 allows 1024, including the bucket's prefix and the cluster's name
-_UNFIT = re.compile(r"[\x00-\x1f\x7f\\\ud800-\udfff]")
+_MAX_KEY_PART_BYTES = 200  # file names have at most 255 bytes; a file being written has a suffix
+_MAX_KEY_BYTES = 700  # S3 allows 1024, including the bucket's prefix and the cluster's name
+_FORBIDDEN_KEY_CHARACTERS = re.compile(r"[\x00-\x1f\x7f\\\ud800-\udfff]")
 
 
 def check_object_key(key: str) -> str:
-    """Return the key if a store accepts it: parts between single slashes, none hidden (``.``), no control characters.
+    """Check that a store accepts an object key, and return the key.
+
+    A key consists of parts between single slashes. No part may start with a dot, and none may contain control
+    characters or backslashes.
 
     Raises:
         StoreError: The key is invalid.
     """
     parts = key.split("/")
     if any(not part or part.startswith(".") for part in parts):
-        raise _refusal(key, "it has an empty part, or one that starts with a dot")
-    if _UNFIT.search(key):
-        raise _refusal(key, "it has control characters, backslashes or broken Unicode in it")
-    if len(key.encode()) > _KEY_BYTES or max(len(part.encode()) for part in parts) > _PART_BYTES:
-        raise _refusal(key, f"it is longer than {_KEY_BYTES} bytes, or one of its parts than {_PART_BYTES}")
+        raise _invalid_key_error(key, "it has an empty part, or one that starts with a dot")
+    if _FORBIDDEN_KEY_CHARACTERS.search(key):
+        raise _invalid_key_error(key, "it has control characters, backslashes or broken Unicode in it")
+    if len(key.encode()) > _MAX_KEY_BYTES or max(len(part.encode()) for part in parts) > _MAX_KEY_PART_BYTES:
+        raise _invalid_key_error(
+            key, f"it is longer than {_MAX_KEY_BYTES} bytes, or one of its parts than {_MAX_KEY_PART_BYTES}"
+        )
     return key
 
 
@@ -60,47 +65,47 @@ MAX_LISTED_OBJECTS = 500_000
 
 
 def collect_listing(entries: Iterable[ObjectInfo]) -> list[ObjectInfo]:
-    """A whole listing.
+    """Read a whole listing into a list.
 
     Raises:
         StoreCorrupt: It has more than :data:`MAX_LISTED_OBJECTS` entries.
     """
-    found = list(islice(entries, MAX_LISTED_OBJECTS + 1))
-    if len(found) > MAX_LISTED_OBJECTS:
-        folder = found[0].key.partition("/")[0]
+    listing = list(islice(entries, MAX_LISTED_OBJECTS + 1))
+    if len(listing) > MAX_LISTED_OBJECTS:
+        folder = listing[0].key.partition("/")[0]
         raise StoreCorrupt(
             f"the store has more than {MAX_LISTED_OBJECTS} objects in {folder}/",
             state="nothing was changed",
             remedy="find out what else writes to the store, and remove that",
         )
-    return found
+    return listing
 
 
 #: Maximum bytes of an object that is read into memory, unless its reader allows more.
 MAX_SMALL_OBJECT_BYTES = 1 << 20
 
 
-def join_object_chunks(key: str, pieces: Iterable[bytes], limit: int) -> bytes:
-    """All bytes of an object.
+def join_object_chunks(key: str, chunks: Iterable[bytes], limit: int) -> bytes:
+    """Join the chunks of an object into its content.
 
     Raises:
-        StoreCorrupt: There are more than ``limit``: etcd-flows did not write this object.
+        StoreCorrupt: The object has more than ``limit`` bytes, so etcd-flows did not write it.
     """
-    found, size = list[bytes](), 0
-    for piece in pieces:
-        size += len(piece)
+    received, size = list[bytes](), 0
+    for chunk in chunks:
+        size += len(chunk)
         if size > limit:
             raise StoreCorrupt(
                 f"{key} has more than {limit} bytes, so etcd-flows did not write it",
                 state="it is ignored",
                 remedy="find out what else writes to the store",
             )
-        found.append(piece)
-    return b"".join(found)
+        received.append(chunk)
+    return b"".join(received)
 
 
-def _refusal(key: str, why: str) -> StoreError:
-    return StoreError(f"{key[:80]!r} can't be the key of an object: {why}", state="nothing was touched")
+def _invalid_key_error(key: str, reason: str) -> StoreError:
+    return StoreError(f"{key[:80]!r} can't be the key of an object: {reason}", state="nothing was touched")
 
 
 @dataclass(frozen=True)
@@ -108,7 +113,7 @@ class LastSeenSnapshot:
     """The newest snapshot that this machine has seen in a store."""
 
     where: str  # the store's location at that time
-    id: str  # only its time if the snapshot was uploaded before that, according to its id
+    id: str  # the snapshot's id; only the time of the upload if the id has a later time than that
     mount: str = ""  # of a directory: its mount point; empty if that is / or unknown
 
 
@@ -130,32 +135,32 @@ class LastSeenRecord:
 
     @property
     def newest(self) -> LastSeenSnapshot | None:
-        """The recorded snapshot; from an earlier location if the cluster file has changed since."""
+        """The recorded snapshot, or None. It is from an earlier location if the cluster file has changed since."""
         with suppress(OSError, UnicodeDecodeError):
             lines = self._file.read_text().split("\n") if self._file else [""]
             return LastSeenSnapshot(*lines[:3]) if len(lines) > 2 else None
         return None
 
-    def find_missing_snapshot(self, listed: Iterable[str]) -> LastSeenSnapshot | None:
-        """The recorded snapshot if neither it nor a newer one is among the listed ids, else None."""
-        known, newest = self.newest, max(filter(is_snapshot_id, listed), default="")
-        if known and (known.id > newest or (not newest and known.where == self._where)):
-            return known
+    def find_missing_snapshot(self, listed_ids: Iterable[str]) -> LastSeenSnapshot | None:
+        """Return the recorded snapshot if neither it nor a newer one is among the listed ids, else None."""
+        recorded, newest = self.newest, max(filter(is_snapshot_id, listed_ids), default="")
+        if recorded and (recorded.id > newest or (not newest and recorded.where == self._where)):
+            return recorded
         return None
 
-    def remember(self, snapshot: str) -> None:
+    def remember(self, snapshot_id: str) -> None:
         """Record a snapshot unless a newer one is recorded. Never raises: other code reports a read-only directory."""
-        known, new = self.newest, LastSeenSnapshot(self._where, snapshot, self._mount)
-        if self._file is None or not snapshot or known == new or (known and known.id > snapshot):
+        recorded, updated = self.newest, LastSeenSnapshot(self._where, snapshot_id, self._mount)
+        if self._file is None or not snapshot_id or recorded == updated or (recorded and recorded.id > snapshot_id):
             return
         with suppress(OSError, PkiError):
             self._file.parent.mkdir(mode=0o700, exist_ok=True)
             inherit_owner(self._file.parent, self._file.parent.parent)
-            write_file_atomically(self._file, f"{self._where}\n{snapshot}\n{self._mount}\n".encode(), 0o600)
+            write_file_atomically(self._file, f"{self._where}\n{snapshot_id}\n{self._mount}\n".encode(), 0o600)
 
-    def forget(self, snapshot: str) -> None:
+    def forget(self, snapshot_id: str) -> None:
         """Remove the record of a snapshot that is deleted on purpose."""
-        if self._file and (known := self.newest) and snapshot.startswith(known.id):
+        if self._file and (recorded := self.newest) and snapshot_id.startswith(recorded.id):
             with suppress(OSError):
                 self._file.unlink()
 
@@ -163,23 +168,24 @@ class LastSeenRecord:
         """Check that the directory has the recorded snapshot or a newer one, or is on another disk with snapshots.
 
         Raises:
-            StoreMissing: Neither is the case, or the directory of the cluster file does not exist.
+            StoreMissing: Neither is the case, or the store's path in the cluster file does not exist.
         """
-        place, known, listed = Path(self._where).resolve(), self.newest, list[str]()
-        if self._file and not (base := place.parent).is_dir():
+        directory, recorded, listed_ids = Path(self._where).resolve(), self.newest, list[str]()
+        if self._file and not (base := directory.parent).is_dir():
             raise StoreMissing(
                 f"store {self._store}: {base} does not exist",
                 state="nothing was read or written",
                 remedy=f"mount its file system, correct the cluster file, or create it: mkdir {shlex.quote(str(base))}",
             )
-        self._mount = next((str(path) for path in (place, *place.parents[:-1]) if path.is_mount()), "")
-        if known is None or known.where != self._where:
+        self._mount = next((str(path) for path in (directory, *directory.parents[:-1]) if path.is_mount()), "")
+        if recorded is None or recorded.where != self._where:
             return
         with suppress(FileNotFoundError, NotADirectoryError):
-            listed = [path.stem for path in (place / "manifests").iterdir()]
-        if self.find_missing_snapshot(listed) and not (listed and self._mount and self._mount == known.mount):
+            listed_ids = [path.stem for path in (directory / "manifests").iterdir()]
+        is_swapped_disk = listed_ids and self._mount and self._mount == recorded.mount
+        if self.find_missing_snapshot(listed_ids) and not is_swapped_disk:
             raise StoreMissing(
-                f"store {self._store}: earlier snapshots are missing from {self._where}; the newest was {known.id}",
+                f"store {self._store}: earlier snapshots are missing from {self._where}; the newest was {recorded.id}",
                 state="nothing was read or written",
                 remedy="mount its file system; if the disk is new, or the snapshots are permanently lost, delete this "
                 f"machine's record of them: rm {self._file}",
@@ -208,7 +214,7 @@ class ObjectUpload(Protocol):
     sent: int = 0
 
     def progress(self) -> None:
-        """Record that the store responds."""
+        """Record that the store still responds, in :attr:`beat`."""
         self.beat = monotonic()
 
     def write(self, data: bytes) -> None:
@@ -245,7 +251,7 @@ class ObjectUpload(Protocol):
 
 
 class SnapshotStore(Protocol):
-    """A place for snapshots. All methods raise :class:`tasks.errors.StoreError` and nothing else."""
+    """A place that stores snapshots. All methods raise :class:`tasks.errors.StoreError` and nothing else."""
 
     name: str
     #: For messages: ``/srv/backups/prod-a`` or ``s3://etcd-backups/prod-a``.
@@ -268,7 +274,7 @@ class SnapshotStore(Protocol):
         """
 
     def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
-        """Return an object of limited size.
+        """Read a small object into memory.
 
         Raises:
             StoreMissing: It does not exist.
@@ -276,25 +282,28 @@ class SnapshotStore(Protocol):
         """
 
     def read(self, key: str, start: int = 0) -> Iterator[bytes]:
-        """The bytes of an object from an offset on, in pieces of limited size; interrupted reads are resumed."""
+        """Yield an object's content in chunks, from byte offset ``start`` on. Interrupted reads are resumed."""
 
     def head(self, key: str) -> ObjectInfo | None:
-        """The object's size and times, None if it does not exist."""
+        """Return an object's size and times, or None if it does not exist."""
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        """All objects whose key starts with the prefix, in order of their keys."""
+        """Yield all objects whose key starts with the prefix, sorted by key."""
 
     def delete(self, key: str) -> None:
         """Remove an object; no error if it does not exist."""
 
     def sweep(self, older_than: datetime) -> tuple[str, ...]:
-        """Remove the remains of uploads that started before that time and never ended; returns their names."""
+        """Remove unfinished uploads that started before ``older_than``, and return their names."""
 
     def originals(self) -> OriginalObjectVersions | None:
-        """The objects as they were first written; None for stores that keep no earlier versions."""
+        """Return a view of the objects as they were first written; None if the store keeps no earlier versions."""
 
     def in_time(self, work: Callable[[], T]) -> T:
-        """Run work that sends many small requests, with one time limit for all of them where each has its own."""
+        """Call a function that sends many small requests, and return its result.
+
+        A directory store applies one timeout to the whole call, which is cheaper than one for each request.
+        """
 
     def close(self) -> None:
         """Close connections."""

@@ -1,4 +1,4 @@
-"""Files below a directory in which others may write: no symbolic link below it is followed.
+"""Access files below a directory that other users may write to, without following symbolic links.
 
 Otherwise, whoever can write there could make this process copy, overwrite or delete any file of this machine. Each
 directory is opened relative to its parent with ``O_NOFOLLOW`` (openat(2)), so a link can't be put there in between.
@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 
 from tasks.pki.state_dir import fsync_directory_fd
 
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class NoSymlinkTree:
@@ -30,109 +30,121 @@ class NoSymlinkTree:
 
     @contextmanager
     def open_directory(self, path: PurePosixPath, *, create: bool = False) -> Iterator[int]:
-        """The descriptor of a directory.
+        """Open a directory, yield its descriptor, and close it afterwards.
 
         Args:
             create: Create it and its parents, up to the top; each is on the disk before the next one is created.
         """
-        with self._named(path):
-            descriptor = self._open(path, create=create)
+        with self._with_full_path_in_errors(path):
+            descriptor = self._descend_to(path, create=create)
         try:
             yield descriptor
         finally:
             os.close(descriptor)
 
-    def _open(self, path: PurePosixPath, *, create: bool) -> int:
+    def _descend_to(self, path: PurePosixPath, *, create: bool) -> int:
         if create and not self._top.is_dir():  # its parent must exist: otherwise an unmounted disk would go unnoticed
             with suppress(FileExistsError):
                 self._top.mkdir(mode=0o700)
-                with self._opened(self._top.parent) as parent, self._opened(self._top) as made:
-                    inherit_descriptor_owner(made, parent)
-                    fsync_directory_fd(parent)
+                with (
+                    self._open_trusted_directory(self._top.parent) as parent_fd,
+                    self._open_trusted_directory(self._top) as new_fd,
+                ):
+                    inherit_descriptor_owner(new_fd, parent_fd)
+                    fsync_directory_fd(parent_fd)
         descriptor = os.open(self._top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         for part in path.parts:
-            parent = descriptor
+            parent_fd = descriptor
             try:
                 if create:
-                    _make(part, parent)
-                descriptor = os.open(part, _FOLDER, dir_fd=parent)
+                    _make_subdirectory(part, parent_fd)
+                descriptor = os.open(part, _DIRECTORY_FLAGS, dir_fd=parent_fd)
             finally:
-                os.close(parent)
+                os.close(parent_fd)
         return descriptor
 
     def open(self, path: PurePosixPath) -> int:
-        """The descriptor of a regular file, for reading."""
-        with self.open_directory(path.parent) as folder, self._named(path):
+        """Open a regular file for reading and return its descriptor, which the caller must close."""
+        with self.open_directory(path.parent) as directory_fd, self._with_full_path_in_errors(path):
             # Without O_NONBLOCK, opening a named pipe would wait for its other end.
-            descriptor = os.open(path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder)
+            descriptor = os.open(
+                path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory_fd
+            )
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
                 os.close(descriptor)
                 raise FileNotFoundError(errno.ENOENT, "Not a regular file")
             return descriptor
 
     def stat(self, path: PurePosixPath) -> os.stat_result:
-        """The status of a file; that of a link itself."""
-        with self.open_directory(path.parent) as folder, self._named(path):
-            return os.stat(path.name, dir_fd=folder, follow_symlinks=False)
+        """Return the status of a file; for a symbolic link, that of the link itself."""
+        with self.open_directory(path.parent) as directory_fd, self._with_full_path_in_errors(path):
+            return os.stat(path.name, dir_fd=directory_fd, follow_symlinks=False)
 
     def unlink(self, path: PurePosixPath) -> None:
-        """Remove a file, and the directories that are empty then."""
-        with self.open_directory(path.parent) as folder, self._named(path):
-            os.unlink(path.name, dir_fd=folder)
-            fsync_directory_fd(folder)
+        """Remove a file, and the directories that this leaves empty."""
+        with self.open_directory(path.parent) as directory_fd, self._with_full_path_in_errors(path):
+            os.unlink(path.name, dir_fd=directory_fd)
+            fsync_directory_fd(directory_fd)
         self.remove_empty_directories(path.parent)
 
     def remove_empty_directories(self, path: PurePosixPath) -> None:
-        """Remove a directory if it is empty, and its parents that are empty then. Never raises."""
+        """Remove a directory if it is empty, and the parents that this leaves empty. Never raises."""
         with suppress(OSError):
             while path.parts:
-                with suppress(FileNotFoundError), self.open_directory(path.parent) as parent:
-                    os.rmdir(path.name, dir_fd=parent)
+                with suppress(FileNotFoundError), self.open_directory(path.parent) as parent_fd:
+                    os.rmdir(path.name, dir_fd=parent_fd)
                 path = path.parent
 
     def walk(
-        self, top: PurePosixPath, enter: Callable[[str], bool], optional: Callable[[str], bool]
+        self, top: PurePosixPath, should_visit: Callable[[str], bool], may_skip: Callable[[str], bool]
     ) -> Iterator[tuple[str, os.stat_result]]:
-        """All regular files below a directory, by their paths relative to it, in the order of these (by bytes).
+        """Yield the relative path and the status of each regular file below ``top``, sorted bytewise by path.
 
         Args:
-            enter: Whether to list a directory, or return a file.
-            optional: Whether to skip a directory if this user has no permission to read it.
+            should_visit: Called with a relative path; whether to descend into that directory, or yield that file.
+            may_skip: Whether to skip a directory if this user has no permission to read it.
         """
         try:
-            with self._named(top):
-                folder = self._open(top, create=False)
+            with self._with_full_path_in_errors(top):
+                directory_fd = self._descend_to(top, create=False)
         except FileNotFoundError:
             return
-        yield from self._walk(folder, top, "", enter, optional)
+        yield from self._walk(directory_fd, top, "", should_visit, may_skip)
 
     def _walk(
-        self, folder: int, top: PurePosixPath, start: str, enter: Callable[[str], bool], optional: Callable[[str], bool]
+        self,
+        directory_fd: int,
+        top: PurePosixPath,
+        prefix: str,
+        should_visit: Callable[[str], bool],
+        may_skip: Callable[[str], bool],
     ) -> Iterator[tuple[str, os.stat_result]]:
         try:
-            with self._named(top / start), os.scandir(folder) as found:
-                entries = sorted((_order(entry), entry.name) for entry in found if enter(start + entry.name))
-            for order, name in entries:
+            with self._with_full_path_in_errors(top / prefix), os.scandir(directory_fd) as scanned:
+                entries = sorted(
+                    (_path_sort_key(entry), entry.name) for entry in scanned if should_visit(prefix + entry.name)
+                )
+            for sort_key, name in entries:
                 try:
-                    if not order.endswith(b"/"):
-                        status = os.stat(name, dir_fd=folder, follow_symlinks=False)
+                    if not sort_key.endswith(b"/"):
+                        status = os.stat(name, dir_fd=directory_fd, follow_symlinks=False)
                         if stat.S_ISREG(status.st_mode):
-                            yield start + name, status
+                            yield prefix + name, status
                         continue
-                    inner = os.open(name, _FOLDER, dir_fd=folder)
+                    subdirectory_fd = os.open(name, _DIRECTORY_FLAGS, dir_fd=directory_fd)
                 except (FileNotFoundError, NotADirectoryError):  # removed since
                     continue
                 except PermissionError as error:
-                    if optional(start + name):
+                    if may_skip(prefix + name):
                         continue
-                    error.filename = str(self._top / top / start / name)
+                    error.filename = str(self._top / top / prefix / name)
                     raise
-                yield from self._walk(inner, top, f"{start}{name}/", enter, optional)
+                yield from self._walk(subdirectory_fd, top, f"{prefix}{name}/", should_visit, may_skip)
         finally:
-            os.close(folder)
+            os.close(directory_fd)
 
     @contextmanager
-    def _named(self, path: PurePosixPath) -> Iterator[None]:
+    def _with_full_path_in_errors(self, path: PurePosixPath) -> Iterator[None]:
         """Put the whole path into errors: they have only the part that was opened."""
         try:
             yield
@@ -144,7 +156,7 @@ class NoSymlinkTree:
 
     @staticmethod
     @contextmanager
-    def _opened(path: Path) -> Iterator[int]:
+    def _open_trusted_directory(path: Path) -> Iterator[int]:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             yield descriptor
@@ -152,25 +164,25 @@ class NoSymlinkTree:
             os.close(descriptor)
 
 
-def inherit_descriptor_owner(made: int, model: int) -> None:
+def inherit_descriptor_owner(new_fd: int, reference_fd: int) -> None:
     """As root, give an open file or directory the owner of another one, since the flows may run as that user."""
     if os.geteuid() == 0:
-        found = os.fstat(model)
+        status = os.fstat(reference_fd)
         with suppress(OSError):  # some file systems have no owners
-            os.fchown(made, found.st_uid, found.st_gid)
+            os.fchown(new_fd, status.st_uid, status.st_gid)
 
 
-def _make(name: str, parent: int) -> None:
+def _make_subdirectory(name: str, parent_fd: int) -> None:
     with suppress(FileExistsError):
-        os.mkdir(name, 0o700, dir_fd=parent)
-        made = os.open(name, _FOLDER, dir_fd=parent)
+        os.mkdir(name, 0o700, dir_fd=parent_fd)
+        new_fd = os.open(name, _DIRECTORY_FLAGS, dir_fd=parent_fd)
         try:
-            inherit_descriptor_owner(made, parent)
+            inherit_descriptor_owner(new_fd, parent_fd)
         finally:
-            os.close(made)
-        fsync_directory_fd(parent)
+            os.close(new_fd)
+        fsync_directory_fd(parent_fd)
 
 
-def _order(entry: os.DirEntry[str]) -> bytes:
+def _path_sort_key(entry: os.DirEntry[str]) -> bytes:
     """Sort key that gives the order of whole paths: a directory's name ends with a slash there."""
     return os.fsencode(entry.name) + (b"/" if entry.is_dir(follow_symlinks=False) else b"")

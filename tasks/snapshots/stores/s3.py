@@ -32,86 +32,93 @@ from tasks.snapshots.stores.s3_upload import S3Upload, put_single_part_object
 
 T = TypeVar("T")
 
-#: Entries of a listing: operation, element of the answer, prefix, parameters that continue the listing.
+#: Yields the items of all pages of a listing; see ``S3Store._paginate`` for its arguments.
 S3Paginator = Callable[..., Iterator[dict[str, Any]]]
 
 
 class OriginalObjectVersions:
-    """The objects of a store as they were first written, deleted and overwritten ones included. Read-only except for
-    :meth:`recover`, which deletes nothing.
+    """A view of a store's objects as they were first written, including deleted and overwritten ones.
+
+    It is read-only except for :meth:`recover`, which deletes nothing.
 
     Args:
-        entry: Converts an element of a listing; returns None for objects that no store has written.
+        parse_item: Converts an element of a listing; returns None for objects that no store has written.
     """
 
     def __init__(
-        self, bucket: S3Bucket, pages: S3Paginator, entry: Callable[[dict[str, Any]], ObjectInfo | None]
+        self, bucket: S3Bucket, paginate: S3Paginator, parse_item: Callable[[dict[str, Any]], ObjectInfo | None]
     ) -> None:
-        self._bucket, self._pages, self._entry = bucket, pages, entry
-        self._versions: dict[str, str] = {}
+        self._bucket, self._paginate, self._parse_item = bucket, paginate, parse_item
+        self._first_version_ids: dict[str, str] = {}
         self.name, self.where = bucket.store, bucket.where
 
     def list(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
-        """All objects whose key starts with the prefix, in order of their keys; with ``after``, only those after that
-        key.
+        """Yield the first version of each object whose key starts with the prefix, sorted by key.
+
+        Args:
+            after: Skip keys up to and including this one.
         """
-        following = {"KeyMarker": "NextKeyMarker", "VersionIdMarker": "NextVersionIdMarker"}
-        oldest: dict[str, dict[str, Any]] = {}
-        for found in self._pages("list_object_versions", "Versions", prefix, after, **following):
-            known = oldest.get(found["Key"])
+        continuation = {"KeyMarker": "NextKeyMarker", "VersionIdMarker": "NextVersionIdMarker"}
+        oldest_by_key: dict[str, dict[str, Any]] = {}
+        for version in self._paginate("list_object_versions", "Versions", prefix, after, **continuation):
+            oldest_so_far = oldest_by_key.get(version["Key"])
             # Listings start with the latest version; if two have the same time, the one listed later is older.
-            if known is None or found["LastModified"] <= known["LastModified"]:
-                oldest[found["Key"]] = found
-        for found in oldest.values():
-            entry = self._entry(found)
+            if oldest_so_far is None or version["LastModified"] <= oldest_so_far["LastModified"]:
+                oldest_by_key[version["Key"]] = version
+        for version in oldest_by_key.values():
+            entry = self._parse_item(version)
             if entry is not None:
-                self._versions[entry.key] = found["VersionId"]
+                self._first_version_ids[entry.key] = version["VersionId"]
                 yield entry
 
     def get(self, key: str) -> bytes:
-        """Return a small object; raises :class:`tasks.errors.StoreMissing` if no version of it is left."""
+        """Read the first version of a small object.
+
+        Raises:
+            StoreMissing: No version of the object is left.
+        """
         return join_object_chunks(
-            key, read_s3_object(self._bucket, key, version=self._version(key)), MAX_SMALL_OBJECT_BYTES
+            key, read_s3_object(self._bucket, key, version=self._first_version_id(key)), MAX_SMALL_OBJECT_BYTES
         )
 
     def in_time(self, work: Callable[[], T]) -> T:
-        """Run work; each request has its own time limit."""
+        """Call the function directly: each request has its own timeout."""
         return work()
 
     def recover(self, key: str) -> None:
         """Make the first version of an object the current one again. May be repeated."""
-        given = self._bucket.new_object_params(data=key.startswith("data/"))
-        if "Tagging" in given:
-            given["TaggingDirective"] = "REPLACE"
+        params = self._bucket.new_object_params(data=key.startswith("data/"))
+        if "Tagging" in params:
+            params["TaggingDirective"] = "REPLACE"
         source = {
             "Bucket": self._bucket.settings.bucket,
             "Key": self._bucket.full_key(key),
-            "VersionId": self._version(key),
+            "VersionId": self._first_version_id(key),
         }
         with self._bucket.translate_errors(f"recover {key}"):
-            self._bucket.copy(source, key, given)
+            self._bucket.copy(source, key, params)
 
-    def _version(self, key: str) -> str:
-        if key not in self._versions and not any(entry.key == key for entry in self.list(key)):
+    def _first_version_id(self, key: str) -> str:
+        if key not in self._first_version_ids and not any(entry.key == key for entry in self.list(key)):
             raise StoreMissing(f"store {self.name}: no version of {key} is left")
-        return self._versions[key]
+        return self._first_version_ids[key]
 
 
 class S3Store:
-    """Objects in a bucket, below the prefix and the cluster's name.
+    """A store that keeps objects in a bucket, below the configured prefix and ``folder``, the cluster's name.
 
     In a versioned bucket a deleted object is only hidden: its data stays until a lifecycle rule of the bucket removes
     noncurrent versions. With object lock, versions can't be removed before the lock ends.
 
     Args:
-        used: File of the :class:`tasks.snapshots.stores.base.LastSeenRecord`; None to keep no record.
+        record_file: File of the :class:`tasks.snapshots.stores.base.LastSeenRecord`; None to keep no record.
     """
 
-    def __init__(self, name: str, settings: S3Settings, folder: str, used: Path | None = None) -> None:
+    def __init__(self, name: str, settings: S3Settings, folder: str, record_file: Path | None = None) -> None:
         self.name = name
         self._bucket = S3Bucket(name, settings, folder)
         self.where = self._bucket.where
-        self.record = LastSeenRecord(used, name, self.where)
+        self.record = LastSeenRecord(record_file, name, self.where)
 
     def upload(self, key: str, *, size_hint: int | None = None) -> S3Upload:
         """Start writing a large object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
@@ -133,90 +140,99 @@ class S3Store:
             return False
 
     def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
-        """Return an object of limited size."""
+        """Read an object of at most ``limit`` bytes into memory."""
         return join_object_chunks(key, self.read(key), limit)
 
     def read(self, key: str, start: int = 0) -> Iterator[bytes]:
-        """The bytes of an object from an offset on."""
+        """Yield an object's content in chunks, from byte offset ``start`` on."""
         return read_s3_object(self._bucket, check_object_key(key), start)
 
     def head(self, key: str) -> ObjectInfo | None:
-        """The object's size, its time and, if these credentials may read that, the end of its lock."""
-        found = self._bucket.head(check_object_key(key))
-        if found is None:
+        """Return an object's size, time and (if the credentials may read it) lock expiry; None if it is missing."""
+        response = self._bucket.head(check_object_key(key))
+        if response is None:
             return None
-        return ObjectInfo(key, found["ContentLength"], _utc(found["LastModified"]), _locked_until(found))
+        return ObjectInfo(
+            key, response["ContentLength"], _to_utc(response["LastModified"]), _parse_lock_expiry(response)
+        )
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        """All objects whose key starts with the prefix, in order of their keys."""
-        for found in self._pages("list_objects_v2", "Contents", prefix, ContinuationToken="NextContinuationToken"):
-            entry = self._listed(found)
+        """Yield all objects whose key starts with the prefix, sorted by key."""
+        for item in self._paginate("list_objects_v2", "Contents", prefix, ContinuationToken="NextContinuationToken"):
+            entry = self._parse_listing_item(item)
             if entry is not None:
                 yield entry
 
-    def _listed(self, found: dict[str, Any]) -> ObjectInfo | None:
-        key = found["Key"].removeprefix(self._bucket.key_prefix)
+    def _parse_listing_item(self, item: dict[str, Any]) -> ObjectInfo | None:
+        key = item["Key"].removeprefix(self._bucket.key_prefix)
         if not is_valid_object_key(key):
             return None
-        return ObjectInfo(key, found["Size"], _utc(found["LastModified"]))
+        return ObjectInfo(key, item["Size"], _to_utc(item["LastModified"]))
 
     def delete(self, key: str) -> None:
         """Remove an object."""
         self._bucket.call_on_object("delete_object", check_object_key(key), "remove")
 
     def sweep(self, older_than: datetime) -> tuple[str, ...]:
-        """Abort uploads that were started before that time."""
-        swept = []
-        following = {"KeyMarker": "NextKeyMarker", "UploadIdMarker": "NextUploadIdMarker"}
-        for found in list(self._pages("list_multipart_uploads", "Uploads", "", **following)):
-            upload = found["UploadId"]
-            if found["Initiated"] < older_than:
-                key = found["Key"].removeprefix(self._bucket.key_prefix)
-                self._bucket.call_on_object("abort_multipart_upload", key, "abort the upload of", UploadId=upload)
-                swept.append(f"upload of {key}")
-        return tuple(sorted(swept))
+        """Abort multipart uploads that started before ``older_than``, and return a description of each."""
+        aborted = []
+        continuation = {"KeyMarker": "NextKeyMarker", "UploadIdMarker": "NextUploadIdMarker"}
+        for item in list(self._paginate("list_multipart_uploads", "Uploads", "", **continuation)):
+            upload_id = item["UploadId"]
+            if item["Initiated"] < older_than:
+                key = item["Key"].removeprefix(self._bucket.key_prefix)
+                self._bucket.call_on_object("abort_multipart_upload", key, "abort the upload of", UploadId=upload_id)
+                aborted.append(f"upload of {key}")
+        return tuple(sorted(aborted))
 
     def describe_lifecycle_problem(self) -> str:
-        """See :func:`find_lifecycle_problem`; empty also if these credentials can't read the rules."""
+        """Describe a problem with the bucket's lifecycle rules; see :func:`find_lifecycle_problem`.
+
+        Returns:
+            Empty if there is no problem, or if the credentials can't read the rules.
+        """
         try:
             with self._bucket.translate_errors("read the lifecycle rules"):
                 rules = self._bucket.call("get_bucket_lifecycle_configuration").get("Rules", ())
         except StoreError as error:
-            answer = parse_s3_error_response(error.__cause__)
-            if answer is None or answer.code != "NoSuchLifecycleConfiguration":
+            response = parse_s3_error_response(error.__cause__)
+            if response is None or response.code != "NoSuchLifecycleConfiguration":
                 return ""
             rules = ()
         settings = self._bucket.settings
         return find_lifecycle_problem(rules, self._bucket.key_prefix, settings.tags, versions=settings.lock != "none")
 
     def originals(self) -> OriginalObjectVersions:
-        """The first version of every object."""
-        return OriginalObjectVersions(self._bucket, self._pages, self._listed)
+        """Return a view of the first version of every object."""
+        return OriginalObjectVersions(self._bucket, self._paginate, self._parse_listing_item)
 
     def in_time(self, work: Callable[[], T]) -> T:
-        """Run work; each request has its own time limit."""
+        """Call the function directly: each request has its own timeout."""
         return work()
 
     def close(self) -> None:
         """Close connections."""
         self._bucket.close()
 
-    def _pages(
-        self, operation: str, part: str, prefix: str, after: str = "", **following: str
+    def _paginate(
+        self, operation: str, result_key: str, prefix: str, after: str = "", **continuation: str
     ) -> Iterator[dict[str, Any]]:
-        """The elements of all pages of a listing.
+        """Yield the items of all pages of a listing.
 
         Args:
-            following: For each parameter that continues the listing, the element of the response with its value.
+            result_key: The element of the response that contains the items, such as ``Contents``.
+            continuation: For each parameter that continues the listing, the element of the response with its value.
         """
         params: dict[str, Any] = {"KeyMarker": self._bucket.full_key(after)} if after else {}
         while True:
             with self._bucket.translate_errors(f"list {self.where}"):
-                answer = self._bucket.call(operation, Prefix=self._bucket.full_key(prefix), **params)
-            yield from answer.get(part, ())
-            if not answer.get("IsTruncated"):
+                response = self._bucket.call(operation, Prefix=self._bucket.full_key(prefix), **params)
+            yield from response.get(result_key, ())
+            if not response.get("IsTruncated"):
                 return
-            params = {ours: answer[theirs] for ours, theirs in following.items() if answer.get(theirs)}
+            params = {
+                parameter: response[element] for parameter, element in continuation.items() if response.get(element)
+            }
             if not params:
                 raise StoreError(
                     f"store {self.name}: the server returned an incomplete listing",
@@ -224,19 +240,19 @@ class S3Store:
                 )
 
 
-def _locked_until(found: dict[str, Any]) -> datetime | None:
-    if found.get("ObjectLockLegalHoldStatus") == "ON":
+def _parse_lock_expiry(response: dict[str, Any]) -> datetime | None:
+    if response.get("ObjectLockLegalHoldStatus") == "ON":
         return datetime.max.replace(tzinfo=UTC)
-    until = found.get("ObjectLockRetainUntilDate")
-    return _utc(until) if isinstance(until, datetime) else None
+    until = response.get("ObjectLockRetainUntilDate")
+    return _to_utc(until) if isinstance(until, datetime) else None
 
 
-def _utc(when: datetime) -> datetime:
-    return when.astimezone(UTC)
+def _to_utc(timestamp: datetime) -> datetime:
+    return timestamp.astimezone(UTC)
 
 
 def find_lifecycle_problem(
-    rules: Iterable[dict[str, Any]], top: str, tags: Mapping[str, str], *, versions: bool = False
+    rules: Iterable[dict[str, Any]], key_prefix: str, tags: Mapping[str, str], *, versions: bool = False
 ) -> str:
     """Describe the first of a bucket's lifecycle rules that removes or archives current objects below a prefix.
 
@@ -244,17 +260,19 @@ def find_lifecycle_problem(
     Source: Amazon S3 API, "LifecycleRule".
     """
     for rule in rules:
-        given = rule.get("Filter", {})
-        given = given.get("And", given)
-        prefix = given.get("Prefix", rule.get("Prefix", ""))
-        wanted = [*given.get("Tags", ()), *([given["Tag"]] if "Tag" in given else [])]
-        if rule["Status"] != "Enabled" or not (top.startswith(prefix) or prefix.startswith(top)):
+        rule_filter = rule.get("Filter", {})
+        rule_filter = rule_filter.get("And", rule_filter)
+        prefix = rule_filter.get("Prefix", rule.get("Prefix", ""))
+        rule_tags = list(rule_filter.get("Tags", ()))
+        if "Tag" in rule_filter:
+            rule_tags.append(rule_filter["Tag"])
+        if rule["Status"] != "Enabled" or not (key_prefix.startswith(prefix) or prefix.startswith(key_prefix)):
             continue
-        if any(tags.get(tag["Key"]) != tag["Value"] for tag in wanted):
+        if any(tags.get(tag["Key"]) != tag["Value"] for tag in rule_tags):
             continue
         if rule.get("Expiration", {}).keys() & {"Days", "Date"}:
             return f"its lifecycle rule {rule.get('ID', '')!r} deletes snapshots by age, even those that must be kept"
-        if any(one.get("StorageClass") in S3_ARCHIVE_CLASSES for one in rule.get("Transitions", ())):
+        if any(transition.get("StorageClass") in S3_ARCHIVE_CLASSES for transition in rule.get("Transitions", ())):
             return f"its lifecycle rule {rule.get('ID', '')!r} archives snapshots, so that restores take hours longer"
         versions = versions and "NoncurrentVersionExpiration" not in rule
     return "no lifecycle rule removes noncurrent versions: deleted snapshots take up space forever" if versions else ""

@@ -25,9 +25,9 @@ _REQUEST_ATTEMPTS = 6  # with waits of up to 1, 2, 4, 8, 16 s (botocore's standa
 _CONNECT_TIMEOUT = 5.0
 _READ_TIMEOUT = 60.0  # seconds without a byte
 #: S3 and the services that issue credentials, as botocore's list of endpoints calls them.
-_SERVICES = frozenset({"s3", "sts", "sso", "portal.sso", "oidc"})
-_CONNECTIONS = 16  # maximum kept open: three parts of each of several uploads, or the catalog's parallel reads
-_BUNDLES = (
+_USED_SERVICES = frozenset({"s3", "sts", "sso", "portal.sso", "oidc"})
+_MAX_CONNECTIONS = 16  # maximum kept open: three parts of each of several uploads, or the catalog's parallel reads
+_SYSTEM_CA_BUNDLES = (
     "/etc/ssl/certs/ca-certificates.crt",  # Debian, Alpine, Arch
     "/etc/pki/tls/certs/ca-bundle.crt",  # Fedora, RHEL
     "/etc/ssl/ca-bundle.pem",  # SUSE
@@ -35,17 +35,20 @@ _BUNDLES = (
 
 
 def read_s3_credentials(settings: S3Settings) -> dict[str, str]:
-    """The configured credentials, as boto3 calls them; empty if boto3 finds them (environment, profile, instance role).
+    """Resolve the store's credentials into keyword arguments for boto3.
+
+    Returns:
+        Empty if none are configured; boto3 then finds them in the environment, a profile or the instance role.
 
     Raises:
         InputError: A secret is not available.
     """
-    given = {
+    references = {
         "aws_access_key_id": settings.access_key,
         "aws_secret_access_key": settings.secret_key,
         "aws_session_token": settings.session_token,
     }
-    return {name: resolve_secret(ref).reveal() for name, ref in given.items() if ref}
+    return {name: resolve_secret(reference).reveal() for name, reference in references.items() if reference}
 
 
 def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
@@ -62,23 +65,23 @@ def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
     import botocore.session
     from botocore.config import Config
 
-    inner = botocore.session.Session(profile=settings.profile)
-    inner.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_s3_timestamp)
-    _forget_other_services(inner)
-    session = boto3.session.Session(botocore_session=inner, region_name=settings.region)
-    secure = settings.endpoint is None or settings.endpoint.startswith("https")
+    botocore_session = botocore.session.Session(profile=settings.profile)
+    botocore_session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_s3_timestamp)
+    _forget_other_services(botocore_session)
+    session = boto3.session.Session(botocore_session=botocore_session, region_name=settings.region)
+    uses_tls = settings.endpoint is None or settings.endpoint.startswith("https")
     config = Config(
         signature_version="s3v4",
         connect_timeout=_CONNECT_TIMEOUT,
         read_timeout=_READ_TIMEOUT,
-        max_pool_connections=_CONNECTIONS,
+        max_pool_connections=_MAX_CONNECTIONS,
         tcp_keepalive=True,
         retries={"mode": "standard", "total_max_attempts": _REQUEST_ATTEMPTS},
         # s3_upload computes the checksums, as not every server accepts them; boto3 checks those of responses.
         request_checksum_calculation="when_required",
         response_checksum_validation="when_supported",
         # With TLS a checksum of the payload is enough; without TLS the payload has to be signed.
-        s3={"addressing_style": "path" if settings.path_style else "virtual", "payload_signing_enabled": not secure},
+        s3={"addressing_style": "path" if settings.path_style else "virtual", "payload_signing_enabled": not uses_tls},
         user_agent_extra="etcd-flows",
     )
     ca = find_s3_ca_bundle(settings.ca)
@@ -89,7 +92,7 @@ def _forget_other_services(session: Any) -> None:
     """Drop the endpoints of some 300 other AWS services, which botocore would keep in memory: 4 MB."""
     for partition in session.get_component("data_loader").load_data("endpoints")["partitions"]:
         services = partition["services"]
-        for name in services.keys() - _SERVICES:
+        for name in services.keys() - _USED_SERVICES:
             del services[name]
 
 
@@ -100,16 +103,19 @@ def parse_s3_timestamp(value: Any) -> datetime:
     if isinstance(value, str) and value.endswith("Z") and value[:2] == "20":
         with suppress(ValueError):
             return datetime.fromisoformat(value)
-    found: datetime = parse_timestamp(value)
-    return found
+    timestamp: datetime = parse_timestamp(value)
+    return timestamp
 
 
 def find_s3_ca_bundle(ca: Path | None) -> str | None:
-    """The file with the CAs that are trusted to sign the server's certificate.
+    """Choose the file of CA certificates that verifies the server's certificate.
+
+    Args:
+        ca: The store's ``ca`` setting.
 
     Returns:
-        The file; else that of SSL_CERT_FILE or the machine, which botocore would ignore. None if botocore chooses: the
-        file in AWS_CA_BUNDLE or, on a machine without CAs, its own list of public ones.
+        ``ca`` if it is set; else SSL_CERT_FILE or the machine's bundle, which botocore would ignore. None lets botocore
+        choose: AWS_CA_BUNDLE or, on a machine without CAs, its own list of public ones.
 
     Raises:
         StoreError: The file can't be used.
@@ -126,20 +132,20 @@ def find_s3_ca_bundle(ca: Path | None) -> str | None:
         return str(ca)
     if os.environ.get("AWS_CA_BUNDLE"):
         return None  # botocore reads it itself
-    found = ssl.get_default_verify_paths().cafile
-    return next((path for path in (found, *_BUNDLES) if path and Path(path).is_file()), None)
+    default_file = ssl.get_default_verify_paths().cafile
+    return next((path for path in (default_file, *_SYSTEM_CA_BUNDLES) if path and Path(path).is_file()), None)
 
 
 @dataclass
 class S3Bucket:
-    """Requests to one bucket. Threads may share it."""
+    """Sends requests to one bucket. Thread-safe."""
 
     store: str
     settings: S3Settings
     folder: str  # the cluster's name; names in the bucket are PREFIX + FOLDER/ + KEY
     supports_checksums: bool | None = None  # whether the server supports checksums other than MD5; None: unknown
-    _made: Any = None
-    _used: int = 0  # hash of the client's credentials
+    _cached_client: Any = None
+    _credentials_hash: int = 0  # hash of the client's credentials
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
     @property
@@ -155,14 +161,14 @@ class S3Bucket:
     @property
     def is_amazon(self) -> bool:
         """Whether the server is Amazon's, through any kind of endpoint: VPC, FIPS, dual-stack."""
-        return ".amazonaws." in (urlsplit(self._client().meta.endpoint_url).hostname or "")
+        return ".amazonaws." in (urlsplit(self._get_client().meta.endpoint_url).hostname or "")
 
     @contextmanager
-    def translate_errors(self, doing: str) -> Iterator[None]:
+    def translate_errors(self, action: str) -> Iterator[None]:
         """Turn boto3's exceptions into a :class:`tasks.errors.StoreError` that names this bucket."""
         bucket, region = self.settings.bucket, self.settings.region
         endpoint = self.settings.endpoint or f"AWS ({region})"
-        with translate_s3_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), doing):
+        with translate_s3_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), action):
             yield
 
     def call(self, operation: str, **params: Any) -> dict[str, Any]:
@@ -175,120 +181,132 @@ class S3Bucket:
         """
         from botocore.exceptions import ClientError
 
-        client = self._client()
+        client = self._get_client()
         try:
-            answer: dict[str, Any] = getattr(client, operation)(Bucket=self.settings.bucket, **params)
-            return answer
+            response: dict[str, Any] = getattr(client, operation)(Bucket=self.settings.bucket, **params)
+            return response
         except ClientError as error:
-            refusal = parse_s3_error_response(error)
-            if not refusal or refusal.status not in (400, 401, 403) or self._client(refused=client) is client:
+            error_response = parse_s3_error_response(error)
+            if (
+                not error_response
+                or error_response.status not in (400, 401, 403)
+                or self._get_client(rejected_client=client) is client
+            ):
                 raise
         return self.call(operation, **params)
 
-    def call_on_object(self, operation: str, key: str, doing: str, **params: Any) -> dict[str, Any]:
+    def call_on_object(self, operation: str, key: str, action: str, **params: Any) -> dict[str, Any]:
         """Send a request for one of the store's objects and return the response.
 
         Args:
-            doing: The operation, as in "can't DOING KEY".
+            action: The operation, as in "can't DOING KEY".
         """
-        with self.translate_errors(f"{doing} {key}"):
+        with self.translate_errors(f"{action} {key}"):
             return self.call(operation, Key=self.full_key(key), **params)
 
-    def copy(self, source: dict[str, str], key: str, given: dict[str, Any]) -> None:
+    def copy(self, source: dict[str, str], key: str, params: dict[str, Any]) -> None:
         """Copy an object, or a version of one, to a key of the store: on the server, and in parts if it is large."""
-        self._client().copy(source, self.settings.bucket, self.full_key(key), ExtraArgs=given)
+        self._get_client().copy(source, self.settings.bucket, self.full_key(key), ExtraArgs=params)
 
     def head(self, key: str) -> dict[str, Any] | None:
-        """The response to HeadObject, None if the object does not exist."""
+        """Return the response to HeadObject, or None if the object does not exist."""
         from botocore.exceptions import ClientError
 
         with self.translate_errors(f"check {key}"):
             try:
                 return self.call("head_object", Key=self.full_key(key))
             except ClientError as error:
-                answer = parse_s3_error_response(error)
-                if answer is None or answer.status == 404:
+                response = parse_s3_error_response(error)
+                if response is None or response.status == 404:
                     return None
                 # A response to HEAD has no body, so it gives no reason. A listing with the same credentials does.
                 self.call("list_objects_v2", Prefix=self.full_key(key), MaxKeys=1)
                 raise
 
     def full_key(self, key: str) -> str:
-        """An object's name in the bucket."""
+        """Return an object's name in the bucket: the key with the store's prefix."""
         return f"{self.key_prefix}{key}"
 
     def new_object_params(self, *, data: bool) -> dict[str, Any]:
-        """Parameters of a new object: content type, encryption, storage class, tags and lock.
+        """Return the request parameters for a new object: content type, encryption, storage class, tags and lock.
 
         Args:
-            data: Whether it is one of the large objects; only they get the storage class and the tags.
+            data: Whether the object is a snapshot's data; only that gets the storage class and the tags.
         """
         settings = self.settings
-        found: dict[str, Any] = {"ContentType": "application/octet-stream" if data else "application/json"}
+        params: dict[str, Any] = {"ContentType": "application/octet-stream" if data else "application/json"}
         if settings.server_side_encryption != "none":
-            found["ServerSideEncryption"] = settings.server_side_encryption
+            params["ServerSideEncryption"] = settings.server_side_encryption
         if data and settings.storage_class:
-            found["StorageClass"] = settings.storage_class
+            params["StorageClass"] = settings.storage_class
         if data and settings.tags:
-            found["Tagging"] = urlencode(settings.tags, quote_via=quote)  # only AWS decodes + as a space
+            params["Tagging"] = urlencode(settings.tags, quote_via=quote)  # only AWS decodes + as a space
         if settings.lock != "none":
-            found["ObjectLockMode"] = settings.lock.upper()
-            found["ObjectLockRetainUntilDate"] = self.object_lock_expiry()
-        return found
+            params["ObjectLockMode"] = settings.lock.upper()
+            params["ObjectLockRetainUntilDate"] = self.object_lock_expiry()
+        return params
 
     def object_lock_expiry(self) -> datetime:
-        """When the lock of an object that is completed now ends, UTC."""
+        """Return when the lock of an object that is completed now will expire, in UTC."""
         return datetime.now(UTC).replace(microsecond=0) + self.settings.lock_for
 
     def close(self) -> None:
         """Close the connections."""
         with self._lock:
-            made, self._made = self._made, None
-        if made is not None:
-            made.close()
+            client, self._cached_client = self._cached_client, None
+        if client is not None:
+            client.close()
 
-    def _client(self, refused: Any = None) -> Any:
+    def _get_client(self, rejected_client: Any = None) -> Any:
         """The client; a new one if the server rejected this one and the credentials have changed since."""
         with self._lock:
-            if self._made is None or self._made is refused:
+            if self._cached_client is None or self._cached_client is rejected_client:
                 credentials = read_s3_credentials(self.settings)
-                used = hash(frozenset(credentials.items()))
-                if self._made is None or used != self._used:
-                    self._made, self._used = make_s3_client(self.settings, credentials), used
-            return self._made
+                credentials_hash = hash(frozenset(credentials.items()))
+                if self._cached_client is None or credentials_hash != self._credentials_hash:
+                    self._cached_client, self._credentials_hash = (
+                        make_s3_client(self.settings, credentials),
+                        credentials_hash,
+                    )
+            return self._cached_client
 
 
 def encode_checksum_header(digest: bytes) -> str:
-    """Encode a checksum for a header."""
+    """Encode a binary checksum in Base64, as S3's checksum headers require."""
     return base64.b64encode(digest).decode()
 
 
 S3_READ_CHUNK_BYTES = 1 << 20
-_ATTEMPTS = 6  # in a row, without receiving a byte
+_READ_ATTEMPTS = 6  # in a row, without receiving a byte
 _FIRST_WAIT = 0.5  # seconds; doubled each time
 
 
 def read_s3_object(bucket: S3Bucket, key: str, start: int = 0, version: str = "") -> Iterator[bytes]:
-    """The bytes of an object from an offset on; see :class:`tasks.snapshots.stores.base.SnapshotStore`.
+    """Yield an object's content in chunks, from byte offset ``start`` on. Interrupted reads are resumed.
 
     ``If-Match`` makes sure that a resumed read continues with the same object.
 
     Args:
         version: Version id; empty for the current version.
+
+    Raises:
+        StoreMissing: The object does not exist.
+        StoreCorrupt: The object was replaced while it was read.
+        StoreUnavailable: Several attempts in a row received no data.
     """
     position, etag, failures = start, "", 0
     while True:
         try:
             with bucket.translate_errors(f"read {key}"):
-                answer = _get(bucket, key, position, etag, version)
-                if answer is None:
+                response = _request_remaining_bytes(bucket, key, position, etag, version)
+                if response is None:
                     return
-                etag = answer["ETag"]
-                with closing(answer["Body"]) as body:
-                    for piece in body.iter_chunks(S3_READ_CHUNK_BYTES):
-                        position += len(piece)
+                etag = response["ETag"]
+                with closing(response["Body"]) as body:
+                    for chunk in body.iter_chunks(S3_READ_CHUNK_BYTES):
+                        position += len(chunk)
                         failures = 0
-                        yield piece
+                        yield chunk
             return
         except StoreConflict as error:
             raise StoreCorrupt(
@@ -298,12 +316,14 @@ def read_s3_object(bucket: S3Bucket, key: str, start: int = 0, version: str = ""
             ) from error
         except StoreUnavailable:
             failures += 1
-            if failures == _ATTEMPTS:
+            if failures == _READ_ATTEMPTS:
                 raise
             time.sleep(_FIRST_WAIT * 2 ** (failures - 1) * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
 
 
-def _get(bucket: S3Bucket, key: str, position: int, etag: str, version: str) -> dict[str, Any] | None:
+def _request_remaining_bytes(
+    bucket: S3Bucket, key: str, position: int, etag: str, version: str
+) -> dict[str, Any] | None:
     """Request the rest of an object; None if nothing is left."""
     from botocore.exceptions import ClientError
 
@@ -315,7 +335,7 @@ def _get(bucket: S3Bucket, key: str, position: int, etag: str, version: str) -> 
     try:
         return bucket.call("get_object", Key=bucket.full_key(key), **params)
     except ClientError as error:
-        answer = parse_s3_error_response(error)
-        if position and answer is not None and answer.status == 416:
+        response = parse_s3_error_response(error)
+        if position and response is not None and response.status == 416:
             return None
         raise

@@ -29,29 +29,33 @@ class S3ErrorResponse:
     headers: dict[str, str]
 
 
-#: Codes or patterns of an error, its class, its meaning, and the remedy. Words in braces: see :func:`_facts`.
+#: Codes or patterns of an error, its class, its meaning, and the remedy. Words in braces: see
+#: :func:`_response_placeholders`.
 S3ErrorExplanation = tuple[str, type[StoreError], str, str]
 
-_KEYS = "check access_key and secret_key of this store (or the profile, environment or role that boto3 takes them from)"
-_NO_S3 = (
+_CHECK_KEYS_REMEDY = (
+    "check access_key and secret_key of this store (or the profile, environment or role that boto3 takes them from)"
+)
+_NOT_AN_S3_SERVER = (
     "{endpoint} is not an S3 server",
     "check host and port of the endpoint; use the S3 API, not the console or a web site",
 )
-_AGAIN = "run again; if it persists, the data is damaged, or a proxy modifies it"
+_RUN_AGAIN_REMEDY = "run again; if it persists, the data is damaged, or a proxy modifies it"
 
 #: For a response with status 413, which S3 servers don't use: parts of a snapshot have 5 MiB, stored changes up to 16.
-_TOO_LARGE = (
+_REQUEST_TOO_LARGE = (
     "a proxy in front of {endpoint} limits the size of requests (HTTP 413)",
     "raise that limit to 32 MiB or more (nginx: client_max_body_size)",
 )
 
 #: By the codes of error responses.
-_ANSWERS: tuple[S3ErrorExplanation, ...] = (
+_RESPONSE_EXPLANATIONS: tuple[S3ErrorExplanation, ...] = (
     (
         "AccessDenied AllAccessDisabled 403",
         StoreError,
-        "these credentials have no permission for that in bucket {bucket}: {right} is refused",
-        "allow {right}{also} on the bucket and its objects (also in the bucket's policy), or use other credentials",
+        "these credentials have no permission for that in bucket {bucket}: {permission} is refused",
+        "allow {permission}{also} on the bucket and its objects (also in the bucket's policy), or use other "
+        "credentials",
     ),
     (
         "NoSuchBucket",
@@ -60,12 +64,12 @@ _ANSWERS: tuple[S3ErrorExplanation, ...] = (
         "check bucket, endpoint and region in the cluster file; create the bucket if it is new",
     ),
     ("NoSuchKey 404", StoreMissing, "there is no such object in bucket {bucket}", ""),
-    ("InvalidAccessKeyId", StoreError, "unknown access key id", _KEYS),
+    ("InvalidAccessKeyId", StoreError, "unknown access key id", _CHECK_KEYS_REMEDY),
     (
         "SignatureDoesNotMatch",
         StoreError,
         "the secret key does not belong to the access key id, or a proxy modifies requests",
-        _KEYS + "; if they are right, check for a proxy that modifies requests",
+        _CHECK_KEYS_REMEDY + "; if they are right, check for a proxy that modifies requests",
     ),
     (
         "ExpiredToken TokenRefreshRequired InvalidToken",
@@ -109,20 +113,20 @@ _ANSWERS: tuple[S3ErrorExplanation, ...] = (
         "BadDigest InvalidDigest XAmzContentSHA256Mismatch XAmzContentChecksumMismatch",
         StoreCorrupt,
         "checksum mismatch: data was modified in transfer",
-        _AGAIN,
+        _RUN_AGAIN_REMEDY,
     ),
     ("PreconditionFailed", StoreConflict, "the object was replaced", "find out what else writes to the bucket"),
     (
         "NotImplemented InvalidRequest InvalidArgument InvalidStorageClass ObjectLockConfigurationNotFoundError",
         StoreError,
-        "the server refuses the request{said}",
+        "the server refuses the request{server_message}",
         "check whether it supports the storage class, tags and server-side encryption, and whether the bucket has "
         "object lock; remove unsupported settings of this store",
     ),
 )
 
 #: Without a response: by patterns in the messages and class names of the exceptions; the first match applies.
-_FAILURES: tuple[S3ErrorExplanation, ...] = (
+_EXCEPTION_EXPLANATIONS: tuple[S3ErrorExplanation, ...] = (
     (
         "CredentialsError|CredentialRetrievalError",
         StoreError,
@@ -130,8 +134,8 @@ _FAILURES: tuple[S3ErrorExplanation, ...] = (
         "set access_key and secret_key of this store by reference, or a profile; or set AWS_ACCESS_KEY_ID and "
         "AWS_SECRET_ACCESS_KEY for the process that runs the flow",
     ),
-    ("ResponseParserError", StoreError, *_NO_S3),
-    ("FlexibleChecksumError", StoreCorrupt, "checksum mismatch", _AGAIN),
+    ("ResponseParserError", StoreError, *_NOT_AN_S3_SERVER),
+    ("FlexibleChecksumError", StoreCorrupt, "checksum mismatch", _RUN_AGAIN_REMEDY),
     (
         "Hostname mismatch|IP address mismatch|doesn't match",
         StoreError,
@@ -189,7 +193,7 @@ _FAILURES: tuple[S3ErrorExplanation, ...] = (
     ),
 )
 
-_RIGHTS = {
+_PERMISSION_BY_OPERATION = {
     "HeadObject": "s3:GetObject",
     "ListObjectsV2": "s3:ListBucket",
     "ListObjectVersions": "s3:ListBucketVersions",
@@ -200,20 +204,20 @@ _RIGHTS = {
     "CopyObject": "s3:PutObject",
     "UploadPartCopy": "s3:PutObject",
 }
-#: Rights that the same operations need in some cases.
-_MORE_RIGHTS = {
+#: Permissions that the same operations need in some cases.
+_ADDITIONAL_PERMISSIONS = {
     "s3:PutObject": " (with `tags` also s3:PutObjectTagging, with `lock` s3:PutObjectRetention)",
     "s3:GetObject": " (for `snapshots undelete` also s3:GetObjectVersion)",
 }
 
 
 @contextmanager
-def translate_s3_errors(place: dict[str, str], doing: str) -> Iterator[None]:
+def translate_s3_errors(location: dict[str, str], action: str) -> Iterator[None]:
     """Turn boto3's exceptions, and those of a missing secret, into a :class:`tasks.errors.StoreError`.
 
     Args:
-        place: Values for the placeholders ``store``, ``bucket``, ``endpoint`` and ``region`` in explanations.
-        doing: The operation, as in "can't DOING".
+        location: Values for the placeholders ``store``, ``bucket``, ``endpoint`` and ``region`` in explanations.
+        action: The operation, as in "can't DOING".
     """
     from botocore.exceptions import BotoCoreError, ClientError
     from botocore.parsers import ResponseParserError
@@ -222,75 +226,84 @@ def translate_s3_errors(place: dict[str, str], doing: str) -> Iterator[None]:
     try:
         yield
     except InputError as error:
-        raise StoreError(f"store {place['store']}: can't {doing}: {error.message}", remedy=error.remedy) from error
+        raise StoreError(f"store {location['store']}: can't {action}: {error.message}", remedy=error.remedy) from error
     except (BotoCoreError, ClientError, ResponseParserError, HTTPError, OSError, ValueError) as error:
-        answer = parse_s3_error_response(error)
-        kind, why, remedy = _without_answer(error) if answer is None else _of_answer(answer)
-        facts = place | (_facts(answer) if answer else {"error": error})
-        raise kind(
-            f"store {place['store']}: can't {doing}: {why.format(**facts)}", remedy=remedy.format(**facts) or None
+        response = parse_s3_error_response(error)
+        error_class, reason, remedy = _explain_exception(error) if response is None else _explain_response(response)
+        placeholders = location | (_response_placeholders(response) if response else {"error": error})
+        raise error_class(
+            f"store {location['store']}: can't {action}: {reason.format(**placeholders)}",
+            remedy=remedy.format(**placeholders) or None,
         ) from error
 
 
 def parse_s3_error_response(error: BaseException | None) -> S3ErrorResponse | None:
-    """The server's response in an exception, None if there was none."""
+    """Extract the server's error response from a botocore exception; None if the server did not respond."""
     response = getattr(error, "response", None)
     if not isinstance(response, dict) or "Error" not in response:
         return None
-    meta = response.get("ResponseMetadata", {})
+    metadata = response.get("ResponseMetadata", {})
     facts = response["Error"]
     operation = getattr(error, "operation_name", "")
-    status = int(meta.get("HTTPStatusCode", 0))
-    return S3ErrorResponse(str(facts.get("Code", status)), status, operation, facts, meta.get("HTTPHeaders", {}))
+    status = int(metadata.get("HTTPStatusCode", 0))
+    return S3ErrorResponse(str(facts.get("Code", status)), status, operation, facts, metadata.get("HTTPHeaders", {}))
 
 
-def _of_answer(answer: S3ErrorResponse) -> tuple[type[StoreError], str, str]:
-    """Class, meaning and remedy of an error response."""
-    if answer.status == 413:
-        return StoreError, *_TOO_LARGE
-    coded = not answer.code.isdigit() or answer.operation.startswith("Head")
+def _explain_response(response: S3ErrorResponse) -> tuple[type[StoreError], str, str]:
+    """Return the error class, and the templates of reason and remedy, for an error response."""
+    if response.status == 413:
+        return StoreError, *_REQUEST_TOO_LARGE
+    has_s3_code = not response.code.isdigit() or response.operation.startswith("Head")
     # HTML with one of these three statuses comes from a load balancer whose S3 server is down.
-    if not coded and answer.status not in (502, 503, 504) and "xml" not in answer.headers.get("content-type", "xml"):
-        return StoreError, *_NO_S3
-    for codes, kind, why, remedy in _ANSWERS:
-        if answer.code in codes.split():
-            return kind, f"{why} ({{code}})", remedy
-    busy = ("OperationAborted", "RequestTimeout", "Throttling", "ThrottlingException")
-    if answer.status >= 500 or answer.status == 429 or answer.code in busy:
-        slow = answer.code == "SlowDown" or answer.status in (429, 503)
-        why = "asks for fewer requests" if slow else "has an internal problem"
+    if (
+        not has_s3_code
+        and response.status not in (502, 503, 504)
+        and "xml" not in response.headers.get("content-type", "xml")
+    ):
+        return StoreError, *_NOT_AN_S3_SERVER
+    for codes, error_class, reason, remedy in _RESPONSE_EXPLANATIONS:
+        if response.code in codes.split():
+            return error_class, f"{reason} ({{code}})", remedy
+    busy_codes = ("OperationAborted", "RequestTimeout", "Throttling", "ThrottlingException")
+    if response.status >= 500 or response.status == 429 or response.code in busy_codes:
+        is_throttled = response.code == "SlowDown" or response.status in (429, 503)
+        reason = "asks for fewer requests" if is_throttled else "has an internal problem"
         return (
             StoreUnavailable,
-            f"{{endpoint}} {why} ({{code}}, HTTP {answer.status}), even after several attempts",
+            f"{{endpoint}} {reason} ({{code}}, HTTP {response.status}), even after several attempts",
             "try again later; if it persists, contact the administrator of the server",
         )
     return (
         StoreError,
-        f"{{endpoint}} answered {{code}} (HTTP {answer.status}) to {answer.operation}",
+        f"{{endpoint}} answered {{code}} (HTTP {response.status}) to {response.operation}",
         "look the code up in the server's documentation; its log has more",
     )
 
 
-def _facts(answer: S3ErrorResponse) -> dict[str, str]:
-    """The facts of a response that explanations may contain."""
-    message = str(answer.facts.get("Message") or "")
-    named = re.search(r"\bs3:\w+", message)  # Amazon names what is missing
-    right = named[0] if named else _RIGHTS.get(answer.operation, f"s3:{answer.operation}")
+def _response_placeholders(response: S3ErrorResponse) -> dict[str, str]:
+    """Return the values from a response that are safe to put into an explanation, by placeholder."""
+    message = str(response.facts.get("Message") or "")
+    permission_match = re.search(r"\bs3:\w+", message)  # Amazon names what is missing
+    permission = (
+        permission_match[0]
+        if permission_match
+        else _PERMISSION_BY_OPERATION.get(response.operation, f"s3:{response.operation}")
+    )
     return {
-        "code": answer.code,
+        "code": response.code,
         "prune": format_command("prune-snapshots"),
-        "right": right,
-        "also": "" if named else _MORE_RIGHTS.get(right, ""),
-        "other_region": answer.facts.get("Region") or answer.headers.get("x-amz-bucket-region") or "another one",
-        "clock": _clock(answer.headers.get("date")),
-        "said": f": {message[:160]}" if message and "key" not in message.lower() else "",
+        "permission": permission,
+        "also": "" if permission_match else _ADDITIONAL_PERMISSIONS.get(permission, ""),
+        "other_region": response.facts.get("Region") or response.headers.get("x-amz-bucket-region") or "another one",
+        "clock": _describe_clock_skew(response.headers.get("date")),
+        "server_message": f": {message[:160]}" if message and "key" not in message.lower() else "",
     }
 
 
-def _clock(theirs: str | None) -> str:
+def _describe_clock_skew(date_header: str | None) -> str:
     """How this machine's clock differs from the server's, by the Date header of a response."""
     try:
-        minutes = (datetime.now(UTC) - parsedate_to_datetime(theirs or "")).total_seconds() / 60
+        minutes = (datetime.now(UTC) - parsedate_to_datetime(date_header or "")).total_seconds() / 60
     except (TypeError, ValueError):
         minutes = 0.0
     if abs(minutes) < 1:
@@ -298,18 +311,18 @@ def _clock(theirs: str | None) -> str:
     return f"is {abs(minutes):.0f} minutes {'ahead of' if minutes > 0 else 'behind'}"
 
 
-def _without_answer(error: Exception) -> tuple[type[StoreError], str, str]:
-    """Class, meaning and remedy of an error without a response, by the exception and all its causes."""
-    found: list[BaseException] = []
-    frontier: list[Any] = [error]
-    while frontier and len(found) < 20:
-        cause = frontier.pop()
-        if isinstance(cause, BaseException) and cause not in found:
-            found.append(cause)  # urllib3 and botocore keep some causes only as arguments
-            frontier += [cause.__cause__, cause.__context__, getattr(cause, "reason", None), *cause.args]
-            frontier.append(getattr(cause, "kwargs", {}).get("error"))
-    said = " ".join(f"{name.__name__} {cause}" for cause in found for name in type(cause).__mro__)
-    for signs, kind, why, remedy in _FAILURES:
-        if re.search(signs, said):
-            return kind, why, remedy
+def _explain_exception(error: Exception) -> tuple[type[StoreError], str, str]:
+    """Return the error class, and the templates of reason and remedy, for an exception without a response."""
+    causes: list[BaseException] = []
+    pending: list[Any] = [error]
+    while pending and len(causes) < 20:
+        cause = pending.pop()
+        if isinstance(cause, BaseException) and cause not in causes:
+            causes.append(cause)  # urllib3 and botocore keep some causes only as arguments
+            pending += [cause.__cause__, cause.__context__, getattr(cause, "reason", None), *cause.args]
+            pending.append(getattr(cause, "kwargs", {}).get("error"))
+    description = " ".join(f"{base_class.__name__} {cause}" for cause in causes for base_class in type(cause).__mro__)
+    for pattern, error_class, reason, remedy in _EXCEPTION_EXPLANATIONS:
+        if re.search(pattern, description):
+            return error_class, reason, remedy
     return StoreError, "{error}", "correct this store's settings in the cluster file"

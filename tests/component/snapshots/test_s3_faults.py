@@ -25,8 +25,8 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """The waits are the libraries'; what is tried and how often is what these tests look at."""
     monkeypatch.setattr("botocore.retries.standard.ExponentialBackoff.delay_amount", lambda *_: 0.01)
     monkeypatch.setattr(s3_bucket, "_FIRST_WAIT", 0.01)
-    monkeypatch.setattr(s3_upload, "_WAIT", tenacity.wait_fixed(0.01))
-    monkeypatch.setattr(s3_upload, "_PATIENCE", 0.5)
+    monkeypatch.setattr(s3_upload, "_RETRY_WAIT", tenacity.wait_fixed(0.01))
+    monkeypatch.setattr(s3_upload, "_RETRY_SECONDS", 0.5)
 
 
 def upload(store: S3Store, key: str = "data/x", data: bytes = DATA) -> str:

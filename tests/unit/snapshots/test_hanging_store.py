@@ -128,7 +128,7 @@ def test_a_backup_goes_to_the_others(
 
     monkeypatch.setattr(DirectoryUpload, "write", write)
     monkeypatch.setattr(DirectoryUpload, "abort", abort)
-    monkeypatch.setattr(directory, "_SYNC", 1 << 20)
+    monkeypatch.setattr(directory, "_SYNC_INTERVAL_BYTES", 1 << 20)
     monkeypatch.setattr(os, "fdatasync", flush)
     if when == "before":
         stores.responds.clear()

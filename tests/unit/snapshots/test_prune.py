@@ -290,7 +290,7 @@ def test_without_a_known_key_nothing_goes_and_it_says_why(store: DirectoryStore)
 
 
 def test_a_store_whose_manifests_were_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = DirectoryStore("local", tmp_path / "backups", "prod-a", used=tmp_path / "state/stores/local")
+    store = DirectoryStore("local", tmp_path / "backups", "prod-a", record_file=tmp_path / "state/stores/local")
     with pytest.raises(StoreMissing, match="backups does not exist"):
         catalog_of(store)
     (tmp_path / "backups").mkdir()
