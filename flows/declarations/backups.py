@@ -43,7 +43,7 @@ class SnapshotBackup(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a", "prod-a --reason 'before the upgrade' --requested-by alice"),
-        schedule=lambda cluster: cluster.snapshots.schedule if cluster.snapshots.stores else None,
+        schedule=lambda cluster_name: cluster_name.snapshots.schedule if cluster_name.snapshots.stores else None,
         scheduled_parameters={"kind": "scheduled"},
     )
     kind: Literal["manual", "scheduled"] = option(
@@ -67,8 +67,10 @@ class ContinuousBackup(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a", "prod-a --minutes 10"),
-        schedule=lambda cluster: (
-            expand_hashed_cron("H * * * *", cluster.name, "changes") if cluster.snapshots.continuous.interval else None
+        schedule=lambda cluster_name: (
+            expand_hashed_cron("H * * * *", cluster_name.name, "changes")
+            if cluster_name.snapshots.continuous.interval
+            else None
         ),
         always_running=True,
     )
@@ -87,7 +89,9 @@ class VerifySnapshots(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a --plan", "prod-a --minutes 20", "prod-a --snapshot latest"),
-        schedule=lambda cluster: cluster.snapshots.verify_schedule if _can_read_snapshots(cluster) else None,
+        schedule=lambda cluster_name: (
+            cluster_name.snapshots.verify_schedule if _can_read_snapshots(cluster_name) else None
+        ),
     )
     snapshots: tuple[str, ...] = option(
         "Verify this snapshot, even if it has been verified before. Repeatable.",
@@ -136,7 +140,7 @@ class RestoreDrill(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a", "prod-a --snapshot 20261124T1554 --store offsite --scratch /mnt/big"),
-        schedule=lambda cluster: cluster.drill.schedule if _can_read_snapshots(cluster) else None,
+        schedule=lambda cluster_name: cluster_name.drill.schedule if _can_read_snapshots(cluster_name) else None,
         scheduled_parameters={"snapshot": "random"},
     )
     snapshot: str = option(
@@ -212,14 +216,14 @@ class DisasterRestore(FlowOptions):
         flags=(),
     )
 
-    def __init__(self, **given: Any) -> None:
-        super().__init__(**given)
+    def __init__(self, **values: Any) -> None:
+        super().__init__(**values)
         self.dead = tuple(dict.fromkeys(self.dead))
 
-    def run_name(self, cluster: str) -> str:
+    def run_name(self, cluster_name: str) -> str:
         """Name of the run, with the source of the data."""
         path = self.from_data_dir or self.file
-        return f"restore {cluster} from {PurePath(path).name if path else self.snapshot or 'its newest data'}"
+        return f"restore {cluster_name} from {PurePath(path).name if path else self.snapshot or 'its newest data'}"
 
 
 class RestoreKeys(FlowOptions):
@@ -282,18 +286,18 @@ class RestoreKeys(FlowOptions):
     requested_by: str = requested_by_option("report")
     reason: str = reason_option("report")
 
-    def __init__(self, **given: Any) -> None:
-        super().__init__(**given)
+    def __init__(self, **values: Any) -> None:
+        super().__init__(**values)
         if self.plan_only and self.apply:
             raise InputError("--plan and --apply exclude each other", remedy="use one of them")
 
-    def run_name(self, cluster: str) -> str:
+    def run_name(self, cluster_name: str) -> str:
         """Name of the run, by whether keys are compared or written."""
         if self.apply:
-            return f"restore keys of {cluster}"
+            return f"restore keys of {cluster_name}"
         if self.undo:
-            return f"compare keys of {cluster} with those before {self.undo}"
-        return f"compare keys of {cluster} with {self.snapshot or 'a snapshot'}"
+            return f"compare keys of {cluster_name} with those before {self.undo}"
+        return f"compare keys of {cluster_name} with {self.snapshot or 'a snapshot'}"
 
 
 class PruneDataDirs(FlowOptions):

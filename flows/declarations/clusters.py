@@ -72,9 +72,11 @@ class BootstrapCluster(FlowOptions):
     )
     accept: tuple[str, ...] = accept_option(lambda: resolve_name("tasks.restore.model:BOOTSTRAP_OVERRIDES"))
 
-    def run_name(self, cluster: str) -> str:
+    def run_name(self, cluster_name: str) -> str:
         """Name of the run, with the snapshot if there is one."""
-        return super().run_name(cluster) + (f" with the data of {self.from_snapshot}" if self.from_snapshot else "")
+        return super().run_name(cluster_name) + (
+            f" with the data of {self.from_snapshot}" if self.from_snapshot else ""
+        )
 
 
 class AdoptCluster(FlowOptions):
@@ -225,11 +227,9 @@ class MaintainCluster(FlowOptions):
 def _renewal_schedule(cluster: "Cluster") -> str | None:
     """Daily; None if the CA's key is kept elsewhere, since every run would be refused once a certificate is due."""
     directory = cluster.pki.state_dir
-    return (
-        None
-        if (directory / "ca.crt").exists() and not (directory / "ca.key").exists()
-        else expand_hashed_cron("H H * * *", cluster.name, "renewal")
-    )
+    if (directory / "ca.crt").exists() and not (directory / "ca.key").exists():
+        return None
+    return expand_hashed_cron("H H * * *", cluster.name, "renewal")
 
 
 class RenewCertificates(FlowOptions):

@@ -52,7 +52,7 @@ class FlowInfo:
 
     @property
     def entrypoint(self) -> str:
-        """For Prefect: a module path, since a file path would load the file a second time."""
+        """The entrypoint for Prefect: a module path, since a file path would load the file a second time."""
         return f"flows.for_prefect.{self.module_name}"
 
 
@@ -100,9 +100,9 @@ class FlowOption:
         return (f"--{self.name.replace('_', '-')}",) if self.flags is None else self.flags
 
 
-def option(help: str, default: Any = ..., **more: Any) -> Any:
-    """Declare an option."""
-    return FlowOption(help, default, **more)
+def option(help: str, default: Any = ..., **attributes: Any) -> Any:
+    """Declare an option; ``attributes`` are further fields of :class:`FlowOption`."""
+    return FlowOption(help, default, **attributes)
 
 
 # Options that many flows have.
@@ -124,14 +124,14 @@ def confirm_option(otherwise: str = "nothing is changed") -> Any:
     return option(f"Name of the cluster, as confirmation; without it {otherwise}.", "", metavar="NAME")
 
 
-def requested_by_option(where: str) -> Any:
+def requested_by_option(stored_in: str) -> Any:
     """Declare the option for the person who requested the run."""
-    return option(f"Who asked for this; stored in the {where}.", "", metavar="NAME")
+    return option(f"Who asked for this; stored in the {stored_in}.", "", metavar="NAME")
 
 
-def reason_option(where: str) -> Any:
+def reason_option(stored_in: str) -> Any:
     """Declare the option for the reason of the run."""
-    return option(f"Why this is done; stored in the {where}.", "", metavar="TEXT")
+    return option(f"Why this is done; stored in the {stored_in}.", "", metavar="TEXT")
 
 
 def store_option(help: str = "Use only this store; by default the first one that has the snapshot.") -> Any:
@@ -167,42 +167,43 @@ class FlowOptions:
 
     flow: ClassVar[FlowInfo]
 
-    def __init__(self, **given: Any) -> None:
-        for each in self.options():
-            setattr(self, each.name, given.pop(each.name) if each.required else given.pop(each.name, each.default))
-        if given:
-            raise TypeError(f"{self.flow.name} has no option {', '.join(given)}")
+    def __init__(self, **values: Any) -> None:
+        for declared in self.options():
+            value = values.pop(declared.name) if declared.required else values.pop(declared.name, declared.default)
+            setattr(self, declared.name, value)
+        if values:
+            raise TypeError(f"{self.flow.name} has no option {', '.join(values)}")
 
     @classmethod
     def options(cls) -> tuple[FlowOption, ...]:
-        """All options, in the order of their declaration."""
+        """Return all options, in the order of their declaration."""
         return tuple(value for value in vars(cls).values() if isinstance(value, FlowOption))
 
     @classmethod
-    def from_parameters(cls, given: Mapping[str, Any]) -> Self:
+    def from_parameters(cls, parameters: Mapping[str, Any]) -> Self:
         """Create the options of a run.
 
         Args:
-            given: Parameters from Prefect or the command line, with lists for tuples and None for defaults.
+            parameters: Parameters from Prefect or the command line, with lists for tuples and None for defaults.
         """
-        values = {name: tuple(value) if isinstance(value, list) else value for name, value in given.items()}
+        values = {name: tuple(value) if isinstance(value, list) else value for name, value in parameters.items()}
         return cls(**{name: value for name, value in values.items() if value is not None})
 
     def to_cli_args(self, *without: str) -> tuple[str, ...]:
-        """The same options as words of a command.
+        """Return the flags and values that repeat these options on the command line; defaults are left out.
 
         Args:
             without: Names of options to leave out.
         """
-        found = list[str]()
-        for each in self.options():
-            value = getattr(self, each.name)
-            if each.name in without or each.argument or not each.cli_flags or value == each.default:
+        words = list[str]()
+        for declared in self.options():
+            value = getattr(self, declared.name)
+            if declared.name in without or declared.argument or not declared.cli_flags or value == declared.default:
                 continue
-            for one in value if isinstance(value, tuple) else (value,):
-                found += [each.cli_flags[0]] if one is True else [each.cli_flags[0], str(one)]
-        return tuple(found)
+            for item in value if isinstance(value, tuple) else (value,):
+                words += [declared.cli_flags[0]] if item is True else [declared.cli_flags[0], str(item)]
+        return tuple(words)
 
-    def run_name(self, cluster: str) -> str:
-        """Name of a run with these options in Prefect's UI."""
-        return self.flow.run_name.format(cluster=cluster, **vars(self))
+    def run_name(self, cluster_name: str) -> str:
+        """Return the name of a run with these options in Prefect's UI."""
+        return self.flow.run_name.format(cluster=cluster_name, **vars(self))

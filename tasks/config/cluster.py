@@ -36,7 +36,7 @@ ClusterCapability = Literal["members", "hosts", "setup"]
 
 
 def bracket_ipv6(address: str) -> str:
-    """The host part of a URL: IPv6 addresses are put in brackets (RFC 3986, 3.2.2)."""
+    """Format an address for a URL: an IPv6 address is put in brackets (RFC 3986, 3.2.2)."""
     return f"[{address}]" if ":" in address else address
 
 
@@ -134,7 +134,9 @@ class Host:
 
     @property
     def metrics_url(self) -> str:
-        """URL of metrics and health checks on loopback, over plain HTTP; always enabled, since gates need it."""
+        """URL of metrics and health checks on loopback, over plain HTTP; always enabled, since readiness checks need
+        it.
+        """
         return f"http://{bracket_ipv6(self.loopback_address)}:{self.metrics_port}"
 
     @property
@@ -259,25 +261,25 @@ class Cluster:
         return ",".join(f"{host.name}={host.peer_url}" for host in self.hosts)
 
     def data_owner(self, host: Host) -> str:
-        """Owner of a member's data directory; empty for the user that runs the commands on the host."""
+        """Return the owner of a member's data directory; empty for the user that runs the commands on the host."""
         return "" if host.service == "supervisor" else self.etcd.user
 
     @property
     def cli_argument(self) -> str:
-        """The cluster as commands take it; works on the machine that has the cluster file."""
+        """The argument that names this cluster in commands: its file's path, valid on this machine, else its name."""
         return str(self.source or self.name)
 
     def with_version(self, version: str) -> Cluster:
-        """The same cluster with another version of etcd; a pinned checksum is only that of its own version."""
+        """Return a copy with another version of etcd. The pinned checksum is dropped if the version differs."""
         sha256 = self.release.sha256 if version == self.release.version else None
         return replace(self, release=replace(self.release, version=version, sha256=sha256))
 
     def command(self, name: str, *words: str) -> str:
-        """A command line for this cluster; see :func:`tasks.config.commands.format_cli_command`."""
+        """Format a command line for this cluster; see :func:`tasks.config.commands.format_cli_command`."""
         return format_cli_command(name, self.cli_argument, *words)
 
     def member_change_command(self, flow: str, member: str) -> str:
-        """The command line that adds, removes or replaces one member, for messages."""
+        """Format the command line that adds, removes or replaces one member, for messages."""
         return self.command(flow, member, "--confirm", self.name)
 
     @property
@@ -286,17 +288,17 @@ class Cluster:
         remove = format_cli_command("deploy", "--remove", self.source.stem if self.source else self.name)
         return f"delete {self.source or 'its cluster file'}, and run `{remove}`"
 
-    def supports(self, need: ClusterCapability) -> bool:
-        """Whether a command with that need can be used."""
-        return need == "members" or bool(self.hosts and (need == "hosts" or not self.is_externally_managed))
+    def supports(self, capability: ClusterCapability) -> bool:
+        """Whether the cluster has a capability that a command needs; see :data:`ClusterCapability`."""
+        return capability == "members" or bool(self.hosts and (capability == "hosts" or not self.is_externally_managed))
 
-    def check_supports(self, need: ClusterCapability, command: str) -> None:
-        """Refuse a command that can't be used with this cluster.
+    def check_supports(self, capability: ClusterCapability, command: str) -> None:
+        """Check that the cluster has the capability that ``command`` needs.
 
         Raises:
             InputError: The cluster file has `endpoints` instead of `hosts`, or `etcd.existing`.
         """
-        if self.supports(need):
+        if self.supports(capability):
             return
         if self.endpoints:
             raise InputError(
@@ -314,11 +316,11 @@ class Cluster:
         )
 
     def with_only_hosts(self, names: Container[str]) -> Cluster:
-        """The same cluster with only these of its hosts."""
+        """Return a copy that has only the hosts with these names."""
         return replace(self, hosts=tuple(host for host in self.hosts if host.name in names))
 
     def member(self, name: str) -> Host | MemberEndpoint:
-        """The member of that name.
+        """Return the member with that name.
 
         Raises:
             KeyError: There is none.
@@ -326,7 +328,7 @@ class Cluster:
         return {member.name: member for member in self.members}[name]
 
     def host(self, name: str) -> Host:
-        """The host of that name.
+        """Return the host with that name.
 
         Raises:
             KeyError: There is none.
@@ -334,21 +336,21 @@ class Cluster:
         return {host.name: host for host in self.hosts}[name]
 
 
-def find_secret_references(part: object) -> Iterator[tuple[str, SecretRef]]:
-    """All secret references in a cluster, with their key paths; one that several hosts share is returned once."""
-    seen = set()
-    for path, ref in _references(part, ""):
-        if ref not in seen:
-            seen.add(ref)
-            yield path, ref
+def find_secret_references(settings: object) -> Iterator[tuple[str, SecretRef]]:
+    """Yield key path and reference of each secret in a cluster or a part of it; a shared reference only once."""
+    yielded = set()
+    for path, reference in _walk_secret_references(settings, ""):
+        if reference not in yielded:
+            yielded.add(reference)
+            yield path, reference
 
 
-def _references(part: object, key: str) -> Iterator[tuple[str, SecretRef]]:
-    if isinstance(part, SecretRef):
-        yield key, part
-    elif isinstance(part, tuple):
-        for number, item in enumerate(part):
-            yield from _references(item, f"{key}[{getattr(item, 'name', number)}]")
-    elif is_dataclass(part) or isinstance(part, BaseModel):
-        for name, value in vars(part).items():
-            yield from _references(value, f"{key}.{name}".lstrip("."))
+def _walk_secret_references(settings: object, key_path: str) -> Iterator[tuple[str, SecretRef]]:
+    if isinstance(settings, SecretRef):
+        yield key_path, settings
+    elif isinstance(settings, tuple):
+        for number, item in enumerate(settings):
+            yield from _walk_secret_references(item, f"{key_path}[{getattr(item, 'name', number)}]")
+    elif is_dataclass(settings) or isinstance(settings, BaseModel):
+        for name, value in vars(settings).items():
+            yield from _walk_secret_references(value, f"{key_path}.{name}".lstrip("."))

@@ -105,70 +105,74 @@ class ClusterResolver:
         self.context = context
 
     def cluster(self, source: Path | None) -> Cluster:
-        """The resolved cluster; ``source`` is the file's path."""
-        file, restore, hosts = self.file, self.file.restore, tuple(map(self._member, self.file.hosts))
+        """Build the cluster, with all defaults filled in; ``source`` is the file's path."""
+        file, restore, hosts = self.file, self.file.restore, tuple(map(self._resolve_member, self.file.hosts))
         state_dir = file.pki.state_dir or self.context.state_home / "etcd-flows" / file.name
         return Cluster(
             name=file.name,
             hosts=hosts,
-            endpoints=tuple(map(self._endpoint, file.endpoints)),
+            endpoints=tuple(map(self._resolve_endpoint, file.endpoints)),
             client_certificate=file.client_certificate,
             release=file.etcd.release.for_version(file.etcd.version),
             etcd=file.etcd,
             pki=file.pki.model_copy(update={"state_dir": state_dir}),
-            snapshots=self._spread(file.snapshots, schedule="backup", verify_schedule="verification"),
+            snapshots=self._expand_schedules(file.snapshots, schedule="backup", verify_schedule="verification"),
             restore=RestoreHooks(
-                (*map(self._hook, restore.before_stop), *_pods("stop-kubernetes", "stop_control_plane", hosts)),
                 (
-                    *_pods("start-apiserver", _API_SERVER, hosts),
-                    *map(self._hook, restore.after_verification),
-                    *_pods("start-controllers", _CONTROLLERS, hosts),
+                    *map(self._resolve_hook, restore.before_stop),
+                    *_static_pod_hooks("stop-kubernetes", "stop_control_plane", hosts),
+                ),
+                (
+                    *_static_pod_hooks("start-apiserver", _START_API_SERVER, hosts),
+                    *map(self._resolve_hook, restore.after_verification),
+                    *_static_pod_hooks("start-controllers", _START_CONTROLLERS, hosts),
                 ),
             ),
-            drill=self._spread(file.drill, schedule="drill"),
-            maintenance=self._spread(file.maintenance, schedule="maintenance"),
-            drill_host=self._drill_place(),
+            drill=self._expand_schedules(file.drill, schedule="drill"),
+            maintenance=self._expand_schedules(file.maintenance, schedule="maintenance"),
+            drill_host=self._resolve_drill_host(),
             monitoring=file.monitoring,
-            monitoring_host=self._watch(file.monitoring) if file.monitoring else None,
+            monitoring_host=self._resolve_monitoring_host(file.monitoring) if file.monitoring else None,
             source=source,
         )
 
-    def _spread(self, settings: _Settings, **purposes: str) -> _Settings:
-        plain = {
+    def _expand_schedules(self, settings: _Settings, **purposes: str) -> _Settings:
+        """Replace ``H`` in the named cron settings; each keyword gives the purpose that its value is derived from."""
+        schedules = {
             key: expand_hashed_cron(getattr(settings, key), self.file.name, purpose)
             for key, purpose in purposes.items()
         }
-        return settings.model_copy(update=plain)
+        return settings.model_copy(update=schedules)
 
-    def _serves_metrics_apart(self) -> bool:
+    def _has_separate_metrics_port(self) -> bool:
         """Whether members that another tool has set up serve metrics over http, and not only on their client port."""
         metrics = self.file.monitoring.metrics if self.file.monitoring else None
         return bool(metrics and metrics.scheme == "http" and "scheme" in metrics.model_fields_set)
 
-    def _endpoint(self, url: str) -> MemberEndpoint:
-        if self._serves_metrics_apart():
+    def _resolve_endpoint(self, url: str) -> MemberEndpoint:
+        if self._has_separate_metrics_port():
             port = HostSection.model_fields["metrics_port"].default
             return MemberEndpoint(
                 url, self.file.client_certificate, f"http://{url.split('://')[1].rpartition(':')[0]}:{port}"
             )
         return MemberEndpoint(url, self.file.client_certificate, url)
 
-    def _member(self, host: HostSection) -> Host:
-        made, existing = self._host(host), self.file.etcd.existing
+    def _resolve_member(self, host: HostSection) -> Host:
+        resolved, existing = self._resolve_host(host), self.file.etcd.existing
         if not existing:
-            return made
+            return resolved
         service: Literal["static-pod", "systemd"] = "static-pod" if existing.startswith("/") else "systemd"
-        scheme: Literal["http", "https"] = "http" if self._serves_metrics_apart() else "https"
-        return replace(made, existing=existing, service=service, metrics_scheme=scheme)
+        scheme: Literal["http", "https"] = "http" if self._has_separate_metrics_port() else "https"
+        return replace(resolved, existing=existing, service=service, metrics_scheme=scheme)
 
-    def _host(self, host: HostSection) -> Host:
+    def _resolve_host(self, host: HostSection) -> Host:
         monitoring = self.file.monitoring
-        listen = host.listen_address or (host.address if is_ip_address(host.address) else self._any_address())
+        listen = host.listen_address or (host.address if is_ip_address(host.address) else self._wildcard_address())
         peer_listen = host.peer_listen_address
         if peer_listen is None and host.peer_address is None:
             peer_listen = listen
         elif peer_listen is None:
-            peer_listen = host.peer_address if is_ip_address(host.peer_address or "") else self._any_address()
+            peer_listen = host.peer_address if is_ip_address(host.peer_address or "") else self._wildcard_address()
         return Host(
             name=host.name,
             address=host.address,
@@ -181,29 +185,29 @@ class ClusterResolver:
             labels=tuple(host.labels.items()),
             connection=host.connection,
             service=host.service,
-            ssh=_ssh(self.file.ssh, host.ssh, host.address),
-            paths=self._paths(host),
-            metrics_address=_metrics_address(host, listen) if monitoring else None,
+            ssh=_resolve_ssh(self.file.ssh, host.ssh, host.address),
+            paths=self._resolve_paths(host),
+            metrics_address=_resolve_metrics_address(host, listen) if monitoring else None,
             metrics_scheme=monitoring.metrics.scheme if monitoring else "http",
         )
 
-    def _any_address(self) -> str:
+    def _wildcard_address(self) -> str:
         """The listen address of a host whose address is a name: :: only if the file's IP addresses are all IPv6."""
-        given = [
-            text
+        ip_addresses = [
+            address
             for host in self.file.hosts
-            for text in (host.address, host.peer_address)
-            if text and is_ip_address(text)
+            for address in (host.address, host.peer_address)
+            if address and is_ip_address(address)
         ]
-        only_six = given and all(ipaddress.ip_address(text).version == 6 for text in given)
-        return "::" if only_six else "0.0.0.0"  # noqa: S104 - the documented default for names; TLS guards the port
+        is_ipv6_only = ip_addresses and all(ipaddress.ip_address(address).version == 6 for address in ip_addresses)
+        return "::" if is_ipv6_only else "0.0.0.0"  # noqa: S104 - the documented default for names; TLS guards the port
 
-    def _paths(self, host: HostSection) -> HostPaths:
+    def _resolve_paths(self, host: HostSection) -> HostPaths:
         prefix, etcd = host.prefix or "", self.file.etcd
-        ours = "/opt/etcd-flows/bin" if etcd.existing else etcd.install_dir
+        install_dir = "/opt/etcd-flows/bin" if etcd.existing else etcd.install_dir
         return HostPaths(
             prefix=prefix,
-            install_dir=prefix + ours,
+            install_dir=prefix + install_dir,
             pki_dir=prefix + etcd.pki_dir,
             env_file=f"{prefix}{etcd.config_dir}/etcd.env",
             etcdctl_env=f"{prefix}{etcd.config_dir}/etcdctl.env",
@@ -213,36 +217,38 @@ class ClusterResolver:
             etcdctl_wrapper=f"{prefix}/usr/local/bin/etcdctl",
         )
 
-    def _machine(self, machine: str, ssh: SshSection, local: SshSection) -> Host:
-        """A host of the file, this machine (``local``) or any other; login settings are merged as for members."""
+    def _resolve_machine(self, machine: str, ssh: SshSection, local_ssh: SshSection) -> Host:
+        """A host of the file, this machine (``local_ssh``) or any other; login settings are merged as for members."""
         member = next((host for host in self.file.hosts if host.name == machine), None)
         if member is not None:
-            return self._host(member.model_copy(update={"ssh": _merged(member.ssh, ssh)}))
+            return self._resolve_host(member.model_copy(update={"ssh": _merge_ssh_sections(member.ssh, ssh)}))
         # Not validated: an address need not be a valid member name.
         if machine == "local":
-            here = HostSection.model_construct(name="local", address="127.0.0.1", ssh=local, connection="local")
-            return self._host(here)
-        return self._host(HostSection.model_construct(name=machine, address=machine, ssh=ssh))
+            local_host = HostSection.model_construct(
+                name="local", address="127.0.0.1", ssh=local_ssh, connection="local"
+            )
+            return self._resolve_host(local_host)
+        return self._resolve_host(HostSection.model_construct(name=machine, address=machine, ssh=ssh))
 
-    def _hook(self, hook: HookSection) -> RestoreHook:
-        host = self._machine(hook.machine, hook.ssh, SshSection(sudo="none"))
+    def _resolve_hook(self, hook: HookSection) -> RestoreHook:
+        host = self._resolve_machine(hook.machine, hook.ssh, SshSection(sudo="none"))
         return RestoreHook(hook.name, host, hook.command, hook.timeout, tuple(sorted(hook.secrets.items())))
 
-    def _drill_place(self) -> DrillHost | None:
+    def _resolve_drill_host(self) -> DrillHost | None:
         drill = self.file.drill
         if drill.machine == "local":
             return None
-        ssh = _merged(SshSection(sudo="none"), drill.ssh)
+        ssh = _merge_ssh_sections(SshSection(sudo="none"), drill.ssh)
         host = HostSection.model_construct(name=drill.machine, address=drill.machine, ssh=ssh)
-        return DrillHost(self._host(host), drill.directory)
+        return DrillHost(self._resolve_host(host), drill.directory)
 
-    def _watch(self, monitoring: MonitoringSettings) -> MonitoringHost | None:
-        place = monitoring.host
-        if place is None:
+    def _resolve_monitoring_host(self, monitoring: MonitoringSettings) -> MonitoringHost | None:
+        section = monitoring.host
+        if section is None:
             return None
         return MonitoringHost(
-            host=self._machine(place.machine, place.ssh, SshSection()),
-            listen_address=place.listen_address,
+            host=self._resolve_machine(section.machine, section.ssh, SshSection()),
+            listen_address=section.listen_address,
             prometheus=monitoring.prometheus,
             alertmanager=monitoring.alertmanager,
             node_exporter=monitoring.node_exporter,
@@ -252,35 +258,37 @@ class ClusterResolver:
 
 
 #: Puts back the manifests that ``stop_control_plane`` has put aside, see ``existing.sh``.
-_API_SERVER = "pod_back kube-apiserver.yaml"
-_CONTROLLERS = "pod_back kube-controller-manager.yaml; pod_back kube-scheduler.yaml"
+_START_API_SERVER = "pod_back kube-apiserver.yaml"
+_START_CONTROLLERS = "pod_back kube-controller-manager.yaml; pod_back kube-scheduler.yaml"
 
 
-def _pods(name: str, command: str, hosts: Iterable[Host]) -> Iterator[RestoreHook]:
+def _static_pod_hooks(name: str, command: str, hosts: Iterable[Host]) -> Iterator[RestoreHook]:
     """Hooks that stop or start Kubernetes on the hosts of kubeadm's members."""
     for host in hosts:
         if host.service == "static-pod":
             yield RestoreHook(f"{name}-{host.name}", host, command, timeout=120.0)
 
 
-def _merged(under: SshSection, over: SshSection) -> SshSection:
-    """Login settings, key by key: those set in ``over``, else those of ``under``."""
-    return under.model_copy(update={name: getattr(over, name) for name in over.model_fields_set})
+def _merge_ssh_sections(defaults: SshSection, overrides: SshSection) -> SshSection:
+    """Login settings, key by key: those set in ``overrides``, else those of ``defaults``."""
+    return defaults.model_copy(update={name: getattr(overrides, name) for name in overrides.model_fields_set})
 
 
-def _ssh(cluster: SshSection, own: SshSection, address: str) -> SshSettings:
-    ssh = _merged(cluster, own)
-    return SshSettings(**{**dict(ssh), "address": ssh.address or address, "jump": _jump(ssh.jump, ssh.user)})
+def _resolve_ssh(cluster_ssh: SshSection, host_ssh: SshSection, address: str) -> SshSettings:
+    ssh = _merge_ssh_sections(cluster_ssh, host_ssh)
+    return SshSettings(
+        **{**dict(ssh), "address": ssh.address or address, "jump": _resolve_jump_host(ssh.jump, ssh.user)}
+    )
 
 
-def _jump(jump: JumpSection | None, user: str) -> JumpHost | None:
+def _resolve_jump_host(jump: JumpSection | None, user: str) -> JumpHost | None:
     if jump is None:
         return None
     user = jump.user or user
-    return JumpHost(**{**dict(jump), "user": user, "jump": _jump(jump.jump, user)})
+    return JumpHost(**{**dict(jump), "user": user, "jump": _resolve_jump_host(jump.jump, user)})
 
 
-def _metrics_address(host: HostSection, listen: str) -> str | None:
+def _resolve_metrics_address(host: HostSection, listen: str) -> str | None:
     """An IP address that belongs to this host only, or None if the file has none."""
     for address in (host.metrics_address, listen, host.address):
         explicit = address is not None and address == host.metrics_address

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tasks.config.cluster import Cluster
 
-_current: ContextVar[Cluster] = ContextVar("current_cluster")
-_latest: Cluster | None = None
+_current_cluster: ContextVar[Cluster] = ContextVar("current_cluster")
+_last_set_cluster: Cluster | None = None
 
 
 def set_current_cluster(cluster: Cluster) -> None:
-    """Make messages be about this cluster: in this context, and in threads that have no context of their own."""
-    global _latest
-    _current.set(cluster)
-    _latest = cluster
+    """Set the cluster that commands in messages refer to: in this context, and in threads without their own."""
+    global _last_set_cluster
+    _current_cluster.set(cluster)
+    _last_set_cluster = cluster
 
 
 def get_current_cluster() -> Cluster | None:
-    """The cluster that messages are about; None before a cluster file was loaded."""
-    return _current.get(_latest)
+    """Return the cluster that messages refer to; None before a cluster file was loaded."""
+    return _current_cluster.get(_last_set_cluster)
 
 
 #: Quotes and joins the words of every command. The tests replace it to check them all.
@@ -31,7 +31,7 @@ join_command_words: Callable[[Iterable[str]], str] = shlex.join
 
 
 def format_cli_command(name: str, *words: str) -> str:
-    """A command of etcd-flows.
+    """Format a command line of etcd-flows, quoted for a shell.
 
     Args:
         name: The command, such as ``deploy`` or ``snapshots list``.
@@ -41,6 +41,6 @@ def format_cli_command(name: str, *words: str) -> str:
 
 
 def format_command(name: str, *words: str) -> str:
-    """A command for the current cluster, where no :class:`~tasks.config.cluster.Cluster` is at hand."""
+    """Format a command line for the current cluster, where no :class:`~tasks.config.cluster.Cluster` is at hand."""
     cluster = get_current_cluster()
     return cluster.command(name, *words) if cluster else format_cli_command(name, *words)

@@ -28,16 +28,16 @@ from tasks.config.values import (
 )
 from tasks.config.yaml_reader import is_secret_key_name
 
-_BY_FLOW = "the flows set it; leave it out"
-_PKI = "certificates come from `pki` and etcd.pki_dir"
-_CORRUPTION = "use etcd.corruption_checks"
+_SET_BY_FLOWS_HINT = "the flows set it; leave it out"
+_CERTIFICATES_HINT = "certificates come from `pki` and etcd.pki_dir"
+_CORRUPTION_CHECKS_HINT = "use etcd.corruption_checks"
 
 #: Settings that come from other keys or from the flows, and what to use instead; ``etcd.extra`` may not contain them.
 MANAGED_SETTINGS: dict[str, str] = {
     "ETCD_NAME": "use hosts[].name",
     "ETCD_INITIAL_CLUSTER": "it follows from `hosts`",
-    "ETCD_INITIAL_CLUSTER_STATE": _BY_FLOW,
-    "ETCD_INITIAL_CLUSTER_TOKEN": _BY_FLOW,
+    "ETCD_INITIAL_CLUSTER_STATE": _SET_BY_FLOWS_HINT,
+    "ETCD_INITIAL_CLUSTER_TOKEN": _SET_BY_FLOWS_HINT,
     "ETCD_INITIAL_ADVERTISE_PEER_URLS": "use hosts[].peer_address and hosts[].peer_port",
     "ETCD_LISTEN_PEER_URLS": "use hosts[].peer_listen_address and hosts[].peer_port",
     "ETCD_ADVERTISE_CLIENT_URLS": "use hosts[].address and hosts[].client_port",
@@ -55,18 +55,18 @@ MANAGED_SETTINGS: dict[str, str] = {
     "ETCD_SNAPSHOT_COUNT": "use etcd.snapshot_count",
     "ETCD_TLS_MIN_VERSION": "use etcd.tls_min_version",
     "ETCD_LOG_LEVEL": "use etcd.log_level",
-    "ETCD_STRICT_RECONFIG_CHECK": _BY_FLOW,
+    "ETCD_STRICT_RECONFIG_CHECK": _SET_BY_FLOWS_HINT,
     "ETCD_FORCE_NEW_CLUSTER": "it makes a member forget all others; use the flow disaster-restore",
     "ETCD_UNSAFE_NO_FSYNC": "it loses acknowledged writes when a host fails; leave it out",
     "ETCD_DISCOVERY": "members come from `hosts`",
     "ETCD_DISCOVERY_SRV": "members come from `hosts`",
-    "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK": _CORRUPTION,
-    "ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED": _CORRUPTION,
+    "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK": _CORRUPTION_CHECKS_HINT,
+    "ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED": _CORRUPTION_CHECKS_HINT,
     "ETCD_FEATURE_GATES": "the flows set it for etcd.corruption_checks (3.6 and later)",
     "ETCD_CLIENT_CERT_AUTH": "client certificates are always required",
     "ETCD_PEER_CLIENT_CERT_AUTH": "client certificates are always required",
     **{
-        f"ETCD_{peer}{name}": _PKI
+        f"ETCD_{peer}{name}": _CERTIFICATES_HINT
         for peer in ("", "PEER_")
         for name in ("AUTO_TLS", "TRUSTED_CA_FILE", "CLIENT_CERT_FILE", "CLIENT_KEY_FILE", "CERT_FILE", "KEY_FILE")
     },
@@ -77,7 +77,7 @@ def validate_setting_name(name: str) -> str:
     """Check a name in ``etcd.extra``.
 
     Raises:
-        InvalidValue: Not an ETCD_ name, managed by another key, or likely a secret.
+        InvalidConfigValue: Not an ETCD_ name, managed by another key, or likely a secret.
     """
     if name in MANAGED_SETTINGS:
         raise InvalidConfigValue("this setting is managed by etcd-flows", MANAGED_SETTINGS[name])
@@ -93,17 +93,21 @@ def validate_setting_name(name: str) -> str:
 
 
 def validate_etcd_version(value: str) -> str:
-    """Check an etcd version, and that its minor version is supported."""
-    found = re.fullmatch(r"v?(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4}(?:-(?:alpha|beta|rc)\.\d{1,3})?))?", value)
-    if not found:
+    """Validate an etcd version, and return it without a leading ``v``.
+
+    Raises:
+        InvalidConfigValue: It does not have three numbers, or its minor version is not supported.
+    """
+    match = re.fullmatch(r"v?(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4}(?:-(?:alpha|beta|rc)\.\d{1,3})?))?", value)
+    if not match:
         raise InvalidConfigValue("this is not an etcd version", f"three numbers: {DEFAULT_ETCD_VERSION}")
-    line = f"{found[1]}.{found[2]}"
-    if line not in NEWEST_ETCD_VERSIONS:
+    minor_version = f"{match[1]}.{match[2]}"
+    if minor_version not in NEWEST_ETCD_VERSIONS:
         raise InvalidConfigValue(
-            f"etcd {line} is not supported", f"supported versions: {', '.join(NEWEST_ETCD_VERSIONS)}"
+            f"etcd {minor_version} is not supported", f"supported versions: {', '.join(NEWEST_ETCD_VERSIONS)}"
         )
-    if found[3] is None:
-        raise InvalidConfigValue("the patch level is missing", f"three numbers: {NEWEST_ETCD_VERSIONS[line]}")
+    if match[3] is None:
+        raise InvalidConfigValue("the patch level is missing", f"three numbers: {NEWEST_ETCD_VERSIONS[minor_version]}")
     return value.removeprefix("v")
 
 
@@ -263,8 +267,8 @@ class EtcdSettings(ConfigSection):
 
         Clients have certificates of the same CA. Without a condition, members would accept them as peers.
         """
-        own = ("ETCD_PEER_CERT_ALLOWED_HOSTNAME", "ETCD_PEER_CERT_ALLOWED_CN")
-        return () if any(name in self.extra for name in own) else ("etcd-peer",)
+        peer_conditions = ("ETCD_PEER_CERT_ALLOWED_HOSTNAME", "ETCD_PEER_CERT_ALLOWED_CN")
+        return () if any(name in self.extra for name in peer_conditions) else ("etcd-peer",)
 
 
 class PkiSettings(ConfigSection):
@@ -318,13 +322,13 @@ MAX_COMMON_NAME_LENGTH = 64  # RFC 5280, appendix A: ub-common-name
 
 
 def build_common_name(name: str, suffix: str = "") -> str:
-    """``name`` + ``suffix``, limited to the 64 characters of a CN: a long name is cut, and part of its hash added."""
+    """Join name and suffix into a CN of at most 64 characters; a long name is cut, and part of its hash added."""
     if len(name) + len(suffix) <= MAX_COMMON_NAME_LENGTH:
         return name + suffix
     digest = hashlib.sha256(name.encode()).hexdigest()[:8]
     return f"{name[: MAX_COMMON_NAME_LENGTH - len(suffix) - 9]}-{digest}{suffix}"
 
 
-def admin_common_names(hosts: Iterable[str]) -> tuple[str, ...]:
-    """Common names of the certificates that need the role root. etcd uses them as user names."""
-    return (OPERATOR_COMMON_NAME, *(build_common_name(host, ETCDCTL_CN_SUFFIX) for host in hosts))
+def admin_common_names(host_names: Iterable[str]) -> tuple[str, ...]:
+    """Return the common names of the certificates that need the role root. etcd uses them as user names."""
+    return (OPERATOR_COMMON_NAME, *(build_common_name(host_name, ETCDCTL_CN_SUFFIX) for host_name in host_names))

@@ -28,7 +28,7 @@ class ConfigCheckContext:
         self.notes.add(self._offset(path), path, message, hint, severity)
 
     def host_line_number(self, index: int) -> int:
-        """The line on which a host starts, by its index in the file."""
+        """Return the line on which a host starts, by its index in the file."""
         return self.notes.line_and_column(self._offset(("hosts", index)))[0]
 
     def _offset(self, path: KeyPath) -> int:
@@ -42,36 +42,42 @@ class ConfigCheckContext:
         return list(enumerate(self.cluster.hosts))
 
 
-def report_host_problems(checked: ConfigCheckContext) -> None:
+def report_host_problems(context: ConfigCheckContext) -> None:
     """Report problems of the hosts: their number, conflicts between them, logins and addresses."""
-    _count(checked)
-    _same(checked, "name", lambda host: host.name.lower(), "the same name (ignoring case) as")
-    twins = _same(
-        checked, "address", lambda host: (host.address, host.client_port), "the same address and client port as"
+    _report_member_count(context)
+    _report_duplicates(context, "name", lambda host: host.name.lower(), "the same name (ignoring case) as")
+    duplicate_indexes = _report_duplicates(
+        context, "address", lambda host: (host.address, host.client_port), "the same address and client port as"
     )
     # Hosts with the same address share the peer address, login and ports, too; one finding is enough.
-    _same(checked, "peer_address", lambda host: (host.peer_address, host.peer_port), "the same peer address as", twins)
-    _machines(checked, twins)
-    for index, host in checked.hosts:
-        _login(checked, index, host)
-        _reachable(checked, index, host)
+    _report_duplicates(
+        context,
+        "peer_address",
+        lambda host: (host.peer_address, host.peer_port),
+        "the same peer address as",
+        duplicate_indexes,
+    )
+    _report_shared_machine_conflicts(context, duplicate_indexes)
+    for index, host in context.hosts:
+        _report_login_problems(context, index, host)
+        _report_unreachable_addresses(context, index, host)
 
 
-def _count(checked: ConfigCheckContext) -> None:
-    count = len(checked.hosts)
+def _report_member_count(context: ConfigCheckContext) -> None:
+    count = len(context.hosts)
     if count == 0:
-        checked.add_problem(
+        context.add_problem(
             ("hosts",), "a cluster needs at least one host", "three tolerate the loss of one, five of two"
         )
     elif count == 2:
-        checked.add_problem(
+        context.add_problem(
             ("hosts",),
             "two members: both must run, so any single failure stops the cluster; that is less safe than one member",
             "use three, which tolerate the loss of one",
             "warning",
         )
     elif count % 2 == 0:
-        checked.add_problem(
+        context.add_problem(
             ("hosts",),
             f"{count} members tolerate the loss of {(count - 1) // 2}, the same as {count - 1}, but every write "
             f"waits for {count // 2 + 1} members instead of {count // 2}, and there is one more host that can break",
@@ -79,7 +85,7 @@ def _count(checked: ConfigCheckContext) -> None:
             "warning",
         )
     if count > 7:
-        checked.add_problem(
+        context.add_problem(
             ("hosts",),
             f"{count} members: every write waits for {count // 2 + 1} of them",
             "etcd advises 7 at most",
@@ -87,26 +93,26 @@ def _count(checked: ConfigCheckContext) -> None:
         )
 
 
-def _same(
-    checked: ConfigCheckContext,
+def _report_duplicates(
+    context: ConfigCheckContext,
     key: str,
     identity: Callable[[Host], Hashable],
-    words: str,
-    known: frozenset[int] = frozenset(),
+    message: str,
+    already_reported: frozenset[int] = frozenset(),
 ) -> frozenset[int]:
-    """Report hosts that share an identity, except those in ``known``; returns their indexes."""
-    seen: dict[Hashable, int] = {}
+    """Report hosts that share an identity, except those in ``already_reported``; returns their indexes."""
+    first_index_by_identity: dict[Hashable, int] = {}
     repeated = set()
-    for index, host in checked.hosts:
-        first = seen.setdefault(identity(host), index)
-        if first != index and index not in known:
+    for index, host in context.hosts:
+        first_index = first_index_by_identity.setdefault(identity(host), index)
+        if first_index != index and index not in already_reported:
             repeated.add(index)
-            where = f"hosts[{first}] on line {checked.host_line_number(first)}"
-            checked.add_problem(("hosts", index, key), f"{words} {where}", "each needs its own")
+            first_host = f"hosts[{first_index}] on line {context.host_line_number(first_index)}"
+            context.add_problem(("hosts", index, key), f"{message} {first_host}", "each needs its own")
     return frozenset(repeated)
 
 
-def _machine(host: Host) -> Hashable:
+def _machine_identity(host: Host) -> Hashable:
     """Identifies the machine that a host is on: equal for hosts on the same machine."""
     if host.connection == "local":
         return "local"
@@ -118,35 +124,37 @@ def _machine(host: Host) -> Hashable:
     return tuple(route)
 
 
-def _machines(checked: ConfigCheckContext, twins: frozenset[int]) -> None:
+def _report_shared_machine_conflicts(context: ConfigCheckContext, duplicate_indexes: frozenset[int]) -> None:
     """Report members on one machine that share directories or listeners."""
-    if len(checked.hosts) > 1 and checked.file.ssh.address:
-        checked.add_problem(
+    if len(context.hosts) > 1 and context.file.ssh.address:
+        context.add_problem(
             ("ssh", "address"), "this would be the login address of all hosts", "put it under the `ssh` of each host"
         )
         return
     groups: dict[Hashable, list[tuple[int, Host]]] = {}
-    for index, host in checked.hosts:
-        if index not in twins:
-            groups.setdefault(_machine(host), []).append((index, host))
+    for index, host in context.hosts:
+        if index not in duplicate_indexes:
+            groups.setdefault(_machine_identity(host), []).append((index, host))
     for group in groups.values():
-        for (first, one), (second, other) in combinations(group, 2):
-            if one.paths.prefix == other.paths.prefix:
-                reason = "connection local" if other.connection == "local" else "the same ssh address"
-                checked.add_problem(
-                    ("hosts", second, "prefix"),
-                    f"on the same machine ({reason}) as hosts[{first}] on line "
-                    f"{checked.host_line_number(first)}, and with the "
-                    "same directories",
+        for (first_index, first_host), (second_index, second_host) in combinations(group, 2):
+            if first_host.paths.prefix == second_host.paths.prefix:
+                reason = "connection local" if second_host.connection == "local" else "the same ssh address"
+                context.add_problem(
+                    ("hosts", second_index, "prefix"),
+                    f"on the same machine ({reason}) as hosts[{first_index}] on line "
+                    f"{context.host_line_number(first_index)}, and with the same directories",
                     "give each member there its own `prefix`, or each its own machine",
                 )
-        taken: list[tuple[tuple[str, int], str]] = []
+        used_listeners: list[tuple[tuple[str, int], str]] = []
         for index, host in group:
-            for key, mine in _listeners(host):
-                if user := next((user for theirs, user in taken if _collide(mine, theirs)), None):
-                    text = f"port {mine[1]} is used twice on this machine, also by {user}"
-                    checked.add_problem(("hosts", index, key), text, "use another port or listen address")
-                taken.append((mine, f"hosts[{index}].{key} on line {checked.host_line_number(index)}"))
+            for key, listener in _listeners(host):
+                if user := next(
+                    (user for used_listener, user in used_listeners if _listeners_conflict(listener, used_listener)),
+                    None,
+                ):
+                    message = f"port {listener[1]} is used twice on this machine, also by {user}"
+                    context.add_problem(("hosts", index, key), message, "use another port or listen address")
+                used_listeners.append((listener, f"hosts[{index}].{key} on line {context.host_line_number(index)}"))
 
 
 def _listeners(host: Host) -> list[tuple[str, tuple[str, int]]]:
@@ -160,16 +168,18 @@ def _listeners(host: Host) -> list[tuple[str, tuple[str, int]]]:
     return listeners
 
 
-def _collide(one: tuple[str, int], other: tuple[str, int]) -> bool:
+def _listeners_conflict(first: tuple[str, int], second: tuple[str, int]) -> bool:
     """Whether two listeners conflict; an unspecified address (0.0.0.0, ::) uses the port on all addresses."""
-    if one[1] != other[1]:
+    if first[1] != second[1]:
         return False
-    return one[0] == other[0] or any(ipaddress.ip_address(address).is_unspecified for address in (one[0], other[0]))
+    return first[0] == second[0] or any(
+        ipaddress.ip_address(address).is_unspecified for address in (first[0], second[0])
+    )
 
 
-def _login(checked: ConfigCheckContext, index: int, host: Host) -> None:
+def _report_login_problems(context: ConfigCheckContext, index: int, host: Host) -> None:
     if host.paths.prefix and host.service == "systemd":
-        checked.add_problem(
+        context.add_problem(
             ("hosts", index, "prefix"),
             "systemd reads no units below a prefix",
             "add `service: supervisor`, or drop the prefix",
@@ -178,21 +188,21 @@ def _login(checked: ConfigCheckContext, index: int, host: Host) -> None:
         return
     ssh = host.ssh
     if not ssh.agent and ssh.key is None and ssh.password is None:
-        checked.add_problem(
+        context.add_problem(
             ("hosts", index), "no way to log in: no agent, no key, no password", "give ssh.key or ssh.password"
         )
     if ssh.sudo == "none" and ssh.user != "root" and host.service != "supervisor":
-        checked.add_problem(
+        context.add_problem(
             ("hosts", index), "installing needs root, but ssh.user is not root and sudo is off", "ssh.sudo: auto"
         )
 
 
-def _reachable(checked: ConfigCheckContext, index: int, host: Host) -> None:
-    others = [other for position, other in checked.hosts if position != index]
-    for key, text in (("address", host.address), ("peer_address", host.peer_address)):
-        loopback = is_ip_address(text) and ipaddress.ip_address(text).is_loopback
-        if loopback and any(_machine(other) != _machine(host) for other in others):
-            checked.add_problem(
+def _report_unreachable_addresses(context: ConfigCheckContext, index: int, host: Host) -> None:
+    other_hosts = [other_host for position, other_host in context.hosts if position != index]
+    for key, address in (("address", host.address), ("peer_address", host.peer_address)):
+        is_loopback = is_ip_address(address) and ipaddress.ip_address(address).is_loopback
+        if is_loopback and any(_machine_identity(other_host) != _machine_identity(host) for other_host in other_hosts):
+            context.add_problem(
                 ("hosts", index, key),
                 "a loopback address, which the other hosts cannot reach",
                 "use the host's own address",

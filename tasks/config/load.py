@@ -49,60 +49,66 @@ def load_cluster(path_or_name: str | Path, environ: Mapping[str, str] = os.envir
         ClusterFileError: The file can't be used; the error contains every problem found.
     """
     path = find_cluster_file(path_or_name, environ)
-    loaded = parse_cluster(_read(path), path, environ)
+    loaded = parse_cluster(_read_cluster_file(path), path, environ)
     set_current_cluster(loaded.cluster)
     return loaded
 
 
 def find_cluster_file(path_or_name: str | Path, environ: Mapping[str, str]) -> Path:
-    """The file of a cluster: a path, or a name in ., ./deployments/clusters or a directory of $ETCD_FLOWS_CLUSTERS.
+    """Find a cluster's file by its path, or by its name in ., ./deployments/clusters and $ETCD_FLOWS_CLUSTERS.
 
-    A name in two directories is refused, since guessing could hit the wrong cluster.
+    A name that exists in two directories is refused, since a guess could pick the wrong cluster.
 
     Raises:
         ClusterFileError: There is none, or more than one.
     """
-    text = str(path_or_name)
-    if isinstance(path_or_name, Path) or "/" in text or text.endswith(_SUFFIXES):
+    name = str(path_or_name)
+    if isinstance(path_or_name, Path) or "/" in name or name.endswith(_SUFFIXES):
         return Path(path_or_name)
-    listed = environ.get("ETCD_FLOWS_CLUSTERS", "").split(os.pathsep)
-    search = [Path("deployments/clusters"), *(Path(item) for item in listed if item)]
-    files = [path for directory in search for path in _listing(directory) if path.suffix in _SUFFIXES]
-    here = [path for suffix in _SUFFIXES if os.path.lexists(path := Path(text + suffix))]
-    found = list({path.resolve(): path for path in [*here, *files] if path.stem == text}.values())
-    found = [path for path in found if os.access(path, os.F_OK)] or found  # a symbolic link may be broken
-    if len(found) == 1:
-        return found[0]
-    if found:
-        names = ", ".join(str(path) for path in found)
-        raise _refusal(text, f"several files have that name: {names}", "give the path of one of them")
-    known = sorted({path.stem for path in [*_listing(Path()), *files] if path.suffix in _SUFFIXES})
-    near = difflib.get_close_matches(text, known, 1)
-    where = ", ".join(str(directory) for directory in (".", *search))
-    hint = f"did you mean {near[0]}?" if near else f"give the path of a file; known names: {', '.join(known) or 'none'}"
-    raise _refusal(text, f"no cluster file of that name in {where}", hint)
+    configured_dirs = environ.get("ETCD_FLOWS_CLUSTERS", "").split(os.pathsep)
+    search_dirs = [Path("deployments/clusters"), *(Path(item) for item in configured_dirs if item)]
+    files = [path for directory in search_dirs for path in _list_directory(directory) if path.suffix in _SUFFIXES]
+    in_current_dir = [path for suffix in _SUFFIXES if os.path.lexists(path := Path(name + suffix))]
+    matches = list({path.resolve(): path for path in [*in_current_dir, *files] if path.stem == name}.values())
+    matches = [path for path in matches if os.access(path, os.F_OK)] or matches  # a symbolic link may be broken
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        names = ", ".join(str(path) for path in matches)
+        raise _file_error(name, f"several files have that name: {names}", "give the path of one of them")
+    known_names = sorted({path.stem for path in [*_list_directory(Path()), *files] if path.suffix in _SUFFIXES})
+    close_matches = difflib.get_close_matches(name, known_names, 1)
+    searched = ", ".join(str(directory) for directory in (".", *search_dirs))
+    hint = (
+        f"did you mean {close_matches[0]}?"
+        if close_matches
+        else f"give the path of a file; known names: {', '.join(known_names) or 'none'}"
+    )
+    raise _file_error(name, f"no cluster file of that name in {searched}", hint)
 
 
-def _listing(directory: Path) -> list[Path]:
+def _list_directory(directory: Path) -> list[Path]:
     try:
         return list(directory.iterdir())
     except OSError:
         return []
 
 
-def _refusal(file: str, message: str, hint: str | None = None) -> ClusterFileError:
+def _file_error(file: str, message: str, hint: str | None = None) -> ClusterFileError:
     return ClusterFileError([ConfigProblem(file, None, None, "", message, hint)])
 
 
-def _read(path: Path) -> bytes:
+def _read_cluster_file(path: Path) -> bytes:
     try:
         return read_regular_file(path, MAX_CLUSTER_FILE_BYTES)[0]
     except OSError as error:
-        raise _refusal(str(path), f"cannot be read: {error.strerror}", "check the path and its permissions") from None
+        raise _file_error(
+            str(path), f"cannot be read: {error.strerror}", "check the path and its permissions"
+        ) from None
 
 
 def parse_cluster(data: bytes, path: Path, environ: Mapping[str, str]) -> LoadedCluster:
-    """As :func:`load_cluster`, for bytes that were read from ``path``."""
+    """Validate and resolve the content of the cluster file at ``path``; see :func:`load_cluster`."""
     file = str(path)
     try:
         text = data.decode("utf-8-sig")
@@ -111,60 +117,62 @@ def parse_cluster(data: bytes, path: Path, environ: Mapping[str, str]) -> Loaded
         raise ClusterFileError(
             [ConfigProblem(file, line, None, "", "not UTF-8 text", "save the file as UTF-8")]
         ) from None
-    notes = ProblemCollector(file, text)
-    cluster = _interpret(text, notes, path, environ)
-    problems = notes.sorted_problems()
-    if cluster is None or notes.has_errors:
+    collector = ProblemCollector(file, text)
+    cluster = _parse_and_check(text, collector, path, environ)
+    problems = collector.sorted_problems()
+    if cluster is None or collector.has_errors:
         raise ClusterFileError(problems)
     return LoadedCluster(cluster, problems)
 
 
-def _interpret(text: str, notes: ProblemCollector, path: Path, environ: Mapping[str, str]) -> Cluster | None:
+def _parse_and_check(text: str, collector: ProblemCollector, path: Path, environ: Mapping[str, str]) -> Cluster | None:
     for match in _PRIVATE_KEY.finditer(text):
-        notes.add(match.start(), (), "a private key written in the file", PLAIN_SECRET_HINT)
-    reader = YamlReader(notes, environ, is_verbatim_key)
+        collector.add(match.start(), (), "a private key written in the file", PLAIN_SECRET_HINT)
+    reader = YamlReader(collector, environ, is_verbatim_key)
     try:
-        root = compose_yaml(text, notes)
+        root = compose_yaml(text, collector)
         if root is None:
             return None
         if not isinstance(root, MappingNode):
-            notes.add(root.start_mark.index, (), "keys with values were expected", "start with `name: prod-a`")
+            collector.add(root.start_mark.index, (), "keys with values were expected", "start with `name: prod-a`")
             return None
         data = reader.read(root)
     except RecursionError:
-        notes.add(0, (), "nested too many levels deep, or an alias (*) contains itself", None)
+        collector.add(0, (), "nested too many levels deep, or an alias (*) contains itself", None)
         return None
     context = PathContext(Path(os.path.abspath(path)).parent, environ)  # noqa: PTH100 - Path.absolute keeps ..
-    wrong: frozenset[KeyPath] = frozenset()
+    invalid_paths: frozenset[KeyPath] = frozenset()
     try:
         model = ClusterFile.model_validate(data, context=context)
     except ValidationError as error:
-        wrong = frozenset(report_validation_errors(error, notes, reader.places))
+        invalid_paths = frozenset(report_validation_errors(error, collector, reader.places))
         try:
-            model = ClusterFile.model_validate(_repaired(data, wrong), context=context)
+            model = ClusterFile.model_validate(_without_invalid_values(data, invalid_paths), context=context)
         except ValidationError:  # the rest can't be validated even in part; its problems are reported
             return None
     cluster = ClusterResolver(model, context).cluster(path)
-    hosts = ("hosts",) not in wrong and not data.get("endpoints")
-    report_config_problems(ConfigCheckContext(model, cluster, notes, reader.places), hosts=hosts)
+    has_usable_hosts = ("hosts",) not in invalid_paths and not data.get("endpoints")
+    report_config_problems(ConfigCheckContext(model, cluster, collector, reader.places), hosts=has_usable_hosts)
     return cluster
 
 
-def _repaired(value: Any, wrong: frozenset[KeyPath], path: KeyPath = ()) -> Any:
+def _without_invalid_values(value: Any, invalid_paths: frozenset[KeyPath], path: KeyPath = ()) -> Any:
     """The data without invalid values, so that the rest can be checked in the same run.
 
     Placeholders for required keys keep every host at its index; each is different, so that it causes no finding.
     """
     if isinstance(value, dict):
         value = {
-            name: _repaired(item, wrong, (*path, name)) for name, item in value.items() if (*path, name) not in wrong
+            name: _without_invalid_values(item, invalid_paths, (*path, name))
+            for name, item in value.items()
+            if (*path, name) not in invalid_paths
         }
     elif isinstance(value, tuple):
-        kept = path == ("hosts",)
+        keep_indexes = path == ("hosts",)
         value = tuple(
-            {} if (*path, index) in wrong else _repaired(item, wrong, (*path, index))
+            {} if (*path, index) in invalid_paths else _without_invalid_values(item, invalid_paths, (*path, index))
             for index, item in enumerate(value)
-            if kept or (*path, index) not in wrong
+            if keep_indexes or (*path, index) not in invalid_paths
         )
     if path == ():
         return {"name": "unnamed", "hosts": (), **value}
@@ -177,7 +185,7 @@ def _repaired(value: Any, wrong: frozenset[KeyPath], path: KeyPath = ()) -> Any:
 
 # Messages for pydantic's errors.
 
-_WANTED = {
+_TYPE_ERROR_MESSAGES = {
     "string_type": "text was expected",
     "int_type": "a whole number was expected",
     "int_from_float": "a whole number was expected",
@@ -192,110 +200,116 @@ _WANTED = {
 }
 
 
-def report_validation_errors(error: ValidationError, notes: ProblemCollector, places: KeyOffsets) -> list[KeyPath]:
+def report_validation_errors(error: ValidationError, collector: ProblemCollector, offsets: KeyOffsets) -> list[KeyPath]:
     """Report every error at its position in the file.
 
     Returns:
         Key paths of the invalid values; the path of a missing key ends in that key.
     """
     paths = []
-    for finding in error.errors(include_url=False):
-        path: KeyPath = tuple(part for part in finding["loc"] if part != "[key]")
+    for details in error.errors(include_url=False):
+        path: KeyPath = tuple(part for part in details["loc"] if part != "[key]")
         paths.append(path)
-        if isinstance(finding.get("input"), UnusableValue) and finding["type"] != "extra_forbidden":
+        if isinstance(details.get("input"), UnusableValue) and details["type"] != "extra_forbidden":
             continue
-        at_key = finding["type"] == "extra_forbidden" or "[key]" in finding["loc"]
-        message, hint = _words(finding, path)
-        notes.add(_offset(path, places, at_key), path, message, hint)
+        at_key = details["type"] == "extra_forbidden" or "[key]" in details["loc"]
+        message, hint = _describe_validation_error(details, path)
+        collector.add(_find_offset(path, offsets, at_key), path, message, hint)
     return paths
 
 
-def _offset(path: KeyPath, places: KeyOffsets, at_key: bool) -> int:
-    known = path
-    while known not in places and known:
-        known = known[:-1]
-    return places[known][0 if at_key and known == path else 1]
+def _find_offset(path: KeyPath, offsets: KeyOffsets, at_key: bool) -> int:
+    existing_path = path
+    while existing_path not in offsets and existing_path:
+        existing_path = existing_path[:-1]
+    return offsets[existing_path][0 if at_key and existing_path == path else 1]
 
 
-def _words(finding: Any, path: KeyPath) -> tuple[str, str | None]:
-    kind, value, context = finding["type"], finding.get("input"), finding.get("ctx", {})
+def _describe_validation_error(details: Any, path: KeyPath) -> tuple[str, str | None]:
+    kind, value, context = details["type"], details.get("input"), details.get("ctx", {})
     if kind == "extra_forbidden":
         return "unknown key: a newer version of etcd-flows may know it", unknown_key_hint(path)
     if kind == "missing":
-        group = config_sections_by_path().get(_section(path))
-        known = group.model_fields.get(str(path[-1])) if group else None
-        return "is missing", known.description if known else None
+        section = config_sections_by_path().get(_section_path(path))
+        field_info = section.model_fields.get(str(path[-1])) if section else None
+        return "is missing", field_info.description if field_info else None
     if kind == "value_error" and isinstance(context.get("error"), InvalidConfigValue):
         return str(context["error"]), context["error"].hint
     if kind == "literal_error":
         choices = [choice.strip("'") for choice in str(context["expected"]).replace(" or ", ", ").split(", ")]
-        return f"one of {', '.join(choices)} was expected", _near(value, choices)
+        return f"one of {', '.join(choices)} was expected", _similar_choice_hint(value, choices)
     if kind == "too_long":
         hint = "etcd advises 7 members at most" if path == ("hosts",) else None
         return f"more than {context['max_length']} entries", hint
-    if kind in _WANTED:
-        return _WANTED[kind], _type_hint(kind, value, path)
-    return str(finding["msg"]).replace("Input should be", "must be"), None
+    if kind in _TYPE_ERROR_MESSAGES:
+        return _TYPE_ERROR_MESSAGES[kind], _type_hint(kind, value, path)
+    return str(details["msg"]).replace("Input should be", "must be"), None
 
 
 @cache
 def config_sections_by_path() -> dict[str, type[ConfigSection]]:
-    """All sections of the file by their key path (``monitoring.host.web``); "" is the file itself."""
-    return {"": ClusterFile, **dict(_inside(ClusterFile, "", ()))}
+    """Return all sections of the file by their key path (``monitoring.host.ssh``); "" is the file itself."""
+    return {"": ClusterFile, **dict(_nested_sections(ClusterFile, "", ()))}
 
 
-def _inside(
-    section: type[ConfigSection], prefix: str, above: tuple[type[ConfigSection], ...]
+def _nested_sections(
+    section: type[ConfigSection], prefix: str, ancestors: tuple[type[ConfigSection], ...]
 ) -> Iterator[tuple[str, type[ConfigSection]]]:
-    for name, known in section.model_fields.items():
-        for inner in _models(known.annotation):
+    for name, field_info in section.model_fields.items():
+        for inner in _sections_in_annotation(field_info.annotation):
             yield f"{prefix}{name}", inner
-            if inner not in above:  # a jump host may have a jump host
-                yield from _inside(inner, f"{prefix}{name}.", (*above, section, inner))
+            if inner not in ancestors:  # a jump host may have a jump host
+                yield from _nested_sections(inner, f"{prefix}{name}.", (*ancestors, section, inner))
 
 
-def _models(annotation: Any) -> Iterator[type[ConfigSection]]:
+def _sections_in_annotation(annotation: Any) -> Iterator[type[ConfigSection]]:
     """The section in ``X``, ``X | None`` or ``tuple[X, ...]``, if there is one."""
     if isinstance(annotation, type) and issubclass(annotation, ConfigSection):
         yield annotation
     for part in get_args(annotation):
-        yield from _models(part)
+        yield from _sections_in_annotation(part)
 
 
-def _section(path: KeyPath) -> str:
+def _section_path(path: KeyPath) -> str:
     """Path of the section that contains the path's last key, without list indexes and repeated ``jump``."""
     names = [part for part in path[:-1] if isinstance(part, str)]
-    return ".".join(name for at, name in enumerate(names) if not (name == "jump" and names[:at][-1:] == ["jump"]))
+    return ".".join(name for index, name in enumerate(names) if not (name == "jump" and names[:index][-1:] == ["jump"]))
 
 
 def unknown_key_hint(path: KeyPath) -> str | None:
-    """A hint for an unknown key: a similar key, the section where it belongs, or the known keys."""
-    name, group = str(path[-1]), config_sections_by_path().get(_section(path))
-    if group is None:
+    """Return a hint for an unknown key: a similar key, the section where it belongs, or the known keys."""
+    name, section = str(path[-1]), config_sections_by_path().get(_section_path(path))
+    if section is None:
         return None
-    elsewhere = _places_of(name, _section(path))
-    known, like = list(group.model_fields), name.lower().replace("-", "_")[:64]
-    if near := difflib.get_close_matches(like, known, 1, 0.85 if elsewhere else 0.6):
-        return f"did you mean `{near[0]}`?"
-    if elsewhere:
-        return f"`{name}` belongs under {elsewhere}"
-    return f"known here: {', '.join(group.model_fields)}"
+    other_sections = _sections_with_key(name, _section_path(path))
+    known_keys, normalized = list(section.model_fields), name.lower().replace("-", "_")[:64]
+    if close_matches := difflib.get_close_matches(normalized, known_keys, 1, 0.85 if other_sections else 0.6):
+        return f"did you mean `{close_matches[0]}`?"
+    if other_sections:
+        return f"`{name}` belongs under {other_sections}"
+    return f"known here: {', '.join(section.model_fields)}"
 
 
-def _places_of(name: str, here: str) -> str:
+def _sections_with_key(name: str, current_section: str) -> str:
     """The sections that have this key, only those closest to the top level; empty if there is none."""
-    found = [
-        place for place, section in config_sections_by_path().items() if name in section.model_fields and place != here
+    section_paths = [
+        section_path
+        for section_path, section in config_sections_by_path().items()
+        if name in section.model_fields and section_path != current_section
     ]
-    depth = min((place.count(".") for place in found), default=0)
-    return " or ".join(f"`{place}`" if place else "the top level" for place in found if place.count(".") == depth)
+    depth = min((section_path.count(".") for section_path in section_paths), default=0)
+    return " or ".join(
+        f"`{section_path}`" if section_path else "the top level"
+        for section_path in section_paths
+        if section_path.count(".") == depth
+    )
 
 
-def _near(value: object, choices: list[str]) -> str | None:
+def _similar_choice_hint(value: object, choices: list[str]) -> str | None:
     if isinstance(value, bool):
         return "write it in quotes: YAML reads yes, no, on and off as true or false"
-    near = difflib.get_close_matches(str(value).lower()[:64], choices, 1, 0.6)
-    return f"did you mean `{near[0]}`?" if near else None
+    close_matches = difflib.get_close_matches(str(value).lower()[:64], choices, 1, 0.6)
+    return f"did you mean `{close_matches[0]}`?" if close_matches else None
 
 
 def _type_hint(kind: str, value: object, path: KeyPath) -> str | None:

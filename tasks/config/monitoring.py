@@ -31,13 +31,13 @@ TEXTFILE_DIRECTORY = "/var/lib/node_exporter/textfile"
 
 
 def validate_host_and_port(value: str) -> str:
-    """Check ``HOST:PORT``; an IPv6 address must be in brackets."""
+    """Validate ``HOST:PORT``, and return it in canonical form, with an IPv6 address in brackets."""
     host, colon, port = value.rpartition(":")
     if not colon or not re.fullmatch(r"[0-9]{1,5}", port) or not 0 < int(port) < 65536:
         raise InvalidConfigValue("this is not HOST:PORT", "10.0.0.5:9100")
-    inner = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    found = validate_address(inner)
-    return f"[{found}]:{int(port)}" if ":" in found else f"{found}:{int(port)}"
+    bare_host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+    address = validate_address(bare_host)
+    return f"[{address}]:{int(port)}" if ":" in address else f"{address}:{int(port)}"
 
 
 HostAndPort = Annotated[str, AfterValidator(validate_host_and_port)]
@@ -110,10 +110,10 @@ class MonitoringHostSection(ConfigSection):
     )
 
 
-_RELEASE = {"source": "/srv/prometheus-releases"}
+_RELEASE_EXAMPLE = {"source": "/srv/prometheus-releases"}
 
 
-def _external_url(program: str, example: str) -> Any:
+def _external_url_field(program: str, example: str) -> Any:
     return config_field(
         None,
         f"URL at which people reach {program}, for the links in alerts; a reverse proxy there must strip the path of "
@@ -129,9 +129,9 @@ class PrometheusSettings(ConfigSection):
     version: ProgramVersion = config_field(
         "3.5.3", "Version, 2.43 or newer. Default: the long-term support release.", "3.5.3"
     )
-    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE)
+    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE_EXAMPLE)
     port: Port = config_field(9090, "Its port. Default: 9090, Prometheus's own.", 19090)
-    external_url: WebhookUrl | None = _external_url("Prometheus", "https://prometheus.example.com/")
+    external_url: WebhookUrl | None = _external_url_field("Prometheus", "https://prometheus.example.com/")
     interval: PromDuration = config_field(
         "15s", "Interval between two scrapes. Default: 15s, which is short enough to show an election.", "30s"
     )
@@ -150,9 +150,9 @@ class AlertmanagerSettings(ConfigSection):
     version: ProgramVersion = config_field(
         "0.33.1", "Version, 0.27 or newer. Default: the newest tested one.", "0.33.1"
     )
-    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE)
+    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE_EXAMPLE)
     port: Port = config_field(9093, "Its port. Default: 9093, Alertmanager's own.", 19093)
-    external_url: WebhookUrl | None = _external_url("Alertmanager", "https://alerts.example.com/")
+    external_url: WebhookUrl | None = _external_url_field("Alertmanager", "https://alerts.example.com/")
     group_wait: PromDuration = config_field(
         "30s",
         "How long to wait for further alerts before the first notification. Default: 30s, Alertmanager's own.",
@@ -173,7 +173,7 @@ class NodeExporterSettings(ConfigSection):
     """node_exporter on the monitoring host; exports what the flows know about backups, drills and restores."""
 
     version: ProgramVersion = config_field("1.11.1", "Version. Default: the newest tested one.", "1.11.1")
-    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE)
+    release: ReleaseSource = config_section("Where the release comes from.", _RELEASE_EXAMPLE)
     port: Port = config_field(9100, "Its port, on loopback. Default: 9100, node_exporter's own.", 19100)
 
 

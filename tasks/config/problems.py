@@ -17,7 +17,7 @@ KeyOffsets = dict[KeyPath, tuple[int, int]]
 ProblemSeverity = Literal["error", "warning"]
 
 _SHOWABLE_KEY = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,62}")
-_SHORTEST_SCRUBBED = 4
+_MIN_REDACTED_LENGTH = 4
 
 
 @dataclass(frozen=True)
@@ -33,10 +33,10 @@ class ConfigProblem:
     severity: ProblemSeverity = "error"  # ``error`` stops the flow, ``warning`` is only reported
 
     def __str__(self) -> str:
-        where = ":".join(str(part) for part in (self.file, self.line, self.column) if part is not None)
+        position = ":".join(str(part) for part in (self.file, self.line, self.column) if part is not None)
         key = f"{self.key}: " if self.key else ""
         hint = f"\n    hint: {self.hint}" if self.hint else ""
-        return f"{where}: {self.severity}: {key}{self.message}{hint}"
+        return f"{position}: {self.severity}: {key}{self.message}{hint}"
 
 
 class ClusterFileError(InputError):
@@ -60,14 +60,14 @@ class ClusterFileError(InputError):
 
 
 def format_key_path(path: KeyPath) -> str:
-    """``("hosts", 1, "address")`` as ``hosts[1].address``; a key that does not look like one is not shown."""
+    """Format ``("hosts", 1, "address")`` as ``hosts[1].address``. A key that may be a misplaced value is hidden."""
     text = ""
     for part in path:
         if isinstance(part, int):
             text += f"[{part}]"
         else:
-            shown = part if _SHOWABLE_KEY.fullmatch(part) else "(unreadable key)"
-            text += f".{shown}" if text else shown
+            name = part if _SHOWABLE_KEY.fullmatch(part) else "(unreadable key)"
+            text += f".{name}" if text else name
     return text
 
 
@@ -79,12 +79,12 @@ class ProblemCollector:
     text: str
     problems: list[ConfigProblem] = field(default_factory=list)
     _secrets: set[str] = field(default_factory=set, repr=False)
-    _starts: list[int] = field(default_factory=list, repr=False)
+    _line_starts: list[int] = field(default_factory=list, repr=False)
 
     def __post_init__(self) -> None:
-        self._starts = [0, *(match.end() for match in re.finditer("\n", self.text))]
-        if len(self._starts) > 1 and self._starts[-1] >= len(self.text):
-            self._starts.pop()  # what follows the last newline is not a line
+        self._line_starts = [0, *(match.end() for match in re.finditer("\n", self.text))]
+        if len(self._line_starts) > 1 and self._line_starts[-1] >= len(self.text):
+            self._line_starts.pop()  # what follows the last newline is not a line
 
     def add(
         self, offset: int, path: KeyPath, message: str, hint: str | None = None, severity: ProblemSeverity = "error"
@@ -94,13 +94,13 @@ class ProblemCollector:
         self.problems.append(ConfigProblem(self.file, line, column, format_key_path(path), message, hint, severity))
 
     def line_and_column(self, offset: int) -> tuple[int, int]:
-        """Line and column, from 1, of a text offset; an offset past the end is on the last line."""
-        line = bisect_right(self._starts, max(0, offset))
-        return line, offset - self._starts[line - 1] + 1
+        """Return line and column, both from 1, of a text offset; an offset past the end is on the last line."""
+        line = bisect_right(self._line_starts, max(0, offset))
+        return line, offset - self._line_starts[line - 1] + 1
 
     def redact(self, value: str) -> None:
         """Hide a value in all messages, because it was found where a secret belongs."""
-        if len(value.strip()) >= _SHORTEST_SCRUBBED:
+        if len(value.strip()) >= _MIN_REDACTED_LENGTH:
             self._secrets.add(value.strip())
 
     @property
@@ -109,11 +109,11 @@ class ProblemCollector:
         return any(problem.severity == "error" for problem in self.problems)
 
     def sorted_problems(self) -> tuple[ConfigProblem, ...]:
-        """All problems in the order of the file, without duplicates and without hidden values."""
-        unique = dict.fromkeys(self._scrub(problem) for problem in self.problems)
+        """Return all problems in the order of the file, without duplicates and with secrets redacted."""
+        unique = dict.fromkeys(self._redact_problem(problem) for problem in self.problems)
         return tuple(sorted(unique, key=lambda problem: (problem.line or 0, problem.column or 0)))
 
-    def _scrub(self, problem: ConfigProblem) -> ConfigProblem:
+    def _redact_problem(self, problem: ConfigProblem) -> ConfigProblem:
         key, message, hint = problem.key, problem.message, problem.hint
         for secret in sorted(self._secrets, key=len, reverse=True):
             key, message = key.replace(secret, "(hidden)"), message.replace(secret, "(hidden)")

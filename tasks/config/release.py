@@ -65,5 +65,5 @@ class ReleaseSource(ConfigSection):
     )
 
     def for_version(self, version: str | None) -> ReleaseSpec:
-        """The release of that version from this source; None means etcd's :data:`DEFAULT_ETCD_VERSION`."""
+        """Return the release of that version from this source; None means etcd's :data:`DEFAULT_ETCD_VERSION`."""
         return ReleaseSpec(version or DEFAULT_ETCD_VERSION, self.source, self.sha256, self.cache, version is not None)

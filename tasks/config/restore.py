@@ -23,10 +23,14 @@ from tasks.config.values import (
 
 
 def validate_shell_script(value: str) -> str:
-    """Check a shell script of one or more lines."""
-    if not value.strip() or len(value) > 16_384 or any(ord(each) < 32 and each not in "\n\t" for each in value):
-        text = "a command has 1 to 16384 characters, and no control characters"
-        raise InvalidConfigValue(text, "systemctl stop kube-apiserver")
+    """Validate a shell script of one or more lines, and return it without surrounding whitespace."""
+    if (
+        not value.strip()
+        or len(value) > 16_384
+        or any(ord(character) < 32 and character not in "\n\t" for character in value)
+    ):
+        message = "a command has 1 to 16384 characters, and no control characters"
+        raise InvalidConfigValue(message, "systemctl stop kube-apiserver")
     return value.strip()
 
 

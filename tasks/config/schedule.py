@@ -5,23 +5,26 @@ from __future__ import annotations
 from hashlib import sha256
 
 #: Values of ``H`` in each field of cron; every month has 28 days.
-_RANGES = (range(60), range(24), range(1, 29), range(1, 13), range(7))
+_FIELD_RANGES = (range(60), range(24), range(1, 29), range(1, 13), range(7))
 
 
-def expand_hashed_cron(schedule: str | None, cluster: str, purpose: str) -> str | None:
-    """Plain cron: ``H`` becomes one value of its field, and ``H/6`` every sixth from one of the first six.
+def expand_hashed_cron(schedule: str | None, cluster_name: str, purpose: str) -> str | None:
+    """Convert to plain cron: ``H`` becomes one value of its field, ``H/6`` every sixth from one of the first six.
 
     Args:
         schedule: Five fields; None for no schedule.
-        cluster, purpose: The values depend only on these, so they are the same on every machine.
+        cluster_name: The cluster's name.
+        purpose: What is scheduled. The values depend only on this and the name, so they are the same on every machine.
     """
     if schedule is None:
         return None
     fields = schedule.split()
-    for index, values in enumerate(_RANGES):
+    for index, values in enumerate(_FIELD_RANGES):
         first, _, step = fields[index].partition("/")
         if first == "H":
             choices = values[: int(step or 0)] or values
-            start = choices[int.from_bytes(sha256(f"{cluster} {purpose} {index}".encode()).digest()) % len(choices)]
+            start = choices[
+                int.from_bytes(sha256(f"{cluster_name} {purpose} {index}".encode()).digest()) % len(choices)
+            ]
             fields[index] = f"{start}-{values[-1]}/{step}" if step else str(start)
     return " ".join(fields)

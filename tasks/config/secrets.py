@@ -39,7 +39,7 @@ class Secret:
         self.__value = value
 
     def reveal(self) -> str:
-        """The value itself; pass it directly to the code that needs it."""
+        """Return the value; pass it directly to the code that needs it."""
         return self.__value
 
     def __repr__(self) -> str:
@@ -64,11 +64,11 @@ def set_secret_block_reader(reader: SecretBlockReader | None) -> None:
     _block_reader = reader and (lambda name: context.copy().run(reader, name))
 
 
-def resolve_secret(ref: SecretRef, environ: Mapping[str, str] = os.environ) -> Secret:
+def resolve_secret(reference: SecretRef, environ: Mapping[str, str] = os.environ) -> Secret:
     """Read a secret.
 
     Args:
-        ref: The reference; files have absolute paths, as the cluster file's loader makes them.
+        reference: The reference; files have absolute paths, as the cluster file's loader makes them.
 
     Returns:
         The secret, without the newline at the end of a file.
@@ -77,29 +77,29 @@ def resolve_secret(ref: SecretRef, environ: Mapping[str, str] = os.environ) -> S
         InputError: The secret is missing, empty, unreadable, or in a file that every user can read. The message
             contains the reference only.
     """
-    if ref.kind == "env":
-        value = environ.get(ref.name)
+    if reference.kind == "env":
+        value = environ.get(reference.name)
         if value is None:
-            remedy = f"set {ref.name} for the process that runs the flow"
-            raise _refusal(ref, "the environment variable is not set", remedy)
-    elif ref.kind == "file":
-        value = _from_file(ref)
+            remedy = f"set {reference.name} for the process that runs the flow"
+            raise _secret_error(reference, "the environment variable is not set", remedy)
+    elif reference.kind == "file":
+        value = _read_secret_file(reference)
     else:
-        value = _from_block(ref)
+        value = _read_secret_block(reference)
     if not value:
-        raise _refusal(ref, "it is empty", "put the secret there")
+        raise _secret_error(reference, "it is empty", "put the secret there")
     return Secret(value)
 
 
-def _refusal(ref: SecretRef, reason: str, remedy: str) -> InputError:
-    return InputError(f"the secret {ref} cannot be used: {reason}", remedy=remedy)
+def _secret_error(reference: SecretRef, reason: str, remedy: str) -> InputError:
+    return InputError(f"the secret {reference} cannot be used: {reason}", remedy=remedy)
 
 
-def read_regular_file(path: str | Path, most: int) -> tuple[bytes, int]:
-    """Content and mode of a file; never waits on a pipe or reads without end.
+def read_regular_file(path: str | Path, max_bytes: int) -> tuple[bytes, int]:
+    """Return the content and mode of a regular file. Never blocks on a pipe, or reads an endless device.
 
     Raises:
-        OSError: It can't be read, is not a regular file, or is larger than ``most`` bytes.
+        OSError: It can't be read, is not a regular file, or is larger than ``max_bytes`` bytes.
     """
     try:
         # Opening a pipe would wait for a writer; O_NONBLOCK does not. Mode and content are those of the one open file.
@@ -107,41 +107,43 @@ def read_regular_file(path: str | Path, most: int) -> tuple[bytes, int]:
             mode = os.fstat(file.fileno()).st_mode
             if not stat.S_ISREG(mode):
                 raise OSError(errno.EINVAL, "not a regular file")
-            data = file.read(most + 1)
+            data = file.read(max_bytes + 1)
     except ValueError:
         raise OSError(errno.EINVAL, "not a path") from None
-    if len(data) > most:
-        raise OSError(errno.EFBIG, f"larger than {most >> 10} KiB")
+    if len(data) > max_bytes:
+        raise OSError(errno.EFBIG, f"larger than {max_bytes >> 10} KiB")
     return data, mode
 
 
-def _from_file(ref: SecretRef) -> str:
+def _read_secret_file(reference: SecretRef) -> str:
     try:
-        data, mode = read_regular_file(ref.name, MAX_SECRET_BYTES)
+        data, mode = read_regular_file(reference.name, MAX_SECRET_BYTES)
         text = data.decode()
     except OSError as error:
         remedy = "check the path (relative paths start at the cluster file's directory) and the file's permissions"
-        raise _refusal(ref, error.strerror or "unreadable", remedy) from None
+        raise _secret_error(reference, error.strerror or "unreadable", remedy) from None
     except UnicodeDecodeError:
         # Not chained: the decoding error contains the bytes.
-        raise _refusal(ref, "the file is not UTF-8 text", "store the secret as text") from None
+        raise _secret_error(reference, "the file is not UTF-8 text", "store the secret as text") from None
     if mode & stat.S_IROTH:
-        remedy = f"chmod 600 {ref.name}; if Kubernetes or Docker mounts it, set defaultMode or mode to 0440 there"
-        raise _refusal(ref, "every user on this machine can read the file", remedy)
+        remedy = f"chmod 600 {reference.name}; if Kubernetes or Docker mounts it, set defaultMode or mode to 0440 there"
+        raise _secret_error(reference, "every user on this machine can read the file", remedy)
     return text.removesuffix("\n").removesuffix("\r")
 
 
-def _from_block(ref: SecretRef) -> str:
+def _read_secret_block(reference: SecretRef) -> str:
     if _block_reader is None:
-        raise _refusal(ref, "Prefect blocks can be read only within a flow run", "run the flow, or use env: or file:")
+        raise _secret_error(
+            reference, "Prefect blocks can be read only within a flow run", "run the flow, or use env: or file:"
+        )
     try:
-        value = _block_reader(ref.name)
+        value = _block_reader(reference.name)
     except InputError:
         raise
     except Exception as error:  # noqa: BLE001 - any error may contain the value in its text; only its type is reported
-        kind = type(error).__name__
+        cause = type(error).__name__
     else:
         if isinstance(value, str):
             return value
-        kind = "no text in it"
-    raise _refusal(ref, f"the block could not be read ({kind})", "check its name: prefect block ls")
+        cause = "no text in it"
+    raise _secret_error(reference, f"the block could not be read ({cause})", "check its name: prefect block ls")

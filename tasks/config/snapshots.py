@@ -24,11 +24,11 @@ from tasks.config.values import (
 
 
 def validate_s3_prefix(value: str) -> str:
-    """Check a prefix of object keys; the result ends in one slash unless it is empty."""
-    if not re.fullmatch(r"[A-Za-z0-9/._=-]{0,200}", value) or any(p in ("..", ".") for p in value.split("/")):
+    """Validate a prefix of object keys, and return it with one trailing slash unless it is empty."""
+    if not re.fullmatch(r"[A-Za-z0-9/._=-]{0,200}", value) or any(part in ("..", ".") for part in value.split("/")):
         raise InvalidConfigValue("a prefix has only letters, digits and / . _ = - and no .. in it", "clusters/etcd/")
-    bare = "/".join(part for part in value.split("/") if part)
-    return f"{bare}/" if bare else ""
+    normalized = "/".join(part for part in value.split("/") if part)
+    return f"{normalized}/" if normalized else ""
 
 
 S3EndpointUrl = Annotated[

@@ -1,5 +1,7 @@
 """What all sections of a cluster file share: their base class, and the types of values with their checks.
 
+Each ``validate_*`` and ``parse_*`` function returns the value in canonical form, or raises :class:`InvalidConfigValue`.
+
 Messages repeat a value only if it consists of characters of addresses and numbers: a password in the wrong key must not
 end up in a log.
 """
@@ -41,18 +43,18 @@ from tasks.config.yaml_reader import (
     parse_unquoted_scalar,
 )
 
-_LABEL = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)")
+_DNS_LABEL = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)")
 _ADDRESS_HINT = (
     "write only the address (10.0.0.11, fd00::11) or the name (RFC 1123), without http://, port, brackets or /24"
 )
-_HARMLESS = re.compile(r"[0-9A-Fa-f.:/\[\]]{1,45}")
+_SAFE_TO_PRINT = re.compile(r"[0-9A-Fa-f.:/\[\]]{1,45}")
 _SIZE = re.compile(r"(\d{1,18})\s*([KMGT]i?B?|B)?")
-_DECIMAL = {"KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
-_DAYS = {"s": 1 / 86400, "m": 1 / 1440, "h": 1 / 24, "d": 1.0, "w": 7.0, "y": 365.0}
+_BYTES_BY_DECIMAL_UNIT = {"KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
+_DAYS_BY_UNIT = {"s": 1 / 86400, "m": 1 / 1440, "h": 1 / 24, "d": 1.0, "w": 7.0, "y": 365.0}
 _CRON_FIELD = r"(\*|[0-9A-Za-z,\-]+)(/[0-9]+)?"
 _CRON = re.compile(rf"{_CRON_FIELD}( {_CRON_FIELD}){{4}}")
 _KEY_TYPES = re.compile(r"ssh-ed25519|ssh-rsa|ecdsa-sha2-nistp(256|384|521)|sk-[a-z0-9-]+@openssh\.com")
-_CONVERTIBLE = (int, float, bool, int | None, int | str)
+_TYPES_PARSED_FROM_ENV = (int, float, bool, int | None, int | str)
 
 
 @dataclass(frozen=True)
@@ -70,11 +72,11 @@ class PathContext:
     @property
     def state_home(self) -> Path:
         """$XDG_STATE_HOME or its default; a relative path is ignored (XDG base directory specification 0.8)."""
-        given = self.environ.get("XDG_STATE_HOME", "")
-        return Path(given) if given.startswith("/") else self.home / ".local" / "state"
+        configured = self.environ.get("XDG_STATE_HOME", "")
+        return Path(configured) if configured.startswith("/") else self.home / ".local" / "state"
 
     def resolve_path(self, text: str) -> Path:
-        """An absolute path on the worker: ``~`` is expanded, ``..`` is resolved, symbolic links are not."""
+        """Make a path on the worker absolute: ``~`` and ``..`` are resolved, symbolic links are not."""
         if text == "~" or text.startswith("~/"):
             return self.home / text[2:]
         expanded = os.path.expanduser(text)  # noqa: PTH111 - unknown users must not raise
@@ -94,36 +96,40 @@ class ConfigSection(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_file(cls, data: Any, info: ValidationInfo) -> Any:
+    def _normalize_file_values(cls, data: Any, info: ValidationInfo) -> Any:
         if not isinstance(data, dict) or info.context is None:
             return data
         result = {}
         for name, value in data.items():
-            known = cls.model_fields.get(name)
-            if known is not None and value is None:
+            field_info = cls.model_fields.get(name)
+            if field_info is not None and value is None:
                 continue
-            if known is not None and isinstance(value, EnvText) and known.annotation in _CONVERTIBLE:
+            if (
+                field_info is not None
+                and isinstance(value, EnvText)
+                and field_info.annotation in _TYPES_PARSED_FROM_ENV
+            ):
                 value = parse_unquoted_scalar(value)
             result[name] = value
         return result
 
     def replace(self, **changes: Any) -> Self:
-        """A copy with other values, which are validated; like ``dataclasses.replace``."""
+        """Return a copy with other values, which are validated; like ``dataclasses.replace``."""
         return type(self)(**{**dict(self), **changes})
 
 
 def config_field(default: Any, description: str, example: Any, **limits: Any) -> Any:
-    """A key of the file; ``...`` as default makes it required."""
+    """Declare a key of the file; the default ``...`` makes it required. ``limits`` are passed to pydantic."""
     return Field(default, description=description, examples=[example], **limits)
 
 
 def config_section(description: str, example: Any) -> Any:
-    """A group of keys that may be omitted; each key then has its default."""
+    """Declare a group of keys that may be omitted; each key then has its default."""
     return Field({}, description=description, examples=[example])
 
 
 class InvalidConfigValue(ValueError):
-    """A value is not what its key expects. Pydantic requires a ValueError; it is reported as a Problem."""
+    """A value is not what its key expects. Pydantic requires a ValueError; it is reported as a ConfigProblem."""
 
     def __init__(self, message: str, hint: str | None = None) -> None:
         super().__init__(message)
@@ -131,7 +137,7 @@ class InvalidConfigValue(ValueError):
 
 
 def pattern_validator(pattern: str, message: str, hint: str | None = None) -> AfterValidator:
-    """Require that a regular expression matches the whole text."""
+    """Create a validator that requires a regular expression to match the whole text."""
     compiled = re.compile(pattern)
 
     def check(value: str) -> str:
@@ -142,30 +148,30 @@ def pattern_validator(pattern: str, message: str, hint: str | None = None) -> Af
     return AfterValidator(check)
 
 
-def short_name_validator(what: str, example: str) -> AfterValidator:
-    """Check a name that the operator chooses, for example of a store."""
-    message = f"a {what}'s name has 1 to 40 lower-case letters, digits and '-'"
+def short_name_validator(kind: str, example: str) -> AfterValidator:
+    """Create a validator for a name that the operator chooses; ``kind`` is what is named, such as ``store``."""
+    message = f"a {kind}'s name has 1 to 40 lower-case letters, digits and '-'"
     return pattern_validator(r"[a-z0-9][a-z0-9-]{0,39}", message, example)
 
 
 def mask_possible_secret(value: str) -> str:
-    """The value for a message, if it can't be a secret, else ``this``."""
-    return value if _HARMLESS.fullmatch(value) else "this"
+    """Return a value for use in a message, or the word ``this`` if it could be a secret."""
+    return value if _SAFE_TO_PRINT.fullmatch(value) else "this"
 
 
-def _text(value: Any) -> str:
+def _require_text(value: Any) -> str:
     """The value, or pydantic's own error if it is not text."""
     if not isinstance(value, str):
         raise PydanticKnownError("string_type")
     return value
 
 
-def _context(info: ValidationInfo) -> PathContext:
+def _path_context(info: ValidationInfo) -> PathContext:
     return info.context if isinstance(info.context, PathContext) else PathContext()
 
 
 def validate_ip_address(value: str) -> str:
-    """An IP literal in its canonical form."""
+    """Validate an IP address."""
     try:
         return str(ipaddress.ip_address(value))
     except ValueError:
@@ -173,11 +179,11 @@ def validate_ip_address(value: str) -> str:
 
 
 def validate_address(value: str) -> str:
-    """An IP address or host name (RFC 1123, 2.1) at which others reach the member, in canonical form."""
+    """Validate an IP address or host name (RFC 1123, 2.1) that other hosts can connect to."""
     try:
         parsed = ipaddress.ip_address(value)
     except ValueError:
-        return _host_name(value)
+        return _validate_host_name(value)
     if getattr(parsed, "scope_id", None) or parsed.is_link_local:
         raise InvalidConfigValue(
             "a link-local address is not the same on every host", "use a routable address or a name"
@@ -190,10 +196,10 @@ def validate_address(value: str) -> str:
     return str(parsed)
 
 
-def _host_name(value: str) -> str:
+def _validate_host_name(value: str) -> str:
     name = value.removesuffix(".").lower()
     labels = name.split(".")
-    if not name or len(name) > 253 or not all(_LABEL.fullmatch(label) for label in labels) or labels[-1].isdigit():
+    if not name or len(name) > 253 or not all(_DNS_LABEL.fullmatch(label) for label in labels) or labels[-1].isdigit():
         raise InvalidConfigValue(
             f"{mask_possible_secret(value)} is neither an IP address nor a host name", _ADDRESS_HINT
         )
@@ -201,21 +207,22 @@ def _host_name(value: str) -> str:
 
 
 def validate_endpoint_url(value: str) -> str:
-    """The URL of a member's client port, as in ``--endpoints`` of etcdctl."""
-    found = re.fullmatch(r"(https?)://(\[[^\]]+\]|[^/:@\s]+):(\d{1,5})/?", value)
-    if not found or not 1 <= int(found[3]) <= 65535:
+    """Validate the URL of a member's client port, as in ``--endpoints`` of etcdctl."""
+    match = re.fullmatch(r"(https?)://(\[[^\]]+\]|[^/:@\s]+):(\d{1,5})/?", value)
+    if not match or not 1 <= int(match[3]) <= 65535:
         raise InvalidConfigValue("an endpoint has the form https://ADDRESS:PORT", "https://10.0.0.11:2379")
-    name = validate_address(found[2].strip("[]"))
-    return f"{found[1]}://{f'[{name}]' if ':' in name else name}:{found[3]}"
+    name = validate_address(match[2].strip("[]"))
+    host = f"[{name}]" if ":" in name else name
+    return f"{match[1]}://{host}:{match[3]}"
 
 
 def validate_subject_alt_name(value: str) -> str:
-    """An additional name for certificates: IP address, host name, or a wildcard of one level."""
-    return f"*.{_host_name(value[2:])}" if value.startswith("*.") else validate_address(value)
+    """Validate an additional name for certificates: IP address, host name, or a wildcard of one level."""
+    return f"*.{_validate_host_name(value[2:])}" if value.startswith("*.") else validate_address(value)
 
 
 def validate_host_path(value: str) -> str:
-    """An absolute path on a host, safe in a unit file, an env file and a shell script."""
+    """Validate an absolute path on a host. It must be safe in a unit file, an env file and a shell script."""
     parts = [part for part in value.split("/") if part]
     if not re.fullmatch(r"/[A-Za-z0-9/._@+-]{1,199}", value) or not parts or not {".", ".."}.isdisjoint(parts):
         raise InvalidConfigValue(
@@ -226,30 +233,30 @@ def validate_host_path(value: str) -> str:
 
 
 def resolve_worker_path(value: Any, info: ValidationInfo) -> Path:
-    """A path on the machine that runs the flow; relative ones start from the cluster file's directory."""
+    """Resolve a path on the machine that runs the flow; a relative one starts at the cluster file's directory."""
     if isinstance(value, Path):
         return value
-    text = _text(value)
+    text = _require_text(value)
     if not text.strip() or any(ord(character) < 32 for character in text) or len(text) > 1000:
         raise InvalidConfigValue("this is not a path")
-    return _context(info).resolve_path(text)
+    return _path_context(info).resolve_path(text)
 
 
 def parse_secret_reference(value: Any, info: ValidationInfo) -> SecretRef:
-    """``env:NAME``, ``file:PATH`` or ``block:TYPE/NAME``; never the secret itself."""
+    """Parse ``env:NAME``, ``file:PATH`` or ``block:TYPE/NAME``; a secret in plain text is refused."""
     if isinstance(value, SecretRef):
         return value
-    text = _text(value)
+    text = _require_text(value)
     if not SECRET_REFERENCE_PATTERN.fullmatch(text):
         raise InvalidConfigValue(PLAIN_SECRET_MESSAGE, PLAIN_SECRET_HINT)
     kind, _, name = text.partition(":")
     if kind == "file":
-        return SecretRef("file", str(_context(info).resolve_path(name)))
+        return SecretRef("file", str(_path_context(info).resolve_path(name)))
     return SecretRef("env" if kind == "env" else "block", name)
 
 
 def validate_release_source(value: str, info: ValidationInfo) -> str:
-    """``official``, an http(s) URL, or a path on the worker, which becomes absolute."""
+    """Validate ``official``, an http(s) URL, or a path on the worker, which is made absolute."""
     if value == "official":
         return value
     if "://" not in value:
@@ -263,43 +270,46 @@ def validate_release_source(value: str, info: ValidationInfo) -> str:
 
 
 def parse_size_setting(value: Any) -> Any:
-    """Bytes from ``8GiB``, ``512 MiB``, ``10GB`` or a plain number."""
+    """Parse ``8GiB``, ``512 MiB``, ``10GB`` or a plain number into bytes; other types are left to pydantic."""
     if isinstance(value, bool) or not isinstance(value, (int, str)):
         return value
-    found = _SIZE.fullmatch(str(value).strip())
-    if not found:
+    match = _SIZE.fullmatch(str(value).strip())
+    if not match:
         raise InvalidConfigValue("this is not a size", "8GiB, 512MiB, or a number of bytes")
-    number, unit = int(found[1]), found[2] or "B"
+    number, unit = int(match[1]), match[2] or "B"
     if unit in ("K", "M", "G", "T"):
         raise InvalidConfigValue(
             "this size can be read in two ways", f"{number}{unit}iB (of 1024) or {number}{unit}B (of 1000)"
         )
-    bytes_ = number * (_DECIMAL.get(unit) or 1024 ** " KMGT".index(unit[0]) if unit != "B" else 1)
-    if not 2**20 <= bytes_ <= 2**40:
+    if unit == "B":
+        size = number
+    elif unit in _BYTES_BY_DECIMAL_UNIT:
+        size = number * _BYTES_BY_DECIMAL_UNIT[unit]
+    else:
+        size = number * 1024 ** " KMGT".index(unit[0])
+    if not 2**20 <= size <= 2**40:
         raise InvalidConfigValue("out of range: 1MiB to 1TiB", "8GiB is etcd's suggested maximum")
-    return bytes_
+    return size
 
 
-def format_size_setting(count: float) -> str:
-    """A size of at least this many bytes, in the format of :func:`parse_size_setting`: ``size_setting(1.5 * 2**30) ==
-    '2GiB'``.
-    """
-    unit, shift = ("GiB", 30) if count >= 2**30 else ("MiB", 20)
-    return f"{math.ceil(count / 2**shift)}{unit}"
+def format_size_setting(size: float) -> str:
+    """Format bytes as a size for the cluster file, rounded up to whole MiB or GiB: 1.5 GiB becomes ``2GiB``."""
+    unit, shift = ("GiB", 30) if size >= 2**30 else ("MiB", 20)
+    return f"{math.ceil(size / 2**shift)}{unit}"
 
 
 def parse_duration_setting(value: Any) -> Any:
-    """A duration in seconds, minutes, hours, days, weeks or years: ``36h``, ``14d``."""
+    """Parse ``36h`` or ``14d`` (units: s, m, h, d, w, y) into a timedelta; other types are left to pydantic."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         return value
-    found = re.fullmatch(r"(\d{1,6}(?:\.\d{1,3})?)\s*([smhdwy])", str(value).strip())
-    if not found:
+    match = re.fullmatch(r"(\d{1,6}(?:\.\d{1,3})?)\s*([smhdwy])", str(value).strip())
+    if not match:
         raise InvalidConfigValue("this is not a duration", "10s, 30m, 36h, 14d, 6w or 2y")
-    return timedelta(days=float(found[1]) * _DAYS[found[2]])
+    return timedelta(days=float(match[1]) * _DAYS_BY_UNIT[match[2]])
 
 
 def validate_cron_or_never(value: str | None) -> str | None:
-    """Five fields of cron, which Prefect interprets; None for ``never``, since an empty value means the default."""
+    """Validate the five fields of cron; return None for ``never``, since an empty value means the default."""
     if value is None or value == "never":
         return None
     fields = " ".join(value.split())
@@ -309,26 +319,26 @@ def validate_cron_or_never(value: str | None) -> str | None:
 
 
 def validate_public_host_key(value: str) -> str:
-    """``TYPE BASE64``, as in known_hosts without the name; the type in the data must match (RFC 4253, 6.6)."""
+    """Validate ``TYPE BASE64``, as in known_hosts; the type inside the data must match (RFC 4253, 6.6)."""
     hint = (
         "the line in /etc/ssh/ssh_host_ed25519_key.pub on the host, or a line that `ssh-keyscan HOST` prints, without "
         "the host's name"
     )
-    kind, _, rest = value.strip().partition(" ")
-    if not _KEY_TYPES.fullmatch(kind):
+    key_type, _, rest = value.strip().partition(" ")
+    if not _KEY_TYPES.fullmatch(key_type):
         raise InvalidConfigValue("this is not a public host key", hint)
-    text = (rest.split() or [""])[0]
+    encoded = (rest.split() or [""])[0]
     try:
-        blob = base64.b64decode(text, validate=True)
+        blob = base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):
         blob = b""
-    if not blob.startswith(struct.pack(">I", len(kind)) + kind.encode()) or len(blob) < len(kind) + 20:
+    if not blob.startswith(struct.pack(">I", len(key_type)) + key_type.encode()) or len(blob) < len(key_type) + 20:
         raise InvalidConfigValue("this public host key is truncated or damaged", hint)
-    return f"{kind} {text}"
+    return f"{key_type} {encoded}"
 
 
 def coerce_single_line(value: Any) -> Any:
-    """A single line of text; numbers and booleans are converted to text."""
+    """Validate a single line of text; numbers and booleans are converted to text."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, (int, float)):
@@ -346,7 +356,7 @@ def sort_by_key(value: dict[str, str]) -> dict[str, str]:
 
 
 def remove_duplicates(value: tuple[str, ...]) -> tuple[str, ...]:
-    """Remove duplicates."""
+    """Remove duplicates, and keep the order."""
     return tuple(dict.fromkeys(value))
 
 

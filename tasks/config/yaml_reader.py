@@ -23,8 +23,8 @@ _INTEGER = re.compile(r"[-+]?(0|[1-9][0-9]{0,17})")
 _FLOAT = re.compile(r"[-+]?([0-9]{1,20}\.[0-9]{0,20}|\.[0-9]{1,20})([eE][-+]?[0-9]{1,3})?")
 _RESOLVER: Any = yaml.resolver.Resolver()
 #: Types that YAML recognizes without a tag; any other type was written as a tag.
-_TYPES = ("str", "int", "float", "bool", "null", "timestamp", "merge", "value", "map", "seq")
-_REFERENCE = re.compile(r"\$(?P<escaped>\$\{)|\$\{(?P<inner>[^{}]*)(?P<close>\})?")
+_IMPLICIT_TYPES = ("str", "int", "float", "bool", "null", "timestamp", "merge", "value", "map", "seq")
+_ENV_REFERENCE = re.compile(r"\$(?P<escaped>\$\{)|\$\{(?P<inner>[^{}]*)(?P<close>\})?")
 _VARIABLE = re.compile(r"(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>.*))?", re.DOTALL)
 
 SECRET_REFERENCE_PATTERN = re.compile(
@@ -35,17 +35,19 @@ _SECRET_KEY = re.compile(
     re.IGNORECASE,
 )
 # Sets the type of etcd's tokens and the files that sign them; contains no secret (etcd docs, --auth-token).
-_NO_SECRETS = ("ETCD_AUTH_TOKEN", "ETCD_AUTH_TOKEN_TTL")
-_STAND_IN = "env:HIDDEN"
+_HARMLESS_KEY_NAMES = ("ETCD_AUTH_TOKEN", "ETCD_AUTH_TOKEN_TTL")
+_SECRET_PLACEHOLDER = "env:HIDDEN"
 PLAIN_SECRET_MESSAGE = "a secret in plain text"  # noqa: S105 - the name of the problem
-_REFERENCES = "env:NAME, file:/path or block:type/name"
-PLAIN_SECRET_HINT = f"anyone who can read the file knows the secret: create a new one, and refer to it as {_REFERENCES}"
+_SECRET_REFERENCE_FORMS = "env:NAME, file:/path or block:type/name"
+PLAIN_SECRET_HINT = (
+    f"anyone who can read the file knows the secret: create a new one, and refer to it as {_SECRET_REFERENCE_FORMS}"
+)
 _QUOTED = re.compile(r"'([^']*)'")
-_OF_YAML = re.compile(r"|.|<[a-z ]+>")
+_YAML_TOKEN = re.compile(r"|.|<[a-z ]+>")
 
 
 class EnvText(str):
-    """A value from the environment. No quotes tell text from numbers there, so any key that can parse it accepts it."""
+    """A value from the environment. It has no quotes that mark it as text, so a numeric key may parse it."""
 
     __slots__ = ()
 
@@ -59,7 +61,7 @@ class AmbiguousScalar:
 
 
 def parse_unquoted_scalar(text: str) -> str | int | float | bool | AmbiguousScalar | None:
-    """The value of an unquoted scalar."""
+    """Parse an unquoted YAML scalar; one that YAML 1.1 would misread becomes an :class:`AmbiguousScalar`."""
     kind = _RESOLVER.resolve(ScalarNode, text, (True, False)).rpartition(":")[2]
     if kind in ("null", "bool"):
         return yaml.SafeLoader.bool_values.get(text.lower())
@@ -72,7 +74,7 @@ def parse_unquoted_scalar(text: str) -> str | int | float | bool | AmbiguousScal
 
 def is_secret_key_name(key: str) -> bool:
     """Whether a key's name suggests that its value is a secret."""
-    return bool(_SECRET_KEY.search(key)) and key not in _NO_SECRETS
+    return bool(_SECRET_KEY.search(key)) and key not in _HARMLESS_KEY_NAMES
 
 
 class YamlLoader(yaml.SafeLoader):
@@ -88,51 +90,53 @@ class YamlLoader(yaml.SafeLoader):
         return super().compose_node(parent, index)
 
 
-def compose_yaml(text: str, notes: ProblemCollector) -> Node | None:
-    """The document's root, or None after reporting why there is none."""
+def compose_yaml(text: str, collector: ProblemCollector) -> Node | None:
+    """Parse YAML text into nodes, and return the root; None after reporting a syntax error or an empty file."""
     loader: Any = None
     try:
         loader = YamlLoader(text)
         root: Node | None = loader.get_single_node()
         if root is None:
-            notes.add(0, (), "the file is empty", "a cluster needs at least `name` and `hosts`")
+            collector.add(0, (), "the file is empty", "a cluster needs at least `name` and `hosts`")
         return root
     except yaml.reader.ReaderError as error:
-        notes.add(error.position, (), "a control character that YAML does not allow", "retype this line as plain text")
+        collector.add(
+            error.position, (), "a control character that YAML does not allow", "retype this line as plain text"
+        )
     except yaml.MarkedYAMLError as error:
-        _note_syntax(error, text, notes)
+        _report_syntax_error(error, text, collector)
     except (ValueError, OverflowError):
         # PyYAML does not catch errors of int() and chr(), e.g. for "\UFFFFFFFF" or %YAML with a number of 5,000 digits.
         offset = loader.index if loader else 0
-        notes.add(offset, (), "not valid YAML: a number or character code that does not exist", None)
+        collector.add(offset, (), "not valid YAML: a number or character code that does not exist", None)
     return None
 
 
-def _unquoted(quoted: re.Match[str]) -> str:
+def _hide_quoted_text(quoted: re.Match[str]) -> str:
     """A YAML token unchanged; any longer text is from the file, and may be a secret."""
-    return quoted[0] if _OF_YAML.fullmatch(quoted[1]) else "something"
+    return quoted[0] if _YAML_TOKEN.fullmatch(quoted[1]) else "something"
 
 
-def _note_syntax(error: yaml.MarkedYAMLError, text: str, notes: ProblemCollector) -> None:
+def _report_syntax_error(error: yaml.MarkedYAMLError, text: str, collector: ProblemCollector) -> None:
     """Report a syntax error with PyYAML's message, without the text that it quotes from the file."""
     mark = error.problem_mark or error.context_mark
     offset = mark.index if mark else 0
-    line = notes.line_and_column(offset)[0]
+    line = collector.line_and_column(offset)[0]
     lines = text.split("\n")
     source = lines[line - 1] if line <= len(lines) else ""
-    words = error.problem or "cannot be read"
+    description = error.problem or "cannot be read"
     if isinstance(error, yaml.composer.ComposerError) and error.context:
-        words = f"{error.context}, {words}"
-    problem = _QUOTED.sub(_unquoted, words).replace("\t", "\\t")
+        description = f"{error.context}, {description}"
+    problem = _QUOTED.sub(_hide_quoted_text, description).replace("\t", "\\t")
     hint = "check the indentation and brackets here and on the line before; a value with * & or ! needs quotes"
     if "\\t" in problem or source[: len(source) - len(source.lstrip())].count("\t"):
         problem, hint = "a tab where YAML expects spaces", "indent with spaces"
     elif "${" in source:
         hint = 'inside { } or [ ], write ${NAME} in quotes: "${NAME}"'
-    notes.add(offset, (), f"not valid YAML: {problem}", hint)
+    collector.add(offset, (), f"not valid YAML: {problem}", hint)
 
 
-def _offset(node: Node) -> int:
+def _node_offset(node: Node) -> int:
     return int(node.start_mark.index)
 
 
@@ -145,48 +149,48 @@ class YamlReader:
     # Whether an unquoted value at a key path is text as written (``rack: 012``).
     verbatim: Callable[[KeyPath], bool]
     places: KeyOffsets = field(default_factory=dict)  # filled with the offsets of every key path's key and value
-    _count: int = 0
+    _value_count: int = 0
 
     def read(self, node: Node, path: KeyPath = (), key_offset: int | None = None) -> Any:
-        """The data of a node; invalid parts are reported and left out."""
-        offset = _offset(node)
+        """Convert a node to plain data; invalid parts are reported and left out."""
+        offset = _node_offset(node)
         self.places.setdefault(path, (offset if key_offset is None else key_offset, offset))
-        if node.tag.removeprefix("tag:yaml.org,2002:") not in _TYPES:
+        if node.tag.removeprefix("tag:yaml.org,2002:") not in _IMPLICIT_TYPES:
             self.notes.add(offset, (), "a YAML tag (!)", "cluster files have none; if ! is part of the value, quote it")
-        if self._spent(1, node):
+        if self._exceeds_value_limit(1, node):
             return UnusableValue()
         if isinstance(node, MappingNode):
-            return self._mapping(node, path)
+            return self._read_mapping(node, path)
         if isinstance(node, SequenceNode):
             return tuple(self.read(child, (*path, index)) for index, child in enumerate(node.value))
-        return self._scalar(node, path) if isinstance(node, ScalarNode) else UnusableValue()
+        return self._read_scalar(node, path) if isinstance(node, ScalarNode) else UnusableValue()
 
-    def _spent(self, values: int, node: Node) -> bool:
-        """Whether the file has more values than allowed; reported once."""
-        before, self._count = self._count, self._count + values
-        if before <= MAX_YAML_VALUES < self._count:
+    def _exceeds_value_limit(self, values: int, node: Node) -> bool:
+        """Count values, and return whether the file now has more than allowed; that is reported once."""
+        before, self._value_count = self._value_count, self._value_count + values
+        if before <= MAX_YAML_VALUES < self._value_count:
             self.notes.add(
-                _offset(node), (), f"more than {MAX_YAML_VALUES:,} values, counting what aliases repeat", None
+                _node_offset(node), (), f"more than {MAX_YAML_VALUES:,} values, counting what aliases repeat", None
             )
-        return self._count > MAX_YAML_VALUES
+        return self._value_count > MAX_YAML_VALUES
 
-    def _mapping(self, node: MappingNode, path: KeyPath) -> dict[str, Any]:
+    def _read_mapping(self, node: MappingNode, path: KeyPath) -> dict[str, Any]:
         data: dict[str, Any] = {}
-        for key_node, value_node, merged in self._entries(node, path):
+        for key_node, value_node, merged in self._list_entries(node, path):
             if not isinstance(key_node, ScalarNode):
-                self.notes.add(_offset(key_node), path, "a key must be a single word", None)
+                self.notes.add(_node_offset(key_node), path, "a key must be a single word", None)
                 continue
             key = key_node.value
             if key in data:
                 if not merged:
                     line = self.notes.line_and_column(self.places[(*path, key)][0])[0]
                     text = f"the same key is already on line {line}"
-                    self.notes.add(_offset(key_node), (*path, key), text, "remove one of the two")
+                    self.notes.add(_node_offset(key_node), (*path, key), text, "remove one of the two")
                 continue
-            data[key] = self.read(value_node, (*path, key), _offset(key_node))
+            data[key] = self.read(value_node, (*path, key), _node_offset(key_node))
         return data
 
-    def _entries(self, node: MappingNode, path: KeyPath) -> list[tuple[Node, Node, bool]]:
+    def _list_entries(self, node: MappingNode, path: KeyPath) -> list[tuple[Node, Node, bool]]:
         """The node's own entries, then those of merge keys (``<<: *base``), which the own ones override."""
         own: list[tuple[Node, Node, bool]] = []
         merged: list[tuple[Node, Node, bool]] = []
@@ -196,29 +200,31 @@ class YamlReader:
                 continue
             for source in value.value if isinstance(value, SequenceNode) else [value]:
                 if isinstance(source, MappingNode):
-                    if self._spent(2 * len(source.value), source):
+                    if self._exceeds_value_limit(2 * len(source.value), source):
                         break
                     merged += [(inner_key, inner_value, True) for inner_key, inner_value in source.value]
                 else:
-                    self.notes.add(_offset(source), path, "<< must refer to a mapping (or a list of mappings)", None)
+                    self.notes.add(
+                        _node_offset(source), path, "<< must refer to a mapping (or a list of mappings)", None
+                    )
         return own + merged
 
-    def _scalar(self, node: ScalarNode, path: KeyPath) -> Any:
+    def _read_scalar(self, node: ScalarNode, path: KeyPath) -> Any:
         name = path[-1] if path and isinstance(path[-1], str) else ""
-        secret = is_secret_key_name(name)
-        text = self._from_environment(node, path, secret)
+        is_secret = is_secret_key_name(name)
+        text = self._expand_environment(node, path, is_secret)
         if text is None:
-            return _STAND_IN if secret else UnusableValue()
-        if secret and (node.style or node.value not in ("", "~", "null")):
-            return self._secret(node, text, path)
+            return _SECRET_PLACEHOLDER if is_secret else UnusableValue()
+        if is_secret and (node.style or node.value not in ("", "~", "null")):
+            return self._read_secret_reference(node, text, path)
         if any("\ud800" <= character <= "\udfff" for character in text):
-            self.notes.add(_offset(node), path, "half of a surrogate pair, which is not a character", None)
+            self.notes.add(_node_offset(node), path, "half of a surrogate pair, which is not a character", None)
             return UnusableValue()
         if text is not node.value:
             return EnvText(text)
         return text if node.style or (text and self.verbatim(path)) else parse_unquoted_scalar(text)
 
-    def _secret(self, node: ScalarNode, text: str, path: KeyPath) -> str:
+    def _read_secret_reference(self, node: ScalarNode, text: str, path: KeyPath) -> str:
         if SECRET_REFERENCE_PATTERN.fullmatch(text):
             return text
         self.notes.redact(text)
@@ -226,31 +232,33 @@ class YamlReader:
         hint = PLAIN_SECRET_HINT
         if "${" in node.value:
             hint = "${NAME} puts the secret itself here; write env:NAME, which is looked up only when it is needed"
-        self.notes.add(_offset(node), path, PLAIN_SECRET_MESSAGE, hint)
-        return _STAND_IN
+        self.notes.add(_node_offset(node), path, PLAIN_SECRET_MESSAGE, hint)
+        return _SECRET_PLACEHOLDER
 
-    def _from_environment(self, node: ScalarNode, path: KeyPath, secret: bool) -> str | None:
+    def _expand_environment(self, node: ScalarNode, path: KeyPath, is_secret: bool) -> str | None:
         """The scalar's text; the same object if nothing was replaced. None after reporting what is not set."""
         if "${" not in node.value:
             return str(node.value)
-        complaints: list[tuple[str, str | None]] = []
+        problems: list[tuple[str, str | None]] = []
 
         def replace(match: re.Match[str]) -> str:
             if match["escaped"]:
                 return "${"
             parts = _VARIABLE.fullmatch(match["inner"])
             if parts is None or not match["close"]:
-                complaints.append(("not a reference to an environment variable", "${NAME}, ${NAME:-default} or $${"))
+                problems.append(("not a reference to an environment variable", "${NAME}, ${NAME:-default} or $${"))
                 return ""
             value = self.environ.get(parts["name"])
             if parts["default"] is not None:
                 return value or str(parts["default"])
             if value is None:
-                name = "an environment variable named here" if secret else f"the environment variable {parts['name']}"
-                complaints.append((f"{name} is not set", "set it, or give a default: ${NAME:-default}"))
+                name = (
+                    "an environment variable named here" if is_secret else f"the environment variable {parts['name']}"
+                )
+                problems.append((f"{name} is not set", "set it, or give a default: ${NAME:-default}"))
             return value or ""
 
-        text = _REFERENCE.sub(replace, node.value)
-        for message, hint in complaints:
-            self.notes.add(_offset(node), path, message, hint)
-        return None if complaints else text
+        text = _ENV_REFERENCE.sub(replace, node.value)
+        for message, hint in problems:
+            self.notes.add(_node_offset(node), path, message, hint)
+        return None if problems else text

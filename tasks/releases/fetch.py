@@ -207,8 +207,8 @@ def _download_into_cache(
                 "if they still differ, "
                 "one of them was modified, or is for another version or architecture"
                 if checksum_file
-                else f"compare {request.pin_setting} with {url}/{checksum_file_name}, and correct it only if it differs. "
-                "Otherwise the tarball was modified or damaged: get it again"
+                else f"compare {request.pin_setting} with {url}/{checksum_file_name}, and correct it only if it "
+                "differs. Otherwise the tarball was modified or damaged: get it again"
             )
             raise ReleaseError(
                 f"{source.redacted_tarball} has the wrong SHA-256: {actual}; "

@@ -36,7 +36,7 @@ SnapshotCopies = tuple[CatalogEntry, ...]
 
 
 def group_snapshot_copies(catalogs: Iterable[Catalog]) -> list[SnapshotCopies]:
-    """Group the copies of each snapshot, the newest first. Copies with the same id but different data are separate."""
+    """Group the copies of each snapshot, newest first. Copies with the same id but different data are separate."""
     groups: dict[tuple[str, str], list[CatalogEntry]] = {}
     for catalog in catalogs:
         for entry in catalog.entries:
@@ -45,13 +45,13 @@ def group_snapshot_copies(catalogs: Iterable[Catalog]) -> list[SnapshotCopies]:
 
 
 def format_revision_range(manifest: Manifest) -> str:
-    """The snapshot's revision; a range if it is not known exactly."""
+    """Format a snapshot's revision; as ``MIN..MAX`` if it is not known exactly."""
     exact = manifest.revision_min == manifest.revision_max
     return str(manifest.revision_max) if exact else f"{manifest.revision_min}..{manifest.revision_max}"
 
 
 def describe_verification(copy: CatalogEntry, now: datetime) -> str:
-    """How far a copy is verified, and when that was."""
+    """Describe a copy's verification level and its age ("opened, 2 h ago"); "-" for an invalid copy."""
     if copy.unsound:
         return "-"
     if copy.verified_at is None:
@@ -60,90 +60,91 @@ def describe_verification(copy: CatalogEntry, now: datetime) -> str:
 
 
 def format_time_since(now: datetime, then: datetime) -> str:
-    """The time since ``then``, as text."""
+    """Format the time from ``then`` to ``now`` as an age."""
     return format_age((now - then).total_seconds())
 
 
 def format_time_ago(now: datetime, then: datetime) -> str:
-    """The same with "ago", unless ``then`` is in the future because of a wrong clock."""
+    """Format the time since ``then`` with "ago"; without it if a wrong clock put ``then`` in the future."""
     return f"{format_time_since(now, then)} ago" if then <= now else format_time_since(now, then)
 
 
 def build_snapshots_table(groups: Sequence[SnapshotCopies], now: datetime) -> Table:
-    """One row per snapshot, in the given order."""
+    """Build the table of ``snapshots list``: one row per snapshot, in the given order."""
     headings = ("snapshot", "age", "size", "revision", "kind", "verified", "stores", "")
-    return make_table(headings, [_row(copies, now) for copies in groups])
+    return make_table(headings, [_snapshot_row(copies, now) for copies in groups])
 
 
-def _row(copies: SnapshotCopies, now: datetime) -> tuple[str, ...]:
+def _snapshot_row(copies: SnapshotCopies, now: datetime) -> tuple[str, ...]:
     manifest = copies[0].manifest
     stores = ", ".join(copy.store for copy in copies)
-    notes = [
-        _each(
-            [
-                (copy.store, shorten(replace_unprintable(copy.unsound), MAX_TABLE_NOTE_CHARS, placeholder=" ..."))
-                for copy in copies
-            ]
-        ),
-        "pinned" if any(c.pinned for c in copies) else "",
+    problems = [
+        (copy.store, shorten(replace_unprintable(copy.unsound), MAX_TABLE_NOTE_CHARS, placeholder=" ..."))
+        for copy in copies
     ]
+    notes = [_join_by_store(problems), "pinned" if any(copy.pinned for copy in copies) else ""]
     return (
         copies[0].id,
         format_time_since(now, copies[0].taken_at),
         format_size(manifest.db_bytes),
         format_revision_range(manifest),
         manifest.kind,
-        _verified_everywhere(copies, now),
+        _describe_verification_of_copies(copies, now),
         stores,
         "; ".join(note for note in notes if note),
     )
 
 
-def _each(values: list[tuple[str, str]]) -> str:
-    """One text if it is the same for all stores, otherwise one for each store."""
-    texts = {text for _, text in values}
+def _join_by_store(texts_by_store: list[tuple[str, str]]) -> str:
+    """Return one text if it is the same for all stores, otherwise ``STORE: TEXT`` for each store."""
+    texts = {text for _, text in texts_by_store}
     if len(texts) == 1:
         return texts.pop()
-    return "; ".join(f"{store}: {text}" for store, text in values if text)
+    return "; ".join(f"{store}: {text}" for store, text in texts_by_store if text)
 
 
-def _verified_everywhere(copies: SnapshotCopies, now: datetime) -> str:
+def _describe_verification_of_copies(copies: SnapshotCopies, now: datetime) -> str:
     """How far, and when, the copies were verified; if all have the same level, the time is the earliest."""
     if len({(copy.level, copy.unsound) for copy in copies}) > 1:
-        return _each([(copy.store, describe_verification(copy, now)) for copy in copies])
+        return _join_by_store([(copy.store, describe_verification(copy, now)) for copy in copies])
     return describe_verification(min(copies, key=lambda copy: copy.verified_at or 0.0), now)
 
 
 def summarize_catalog(catalog: Catalog, now: datetime) -> str:
-    """The state of one store, in one line."""
-    held = sum(entry.bytes for entries in catalog.objects.values() for entry in entries)
+    """Summarize one store in one line: number, size and age of its snapshots, recovery windows and losses."""
+    stored_bytes = sum(entry.bytes for entries in catalog.objects.values() for entry in entries)
     verified = sum(entry.verified and not entry.unsound for entry in catalog.entries)
     newest = "no valid backup"
     if catalog.newest_backup:
-        taken = catalog.newest_backup.taken_at
-        newest = f"the newest is {'dated in the future' if taken > now else f'{format_time_since(now, taken)} old'}"
-    text = (
-        f"{catalog.store} ({catalog.where}): {plural(len(catalog.entries), 'snapshot')}, {format_size(held)}, "
+        taken_at = catalog.newest_backup.taken_at
+        age = "dated in the future" if taken_at > now else f"{format_time_since(now, taken_at)} old"
+        newest = f"the newest is {age}"
+    summary = (
+        f"{catalog.store} ({catalog.where}): {plural(len(catalog.entries), 'snapshot')}, {format_size(stored_bytes)}, "
         f"{verified} verified; {newest}"
     )
     return "; ".join(
-        part for part in (text, describe_recovery_windows(catalog), describe_lost_snapshots(catalog)) if part
+        part for part in (summary, describe_recovery_windows(catalog), describe_lost_snapshots(catalog)) if part
     )
 
 
 def describe_recovery_windows(catalog: Catalog) -> str:
-    """The time ranges in which any moment can be restored; empty if no changes are stored."""
-    times = [[datetime.fromtimestamp(at, UTC) for at in window] for window in find_recovery_windows(catalog)]
-    found = ", and from ".join(f"{begin:%Y-%m-%d %H:%M:%S} to {end:%Y-%m-%d %H:%M:%S}" for begin, end in times)
-    return f"point-in-time recovery is possible from {found} UTC" if found else ""
+    """Describe the time ranges that allow point-in-time recovery; empty if no changes are stored."""
+    windows = [
+        [datetime.fromtimestamp(timestamp, UTC) for timestamp in window] for window in find_recovery_windows(catalog)
+    ]
+    ranges = ", and from ".join(f"{start:%Y-%m-%d %H:%M:%S} to {end:%Y-%m-%d %H:%M:%S}" for start, end in windows)
+    return f"point-in-time recovery is possible from {ranges} UTC" if ranges else ""
 
 
 def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState | None) -> tuple[str, ...]:
-    """Notes about a state that was rebuilt for a point in time, since no snapshot was taken then."""
+    """Return notes for the operator about a state that was rebuilt for a recovery target; none for a plain snapshot."""
     if entry.recovery_target is None or rebuilt is None:
         return ()
-    how = f"snapshot {entry.id} and the changes after it" if entry.segments else f"the history in snapshot {entry.id}"
-    notes = [f"revision {rebuilt.revision}, the state at {entry.recovery_target}, from {how}"]
+    origin = (
+        f"snapshot {entry.id} and the changes after it" if entry.segments else f"the history in snapshot {entry.id}"
+    )
+    notes = [f"revision {rebuilt.revision}, the state at {entry.recovery_target}, from {origin}"]
     if entry.recovery_target.is_latest:
         notes.append(
             "it has all key changes up to then, including deletions; to restore an earlier state, give its time: "
@@ -157,13 +158,14 @@ def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState | None) ->
             "then may be missing"
         )
     if rebuilt.later_changes_by_prefix:
-        paths = [item for item in rebuilt.later_changes_by_prefix.items() if item[0]]
-        most = sorted(paths, key=lambda item: (-item[1], item[0]))[:3]
-        where = ", ".join(
-            f"{replace_unprintable(prefix.decode(errors='backslashreplace'))} ({count})" for prefix, count in most
+        prefix_counts = [item for item in rebuilt.later_changes_by_prefix.items() if item[0]]
+        most_changed = sorted(prefix_counts, key=lambda item: (-item[1], item[0]))[:3]
+        prefixes = ", ".join(
+            f"{replace_unprintable(prefix.decode(errors='backslashreplace'))} ({count})"
+            for prefix, count in most_changed
         )
-        most_of = f", mostly in {where}" if where else ""
-        notes.append(f"{plural(sum(rebuilt.later_changes_by_prefix.values()), 'key')} changed after that{most_of}")
+        prefix_note = f", mostly in {prefixes}" if prefixes else ""
+        notes.append(f"{plural(sum(rebuilt.later_changes_by_prefix.values()), 'key')} changed after that{prefix_note}")
     return tuple(notes)
 
 
@@ -176,40 +178,40 @@ def describe_lost_snapshots(catalog: Catalog) -> str:
         count = plural(len(catalog.deleted), "deleted or damaged snapshot")
         return f"{count} can be recovered (newest: {catalog.deleted[0].id})"
     if catalog.missing:
-        if any(one.id == catalog.missing.id for one in catalog.ignored):
+        if any(ignored.id == catalog.missing.id for ignored in catalog.ignored):
             return f"the newest snapshot that this machine has seen there can't be used any more: {catalog.missing.id}"
-        what = "the newest snapshots" if catalog.entries else "all snapshots that were stored there"
-        place = f" (in {catalog.missing.where})" if catalog.missing.where != catalog.where else ""
-        return f"{what} are missing; the newest was {catalog.missing.id}{place}"
+        subject = "the newest snapshots" if catalog.entries else "all snapshots that were stored there"
+        location = f" (in {catalog.missing.where})" if catalog.missing.where != catalog.where else ""
+        return f"{subject} are missing; the newest was {catalog.missing.id}{location}"
     if catalog.state == "unknown":
         return f"it is unknown whether snapshots were deleted: {catalog.version_listing_error}"
     return ""
 
 
 def lost_snapshots_remedy(catalog: Catalog) -> str:
-    """The command that recovers the store's deleted snapshots, or other advice if they can't be recovered."""
+    """Return the command that recovers the store's deleted snapshots, or other advice if that is not possible."""
     if catalog.state == "deleted":
         return format_command("snapshots undelete", "--plan")
     if catalog.missing and catalog.missing.mount:
-        there = catalog.missing.mount
-        return f"if the snapshots are on another disk, mount it at {there}; otherwise find out who removed them"
-    copy = format_store_copy_command(catalog.store)
-    copying = f"`{copy}` copies them from another store, and " if copy else ""
-    return f"find out who removed them; {copying}`{format_command('snapshot-backup')}` takes a new one"
+        mount_point = catalog.missing.mount
+        return f"if the snapshots are on another disk, mount it at {mount_point}; otherwise find out who removed them"
+    copy_command = format_store_copy_command(catalog.store)
+    copy_advice = f"`{copy_command}` copies them from another store, and " if copy_command else ""
+    return f"find out who removed them; {copy_advice}`{format_command('snapshot-backup')}` takes a new one"
 
 
 def format_store_copy_command(store: str) -> str:
-    """The command that copies what a store lacks from another one; empty if the cluster has no other."""
+    """Return the command that fills a store from another one; empty if the cluster has no other store."""
     cluster = get_current_cluster()
-    others = [one.name for one in cluster.snapshots.stores if one.name != store] if cluster else []
-    return format_command("snapshots copy", "--from", others[0], "--to", store) if others else ""
+    other_stores = [settings.name for settings in cluster.snapshots.stores if settings.name != store] if cluster else []
+    return format_command("snapshots copy", "--from", other_stores[0], "--to", store) if other_stores else ""
 
 
-_NEEDED = "restore it by its id if you need its data"
+_RESTORE_BY_ID_HINT = "restore it by its id if you need its data"
 #: Kinds that are restored only by their id, and why.
 RESTORE_BY_ID_ONLY_REASONS = {
-    "safety": f"taken before data was replaced or discarded; {_NEEDED}",
-    "imported": f"imported; {_NEEDED}",
+    "safety": f"taken before data was replaced or discarded; {_RESTORE_BY_ID_HINT}",
+    "imported": f"imported; {_RESTORE_BY_ID_HINT}",
 }
 
 #: What to do on a machine that does not know the trusted key.
@@ -220,19 +222,19 @@ NO_TRUSTED_KEY_REMEDY = (
 
 
 def find_snapshot(
-    catalogs: Sequence[Catalog], wanted: str, *, damaged: bool = False, now: datetime | None = None
+    catalogs: Sequence[Catalog], selector: str, *, damaged: bool = False, now: datetime | None = None
 ) -> CatalogEntry:
-    """Find the snapshot that the operator asks for; of several copies the best verified, else that of the first store.
+    """Find the snapshot that a selector names: its best verified copy, or of equal ones that in the first store.
 
-    ``at`` names a moment (:mod:`tasks.snapshots.catalog.recovery_target`): the result includes the changes up to that
-    moment.
+    ``at`` names a recovery target (:mod:`tasks.snapshots.catalog.recovery_target`): the result includes the changes up
+    to that revision or time.
 
     ``latest`` and ``before`` consider only valid scheduled and manual backups of the cluster itself. Safety snapshots
     (taken before data is replaced or discarded) and imported ones are found by id only.
 
     Args:
-        catalogs: Of all stores, in the order of preference.
-        wanted: ``latest``, ``before TIME`` (the newest that was complete by then), ``at TIME``, ``at revision N``, or
+        catalogs: The catalogs of all stores, in order of preference.
+        selector: ``latest``, ``before TIME`` (the newest that was complete by then), ``at TIME``, ``at revision N``, or
             the unique start of an id; ``ID@N`` is that snapshot at another revision.
         damaged: Whether snapshots that are known to be damaged may be found by id.
 
@@ -240,97 +242,110 @@ def find_snapshot(
         InputError: No snapshot matches, or more than one.
         Refused: The snapshot is damaged, a newer one was deleted, or it is unclear which is the latest.
     """
-    if wanted == "latest" or wanted.startswith("before "):
-        return _by_time(catalogs, wanted, now or datetime.now(UTC))
-    if wanted.startswith(RECOVERY_TARGET_PREFIXES):
-        usable = (entry for entry in _all(catalogs) if damaged or not entry.unsound)
-        moment = parse_recovery_target(wanted)
-        found = replace(find_snapshot_for_target(catalogs, usable, moment), recovery_target=moment)
-        return replace(found, previous_state_time=last_stored_time_before(catalogs, found, moment))
-    snapshot, _, revision = wanted.partition("@")
-    entry = _by_id(catalogs, snapshot, damaged=damaged)
-    return _at_revision(catalogs, entry, parse_recovery_target(f"revision {revision}")) if revision else entry
+    if selector == "latest" or selector.startswith("before "):
+        return _find_by_time(catalogs, selector, now or datetime.now(UTC))
+    if selector.startswith(RECOVERY_TARGET_PREFIXES):
+        usable = (entry for entry in _all_entries(catalogs) if damaged or not entry.unsound)
+        target = parse_recovery_target(selector)
+        base = replace(find_snapshot_for_target(catalogs, usable, target), recovery_target=target)
+        return replace(base, previous_state_time=last_stored_time_before(catalogs, base, target))
+    id_prefix, _, revision = selector.partition("@")
+    entry = _find_by_id(catalogs, id_prefix, damaged=damaged)
+    return _select_revision(catalogs, entry, parse_recovery_target(f"revision {revision}")) if revision else entry
 
 
 def find_skipped_newer_snapshots(catalogs: Iterable[Catalog], chosen: CatalogEntry) -> list[tuple[CatalogEntry, str]]:
-    """Snapshots newer than the chosen one that are not used, and why: the operator should know before a restore."""
-    found = {}
-    older = f"has a newer time, but an older revision than {chosen.id}: a clock was wrong"
+    """List the snapshots newer than the chosen one that were skipped, each with the reason; newest first."""
+    skipped = {}
     for catalog in catalogs:
         for entry in catalog.entries:
-            if entry.manifest.started > chosen.as_of:
-                behind = entry.manifest.revision_max < chosen.manifest.revision_min
-                alarm = f"{CORRUPT_ALARM_NOTE}; {_NEEDED}" if entry.manifest.alarm else ""
-                if (
-                    why := entry.unsound
-                    or alarm
-                    or RESTORE_BY_ID_ONLY_REASONS.get(entry.kind)
-                    or (older if behind else "")
-                ):
-                    found[entry.store, entry.id] = (entry, why)
-    return sorted(found.values(), key=lambda pair: pair[0].taken_at, reverse=True)
+            if entry.manifest.started > chosen.as_of and (reason := _skip_reason(entry, chosen)):
+                skipped[entry.store, entry.id] = (entry, reason)
+    return sorted(skipped.values(), key=lambda pair: pair[0].taken_at, reverse=True)
+
+
+def _skip_reason(entry: CatalogEntry, chosen: CatalogEntry) -> str:
+    """Explain why a newer snapshot does not count as the latest; empty if it could."""
+    if entry.unsound:
+        return entry.unsound
+    if entry.manifest.alarm:
+        return f"{CORRUPT_ALARM_NOTE}; {_RESTORE_BY_ID_HINT}"
+    if entry.kind in RESTORE_BY_ID_ONLY_REASONS:
+        return RESTORE_BY_ID_ONLY_REASONS[entry.kind]
+    if entry.manifest.revision_max < chosen.manifest.revision_min:
+        return f"has a newer time, but an older revision than {chosen.id}: a clock was wrong"
+    return ""
 
 
 def find_newer_ignored_manifest(catalogs: Iterable[Catalog], latest: CatalogEntry) -> IgnoredManifest | None:
-    """The newest manifest that is newer than ``latest`` by its name, but can't be used: it may be a valid backup."""
-    known = {entry.id for catalog in catalogs for entry in catalog.entries}
-    ignored = (one for catalog in catalogs for one in catalog.ignored if one.id and one.id not in known)
-    newer = (one for one in ignored if parse_snapshot_id_time(one.id).timestamp() > latest.as_of)
-    return max(newer, key=lambda one: one.id, default=None)
+    """Return the newest unusable manifest whose id is later than ``latest``, or None. It may be a valid backup."""
+    usable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}
+    ignored = (
+        manifest
+        for catalog in catalogs
+        for manifest in catalog.ignored
+        if manifest.id and manifest.id not in usable_ids
+    )
+    newer = (manifest for manifest in ignored if parse_snapshot_id_time(manifest.id).timestamp() > latest.as_of)
+    return max(newer, key=lambda manifest: manifest.id, default=None)
 
 
-def _at_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, moment: RecoveryTarget) -> CatalogEntry:
-    """Another state of a given snapshot; see :attr:`tasks.snapshots.download.fetch.FetchedSnapshot.name`."""
-    if moment.revision <= entry.manifest.revision_min:
+def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: RecoveryTarget) -> CatalogEntry:
+    """Return the snapshot with another revision as its recovery target, as the selector ``ID@N`` asks for."""
+    if target.revision <= entry.manifest.revision_min:
         return replace(
-            entry, recovery_target=moment, previous_state_time=last_stored_time_before(catalogs, entry, moment)
+            entry, recovery_target=target, previous_state_time=last_stored_time_before(catalogs, entry, target)
         )
     segments = {catalog.store: catalog.segments for catalog in catalogs}
-    same = (entry.id, entry.manifest.db_sha256, "")
-    copies = [one for one in _all(catalogs) if (one.id, one.manifest.db_sha256, one.unsound) == same]
-    for copy in sorted(copies, key=lambda one: one.store != entry.store):
-        if found := extend_entry_to_target(copy, segments[copy.store], moment):
-            return found
+    intact_identity = (entry.id, entry.manifest.db_sha256, "")
+    copies = [
+        candidate
+        for candidate in _all_entries(catalogs)
+        if (candidate.id, candidate.manifest.db_sha256, candidate.unsound) == intact_identity
+    ]
+    for copy in sorted(copies, key=lambda candidate: candidate.store != entry.store):
+        if extended := extend_entry_to_target(copy, segments[copy.store], target):
+            return extended
     raise InputError(
-        f"{moment} is after snapshot {entry.id}, and no trusted changes between them are stored",
-        remedy=f"give only the revision ('at {moment}'); if an earlier key of yours signed the changes, add it to "
+        f"{target} is after snapshot {entry.id}, and no trusted changes between them are stored",
+        remedy=f"give only the revision ('at {target}'); if an earlier key of yours signed the changes, add it to "
         "snapshots.signing.previous_keys",
     )
 
 
-def _by_time(catalogs: Sequence[Catalog], wanted: str, now: datetime) -> CatalogEntry:
-    until = None if wanted == "latest" else parse_utc_time(wanted.removeprefix("before "))
-    regular = [entry for entry in _all(catalogs) if entry.is_regular_backup]
+def _find_by_time(catalogs: Sequence[Catalog], selector: str, now: datetime) -> CatalogEntry:
+    until = None if selector == "latest" else parse_utc_time(selector.removeprefix("before "))
+    regular = [entry for entry in _all_entries(catalogs) if entry.is_regular_backup]
     # The data is from some moment between start and end: only a snapshot that ended before the time is surely older.
-    good = [entry for entry in regular if until is None or entry.manifest.finished <= until.timestamp()]
-    if good:
-        newest = _newest(good, now) if until is None else max(good, key=_when)
-        _refuse_deleted(catalogs, newest, until)
-        return _best([entry for entry in good if entry.id == newest.id])
-    when = f" that was complete before {until:%Y-%m-%d %H:%M:%S} UTC" if until else ""
+    candidates = [entry for entry in regular if until is None or entry.manifest.finished <= until.timestamp()]
+    if candidates:
+        newest = _choose_newest(candidates, now) if until is None else max(candidates, key=_time_sort_key)
+        _check_nothing_newer_deleted(catalogs, newest, until)
+        return _best_copy([entry for entry in candidates if entry.id == newest.id])
+    time_limit = f" that was complete before {until:%Y-%m-%d %H:%M:%S} UTC" if until else ""
     stores = ", ".join(f"{catalog.store} ({catalog.where})" for catalog in catalogs)
     raise InputError(
-        f"there is no valid snapshot{when} in {stores}",
-        remedy=_advice(catalogs, earliest=regular if until else []),
+        f"there is no valid snapshot{time_limit} in {stores}",
+        remedy=_no_snapshot_remedy(catalogs, later_backups=regular if until else []),
     )
 
 
-def _refuse_deleted(catalogs: Sequence[Catalog], newest: CatalogEntry, until: datetime | None) -> None:
+def _check_nothing_newer_deleted(catalogs: Sequence[Catalog], newest: CatalogEntry, until: datetime | None) -> None:
     """Refuse an older state while a newer one was deleted from a store that can recover it."""
-    reached = extend_entry_to_last_change(
-        newest, [segment for catalog in catalogs for segment in catalog.segments]
-    ).revision
+    segments = [segment for catalog in catalogs for segment in catalog.segments]
+    reached_revision = extend_entry_to_last_change(newest, segments).revision
     for catalog in catalogs:
         for entry in catalog.deleted:
             in_time = until is None or entry.manifest.finished <= until.timestamp()
-            if entry.is_regular_backup and in_time and _when(entry) > _when(newest):
+            if entry.is_regular_backup and in_time and _time_sort_key(entry) > _time_sort_key(newest):
                 raise Refused(
                     f"a newer snapshot than {newest.id} was deleted or damaged in {catalog.store}: {entry.id}",
                     state="nothing was touched; it can be recovered",
                     remedy=f"run `{lost_snapshots_remedy(catalog)}`; to use the older one, give its id",
                 )
-        for last in catalog.deleted_changes[-1:] if until is None else ():
-            if last.cluster_id == newest.manifest.etcd_cluster_id and last.until > reached:
+        if until is None and catalog.deleted_changes:
+            last = catalog.deleted_changes[-1]
+            if last.cluster_id == newest.manifest.etcd_cluster_id and last.until > reached_revision:
                 raise Refused(
                     f"changes after {newest.id}, until {RecoveryTarget(time=last.ended)}, were deleted in "
                     f"{catalog.store}",
@@ -339,18 +354,18 @@ def _refuse_deleted(catalogs: Sequence[Catalog], newest: CatalogEntry, until: da
                 )
 
 
-def _when(entry: CatalogEntry) -> tuple[datetime, str]:
+def _time_sort_key(entry: CatalogEntry) -> tuple[datetime, str]:
     return entry.taken_at, entry.id
 
 
-def _newest(good: Sequence[CatalogEntry], now: datetime) -> CatalogEntry:
+def _choose_newest(candidates: Sequence[CatalogEntry], now: datetime) -> CatalogEntry:
     """The newest by time; by revision if that one is dated in the future (:mod:`tasks.snapshots.catalog.retention`)."""
-    newest = max(good, key=_when)
+    newest = max(candidates, key=_time_sort_key)
     if not is_future_dated(newest.taken_at, now):
         return newest
-    cluster = newest.manifest.etcd_cluster_id
-    highest = max(good, key=lambda entry: (entry.manifest.revision_min, *_when(entry)))
-    if not cluster or highest.manifest.etcd_cluster_id != cluster:
+    cluster_id = newest.manifest.etcd_cluster_id
+    highest = max(candidates, key=lambda entry: (entry.manifest.revision_min, *_time_sort_key(entry)))
+    if not cluster_id or highest.manifest.etcd_cluster_id != cluster_id:
         raise Refused(
             f"it is unclear which snapshot is the latest: {newest.id} is dated in the future (it is now "
             f"{now:%Y-%m-%d %H:%M} UTC here), and {highest.id} has the newest revision",
@@ -359,14 +374,14 @@ def _newest(good: Sequence[CatalogEntry], now: datetime) -> CatalogEntry:
     return highest
 
 
-def _advice(catalogs: Sequence[Catalog], earliest: Sequence[CatalogEntry]) -> str:
+def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[CatalogEntry]) -> str:
     lost = next((catalog for catalog in catalogs if catalog.state in ("deleted", "missing")), None)
     if lost is not None:
         return f"{lost.store}: {describe_lost_snapshots(lost)}. {lost_snapshots_remedy(lost)}"
     if any(catalog.trusted_keys is None and catalog.ignored for catalog in catalogs):
         return NO_TRUSTED_KEY_REMEDY
-    if earliest:
-        first = min(earliest, key=lambda e: e.manifest.finished)
+    if later_backups:
+        first = min(later_backups, key=lambda entry: entry.manifest.finished)
         ended = datetime.fromtimestamp(first.manifest.finished, UTC)
         return f"the earliest valid snapshot was complete at {ended:%Y-%m-%d %H:%M:%S} UTC ({first.id})"
     if any(catalog.entries or catalog.ignored for catalog in catalogs):
@@ -375,20 +390,20 @@ def _advice(catalogs: Sequence[Catalog], earliest: Sequence[CatalogEntry]) -> st
     return "check the stores in the cluster file, and the cluster's name, which is part of the path"
 
 
-def _by_id(catalogs: Sequence[Catalog], wanted: str, *, damaged: bool) -> CatalogEntry:
-    entries = _all(catalogs)
-    ids = sorted({entry.id for entry in entries if wanted and entry.id.startswith(wanted)})
-    if wanted in ids:
-        ids = [wanted]
+def _find_by_id(catalogs: Sequence[Catalog], id_prefix: str, *, damaged: bool) -> CatalogEntry:
+    entries = _all_entries(catalogs)
+    ids = sorted({entry.id for entry in entries if id_prefix and entry.id.startswith(id_prefix)})
+    if id_prefix in ids:
+        ids = [id_prefix]
     if len(ids) > 1:
         raise InputError(
-            f"{wanted!r} matches {len(ids)} snapshots: {', '.join(ids[:4])}{', ...' if len(ids) > 4 else ''}",
+            f"{id_prefix!r} matches {len(ids)} snapshots: {', '.join(ids[:4])}{', ...' if len(ids) > 4 else ''}",
             remedy="give more characters of the id",
         )
     if not ids:
-        raise _unknown(catalogs, wanted)
-    found = [entry for entry in entries if entry.id == ids[0]]
-    best = _best(found)
+        raise _unknown_id_error(catalogs, id_prefix)
+    copies = [entry for entry in entries if entry.id == ids[0]]
+    best = _best_copy(copies)
     if best.unsound and not damaged:
         remedy = "use another snapshot"
         if not best.problem:  # a later verification may pass
@@ -397,33 +412,32 @@ def _by_id(catalogs: Sequence[Catalog], wanted: str, *, damaged: bool) -> Catalo
     return best
 
 
-def _unknown(catalogs: Sequence[Catalog], wanted: str) -> InputError:
+def _unknown_id_error(catalogs: Sequence[Catalog], id_prefix: str) -> InputError:
     for catalog in catalogs:
-        for one in catalog.ignored:
-            if wanted and one.id.startswith(wanted):
+        for ignored in catalog.ignored:
+            if id_prefix and ignored.id.startswith(id_prefix):
                 return InputError(
-                    f"the manifest of {one.id} in {catalog.store} can't be used: {one.why}",
-                    remedy=one.remedy or "use another snapshot, or its manifest in another store",
+                    f"the manifest of {ignored.id} in {catalog.store} can't be used: {ignored.why}",
+                    remedy=ignored.remedy or "use another snapshot, or its manifest in another store",
                 )
     for catalog in catalogs:
         for entry in catalog.deleted:
-            if wanted and entry.id.startswith(wanted):
+            if id_prefix and entry.id.startswith(id_prefix):
                 return InputError(
                     f"snapshot {entry.id} was deleted or damaged in {catalog.store}",
                     state="nothing was touched; it can be recovered",
                     remedy=f"run `{lost_snapshots_remedy(catalog)}`",
                 )
-    shown = wanted[:60]
     return InputError(
-        f"no snapshot's id starts with {shown!r} in {', '.join(catalog.store for catalog in catalogs)}",
+        f"no snapshot's id starts with {id_prefix[:60]!r} in {', '.join(catalog.store for catalog in catalogs)}",
         remedy=f"`{format_command('snapshots list')}` shows the ids; or use latest, or 'before 2026-11-24T14:30'",
     )
 
 
-def _all(catalogs: Iterable[Catalog]) -> list[CatalogEntry]:
+def _all_entries(catalogs: Iterable[Catalog]) -> list[CatalogEntry]:
     return [entry for catalog in catalogs for entry in catalog.entries]
 
 
-def _best(entries: Sequence[CatalogEntry]) -> CatalogEntry:
+def _best_copy(entries: Sequence[CatalogEntry]) -> CatalogEntry:
     """The best verified copy; of equal ones, that of the first store."""
     return max(entries, key=lambda entry: (not entry.unsound, VERIFICATION_LEVELS.index(entry.level)))

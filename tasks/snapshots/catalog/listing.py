@@ -2,8 +2,8 @@
 
 It needs only the store and the trusted public key; no host, no database, no local file. Only manifests that a trusted
 key signed for this cluster are snapshots. All others are listed as :class:`IgnoredManifest`, and nothing in them is
-used. Reading a catalog takes four listings (manifests, data, marks, bundles) and one small read for each manifest and
-mark.
+used. Reading a catalog takes four listings (manifests, data, sidecars, bundles) and one small read for each manifest
+and sidecar.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from tasks.errors import ManifestError, StoreCorrupt, StoreError, StoreMissing
 from tasks.output.progress import report_if_slow
@@ -25,8 +25,8 @@ from tasks.snapshots.catalog.recovery_target import (
     SegmentIndex,
     extend_entry_to_last_change,
 )
-from tasks.snapshots.catalog.segments import SEGMENT_KEY_PREFIX as CHANGES
 from tasks.snapshots.catalog.segments import (
+    SEGMENT_KEY_PREFIX,
     ChangeSegment,
     list_segments,
     parse_segment_listing,
@@ -49,12 +49,10 @@ from tasks.snapshots.stores.base import (
     LastSeenSnapshot,
     ObjectInfo,
     SnapshotStore,
+    VersionHistory,
     collect_listing,
 )
 from tasks.threads import ContextThreadPool
-
-if TYPE_CHECKING:
-    from tasks.snapshots.stores.s3 import OriginalObjectVersions
 
 #: Folders of a snapshot's objects other than its manifest: ``data/ID/...``, ``marks/ID/...``, ``bundles/ID.age``.
 SNAPSHOT_OBJECT_PREFIXES = ("data/", "marks/", "bundles/")
@@ -74,14 +72,13 @@ class CatalogEntry:
 
     store: str
     manifest: Manifest
-    sidecars: tuple[StoredSidecar, ...] = field(repr=False)  # all marks next to it, including those that do not count
+    sidecars: tuple[StoredSidecar, ...] = field(repr=False)  # all its sidecars, including ignored ones
     verification: VerificationStatus
     problem: str = ""  # what is wrong with its data according to the listing; empty if nothing
     bundle: bool = False  # whether it has a recovery bundle
     recovery_target: RecoveryTarget | None = None  # the requested state, if it is not the snapshot's own
-    segment_chain: SegmentChain | None = field(
-        default=None, repr=False, compare=False
-    )  # the changes that lead to it, if it is later
+    # The changes that lead to the requested state, if it is later than the snapshot
+    segment_chain: SegmentChain | None = field(default=None, repr=False, compare=False)
     missing_state_remedy: str = "use another snapshot"  # what to do if the snapshot turns out to lack that state
     # If that state is earlier: when the last state before it was stored, Unix time; 0 if none was
     previous_state_time: float = 0.0
@@ -99,46 +96,43 @@ class CatalogEntry:
     @property
     def as_of(self) -> float:
         """Unix time of the requested state; if only its revision is known, the earliest possible time."""
-        own = self.manifest.written or self.manifest.started
+        snapshot_time = self.manifest.written or self.manifest.started
         if self.recovery_target is None:
-            return own
-        return self.recovery_target.time or (
-            self.last_segment.began if self.last_segment else self.previous_state_time or own
-        )
+            return snapshot_time
+        if self.recovery_target.time:
+            return self.recovery_target.time
+        if self.last_segment:
+            return self.last_segment.began
+        return self.previous_state_time or snapshot_time
 
     @cached_property
     def last_segment(self) -> ChangeSegment | None:
         """The stored changes that contain the requested state; None if it is the snapshot's own, or earlier."""
-        return (
-            self.segment_chain.find_segment_containing(self.manifest.revision_min, self.recovery_target)
-            if self.segment_chain and self.recovery_target
-            else None
-        )
+        if self.segment_chain is None or self.recovery_target is None:
+            return None
+        return self.segment_chain.find_segment_containing(self.manifest.revision_min, self.recovery_target)
 
     @cached_property
     def segments(self) -> tuple[ChangeSegment, ...]:
         """All changes between the snapshot and the requested state."""
-        last = self.last_segment
-        return (
-            self.segment_chain.segments_between(self.manifest.revision_min, last) if self.segment_chain and last else ()
-        )
+        if self.segment_chain is None or self.last_segment is None:
+            return ()
+        return self.segment_chain.segments_between(self.manifest.revision_min, self.last_segment)
 
     @property
     def revision(self) -> int:
         """The newest revision that the requested state is known to contain."""
-        return (
-            self.recovery_target.revision
-            if self.recovery_target and self.recovery_target.revision
-            else self.manifest.revision_min
-        )
+        if self.recovery_target and self.recovery_target.revision:
+            return self.recovery_target.revision
+        return self.manifest.revision_min
 
     @property
     def name(self) -> str:
         """The name of the requested state: the id, with the revision if that is not the snapshot's own."""
         if self.recovery_target is None or not self.recovery_target.revision:
             return self.id
-        own = self.recovery_target.is_latest and self.revision <= self.manifest.revision_min
-        return self.id if own else f"{self.id}@{self.revision}"
+        is_own_state = self.recovery_target.is_latest and self.revision <= self.manifest.revision_min
+        return self.id if is_own_state else f"{self.id}@{self.revision}"
 
     @property
     def kind(self) -> SnapshotKind:
@@ -147,7 +141,7 @@ class CatalogEntry:
 
     @property
     def level(self) -> VerificationLevel:
-        """How far it is verified."""
+        """The verification level that it has reached."""
         return self.verification.level
 
     @property
@@ -167,7 +161,7 @@ class CatalogEntry:
 
     @property
     def unsound(self) -> str:
-        """Why it does not count as a backup: what is wrong with its data. Empty if it does."""
+        """What is wrong with its data, so that it does not count as a backup; empty if it is valid."""
         return self.problem or (f"failed verification: {self.verification.bad}" if self.verification.bad else "")
 
     @property
@@ -195,7 +189,7 @@ class Catalog:
 
     store: str
     where: str
-    cluster: str  # its name
+    cluster: str  # the cluster's name
     trusted_keys: str | None
     entries: tuple[CatalogEntry, ...]  # the newest first
     ignored: tuple[IgnoredManifest, ...] = ()  # the newest first
@@ -210,9 +204,8 @@ class Catalog:
     # Changes after the newest snapshot that were deleted, and can be recovered
     deleted_changes: tuple[ChangeSegment, ...] = field(default=(), repr=False)
     segments: tuple[ChangeSegment, ...] = field(default=(), repr=False)
-    untrusted_changes_until: float = (
-        0.0  # Unix time until which there are changes that no trusted key signed; 0 for none
-    )
+    # Unix time until which there are changes that no trusted key signed; 0 if there are none
+    untrusted_changes_until: float = 0.0
 
     @property
     def newest_backup(self) -> CatalogEntry | None:
@@ -239,43 +232,52 @@ class Catalog:
     @property
     def orphans(self) -> dict[str, tuple[ObjectInfo, ...]]:
         """Objects without a manifest: left by an interrupted capture or removal, or part of a running capture."""
-        known = {entry.id for entry in self.entries} | {one.id for one in self.ignored}
-        return {snapshot: found for snapshot, found in self.objects.items() if snapshot not in known}
+        known_ids = {entry.id for entry in self.entries} | {ignored.id for ignored in self.ignored}
+        return {snapshot_id: objects for snapshot_id, objects in self.objects.items() if snapshot_id not in known_ids}
 
-    def without_snapshots(self, gone: Collection[str]) -> Catalog:
-        """The catalog without some snapshots, given by their ids."""
+    def without_snapshots(self, snapshot_ids: Collection[str]) -> Catalog:
+        """Return a copy of the catalog without the snapshots with these ids."""
         return replace(
             self,
-            entries=tuple(entry for entry in self.entries if entry.id not in gone),
-            objects={snapshot: found for snapshot, found in self.objects.items() if snapshot not in gone},
+            entries=tuple(entry for entry in self.entries if entry.id not in snapshot_ids),
+            objects={
+                snapshot_id: objects for snapshot_id, objects in self.objects.items() if snapshot_id not in snapshot_ids
+            },
         )
 
 
-def read_catalog(store: SnapshotStore, cluster: str, trusted: str | None) -> Catalog:
+def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None) -> Catalog:
     """Read the catalog of a store, and check whether snapshots that should be there were deleted.
 
     Args:
-        trusted: Public key that verifies manifests and marks; None if none is known.
+        trusted: Public keys that may sign manifests and sidecars, separated by spaces; None if none is known.
+
+    Raises:
+        StoreError: The store can't be listed, or none of its manifests can be read.
     """
     originals = store.originals()
     with ContextThreadPool(2, thread_name_prefix="listing") as reader:
         segments = reader.submit(list_segments, store, trusted)
         versions = reader.submit(lambda: collect_listing(originals.list("manifests/")) if originals else [])
-        catalog = _read(store, cluster, trusted)
+        catalog = _read_snapshots(store, cluster_name, trusted)
         missing = store.record.find_missing_snapshot(entry.id for entry in catalog.entries)
-        found = _with_genuine_end(store, segments.result())
+        listed_segments = _drop_forged_last_segments(store, segments.result())
         catalog = replace(
             catalog,
             missing=missing,
-            segments=SegmentIndex(one for one in found if not one.is_untrusted),
-            untrusted_changes_until=max((one.ended for one in found if one.is_untrusted), default=0.0),
+            segments=SegmentIndex(segment for segment in listed_segments if not segment.is_untrusted),
+            untrusted_changes_until=max(
+                (segment.ended for segment in listed_segments if segment.is_untrusted), default=0.0
+            ),
         )
-    store.record.remember(_newest_listed(catalog))
+    store.record.remember(_newest_backup_sort_key(catalog))
     if originals is None:
         return catalog
     try:
-        if _lacks(catalog, versions.result()):
-            catalog = replace(catalog, deleted=find_recoverable_snapshots(catalog, _read(originals, cluster, trusted)))
+        if _may_have_lost_snapshots(catalog, versions.result()):
+            catalog = replace(
+                catalog, deleted=find_recoverable_snapshots(catalog, _read_snapshots(originals, cluster_name, trusted))
+            )
         changes = find_deleted_changes(catalog, originals)
         if changes and store.head(changes[-1].key) is None:  # otherwise it was stored after the listing
             catalog = replace(catalog, deleted_changes=changes)
@@ -284,231 +286,270 @@ def read_catalog(store: SnapshotStore, cluster: str, trusted: str | None) -> Cat
         return replace(catalog, version_listing_error=error.message)
 
 
-def _with_genuine_end(store: SnapshotStore, found: Sequence[ChangeSegment]) -> Sequence[ChangeSegment]:
+def _drop_forged_last_segments(store: SnapshotStore, segments: Sequence[ChangeSegment]) -> Sequence[ChangeSegment]:
     """Leave out forged segments that end last: their names would hide that no changes are stored any more.
 
     Others are verified when they are read.
     """
-    forged = set[str]()
-    for segment in sorted((one for one in found if not one.is_untrusted), key=lambda one: one.ended, reverse=True):
+    forged_keys = set[str]()
+    for segment in sorted(
+        (candidate for candidate in segments if not candidate.is_untrusted),
+        key=lambda candidate: candidate.ended,
+        reverse=True,
+    ):
         try:
             read_signed_segment_bytes(segment, store)
         except ManifestError:
-            forged.add(segment.key)
+            forged_keys.add(segment.key)
             continue
         except StoreError:  # merged since the listing, or unreadable: whatever needs it reports that
             pass
         break
-    return [one for one in found if one.key not in forged] if forged else found
+    return [candidate for candidate in segments if candidate.key not in forged_keys] if forged_keys else segments
 
 
 def find_vanished_snapshot(store: SnapshotStore, trusted: str | None) -> LastSeenSnapshot | None:
-    """The newest snapshot that this machine has seen in a store, if neither it nor a newer one is there; else None.
+    """Return the newest snapshot that this machine has seen in a store, if the store has neither it nor a newer one.
 
     Reads only the manifests that may be newer, usually one.
     """
-    known = store.record.newest
-    ids = (_snapshot(one.key) for one in collect_listing(store.list("manifests/")))
-    for snapshot in sorted((one for one in ids if known and one >= known.id), reverse=True):
+    recorded = store.record.newest
+    ids = (_snapshot_id_of(info.key) for info in collect_listing(store.list("manifests/")))
+    for snapshot_id in sorted((listed_id for listed_id in ids if recorded and listed_id >= recorded.id), reverse=True):
         with suppress(ManifestError, StoreMissing, StoreCorrupt):
-            verify_signed_object(manifest_key(snapshot), store.get(manifest_key(snapshot)), trusted)
+            verify_signed_object(manifest_key(snapshot_id), store.get(manifest_key(snapshot_id)), trusted)
             return None
     return store.record.find_missing_snapshot(())
 
 
-def read_original_catalog(store: SnapshotStore, cluster: str, trusted: str | None) -> Catalog | None:
-    """The catalog of a store's first versions; None if the store keeps no earlier versions."""
+def read_original_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None) -> Catalog | None:
+    """Read the catalog of a store's first object versions; None if the store keeps no earlier versions."""
     originals = store.originals()
-    return None if originals is None else _read(originals, cluster, trusted)
+    return None if originals is None else _read_snapshots(originals, cluster_name, trusted)
 
 
 def find_recoverable_snapshots(
     catalog: Catalog, originals: Catalog, *, older: bool = False
 ) -> tuple[CatalogEntry, ...]:
-    """Snapshots that were deleted or damaged in a store, and whose first versions still exist.
+    """Return the snapshots that were deleted or damaged in a store, and whose first versions still exist.
 
     Args:
         originals: The catalog of the store's first versions.
         older: Include those that retention may have deleted: older than the newest valid one that is listed.
     """
     intact = {entry.id for entry in catalog.entries if not entry.problem}
-    damaged = {entry.id for entry in catalog.entries} | {one.id for one in catalog.ignored}
-    newest = _newest_listed(catalog)
+    damaged = {entry.id for entry in catalog.entries} | {ignored.id for ignored in catalog.ignored}
+    newest = _newest_backup_sort_key(catalog)
     return tuple(
         entry
         for entry in originals.entries
         if not entry.unsound
         and entry.id not in intact
-        and (older or entry.id in damaged or _order(entry.id, originals.objects.get(entry.id, ())) > newest)
+        and (older or entry.id in damaged or _upload_sort_key(entry.id, originals.objects.get(entry.id, ())) > newest)
     )
 
 
-def _order(snapshot: str, written: Iterable[ObjectInfo]) -> str:
+def _upload_sort_key(snapshot_id: str, objects: Iterable[ObjectInfo]) -> str:
     """Sort key of a snapshot by time: its id, or the time of its upload if a wrong clock put the id in the future.
 
     Otherwise a snapshot that was removed for that reason would be reported as deleted until then.
     """
-    return min([snapshot, *(f"{one.modified:%Y%m%dT%H%M%SZ}" for one in written)])
+    return min([snapshot_id, *(f"{info.modified:%Y%m%dT%H%M%SZ}" for info in objects)])
 
 
-def find_deleted_changes(catalog: Catalog, originals: OriginalObjectVersions) -> tuple[ChangeSegment, ...]:
-    """Deleted changes that would extend the newest snapshot to a newer state than the listed ones do.
+def find_deleted_changes(catalog: Catalog, originals: VersionHistory) -> tuple[ChangeSegment, ...]:
+    """Return the deleted segments that would extend the newest snapshot further than the listed ones do.
 
     This excludes changes that were merged, or removed because they were old.
     """
-    newest, listed = catalog.newest_backup, {one.key: one for one in catalog.segments}
+    newest, listed = catalog.newest_backup, {segment.key: segment for segment in catalog.segments}
     if newest is None:
         return ()
-    cluster, state = newest.manifest.etcd_cluster_id, extend_entry_to_last_change(newest, catalog.segments)
+    cluster_id, state = newest.manifest.etcd_cluster_id, extend_entry_to_last_change(newest, catalog.segments)
     # There may be many versions: list only those after the last change that can be restored.
-    before = (one.key for one in catalog.segments if one.cluster_id == cluster and one.after <= state.revision)
-    versions = originals.list(f"{CHANGES}{cluster}", max(before, default=""))
-    found = {
-        one.key: one
-        for one in parse_segment_listing(catalog.store, versions, catalog.trusted_keys)
-        if not one.is_untrusted
-    }
-    recovered = extend_entry_to_last_change(newest, (found | listed).values())
-    return (
-        tuple(one for one in recovered.segments if one.key not in listed) if recovered.revision > state.revision else ()
+    restorable_keys = (
+        segment.key
+        for segment in catalog.segments
+        if segment.cluster_id == cluster_id and segment.after <= state.revision
     )
+    versions = originals.list(f"{SEGMENT_KEY_PREFIX}{cluster_id}", max(restorable_keys, default=""))
+    first_versions = {
+        segment.key: segment
+        for segment in parse_segment_listing(catalog.store, versions, catalog.trusted_keys)
+        if not segment.is_untrusted
+    }
+    recovered = extend_entry_to_last_change(newest, (first_versions | listed).values())
+    if recovered.revision <= state.revision:
+        return ()
+    return tuple(segment for segment in recovered.segments if segment.key not in listed)
 
 
-def _newest_listed(catalog: Catalog) -> str:
-    """Sort key (:func:`_order`) of the newest backup."""
+def _newest_backup_sort_key(catalog: Catalog) -> str:
+    """Sort key (:func:`_upload_sort_key`) of the newest backup."""
     regular = (entry.id for entry in catalog.entries if entry.is_regular_backup)
-    return max((_order(snapshot, catalog.objects.get(snapshot, ())) for snapshot in regular), default="")
+    return max((_upload_sort_key(snapshot, catalog.objects.get(snapshot, ())) for snapshot in regular), default="")
 
 
-def _lacks(catalog: Catalog, versions: Iterable[ObjectInfo]) -> bool:
+def _may_have_lost_snapshots(catalog: Catalog, versions: Iterable[ObjectInfo]) -> bool:
     """Whether the listings suggest that something was deleted or damaged; otherwise nothing more is read."""
     if catalog.ignored or any(entry.problem for entry in catalog.entries):
         return True
-    listed, newest = {entry.id for entry in catalog.entries}, _newest_listed(catalog)
-    found = {entry.key.removeprefix("manifests/").removesuffix(".json"): entry for entry in versions}
-    return any(is_snapshot_id(one) and _order(one, [found[one]]) > newest for one in found.keys() - listed)
+    listed_ids, newest = {entry.id for entry in catalog.entries}, _newest_backup_sort_key(catalog)
+    version_by_id = {_snapshot_id_of(entry.key): entry for entry in versions}
+    return any(
+        is_snapshot_id(snapshot_id) and _upload_sort_key(snapshot_id, [version_by_id[snapshot_id]]) > newest
+        for snapshot_id in version_by_id.keys() - listed_ids
+    )
 
 
-def _read(store: SnapshotStore | OriginalObjectVersions, cluster: str, trusted: str | None) -> Catalog:
+def _read_snapshots(store: SnapshotStore | VersionHistory, cluster_name: str, trusted: str | None) -> Catalog:
     with ContextThreadPool(len(SNAPSHOT_OBJECT_PREFIXES), thread_name_prefix="listing") as listings:
         # Manifests first: data is written before its manifest and removed after it, so a listed manifest has its data.
         listed = collect_listing(store.list("manifests/"))
-        others = listings.map(lambda folder: collect_listing(store.list(folder)), SNAPSHOT_OBJECT_PREFIXES)
-        beside = _beside(zip(SNAPSHOT_OBJECT_PREFIXES, others, strict=True))
-    manifests = _read_all(
-        store, listed, lambda key, data: _manifest(key, verify_signed_json(key, data, trusted), cluster)
+        other_listings = listings.map(lambda folder: collect_listing(store.list(folder)), SNAPSHOT_OBJECT_PREFIXES)
+        objects_by_id = _group_by_snapshot(zip(SNAPSHOT_OBJECT_PREFIXES, other_listings, strict=True))
+    manifests = _read_small_objects(
+        store, listed, lambda key, data: _parse_own_manifest(key, verify_signed_json(key, data, trusted), cluster_name)
     )
-    unread = [found.unread for found in manifests.values() if isinstance(found, _Unusable) and found.unread]
-    if unread and len(unread) == len(manifests):
-        raise unread[0]
+    read_errors = [
+        parsed.read_error for parsed in manifests.values() if isinstance(parsed, _UnusableObject) and parsed.read_error
+    ]
+    if read_errors and len(read_errors) == len(manifests):
+        raise read_errors[0]
     # Of ignored manifests, nothing more is read.
-    known = {_snapshot(key) for key, found in manifests.items() if isinstance(found, Manifest)}
-    notes = [one for snapshot in known for one in beside.get(snapshot, ()) if one.key.startswith("marks/")]
-    marks = _read_all(store, notes, lambda key, data: parse_sidecar(verify_signed_json(key, data, trusted)))
+    valid_ids = {_snapshot_id_of(key) for key, parsed in manifests.items() if isinstance(parsed, Manifest)}
+    sidecar_objects = [
+        info
+        for snapshot_id in valid_ids
+        for info in objects_by_id.get(snapshot_id, ())
+        if info.key.startswith("marks/")
+    ]
+    sidecars = _read_small_objects(
+        store, sidecar_objects, lambda key, data: parse_sidecar(verify_signed_json(key, data, trusted))
+    )
     entries, ignored = list[CatalogEntry](), list[IgnoredManifest]()
-    for one in listed:
-        snapshot, found = _snapshot(one.key), manifests.get(one.key)
-        own = {mark.key: marks[mark.key] for mark in beside.get(snapshot, ()) if mark.key in marks}
-        # An unreadable mark may be that of a failed verification.
-        found = next((mark for mark in own.values() if isinstance(mark, _Unusable) and mark.unread), found)
-        if isinstance(found, Manifest):
-            entries.append(_entry(store.name, found, beside.get(snapshot, ()), own))
-        elif found:  # otherwise it was removed after the listing
-            name = snapshot if is_snapshot_id(snapshot) else ""
-            ignored.append(IgnoredManifest(store.name, one.key, name, found.why, found.remedy, one.bytes, one.modified))
+    for manifest_object in listed:
+        snapshot_id, parsed = _snapshot_id_of(manifest_object.key), manifests.get(manifest_object.key)
+        own_sidecars = {
+            info.key: sidecars[info.key] for info in objects_by_id.get(snapshot_id, ()) if info.key in sidecars
+        }
+        # An unreadable sidecar may be that of a failed verification.
+        parsed = next(
+            (
+                sidecar
+                for sidecar in own_sidecars.values()
+                if isinstance(sidecar, _UnusableObject) and sidecar.read_error
+            ),
+            parsed,
+        )
+        if isinstance(parsed, Manifest):
+            entries.append(_make_entry(store.name, parsed, objects_by_id.get(snapshot_id, ()), own_sidecars))
+        elif parsed:  # otherwise it was removed after the listing
+            name = snapshot_id if is_snapshot_id(snapshot_id) else ""
+            ignored.append(
+                IgnoredManifest(
+                    store.name,
+                    manifest_object.key,
+                    name,
+                    parsed.reason,
+                    parsed.remedy,
+                    manifest_object.bytes,
+                    manifest_object.modified,
+                )
+            )
     entries.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
     ignored.sort(key=lambda entry: entry.modified, reverse=True)
-    return Catalog(store.name, store.where, cluster, trusted, tuple(entries), tuple(ignored), beside)
+    return Catalog(store.name, store.where, cluster_name, trusted, tuple(entries), tuple(ignored), objects_by_id)
 
 
-def _snapshot(key: str) -> str:
+def _snapshot_id_of(key: str) -> str:
     return key.removeprefix("manifests/").removesuffix(".json")
 
 
-def _manifest(key: str, payload: Any, cluster: str) -> Manifest:
+def _parse_own_manifest(key: str, payload: Any, cluster_name: str) -> Manifest:
     manifest = manifest_from_json(payload)
-    if manifest.cluster != cluster:
+    if manifest.cluster != cluster_name:
         raise ManifestError(f"of another cluster, {manifest.cluster}")
     return manifest
 
 
 @dataclass(frozen=True)
-class _Unusable:
-    """A manifest or mark that can't be used. Not a ManifestError, whose traceback keeps the object in memory."""
+class _UnusableObject:
+    """A manifest or sidecar that can't be used. Not a ManifestError, whose traceback keeps the object in memory."""
 
-    why: str
+    reason: str
     remedy: str = ""
-    unread: StoreError | None = None  # if its content is unknown
+    read_error: StoreError | None = None  # set if it could not be read, so that its content is unknown
 
 
-def _read_all(
-    store: SnapshotStore | OriginalObjectVersions, listed: Sequence[ObjectInfo], parse: Callable[[str, bytes], T]
-) -> dict[str, T | _Unusable]:
-    """Read and parse manifests or marks, by key; objects that were removed since the listing are left out.
+def _read_small_objects(
+    store: SnapshotStore | VersionHistory, listed: Sequence[ObjectInfo], parse: Callable[[str, bytes], T]
+) -> dict[str, T | _UnusableObject]:
+    """Read and parse manifests or sidecars, by key; objects that were removed since the listing are left out.
 
     Raises:
         StoreError: The store does not respond.
     """
 
-    def read(entry: ObjectInfo) -> T | _Unusable | None:
+    def read(entry: ObjectInfo) -> T | _UnusableObject | None:
         if entry.bytes > MAX_SMALL_OBJECT_BYTES:
-            return _Unusable(f"too large: {entry.bytes} bytes")
+            return _UnusableObject(f"too large: {entry.bytes} bytes")
         try:
             return parse(entry.key, store.get(entry.key))
         except StoreMissing:
             return None
         except ManifestError as error:
-            return _Unusable(error.message, error.remedy or "")
+            return _UnusableObject(error.message, error.remedy or "")
         except StoreError as error:  # for example archived, or owned by another user: others may be readable
             if error.transient:
                 raise
-            return _Unusable(error.message, error.remedy or "", error)
+            return _UnusableObject(error.message, error.remedy or "", error)
 
     with (
         report_if_slow(f"reading {plural(len(listed), 'record')} in store {store.name}"),
         ContextThreadPool(PARALLEL_STORE_READS, thread_name_prefix="catalog") as readers,
     ):
-        several = max(1, min(MAX_READS_PER_BATCH, len(listed) // PARALLEL_STORE_READS))
-        parts = [listed[start : start + several] for start in range(0, len(listed), several)]
-        results = chain.from_iterable(readers.map(lambda part: store.in_time(lambda: [*map(read, part)]), parts))
+        batch_size = max(1, min(MAX_READS_PER_BATCH, len(listed) // PARALLEL_STORE_READS))
+        batches = [listed[start : start + batch_size] for start in range(0, len(listed), batch_size)]
+        results = chain.from_iterable(readers.map(lambda batch: store.in_time(lambda: [*map(read, batch)]), batches))
         return {entry.key: result for entry, result in zip(listed, results, strict=True) if result is not None}
 
 
-def _beside(listings: Iterable[tuple[str, Iterable[ObjectInfo]]]) -> dict[str, tuple[ObjectInfo, ...]]:
+def _group_by_snapshot(listings: Iterable[tuple[str, Iterable[ObjectInfo]]]) -> dict[str, tuple[ObjectInfo, ...]]:
     """Objects next to manifests, by the snapshot's id; other objects in those folders are ignored."""
-    found: dict[str, list[ObjectInfo]] = {}
+    objects_by_id: dict[str, list[ObjectInfo]] = {}
     for folder, entries in listings:
         for entry in entries:
-            snapshot = entry.key.removeprefix(folder).partition("/")[0].removesuffix(".age")
-            if is_snapshot_id(snapshot):
-                found.setdefault(snapshot, []).append(entry)
-    return {snapshot: tuple(entries) for snapshot, entries in found.items()}
+            snapshot_id = entry.key.removeprefix(folder).partition("/")[0].removesuffix(".age")
+            if is_snapshot_id(snapshot_id):
+                objects_by_id.setdefault(snapshot_id, []).append(entry)
+    return {snapshot_id: tuple(entries) for snapshot_id, entries in objects_by_id.items()}
 
 
-def _entry(
-    store: str, manifest: Manifest, beside: tuple[ObjectInfo, ...], marks: Mapping[str, Sidecar | _Unusable]
+def _make_entry(
+    store: str, manifest: Manifest, objects: tuple[ObjectInfo, ...], sidecars: Mapping[str, Sidecar | _UnusableObject]
 ) -> CatalogEntry:
-    found = tuple(
-        match_sidecar_to_manifest(key, mark, manifest)
-        if isinstance(mark, Sidecar)
-        else StoredSidecar(key, None, mark.why)
-        for key, mark in marks.items()
+    matched = tuple(
+        match_sidecar_to_manifest(key, sidecar, manifest)
+        if isinstance(sidecar, Sidecar)
+        else StoredSidecar(key, None, sidecar.reason)
+        for key, sidecar in sidecars.items()
     )
     return CatalogEntry(
         store=store,
         manifest=manifest,
-        sidecars=found,
-        verification=derive_verification_status(manifest, found),
-        problem=_problem(manifest, beside),
-        bundle=any(entry.key.startswith("bundles/") for entry in beside),
+        sidecars=matched,
+        verification=derive_verification_status(manifest, matched),
+        problem=_describe_data_problem(manifest, objects),
+        bundle=any(entry.key.startswith("bundles/") for entry in objects),
     )
 
 
-def _problem(manifest: Manifest, beside: Iterable[ObjectInfo]) -> str:
-    sizes = {entry.key: entry.bytes for entry in beside}
-    found = sizes.get(manifest.object)
-    if found is None:
+def _describe_data_problem(manifest: Manifest, objects: Iterable[ObjectInfo]) -> str:
+    sizes = {entry.key: entry.bytes for entry in objects}
+    stored_bytes = sizes.get(manifest.object)
+    if stored_bytes is None:
         return "its data is missing"
-    if found != manifest.object_bytes:
-        return f"its data has {found} bytes instead of {manifest.object_bytes}"
+    if stored_bytes != manifest.object_bytes:
+        return f"its data has {stored_bytes} bytes instead of {manifest.object_bytes}"
     return ""

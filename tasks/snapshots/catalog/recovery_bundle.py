@@ -6,7 +6,7 @@ It is a tar archive in the format of age, so that ``age -d -i KEY bundles/ID.age
 * ``cluster.yaml``: the cluster file as it was read. It contains references to secrets, not the secrets.
 * ``ca.crt`` and, if the state directory has it, ``ca.key``: unchanged, so with ``pki.passphrase`` the key is encrypted
   twice. It leaves the state directory only inside age; without encryption there is no bundle.
-* ``bundle.json``: facts.
+* ``bundle.json``: see :attr:`RecoveryBundle.facts`.
 
 The snapshot's signed manifest has the SHA-256 of the bundle: anyone who can write to a store can also encrypt for a
 public key, or put an older bundle there.
@@ -39,7 +39,7 @@ from tasks.config.cluster import Cluster, find_secret_references
 from tasks.config.commands import format_cli_command
 from tasks.config.yaml_reader import YamlLoader
 from tasks.errors import InputError, ManifestError, Refused, SnapshotError, StoreMissing
-from tasks.pki import state_dir as store
+from tasks.pki import state_dir
 from tasks.snapshots.catalog.find import find_newer_ignored_manifest, find_snapshot
 from tasks.snapshots.catalog.listing import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository
@@ -63,13 +63,13 @@ class RecoveryBundle:
 
 
 def recovery_bundle_key(snapshot_id: str) -> str:
-    """Key of a snapshot's bundle in the store."""
+    """Return the key of a snapshot's bundle: ``bundles/ID.age``."""
     return f"bundles/{snapshot_id}.age"
 
 
 def make_recovery_bundle(
     cluster: Cluster,
-    locks: EncryptionKeys | None,
+    encryption_keys: EncryptionKeys | None,
     *,
     signer: str,
     cluster_uuid: str,
@@ -89,7 +89,7 @@ def make_recovery_bundle(
         SnapshotError: The cluster file can no longer be read.
         PkiError: The CA's files can't be read.
     """
-    if locks is None:
+    if encryption_keys is None:
         raise Refused(
             "a bundle contains the CA, so it is created only if snapshots are encrypted",
             state="the snapshot itself is not affected",
@@ -100,25 +100,29 @@ def make_recovery_bundle(
         "cluster_uuid": cluster_uuid,
         "snapshot": snapshot_id,
         "etcd_version": etcd_version,
-        "etcd_source": _where_from(cluster.release.source),
-        "etcd_sha256": cluster.release.sha256 or "" if etcd_version == cluster.release.version else "",
+        "etcd_source": _describe_release_source(cluster.release.source),
+        "etcd_sha256": (cluster.release.sha256 or "") if etcd_version == cluster.release.version else "",
         "made": now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "tool_version": tool_version,
         "signer": signer,
-        "secrets": sorted({str(ref) for _, ref in find_secret_references(cluster)}),
+        "secrets": sorted({str(reference) for _, reference in find_secret_references(cluster)}),
     }
-    files = _files(cluster)
-    steps = _steps_of_others(snapshot_id) if cluster.is_externally_managed else _steps(snapshot_id, "ca.key" in files)
-    files[BUNDLE_README_FILE] = _readme(facts, steps).encode()
+    files = _collect_files(cluster)
+    steps = (
+        _recovery_steps_for_external_cluster(snapshot_id)
+        if cluster.is_externally_managed
+        else _recovery_steps(snapshot_id, "ca.key" in files)
+    )
+    files[BUNDLE_README_FILE] = _render_readme(facts, steps).encode()
     files[BUNDLE_FACTS_FILE] = f"{json.dumps(facts, indent=2)}\n".encode()
-    return compress_and_encrypt(_archive(files, now), SnapshotCodec("none", locks))
+    return compress_and_encrypt(_pack_tar(files, now), SnapshotCodec("none", encryption_keys))
 
 
 def open_recovery_bundle(data: bytes, sha256: str, keys: DecryptionKeys | None) -> RecoveryBundle:
     """Verify and decrypt a bundle.
 
     Args:
-        sha256: Of the bundle, from the snapshot's manifest.
+        sha256: The bundle's SHA-256 in the snapshot's manifest, in hex.
 
     Raises:
         DecryptionError: The key is wrong.
@@ -144,7 +148,7 @@ def check_bundle_checksum(data: bytes, sha256: str) -> None:
         )
 
 
-def _files(cluster: Cluster) -> dict[str, bytes]:
+def _collect_files(cluster: Cluster) -> dict[str, bytes]:
     files: dict[str, bytes] = {}
     if cluster.source is not None:
         try:
@@ -157,23 +161,23 @@ def _files(cluster: Cluster) -> dict[str, bytes]:
             ) from error
     if cluster.pki.state_dir.exists():
         for name, private in (("ca.crt", False), ("ca.key", True)):
-            content = store.read_local_file(cluster.pki.state_dir / name, private=private)
+            content = state_dir.read_local_file(cluster.pki.state_dir / name, private=private)
             if content is not None:
                 files[name] = content
     return files
 
 
-def _archive(files: dict[str, bytes], now: datetime) -> bytes:
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w", format=tarfile.USTAR_FORMAT) as archive:
+def _pack_tar(files: dict[str, bytes], now: datetime) -> bytes:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w", format=tarfile.USTAR_FORMAT) as archive:
         for name in sorted(files):
             entry = tarfile.TarInfo(name)
             entry.size, entry.mode, entry.mtime = len(files[name]), 0o600, int(now.timestamp())
             archive.addfile(entry, io.BytesIO(files[name]))
-    return out.getvalue()
+    return buffer.getvalue()
 
 
-def _where_from(source: str) -> str:
+def _describe_release_source(source: str) -> str:
     """The release's source, for messages; a mirror's URL without user name and password."""
     if source == "official":
         return "https://github.com/etcd-io/etcd/releases"
@@ -181,32 +185,32 @@ def _where_from(source: str) -> str:
     return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl() if parts.scheme else source
 
 
-def _steps(snapshot: str, ca_key: bool) -> str:
-    ca = (
+def _recovery_steps(snapshot_id: str, has_ca_key: bool) -> str:
+    ca_step = (
         "Put ca.crt and ca.key (0600) into the directory of pki.state_dir (0700)."
-        if ca_key
+        if has_ca_key
         else "Put ca.crt, if it is here, into the directory of pki.state_dir (0700). The CA's key was not on the\n"
         "    machine that made this. If the key is lost, leave ca.crt out: a new CA is made, and all clients need new\n"
         "    certificates."
     )
-    restore = format_cli_command("bootstrap-cluster", "cluster.yaml", "--from-snapshot", snapshot)
+    restore = format_cli_command("bootstrap-cluster", "cluster.yaml", "--from-snapshot", snapshot_id)
     return f"""\
  1. Install etcd-flows on a machine that can reach the new hosts and the store.
  2. Put cluster.yaml there; set the hosts' new addresses in it, if they changed.
- 3. {ca}
+ 3. {ca_step}
  4. Restore this snapshot, or `latest`: {restore}"""
 
 
-def _steps_of_others(snapshot: str) -> str:
+def _recovery_steps_for_external_cluster(snapshot_id: str) -> str:
     """For a cluster that another tool manages."""
-    fetch = format_cli_command("snapshots fetch", "cluster.yaml", snapshot, "snapshot.db")
+    fetch = format_cli_command("snapshots fetch", "cluster.yaml", snapshot_id, "snapshot.db")
     return f"""\
  1. Install etcd-flows on a machine that can reach the store, and put cluster.yaml there.
  2. Download this snapshot, or `latest`: {fetch}
  3. Restore that file with the tool that manages the cluster; docs/existing-clusters.md shows how."""
 
 
-def _readme(facts: dict[str, Any], steps: str) -> str:
+def _render_readme(facts: dict[str, Any], steps: str) -> str:
     secrets = "\n".join(f"    {reference}" for reference in facts["secrets"]) or "    (none)"
     pinned = f", SHA-256 {facts['etcd_sha256']}" if facts["etcd_sha256"] else ""
     return f"""\
@@ -249,7 +253,7 @@ class BackupLocation:
     identity: str = ""
 
     def to_snapshots_section(self) -> dict[str, Any]:
-        """The section ``snapshots`` of a cluster file."""
+        """Return the ``snapshots`` section of a cluster file that reads these backups."""
         return {
             "stores": [dict(self.store)],
             "encryption": {"identity": self.identity} if self.identity else {},
@@ -258,9 +262,15 @@ class BackupLocation:
 
 
 def find_recovery_bundle(
-    library: SnapshotRepository, keys: DecryptionKeys | None, wanted: str
+    repository: SnapshotRepository, keys: DecryptionKeys | None, selector: str
 ) -> tuple[CatalogEntry, RecoveryBundle]:
-    """Find the bundle of a snapshot; if it has none, that of an older one.
+    """Open the bundle of the selected snapshot or, if it has none, of the newest older one that has one.
+
+    Args:
+        selector: See :func:`tasks.snapshots.catalog.find.find_snapshot`.
+
+    Returns:
+        The snapshot that the bundle belongs to, and the bundle.
 
     Raises:
         InputError: There is no such snapshot, or no bundle.
@@ -269,35 +279,41 @@ def find_recovery_bundle(
         ManifestError: The bundle is not the one that was stored with the snapshot.
         StoreError: The store failed.
     """
-    first = find_snapshot(library.catalogs, wanted)
-    if wanted == "latest" and (newer := find_newer_ignored_manifest(library.catalogs, first)):
+    selected = find_snapshot(repository.catalogs, selector)
+    if selector == "latest" and (newer := find_newer_ignored_manifest(repository.catalogs, selected)):
         raise Refused(
-            f"{newer.id} in {newer.store} is newer than {first.id}, but can't be used: {newer.why}",
+            f"{newer.id} in {newer.store} is newer than {selected.id}, but can't be used: {newer.why}",
             state="nothing was written. The cluster file and the CA may have changed between these snapshots",
-            remedy=f"to recover the older files: --snapshot {first.id}; {newer.remedy} (with --from: --signer)",
+            remedy=f"to recover the older files: --snapshot {selected.id}; {newer.remedy} (with --from: --signer)",
         )
-    entries = [entry for catalog in library.catalogs for entry in catalog.entries if not entry.unsound]
-    older = sorted((e for e in entries if e.taken_at < first.taken_at), key=lambda e: e.taken_at, reverse=True)
-    for entry in (first, *older):
+    entries = [entry for catalog in repository.catalogs for entry in catalog.entries if not entry.unsound]
+    older = sorted(
+        (entry for entry in entries if entry.taken_at < selected.taken_at),
+        key=lambda entry: entry.taken_at,
+        reverse=True,
+    )
+    for entry in (selected, *older):
         if entry.manifest.bundle_sha256:
             with suppress(StoreMissing):
-                data = library.stores[entry.store].get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
+                data = repository.stores[entry.store].get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
                 return entry, open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
     raise InputError(
-        f"neither {first.id} nor an older snapshot has a recovery bundle",
+        f"neither {selected.id} nor an older snapshot has a recovery bundle",
         remedy="only encrypted backups have bundles; take the cluster file and CA from your other backups, then create "
         "the cluster from the snapshot",
     )
 
 
 def render_recovered_cluster_file(
-    content: bytes, place: BackupLocation | None, hosts: Sequence[tuple[str, str]], head: str
+    content: bytes, location: BackupLocation | None, hosts: Sequence[tuple[str, str]], header: str
 ) -> bytes:
     """Create the cluster file for the new hosts: the old one with the new settings. Pure.
 
     Args:
-        place: Location and keys of the backups; None to keep the old settings.
+        content: The old cluster file.
+        location: Location and keys of the backups; None to keep the old settings.
         hosts: Name and address of each new host; if empty, the lost hosts are kept, to be replaced.
+        header: Text for a comment at the top of the file.
 
     Raises:
         InputError: The old cluster file is not valid YAML.
@@ -314,31 +330,31 @@ def render_recovered_cluster_file(
     document["pki"] = {**(document.get("pki") or {}), "state_dir": f"./{RECOVERED_STATE_DIR}"}
     if hosts:
         document["hosts"] = [{"name": name, "address": address} for name, address in hosts]
-    if place is not None:
-        document["snapshots"] = _snapshots(document.get("snapshots") or {}, place)
-    comment = "".join(f"# {line}".rstrip() + "\n" for line in head.splitlines())
+    if location is not None:
+        document["snapshots"] = _merge_snapshots_section(document.get("snapshots") or {}, location)
+    comment = "".join(f"# {line}".rstrip() + "\n" for line in header.splitlines())
     return (comment + yaml.safe_dump(document, sort_keys=False, allow_unicode=True, width=120)).encode()
 
 
-def _snapshots(section: Mapping[str, Any], place: BackupLocation) -> dict[str, Any]:
-    known = place.to_snapshots_section()
+def _merge_snapshots_section(section: Mapping[str, Any], location: BackupLocation) -> dict[str, Any]:
+    overrides = location.to_snapshots_section()
     stores = list(section.get("stores") or [])
-    if not any(_same(store, place.store) for store in stores):
-        stores.insert(0, dict(place.store))
-    encryption = {**(section.get("encryption") or {}), **known["encryption"]}
-    signing = {**(section.get("signing") or {}), **known["signing"]}
+    if not any(_is_same_store(store, location.store) for store in stores):
+        stores.insert(0, dict(location.store))
+    encryption = {**(section.get("encryption") or {}), **overrides["encryption"]}
+    signing = {**(section.get("signing") or {}), **overrides["signing"]}
     return {**section, "stores": stores, "encryption": encryption, "signing": signing}
 
 
-def _same(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+def _is_same_store(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Whether two entries are the same store; credentials and other settings may differ."""
 
-    def where(entry: Mapping[str, Any]) -> tuple[str, ...]:
+    def identity(entry: Mapping[str, Any]) -> tuple[str, ...]:
         s3 = entry.get("s3") or {}
         prefix = str(s3.get("prefix") or "").strip("/")
         return (str(entry.get("directory") or ""), str(s3.get("bucket") or ""), prefix, str(s3.get("endpoint") or ""))
 
-    return where(one) == where(other)
+    return identity(first) == identity(second)
 
 
 def extract_recovery_bundle(bundle: RecoveryBundle, directory: Path, cluster_file: bytes) -> tuple[str, ...]:
@@ -350,16 +366,16 @@ def extract_recovery_bundle(bundle: RecoveryBundle, directory: Path, cluster_fil
     """
     if directory.exists() and any(directory.iterdir()):
         raise InputError(f"{directory} is not empty", remedy="use a new directory")
-    store.ensure_state_dir(directory)
-    store.ensure_state_dir(directory / RECOVERED_STATE_DIR)
-    written = {"cluster.yaml": (cluster_file, 0o600)}
+    state_dir.ensure_state_dir(directory)
+    state_dir.ensure_state_dir(directory / RECOVERED_STATE_DIR)
+    files = {"cluster.yaml": (cluster_file, 0o600)}
     for name, content in bundle.files.items():
         if name in ("ca.crt", "ca.key"):
-            written[f"{RECOVERED_STATE_DIR}/{name}"] = (content, 0o600 if name == "ca.key" else 0o644)
+            files[f"{RECOVERED_STATE_DIR}/{name}"] = (content, 0o600 if name == "ca.key" else 0o644)
         elif name == "cluster.yaml":
-            written["cluster.yaml.was"] = (content, 0o600)
+            files["cluster.yaml.was"] = (content, 0o600)
         elif os.sep not in name:
-            written[name] = (content, 0o600)
-    for name, (content, mode) in written.items():
-        store.write_file_atomically(directory / name, content, mode)
-    return tuple(sorted(written))
+            files[name] = (content, 0o600)
+    for name, (content, mode) in files.items():
+        state_dir.write_file_atomically(directory / name, content, mode)
+    return tuple(sorted(files))

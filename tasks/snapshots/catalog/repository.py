@@ -27,14 +27,16 @@ from tasks.threads import ContextThreadPool
 
 
 def create_store_clients(cluster: Cluster) -> dict[str, SnapshotStore]:
-    """All stores of a cluster, by name. Sends no requests."""
-    state = cluster_state_dir(cluster)
-    return {settings.name: create_store_client(settings, cluster.name, state) for settings in cluster.snapshots.stores}
+    """Create a client for each store of a cluster, by name. Sends no requests."""
+    state_dir = cluster_state_dir(cluster)
+    return {
+        settings.name: create_store_client(settings, cluster.name, state_dir) for settings in cluster.snapshots.stores
+    }
 
 
 @contextmanager
 def open_cluster_stores(cluster: Cluster, only: str = "") -> Iterator[dict[str, SnapshotStore]]:
-    """One store of a cluster, or all; closed when the block ends.
+    """Open the store named ``only``, or all stores if that is empty; close them when the block ends.
 
     Raises:
         InputError: The cluster file has no such store, or none at all.
@@ -47,17 +49,17 @@ def open_cluster_stores(cluster: Cluster, only: str = "") -> Iterator[dict[str, 
             store.close()
 
 
-def create_store_client(settings: StoreSettings, cluster: str, state: Path | None = None) -> SnapshotStore:
-    """Open a store, with the cluster's name as its folder. Sends no requests.
+def create_store_client(settings: StoreSettings, cluster_name: str, state_dir: Path | None = None) -> SnapshotStore:
+    """Create the client of a store, with the cluster's name as its folder. Sends no requests.
 
     Args:
-        state: The cluster's state directory on this machine, see :func:`tasks.pki.state_dir.cluster_state_dir`.
+        state_dir: The cluster's state directory on this machine, see :func:`tasks.pki.state_dir.cluster_state_dir`.
     """
-    used = state / "stores" / settings.name if state else None
+    record_file = state_dir / "stores" / settings.name if state_dir else None
     if settings.directory is not None:
-        return DirectoryStore(settings.name, settings.directory, cluster, used)
+        return DirectoryStore(settings.name, settings.directory, cluster_name, record_file)
     assert settings.s3 is not None  # noqa: S101 - the cluster file is refused otherwise
-    return S3Store(settings.name, settings.s3, cluster, used)
+    return S3Store(settings.name, settings.s3, cluster_name, record_file)
 
 
 @dataclass(frozen=True)
@@ -72,13 +74,15 @@ class SnapshotRepository:
     def filter_by_cluster_uuid(self, uuid: str) -> SnapshotRepository:
         """Exclude snapshots of other clusters with the same name; if none is known to be of this cluster, keep all."""
 
-        def others(catalog: Catalog) -> set[str]:
+        def foreign_ids(catalog: Catalog) -> set[str]:
             return {entry.id for entry in catalog.entries if entry.manifest.cluster_uuid not in ("", uuid)}
 
         entries = [entry for catalog in self.catalogs for entry in catalog.entries]
         if not uuid or not any(entry.is_regular_backup and entry.manifest.cluster_uuid == uuid for entry in entries):
             return self
-        return replace(self, catalogs=tuple(catalog.without_snapshots(others(catalog)) for catalog in self.catalogs))
+        return replace(
+            self, catalogs=tuple(catalog.without_snapshots(foreign_ids(catalog)) for catalog in self.catalogs)
+        )
 
     def check_any_store_readable(self) -> None:
         """Check that at least one store could be read.
@@ -91,79 +95,81 @@ class SnapshotRepository:
 
     @property
     def unavailable_store_error(self) -> Refused | None:
-        """Why the newest data is unknown: a store failed, or its directory may be on another machine. None if known."""
-        why = {name: (error.message, error.remedy or "") for name, error in self.failed.items()}
+        """The error if a store with possibly newer data failed, or may be on another machine; else None."""
+        problems = {name: (error.message, error.remedy or "") for name, error in self.failed.items()}
         if any(catalog.entries for catalog in self.catalogs):
-            bare = {one.store: _bare_directory(self.cluster, one) for one in self.catalogs}
-            why |= {
-                name: (
-                    f"{place} has no backups on this machine",
-                    f"run this on the machine that has them, or mount {place} here",
-                )
-                for name, place in bare.items()
-                if place
-            }
-        there = [catalog for catalog in self.catalogs if catalog.store not in why]
-        if not why or not there:
+            for catalog in self.catalogs:
+                if directory := _find_empty_directory(self.cluster, catalog):
+                    problems[catalog.store] = (
+                        f"{directory} has no backups on this machine",
+                        f"run this on the machine that has them, or mount {directory} here",
+                    )
+        available = [catalog for catalog in self.catalogs if catalog.store not in problems]
+        if not problems or not available:
             return None
-        names, best = ", ".join(why), max(there, key=newest_stored_time).store
-        told, first = ("; ".join(dict.fromkeys(filter(None, texts))) for texts in zip(*why.values(), strict=True))
+        names, best = ", ".join(problems), max(available, key=newest_stored_time).store
+        reasons = "; ".join(dict.fromkeys(reason for reason, _ in problems.values() if reason))
+        remedies = "; ".join(dict.fromkeys(remedy for _, remedy in problems.values() if remedy))
         return Refused(
-            f"store {names} is unavailable, and may have newer data: {told}",
-            remedy=f"{first}; if {names} is permanently lost, or new and empty, use only {best}: add --store {best}",
+            f"store {names} is unavailable, and may have newer data: {reasons}",
+            remedy=f"{remedies}; if {names} is permanently lost, or new and empty, use only {best}: add --store {best}",
         )
 
 
 def newest_stored_time(catalog: Catalog) -> float:
-    """Unix time of the newest state of the cluster that a store has; 0 if it has no regular backup."""
+    """Return the Unix time of the newest state that a store can restore; 0 if it has no regular backup."""
     regular = (entry for entry in catalog.entries if entry.is_regular_backup)
     return max((extend_entry_to_last_change(entry, catalog.segments).as_of for entry in regular), default=0.0)
 
 
 @contextmanager
 def open_repository(cluster: Cluster, only: str = "") -> Iterator[SnapshotRepository]:
-    """Open and read the stores of a cluster; they are closed when the block ends."""
+    """Open and read the store named ``only``, or all stores if that is empty; close them when the block ends."""
     trusted = load_trusted_public_keys(cluster)
     with open_cluster_stores(cluster, only) as stores:
         yield read_repository(cluster, stores, trusted)
 
 
 def read_repository(cluster: Cluster, stores: Mapping[str, SnapshotStore], trusted: str | None) -> SnapshotRepository:
-    """Read the catalogs of all stores in parallel."""
+    """Read the catalogs of all stores in parallel. A store that fails is listed in ``failed`` of the result."""
     with ContextThreadPool(max(1, len(stores)), thread_name_prefix="store") as readers:
-        reads = {name: readers.submit(read_catalog, store, cluster.name, trusted) for name, store in stores.items()}
+        futures = {name: readers.submit(read_catalog, store, cluster.name, trusted) for name, store in stores.items()}
     catalogs, failed = [], {}
-    for name, read in reads.items():
+    for name, future in futures.items():
         try:
-            catalogs.append(_demand_directory(cluster, read.result()))
+            catalogs.append(_check_directory_on_this_machine(cluster, future.result()))
         except StoreError as error:
             failed[name] = error
     return SnapshotRepository(cluster, stores, tuple(catalogs), failed)
 
 
-def _bare_directory(cluster: Cluster, catalog: Catalog) -> Path | None:
+def _find_empty_directory(cluster: Cluster, catalog: Catalog) -> Path | None:
     """A store's directory if it is empty: the real one may be on another machine, or not mounted."""
-    place = next((one.directory for one in cluster.snapshots.stores if one.name == catalog.store), None)
-    return None if catalog.entries or catalog.ignored or catalog.objects or catalog.segments else place
+    directory = next((store.directory for store in cluster.snapshots.stores if store.name == catalog.store), None)
+    return None if catalog.entries or catalog.ignored or catalog.objects or catalog.segments else directory
 
 
-def _demand_directory(cluster: Cluster, catalog: Catalog) -> Catalog:
+def _check_directory_on_this_machine(cluster: Cluster, catalog: Catalog) -> Catalog:
     """Return the catalog, unless its directory is empty and the backups are taken on another machine.
 
     Raises:
         StoreMissing: The directory is empty, and the key that signs backups is not on this machine.
     """
-    place = _bare_directory(cluster, catalog)
-    if place is None or not cluster.snapshots.signing.public_key or has_signing_key(cluster):
+    directory = _find_empty_directory(cluster, catalog)
+    if directory is None or not cluster.snapshots.signing.public_key or has_signing_key(cluster):
         return catalog
     raise StoreMissing(
-        f"store {catalog.store}: {place} has no backups on this machine; they are made on another machine",
-        remedy=f"run this on that machine, or mount {place} here",
+        f"store {catalog.store}: {directory} has no backups on this machine; they are made on another machine",
+        remedy=f"run this on that machine, or mount {directory} here",
     )
 
 
 def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, SnapshotStore]:
-    """Select one store, or all."""
+    """Return the store named ``only``, or all stores if that is empty.
+
+    Raises:
+        InputError: There is no such store, or none at all.
+    """
     if not stores:
         raise InputError(
             "no store for snapshots is configured in the cluster file",
@@ -178,33 +184,33 @@ def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, S
 
 
 def ensure_backup_signing_key(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> SigningKey:
-    """The key that signs backups; created for the first one.
+    """Return the key that signs backups; create it for the first backup.
 
     Raises:
-        InputError: It can't be used. Or it is missing, and the stores already have backups signed with another one: on
-            machines with different keys, each would ignore the other's backups.
+        InputError: The key can't be used. Or it is missing, and the stores have backups signed with another key:
+            machines with different keys would ignore each other's backups.
     """
     if not has_signing_key(cluster):
-        library = read_repository(cluster, stores, load_trusted_public_keys(cluster))
-        others = [found for catalog in library.catalogs for found in catalog.ignored]
-        if others:
+        repository = read_repository(cluster, stores, load_trusted_public_keys(cluster))
+        ignored = [manifest for catalog in repository.catalogs for manifest in catalog.ignored]
+        if ignored:
             raise InputError(
                 f"the key that signs this cluster's backups is not in {cluster.pki.state_dir}, but store "
-                f"{others[0].store} has backups ({others[0].key}: {others[0].why})",
-                remedy=f"{_GET_KEYS}; only if the key is lost, add it to snapshots.signing.previous_keys: a new one is "
+                f"{ignored[0].store} has backups ({ignored[0].key}: {ignored[0].why})",
+                remedy=f"{_GET_KEYS_REMEDY}; only if the key is lost, add it to snapshots.signing.previous_keys: a new one is "
                 "then created",
             )
     return ensure_signing_key(cluster)
 
 
-_GET_KEYS = (
+_GET_KEYS_REMEDY = (
     "set `shared: true` below `pki` in the cluster file, and check the cluster once on the machine that takes the "
     "backups, which shares its keys; or copy that machine's state directory here"
 )
 
 
 def load_existing_signing_key(cluster: Cluster) -> SigningKey:
-    """The key that signs marks. Never creates one: its signatures would not be trusted.
+    """Return the key that signs sidecars. Never creates one: its signatures would not be trusted.
 
     Raises:
         InputError: The key is not on this machine.
@@ -213,6 +219,6 @@ def load_existing_signing_key(cluster: Cluster) -> SigningKey:
     if cluster.snapshots.signing.private_key is None and not path.exists():
         raise InputError(
             f"the key that signs this cluster's snapshots is not in {path.parent}",
-            remedy=_GET_KEYS,
+            remedy=_GET_KEYS_REMEDY,
         )
     return ensure_signing_key(cluster)

@@ -49,27 +49,27 @@ from tasks.snapshots.format.manifest import SnapshotKind
 CLOCK_SKEW_TOLERANCE = timedelta(minutes=10)
 
 
-def is_future_dated(taken: datetime, now: datetime) -> bool:
+def is_future_dated(taken_at: datetime, now: datetime) -> bool:
     """Whether a time is in the future, so that a clock was wrong then, or is wrong now.
 
     A snapshot's time is that of the machine that took it. While one is dated in the future, the newest by time may not
     be the newest: snapshots taken since with a correct clock look older. For the same cluster id, etcd's revision only
     grows, so it shows the order; across a restore, which creates a new id, nothing does. Times in the past are trusted.
     """
-    return taken > now + CLOCK_SKEW_TOLERANCE
+    return taken_at > now + CLOCK_SKEW_TOLERANCE
 
 
 #: A backup is overdue if it is late by half of the schedule's longest interval, and by at least ten minutes: a run has
 #: to wait for a worker, and takes some time.
 OVERDUE_MARGIN_RATIO, MIN_OVERDUE_MARGIN = 0.5, timedelta(minutes=10)
 #: Runs of a schedule that are checked for its longest interval: a week of hourly ones.
-_RUNS = 170
+_SAMPLED_RUNS = 170
 #: A fixed time, so that a schedule always gives the same result.
-_FROM = datetime(2026, 1, 1, tzinfo=UTC)
+_SAMPLE_START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
 def max_backup_age_for_cron(cron: str) -> timedelta:
-    """Maximum time without a backup: the schedule's longest interval and a margin.
+    """Return the maximum time without a backup: the schedule's longest interval plus a margin.
 
     Args:
         cron: Five fields, UTC.
@@ -78,7 +78,7 @@ def max_backup_age_for_cron(cron: str) -> timedelta:
         InputError: The schedule is invalid.
     """
     try:
-        runs = list(islice(CronSim(cron, _FROM), _RUNS))
+        runs = list(islice(CronSim(cron, _SAMPLE_START), _SAMPLED_RUNS))
     except CronSimError as error:
         raise InputError(
             f"{cron!r} is not a schedule: {error}", remedy="correct snapshots.schedule in the cluster file"
@@ -110,7 +110,7 @@ class RetentionCandidate:
     pinned: bool = False
     locked_until: datetime | None = None  # the store refuses its removal until then (object lock), UTC
     lineage: str = ""  # etcd's cluster id, within which revisions only grow
-    revision: int = 0  # that it contains at least
+    revision: int = 0  # lower bound of its revision
     is_base_snapshot: bool = False  # whether stored changes can't be restored without it
 
     @property
@@ -126,7 +126,7 @@ class RetentionDecision:
     candidate: RetentionCandidate
     verdict: RetentionVerdict  # `later`: to be removed, but the store has locked it
     reasons: tuple[str, ...]
-    until: datetime | None = None  # for `later`: when it can be removed
+    until: datetime | None = None  # for the verdict `later`: when it can be removed
 
     @property
     def id(self) -> str:
@@ -141,7 +141,7 @@ class RetentionDecisions:
     all: tuple[RetentionDecision, ...]
 
     def with_verdict(self, *verdicts: RetentionVerdict) -> tuple[RetentionDecision, ...]:
-        """The decisions with one of these verdicts."""
+        """Return the decisions that have one of these verdicts."""
         return tuple(decision for decision in self.all if decision.verdict in verdicts)
 
     @property
@@ -158,141 +158,149 @@ class RetentionDecisions:
 def decide_retention(
     candidates: Iterable[RetentionCandidate], settings: RetentionSettings, now: datetime, named: Collection[str] = ()
 ) -> RetentionDecisions:
-    """Decide about all snapshots of one store.
+    """Decide for each snapshot of one store whether to keep it; the module's docstring has the rules.
 
     Args:
         named: Ids that the operator wants to remove. This overrides all rules except the strongest.
     """
-    ordered = sorted(candidates, key=lambda c: (c.taken_at, c.id), reverse=True)
+    ordered = sorted(candidates, key=lambda candidate: (candidate.taken_at, candidate.id), reverse=True)
     regular = [candidate for candidate in ordered if candidate.is_regular_backup]
-    wanted = _wanted(regular, settings, now)
-    never = _never(ordered, regular, settings, now)
-    future = next((c for c in regular if is_future_dated(c.taken_at, now)), None)
-    return RetentionDecisions(
-        tuple(
-            _locked(_doubted(_judge(candidate, never, wanted, settings, now, named), future, named), now)
-            for candidate in ordered
-        )
-    )
+    kept_by_rules = _snapshots_kept_by_rules(regular, settings, now)
+    protected = _protected_snapshots(ordered, regular, settings, now)
+    future_dated = next((candidate for candidate in regular if is_future_dated(candidate.taken_at, now)), None)
+    decisions = []
+    for candidate in ordered:
+        decision = _decide_for_candidate(candidate, protected, kept_by_rules, settings, now, named)
+        decision = _keep_if_clock_wrong(decision, future_dated, named)
+        decisions.append(_postpone_if_locked(decision, now))
+    return RetentionDecisions(tuple(decisions))
 
 
 KeepReasonsById = dict[str, list[str]]
 
 
-def _never(
+def _protected_snapshots(
     ordered: Sequence[RetentionCandidate],
     regular: Sequence[RetentionCandidate],
     settings: RetentionSettings,
     now: datetime,
 ) -> KeepReasonsById:
     """The snapshots that are never removed, and why."""
-    found: KeepReasonsById = {}
-    for newest in (regular, [candidate for candidate in ordered if not candidate.unsound]):
-        for candidate in _newest(newest, now):
-            if candidate.id not in found:
-                found[candidate.id] = ["the newest"]
-    believed = sorted(regular, key=lambda c: is_future_dated(c.taken_at, now))
+    reasons_by_id: KeepReasonsById = {}
+    for group in (regular, [candidate for candidate in ordered if not candidate.unsound]):
+        for candidate in _newest_candidates(group, now):
+            if candidate.id not in reasons_by_id:
+                reasons_by_id[candidate.id] = ["the newest"]
+    plausible_first = sorted(regular, key=lambda candidate: is_future_dated(candidate.taken_at, now))
     count = settings.min_verified
-    among = "the newest verified" if count == 1 else f"one of the {count} newest verified"
-    for candidate in [candidate for candidate in believed if candidate.verified][:count]:
-        found.setdefault(candidate.id, []).append(among)
+    verified_reason = "the newest verified" if count == 1 else f"one of the {count} newest verified"
+    for candidate in [candidate for candidate in plausible_first if candidate.verified][:count]:
+        reasons_by_id.setdefault(candidate.id, []).append(verified_reason)
     for candidate in ordered:
         if candidate.pinned:
-            found.setdefault(candidate.id, []).append("pinned")
-    return found
+            reasons_by_id.setdefault(candidate.id, []).append("pinned")
+    return reasons_by_id
 
 
-def _newest(sound: Sequence[RetentionCandidate], now: datetime) -> list[RetentionCandidate]:
-    """The newest snapshot; two if a clock was wrong: by time, and by revision. ``sound`` has the newest first."""
-    past = [candidate for candidate in sound if not is_future_dated(candidate.taken_at, now)]
-    if len(past) == len(sound):
+def _newest_candidates(valid: Sequence[RetentionCandidate], now: datetime) -> list[RetentionCandidate]:
+    """The newest snapshot; two if a clock was wrong: by time, and by revision. ``valid`` has the newest first."""
+    past = [candidate for candidate in valid if not is_future_dated(candidate.taken_at, now)]
+    if len(past) == len(valid):
         return past[:1]
-    alike = [candidate for candidate in (*past, *sound) if candidate.lineage == sound[0].lineage]
-    return [*past[:1], max(alike, key=lambda candidate: candidate.revision)]
+    same_lineage = [candidate for candidate in (*past, *valid) if candidate.lineage == valid[0].lineage]
+    return [*past[:1], max(same_lineage, key=lambda candidate: candidate.revision)]
 
 
-def _wanted(regular: Sequence[RetentionCandidate], settings: RetentionSettings, now: datetime) -> KeepReasonsById:
+def _snapshots_kept_by_rules(
+    regular: Sequence[RetentionCandidate], settings: RetentionSettings, now: datetime
+) -> KeepReasonsById:
     """The snapshots that other rules keep, and why; including the last before each restore of the cluster."""
-    found = _last_of_histories(regular, now)
+    reasons_by_id = _snapshots_around_restores(regular, now)
     for candidate in regular[: settings.last]:
-        found.setdefault(candidate.id, []).append(f"one of the last {settings.last}")
+        reasons_by_id.setdefault(candidate.id, []).append(f"one of the last {settings.last}")
     for candidate, reason in _kept_by_time(regular, settings):
-        found.setdefault(candidate.id, []).append(reason)
+        reasons_by_id.setdefault(candidate.id, []).append(reason)
     day_before = [
         candidate for candidate in regular if regular[0].taken_at - candidate.taken_at >= RETENTION_GRACE_PERIOD
     ]
     for candidate, _ in _kept_by_time(day_before, settings):
-        found.setdefault(candidate.id, ["a restore plan from the last 24 hours may need it"])
-    return found
+        reasons_by_id.setdefault(candidate.id, ["a restore plan from the last 24 hours may need it"])
+    return reasons_by_id
 
 
 def _kept_by_time(
     regular: Sequence[RetentionCandidate], settings: RetentionSettings
 ) -> Iterator[tuple[RetentionCandidate, str]]:
     """The snapshots that the rules for hours, days, weeks and months keep, each with its hour, day, week or month."""
-    recent = [candidate for candidate in regular if _hour(regular[0]) - _hour(candidate) < DEFAULT_HOURLY_RETENTION]
+    recent = [
+        candidate
+        for candidate in regular
+        if _start_of_hour(regular[0]) - _start_of_hour(candidate) < DEFAULT_HOURLY_RETENTION
+    ]
     hours = (recent, len(recent)) if settings.hourly is None else (regular, settings.hourly)
-    for counted, count, name, form in (
+    for counted, count, name, period_format in (
         (*hours, "hour", "%Y-%m-%dT%HZ"),
         (regular, settings.daily, "day", "%Y-%m-%d"),
         (regular, settings.weekly, "week", "%G-W%V"),
         (regular, settings.monthly, "month", "%Y-%m"),
     ):
-        for label, candidate in _kept_of(counted, count, form):
+        for label, candidate in _one_per_period(counted, count, period_format):
             yield candidate, f"{name} {label}"
 
 
-def _hour(candidate: RetentionCandidate) -> datetime:
+def _start_of_hour(candidate: RetentionCandidate) -> datetime:
     return candidate.taken_at.replace(minute=0, second=0, microsecond=0)
 
 
-def _last_of_histories(regular: Sequence[RetentionCandidate], now: datetime) -> KeepReasonsById:
+def _snapshots_around_restores(regular: Sequence[RetentionCandidate], now: datetime) -> KeepReasonsById:
     """The last snapshot before each restore or re-creation of the cluster.
 
     It is kept until :data:`SAFETY_SNAPSHOT_KEEP_DAYS` after the next restore or re-creation: a loss may be noticed
     late, and the first attempt to recover from it may fail. The first snapshot afterwards is kept too: if etcd's
     cluster id is the same, only its lower revision shows what happened.
     """
-    found: KeepReasonsById = {}
-    starts = (
+    reasons_by_id: KeepReasonsById = {}
+    restores = (
         (last, first)
         for first, last in pairwise(regular)
         if last.lineage != first.lineage or last.revision > first.revision
     )
-    following = now
-    for last, first in starts:
-        if now - following <= timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS):
-            found.setdefault(last.id, []).append("the last before the cluster was restored or re-created")
-            found.setdefault(first.id, []).append("the first after the cluster was restored or re-created")
-        following = first.taken_at
-    return found
+    next_restore_at = now
+    for last, first in restores:
+        if now - next_restore_at <= timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS):
+            reasons_by_id.setdefault(last.id, []).append("the last before the cluster was restored or re-created")
+            reasons_by_id.setdefault(first.id, []).append("the first after the cluster was restored or re-created")
+        next_restore_at = first.taken_at
+    return reasons_by_id
 
 
-def _kept_of(regular: Sequence[RetentionCandidate], count: int, form: str) -> list[tuple[str, RetentionCandidate]]:
+def _one_per_period(
+    regular: Sequence[RetentionCandidate], count: int, period_format: str
+) -> list[tuple[str, RetentionCandidate]]:
     """One snapshot for each of the newest ``count`` buckets; ``regular`` has the newest first.
 
     Args:
-        form: Format (strftime) that gives the same text for all times of a bucket.
+        period_format: Format (strftime) that gives the same text for all times of a bucket.
     """
     buckets: dict[str, list[RetentionCandidate]] = {}
     for candidate in regular:
-        buckets.setdefault(f"{candidate.taken_at:{form}}", []).append(candidate)
+        buckets.setdefault(f"{candidate.taken_at:{period_format}}", []).append(candidate)
     return [
-        (label, ([candidate for candidate in inside if candidate.verified] or inside)[-1])
-        for label, inside in islice(buckets.items(), count)
+        (label, ([candidate for candidate in period_candidates if candidate.verified] or period_candidates)[-1])
+        for label, period_candidates in islice(buckets.items(), count)
     ]
 
 
-def _judge(
+def _decide_for_candidate(
     candidate: RetentionCandidate,
-    never: KeepReasonsById,
-    wanted: KeepReasonsById,
+    protected: KeepReasonsById,
+    kept_by_rules: KeepReasonsById,
     settings: RetentionSettings,
     now: datetime,
     named: Collection[str],
 ) -> RetentionDecision:
-    if candidate.id in never:
-        return RetentionDecision(candidate, "keep", (*never[candidate.id], *wanted.get(candidate.id, ())))
+    if candidate.id in protected:
+        return RetentionDecision(candidate, "keep", (*protected[candidate.id], *kept_by_rules.get(candidate.id, ())))
     if candidate.id in named:
         return RetentionDecision(candidate, "remove", ("selected with --remove",))
     if candidate.unsound:
@@ -313,27 +321,28 @@ def _judge(
         return RetentionDecision(
             candidate, "keep", (f"safety snapshot, kept for {plural(SAFETY_SNAPSHOT_KEEP_DAYS, 'day')}",)
         )
-    if candidate.id in wanted:
-        return RetentionDecision(candidate, "keep", tuple(wanted[candidate.id]))
+    if candidate.id in kept_by_rules:
+        return RetentionDecision(candidate, "keep", tuple(kept_by_rules[candidate.id]))
     if candidate.is_base_snapshot:
         return RetentionDecision(candidate, "keep", ("stored changes need it",))
     return RetentionDecision(candidate, "remove", ("no rule keeps it",))
 
 
-def _doubted(
-    decision: RetentionDecision, future: RetentionCandidate | None, named: Collection[str]
+def _keep_if_clock_wrong(
+    decision: RetentionDecision, future_dated: RetentionCandidate | None, named: Collection[str]
 ) -> RetentionDecision:
     """Keep snapshots that would be removed automatically while one is dated in the future."""
-    if future is None or decision.verdict != "remove" or decision.id in named:
+    if future_dated is None or decision.verdict != "remove" or decision.id in named:
         return decision
     reason = (
-        f"{future.id} is dated in the future: until that date, nothing is removed automatically, unless you remove "
+        f"{future_dated.id} is dated in the future: until that date, nothing is removed automatically, unless "
+        "you remove "
         "that snapshot with `--remove`"
     )
     return RetentionDecision(decision.candidate, "keep", (reason,))
 
 
-def _locked(decision: RetentionDecision, now: datetime) -> RetentionDecision:
+def _postpone_if_locked(decision: RetentionDecision, now: datetime) -> RetentionDecision:
     """Postpone a removal that the store would refuse now: that is not a failure."""
     until = decision.candidate.locked_until
     if decision.verdict == "remove" and until is not None and until > now:

@@ -48,11 +48,11 @@ SEGMENT_KEY_PREFIX = "changes/"
 #: Maximum stored bytes of a segment. A watch is interrupted after 16 MiB, but one response may be larger.
 MAX_SEGMENT_BYTES = 256 << 20
 
-_NAME = re.compile(
+_SEGMENT_KEY_PATTERN = re.compile(
     r"changes/([0-9a-f]{1,16}\.\d{8}T\d{6}Z-[0-9a-f]{8})/(\d{1,19})-(\d{1,19})-(\d{1,14})-(\d{1,14})"
     r"(?:-([0-9a-f]{16}))?\.([0-9a-f]{8})\.zst(?:\.age)?"
 )
-_LENGTHS = struct.Struct(">BI")
+_RECORD_LENGTHS = struct.Struct(">BI")
 
 
 @dataclass(frozen=True)
@@ -69,12 +69,12 @@ class ChangeSegment:
     bytes: int = 0
     # Public keys, one of which must have signed it; None if none is known
     trusted: str | None = field(default=None, repr=False)
-    fingerprint: str = ""  # of its last record, see fingerprint; empty if it has none
-    signer: str = ""  # short name of the key that signed it, see signer_name
+    fingerprint: str = ""  # of its last record, see fingerprint_record; empty if it has none
+    signer: str = ""  # short name of the key that signed it, see short_signer_id
 
     @property
     def is_untrusted(self) -> bool:
-        """Whether it does not count, since no trusted key signed it, according to its name."""
+        """Whether the signer in its name is not a trusted key, so that it is ignored."""
         return self.signer not in map(short_signer_id, (self.trusted or "").split())
 
     @property
@@ -92,7 +92,7 @@ class ChangeSegment:
 class SegmentContents:
     """All changes in a range of revisions."""
 
-    lineage: str  # see Segment, as `after`, `until`, `began` and `ended`
+    lineage: str  # this and the next four fields: see ChangeSegment
     after: int
     until: int
     began: float
@@ -104,53 +104,53 @@ class SegmentContents:
     unwatched: Sequence[tuple[float, float]] = ()
 
     def revision_at(self, time: float) -> int:
-        """The newest revision at a time."""
-        return max((revision for at, revision in self.marks if at <= time), default=self.after)
+        """Return the newest revision at a Unix time."""
+        return max((revision for timestamp, revision in self.marks if timestamp <= time), default=self.after)
 
     def time_of_revision(self, revision: int) -> float:
-        """When a revision was written; the earliest possible time if there was no watch then."""
-        found = next((at for at, newest in self.marks if newest >= revision), self.ended)
-        return next((begin for begin, end in self.unwatched if begin < found <= end), found)
+        """Return the Unix time at which a revision was written; the earliest possible one if no watch was running."""
+        first_seen = next((timestamp for timestamp, newest in self.marks if newest >= revision), self.ended)
+        return next((start for start, end in self.unwatched if start < first_seen <= end), first_seen)
 
 
 def segment_sort_key(segment: ChangeSegment | SegmentContents) -> tuple[int, int, float]:
-    """Sort key for segments of one cluster, whose times may be wrong; the last one has the newest state."""
+    """Return the sort key for segments of one cluster: by revision, since their times may be wrong."""
     return segment.until, segment.after, segment.began
 
 
 def parse_record_revision(key: bytes) -> int:
-    """The revision in a record's key, in etcd's bucket ``key``."""
+    """Return the revision in the key of a record in etcd's bucket ``key``."""
     return int.from_bytes(key[:8], "big")
 
 
 def list_segments(store: SnapshotStore, trusted: str | None) -> tuple[ChangeSegment, ...]:
-    """All segments of a store, in order of their names."""
+    """List all segments of a store, sorted by key, without reading them."""
     return parse_segment_listing(store.name, collect_listing(store.list(SEGMENT_KEY_PREFIX)), trusted)
 
 
 def parse_segment_listing(store: str, listed: Iterable[ObjectInfo], trusted: str | None) -> tuple[ChangeSegment, ...]:
-    """The segments in a listing."""
-    named = (parse_segment_key(store, entry.key, entry.bytes, trusted) for entry in listed)
-    return tuple(segment for segment in named if segment)
+    """Return the segments in a listing; other objects are skipped."""
+    parsed = (parse_segment_key(store, entry.key, entry.bytes, trusted) for entry in listed)
+    return tuple(segment for segment in parsed if segment)
 
 
 def parse_segment_key(store: str, key: str, size: int = 0, trusted: str | None = None) -> ChangeSegment | None:
     """Parse the name of an object; None if it is not a segment."""
-    name = _NAME.fullmatch(key)
-    if name is None:
+    match = _SEGMENT_KEY_PATTERN.fullmatch(key)
+    if match is None:
         return None
-    after, until, began, ended = (int(part) for part in name.groups()[1:5])
+    after, until, began, ended = (int(part) for part in match.groups()[1:5])
     return ChangeSegment(
-        store, key, name[1], after, until, began / 1000, ended / 1000, size, trusted, name[6] or "", name[7]
+        store, key, match[1], after, until, began / 1000, ended / 1000, size, trusted, match[6] or "", match[7]
     )
 
 
-#: Subdirectory for changes that are being copied to the stores' ones. If the run is killed, the next one does the rest.
+#: Holds a segment while it is copied to the backlog of each store. If the run is killed, the next one finishes that.
 ALL_STORES_BACKLOG_DIR = "+all"
 
 
 def prepare_segment_backlog_dir(cluster: Cluster) -> Path:
-    """The directory of changes that wait on this machine, with a subdirectory for each store.
+    """Return the directory of the backlog: segments that wait on this machine, in a subdirectory per store.
 
     Changes in :data:`ALL_STORES_BACKLOG_DIR`, and those for a store that was removed from the cluster file, are moved
     to the subdirectories of all stores.
@@ -176,19 +176,23 @@ def prepare_segment_backlog_dir(cluster: Cluster) -> Path:
 MAX_BACKLOG_BYTES = 1 << 30
 #: Bytes to leave free on the disk where they wait; at most 2% of its size.
 BACKLOG_DISK_RESERVE_BYTES = 256 << 20
-#: Seconds after which a store that gets a backlog has to wait, so that the others get new changes in time.
+#: Seconds to spend on one store's backlog at a time, so that the other stores get new changes in time.
 BACKLOG_UPLOAD_SECONDS = 5.0
 
 
-def upload_segment_backlog(store: SnapshotStore, waiting: Path, patience: float = math.inf) -> bool:
-    """Store the changes that wait on this machine for a store, the oldest first; returns whether that was all.
+def upload_segment_backlog(store: SnapshotStore, backlog_dir: Path, time_limit: float = math.inf) -> bool:
+    """Upload a store's backlog, oldest first; return whether all of it was uploaded.
 
     Args:
-        patience: Seconds after which no other file is started; at least two are stored, or the backlog would never end.
+        time_limit: Seconds after which no other file is started; at least two are stored, or the backlog would never
+            end.
+
+    Raises:
+        StoreError: The store failed.
     """
-    end = time.monotonic() + patience
-    for number, path in enumerate(list_backlog_files(waiting, store.name)):
-        if number > 1 and time.monotonic() > end:
+    deadline = time.monotonic() + time_limit
+    for number, path in enumerate(list_backlog_files(backlog_dir, store.name)):
+        if number > 1 and time.monotonic() > deadline:
             return False
         with suppress(FileNotFoundError):  # another run has just stored it
             store.put(path.name.replace("+", "/"), path.read_bytes())
@@ -196,19 +200,23 @@ def upload_segment_backlog(store: SnapshotStore, waiting: Path, patience: float 
     return True
 
 
-#: How many times as long as a failed upload took, a store is left alone, and the maximum in seconds.
-_REST, _LONGEST = 10.0, 900.0
+#: After a failed upload, a store is skipped for this many times as long as the upload took, up to a maximum.
+_BACKOFF_FACTOR, _MAX_BACKOFF_SECONDS = 10.0, 900.0
 
 
 class SegmentWriter:
-    """Stores segments. If a store fails, they wait for it in the directory ``waiting``, encrypted as in the store."""
+    """Stores segments. If a store fails, they wait for it in ``backlog_dir``, encrypted as in the store."""
 
     def __init__(
-        self, stores: Mapping[str, SnapshotStore], locks: EncryptionKeys | None, key: SigningKey, waiting: Path
+        self,
+        stores: Mapping[str, SnapshotStore],
+        encryption_keys: EncryptionKeys | None,
+        key: SigningKey,
+        backlog_dir: Path,
     ) -> None:
-        self._stores, self._locks, self._key, self._waiting = stores, locks, key, waiting
-        self._failing = dict[str, tuple[float, StoreError]]()  # when to try again, and why it failed
-        #: Whether a store that works may lack some of what waits for it: write the next segment immediately.
+        self._stores, self._encryption_keys, self._key, self._backlog_dir = stores, encryption_keys, key, backlog_dir
+        self._backoff_by_store = dict[str, tuple[float, StoreError]]()  # when to try again, and why it failed
+        #: Whether a working store may still have a backlog; if so, write the next segment immediately.
         self.has_backlog = True
 
     def write(self, changes: SegmentContents) -> dict[str, StoreError]:
@@ -223,57 +231,62 @@ class SegmentWriter:
         Raises:
             StoreError: No store has the segment, and it could not be kept for any: these changes have to be read again.
         """
-        name, data = encode_segment(changes, self._locks, self._key)
-        several = len(self._stores) > 1
-        if several:
-            self._keep(ALL_STORES_BACKLOG_DIR, name, data)
-        waits = {store for store in self._stores if several and not self._keep(store, name, data)}
+        name, data = encode_segment(changes, self._encryption_keys, self._key)
+        has_several_stores = len(self._stores) > 1
+        if has_several_stores:
+            self._add_to_backlog(ALL_STORES_BACKLOG_DIR, name, data)
+        backlogged_stores = {
+            store for store in self._stores if has_several_stores and not self._add_to_backlog(store, name, data)
+        }
         with suppress(OSError):  # there is none if the disk is full or read-only
-            (self._waiting / ALL_STORES_BACKLOG_DIR / name.replace("/", "+")).unlink()
+            (self._backlog_dir / ALL_STORES_BACKLOG_DIR / name.replace("/", "+")).unlink()
         failed, dropped, self.has_backlog = dict[str, StoreError](), 0, False
         for store in self._stores:
-            if error := self._upload(store, None if store in waits else (name, data)):
-                problem = "" if store in waits else self._keep(store, name, data)
-                failed[store] = _later(store, error, problem)
+            if error := self._upload(store, None if store in backlogged_stores else (name, data)):
+                problem = "" if store in backlogged_stores else self._add_to_backlog(store, name, data)
+                failed[store] = _backlog_error(store, error, problem)
                 dropped += bool(problem)
         if dropped == len(self._stores):
             raise next(iter(failed.values()))
         return failed
 
-    def _upload(self, store: str, new: tuple[str, bytes] | None) -> StoreError | None:
-        """Upload what waits for a store, then a new segment that does not; returns why the store still lacks some.
+    def _upload(self, store: str, new_segment: tuple[str, bytes] | None) -> StoreError | None:
+        """Upload a store's backlog, then a new segment that is not in it; return an error if some are still missing.
 
         A store that hangs, or gets the changes of a whole day, must not keep new changes from the others: the cluster
         compacts what is not read in time.
         """
-        began, (until, known) = time.monotonic(), self._failing.get(store, (0.0, None))
-        if known and began < until and len(self._failing) < len(self._stores):
-            return known
+        began, (retry_at, last_error) = time.monotonic(), self._backoff_by_store.get(store, (0.0, None))
+        if last_error and began < retry_at and len(self._backoff_by_store) < len(self._stores):
+            return last_error
         try:
-            if not upload_segment_backlog(self._stores[store], self._waiting, BACKLOG_UPLOAD_SECONDS):
+            if not upload_segment_backlog(self._stores[store], self._backlog_dir, BACKLOG_UPLOAD_SECONDS):
                 self.has_backlog = True
                 return StoreUnavailable(f"store {store} is still getting earlier changes", remedy="wait for it")
-            if new:
-                self._stores[store].put(*new)
+            if new_segment:
+                self._stores[store].put(*new_segment)
         except StoreError as error:
-            self._failing[store] = time.monotonic() + min(_REST * (time.monotonic() - began), _LONGEST), error
+            self._backoff_by_store[store] = (
+                time.monotonic() + min(_BACKOFF_FACTOR * (time.monotonic() - began), _MAX_BACKOFF_SECONDS),
+                error,
+            )
             return error
-        self._failing.pop(store, None)
+        self._backoff_by_store.pop(store, None)
         return None
 
-    def _keep(self, store: str, name: str, data: bytes) -> str:
+    def _add_to_backlog(self, store: str, name: str, data: bytes) -> str:
         """Keep a segment on this machine until a store accepts it; returns why that failed, or an empty text.
 
         The size is limited: a store that never recovers must not fill the disk and so block the others. With many
         clusters, the disk may be almost full before that. It often has the database of Prefect's server, too.
         """
-        folder = self._waiting / store
+        folder = self._backlog_dir / store
         try:
-            waiting = len(data)
-            for path in list_backlog_files(self._waiting, store):
+            backlog_bytes = len(data)
+            for path in list_backlog_files(self._backlog_dir, store):
                 with suppress(FileNotFoundError):  # a restore has just stored it
-                    waiting += path.stat().st_size
-            if waiting > MAX_BACKLOG_BYTES:
+                    backlog_bytes += path.stat().st_size
+            if backlog_bytes > MAX_BACKLOG_BYTES:
                 return f"{format_size(MAX_BACKLOG_BYTES)} is already waiting"
             make_private_dir(folder)
             disk = shutil.disk_usage(folder)
@@ -287,7 +300,7 @@ class SegmentWriter:
         return ""
 
 
-def _later(store: str, error: StoreError, problem: str) -> StoreError:
+def _backlog_error(store: str, error: StoreError, problem: str) -> StoreError:
     if not problem:
         return StoreError(f"{error.message}; changes wait on this machine", remedy=error.remedy)
     return StoreError(
@@ -298,54 +311,58 @@ def _later(store: str, error: StoreError, problem: str) -> StoreError:
     )
 
 
-def list_backlog_segments(waiting: Path, stores: Iterable[str]) -> tuple[ChangeSegment, ...]:
-    """The changes that wait on this machine for these stores."""
-    named = (
+def list_backlog_segments(backlog_dir: Path, stores: Iterable[str]) -> tuple[ChangeSegment, ...]:
+    """List the segments that wait on this machine for these stores."""
+    parsed = (
         parse_segment_key(store, path.name.replace("+", "/"))
         for store in stores
-        for path in list_backlog_files(waiting, store)
+        for path in list_backlog_files(backlog_dir, store)
     )
-    return tuple(segment for segment in named if segment)
+    return tuple(segment for segment in parsed if segment)
 
 
-def list_backlog_files(waiting: Path, store: str) -> list[Path]:
-    """The files of the changes that wait for a store, the oldest first."""
-    return sorted((waiting / store).glob("[!.]*"))  # hidden files are incomplete: their run was interrupted
+def list_backlog_files(backlog_dir: Path, store: str) -> list[Path]:
+    """List the files in a store's backlog, oldest first."""
+    return sorted((backlog_dir / store).glob("[!.]*"))  # hidden files are incomplete: their run was interrupted
 
 
 def fingerprint_record(record: bytes, key: SigningKey) -> str:
-    """A short hash to recognize a record. Without the key, it reveals nothing about the record."""
+    """Return a keyed hash of a record (16 hex digits). Without the key, it reveals nothing about the record."""
     return sha256(compute_signature("record", record, key)).hexdigest()[:16]
 
 
 def short_signer_id(public_key: str) -> str:
-    """The short name of a public key in the names of segments."""
+    """Return the 8 hex digits that stand for a public key in the names of segments."""
     return sha256(public_key.encode()).hexdigest()[:8]
 
 
-def encode_segment(changes: SegmentContents, locks: EncryptionKeys | None, key: SigningKey) -> tuple[str, bytes]:
-    """Encode changes; returns the object's key and content."""
+def encode_segment(
+    changes: SegmentContents, encryption_keys: EncryptionKeys | None, key: SigningKey
+) -> tuple[str, bytes]:
+    """Compress, encrypt and sign changes; return the object's key and content."""
     times = f"{round(changes.began * 1000)}-{round(changes.ended * 1000)}"
-    last = f"-{fingerprint_record(changes.records[-1][1], key)}" if changes.records else ""
+    fingerprint = f"-{fingerprint_record(changes.records[-1][1], key)}" if changes.records else ""
     signer = short_signer_id(format_public_key(key))
-    name = f"{SEGMENT_KEY_PREFIX}{changes.lineage}/{changes.after:016d}-{changes.until:016d}-{times}{last}.{signer}.zst"
-    name += ".age" if locks else ""
-    return name, sign_object(name, compress_and_encrypt(b"".join(_lines(changes)), SnapshotCodec("zstd", locks)), key)
+    name = f"{SEGMENT_KEY_PREFIX}{changes.lineage}/{changes.after:016d}-{changes.until:016d}-{times}{fingerprint}.{signer}.zst"
+    name += ".age" if encryption_keys else ""
+    return name, sign_object(
+        name, compress_and_encrypt(b"".join(_serialize_contents(changes)), SnapshotCodec("zstd", encryption_keys)), key
+    )
 
 
-def _lines(changes: SegmentContents) -> Iterator[bytes]:
-    head = {
-        "marks": [[round(at, 3), revision] for at, revision in changes.marks],
+def _serialize_contents(changes: SegmentContents) -> Iterator[bytes]:
+    header = {
+        "marks": [[round(timestamp, 3), revision] for timestamp, revision in changes.marks],
         "leases": {f"{lease:x}": ttl for lease, ttl in changes.leases.items()},
-        "unwatched": [[round(at, 3) for at in times] for times in changes.unwatched],
+        "unwatched": [[round(timestamp, 3) for timestamp in times] for times in changes.unwatched],
     }
-    yield json.dumps(head).encode() + b"\n"
+    yield json.dumps(header).encode() + b"\n"
     for key, value in changes.records:
-        yield _LENGTHS.pack(len(key), len(value)) + key + value
+        yield _RECORD_LENGTHS.pack(len(key), len(value)) + key + value
 
 
 def read_signed_segment_bytes(segment: ChangeSegment, store: SnapshotStore) -> bytes:
-    """The stored bytes of a segment, as they were encoded.
+    """Read a segment and verify its signature; return its content, still compressed and encrypted.
 
     Raises:
         ManifestError: No trusted key signed them under this name.
@@ -364,52 +381,52 @@ def read_segment(segment: ChangeSegment, store: SnapshotStore, keys: DecryptionK
     """
     stored = read_signed_segment_bytes(segment, store)
     encryption: Encryption = "age" if segment.key.endswith(".age") else "none"
-    head, _, body = decrypt_and_decompress(stored, "zstd", encryption, keys).partition(b"\n")
+    header_line, _, body = decrypt_and_decompress(stored, "zstd", encryption, keys).partition(b"\n")
     try:
-        said = json.loads(head)
+        header = json.loads(header_line)
         changes = SegmentContents(
             lineage=segment.lineage,
             after=segment.after,
             until=segment.until,
             began=segment.began,
             ended=segment.ended,
-            marks=tuple((at, revision) for at, revision in said["marks"]),
-            leases={int(lease, 16): ttl for lease, ttl in said["leases"].items()},
-            records=tuple(_records(body)),
-            unwatched=tuple((begin, end) for begin, end in said["unwatched"]),
+            marks=tuple((timestamp, revision) for timestamp, revision in header["marks"]),
+            leases={int(lease, 16): ttl for lease, ttl in header["leases"].items()},
+            records=tuple(_parse_records(body)),
+            unwatched=tuple((begin, end) for begin, end in header["unwatched"]),
         )
     except (ValueError, KeyError, TypeError, struct.error) as error:
-        raise _damaged(segment, f"can't be read: {error}") from None
+        raise _segment_damaged_error(segment, f"can't be read: {error}") from None
     if problem := describe_revision_gap(changes.after, changes.until, changes.records):
-        raise _damaged(segment, problem)
+        raise _segment_damaged_error(segment, problem)
     return changes
 
 
-def _records(body: bytes) -> Iterator[BoltItem]:
-    at = 0
-    while at < len(body):
-        key, value = _LENGTHS.unpack_from(body, at)
-        at += _LENGTHS.size
-        if at + key + value > len(body):
+def _parse_records(body: bytes) -> Iterator[BoltItem]:
+    offset = 0
+    while offset < len(body):
+        key_size, value_size = _RECORD_LENGTHS.unpack_from(body, offset)
+        offset += _RECORD_LENGTHS.size
+        if offset + key_size + value_size > len(body):
             raise ValueError("it is truncated")
-        yield body[at : at + key], body[at + key : at + key + value]
-        at += key + value
+        yield body[offset : offset + key_size], body[offset + key_size : offset + key_size + value_size]
+        offset += key_size + value_size
 
 
 def describe_revision_gap(after: int, until: int, records: Sequence[BoltItem]) -> str:
     """Describe missing changes; empty if there are none: each revision has at least one change, numbered from 0."""
     expected, number = after, 0
     for key, _ in records:
-        revision, _, sub = REVISION_KEY_STRUCT.unpack_from(key)
-        if (revision, sub) not in ((expected, number), (expected + 1, 0)):
+        revision, _, sub_revision = REVISION_KEY_STRUCT.unpack_from(key)
+        if (revision, sub_revision) not in ((expected, number), (expected + 1, 0)):
             return f"lacks changes after revision {expected}"
-        expected, number = revision, sub + 1
+        expected, number = revision, sub_revision + 1
     return "" if expected == until else f"lacks changes after revision {expected}"
 
 
-def _damaged(segment: ChangeSegment, what: str) -> SnapshotDamaged:
+def _segment_damaged_error(segment: ChangeSegment, problem: str) -> SnapshotDamaged:
     return SnapshotDamaged(
-        f"{segment.key} in {segment.store} {what}",
+        f"{segment.key} in {segment.store} {problem}",
         state="it was only read",
         remedy="use another store (--store), or an earlier point in time",
     )

@@ -1,16 +1,16 @@
 """Small signed notes next to a snapshot, added after its manifest was written: verifications and pins (rule 19).
 
-Marks are only ever added, each with its own name (``marks/ID/pin-20261124T143000Z-5d1c.json``), so that none is lost if
-two people work at the same time, buckets with object lock accept them, and there is a record of who did what. A pin is
-ended by an unpin that names it, not by a time.
+Sidecars are only ever added, each with its own name (``marks/ID/pin-20261124T143000Z-5d1c.json``), so that none is lost
+if two people work at the same time, buckets with object lock accept them, and there is a record of who did what. A pin
+is ended by an unpin that names it, not by a time.
 
-Whether a mark counts depends on who signed it:
+Whether a sidecar counts depends on who signed it:
 
 * A verification, passed or failed, and an unpin count only if signed by a trusted key: a forged "verified" could make
   retention remove valid snapshots.
 * A pin always counts, by its name: whoever can overwrite it must not be able to make retention remove the snapshot.
 
-A mark contains the SHA-256 of the stored bytes: it does not count for other data.
+A sidecar contains the SHA-256 of the stored bytes: it does not count for other data.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ class VerifiedContents:
 class Sidecar:
     """A signed note about one snapshot."""
 
-    id: str  # of the mark, unique; the last part of its key
+    id: str  # unique; the last part of its key
     kind: SidecarKind
     snapshot: str
     object_sha256: str  # of the snapshot's stored bytes, from its manifest
     at: Annotated[float, Field(allow_inf_nan=False)]  # Unix time
-    by: str  # who, as claimed: `ops@bastion`
-    reason: str = ""  # as claimed; for a failed verification: what is wrong
+    by: str  # who made it, not authenticated: `ops@bastion`
+    reason: str = ""  # free text; for a failed verification: what is wrong
     level: VerificationLevel = "stream"  # of a verification: how far it went
     ok: bool = True
     contents: VerifiedContents | None = None
@@ -68,12 +68,12 @@ class Sidecar:
     tool_version: str = ""
 
 
-_FORMAT = JsonRecordFormat("etcd-flows-mark/1", Sidecar, strict=True)
+_SIDECAR_FORMAT = JsonRecordFormat("etcd-flows-mark/1", Sidecar, strict=True)
 
 
 @dataclass(frozen=True)
 class StoredSidecar:
-    """A mark as found in a store."""
+    """A sidecar as it was found in a store."""
 
     key: str
     mark: Sidecar | None  # None if no trusted key signed it, or it is damaged
@@ -82,7 +82,7 @@ class StoredSidecar:
 
 @dataclass(frozen=True)
 class VerificationStatus:
-    """How far a snapshot is verified, and its pins, according to its manifest and marks."""
+    """How far a snapshot is verified, and its pins, according to its manifest and sidecars."""
 
     level: VerificationLevel
     verified_at: float | None = None  # Unix time of the latest successful verification; None if there was none
@@ -99,77 +99,89 @@ def make_verification_sidecar(
     contents: VerifiedContents | None = None,
     seconds: float = 0.0,
 ) -> Sidecar:
-    """Create the mark of a verification."""
-    mark = _mark("verification", manifest, now, bad)
-    return replace(mark, level=level, ok=not bad, contents=contents, seconds=round(seconds, 3))
+    """Create the sidecar that records a verification.
+
+    Args:
+        bad: Why the verification failed; empty if it passed.
+        seconds: How long it took.
+    """
+    sidecar = _make_sidecar("verification", manifest, now, bad)
+    return replace(sidecar, level=level, ok=not bad, contents=contents, seconds=round(seconds, 3))
 
 
 def make_pin_sidecar(manifest: Manifest, now: datetime, reason: str) -> Sidecar:
-    """Create a mark that keeps a snapshot, whatever the retention rules are."""
-    return _mark("pin", manifest, now, reason)
+    """Create a sidecar that keeps a snapshot, whatever the retention rules are."""
+    return _make_sidecar("pin", manifest, now, reason)
 
 
 def make_unpin_sidecar(manifest: Manifest, now: datetime, ends: Iterable[str], reason: str) -> Sidecar:
-    """Create a mark that ends pins."""
-    return replace(_mark("unpin", manifest, now, reason), ends=tuple(ends))
+    """Create a sidecar that ends the pins with the ids in ``ends``."""
+    return replace(_make_sidecar("unpin", manifest, now, reason), ends=tuple(ends))
 
 
-def write_sidecar(store: SnapshotStore, mark: Sidecar, key: SigningKey) -> str:
-    """Sign a mark and store it; returns its key."""
-    where = sidecar_key(mark.snapshot, mark.id)
-    store.put(where, sign_json(where, _FORMAT.to_data(mark), key), only_new=True)
-    return where
+def write_sidecar(store: SnapshotStore, sidecar: Sidecar, key: SigningKey) -> str:
+    """Sign a sidecar and store it; return its object key."""
+    object_key = sidecar_key(sidecar.snapshot, sidecar.id)
+    store.put(object_key, sign_json(object_key, _SIDECAR_FORMAT.to_data(sidecar), key), only_new=True)
+    return object_key
 
 
 def sidecar_key_prefix(snapshot_id: str) -> str:
-    """Prefix of a snapshot's marks in the store."""
+    """Return the key prefix of a snapshot's sidecars: ``marks/ID/``."""
     return f"marks/{snapshot_id}/"
 
 
-def sidecar_key(snapshot_id: str, mark_id: str) -> str:
-    """Key of a mark in the store."""
-    return f"{sidecar_key_prefix(snapshot_id)}{mark_id}.json"
+def sidecar_key(snapshot_id: str, sidecar_id: str) -> str:
+    """Return the key of a sidecar: ``marks/SNAPSHOT_ID/SIDECAR_ID.json``."""
+    return f"{sidecar_key_prefix(snapshot_id)}{sidecar_id}.json"
 
 
 def parse_sidecar(payload: Any) -> Sidecar:
-    """Read the payload of a mark.
+    """Parse the verified JSON payload of a sidecar.
 
     Raises:
-        ManifestError: It is not a mark.
+        ManifestError: The payload is not a sidecar.
     """
     try:
-        return _FORMAT.from_data(payload)
+        return _SIDECAR_FORMAT.from_data(payload)
     except ValueError as error:
         raise ManifestError(f"damaged: {error}") from None
 
 
-def match_sidecar_to_manifest(key: str, mark: Sidecar, manifest: Manifest) -> StoredSidecar:
-    """Check whether one of a snapshot's marks counts."""
-    same = (mark.snapshot, mark.object_sha256) == (manifest.id, manifest.object_sha256)
-    return StoredSidecar(key, mark, "" if same else "it belongs to different data")
+def match_sidecar_to_manifest(key: str, sidecar: Sidecar, manifest: Manifest) -> StoredSidecar:
+    """Return a sidecar as stored; it is marked as ignored if it belongs to other data than the manifest's."""
+    is_same_data = (sidecar.snapshot, sidecar.object_sha256) == (manifest.id, manifest.object_sha256)
+    return StoredSidecar(key, sidecar, "" if is_same_data else "it belongs to different data")
 
 
-def derive_verification_status(manifest: Manifest, marks: Iterable[StoredSidecar]) -> VerificationStatus:
-    """Evaluate a snapshot's manifest and marks."""
-    marks = tuple(marks)
-    counted = [seen.mark for seen in marks if seen.mark and not seen.ignored]
+def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSidecar]) -> VerificationStatus:
+    """Derive a snapshot's verification level and active pins from its manifest and sidecars."""
+    sidecars = tuple(sidecars)
+    valid_sidecars = [stored.mark for stored in sidecars if stored.mark and not stored.ignored]
     level: VerificationLevel = "stored" if manifest.proof in ("checksum", "read back") else "stream"
-    at, bad, bad_level = None, "", level
-    for mark in sorted((m for m in counted if m.kind == "verification"), key=lambda m: (m.at, m.id)):
-        if not mark.ok:
-            bad, bad_level = mark.reason or "it failed verification", mark.level
+    verified_at, failure, failed_level = None, "", level
+    for sidecar in sorted(
+        (sidecar for sidecar in valid_sidecars if sidecar.kind == "verification"),
+        key=lambda sidecar: (sidecar.at, sidecar.id),
+    ):
+        if not sidecar.ok:
+            failure, failed_level = sidecar.reason or "it failed verification", sidecar.level
             continue
         # All levels compare the stored bytes with the manifest's SHA-256, so an earlier, higher level remains valid.
-        level, at = max(level, mark.level, key=VERIFICATION_LEVELS.index), mark.at
-        if mark.level in (bad_level, "opened", "restored"):  # `opened` starts a member as well, as a drill does
-            bad = ""
-    ended = {pin_id for mark in counted if mark.kind == "unpin" for pin_id in mark.ends}
-    pins = {_name(seen.key) for seen in marks if _name(seen.key).startswith("pin-")} - ended
-    return VerificationStatus("stream" if bad else level, None if bad else at, bad, tuple(sorted(pins)))
+        level, verified_at = max(level, sidecar.level, key=VERIFICATION_LEVELS.index), sidecar.at
+        if sidecar.level in (failed_level, "opened", "restored"):  # `opened` starts a member as well, as a drill does
+            failure = ""
+    ended_pins = {pin_id for sidecar in valid_sidecars if sidecar.kind == "unpin" for pin_id in sidecar.ends}
+    pins = {
+        _sidecar_id_of(stored.key) for stored in sidecars if _sidecar_id_of(stored.key).startswith("pin-")
+    } - ended_pins
+    return VerificationStatus(
+        "stream" if failure else level, None if failure else verified_at, failure, tuple(sorted(pins))
+    )
 
 
 def current_user_at_host() -> str:
-    """The user who runs this, as claimed: ``ops@bastion``."""
+    """Return the local user and host name, for the record: ``ops@bastion``."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):  # no such user in the user database, as in some containers
@@ -177,7 +189,7 @@ def current_user_at_host() -> str:
     return f"{user}@{socket.gethostname()}"
 
 
-def _mark(kind: SidecarKind, manifest: Manifest, now: datetime, reason: str) -> Sidecar:
+def _make_sidecar(kind: SidecarKind, manifest: Manifest, now: datetime, reason: str) -> Sidecar:
     return Sidecar(
         f"{kind}-{new_snapshot_id(now)}",
         kind,
@@ -190,5 +202,5 @@ def _mark(kind: SidecarKind, manifest: Manifest, now: datetime, reason: str) -> 
     )
 
 
-def _name(key: str) -> str:
+def _sidecar_id_of(key: str) -> str:
     return key.rpartition("/")[2].removesuffix(".json")

@@ -251,7 +251,7 @@ class BoltEditor:
         self._set_root(bucket, self._write_tree([_LeafItem(0, *item) for item in items]))
 
     def append(self, bucket: bytes, items: Iterable[BoltItem]) -> None:
-        """Add items offset the end of a bucket; only once per edit. Writes only the right edge of the bucket's tree.
+        """Add items at the end of a bucket; only once per edit. Writes only the right edge of the bucket's tree.
 
         Args:
             items: In the order of their keys, which are greater than all keys in the bucket.
@@ -355,10 +355,9 @@ class BoltEditor:
 def _split_into_pages(
     items: list[_T], size_of: Callable[[_T], int], capacity: int, *, min_items: int
 ) -> list[list[_T]]:
-    """Split items into pages: as many as fit, but offset least ``min_items`` (a page with large items has overflow
-    pages).
+    """Split items into pages: as many as fit, but at least ``min_items``; large items need overflow pages.
 
-    bbolt panics (``parent must have offset least 2 children``) when it deletes from the only child of a branch.
+    bbolt panics (``parent must have at least 2 children``) when it deletes from the only child of a branch.
     """
     groups, used_bytes = [list[_T]()], 0
     for item in items:

@@ -16,14 +16,11 @@ from itertools import islice
 from pathlib import Path
 from time import monotonic
 from types import TracebackType
-from typing import TYPE_CHECKING, Protocol, Self, TypeVar
+from typing import Protocol, Self, TypeVar
 
 from tasks.errors import PkiError, StoreCorrupt, StoreError, StoreMissing
 from tasks.pki.state_dir import inherit_owner, write_file_atomically
 from tasks.snapshots.format.manifest import is_snapshot_id
-
-if TYPE_CHECKING:
-    from tasks.snapshots.stores.s3 import OriginalObjectVersions
 
 T = TypeVar("T")
 
@@ -250,6 +247,25 @@ class ObjectUpload(Protocol):
         self.abort()
 
 
+class VersionHistory(Protocol):
+    """A view of a store's objects as they were first written, including deleted and overwritten ones."""
+
+    name: str
+    where: str
+
+    def list(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
+        """Yield the first version of each object whose key starts with the prefix and sorts behind ``after``."""
+
+    def get(self, key: str) -> bytes:
+        """Read the first version of a small object."""
+
+    def recover(self, key: str) -> None:
+        """Make the first version of an object the current one again. May be repeated."""
+
+    def in_time(self, work: Callable[[], T]) -> T:
+        """See :meth:`SnapshotStore.in_time`."""
+
+
 class SnapshotStore(Protocol):
     """A place that stores snapshots. All methods raise :class:`tasks.errors.StoreError` and nothing else."""
 
@@ -296,7 +312,7 @@ class SnapshotStore(Protocol):
     def sweep(self, older_than: datetime) -> tuple[str, ...]:
         """Remove unfinished uploads that started before ``older_than``, and return their names."""
 
-    def originals(self) -> OriginalObjectVersions | None:
+    def originals(self) -> VersionHistory | None:
         """Return a view of the objects as they were first written; None if the store keeps no earlier versions."""
 
     def in_time(self, work: Callable[[], T]) -> T:
