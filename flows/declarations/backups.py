@@ -43,7 +43,7 @@ class SnapshotBackup(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a", "prod-a --reason 'before the upgrade' --requested-by alice"),
-        schedule=lambda cluster_name: cluster_name.snapshots.schedule if cluster_name.snapshots.stores else None,
+        schedule=lambda cluster: cluster.snapshots.schedule if cluster.snapshots.stores else None,
         scheduled_parameters={"kind": "scheduled"},
     )
     kind: Literal["manual", "scheduled"] = option(
@@ -67,10 +67,8 @@ class ContinuousBackup(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a", "prod-a --minutes 10"),
-        schedule=lambda cluster_name: (
-            expand_hashed_cron("H * * * *", cluster_name.name, "changes")
-            if cluster_name.snapshots.continuous.interval
-            else None
+        schedule=lambda cluster: (
+            expand_hashed_cron("H * * * *", cluster.name, "changes") if cluster.snapshots.continuous.interval else None
         ),
         always_running=True,
     )
@@ -89,9 +87,7 @@ class VerifySnapshots(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a --plan", "prod-a --minutes 20", "prod-a --snapshot latest"),
-        schedule=lambda cluster_name: (
-            cluster_name.snapshots.verify_schedule if _can_read_snapshots(cluster_name) else None
-        ),
+        schedule=lambda cluster: cluster.snapshots.verify_schedule if _can_read_snapshots(cluster) else None,
     )
     snapshots: tuple[str, ...] = option(
         "Verify this snapshot, even if it has been verified before. Repeatable.",
@@ -140,7 +136,7 @@ class RestoreDrill(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a", "prod-a --snapshot 20261124T1554 --store offsite --scratch /mnt/big"),
-        schedule=lambda cluster_name: cluster_name.drill.schedule if _can_read_snapshots(cluster_name) else None,
+        schedule=lambda cluster: cluster.drill.schedule if _can_read_snapshots(cluster) else None,
         scheduled_parameters={"snapshot": "random"},
     )
     snapshot: str = option(

@@ -36,11 +36,11 @@ _SECRET_KEY = re.compile(
 )
 # Sets the type of etcd's tokens and the files that sign them; contains no secret (etcd docs, --auth-token).
 _HARMLESS_KEY_NAMES = ("ETCD_AUTH_TOKEN", "ETCD_AUTH_TOKEN_TTL")
-_SECRET_PLACEHOLDER = "env:HIDDEN"
+_PLACEHOLDER_REFERENCE = "env:HIDDEN"
 PLAIN_SECRET_MESSAGE = "a secret in plain text"  # noqa: S105 - the name of the problem
-_SECRET_REFERENCE_FORMS = "env:NAME, file:/path or block:type/name"
+_REFERENCE_FORMS = "env:NAME, file:/path or block:type/name"
 PLAIN_SECRET_HINT = (
-    f"anyone who can read the file knows the secret: create a new one, and refer to it as {_SECRET_REFERENCE_FORMS}"
+    f"anyone who can read the file knows the secret: create a new one, and refer to it as {_REFERENCE_FORMS}"
 )
 _QUOTED = re.compile(r"'([^']*)'")
 _YAML_TOKEN = re.compile(r"|.|<[a-z ]+>")
@@ -214,7 +214,7 @@ class YamlReader:
         is_secret = is_secret_key_name(name)
         text = self._expand_environment(node, path, is_secret)
         if text is None:
-            return _SECRET_PLACEHOLDER if is_secret else UnusableValue()
+            return _PLACEHOLDER_REFERENCE if is_secret else UnusableValue()
         if is_secret and (node.style or node.value not in ("", "~", "null")):
             return self._read_secret_reference(node, text, path)
         if any("\ud800" <= character <= "\udfff" for character in text):
@@ -233,7 +233,7 @@ class YamlReader:
         if "${" in node.value:
             hint = "${NAME} puts the secret itself here; write env:NAME, which is looked up only when it is needed"
         self.notes.add(_node_offset(node), path, PLAIN_SECRET_MESSAGE, hint)
-        return _SECRET_PLACEHOLDER
+        return _PLACEHOLDER_REFERENCE
 
     def _expand_environment(self, node: ScalarNode, path: KeyPath, is_secret: bool) -> str | None:
         """The scalar's text; the same object if nothing was replaced. None after reporting what is not set."""

@@ -16,16 +16,13 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import accumulate, groupby
-from typing import TYPE_CHECKING
 
 from tasks.config.commands import format_command
 from tasks.config.values import InvalidConfigValue, parse_duration_setting
 from tasks.errors import InputError, Refused
+from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
 from tasks.snapshots.catalog.segments import ChangeSegment, segment_sort_key
 from tasks.snapshots.format.manifest import Manifest
-
-if TYPE_CHECKING:
-    from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
 
 #: Prefixes of a recovery target, in options that select a snapshot: ``at 2026-12-17 14:32:10``, ``at revision 123456``.
 #: For a revision, ``at`` is optional.

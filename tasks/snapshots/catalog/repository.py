@@ -197,8 +197,8 @@ def ensure_backup_signing_key(cluster: Cluster, stores: Mapping[str, SnapshotSto
             raise InputError(
                 f"the key that signs this cluster's backups is not in {cluster.pki.state_dir}, but store "
                 f"{ignored[0].store} has backups ({ignored[0].key}: {ignored[0].why})",
-                remedy=f"{_GET_KEYS_REMEDY}; only if the key is lost, add it to snapshots.signing.previous_keys: a new one is "
-                "then created",
+                remedy=f"{_GET_KEYS_REMEDY}; only if the key is lost, add it to snapshots.signing.previous_keys: a "
+                "new one is then created",
             )
     return ensure_signing_key(cluster)
 

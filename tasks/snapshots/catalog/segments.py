@@ -343,7 +343,8 @@ def encode_segment(
     times = f"{round(changes.began * 1000)}-{round(changes.ended * 1000)}"
     fingerprint = f"-{fingerprint_record(changes.records[-1][1], key)}" if changes.records else ""
     signer = short_signer_id(format_public_key(key))
-    name = f"{SEGMENT_KEY_PREFIX}{changes.lineage}/{changes.after:016d}-{changes.until:016d}-{times}{fingerprint}.{signer}.zst"
+    revisions = f"{changes.after:016d}-{changes.until:016d}"
+    name = f"{SEGMENT_KEY_PREFIX}{changes.lineage}/{revisions}-{times}{fingerprint}.{signer}.zst"
     name += ".age" if encryption_keys else ""
     return name, sign_object(
         name, compress_and_encrypt(b"".join(_serialize_contents(changes)), SnapshotCodec("zstd", encryption_keys)), key

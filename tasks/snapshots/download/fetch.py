@@ -1,15 +1,7 @@
-"""Fetch a stored snapshot as a plain database file, or copy it to another store; all data is verified meanwhile.
+"""Fetch a stored snapshot as a plain database file, and verify all data on the way.
 
 One pass over the data compares the SHA-256 and size of the stored bytes, those of the database, and the trailer that
 etcd itself has appended. The file gets its name only if all match, and after it was written to the disk.
-
-A copy is identical byte for byte, including the signed manifest: copying needs no private key, and the copy can be
-trusted like the original. Only what a trusted key signed is copied. The manifest does not show how the *target* store
-verified the data: that is recorded in a sidecar, if the signing key is available. So a copy keeps the verification
-level of its original.
-
-Each store has its own retention: the next prune there removes a copy that no rule keeps, unless it is pinned. Active
-pins are copied too.
 """
 
 from __future__ import annotations
