@@ -28,7 +28,7 @@ from tasks.output.tables import Table, format_narrow_table, make_table
 from tasks.output.units import format_duration, format_size, plural
 from tasks.plans.render import TimelineJson
 from tasks.snapshots.catalog.latest import find_stored_state
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key, open_repository
 from tasks.snapshots.format.age_keys import load_decryption_keys

@@ -41,7 +41,7 @@ from tasks.pki.state_dir import cluster_state_dir
 from tasks.snapshots.backup.run import take_snapshot
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
 from tasks.snapshots.catalog.latest import filter_to_newest_timeline
-from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.snapshots.catalog.repository import load_existing_signing_key, open_repository
 from tasks.snapshots.verify.integrity import hold_local_command_lock

@@ -30,7 +30,7 @@ from tasks.pki.state_dir import cluster_state_dir
 from tasks.snapshots.backup.run import build_backup_request, capture_to_stores
 from tasks.snapshots.backup.source_member import SnapshotSources, get_operator_client_files
 from tasks.snapshots.backup.take_snapshot import CompletedBackup
-from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 from tasks.snapshots.format.manifest import Manifest, manifest_to_json

@@ -29,7 +29,7 @@ from tasks.output.tables import Table, format_narrow_table, make_table
 from tasks.output.units import format_duration, format_size, plural
 from tasks.pki.state_dir import cluster_state_dir
 from tasks.snapshots.catalog.find import find_snapshot
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key, open_repository
 from tasks.snapshots.catalog.sidecars import VerifiedContents
 from tasks.snapshots.format.age_keys import load_decryption_keys

@@ -20,7 +20,8 @@ import click
 
 from deployments.cli.output import print_error, print_json
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
-from tasks.config.commands import format_cli_command, format_command
+from tasks.config.command_line import format_cli_command
+from tasks.config.commands import format_command
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import Text

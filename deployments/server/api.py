@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit, urlunsplit
 
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.values import PathContext
 from tasks.errors import EtcdFlowsError, InputError, PkiError
 from tasks.pki.state_dir import write_file_atomically

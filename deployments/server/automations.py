@@ -27,7 +27,7 @@ from flows.declarations import FLOWS
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.errors import InputError
 from tasks.output.units import format_duration
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron

@@ -37,7 +37,7 @@ from deployments.server.specs import (
 )
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.run import get_form_snapshot_choices, set_form_snapshot_choices, update_overview_page
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.output.units import plural
 
 #: Maximum deployments per request.

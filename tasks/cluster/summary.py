@@ -19,7 +19,7 @@ from tasks.output.units import format_age, format_duration, format_size, plural
 from tasks.run import current_run
 from tasks.snapshots.catalog.find import group_snapshot_copies
 from tasks.snapshots.catalog.latest import find_latest_stored_state
-from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel
 
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.etcd import EtcdSettings, PkiSettings
 from tasks.config.hosts import ClientCertificate, JumpSection, SshSection
 from tasks.config.monitoring import (
@@ -275,7 +275,7 @@ class Cluster:
         return replace(self, release=replace(self.release, version=version, sha256=sha256))
 
     def command(self, name: str, *words: str) -> str:
-        """Format a command line for this cluster; see :func:`tasks.config.commands.format_cli_command`."""
+        """Format a command line for this cluster; see :func:`tasks.config.command_line.format_cli_command`."""
         return format_cli_command(name, self.cli_argument, *words)
 
     def member_change_command(self, flow: str, member: str) -> str:

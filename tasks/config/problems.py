@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.errors import InputError
 
 KeyPath = tuple[str | int, ...]

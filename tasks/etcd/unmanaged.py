@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping
 from statistics import mode
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_cli_command, format_command
+from tasks.config.command_line import format_cli_command
+from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.identity import KUBEADM_MANIFEST_PATH, has_managed_etcd, member_identity_error
 from tasks.etcd.members import MemberStatus

@@ -45,7 +45,7 @@ from tasks.keys.selection import KeySelection
 from tasks.keys.undo import ChangesToUndo
 from tasks.keys.volumes import VolumeTracker, volume_deletion_errors
 from tasks.output.units import plural, replace_unprintable
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 _OLD_KEY = "old-encryption-key"  # for --accept
 _DEPTH = 3  # levels in the table of prefixes: for Kubernetes, one row per resource and namespace

@@ -18,8 +18,9 @@ from tasks.keys.keyspace import KeyRange
 from tasks.keys.kubernetes import parse_kubernetes_metadata
 from tasks.keys.selection import KeySelection
 from tasks.output.units import plural
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget, extend_entry_to_last_change, iter_current_segments
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change, iter_current_segments
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import ChangeSegment, SegmentContents, parse_record_revision, read_segment
 from tasks.snapshots.download.fetch import prefetch_segments
 from tasks.snapshots.format.age_keys import DecryptionKeys, load_decryption_keys

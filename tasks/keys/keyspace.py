@@ -20,7 +20,7 @@ from tasks.etcd.client import prefix_range_end
 from tasks.etcd.rpc import KeyPage, KeyValue
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.snapshots.catalog.find import describe_rebuilt_state
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.download.fetch import DownloadProgressCallback, download_snapshot
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.stores.base import SnapshotStore

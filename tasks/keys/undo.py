@@ -14,7 +14,8 @@ from tasks.keys.apply import connect_to_members
 from tasks.keys.history import KeyHistory, KeyVersion, find_revision_gaps, read_key_history
 from tasks.keys.keyspace import OldAndNewKey
 from tasks.keys.selection import KeySelection
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget, parse_utc_time
+from tasks.snapshots.catalog.recovery_target import parse_utc_time
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 
 def _remedy() -> str:

@@ -22,7 +22,7 @@ from tasks.members.plan import StoreDataDirAsSnapshot
 from tasks.output.units import format_size
 from tasks.plans.model import Plan, Step, make_plan
 from tasks.plans.phases import HostPhase
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.retention import SAFETY_SNAPSHOT_KEEP_DAYS
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import translate_parse_errors

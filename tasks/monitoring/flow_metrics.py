@@ -17,7 +17,7 @@ from tasks.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.facts import HostFacts
 from tasks.pki import state_dir as store
-from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
 from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from tasks.config.cluster import Cluster, MonitoringHost
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.actions import EnsureSystemUser

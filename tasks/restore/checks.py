@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.errors import Refused
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS, parse_version, version_features
 from tasks.restore.contents import corrupt_snapshot_errors

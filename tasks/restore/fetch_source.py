@@ -38,7 +38,8 @@ from tasks.snapshots.catalog.latest import (
     snapshot_timeline_number,
     stale_backup_error,
 )
-from tasks.snapshots.catalog.listing import CatalogEntry, read_catalog
+from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.snapshots.catalog.repository import (
     SnapshotRepository,

@@ -17,7 +17,8 @@ from tasks.run import task
 from tasks.snapshots.backup.source_member import SnapshotSources, find_snapshot_sources
 from tasks.snapshots.backup.take_snapshot import BackupRequest, CompletedBackup, UploadTarget, take_and_store_snapshot
 from tasks.snapshots.catalog import prune
-from tasks.snapshots.catalog.listing import Catalog, read_catalog
+from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.prune import MAX_CAPTURE_DURATION, RetentionReview, review_retention
 from tasks.snapshots.stores.base import SnapshotStore
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from tasks.etcd.client import EtcdClient
 from tasks.snapshots.backup.continuous import ChangeWatcher
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tasks.snapshots.catalog.listing import CatalogEntry, read_catalog
+from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore

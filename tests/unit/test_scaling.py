@@ -16,9 +16,10 @@ from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_content
 from tasks.snapshots.backup.continuous import find_outdated_base_snapshot, find_resume_point
 from tasks.snapshots.catalog.find import find_snapshot, summarize_catalog
 from tasks.snapshots.catalog.latest import find_latest_stored_state
-from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_target import SegmentIndex, find_base_snapshot_ids, find_segments_before_base
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids, find_segments_before_base
 from tasks.snapshots.catalog.repository import newest_stored_time
+from tasks.snapshots.catalog.segment_chains import SegmentIndex
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.catalog.sidecars import VerificationStatus
 from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease

@@ -26,7 +26,7 @@ from typing import Any
 
 import click
 
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError, ReleaseError
 from tasks.etcd.versions import ETCD_BINARIES

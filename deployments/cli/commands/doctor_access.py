@@ -21,7 +21,7 @@ from packaging.version import InvalidVersion, Version
 from deployments.cli.commands.doctor import error_to_finding
 from deployments.server.api import CREDENTIALS_REJECTED, LocalPrefectServer, PrefectApi
 from tasks.config.cluster import Cluster, Host, MemberEndpoint, find_secret_references
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.release import ReleaseSpec
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import StoreSettings
@@ -35,7 +35,7 @@ from tasks.pki.state_dir import cluster_state_dir
 from tasks.releases.fetch import ReleaseRequest, find_release_checksum
 from tasks.releases.sources import download_release_tarball, list_release_sources
 from tasks.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
-from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import create_store_client, read_repository
 from tasks.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
 from tasks.snapshots.format.signing import has_signing_key, load_current_public_key, load_trusted_public_keys

@@ -24,7 +24,8 @@ from tasks.keys.selection import KeySelection, build_key_selection
 from tasks.keys.undo import suggest_undo_range
 from tasks.output.tables import format_text_table, make_table
 from tasks.output.units import format_size
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget, parse_utc_time
+from tasks.snapshots.catalog.recovery_target import parse_utc_time
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 
 class VersionJson(KeyJson):

@@ -17,7 +17,7 @@ import yaml
 
 from deployments.cli.discover import DiscoveredEtcd, discover_etcd, fetch_existing_client_cert
 from tasks.config.cluster import Host
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.load import parse_cluster
 from tasks.errors import HostError, InputError
 from tasks.pki.state_dir import write_file_atomically

@@ -11,11 +11,11 @@ import yaml
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.output import print_result
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.load import ClusterFileError, parse_cluster
 from tasks.config.values import PathContext
 from tasks.errors import InputError
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_bundle import (
     BackupLocation,
     RecoveryBundle,

@@ -23,7 +23,8 @@ from tasks.plans.render import as_text
 from tasks.snapshots.backup.importing import identify_database_file, import_database
 from tasks.snapshots.backup.take_snapshot import BackupRequest, UploadTarget
 from tasks.snapshots.catalog.find import find_snapshot
-from tasks.snapshots.catalog.listing import Catalog, CatalogEntry, read_catalog
+from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.prune import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.snapshots.catalog.repository import (
     SnapshotRepository,
@@ -34,7 +35,12 @@ from tasks.snapshots.catalog.repository import (
 )
 from tasks.snapshots.catalog.segments import SEGMENT_KEY_PREFIX as CHANGES
 from tasks.snapshots.catalog.sidecars import current_user_at_host, make_pin_sidecar, write_sidecar
-from tasks.snapshots.download.fetch import CopiedSnapshot, copy_signed_objects, copy_snapshot, find_snapshots_to_copy
+from tasks.snapshots.download.store_copy import (
+    CopiedSnapshot,
+    copy_signed_objects,
+    copy_snapshot,
+    find_snapshots_to_copy,
+)
 from tasks.snapshots.format.signing import SigningKey
 from tasks.snapshots.verify.temporary_member import MEMBER_DISK_OVERHEAD_BYTES, inspect_snapshot_file
 from tasks.snapshots.verify.temporary_member import local_scratch_directory as scratch_directory

@@ -32,7 +32,7 @@ from tasks.snapshots.catalog.find import (
     lost_snapshots_remedy,
     summarize_catalog,
 )
-from tasks.snapshots.catalog.listing import CatalogEntry, CatalogState, IgnoredManifest
+from tasks.snapshots.catalog.model import CatalogEntry, CatalogState, IgnoredManifest
 from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key, open_repository
 from tasks.snapshots.catalog.sidecars import (
     StoredSidecar,

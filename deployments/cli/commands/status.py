@@ -18,7 +18,7 @@ from deployments.cli.cluster_files import discover_cluster_files, load_cluster_w
 from deployments.cli.output import build_json_output, print_result
 from tasks.cluster.summary import ClusterHealth, ClusterOverview
 from tasks.config.cluster import Cluster, MemberEndpoint
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.hosts import ClientCertificate
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError
 from tasks.etcd.endpoints import connect_endpoint, read_endpoint_cert_expiries

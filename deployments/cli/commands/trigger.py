@@ -14,7 +14,7 @@ import httpx
 from deployments.cli.output import print_result
 from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
 from deployments.server.specs import prefect_deployment_name
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.errors import InputError, Refused
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from flows.runtime.approval import ApprovalNeeded
 from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
 from flows.runtime.prefect.schedules import scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import Block, Text
 from tasks.output.errors import render_error

@@ -17,9 +17,10 @@ from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.watch import KeyChange
-from tasks.snapshots.catalog.listing import Catalog
-from tasks.snapshots.catalog.recovery_target import SegmentIndex, extend_entry_to_last_change, find_restorable_chains
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change, find_restorable_chains
 from tasks.snapshots.catalog.retention import is_future_dated
+from tasks.snapshots.catalog.segment_chains import SegmentIndex
 from tasks.snapshots.catalog.segments import (
     ChangeSegment,
     SegmentContents,

@@ -11,11 +11,10 @@ from tasks.config.commands import format_command, get_current_cluster
 from tasks.errors import InputError, Refused
 from tasks.output.tables import Table, make_table
 from tasks.output.units import format_age, format_duration, format_size, plural, replace_unprintable
-from tasks.snapshots.catalog.listing import Catalog, CatalogEntry, IgnoredManifest
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import (
     RECOVERY_TARGET_PREFIXES,
     RebuiltState,
-    RecoveryTarget,
     extend_entry_to_last_change,
     extend_entry_to_target,
     find_recovery_windows,
@@ -25,6 +24,7 @@ from tasks.snapshots.catalog.recovery_target import (
     parse_utc_time,
 )
 from tasks.snapshots.catalog.retention import is_future_dated
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
 from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, Manifest, parse_snapshot_id_time
 

@@ -10,8 +10,9 @@ from datetime import datetime
 
 from tasks.errors import Refused
 from tasks.snapshots.catalog.find import find_newer_ignored_manifest, find_snapshot, lost_snapshots_remedy
-from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget, extend_entry_to_last_change
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.format.manifest import parse_snapshot_id_time
 
 #: Untrusted changes count as newer than the latest backup only if they end more than this many seconds after it.

@@ -1,4 +1,4 @@
-"""The catalog: the snapshots in a store, and whether each is valid.
+"""Read the catalog of a store: its snapshots, and whether each is valid.
 
 It needs only the store and the trusted public key; no host, no database, no local file. Only manifests that a trusted
 key signed for this cluster are snapshots. All others are listed as :class:`IgnoredManifest`, and nothing in them is
@@ -8,23 +8,18 @@ and sidecar.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from datetime import datetime
-from functools import cached_property
+from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 from tasks.errors import ManifestError, StoreCorrupt, StoreError, StoreMissing
 from tasks.output.progress import report_if_slow
 from tasks.output.units import plural
-from tasks.snapshots.catalog.recovery_target import (
-    RecoveryTarget,
-    SegmentChain,
-    SegmentIndex,
-    extend_entry_to_last_change,
-)
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.snapshots.catalog.segment_chains import SegmentIndex
 from tasks.snapshots.catalog.segments import (
     SEGMENT_KEY_PREFIX,
     ChangeSegment,
@@ -33,16 +28,13 @@ from tasks.snapshots.catalog.segments import (
     read_signed_segment_bytes,
 )
 from tasks.snapshots.catalog.sidecars import (
-    VERIFICATION_LEVELS,
     Sidecar,
     StoredSidecar,
-    VerificationLevel,
-    VerificationStatus,
     derive_verification_status,
     match_sidecar_to_manifest,
     parse_sidecar,
 )
-from tasks.snapshots.format.manifest import Manifest, SnapshotKind, is_snapshot_id, manifest_from_json, manifest_key
+from tasks.snapshots.format.manifest import Manifest, is_snapshot_id, manifest_from_json, manifest_key
 from tasks.snapshots.format.signing import verify_signed_json, verify_signed_object
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
@@ -62,188 +54,6 @@ PARALLEL_STORE_READS = 16
 MAX_READS_PER_BATCH = 50
 
 T = TypeVar("T")
-
-CatalogState = Literal["present", "deleted", "missing", "unknown", "empty"]
-
-
-@dataclass(frozen=True)
-class CatalogEntry:
-    """A snapshot in one store."""
-
-    store: str
-    manifest: Manifest
-    sidecars: tuple[StoredSidecar, ...] = field(repr=False)  # all its sidecars, including ignored ones
-    verification: VerificationStatus
-    problem: str = ""  # what is wrong with its data according to the listing; empty if nothing
-    bundle: bool = False  # whether it has a recovery bundle
-    recovery_target: RecoveryTarget | None = None  # the requested state, if it is not the snapshot's own
-    # The changes that lead to the requested state, if it is later than the snapshot
-    segment_chain: SegmentChain | None = field(default=None, repr=False, compare=False)
-    missing_state_remedy: str = "use another snapshot"  # what to do if the snapshot turns out to lack that state
-    # If that state is earlier: when the last state before it was stored, Unix time; 0 if none was
-    previous_state_time: float = 0.0
-
-    @property
-    def id(self) -> str:
-        """The snapshot's id."""
-        return self.manifest.id
-
-    @property
-    def taken_at(self) -> datetime:
-        """When its capture started, UTC."""
-        return self.manifest.started_at
-
-    @property
-    def as_of(self) -> float:
-        """Unix time of the requested state; if only its revision is known, the earliest possible time."""
-        snapshot_time = self.manifest.written or self.manifest.started
-        if self.recovery_target is None:
-            return snapshot_time
-        if self.recovery_target.time:
-            return self.recovery_target.time
-        if self.last_segment:
-            return self.last_segment.began
-        return self.previous_state_time or snapshot_time
-
-    @cached_property
-    def last_segment(self) -> ChangeSegment | None:
-        """The stored changes that contain the requested state; None if it is the snapshot's own, or earlier."""
-        if self.segment_chain is None or self.recovery_target is None:
-            return None
-        return self.segment_chain.find_segment_containing(self.manifest.revision_min, self.recovery_target)
-
-    @cached_property
-    def segments(self) -> tuple[ChangeSegment, ...]:
-        """All changes between the snapshot and the requested state."""
-        if self.segment_chain is None or self.last_segment is None:
-            return ()
-        return self.segment_chain.segments_between(self.manifest.revision_min, self.last_segment)
-
-    @property
-    def revision(self) -> int:
-        """The newest revision that the requested state is known to contain."""
-        if self.recovery_target and self.recovery_target.revision:
-            return self.recovery_target.revision
-        return self.manifest.revision_min
-
-    @property
-    def name(self) -> str:
-        """The name of the requested state: the id, with the revision if that is not the snapshot's own."""
-        if self.recovery_target is None or not self.recovery_target.revision:
-            return self.id
-        is_own_state = self.recovery_target.is_latest and self.revision <= self.manifest.revision_min
-        return self.id if is_own_state else f"{self.id}@{self.revision}"
-
-    @property
-    def kind(self) -> SnapshotKind:
-        """Why it was taken."""
-        return self.manifest.kind
-
-    @property
-    def level(self) -> VerificationLevel:
-        """The verification level that it has reached."""
-        return self.verification.level
-
-    @property
-    def verified(self) -> bool:
-        """Whether it was opened or restored successfully (rule 16)."""
-        return VERIFICATION_LEVELS.index(self.level) >= VERIFICATION_LEVELS.index("opened")
-
-    @property
-    def verified_at(self) -> float | None:
-        """Unix time of the latest successful verification."""
-        return self.verification.verified_at
-
-    @property
-    def pinned(self) -> bool:
-        """Whether it has an active pin."""
-        return bool(self.verification.pins)
-
-    @property
-    def unsound(self) -> str:
-        """What is wrong with its data, so that it does not count as a backup; empty if it is valid."""
-        return self.problem or (f"failed verification: {self.verification.bad}" if self.verification.bad else "")
-
-    @property
-    def is_regular_backup(self) -> bool:
-        """Whether it is a valid scheduled or manual backup of the cluster itself."""
-        return not self.unsound and self.kind in ("scheduled", "manual")
-
-
-@dataclass(frozen=True)
-class IgnoredManifest:
-    """An object among the manifests that is no snapshot: damaged, of another cluster, or signed by no trusted key."""
-
-    store: str
-    key: str
-    id: str  # from the object's name; empty if that is not a snapshot's id
-    why: str
-    remedy: str
-    bytes: int
-    modified: datetime
-
-
-@dataclass(frozen=True)
-class Catalog:
-    """Everything that one store lists."""
-
-    store: str
-    where: str
-    cluster: str  # the cluster's name
-    trusted_keys: str | None
-    entries: tuple[CatalogEntry, ...]  # the newest first
-    ignored: tuple[IgnoredManifest, ...] = ()  # the newest first
-    # Objects next to the manifests, by the snapshot's id
-    objects: Mapping[str, tuple[ObjectInfo, ...]] = field(default_factory=dict, repr=False)
-    # Snapshots that were deleted or damaged, and can be recovered, the newest first. Without those older than the
-    # newest valid one that is listed: retention deletes these.
-    deleted: tuple[CatalogEntry, ...] = field(default=(), repr=False)
-    version_listing_error: str = ""  # why deleted snapshots can't be listed; empty if they can
-    # The newest snapshot that this machine has seen there, if neither it nor a newer one is listed
-    missing: LastSeenSnapshot | None = field(default=None, compare=False)
-    # Changes after the newest snapshot that were deleted, and can be recovered
-    deleted_changes: tuple[ChangeSegment, ...] = field(default=(), repr=False)
-    segments: tuple[ChangeSegment, ...] = field(default=(), repr=False)
-    # Unix time until which there are changes that no trusted key signed; 0 if there are none
-    untrusted_changes_until: float = 0.0
-
-    @property
-    def newest_backup(self) -> CatalogEntry | None:
-        """The newest valid backup of the cluster itself, by which freshness is judged (rule 22)."""
-        return next((entry for entry in self.entries if entry.is_regular_backup), None)
-
-    @property
-    def state(self) -> CatalogState:
-        """The state of the store's snapshots.
-
-        ``deleted``: some snapshots, or changes after the newest, were deleted or damaged and can be recovered, whatever
-        else is listed. ``missing``: neither the newest snapshot that this machine has seen there nor a newer one is
-        listed. ``unknown``: none is listed, and deleted ones can't be listed. ``empty``: the store shows no trace of
-        any snapshot.
-        """
-        if self.deleted or self.deleted_changes:
-            return "deleted"
-        if self.missing:
-            return "missing"
-        if self.entries or self.ignored:
-            return "present"
-        return "unknown" if self.version_listing_error else "empty"
-
-    @property
-    def orphans(self) -> dict[str, tuple[ObjectInfo, ...]]:
-        """Objects without a manifest: left by an interrupted capture or removal, or part of a running capture."""
-        known_ids = {entry.id for entry in self.entries} | {ignored.id for ignored in self.ignored}
-        return {snapshot_id: objects for snapshot_id, objects in self.objects.items() if snapshot_id not in known_ids}
-
-    def without_snapshots(self, snapshot_ids: Collection[str]) -> Catalog:
-        """Return a copy of the catalog without the snapshots with these ids."""
-        return replace(
-            self,
-            entries=tuple(entry for entry in self.entries if entry.id not in snapshot_ids),
-            objects={
-                snapshot_id: objects for snapshot_id, objects in self.objects.items() if snapshot_id not in snapshot_ids
-            },
-        )
 
 
 def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None) -> Catalog:

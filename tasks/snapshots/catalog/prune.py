@@ -26,15 +26,9 @@ from tasks.snapshots.catalog.find import (
     format_time_ago,
     lost_snapshots_remedy,
 )
-from tasks.snapshots.catalog.listing import (
-    Catalog,
-    CatalogEntry,
-    IgnoredManifest,
-    find_deleted_changes,
-    find_recoverable_snapshots,
-    read_original_catalog,
-)
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget, find_base_snapshot_ids, find_segments_before_base
+from tasks.snapshots.catalog.listing import find_deleted_changes, find_recoverable_snapshots, read_original_catalog
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
+from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids, find_segments_before_base
 from tasks.snapshots.catalog.retention import (
     RetentionCandidate,
     RetentionDecision,
@@ -42,6 +36,7 @@ from tasks.snapshots.catalog.retention import (
     decide_retention,
     is_future_dated,
 )
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.catalog.sidecars import sidecar_key_prefix
 from tasks.snapshots.format.manifest import manifest_key, parse_snapshot_id_time

@@ -36,12 +36,12 @@ from urllib.parse import urlsplit
 import yaml
 
 from tasks.config.cluster import Cluster, find_secret_references
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.yaml_reader import YamlLoader
 from tasks.errors import InputError, ManifestError, Refused, SnapshotError, StoreMissing
 from tasks.pki import state_dir
 from tasks.snapshots.catalog.find import find_newer_ignored_manifest, find_snapshot
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt, decrypt_and_decompress

@@ -11,7 +11,8 @@ from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import InputError, Refused, StoreError, StoreMissing, raise_if_errors
 from tasks.pki.state_dir import cluster_state_dir
-from tasks.snapshots.catalog.listing import Catalog, read_catalog
+from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.format.signing import (
     SIGNING_KEY_FILE,

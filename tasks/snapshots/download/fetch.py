@@ -12,13 +12,11 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
-from datetime import datetime
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from tasks.config.commands import format_command
 from tasks.errors import (
     ChangesUnreadable,
     DecryptionError,
@@ -26,36 +24,27 @@ from tasks.errors import (
     ManifestError,
     SnapshotDamaged,
     SnapshotError,
-    StoreConflict,
     StoreCorrupt,
     StoreError,
     StoreMissing,
     StoreUnavailable,
 )
 from tasks.pki.state_dir import fsync_directory
-from tasks.snapshots.catalog.listing import PARALLEL_STORE_READS, Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_bundle import MAX_BUNDLE_BYTES, check_bundle_checksum, recovery_bundle_key
-from tasks.snapshots.catalog.recovery_target import RebuiltState, RecoveryTarget
+from tasks.snapshots.catalog.listing import PARALLEL_STORE_READS
+from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.catalog.recovery_target import RebuiltState
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import (
-    MAX_SEGMENT_BYTES,
     ChangeSegment,
     SegmentContents,
     list_segments,
     read_segment,
 )
-from tasks.snapshots.catalog.sidecars import (
-    VERIFICATION_LEVELS,
-    VerificationLevel,
-    make_verification_sidecar,
-    sidecar_key,
-    write_sidecar,
-)
 from tasks.snapshots.database.contents import DatabaseDigest, SnapshotHasher, append_checksum, check_local_disk_space
 from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
 from tasks.snapshots.format.age_keys import DecryptionKeys, missing_age_key_remedy
 from tasks.snapshots.format.codec import decode_snapshot_stream
-from tasks.snapshots.format.manifest import Manifest, manifest_from_json, manifest_key
-from tasks.snapshots.format.signing import SigningKey, verify_signed_json, verify_signed_object
+from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.stores.base import SnapshotStore
 
 #: Called with the number of stored bytes that were read so far, and the total.
@@ -391,132 +380,3 @@ def _translate_disk_errors(path: Path) -> Iterator[None]:
             state="no file was written",
             remedy="check the disk, then fetch again",
         ) from error
-
-
-# --- copy -------------------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class CopiedSnapshot:
-    """The result of copying a snapshot to another store."""
-
-    snapshot: str
-    source: str
-    target: str
-    bytes: int
-    proof: str  # how the target verified the data; empty if it already had the snapshot
-
-    @property
-    def there_before(self) -> bool:
-        """Whether the target already had the snapshot."""
-        return not self.proof
-
-
-def find_snapshots_to_copy(source: Catalog, target: Catalog) -> list[CatalogEntry]:
-    """Return the valid snapshots of the source that the target lacks or has only damaged, oldest first."""
-    copied_ids = {entry.id for entry in target.entries if not entry.unsound}
-    return [entry for entry in reversed(source.entries) if not entry.unsound and entry.id not in copied_ids]
-
-
-def copy_snapshot(
-    entry: CatalogEntry,
-    source: SnapshotStore,
-    target: SnapshotStore,
-    target_catalog: Catalog,
-    key: SigningKey | None,
-    now: Callable[[], datetime],
-    progress: DownloadProgressCallback | None = None,
-) -> CopiedSnapshot:
-    """Copy one snapshot, or repair a copy that is known to be damaged.
-
-    The manifest is written last, so an interruption leaves no incomplete snapshot.
-
-    Args:
-        target_catalog: The target's catalog.
-        key: Signs the sidecar that records the verification of the copy; None if it is not available.
-        now: Returns the current time.
-
-    Raises:
-        StoreConflict: The target has a different snapshot with that id.
-        StoreCorrupt: The data in the source differs from its manifest, or the data in the target from what was sent.
-        ManifestError: The manifest in the source was replaced since it was listed.
-    """
-    manifest, trusted = entry.manifest, target_catalog.trusted_keys
-    existing = _find_existing_copy(entry, target_catalog)
-    if existing and not existing.unsound:
-        return CopiedSnapshot(entry.id, source.name, target.name, 0, "")
-    document = source.get(manifest_key(entry.id))
-    if manifest_from_json(verify_signed_json(manifest_key(entry.id), document, trusted)) != manifest:
-        raise ManifestError(
-            f"the manifest of {entry.id} in {source.name} was replaced since it was read",
-            state="nothing was copied",
-            remedy="find out what else writes there",
-        )
-    reader = VerifyingSnapshotReader(manifest, source, progress)
-    with target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
-        for chunk in reader:
-            upload.write(chunk)
-        reader.check_against_manifest()
-        proof = upload.commit(manifest.object_sha256)
-    if entry.bundle:
-        bundle = source.get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
-        check_bundle_checksum(bundle, manifest.bundle_sha256)
-        target.put(recovery_bundle_key(entry.id), bundle)
-    for name in entry.verification.pins:  # before the manifest: retention could remove a snapshot without its pins
-        pin_key = sidecar_key(entry.id, name)
-        with suppress(ManifestError):  # one that no trusted key signed stays where it is
-            signed = source.get(pin_key)
-            verify_signed_object(pin_key, signed, trusted)
-            target.put(pin_key, signed)
-    if not existing:
-        with suppress(StoreConflict):  # ids are unique, so another run has stored it in the meantime
-            target.put(manifest_key(entry.id), document, only_new=True)
-    if key is not None:
-        level: VerificationLevel = max("stored", entry.level, key=VERIFICATION_LEVELS.index)
-        sidecar = make_verification_sidecar(manifest, level, now())
-        write_sidecar(
-            target, replace(sidecar, reason=f"copied from {source.name} ({entry.level}), all bytes compared"), key
-        )
-    return CopiedSnapshot(entry.id, source.name, target.name, manifest.object_bytes, proof)
-
-
-def copy_signed_objects(source: SnapshotStore, target: SnapshotStore, folder: str, trusted: str | None) -> int:
-    """Copy the small objects below ``folder`` that the target lacks, and return how many were copied.
-
-    Objects that no trusted key signed are skipped.
-
-    Names are unique (design rule 49), so an object with the same name has the same content.
-    """
-    copied = 0
-    for _ in range(2):  # continuous-backup may merge some at the same time
-        target_keys = {listed.key for listed in target.list(folder)}
-        for listed in source.list(folder):
-            if listed.key not in target_keys:
-                with suppress(StoreMissing, ManifestError):
-                    data = source.get(listed.key, MAX_SEGMENT_BYTES)
-                    verify_signed_object(listed.key, data, trusted)
-                    target.put(listed.key, data)
-                    copied += 1
-    return copied
-
-
-def _find_existing_copy(entry: CatalogEntry, target_catalog: Catalog) -> CatalogEntry | None:
-    """The same snapshot in the target. Manifests of a backup to both stores differ in notes, end and proof only."""
-    existing = next((candidate for candidate in target_catalog.entries if candidate.id == entry.id), None)
-    unreadable = any(ignored.id == entry.id for ignored in target_catalog.ignored)
-    if existing is not None:
-        original = entry.manifest
-        is_same = (
-            replace(existing.manifest, proof=original.proof, finished=original.finished, notes=original.notes)
-            == original
-        )
-        if is_same:
-            return existing
-    if existing is None and not unreadable:
-        return None
-    raise StoreConflict(
-        f"store {target_catalog.store} has another manifest of {entry.id}",
-        state="nothing was copied",
-        remedy=f"one of the two is wrong: `{format_command('snapshots show', entry.id)}` shows both; "
-        "find out who wrote them",
-    )

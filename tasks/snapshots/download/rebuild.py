@@ -15,7 +15,8 @@ from pathlib import Path
 
 from tasks.errors import Refused, SnapshotError
 from tasks.output.progress import report_if_slow
-from tasks.snapshots.catalog.recovery_target import RebuiltState, RecoveryTarget
+from tasks.snapshots.catalog.recovery_target import RebuiltState
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import SegmentContents, parse_record_revision
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile, BoltItem, create_empty_bolt_file
 from tasks.snapshots.database.contents import (

@@ -16,7 +16,7 @@ from tasks.config.release import ReleaseSpec
 from tasks.errors import SnapshotDamaged, StoreCorrupt
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import DecryptionKeys

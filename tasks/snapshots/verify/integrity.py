@@ -23,7 +23,7 @@ from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snap
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.pki.state_dir import inherit_owner, make_private_dir
-from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.sidecars import (
     VerificationLevel,
     VerifiedContents,

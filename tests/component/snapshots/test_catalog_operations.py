@@ -24,9 +24,10 @@ from tasks.etcd.worker_tools import LocalEtcdBinaries
 from tasks.snapshots.backup.importing import ImportableDatabase, import_database
 from tasks.snapshots.backup.take_snapshot import BackupRequest, UploadTarget
 from tasks.snapshots.catalog.find import find_snapshot
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.prune import apply_prune_step, plan_prune, review_retention
-from tasks.snapshots.download.fetch import copy_snapshot, download_snapshot
+from tasks.snapshots.download.fetch import download_snapshot
+from tasks.snapshots.download.store_copy import copy_snapshot
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore

@@ -15,7 +15,7 @@ from tasks.config.secrets import Secret
 from tasks.errors import DecryptionError, EtcdFlowsError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.drill import DrillOutcome, run_local_drill

@@ -10,7 +10,7 @@ import pytest
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tasks.snapshots.backup.continuous import ChangeWatcher
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.database.contents import append_checksum
 from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
 from tasks.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily

@@ -15,7 +15,7 @@ from tasks.config.snapshots import RetentionSettings
 from tasks.errors import InputError, Refused
 from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.latest import find_stored_state
-from tasks.snapshots.catalog.listing import Catalog
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.prune import (
     apply_undelete_step,
     find_snapshots_to_undelete,

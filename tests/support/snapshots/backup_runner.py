@@ -10,7 +10,8 @@ from tasks.pki.client import ClientCertPaths
 from tasks.snapshots.backup.pipeline import UploadProgress
 from tasks.snapshots.backup.source_member import find_snapshot_sources
 from tasks.snapshots.backup.take_snapshot import BackupRequest, CompletedBackup, UploadTarget, take_and_store_snapshot
-from tasks.snapshots.catalog.listing import CatalogEntry, read_catalog
+from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.format.age_keys import EncryptionKeys
 from tasks.snapshots.format.signing import format_public_key
 from tasks.snapshots.stores.base import SnapshotStore

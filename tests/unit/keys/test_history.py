@@ -24,8 +24,9 @@ from tasks.keys.history import (
 )
 from tasks.keys.selection import build_key_selection
 from tasks.keys.undo import find_changes_to_undo, parse_undo_range
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget, extend_entry_to_last_change
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.catalog.repository import SnapshotRepository
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import encode_segment
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config import etcd_specs

@@ -18,7 +18,7 @@ from tasks.errors import ChangesUnreadable, InputError, StoreError, StoreUnavail
 from tasks.restore import fetch_source as restoring
 from tasks.restore.fetch_source import SnapshotChoice
 from tasks.snapshots.backup.continuous import merge_and_verify_segments
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.segments import ChangeSegment, SegmentContents, encode_segment, read_segment
 from tasks.snapshots.download import fetch as fetching
 from tasks.snapshots.download.fetch import FetchedSnapshot, prefetch_segments

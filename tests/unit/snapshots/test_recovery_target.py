@@ -21,15 +21,15 @@ from tasks.snapshots.backup.continuous import (
     merge_and_verify_segments,
 )
 from tasks.snapshots.catalog.find import describe_rebuilt_state, find_snapshot
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.prune import review_retention
 from tasks.snapshots.catalog.recovery_target import (
-    RecoveryTarget,
     find_base_snapshot_ids,
     find_recovery_windows,
     iter_current_segments,
     parse_recovery_target,
 )
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import (
     SegmentWriter,
     encode_segment,

@@ -16,7 +16,7 @@ from tasks.snapshots.catalog.find import lost_snapshots_remedy
 from tasks.snapshots.catalog.latest import find_latest_stored_state, stale_backup_error
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.segments import encode_segment, parse_segment_listing, read_segment
-from tasks.snapshots.download.fetch import copy_signed_objects, copy_snapshot
+from tasks.snapshots.download.store_copy import copy_signed_objects, copy_snapshot
 from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES

@@ -12,7 +12,7 @@ import pytest
 from flows.verify_snapshots import _open_all
 from tasks.config.secrets import Secret
 from tasks.errors import InputError, StoreError, StoreUnavailable
-from tasks.snapshots.catalog.listing import CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import read_repository
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import manifest_key

@@ -27,11 +27,11 @@ from tasks.errors import (
 )
 from tasks.etcd.members import HashKV
 from tasks.monitoring.flow_metrics import last_drill_metrics
-from tasks.snapshots.catalog.listing import CatalogEntry
-from tasks.snapshots.catalog.recovery_target import RecoveryTarget
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import read_repository
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.sidecars import VerifiedContents
-from tasks.snapshots.download.fetch import copy_snapshot, find_snapshots_to_copy
+from tasks.snapshots.download.store_copy import copy_snapshot, find_snapshots_to_copy
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import Manifest, manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
