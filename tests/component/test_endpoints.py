@@ -92,6 +92,7 @@ def test_a_first_backup_a_drill_and_a_deletion_undone(newcomer: Newcomer) -> Non
 
 def test_everything_else_that_needs_no_host(newcomer: Newcomer, tmp_path: Path) -> None:
     changes = newcomer.start("continuous-backup", "--minutes", "1")
+    newcomer.cluster.ctl("put", "later", "stored")  # now: the commands below can take longer than that minute
     opened = newcomer.run("verify-snapshots")
     assert [one["ok"] for one in opened["verified"]] == [True]
     found = newcomer.run("check-cluster", code=1)
@@ -114,7 +115,6 @@ def test_everything_else_that_needs_no_host(newcomer: Newcomer, tmp_path: Path) 
     with prometheus(tmp_path, yaml.safe_dump({**config, "rule_files": ["etcd/*.rules.yml"]})) as running:
         running.eventually(lambda: [one["value"][1] for one in running.query("up")] == ["1"] * 3)
 
-    newcomer.cluster.ctl("put", "later", "stored")
     said = changes.communicate(timeout=120)[0]
     stored = assert_as_published("continuous-backup", said)
     assert (changes.returncode, stored["problem"], stored["snapshots"]) == (0, "", [])

@@ -6,9 +6,8 @@ import os
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ from tasks.etcd.members import etcdctl_command
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tasks.upgrades.rehearsal import UpgradeRehearsal, rehearse_upgrade
 from tests.lab import releases
+from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, loopback
 
 pytestmark = pytest.mark.component
@@ -62,6 +62,7 @@ def rehearsed(members: LoopbackCluster, *versions: str, place: DrillHost | None 
 def test_all_members_through_all_versions(members: LoopbackCluster, tmp_path: Path) -> None:
     before = members.pids()
     with written(members) as keys:
+        wait_until("the members have taken a raft snapshot", lambda: len(keys) > 100, 300)
         done = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], str(tmp_path)))
     assert (done.failure, done.snapshot_only_reason, done.machine) == ("", "", NAMES[0])
     assert done.ok
@@ -69,7 +70,6 @@ def test_all_members_through_all_versions(members: LoopbackCluster, tmp_path: Pa
         (version, list(NAMES)) for version in (OLD, NEXT, LAST)
     ]
     assert members.pids() == before
-    assert len(keys) > 100, "they went through several raft snapshots"
     assert sorted(members.ctl(NAMES[0], "get /load --prefix --keys-only").split()) == sorted(keys)
     assert list(tmp_path.iterdir()) == []
 
@@ -94,26 +94,24 @@ drill_host = DrillHost(cluster.hosts[0], {str(tmp_path)!r})
 rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, place=drill_host)
 """
     run = subprocess.Popen([sys.executable, "-c", program])
-    until(lambda: any(tmp_path.glob("*/*/pid")), "a copy runs", 60)
+    wait_until("a copy runs", lambda: any(tmp_path.glob("*/*/pid")), 120, every=0.1)
     run.kill()
     run.wait()
     (place,) = tmp_path.iterdir()
     assert processes(place)
-    os.utime(place / "beat", (0, 0))
-    until(lambda: not place.exists(), "its directory is gone", 30)
-    assert not processes(place)
+
+    def is_removed() -> bool:
+        with suppress(FileNotFoundError):  # each time: a heartbeat of the killed run may still arrive
+            os.utime(place / "beat", (0, 0))
+        return not place.exists()
+
+    wait_until("its directory is gone", is_removed, 60)
+    wait_until("its processes have ended", lambda: not processes(place), 30)
 
 
 def processes(place: Path) -> list[str]:
     found = subprocess.run(["ps", "axwwo", "args"], capture_output=True, text=True, check=True).stdout
     return [line for line in found.splitlines() if f"{place}/" in line]
-
-
-def until(found: Callable[[], bool], what: str, seconds: float) -> None:
-    end = time.monotonic() + seconds
-    while not found():
-        assert time.monotonic() < end, f"not after {seconds} s: {what}"
-        time.sleep(0.1)
 
 
 @pytest.mark.extended

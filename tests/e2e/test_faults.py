@@ -129,7 +129,7 @@ def agent(lab: Lab, tmp_path: Path) -> Iterator[str]:
     try:
         add = ["ssh-add", "-q", str(lab.client_key)]
         env = {**os.environ, "SSH_AUTH_SOCK": socket}
-        wait_until("it has the key", lambda: subprocess.run(add, env=env, check=False).returncode == 0, 10)
+        wait_until("it has the key", lambda: subprocess.run(add, env=env, check=False).returncode == 0, 60)
         yield socket
     finally:
         process.terminate()

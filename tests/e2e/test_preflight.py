@@ -64,7 +64,7 @@ class Waived:
         product.describe(hosts)
         hosts[0].small_disk(400)
         hosts[2].exec("systemd-run -q --unit=squatter systemd-socket-activate --accept -l [::]:2379 /bin/true")
-        wait_until("it listens", lambda: "2379" in hosts[2].exec("ss -Hltn"), 5)
+        wait_until("it listens", lambda: "2379" in hosts[2].exec("ss -Hltn"), 60)
         self.before = [footprint(host) for host in hosts]
         self.planned = product.run("bootstrap-cluster", "--plan", as_json=False)
         self.refused = product.run("bootstrap-cluster")

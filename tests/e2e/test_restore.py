@@ -93,11 +93,12 @@ def test_to_an_earlier_state_under_writes_and_back(scene: RestoreScenario) -> No
     """A client watches and others write all the time; the watch is told that it has to start from scratch."""
     writer, identity = scene.hosts[1], cluster_id(scene.hosts[0])
     writer.exec(
-        "(while [ ! -e /root/stop ]; do etcdctl put stream $(date +%N); sleep 0.05; done) </dev/null >/dev/null 2>&1 &"
+        "(while [ ! -e /root/stop ]; do etcdctl put stream $(date +%N); sleep 0.05; done; touch /root/stopped)"
+        " </dev/null >/dev/null 2>&1 &"
     )
     watcher = Watcher(scene.hosts[0])
     done = scene.restore().json
-    writer.exec("touch /root/stop; sleep 0.5; etcdctl del stream")
+    writer.exec("touch /root/stop; until [ -e /root/stopped ]; do sleep 0.1; done; etcdctl del stream")
     assert_restored(scene)
     assert cluster_id(scene.hosts[0]) != identity
     assert 0 < done["seconds_until_writable"] < done["seconds_until_verified"]

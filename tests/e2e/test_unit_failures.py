@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 
 import pytest
 
@@ -11,6 +12,7 @@ from tasks.config.load import load_cluster
 from tasks.ssh.errors import explain_service_failure, service_report_script
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
+from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import ClusterCli, main_pid
 from tests.support.cli.fixtures import MakeProduct
 
@@ -35,7 +37,8 @@ def test_a_closed_directory_is_known_before_a_member_is_stopped(member: tuple[Cl
     assert refused.code == 3, refused.output
     assert "may not execute /opt/bin/etcd: permission denied" in refused.errors[0]["message"]
     assert main_pid(host) == before
-    host.exec("systemctl restart --no-block etcd; sleep 1")
+    host.exec("systemctl restart --no-block etcd")
+    wait_until("the start has failed", lambda: "Failed to execute" in host.exec("journalctl -u etcd --no-pager"), 60)
     found = [each["text"] for each in product.run("check-cluster").json["findings"] if each["check"] == "service"]
     assert "Failed to execute /opt/bin/etcd: Permission denied" in found[0]
     host.exec("chmod 755 /opt")
@@ -71,8 +74,13 @@ def test_the_reason(member: tuple[ClusterCli, LabHost, Host], damage: str, repai
     _, host, spec = member
     host.exec(f"systemctl stop etcd; {damage}; systemctl daemon-reload; systemctl --no-block start etcd || :")
     try:
-        report = host.exec(f"sleep 2; {service_report_script(spec)}")
-        reason = explain_service_failure(report)
-        assert [word for word in words if not re.search(word, reason)] == [], f"{reason}: {report}"
+        deadline = time.monotonic() + 60  # for systemd to try the start, and for the journal to have the reason
+        while True:
+            report = host.exec(service_report_script(spec))
+            reason = explain_service_failure(report)
+            if all(re.search(word, reason) for word in words):
+                break
+            assert time.monotonic() < deadline, f"{reason}: {report}"
+            time.sleep(0.5)
     finally:
         host.exec(f"systemctl stop etcd; {repair}; systemctl daemon-reload; systemctl start etcd")

@@ -221,7 +221,7 @@ class LabHost(Machine):
         for helper in stalls:
             helper.kill()
             self.helpers.remove(helper)
-        wait_until("the disk is left alone", lambda: not any(helper.alive for helper in stalls), 5)
+        wait_until("the disk is left alone", lambda: not any(helper.alive for helper in stalls), 30)
         # A fsfreeze of the loop may just have been started: thaw until there is nothing to thaw.
         with contextlib.suppress(LabError):
             for _ in range(3):

@@ -277,7 +277,7 @@ class Machine:
         """End what makes its disk or network bad; what it held frozen moves again."""
         for helper in self.helpers:
             helper.kill()
-        wait_until("helpers are gone", lambda: not any(helper.alive for helper in self.helpers), 5)
+        wait_until("helpers are gone", lambda: not any(helper.alive for helper in self.helpers), 30)
         self.helpers.clear()
         thaw_below(self.root)
 

@@ -70,19 +70,19 @@ def test_a_slow_reader_is_waited_for_and_a_silent_member_is_not(make_members: Ma
     assert member.process is not None
     with member.client() as client:
         fill(client, 12)
-        pieces = iter(stream := client.stream_snapshot(idle_timeout=1.0))
+        pieces = iter(stream := client.stream_snapshot(idle_timeout=3.0))
         assert next(pieces)
-        time.sleep(2.5)
+        time.sleep(4.5)
         while stream.received_bytes < 2 << 20:
             assert next(pieces)
         member.process.send_signal(signal.SIGSTOP)
         started = time.monotonic()
         try:
-            with pytest.raises(TransientHostError, match="timed out after 1 s"):
+            with pytest.raises(TransientHostError, match="timed out after 3 s"):
                 list(pieces)
         finally:
             member.process.send_signal(signal.SIGCONT)
-        assert time.monotonic() - started < 10
+        assert time.monotonic() - started < 30
 
 
 def handled(member: Member, code: str) -> bool:

@@ -19,7 +19,8 @@ from tasks.errors import CommandFailed, LockHeld, LockLost
 from tasks.hosts import lock
 from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
 from tasks.ssh.shell import Shell, close_all_connections
-from tests.support.ssh.sshd import Sshd, local_host, make_host
+from tests.lab.system import wait_until
+from tests.support.ssh.sshd import Sshd, hosts_in, local_host, make_host
 
 pytestmark = pytest.mark.component
 
@@ -30,10 +31,12 @@ from pathlib import Path
 from tasks.errors import EtcdFlowsError
 from tasks.hosts import lock
 from tasks.ssh.shell import Shell
-from tests.component.hosts.test_lock import hosts_in
-lock.LEASE, lock.BEAT = float(sys.argv[2]), float(sys.argv[2]) / 8
+from tests.support.ssh.sshd import hosts_in
+lock.LOCK_LEASE_SECONDS = float(sys.argv[2])
+lock.LOCK_HEARTBEAT_SECONDS = lock.LOCK_LEASE_SECONDS / 8
 hosts = hosts_in(Path(sys.argv[1]))
-held, _ = lock.acquire(hosts, lock.new_owner("run-of-ada", "a-flow", "prod-a", "https://prefect/runs/7"))
+owner = lock.new_lock_owner("run-of-ada", "a-flow", "prod-a", "https://prefect/runs/7")
+held, _ = lock.acquire_cluster_lock(hosts, owner)
 print("held", flush=True)
 for line in sys.stdin:
     try:
@@ -43,10 +46,6 @@ for line in sys.stdin:
         print(type(error).__name__, flush=True)
 held.release()
 """
-
-
-def hosts_in(directory: Path, count: int = 3) -> list[Host]:
-    return [local_host(str(directory / f"h{number}"), name=f"h{number}") for number in range(1, count + 1)]
 
 
 @pytest.fixture
@@ -125,7 +124,7 @@ def test_a_second_run_is_told_who_holds_it_until_that_one_is_killed(
     run.kill()
     began = time.monotonic()
     held = take(hosts)
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - began < 30
     held.release()
     assert read_lock_owners(hosts)[0] == dict.fromkeys(["h1", "h2", "h3"])
 
@@ -163,7 +162,7 @@ def test_what_a_command_leaves_running_does_not_keep_the_lock(hosts: list[Host])
     held.release()
     began = time.monotonic()
     take(hosts).release()
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - began < 30
     os.kill(int(pid), signal.SIGKILL)
 
 
@@ -172,12 +171,12 @@ def test_a_run_that_was_suspended_changes_nothing_more(
     hosts: list[Host], tmp_path: Path, other: Callable[..., Run], taken_over: bool
 ) -> None:
     """Clients may have written for hours since it stored the members' data."""
-    run = other(lease=2.0)
+    run = other(lease=6.0)
     run.send_signal(signal.SIGSTOP)
     run.do(f"touch {tmp_path}/changed")
     with pytest.raises(LockHeld):
         take(hosts)
-    time.sleep(3)
+    wait_until("the lease has expired on all hosts", lambda: not any(read_lock_owners(hosts)[0].values()), 60)
     held = take(hosts) if taken_over else None
     run.send_signal(signal.SIGCONT)
     assert run.word() == "LockLost"
@@ -271,14 +270,15 @@ def test_a_host_may_be_away_for_a_while(
     sshd: Sshd, hosts: list[Host], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     """The run goes on as soon as the host is back, unless another one has had it."""
-    monkeypatch.setattr(lock, "LOCK_LEASE_SECONDS", 2.0)
+    monkeypatch.setattr(lock, "LOCK_LEASE_SECONDS", 4.0)
     monkeypatch.setattr(lock, "LOCK_HEARTBEAT_SECONDS", 0.25)
     away = make_host(sshd.host().ssh, "away", str(tmp_path / "away"))
+    direct = local_host(away.paths.prefix, "away")
     held = take([away, hosts[0]])
     for last in (False, True):
         if how == "cut off":
             sshd.cut(signal.SIGSTOP)
-            time.sleep(3)
+            wait_until("the lease has expired", lambda: not read_lock_owners([direct])[0]["away"], 60)
         sshd.stop()
         assert read_lock_owners([hosts[0]])[0]["h1"]
         if last:

@@ -249,8 +249,9 @@ def test_dependents_survive_the_garbage_collector(house: SeededCluster, sides: S
                 )
                 assert careless.lost > 0, "in the order of their keys, most are deleted again, and that is reported"
                 assert "deleted again" in careless.first_left[0][1]
-                raw(client).delete_prefix(prefix)
-                time.sleep(0.1)
+            # The first collector has ended: it would go on deleting the orphans that it had listed.
+            raw(client).delete_prefix(prefix)
+            with garbage_collector(house):
                 applied = apply_key_plan(plan, then.snapshot, then.live, TransactionLimits(operations=10), pause=0.3)
                 assert (applied.done["add"], applied.lost) == (len(everything), 0)
             assert {item.key: item.value for item in client.get_prefix(prefix)} == everything

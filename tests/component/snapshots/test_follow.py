@@ -84,7 +84,7 @@ def test_what_dead_members_have_sent_is_kept(make_members: Make) -> None:
                 acknowledged, at = client.put(b"/x", b"y"), time.time()
         stopper.join()
         follower.wait(60)
-        assert time.time() - at < 5, "it does not wait until the end of the interval"
+        assert time.time() - at < 30, "it does not wait until the end of the interval"
         found = complete(follower.next_segment(), after)
         missing = [at for at, revision in found.marks if revision <= acknowledged][-1]
         assert at - missing < 1

@@ -99,11 +99,11 @@ def test_a_raw_copy_without_checksum(make_members: Make, tmp_path: Path) -> None
 HELD = """
 import sys, time
 from pathlib import Path
-from tests.component.snapshots.test_temporary_member import tools_of
-from tasks.snapshots.verify.temporary_member import local_scratch_directory as scratch
-from tasks.snapshots.verify.temporary_member import serve_snapshot_temporarily as temporary_member
-with scratch(Path(sys.argv[2])) as place, temporary_member(Path(sys.argv[1]), tools_of(sys.argv[3]), place) as client:
-    print(client.count(), flush=True)
+from tasks.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
+from tests.support.snapshots.etcd_tools import tools_of
+with local_scratch_directory(Path(sys.argv[2])) as scratch:
+  with serve_snapshot_temporarily(Path(sys.argv[1]), tools_of(sys.argv[3]), scratch) as client:
+    print(client.count_keys(), flush=True)
     time.sleep(60)
 """
 

@@ -128,6 +128,10 @@ class Sshd:
         """Kill (or freeze) the server's side of all connections."""
         _send_signal(self.sessions(), how)
 
+    def cut_command(self, how: int = signal.SIGKILL) -> str:
+        """Return a shell command that does :meth:`cut` to the open connections, at an exact point of a script."""
+        return f"kill -{int(how)} {' '.join(map(str, self.sessions()))} || true"
+
     def stop(self) -> None:
         """Take the server away like a host that loses power: no connection survives, and no new one is accepted."""
         if self.process is None:
@@ -198,3 +202,7 @@ def make_host(ssh: SshSettings, name: str = "etcd-01", prefix: str = "") -> Host
 def local_host(prefix: str = "", name: str = "etcd-01") -> Host:
     ssh = SshSettings(address="127.0.0.1", user=USER, agent=False, sudo="none", known_hosts=Path("/dev/null"))
     return replace(make_host(ssh, name, prefix), connection="local", service="supervisor")
+
+
+def hosts_in(directory: Path, count: int = 3) -> list[Host]:
+    return [local_host(str(directory / f"h{number}"), name=f"h{number}") for number in range(1, count + 1)]

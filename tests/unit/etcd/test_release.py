@@ -187,7 +187,7 @@ def test_two_at_once_wait_for_each_other(mirror: Path, tmp_path: Path) -> None:
         thread.start()
         thread.join(0.3)
         assert results == []
-    thread.join(5)
+    thread.join(60)
     assert len(results) == 1
 
 

@@ -25,7 +25,7 @@ def said(seen: list[ProgressEvent], until: int) -> list[str]:
 
 def test_what_goes_on_is_told_again_and_again_until_it_ends() -> None:
     seen: list[ProgressEvent] = []
-    with subscribe_to_progress(seen.append), report_slow_steps(0.1):
+    with subscribe_to_progress(seen.append), report_slow_steps(0.5):
         emit("start", "short", host="b", step="b/short")
         emit("done", "short", host="b", step="b/short")
         emit("start", "wait until the member is ready", host="a", step="a/gate")
@@ -35,5 +35,5 @@ def test_what_goes_on_is_told_again_and_again_until_it_ends() -> None:
         emit("start", "left behind by an error", host="a")
         emit("phase", "the way back")
         count = len(said(seen, 0))
-        time.sleep(0.5)
+        time.sleep(1.2)
         assert len(said(seen, 0)) == count

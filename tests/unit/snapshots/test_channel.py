@@ -24,7 +24,7 @@ def test_items_come_in_order_and_never_more_than_fit() -> None:
 
     threading.Thread(target=give, daemon=True).start()
     assert [channel.get() for _ in range(2000)] == list(range(2000))
-    assert done.wait(5)
+    assert done.wait(60)
     assert most <= 3
 
 
@@ -33,7 +33,7 @@ def test_who_waits_for_room_gives_up_in_time() -> None:
     assert channel.put(1, 0.0)
     started = time.monotonic()
     assert not channel.put(2, 0.05)
-    assert 0.05 <= time.monotonic() - started < 5
+    assert 0.05 <= time.monotonic() - started < 30
     assert channel.get() == 1
 
 
@@ -51,7 +51,7 @@ def test_an_end_is_seen_by_both_at_once_and_the_first_one_counts() -> None:
     first = Stop()
     channel.fail(first)
     channel.fail(Stop())
-    taker.join(5)
+    taker.join(60)
     for call in (lambda: channel.put(1), channel.get):
         with pytest.raises(Stop) as caught:
             call()

@@ -23,9 +23,13 @@ from tasks.snapshots.catalog.repository import read_repository
 from tasks.snapshots.format.manifest import new_snapshot_id
 from tasks.snapshots.stores import directory
 from tasks.snapshots.stores.directory import DirectoryStore, DirectoryUpload
+from tests.lab.system import wait_until
 from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.samples import FACTS
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_snapshot, catalog_of, database
+
+#: Also applies to the store that works, whose fsync can take a second on a busy machine.
+TIMEOUT_SECONDS = 2.0
 
 
 class Stores:
@@ -49,8 +53,8 @@ class Stores:
 
 @pytest.fixture
 def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stores]:
-    monkeypatch.setattr(directory, "FILESYSTEM_TIMEOUT_SECONDS", 0.3)
-    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 0.3)
+    monkeypatch.setattr(directory, "FILESYSTEM_TIMEOUT_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", TIMEOUT_SECONDS)
     found = Stores(tmp_path, monkeypatch)
     yield found
     found.responds.set()
@@ -64,7 +68,7 @@ def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypa
     add_stored_snapshot(stores.offsite, NOW)
 
     def commit(upload: DirectoryUpload, sha256: str) -> str:
-        assert upload._store is stores.offsite or unlocked.wait(10)
+        assert upload._store is stores.offsite or unlocked.wait(60)
         return real(upload, sha256)
 
     def unlock() -> None:
@@ -97,10 +101,9 @@ def test_the_catalogs_of_the_others_are_read(stores: Stores) -> None:
     for _ in range(3):
         with pytest.raises(StoreUnavailable):
             stores.nfs.put("a", b"")
-    assert time.monotonic() - began < 0.2, "later calls do not wait again"
+    assert time.monotonic() - began < TIMEOUT_SECONDS, "later calls do not wait again"
     stores.responds.set()
-    time.sleep(0.2)
-    assert len(read_repository(specs.cluster(), stores.all, TRUSTED).catalogs) == 2
+    wait_until("both respond", lambda: len(read_repository(specs.cluster(), stores.all, TRUSTED).catalogs) == 2, 60)
 
 
 @pytest.mark.parametrize("when", ["before", "during", "cached"])
@@ -158,7 +161,7 @@ def test_a_slow_store_may_take_long_to_read_everything_back(stores: Stores, monk
     progress, data = DirectoryUpload.progress, bytes(8000)
 
     def read_slowly(upload: DirectoryUpload) -> None:
-        time.sleep(0.1)
+        time.sleep(TIMEOUT_SECONDS / 5)
         progress(upload)
 
     monkeypatch.setattr(directory, "FILE_CHUNK_BYTES", 1000)

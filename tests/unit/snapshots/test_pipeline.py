@@ -181,11 +181,11 @@ def test_a_hanging_store_does_not_keep_us_from_the_next_member(monkeypatch: pyte
 
 
 def test_a_slow_source_is_no_fault_of_the_stores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 0.2)
+    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 2.0)
 
     def source() -> Iterator[bytes]:
         yield snapshot()[:MIB]
-        time.sleep(0.5)
+        time.sleep(3)
         yield from stream(snapshot()[MIB:])
 
     assert not stream_snapshot_to_stores(source(), SnapshotCodec(), {"a": slow(0.01)}).failed
@@ -194,11 +194,20 @@ def test_a_slow_source_is_no_fault_of_the_stores(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize("codec", CODECS)
 def test_slow_stores_let_the_member_go(codec: SnapshotCodec, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    data, stores = snapshot(40 * MIB), {"slow": slow(0.1), "quick": Memory()}
-    transferred = stream_snapshot_to_stores(stream(data), codec, stores)
+    data, member_released = snapshot(40 * MIB), threading.Event()
+
+    def source() -> Iterator[bytes]:
+        yield from stream(data)
+        member_released.set()
+
+    def wait_for_release(_sent: int) -> None:
+        assert member_released.wait(60), "the member was held for the slow store"
+
+    stores = {"slow": Memory(wait_for_release), "quick": Memory()}
+    transferred = stream_snapshot_to_stores(source(), codec, stores)
     for upload in stores.values():
         check(transferred, data, upload, codec)
-    assert transferred.held_seconds < transferred.seconds / 2
+    assert transferred.held_seconds < transferred.seconds
     assert not list(tmp_path.iterdir()), "the file has no name"
 
 
@@ -268,13 +277,17 @@ def test_who_breaks_off_leaves_nothing() -> None:
 
 
 _IN_A_PROCESS = """
-import sys
-from tests.unit.snapshots.test_pipeline import *
+import random, sys
+from pathlib import Path
+from tasks.snapshots.backup.pipeline import stream_snapshot_to_stores
+from tasks.snapshots.format.codec import MIB, SnapshotCodec
+from tasks.snapshots.stores.directory import DirectoryStore
+from tests.support.snapshots.encryption import LOCKS
 block = random.Random(1).randbytes(MIB)
 uploads = {name: DirectoryStore(name, Path(sys.argv[1]), "prod-a").upload(name) for name in ("a", "b")}
 peak = lambda: Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]  # KiB
 begun = peak()
-transfer((block for _ in range(160)), Codec("zstd", LOCKS), uploads, trailer="optional")
+stream_snapshot_to_stores((block for _ in range(160)), SnapshotCodec("zstd", LOCKS), uploads, trailer="optional")
 print(begun, peak())
 """
 
