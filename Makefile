@@ -1,7 +1,7 @@
 # make demo       three members on this machine, no root, two minutes
 # make test       the tests; real hosts too when root         make test-fast   without hosts
 # make test-all   those and costly variants of them: before a release
-# make lint       style, types, import rules                  make bench       measurements
+# make lint       style, types, imports, shell scripts        make bench       measurements
 # make audit      known vulnerabilities of the packages that constraints.txt pins; asks the network
 # make interruptions  every step of all flows killed or powered off, and the services: an hour
 # make lab-up N=3 hosts to play with                          make lab-status, make lab-down
@@ -19,6 +19,7 @@ PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --disable-pip-versi
 PYTEST := $(BIN)/python -m pytest
 # Files in the order in which they are named, the long ones first: at the end many short ones keep all workers busy.
 PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+SHELL_SCRIPTS = $(shell find flows tasks deployments tests docs -name '*.sh') $(wildcard .ci/*) docs/units/etcd-flows
 TEST_PACKAGES := openssh-server strace csh tcsh fish zsh age zstd postgresql nginx-light curl jq
 S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
@@ -67,6 +68,7 @@ lint: $(VENV)/.dev
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/shellcheck $(SHELL_SCRIPTS)
 
 # `make test` leaves out the tests that are marked `extended`; each says why, mostly which cheaper test is like it.
 test: MARKED = -m 'not extended'

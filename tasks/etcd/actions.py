@@ -16,7 +16,7 @@ from tasks.etcd.members import (
     ETCDCTL_CERT_NAME,
     MemberStatus,
     auth_remedy_or,
-    etcdctl_command,
+    etcdctl_function,
     last_error_line,
     parse_member_status,
     with_running_settings,
@@ -26,7 +26,7 @@ from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, ge
 from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
 from tasks.ssh.errors import explain_service_failure, service_report_script
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, ScriptOutput, Shell
 
 CHOWN_TIMEOUT_SECONDS = (
@@ -180,45 +180,28 @@ work() {
 """
 
 
-def member_wait_script(host: Host, seconds: float, ready: str) -> str:
-    """A script that waits until a shell test succeeds; for :func:`run_member_wait_script`.
+_WAIT_FOR_MEMBER_SCRIPT = load_script(__file__, "wait_for_member.sh")
+_CHECK_READINESS_SCRIPT = load_script(__file__, "check_readiness.sh")
 
-    systemd restarts a unit that fails (Restart=on-failure), so the state "failed" is rarely visible for long. Three
-    restarts without becoming ready show that waiting is useless. Each turn writes a newline to stderr, which ends the
-    script (SIGPIPE) if the connection is gone: the next run does not have to wait for the script of a killed one.
+
+def member_wait_script(host: Host, seconds: float, ready: str) -> str:
+    """Return a script that waits until a shell test succeeds; for :func:`run_member_wait_script`.
 
     Args:
         ready: The test; it can use the member's state (``$1``, as in systemd) and process (``$pid``, 0 for none).
     """
-    # Each turn costs the host 20 ms of CPU time, so they are less frequent after a second.
-    return f"""{PROCESS_WORK_SCRIPT}
-now() {{ read -r up _ </proc/uptime; echo "${{up%.*}}${{up#*.}}"; }}
-status() {{
-{get_service_manager(host).status()}}}
-report() {{
-{service_report_script(host)}
-}}
-bad() {{ echo {SERVICE_LOG_SEPARATOR} >&2; report >&2; exit "$1"; }}
-end=$(( $(now) + {int(seconds * 100)} )) pid=0 before=0 others=0 turns=0
-while :; do
-  echo >&2
-  set -- $(status)
-  if [ "$2" != "$pid" ]; then
-    [ "$pid" = 0 ] || others=$(( others + 1 ))
-    pid=$2 before=$(work "$2")
-  fi
-  if {ready}; then break; fi
-  if [ "$1" = failed ] || [ "$3" -ge {MAX_SERVICE_RESTARTS} ] || [ "$others" -ge {MAX_SERVICE_RESTARTS} ]; then
-    bad {_FAILS}
-  fi
-  if [ "$(now)" -ge "$end" ]; then
-    [ $(( $(work "$pid") - before )) -lt {math.ceil(seconds / 2)} ] || exit {_LOADING}
-    bad {_LATE}
-  fi
-  turns=$(( turns + 1 ))
-  if [ "$turns" -lt 20 ]; then sleep 0.05; else sleep 0.2; fi
-done
-"""
+    values = shell_assignments(
+        centiseconds=str(int(seconds * 100)),
+        max_restarts=str(MAX_SERVICE_RESTARTS),
+        min_work=str(math.ceil(seconds / 2)),
+        log_separator=SERVICE_LOG_SEPARATOR,
+    )
+    functions = (
+        shell_function("status", get_service_manager(host).status())
+        + shell_function("report", service_report_script(host))
+        + shell_function("is_ready", ready)
+    )
+    return values + PROCESS_WORK_SCRIPT + functions + _WAIT_FOR_MEMBER_SCRIPT
 
 
 def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptOutput:
@@ -253,25 +236,11 @@ def readiness_script(host: Host, nonce: str, seconds: float, *, full_passes: boo
     With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve. The
     rest of the script verifies that.
     """
-    key = shlex.quote(READINESS_KEY_PREFIX + host.name)
-    ctl = etcdctl_command(host, timeout=3)
+    wait = member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
-    full = "database space exceeded" if full_passes else "not accepted"
-    return f"""{member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")}
-while :; do
-  echo >&2
-  said=$({ctl} put {key} {nonce} 2>&1) || :
-  case $said in
-    OK) wanted={nonce} ;;
-    *'{full}'*) wanted=; {ctl} del {key} >/dev/null 2>&1 || wanted=refused ;;
-    *) wanted=refused ;;
-  esac
-  if [ "$wanted" != refused ] && got=$({ctl} get {key} --print-value-only 2>&1) \
-     && [ "$got" = "$wanted" ] && {ctl} del {key} >/dev/null && {ctl} endpoint status -w json; then exit 0; fi
-  [ "$(now)" -lt "$end" ] || {{ ! {ctl} endpoint health >&2 || printf '%s\\n' "$said" >&2; bad {_LATE}; }}
-  sleep 0.2
-done
-"""
+    accepted_error = "database space exceeded" if full_passes else "not accepted"
+    values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, nonce=nonce, accepted_error=accepted_error)
+    return wait + values + etcdctl_function(host, timeout=3) + _CHECK_READINESS_SCRIPT
 
 
 def wait_until_ready(

@@ -16,7 +16,7 @@ from tasks.etcd.actions import mkdir_script
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.services import SERVICE_STOP_SECONDS, SYSTEMD_UNIT, get_service_manager
 from tasks.plans.model import PlainAction, RunContext, Step, fingerprint
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.timelines.host_timelines import get_state_file
 from tasks.timelines.record import (
@@ -267,7 +267,7 @@ def stop_held_member_script(host: Host, kill_after: float | None = None) -> str:
     if kill_after is not None:
         # For systemd a unit whose process was killed has failed.
         forget = f"systemctl reset-failed {host.unit} 2>/dev/null || :\n" if host.service == "systemd" else ""
-        status = f"status() {{\n{services.status()}}}\n"
+        status = shell_function("status", services.status())
         seconds = shell_assignments(seconds=str(kill_after))
         return (
             status + seconds + SAFE_TO_KILL_SCRIPT + _KILL_SOON + stop_held_member_script(host) + _KILLER_GONE + forget
@@ -294,23 +294,13 @@ class RemoveOldDataDirs(PlainAction):
         shell.run(remove_data_dirs_script(host, self.paths), timeout=1800.0, what="removing old data directories")
 
 
+_REMOVE_DATA_DIRS_SCRIPT = load_script(__file__, "remove_data_dirs.sh")
+
+
 def remove_data_dirs_script(host: Host, paths: Iterable[str]) -> str:
     """A script that removes directories after checking that neither the state file nor a running etcd uses them."""
-    return f"""
-status() {{
-{get_service_manager(host).status()}}}
-set -- $(status)
-[ "$2" = 0 ] || running=$(tr '\\000' '\\n' <"/proc/$2/environ" 2>/dev/null | sed -n s/^ETCD_DATA_DIR=//p) || :
-next=$(set +eu; . {shlex.quote(host.paths.state_file)} >/dev/null 2>&1; printf %s "$ETCD_DATA_DIR")
-for path in {shlex.join(paths)}; do
-  for used in "${{running-}}" "$next"; do
-    [ -n "$used" ] || continue
-    case $path in "$used" | "$used/member") echo "$path is in use" >&2; exit 1 ;; esac
-  done
-  rm -rf -- "$path/member/wal" "$path/wal"
-  rm -rf -- "$path"
-  case $path in
-    */member) rm -f -- "${{path%/member}}/{TIMELINE_RECORD_FILE}" "${{path%/member}}/{REPLACED_MARKER}" ;;
-  esac
-done
-"""
+    values = shell_assignments(
+        state_file=host.paths.state_file, timeline_record=TIMELINE_RECORD_FILE, replaced_marker=REPLACED_MARKER
+    )
+    status = shell_function("status", get_service_manager(host).status())
+    return f"{values}{status}set -- {shlex.join(paths)}\n{_REMOVE_DATA_DIRS_SCRIPT}"

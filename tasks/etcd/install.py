@@ -22,7 +22,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.releases.fetch import CachedRelease
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import Shell
 from tasks.timelines.host_timelines import get_timeline_in_use
 
@@ -61,7 +61,7 @@ class ActivateRelease(PlainAction):
     def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Replace the links to the programs."""
         values = shell_assignments(dir=host.paths.install_dir, records=host.paths.record_dir)
-        script = f"{values}{_VERSIONS}use {shlex.quote(self.version)}\n"
+        script = f"{values}{_VERSIONS_SCRIPT}use {shlex.quote(self.version)}\n"
         shell.run(script, what=f"switching to the programs of etcd {self.version}")
 
 
@@ -232,66 +232,9 @@ def _why(host: Host, facts: HostFacts, wanted: str) -> str | None:
     return None
 
 
-#: Shell functions. Each version has a directory of its own next to the names of the programs, which are links into the
-#: current one: another version is used by replacing links. A directory is complete once it has a receipt.
-_VERSIONS = """
-umask 022
-[ ! -L "$dir" ] || dir=$(readlink -f -- "$dir")
-mkdir -p -- "$dir" "$records" || exit 41
-cd -- "$dir" || exit 41
-# The programs of another tool are kept like a version that we have installed.
-keep() {
-  if [ -L etcd ] || [ ! -x etcd ]; then return 0; fi
-  old=$(./etcd --version | sed -n 's/^etcd Version: //p')
-  if [ -z "$old" ] || [ -e "etcd-v$old/release.json" ]; then return 0; fi
-  mkdir -p -- "etcd-v$old"
-  for name in etcd etcdctl etcdutl; do [ ! -x "$name" ] || ln -f -- "$name" "etcd-v$old/$name" || exit 45; done
-  echo '{}' >"etcd-v$old/release.json"
-}
-use() {
-  [ -e "etcd-v$1/release.json" ] || { echo "$dir/etcd-v$1 is missing" >&2; exit 47; }
-  for name in etcdutl etcdctl etcd; do
-    ln -sfT -- "etcd-v$1/$name" ".etcd-flows-$name" && mv -fT -- ".etcd-flows-$name" "$name" || exit 45
-  done
-  for name in etcd etcdctl etcdutl; do
-    sum=$(sed -n 's/.*"'"$name"'": "\\([0-9a-f]*\\)".*/\\1/p' "etcd-v$1/release.json")
-    [ -z "$sum" ] || printf '=%s %s\\n' "$(stat -L -c %d:%i:%.9Z -- "$name")" "$sum"
-  done >"$records/programs"
-  cp -- "etcd-v$1/release.json" "$records/.release.json" || exit 45
-  sync -- "$dir" "$records/.release.json" || exit 45
-  mv -fT -- "$records/.release.json" "$records/release.json"
-  sync -- "$records"
-}
-"""
+_VERSIONS_SCRIPT = load_script(__file__, "versions.sh")
 
-# Versions other than the current and the new one are removed. The new programs are created next to their destination,
-# so that one rename replaces each; a running etcd keeps the file that it was started from. sync(1) with a file name is
-# fsync(2). The worker has verified the tarball's checksum; SSH and gzip detect damage in transfer.
-_INSTALL = """
-now=$(readlink etcd) || now=
-for each in .etcd-flows-* etcd-v*; do [ "$each" = "${now%/etcd}" ] || rm -rf -- "$each"; done
-keep
-stage=$(mktemp -d -- "$dir/.etcd-flows-XXXXXXXXXX") || exit 41
-trap 'c=$?; rm -rf -- "$stage"; exit "$c"' EXIT
-trap 'exit 143' HUP INT TERM
-free=$(df --output=avail -B1 -- "$stage" | tail -n 1)
-if [ "$free" -lt "$need" ]; then echo "$free bytes are free, $need are needed"; exit 42; fi
-head -c "$size" | tar -xzf - --no-same-owner -C "$stage" -- "$@" || exit 43
-cd -- "$stage"
-for member; do [ -f "${member##*/}" ] || mv -- "$member" .; done
-chmod 0755 etcd etcdctl etcdutl
-[ "$(id -u)" -ne 0 ] || chown 0:0 etcd etcdctl etcdutl
-sync -- etcd etcdctl etcdutl || exit 45
-runs=$(./etcd --version | head -n 1) || true
-[ "$runs" = "etcd Version: $version" ] || { echo "etcd --version printed: $runs"; exit 46; }
-printf '%s\\n' "$receipt" >release.json || exit 45
-sync -- release.json
-into=$dir/etcd-v$version
-mkdir -p -- "$into"
-for name in etcdutl etcdctl etcd release.json; do mv -fT -- "$name" "$into/$name"; done
-sync -- "$into" "$dir" || exit 45
-cd -- "$dir"
-"""
+_INSTALL_SCRIPT = load_script(__file__, "install.sh")
 
 
 def install_etcd_release(shell: Shell, action: InstallRelease, host: Host, local: CachedRelease) -> None:
@@ -313,8 +256,8 @@ def install_etcd_release(shell: Shell, action: InstallRelease, host: Host, local
         output = shell.run(
             _prologue(host, local)
             + "exec 2>&1\n"
-            + _VERSIONS
-            + _INSTALL
+            + _VERSIONS_SCRIPT
+            + _INSTALL_SCRIPT
             + ('use "$version"\n' if action.activate else ""),
             stdin=[tarball],
             timeout=_TIMEOUT,

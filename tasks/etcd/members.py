@@ -21,6 +21,7 @@ from tasks.errors import CommandFailed, replace_control_chars
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.services import describe_log_location
+from tasks.ssh.scripts import shell_function
 from tasks.ssh.validation import (
     HexId,
     MemberUrl,
@@ -315,6 +316,11 @@ def etcdctl_command(host: Host, *, timeout: float = 5.0) -> str:
         f"--dial-timeout={timeout:g}s",
     ]
     return " ".join(shlex.quote(word) for word in words)
+
+
+def etcdctl_function(host: Host, *, timeout: float = 5.0) -> str:
+    """Return :func:`etcdctl_command` as the shell function ``run_etcdctl``, for ``.sh`` files."""
+    return shell_function("run_etcdctl", f'{etcdctl_command(host, timeout=timeout)} "$@"')
 
 
 def get_status_via_etcdctl(shell: Shell) -> MemberStatus:

@@ -23,7 +23,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import JsonRecordFormat
 from tasks.hosts.services import SYSTEMCTL_STOP, SYSTEMD_UNIT
 from tasks.plans.model import HostAction, PlainAction, RunContext, Step, fingerprint
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.ssh.validation import (
     AbsolutePathOrEmpty,
@@ -150,26 +150,8 @@ stop() {{
 }}
 """
 
-_ALIAS = "etcd-flows-alias.conf"
-# The previous name becomes an alias of our unit, so that services which require it still start. `systemctl disable`
-# removes the link, and `enable` makes it again from the drop-in. An instance of a template can't be an alias.
-_PUT_ASIDE = f"""
-stop {SYSTEMD_UNIT}
-stop "$etcd_runs"
-. "$etcd_state"
-etcd_move
-etcd_link
-rm -rf -- "$@"
-case $etcd_runs in
-  {SYSTEMD_UNIT}) ;;
-  *@*) ln -sfT /dev/null "$previous" ;;
-  *)
-    umask 022
-    ln -sfT -- "$unit" "$previous"
-    mkdir -- "$unit.d"
-    printf '[Install]\\nAlias=%s\\n' "$etcd_runs" >"$unit.d/{_ALIAS}" ;;
-esac
-"""
+_UNIT_NAMES = shell_assignments(our_unit=SYSTEMD_UNIT, alias_file="etcd-flows-alias.conf")
+_DISABLE_PREVIOUS_UNIT_SCRIPT = load_script(__file__, "disable_previous_unit.sh")
 
 
 @dataclass(frozen=True)
@@ -180,25 +162,11 @@ class DisablePreviousUnit(PlainAction):
         """Stop the unit, remove its drop-ins, and move the data into the directory of its timeline."""
         drop_ins = shlex.join(unit_drop_in_dirs(host, host.existing))
         values = shell_assignments(unit=host.paths.unit_file, previous=_unit_path(host, host.existing))
-        script = f"{values}set -- {drop_ins}\n{_STOP}{_PUT_ASIDE}"
+        script = f"{values}{_UNIT_NAMES}set -- {drop_ins}\n{_STOP}{_DISABLE_PREVIOUS_UNIT_SCRIPT}"
         shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what=f"stopping {host.existing}")
 
 
-_PUT_BACK = f"""
-! grep -qsF -- "$head" "$unit" || stop {SYSTEMD_UNIT}
-for path; do [ -e "$kept$path" ] || [ -L "$kept$path" ] || rm -f -- "$path"; done
-rm -f -- "$unit.d/{_ALIAS}"
-rmdir -- "$unit.d" 2>/dev/null || :
-(cd -- "$kept" && find . ! -type d) | while IFS= read -r path; do
-  path=${{path#.}}
-  (umask 022; mkdir -p -- "${{path%/*}}")
-  cp -aT --remove-destination -- "$kept$path" "$path.etcd-flows"
-  mv -fT -- "$path.etcd-flows" "$path"
-done
-sync
-systemctl daemon-reload
-if [ -e "$etcd_state" ] && . "$etcd_state" && [ -d "$ETCD_DATA_DIR" ]; then etcd_link; fi
-"""
+_RESTORE_PREVIOUS_SETUP_SCRIPT = load_script(__file__, "restore_previous_setup.sh")
 
 
 @dataclass(frozen=True)
@@ -214,7 +182,7 @@ class RestorePreviousSetup(PlainAction):
             kept=f"{_directory(host)}/files", head=MANAGED_FILE_HEADER, unit=host.paths.unit_file
         )
         owner = f'[ ! -d "$etcd_base" ] || {chown_script(host.paths.data_dir, f"{self.owner}:")}'
-        script = f"{values}set -- {ours}\n{_STOP}{_PUT_BACK}{owner}"
+        script = f"{values}{_UNIT_NAMES}set -- {ours}\n{_STOP}{_RESTORE_PREVIOUS_SETUP_SCRIPT}{owner}"
         shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what="putting the previous setup back")
 
 

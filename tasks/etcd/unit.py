@@ -12,6 +12,7 @@ from tasks.config.cluster import Cluster, Host, bracket_ipv6
 from tasks.errors import InputError
 from tasks.etcd.versions import version_features
 from tasks.hosts.services import systemd_hardening_settings
+from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.timelines.record import PREPARED_RECORD_FILE, START_EMPTY_MARKER, TIMELINE_RECORD_FILE
 
 _SOCKET_LIMIT = 100  # sun_path has 108 bytes (unix(7)); supervisor appends a process ID while it creates the socket
@@ -195,36 +196,19 @@ def render_etcdctl_env(cluster: Cluster, host: Host) -> str:
     )
 
 
+_ETCDCTL_WRAPPER_SCRIPT = load_script(__file__, "etcdctl_wrapper.sh")
+
+
 def render_etcdctl_wrapper(cluster: Cluster, host: Host) -> str:
     """Root's ``etcdctl``: adds this member's endpoint and client certificate unless the caller sets others.
 
     Exported variables would break scripts that pass flags, since etcdctl refuses a setting that is given both as a flag
     and as a variable.
     """
-    ca, cert, key = (shlex.quote(path) for path in _client_files(host))
+    ca, cert, key = _client_files(host)
     endpoint = f"https://{bracket_ipv6(host.loopback_address)}:{host.client_port}"
+    values = shell_assignments(real=f"{host.paths.install_dir}/etcdctl", endpoint=endpoint, ca=ca, cert=cert, key=key)
     return f"""#!/bin/sh
 # {MANAGED_FILE_HEADER}
 # etcdctl of member {host.name} of cluster {cluster.name}: the caller's flags and ETCDCTL_* variables take precedence.
-real={shlex.quote(host.paths.install_dir + "/etcdctl")}
-tls=${{ETCDCTL_CACERT-}}${{ETCDCTL_CERT-}}${{ETCDCTL_KEY-}}${{ETCDCTL_INSECURE_TRANSPORT-}}
-where=${{ETCDCTL_ENDPOINTS-}}${{ETCDCTL_DISCOVERY_SRV-}}
-if [ "${{ETCDCTL_API-}}" = 3 ]; then unset ETCDCTL_API; fi # long the default; etcdctl 3.6 warns about it
-for word in "$@"; do
-  case $word in
-    --) break ;;
-    --cacert | --cacert=* | --cert | --cert=* | --key | --key=*) tls=own ;;
-    --insecure-transport | --insecure-transport=*) tls=own ;;
-    --endpoints | --endpoints=* | --discovery-srv | --discovery-srv=* | -d | -d=*) where=own ;;
-  esac
-done
-if [ -z "$where" ]; then set -- --endpoints={shlex.quote(endpoint)} "$@"; fi
-if [ -z "$tls" ]; then
-  if [ -r {key} ]; then
-    set -- --cacert={ca} --cert={cert} --key={key} "$@"
-  else
-    echo "etcdctl: {key} can't be read by $(id -un): run it as root, or give --cacert, --cert and --key" >&2
-  fi
-fi
-exec "$real" "$@"
-"""
+{values}{_ETCDCTL_WRAPPER_SCRIPT}"""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import importlib.resources
 import math
 import posixpath
 import re
@@ -23,11 +22,11 @@ from tasks.errors import AccessDenied, replace_control_chars
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact
 from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, supervisorctl_command
 from tasks.ssh.errors import UNIT_REPORT_SCRIPT, explain_service_failure
+from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
 
-#: Read at import, like the code that parses its output: an upgrade must not change running flows.
-_FUNCTIONS = importlib.resources.files("tasks.hosts").joinpath("observe.sh").read_text()
+_FUNCTIONS = load_script(__file__, "observe.sh")
 #: Programs that etcd-flows calls on a host.
 _TOOLS = (
     "base64 cat chmod chown date dd df dirname env flock gzip head id install ln mkdir mktemp mv nproc readlink rm "

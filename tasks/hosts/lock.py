@@ -37,7 +37,7 @@ from tasks.errors import CommandFailed, EtcdFlowsError, LockHeld, LockLost, Tran
 from tasks.ssh.errors import is_transient_host_error, retry_transient_errors
 from tasks.ssh.parallel import run_on_hosts
 from tasks.ssh.pool import PooledConnection
-from tasks.ssh.scripts import WaitForOutput, shell_assignments
+from tasks.ssh.scripts import WaitForOutput, load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput, Shell
 from tasks.ssh.validation import PrintableText, SafeName, SafeWord, UInt64, build_validated
 
@@ -54,39 +54,7 @@ _HELD, _LOST = 75, 98  # exit codes: another run has the lock; this run has lost
 _LOST_WORDS = "etcd-flows: another run has locked this host"
 _MONTH = 30 * 86400.0
 
-# Reads one line before it takes the lock, then one for each heartbeat. With $again, it takes the lock only if no other
-# run has written its id; "-" in its place means that this one was silent. Files are overwritten in place, which works
-# on a full disk. Whoever waits for a lock that is released finds the file removed, and tries again with a new one.
-_HOLD = """
-read -r _
-until [ "$lock" -ef /proc/self/fd/9 ]; do
-  (umask 022; mkdir -p -- "${lock%/*}")
-  exec 9<>"$lock"
-  flock -w 1 9 || { [ $? -eq 1 ] || exit 74; head -n 1 -- "$lock"; exit 75; }
-done
-id=
-read -r id 2>/dev/null <"$lock.run" || :
-if [ "$again" ]; then
-  [ "${id#?}" = "${run#?}" ] || exit 98
-  printf '%s\\n' "$run" 1<>"$lock.run"
-fi
-printf '%s\\n' "$owner" 1<>"$lock"
-echo "locked $run"
-end=0
-while [ "$end" = 0 ]; do
-  timeout "$lease" sh -c 'read -r word || exit 2; [ -z "$word" ]' 9>&- || end=$?
-done
-read -r id 2>/dev/null <"$lock.run" || :
-case $end,$id in
-  124,"$run") printf - 1<>"$lock.run" ;;
-  1,"$run" | 1,)
-    exec 8<>"$lock.run"
-    flock 8
-    : >"$lock.run"
-    rm -f -- "$lock.run" "$lock"
-    rmdir -- "${lock%/*}" 2>/dev/null || : ;;
-esac
-"""
+_HOLD_LOCK_SCRIPT = load_script(__file__, "hold_lock.sh")
 
 _BEGIN = f"""
 exec 8<>"$lock.run"
@@ -96,23 +64,7 @@ sync -- "$lock.run"
 exec 8>&-
 """
 
-# If the holding process has ended for lack of heartbeats, wait until this run has started another one. The command is
-# in a subshell, because processes that it leaves running must not keep the lock.
-_COMMAND = f"""
-id= tries=0
-until [ -e "$lock.run" ] && exec 8<"$lock.run" && flock -s 8 && read -r id <&8 && [ "$id" = "$run" ]; do
-  exec 8<&-
-  if [ "$id" != "-${{run#?}}" ] || [ "$tries" = 150 ]; then
-    echo '{_LOST_WORDS}' >&2
-    exit {_LOST}
-  fi
-  tries=$((tries + 1))
-  sleep 0.2
-done
-trap : TERM
-(
-exec 8<&-
-"""
+_CHECK_LOCK_SCRIPT = load_script(__file__, "check_lock.sh")
 
 
 @dataclass(frozen=True)
@@ -302,7 +254,9 @@ class HostLock:
                 remedy="run again to resume",
             )
         self._held.check_held()
-        return f"{shell_assignments(lock=_file(self.host), run=self._held.id)}{_COMMAND}{script}\n)\nexit 0\n"
+        values = shell_assignments(lock=_file(self.host), run=self._held.id, lock_lost_message=_LOST_WORDS)
+        # The command is in a subshell, because processes that it leaves running must not keep the lock.
+        return f"{values}{_CHECK_LOCK_SCRIPT}(\nexec 8<&-\n{script}\n)\nexit 0\n"
 
     def judge(self, output: ScriptOutput) -> None:
         """See :class:`tasks.ssh.shell.ScriptGuard`."""
@@ -336,7 +290,7 @@ class HostLock:
             shell_assignments(
                 **words, lease=f"{LOCK_LEASE_SECONDS:g}", again="yes" if self._held.is_established else ""
             )
-            + _HOLD
+            + _HOLD_LOCK_SCRIPT
         )
         output = shell.run(script, stdin=self._heartbeats(), timeout=_MONTH, check=False)
         if output.code == _LOST:

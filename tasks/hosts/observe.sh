@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Collects the facts of a host and changes nothing. POSIX sh and coreutils only. Prints one fact per line, fields
 # separated by tabs; fields that may contain any byte are in base64. tasks/hosts/gather.py appends calls of look_*.
 
@@ -37,9 +38,9 @@ look_programs() {
 # Arguments: number, what is wanted (stat, content), path. With stat, links are followed: etcd's programs are links.
 look_file() {
   follow=
-  if [ -L "$3" ] && [ "$2" = content ]; then kind=link
-  elif [ -L "$3" ] && [ -e "$3" ]; then kind=link follow=-L
-  elif [ -f "$3" ]; then kind=file
+  if [ -L "$3" ] && [ "$2" = content ]; then kind='link'
+  elif [ -L "$3" ] && [ -e "$3" ]; then kind='link' follow=-L
+  elif [ -f "$3" ]; then kind='file'
   elif [ -d "$3" ]; then kind=dir
   elif [ -e "$3" ]; then kind=other
   else
@@ -84,6 +85,7 @@ look_data_dir() {
   if [ -f "$2" ]; then
     if [ ! -r "$2" ]; then plain data_dir denied; return 0; fi
     blob state "$(head -c 65536 -- "$2")"
+    # shellcheck source=/dev/null
     current=$(set +eu; . "$2" >/dev/null 2>&1; printf %s "$ETCD_DATA_DIR")
     case $current in /*) ;; *) current=$1 ;; esac
   elif ! surely_absent "$2"; then
@@ -99,7 +101,8 @@ look_data_dir() {
   done
   for dir in "$1" "$1"/*; do
     if [ "$dir" = "$1" ]; then  # it may be only another name of a timeline's data
-      [ ! -L "$1/member" ] && { [ -z "${etcd_base-}" ] || [ "$(etcd_directory)" = "$1" ]; } || continue
+      [ ! -L "$1/member" ] || continue
+      [ -z "${etcd_base-}" ] || [ "$(etcd_directory)" = "$1" ] || continue
     fi
     [ -d "$dir/member" ] || [ -e "$dir/timeline.json" ] || [ -e "$dir/prepared.json" ] || continue
     flags=
@@ -169,6 +172,7 @@ look_data_users() {
 # Another tool may have given settings as flags, and its data directory contains those of all timelines.
 look_settings() {
   if [ -z "${etcd_base-}" ]; then tr '\000' '\n' <"/proc/$1/environ"; return 0; fi
+  # shellcheck disable=SC2154 # set in existing.sh
   printf '%s\n' "$etcd_used"
   [ "$(etcd_setting ETCD_DATA_DIR)" != "$etcd_base" ] || echo "ETCD_DATA_DIR=$(etcd_directory)"
 }
@@ -204,7 +208,7 @@ look_pod() {
   states=$(pod_status)
   blob service_pod "$states"
   case $states in
-    active*) look_process "$etcd_pid" ;;
+    active*) look_process "${etcd_pid?}" ;;
     activating*) blob service_failure "$(echo; echo; pod_log 40)" ;;
   esac
 }
@@ -234,6 +238,7 @@ look_host() {
   while read -r name value _; do [ "$name" != MemTotal: ] || plain memory_kib "$value"; done </proc/meminfo || true
   for release in /etc/os-release /usr/lib/os-release; do
     if [ -r "$release" ]; then
+      # shellcheck source=/dev/null
       blob os "$(ID='' VERSION_ID='' && . "$release" && printf '%s\n%s' "$ID" "$VERSION_ID")"
       break
     fi

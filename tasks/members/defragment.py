@@ -44,6 +44,7 @@ from tasks.output.units import format_size
 from tasks.plans.model import Phase, PhaseFailure, PlainAction, Recovery, RunContext, Stage, Step, fingerprint
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.snapshots.backup.run import take_snapshot
+from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import Shell
 
 #: Seconds for a compaction or defragmentation; a gigabyte takes 5 to 10 s.
@@ -177,22 +178,7 @@ class Defragment:
             )
 
 
-# The setting is removed as soon as the process exists, so that an automatic restart does not get it: without disk space
-# for a second copy, etcd would fail again and again.
-_WITH_SETTING = """
-status() {{
-{status}}}
-trap 'systemctl unset-environment {setting}' EXIT
-trap 'exit 143' HUP INT TERM PIPE
-systemctl set-environment {setting}=1
-{restart}
-tries=0 pid=0
-while [ "$pid" = 0 ] && [ "$tries" -lt 100 ]; do
-  sleep 0.1
-  set -- $(status)
-  tries=$(( tries + 1 )) pid=$2
-done
-"""
+_RESTART_WITH_SETTING_SCRIPT = load_script(__file__, "restart_with_setting.sh")
 
 
 @dataclass(frozen=True)
@@ -209,7 +195,8 @@ class DefragmentAtStart(PlainAction):
     def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
         """Restart the member with the setting, for this start only. The gate waits until it is ready."""
         service, paths = get_service_manager(host), host.paths
-        script = _WITH_SETTING.format(setting=self.setting, status=service.status(), restart=service.restart())
+        functions = shell_function("status", service.status()) + shell_function("restart", service.restart())
+        script = shell_assignments(setting=self.setting) + functions + _RESTART_WITH_SETTING_SCRIPT
         if host.service == "supervisor":  # it has no environment for one start
             script = (
                 f"{service.stop()}. {shlex.quote(paths.state_file)}\nended=0\n"

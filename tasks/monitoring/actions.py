@@ -22,37 +22,15 @@ from tasks.monitoring.programs import (
     pending_reload_path,
 )
 from tasks.plans.model import PlainAction, RunContext
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, Shell
 
 _SLACK = 64 << 20  # bytes that must remain free
 _REFUSED = 60  # exit code: the program's own tool rejected the new configuration
 _START_SECONDS = 90.0
 
-# Unpacked in a temporary directory and then renamed, so that an installed release is always complete.
-_INSTALL = """
-exec 2>&1
-umask 022
-mkdir -p -- "$top" || exit 41
-rm -rf -- "$top"/.etcd-flows-??????????
-stage=$(mktemp -d -- "$top/.etcd-flows-XXXXXXXXXX") || exit 41
-trap 'c=$?; rm -rf -- "$stage"; exit "$c"' EXIT
-trap 'exit 143' HUP INT TERM
-free=$(df --output=avail -B1 -- "$stage" | tail -n 1)
-if [ "$free" -lt "$need" ]; then echo "$free bytes are free, $need are needed"; exit 42; fi
-cd -- "$stage"
-head -c "$size" >.tarball || exit 43
-printf '%s  .tarball\\n' "$sum" | sha256sum -c --quiet - || exit 44
-tar -xzf .tarball --no-same-owner --strip-components="$strip" || exit 43
-rm -f -- .tarball
-chmod -R u=rwX,go=rX .
-chmod 0755 -- "$@"
-printf '%s\\n' "$receipt" >release.json || exit 45
-sync -f -- "$stage" || exit 45
-rm -rf -- "$home"
-mv -T -- "$stage" "$home"
-sync -- "$top"
-"""
+_INSTALL_PROGRAM_SCRIPT = load_script(__file__, "install_program.sh")
+_START_PROGRAM_SCRIPT = load_script(__file__, "start_program.sh")
 
 
 @dataclass(frozen=True)
@@ -86,7 +64,7 @@ class InstallMonitoringProgram(PlainAction):
         programs = shlex.join(posixpath.relpath(one.binary_path(self.version, name), home) for name in sums)
         what = f"installing {one.title} {self.version}"
         with local.tarball.open("rb") as tarball:
-            script = f"{values}set -- {programs}\n{_INSTALL}"
+            script = f"{values}set -- {programs}\n{_INSTALL_PROGRAM_SCRIPT}"
             output = shell.run(script, stdin=[tarball], timeout=600.0, check=False, what=what)
         if output.code:
             raise _not_installed(output.code, output.text or output.stderr, host, one, what)
@@ -296,31 +274,15 @@ class StartOrReloadProgram(PlainAction):
         """
         one = get_monitoring_program(self.name)
         ready = f"{shlex.join(self.ready)} >/dev/null 2>&1 </dev/null" if self.ready else ":"
-        script = f"""{UNIT_MARKER_SHELL_FUNCTION}
-mkdir -p -- {MONITORING_STATE_DIR}
-: >{pending_reload_path(one)}
-systemctl daemon-reload
-systemctl -q enable {one.unit}
-pid=$(systemctl show -p MainPID {one.unit})
-pid=${{pid#MainPID=}}
-case $(readlink "/proc/$pid/exe" 2>/dev/null) in *' (deleted)') pid=0 ;; esac
-if [ "$(started_from "$pid")" = {shlex.quote(self.marker)} ]; then
-  systemctl reload-or-restart {one.unit}
-else
-  systemctl reset-failed {one.unit} 2>/dev/null || true
-  systemctl restart {one.unit}
-fi
-end=$(($(date +%s) + {int(_START_SECONDS) - 20}))
-until {ready} && systemctl -q is-active {one.unit}; do
-  if [ "$(date +%s)" -ge "$end" ]; then
-    echo "not ready in time; last log lines:" >&2
-    journalctl -u {one.unit} -n 3 -o cat --no-pager 2>/dev/null | cut -c 1-300 >&2
-    exit 1
-  fi
-  sleep 0.5
-done
-for old in {one.release_dir("*")}; do [ "$old" = {shlex.quote(self.home)} ] || rm -rf -- "$old"; done
-"""
+        values = shell_assignments(
+            unit=one.unit,
+            marker=self.marker,
+            pending_file=pending_reload_path(one),
+            seconds=str(int(_START_SECONDS) - 20),
+            release_prefix=one.release_dir(""),
+            home=self.home,
+        )
+        script = values + UNIT_MARKER_SHELL_FUNCTION + shell_function("is_ready", ready) + _START_PROGRAM_SCRIPT
         output = shell.run(script, timeout=_START_SECONDS, check=False, what=f"starting {one.title}")
         if output.code:
             detail = " | ".join(line for line in output.stderr.splitlines() if line.strip())[:900]

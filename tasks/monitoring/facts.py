@@ -20,6 +20,7 @@ from tasks.monitoring.programs import (
     program_settings,
 )
 from tasks.preflight.probe import ListeningSocket, listening_sockets_script, parse_listening_sockets
+from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import translate_parse_errors
 
@@ -32,31 +33,7 @@ started_from() {{
   done
 }}
 """
-_EXTRA = f"""{UNIT_MARKER_SHELL_FUNCTION}
-look_unit() {{
-  states=$(systemctl show -p LoadState -p ActiveState -p UnitFileState -p MainPID -p FragmentPath -- "$1") || return 0
-  pid=$(systemctl show -p MainPID -- "$1")
-  started=$(started_from "${{pid#MainPID=}}")
-  program=$(readlink "/proc/${{pid#MainPID=}}/exe" 2>/dev/null) || program=
-  printf 'unit\\t%s\\t%s\\t%s\\t%s\\n' "$1" "$(printf %s "$states" | base64 -w0)" "$started" \\
-    "$(printf %s "$program" | base64 -w0)"
-}}
-look_account() {{
-  if id -u -- "$1" >/dev/null 2>&1 && getent group "$1" >/dev/null 2>&1; then printf 'account\\t%s\\n' "$1"; fi
-}}
-look_below() {{
-  for entry in "$1"/* "$1"/.[!.]*; do
-    if [ ! -e "$entry" ] && [ ! -L "$entry" ]; then continue; fi
-    printf 'below\\t%s\\n' "$(printf %s "$entry" | base64 -w0)"
-  done
-}}
-look_parts() {{
-  for entry in "$1"/etcd-*.json; do
-    [ -f "$entry" ] || continue
-    printf 'part\\t%s\\t%s\\n' "$(printf %s "$entry" | base64 -w0)" "$(base64 -w0 <"$entry")"
-  done
-}}
-"""
+_FACTS_SCRIPT = load_script(__file__, "facts.sh")
 
 
 @dataclass(frozen=True)
@@ -98,7 +75,7 @@ class MonitoringFacts:
 
 def monitoring_facts_script(query: FactQuery, watch: MonitoringHost) -> str:
     """The complete script."""
-    calls = [_EXTRA]
+    calls = [UNIT_MARKER_SHELL_FUNCTION, _FACTS_SCRIPT]
     calls.append(f"look_below {shlex.quote(MONITORING_INSTALL_DIR)}")
     for one in MONITORING_PROGRAMS:
         calls += [f"look_unit {one.unit}", f"look_account {one.service}", f"look_below {shlex.quote(one.clusters_dir)}"]

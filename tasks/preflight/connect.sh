@@ -1,6 +1,8 @@
+# shellcheck shell=sh
 # Tests connections to other members. Prints one line for each: number, exit code, output (base64). Calls are appended
 # by tasks/preflight/connectivity.py. Without bash, it prints nothing.
 
+# shellcheck disable=SC2016 # bash expands it
 by_bash='
 best= code=0
 for try in $(seq "$3"); do

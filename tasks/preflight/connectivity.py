@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.resources
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,13 +11,13 @@ from tasks.config.cluster import Cluster, Host, bracket_ipv6
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactLines
 from tasks.preflight.probe import PortKind
+from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import translate_parse_errors
 
 ConnectionOutcome = Literal["connected", "refused", "timeout", "no-route", "unresolved", "failed", "unknown"]
 
-#: Read at import, like the code that parses its output: an upgrade must not change running flows.
-_FUNCTIONS = importlib.resources.files("tasks.preflight").joinpath("connect.sh").read_text()
+_FUNCTIONS = load_script(__file__, "connect.sh")
 #: Timeout in seconds for all attempts to one port. A lost SYN is first retransmitted after 1 s (RFC 6298).
 PORT_TEST_TIMEOUT_SECONDS = 3
 #: Connection attempts per port; the fastest one counts. A running member logs each of them, so it gets only one.

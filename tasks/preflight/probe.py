@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.resources
 import ipaddress
 import shlex
 from collections.abc import Iterable, Mapping
@@ -14,11 +13,11 @@ from pydantic import FiniteFloat
 from tasks.config.cluster import Cluster, Host, is_ip_address
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactLines
+from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
 
-#: Read at import, like the code that parses its output: an upgrade must not change running flows.
-_FUNCTIONS = importlib.resources.files("tasks.preflight").joinpath("probe.sh").read_text()
+_FUNCTIONS = load_script(__file__, "probe.sh")
 #: Duration of the disk measurement in seconds, and its maximum if there are too few samples by then (rule 26).
 FSYNC_PROBE_SECONDS, FSYNC_PROBE_MAX_SECONDS = 0.5, 3.0
 

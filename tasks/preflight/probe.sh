@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Reads what the facts don't contain, and changes nothing. POSIX sh, coreutils, systemd. One item per line, fields
 # separated by tabs; values that may contain any byte are in base64. Calls with ports, paths and names are appended by
 # tasks/preflight/probe.py. Each line is a single short write, so that the output of parallel calls does not mix.
@@ -14,9 +15,9 @@ nearest() {
 
 # Ports in hexadecimal, as in /proc/net/tcp; 0A is LISTEN (proc(5)).
 ports_listening() {
-  { cat /proc/net/tcp /proc/net/tcp6 2>/dev/null || true; } | while read -r _ local _ state _ _ _ _ _ inode _; do
+  { cat /proc/net/tcp /proc/net/tcp6 2>/dev/null || true; } | while read -r _ local _ state _ _ _ _ _ number _; do
     [ "$state" = 0A ] || continue
-    case " $* " in *" ${local##*:} "*) printf '%s\t%s\t%s\n' "${local%:*}" "${local##*:}" "$inode" ;; esac
+    case " $* " in *" ${local##*:} "*) printf '%s\t%s\t%s\n' "${local%:*}" "${local##*:}" "$number" ;; esac
   done
 }
 
@@ -25,7 +26,7 @@ look_ports() {
   plain sockets known
   taken=$(ports_listening "$@")
   [ -n "$taken" ] || return 0
-  inodes=$(printf '%s\n' "$taken" | while read -r _ _ inode; do printf ' %s ' "$inode"; done)
+  inodes=$(printf '%s\n' "$taken" | while read -r _ _ number; do printf ' %s ' "$number"; done)
   printf '%s\n' "$taken" | while IFS= read -r line; do printf 'socket\t%s\n' "$line"; done
   { ls -l /proc/[0-9]*/fd 2>/dev/null || true; } | while IFS= read -r line; do
     case $line in

@@ -10,7 +10,7 @@ from tasks.config.cluster import Host
 from tasks.etcd.data_dirs import base_data_dir_script
 from tasks.plans.model import RunContext, fingerprint
 from tasks.restore.model import RestoredData
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import Shell
 from tasks.ssh.transfer import push_file
 from tasks.timelines.record import PREPARED_RECORD_FILE
@@ -81,26 +81,7 @@ class UnpackSnapshot:
         )
 
 
-# The new data directory gets its name only when it is complete and synced to disk. After a lost connection, an earlier
-# attempt may still be running: each attempt uses its own directory, and the first to finish is used.
-_UNPACK = """
-part=${file%/*}/$$
-mkdir -p -- "${file%/*}"
-head -c "$size" >"$part.json"
-trap 'c=$?; rm -rf -- "$part" "$part.json"; rmdir -- "${file%/*}" 2>/dev/null || :; exit "$c"' EXIT
-trap 'exit 143' HUP INT TERM PIPE
-if [ ! -d "$new" ]; then
-  rm -rf -- "$part"
-  "$etcdutl" snapshot restore "$file" --data-dir "$part" "$@" >/dev/null
-  mv -- "$part.json" "$part/$record"
-  [ -z "$user" ] || chown -R -- "$user:$user" "$part"
-  chmod 0700 "$part"
-  sync -f -- "$part/member"
-  mv -T -- "$part" "$new" || [ -d "$new/member" ]
-  sync -- "$base"
-fi
-rm -f -- "$file"
-"""
+_UNPACK_SCRIPT = load_script(__file__, "unpack.sh")
 
 
 def unpack_snapshot_script(host: Host, restoration: RestoredData, user: str) -> str:
@@ -123,4 +104,4 @@ def unpack_snapshot_script(host: Host, restoration: RestoredData, user: str) -> 
         size=str(len(timeline.for_member(host.name).to_bytes())),
         user=user,
     )
-    return f"{values}set -- {shlex.join(words)}\n{_UNPACK}"
+    return f"{values}set -- {shlex.join(words)}\n{_UNPACK_SCRIPT}"

@@ -1,6 +1,8 @@
+# shellcheck shell=sh
 # Functions for hosts where another tool has set up etcd. Its unit or manifest is never changed, so etcd always uses
 # "$etcd_base/member". That becomes a link to the data of the current timeline, and is replaced only while etcd is
 # stopped. tasks/ssh/existing_etcd.py sets the variables.
+: "${etcd_base?}" "${etcd_state?}" "${etcd_bin?}" "${etcd_port?}" "${etcd_runs?}" "${etcd_aside?}"
 
 # Reads words, one a line: variables, `--flag=value` or `--flag value`. Prints all settings as ETCD_NAME=value. If there
 # is a configuration file, etcd uses nothing else; the argument is the root directory that its path is for.
@@ -101,6 +103,7 @@ etcd_given() {
     set +u -a
     eval "$(systemctl show -p Environment --value "$etcd_runs")"
     for etcd_file in $(systemctl show -p EnvironmentFiles --value "$etcd_runs" | sed 's/ (ignore_errors=.*//'); do
+      # shellcheck source=/dev/null
       [ ! -r "$etcd_file" ] || . "$etcd_file"
     done
     env | grep ^ETCD_ || :
@@ -125,6 +128,7 @@ etcd_end_join() { systemctl stop etcd-flows-join 2>/dev/null || :; }
 etcd_place() {
   etcd_joins=
   [ -e "$etcd_state" ] || return 0
+  # shellcheck source=/dev/null
   . "$etcd_state"
   if [ "$HELD" = yes ]; then echo "this member is held for a restore; check-cluster shows how to continue" >&2; exit 1; fi
   if ! ls "$ETCD_DATA_DIR"/member/wal/*.wal >/dev/null 2>&1; then
@@ -132,6 +136,7 @@ etcd_place() {
       echo "the data of timeline $TIMELINE is missing; check-cluster shows how to repair it" >&2
       exit 1
     fi
+    # shellcheck disable=SC2034 # read by the script that starts the member
     etcd_joins=yes
     etcd_end_join
     etcd_join
@@ -186,6 +191,7 @@ kubelet_restart() {
 
 # Puts manifests aside, so that nothing starts their pods again. Arguments: their file names.
 pod_aside() {
+  # shellcheck disable=SC2174 # its parent exists
   mkdir -p -m 0700 -- "$etcd_aside"
   for etcd_name; do [ ! -e "${etcd_runs%/*}/$etcd_name" ] || mv -f -- "${etcd_runs%/*}/$etcd_name" "$etcd_aside/"; done
   kubelet_restart
@@ -196,6 +202,7 @@ pod_aside() {
 pod_end() {
   etcd_tries=0
   while etcd_left=$("$2"); [ -n "$etcd_left" ]; do
+    # shellcheck disable=SC2086 # one word for each process
     case $etcd_tries in
       0) kill $etcd_left 2>/dev/null || : ;;
       $(($1 * 5))) kill -9 $etcd_left 2>/dev/null || : ;;
@@ -241,6 +248,7 @@ stop_control_plane() {
 
 # Only with the host's network, and by the whole name: Calico's kube-controllers often runs on these hosts, too.
 control_plane_processes() {
+  # shellcheck disable=SC2013 # these paths have no spaces
   for etcd_comm in $(grep -lxE 'kube-(apiserver|controller|scheduler)' /proc/[0-9]*/comm 2>/dev/null); do
     etcd_dir=${etcd_comm%/comm}
     [ "$etcd_dir/ns/net" -ef /proc/self/ns/net ] || continue

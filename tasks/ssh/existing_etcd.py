@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.resources
 import posixpath
 
 from tasks.config.cluster import Host
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments
 
-_FUNCTIONS = importlib.resources.files("tasks.ssh").joinpath("existing.sh").read_text()
+_FUNCTIONS = load_script(__file__, "existing.sh")
 
 
 def existing_etcd_prelude(host: Host) -> str:

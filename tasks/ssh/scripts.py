@@ -19,6 +19,7 @@ import secrets
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol
 
 from tasks.errors import InputError
@@ -73,6 +74,24 @@ StdinData = Iterable["bytes | bytearray | BinaryReadable"]
 def shell_assignments(**values: str) -> str:
     """Shell assignments of the values, which may contain any character."""
     return "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items())
+
+
+def shell_function(name: str, body: str) -> str:
+    """Return the definition of a shell function. This is how a ``.sh`` file gets commands that depend on the host."""
+    return f"{name}() {{\n{body.rstrip()}\n}}\n"
+
+
+def load_script(module_file: str, name: str) -> str:
+    """Read a ``.sh`` file that is next to a module.
+
+    Call it at import only: a running flow keeps the parsers that it has imported, so an upgrade of etcd-flows must not
+    change its scripts either.
+
+    Args:
+        module_file: ``__file__`` of the module.
+        name: File name of the script.
+    """
+    return Path(module_file).with_name(name).read_text(encoding="utf-8")
 
 
 def new_script_marker() -> str:
@@ -152,28 +171,7 @@ class FileWrite:
         return hashlib.sha256(self.content).hexdigest()
 
 
-# The temporary file has mode 0600 until its content is complete and its owner is set; sync(1) with a file name is
-# fsync(2). A reader sees the old file or the new one, even after a power failure.
-_PUT = """
-uid=$(id -u)
-t=
-trap 'c=$?; [ -z "$t" ] || rm -f -- "$t"; exit "$c"' EXIT
-trap 'exit 143' HUP INT TERM PIPE
-put() {
-  if [ -d "$1/$2" ] && [ ! -L "$1/$2" ]; then echo "$1/$2 is a directory" >&2; exit 73; fi
-  [ -d "$1" ] || (umask 022; mkdir -p -- "$1")
-  for old in "$1/.$2.etcd-flows-"????????; do [ ! -e "$old" ] || rm -f -- "$old"; done
-  t=$(mktemp -- "$1/.$2.etcd-flows-XXXXXXXX")
-  head -c "$3" >"$t"
-  if [ "$(stat -c %s -- "$t")" -ne "$3" ]; then echo "the input ended inside $1/$2" >&2; exit 74; fi
-  [ "$uid" -ne 0 ] || chown -- "$5" "$t"
-  chmod -- "$4" "$t"
-  sync -- "$t"
-  mv -fT -- "$t" "$1/$2"
-  t=
-  sync -- "$1"
-}
-"""
+_WRITE_FILE_SCRIPT = load_script(__file__, "write_file.sh")
 
 
 def build_write_files_script(files: Sequence[FileWrite]) -> str:
@@ -182,7 +180,7 @@ def build_write_files_script(files: Sequence[FileWrite]) -> str:
     Raises:
         InputError: A path is not absolute, not normalized, or contains a newline.
     """
-    return _PUT + "".join(_call(file) for file in files)
+    return _WRITE_FILE_SCRIPT + "".join(_call(file) for file in files)
 
 
 def _call(file: FileWrite) -> str:

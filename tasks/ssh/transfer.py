@@ -27,7 +27,7 @@ from tasks.ssh.compression import (
     choose_transfer_codec,
     compress_for_transfer,
 )
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput, Shell
 from tasks.ssh.validation import translate_parse_errors
 
@@ -143,22 +143,7 @@ sum() { if command -v openssl >/dev/null; then openssl dgst -sha256 -r; else sha
 sum_of() { got=$(sum <"$1"); echo "${got%% *}"; }
 """
 
-# Prints the size of the temporary file, or "done" if the file is complete. Deletes temporary files of other content.
-_BEGIN = r"""
-[ -d "$d" ] || (umask 022; mkdir -p -- "$d")
-if [ -f "$f" ] && [ "$(stat -c %s -- "$f")" -eq "$size" ]; then
-  if [ "$(sum_of "$f")" = "$sum" ]; then echo done; exit 0; fi
-fi
-for old in "${p%????????}"????????; do [ "$old" = "$p" ] || [ ! -e "$old" ] || rm -f -- "$old"; done
-there=0; [ ! -f "$p" ] || there=$(stat -c %s -- "$p")
-free=$(df --output=avail -B1 -- "$d" | tail -n 1)
-if [ "$((size - there))" -gt "$free" ]; then
-  echo "$f needs $((size - there)) bytes more, there are $free free on $(df --output=target -- "$d" | tail -n 1)" >&2
-  exit 73
-fi
-echo "$there"
-for name in {packers}; do if command -v "$name" >/dev/null; then echo "$name"; fi; done
-"""
+_BEGIN_UPLOAD_SCRIPT = load_script(__file__, "begin_upload.sh")
 
 _RANGE = r"""
 {unpack}dd of="$p" bs={block} seek={offset} oflag=seek_bytes conv=notrunc iflag=fullblock status=none
@@ -201,7 +186,8 @@ class _Sending:
                 self.patience.wait_or_raise(error)
 
     def _there(self) -> int:
-        script = self.place.words + _SUM + _BEGIN.replace("{packers}", " ".join(TRANSFER_CODECS if self.pack else ()))
+        codecs = shell_assignments(codecs=" ".join(TRANSFER_CODECS if self.pack else ()))
+        script = self.place.words + codecs + _SUM + _BEGIN_UPLOAD_SCRIPT
         limit, what = timeout_for_bytes(self.place.bytes), f"checking {self.place.remote}"
         said, *there = self.patience.run(lambda: self.shell.run(script, timeout=limit, what=what)).text.split("\n")
         if said == "done":

@@ -23,29 +23,11 @@ from tasks.pki.plan import WriteCertificates, issue_and_write_certificates
 from tasks.snapshots.verify.remote_scratch import RemoteScratchDir
 from tasks.snapshots.verify.temporary_member import temporary_member_timeout
 from tasks.ssh.errors import find_failure_in_log
-from tasks.ssh.scripts import FileWrite, shell_assignments
+from tasks.ssh.scripts import FileWrite, load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput
 from tasks.upgrades.plan import rewrite_voters_script
 
-# The loopback device of a new network namespace gets the members' addresses. The kernel ends all processes in it when
-# the first one ends, which ends with `unshare`.
-_NETWORK = """
-echo "127.0.0.1 localhost
-$names" >"$place/hosts"
-init='mount --bind "$0/hosts" /etc/hosts
-ip link set lo up
-for address; do ip address replace "$address" dev lo; done
-: >"$0/up"
-while :; do sleep 5; done'
-set -- --net --mount --pid --fork --kill-child --mount-proc sh -euc "$init" "$place/" "$@"
-[ "$(id -u)" -eq 0 ] || set -- --map-root-user "$@"
-nohup unshare "$@" </dev/null >"$place/network" 2>&1 &
-echo "$!" >"$place/pid"
-until [ -e "$place/up" ]; do
-  kill -0 "$!" 2>/dev/null || { cat "$place/network" >&2; exit 1; }
-  sleep 0.05
-done
-"""
+_CREATE_NETWORK_SCRIPT = load_script(__file__, "create_network.sh")
 
 #: Command line before a quoted script, to run it in the network.
 ENTER_SANDBOX_COMMAND = """
@@ -104,7 +86,7 @@ def create_sandbox_network(there: RemoteScratchDir, cluster: Cluster) -> dict[st
     named = dict.fromkeys(address for host in cluster.hosts for address in (host.address, host.peer_address))
     addresses = {name: name if is_ip_address(name) else f"127.77.0.{number}" for number, name in enumerate(named, 1)}
     names = "".join(f"{ip} {name}\n" for name, ip in addresses.items() if name != ip)
-    script = f"{shell_assignments(names=names)}set -- {shlex.join(addresses.values())}\n{_NETWORK}"
+    script = f"{shell_assignments(names=names)}set -- {shlex.join(addresses.values())}\n{_CREATE_NETWORK_SCRIPT}"
     there.run(script, "creating a network for the copies")
     return addresses
 

@@ -11,6 +11,7 @@ start() {  # NAME
   cp "$manifests/$1.yaml" "$manifest"
   image=/srv/images/$(sed -n 's/^ *image: .*\///p' "$manifest")
   mkdir -p "$log"
+  # shellcheck disable=SC2046 # one word for each argument
   set -- "pod-$1" $(sed -n '/^  - command:/,/^    [^-]/s/^    - //p' "$manifest")
   unit=$1
   shift
@@ -18,6 +19,7 @@ start() {  # NAME
     program=$1
     shift
     set -- -p RootDirectory="$image" -p MountAPIVFS=yes "/usr/local/bin/$program" "$@"
+    # shellcheck disable=SC2013 # these paths have no spaces
     for path in $(sed -n 's/^      path: \(.*[^z]\)$/\1/p' "$manifest" | grep ^/); do
       mkdir -p "$path"
       set -- -p BindPaths="$path" "$@"

@@ -26,7 +26,7 @@ from tasks.etcd.members import (
     HashKV,
     MemberListEntry,
     MemberStatus,
-    etcdctl_command,
+    etcdctl_function,
     last_error_line,
     parse_hashkv,
     parse_member_list,
@@ -35,7 +35,7 @@ from tasks.etcd.members import (
 from tasks.output.units import format_size
 from tasks.pki.client import ClientCertPaths
 from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput, Shell, open_shell
 from tasks.ssh.transfer import pull_file, timeout_for_bytes
 from tasks.ssh.validation import translate_parse_errors
@@ -239,41 +239,19 @@ def capture_snapshot_over_ssh(
                 shell.run(f"rm -rf -- {shlex.quote(place)}", what="removing the snapshot from the host")
 
 
-# The second status is read after the first bytes, so its revision is the upper bound of the snapshot's. Only the
-# timeout of the whole command limits the save.
-_SAVE = r"""
-now=$(date +%s)
-for old in "$records"/capture-*; do
-  [ -d "$old" ] || continue
-  seen=$(stat -c %Y -- "$old" "$old"/* 2>/dev/null | sort -n | tail -n 1)
-  [ "$((now - seen))" -lt "$stale" ] || rm -rf -- "$old"
-done
-mkdir -p -- "$place"
-free=$(df --output=avail -B1 -- "$place" | tail -n 1)
-if [ "$free" -lt "$needed" ]; then echo "$free" >&2; exit 73; fi
-$ctl endpoint status -w json || exit 1
-echo ----
-said=$($hash ) && echo "$said" || echo
-echo ----
-$ctl member list -w json || echo
-echo ----
-$ctl --command-timeout=24h snapshot save "$place/snapshot.db" >"$place/said" 2>&1 & saving=$!
-while kill -0 "$saving" 2>/dev/null && [ ! -s "$place/snapshot.db.part" ]; do sleep 0.05; done
-$ctl endpoint status -w json || echo
-wait "$saving" || { cat "$place/said" >&2; exit 1; }
-echo ----
-stat -c %s -- "$place/snapshot.db"
-"""
+_SAVE_SNAPSHOT_SCRIPT = load_script(__file__, "save_snapshot.sh")
 
 
 def _script(host: Host, place: str, db_bytes: int) -> str:
-    ctl = etcdctl_command(host)
     needed = str(disk_bytes_for_capture(db_bytes))
     words = shell_assignments(
-        records=host.paths.record_dir, place=place, needed=needed, stale=str(STALE_CAPTURE_SECONDS)
+        records=host.paths.record_dir,
+        place=place,
+        needed=needed,
+        stale=str(STALE_CAPTURE_SECONDS),
+        with_hash="yes" if db_bytes <= MAX_HASHED_BYTES else "",
     )
-    hashed = "$ctl --command-timeout=120s endpoint hashkv -w json" if db_bytes <= MAX_HASHED_BYTES else "echo"
-    return words + _SAVE.replace("$hash ", f"{hashed} ").replace("$ctl ", f"{ctl} ")
+    return words + etcdctl_function(host) + _SAVE_SNAPSHOT_SCRIPT
 
 
 def disk_bytes_for_capture(db_bytes: int) -> int:

@@ -17,7 +17,7 @@ from tasks.etcd.install import InstallRelease, install_etcd_release
 from tasks.etcd.worker_tools import fetch_etcd_release
 from tasks.output.units import format_size
 from tasks.snapshots.verify.temporary_member import MIN_READ_BYTES_PER_SECOND
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput, Shell, open_shell
 from tasks.ssh.transfer import timeout_for_bytes
 
@@ -46,25 +46,7 @@ while sleep 5; do
 done
 {_REMOVE}"""
 
-# Directories without a watchdog are from before a reboot, or their watchdog is just removing them.
-_MAKE = """
-mkdir -p -- "$parent"
-for old in "$parent"/etcd-flows-drill-*; do
-  [ -d "$old" ] && [ -O "$old" ] || continue
-  if ! tr '\\0' ' ' 2>/dev/null <"/proc/$(cat "$old/watch" 2>/dev/null)/cmdline" | grep -q "drill-watch $old "; then
-    rm -rf -- "$old"
-  fi
-done
-free=$(df --output=avail -B1 -- "$parent" | tail -n 1)
-echo "$free"
-[ "$free" -ge "$needed" ] || exit 0
-place=$(mktemp -d -- "$parent/etcd-flows-drill-XXXXXXXXXX")
-: >"$place/beat"
-nohup sh -c "$watch" drill-watch "$place" "$patience" </dev/null >/dev/null 2>&1 &
-echo "$!" >"$place/watch"
-echo "$place"
-uname -m
-"""
+_CREATE_SCRATCH_DIR_SCRIPT = load_script(__file__, "create_scratch_dir.sh")
 
 
 class RemoteScratchDir:
@@ -114,7 +96,9 @@ def remote_scratch_directory(
     silence = _SILENCE + data_bytes // MIN_READ_BYTES_PER_SECOND
     words = shell_assignments(parent=where.directory, needed=str(needed), patience=str(silence), watch=_WATCH)
     with open_shell(where.host) as shell:
-        free, *made = shell.run(words + _MAKE, what="creating a directory for the drill").text.splitlines()
+        free, *made = shell.run(
+            words + _CREATE_SCRATCH_DIR_SCRIPT, what="creating a directory for the drill"
+        ).text.splitlines()
         if not made:
             raise SnapshotError(
                 f"{where.directory} has {format_size(int(free))} free, {format_size(needed)} is needed (for {purpose})",

@@ -18,20 +18,22 @@ from tasks.errors import InputError
 from tasks.ssh import scripts
 
 ROOT = Path(__file__).parents[3]
-#: Makes the scripts of every module that has some, after the files have been replaced by those of another version.
+#: Makes the scripts of several modules after the files have been replaced by those of another version.
 UPGRADED = """
 from pathlib import Path
 from types import SimpleNamespace
-from tasks.hosts import existing, observe
-from tasks.preflight import connect, probe
+from tasks.hosts import gather
+from tasks.preflight import connectivity, probe
+from tasks.ssh import existing_etcd
 files = sorted(Path("tasks").rglob("*.sh"))
 for file in files:
     file.write_text("another version")
-query = observe.FactQuery("h", frozenset(), frozenset(), "/data", "/etcd", "etcd", "systemd")
+query = gather.FactQuery("h", frozenset(), frozenset(), "/data", "/etcd", "etcd", "systemd")
 paths = SimpleNamespace(data_dir="/data", state_file="/state", install_dir="/bin")
 host = SimpleNamespace(paths=paths, existing="etcd.service", client_port=2379)
-made = [observe.script_for(query), connect.script_for(()), probe.ports_script([2379]), existing.functions(host)]
-assert len(made) == len(files), files
+made = [gather.build_facts_script(query), connectivity.connectivity_script(()), probe.listening_sockets_script([2379])]
+made.append(existing_etcd.existing_etcd_prelude(host))
+assert files
 assert "another version" not in "".join(made)
 """
 

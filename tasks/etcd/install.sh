@@ -1,0 +1,32 @@
+# shellcheck shell=sh
+# Installs a release from the tarball on standard input; runs after versions.sh. Arguments: the programs' paths in the
+# tarball. install.py explains the exit codes.
+# Versions other than the current and the new one are removed. The new programs are created next to their destination,
+# so that one rename replaces each; a running etcd keeps the file that it was started from. sync(1) with a file name is
+# fsync(2). The worker has verified the tarball's checksum; SSH and gzip detect damage in transfer.
+: "${dir?}" "${version?}" "${size?}" "${need?}" "${receipt?}"
+
+now=$(readlink etcd) || now=
+for entry in .etcd-flows-* etcd-v*; do [ "$entry" = "${now%/etcd}" ] || rm -rf -- "$entry"; done
+keep
+stage=$(mktemp -d -- "$dir/.etcd-flows-XXXXXXXXXX") || exit 41
+# shellcheck disable=SC2154 # the trap itself sets c
+trap 'c=$?; rm -rf -- "$stage"; exit "$c"' EXIT
+trap 'exit 143' HUP INT TERM
+free=$(df --output=avail -B1 -- "$stage" | tail -n 1)
+if [ "$free" -lt "$need" ]; then echo "$free bytes are free, $need are needed"; exit 42; fi
+head -c "$size" | tar -xzf - --no-same-owner -C "$stage" -- "$@" || exit 43
+cd -- "$stage" || exit
+for member; do [ -f "${member##*/}" ] || mv -- "$member" .; done
+chmod 0755 etcd etcdctl etcdutl
+[ "$(id -u)" -ne 0 ] || chown 0:0 etcd etcdctl etcdutl
+sync -- etcd etcdctl etcdutl || exit 45
+runs=$(./etcd --version | head -n 1) || true
+[ "$runs" = "etcd Version: $version" ] || { echo "etcd --version printed: $runs"; exit 46; }
+printf '%s\n' "$receipt" >release.json || exit 45
+sync -- release.json
+into=$dir/etcd-v$version
+mkdir -p -- "$into"
+for name in etcdutl etcdctl etcd release.json; do mv -fT -- "$name" "$into/$name"; done
+sync -- "$into" "$dir" || exit 45
+cd -- "$dir" || exit

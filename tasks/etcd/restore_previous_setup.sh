@@ -1,0 +1,19 @@
+# shellcheck shell=sh
+# Stops our unit and puts back the files that were copied to $kept; needs existing.sh and the function stop. Arguments:
+# our files, which are removed unless the previous setup had them.
+: "${kept?}" "${head?}" "${unit?}" "${our_unit?}" "${alias_file?}" "${etcd_state?}"
+
+! grep -qsF -- "$head" "$unit" || stop "$our_unit"
+for path; do [ -e "$kept$path" ] || [ -L "$kept$path" ] || rm -f -- "$path"; done
+rm -f -- "$unit.d/$alias_file"
+rmdir -- "$unit.d" 2>/dev/null || :
+(cd -- "$kept" && find . ! -type d) | while IFS= read -r path; do
+  path=${path#.}
+  (umask 022; mkdir -p -- "${path%/*}")
+  cp -aT --remove-destination -- "$kept$path" "$path.etcd-flows"
+  mv -fT -- "$path.etcd-flows" "$path"
+done
+sync
+systemctl daemon-reload
+# shellcheck source=/dev/null
+if [ -e "$etcd_state" ] && . "$etcd_state" && [ -d "$ETCD_DATA_DIR" ]; then etcd_link; fi

@@ -1,0 +1,28 @@
+# shellcheck shell=sh
+# Reloads $unit if its process was started from the current unit file ($marker), and restarts it otherwise. Waits until
+# it is ready, then removes its releases other than $home. Needs the functions started_from and is_ready.
+: "${unit?}" "${marker?}" "${pending_file?}" "${seconds?}" "${release_prefix?}" "${home?}"
+
+mkdir -p -- "${pending_file%/*}"
+: >"$pending_file"
+systemctl daemon-reload
+systemctl -q enable "$unit"
+pid=$(systemctl show -p MainPID "$unit")
+pid=${pid#MainPID=}
+case $(readlink "/proc/$pid/exe" 2>/dev/null) in *' (deleted)') pid=0 ;; esac
+if [ "$(started_from "$pid")" = "$marker" ]; then
+  systemctl reload-or-restart "$unit"
+else
+  systemctl reset-failed "$unit" 2>/dev/null || true
+  systemctl restart "$unit"
+fi
+end=$(($(date +%s) + seconds))
+until is_ready && systemctl -q is-active "$unit"; do
+  if [ "$(date +%s)" -ge "$end" ]; then
+    echo "not ready in time; last log lines:" >&2
+    journalctl -u "$unit" -n 3 -o cat --no-pager 2>/dev/null | cut -c 1-300 >&2
+    exit 1
+  fi
+  sleep 0.5
+done
+for old in "${release_prefix:?}"*; do [ "$old" = "$home" ] || rm -rf -- "$old"; done
