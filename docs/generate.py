@@ -39,10 +39,10 @@ UNLOCKED = frozenset({"preflight-cluster", "prune-snapshots", "check-cluster", "
 
 def pages() -> dict[Path, str]:
     """All pages that are made, whole, by their place."""
-    flows = {HERE / "flows" / f"{each.flow.name}.md": _flow_page(each) for each in FLOWS}
-    made = {HERE / "cluster-file.md": cluster_file_page(), HERE / "events.md": _events_page()}
-    made[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
-    return {**made, HERE / "flows" / "README.md": _index(), **flows}
+    flows = {HERE / "flows" / f"{declaration.flow.name}.md": _flow_page(declaration) for declaration in FLOWS}
+    generated = {HERE / "cluster-file.md": cluster_file_page(), HERE / "events.md": _events_page()}
+    generated[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
+    return {**generated, HERE / "flows" / "README.md": _index(), **flows}
 
 
 def _runbook() -> str:
@@ -53,7 +53,7 @@ def _runbook() -> str:
         if heading.type == "heading_open":
             heading.attrSet("id", text.content.lower())
         if text.type == "inline":
-            text.children = [each for each in text.children or () if not each.type.startswith("link_")]
+            text.children = [child for child in text.children or () if not child.type.startswith("link_")]
     body = parser.renderer.render(tokens, parser.options, {})
     style = "body{max-width:45em;margin:auto;padding:1em;font:16px/1.5 sans-serif}pre{overflow:auto}"
     return (
@@ -130,11 +130,11 @@ def _events_page() -> str:
     rows = [(f"`{EVENT_NAME_PREFIX}{name}`", when, payload) for name, (when, payload) in EVENT_DESCRIPTIONS.items()]
     told_of = [
         (
-            each.name.removeprefix(OURS),
-            _when(each),
-            each.subject or getattr(each.actions[0], "message", ""),
+            automation.name.removeprefix(OURS),
+            _when(automation),
+            automation.subject or getattr(automation.actions[0], "message", ""),
         )
-        for each in (*crash_automations(), *APPROVAL_AUTOMATIONS)
+        for automation in (*crash_automations(), *APPROVAL_AUTOMATIONS)
     ]
     told_of += [(name, f"`{event}`", subject) for name, event, subject, _ in EVENT_NOTIFICATIONS]
     parts = [
@@ -152,14 +152,14 @@ def _events_page() -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _when(each: AutomationSpec) -> str:
-    if each.trigger.within:
-        return f"no event of the run for {format_duration(each.trigger.within.total_seconds())}"
-    return f"`{min(each.trigger.expect)}`"
+def _when(automation: AutomationSpec) -> str:
+    if automation.trigger.within:
+        return f"no event of the run for {format_duration(automation.trigger.within.total_seconds())}"
+    return f"`{min(automation.trigger.expect)}`"
 
 
 def _index() -> str:
-    rows = [(f"[{each.flow.name}]({each.flow.name}.md)", _summary(each)) for each in FLOWS]
+    rows = [(f"[{declaration.flow.name}]({declaration.flow.name}.md)", _summary(declaration)) for declaration in FLOWS]
     head = (
         "# The flows\n\nEach flow is a command and a deployment. You can start it from the command line, from a form "
         "in Prefect's UI, or through the API.\n\n"
@@ -202,8 +202,10 @@ def _options(declared: type[FlowOptions]) -> Iterator[str]:
         return
     command = main.commands[declared.flow.name]
     context = click.Context(command, info_name=command.name)
-    shown = {each.name: _shown(each, context) for each in command.params}
-    rows = [(shown.get(each.name, ""), f"`{each.name}`", _default(each), each.help) for each in declared.options()]
+    usage = {parameter.name: _shown(parameter, context) for parameter in command.params}
+    rows = [
+        (usage.get(option.name, ""), f"`{option.name}`", _default(option), option.help) for option in declared.options()
+    ]
     yield "## Options"
     yield as_markdown_rows(("command line", "form and API", "default", "meaning"), rows)
 

@@ -68,15 +68,15 @@ class Site:
     @property
     def environ(self) -> dict[str, str]:
         """Of the command line."""
-        here = {"ETCD_FLOWS_CLUSTERS": str(self.directory / "clusters"), "HOME": str(self.directory)}
-        return {**os.environ, **here, "XDG_STATE_HOME": str(self.directory / "state")}
+        places = {"ETCD_FLOWS_CLUSTERS": str(self.directory / "clusters"), "HOME": str(self.directory)}
+        return {**os.environ, **places, "XDG_STATE_HOME": str(self.directory / "state")}
 
     def run(self, *words: str) -> str:
         """The command line; returns what it printed."""
-        done = subprocess.run([*CLI, *words], env=self.environ, capture_output=True, text=True, check=False)  # noqa: S603
-        if done.returncode:
-            raise RuntimeError(f"{words}: {done.stdout}{done.stderr}")
-        return done.stdout
+        result = subprocess.run([*CLI, *words], env=self.environ, capture_output=True, text=True, check=False)  # noqa: S603
+        if result.returncode:
+            raise RuntimeError(f"{words}: {result.stdout}{result.stderr}")
+        return result.stdout
 
     def ask(self, path: str, body: Any = None) -> Any:
         """Prefect's API; on SQLite it answers 503 while its database is busy."""
@@ -102,14 +102,14 @@ class Site:
 def site() -> Iterator[Site]:
     """A cluster that serves, with a backup, a drill and a check behind it, as people find it on a usual day."""
     directory = Path(tempfile.mkdtemp(prefix="efl-", dir="/tmp"))
-    made = Site(directory, free_port())
+    running_site = Site(directory, free_port())
     server = None
     try:
         describe(directory)
         with (directory / "serve.log").open("wb") as log:
             server = subprocess.Popen(  # noqa: S603
-                [*CLI, "serve", "--port", str(made.port)],
-                env=made.environ,
+                [*CLI, "serve", "--port", str(running_site.port)],
+                env=running_site.environ,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -118,7 +118,7 @@ def site() -> Iterator[Site]:
             if server.poll() is not None:
                 raise RuntimeError((directory / "serve.log").read_text())
             time.sleep(0.5)
-        yield made
+        yield running_site
     finally:
         if server is not None and server.poll() is None:
             server.send_signal(signal.SIGTERM)
@@ -179,21 +179,21 @@ class Pictures:
 
     def artifact(self, key: str) -> None:
         """The newest with this key."""
-        wanted = {"artifacts": {"key": {"any_": [key]}}, "sort": "CREATED_DESC", "limit": 1}
-        self.go(f"artifacts/artifact/{self.site.ask('/artifacts/filter', wanted)[0]['id']}")
+        query = {"artifacts": {"key": {"any_": [key]}}, "sort": "CREATED_DESC", "limit": 1}
+        self.go(f"artifacts/artifact/{self.site.ask('/artifacts/filter', query)[0]['id']}")
 
     def run_in(self, *states: str) -> dict[str, Any]:
         """Wait for the newest restore to be in one of these states; returns the run."""
-        wanted = {"flows": {"name": {"any_": ["disaster-restore"]}}, "sort": "START_TIME_DESC", "limit": 1}
+        query = {"flows": {"name": {"any_": ["disaster-restore"]}}, "sort": "START_TIME_DESC", "limit": 1}
         until = time.monotonic() + 300
         while time.monotonic() < until:
-            for run in self.site.ask("/flow_runs/filter", wanted):
+            for run in self.site.ask("/flow_runs/filter", query):
                 if run["state_type"] in {"FAILED", "CRASHED"} - set(states):
                     raise RuntimeError(run["state"]["message"])
                 if run["state_type"] in states:
                     return dict(run)
             time.sleep(1)
-        raise RuntimeError(f"no restore is in {states}: {self.site.ask('/flow_runs/filter', wanted)}")
+        raise RuntimeError(f"no restore is in {states}: {self.site.ask('/flow_runs/filter', query)}")
 
     def answer_form(self, run: str) -> Locator:
         """The form with which a paused run asks for the cluster's name."""
@@ -244,7 +244,7 @@ def restore(pictures: Pictures) -> None:
 
 def main() -> None:
     """Retake all pictures."""
-    with site() as here, sync_playwright() as playwright:
+    with site() as running_site, sync_playwright() as playwright:
         for words in (
             ("bootstrap-cluster",),
             ("snapshot-backup", "-p", "reason=before the upgrade"),
@@ -254,12 +254,12 @@ def main() -> None:
             ("snapshot-backup",),
             ("check-cluster",),
         ):
-            here.run("trigger", words[0], CLUSTER, *words[1:])
+            running_site.run("trigger", words[0], CLUSTER, *words[1:])
         browser = playwright.chromium.launch(
             executable_path=os.environ.get("CHROMIUM") or shutil.which("chromium"),
             args=["--no-sandbox", "--disable-gpu", "--disable-background-networking"],
         )
-        pictures = Pictures(here, browser.new_page(viewport={"width": WIDTH, "height": HEIGHT}))
+        pictures = Pictures(running_site, browser.new_page(viewport={"width": WIDTH, "height": HEIGHT}))
         pictures.log_in()
         pictures.go("deployments")
         pictures.take("ui-deployments", f"{CLUSTER}-check-cluster")

@@ -105,8 +105,8 @@ def _not_run(reporter: pytest.TerminalReporter) -> dict[str, int]:
     counts: dict[str, int] = {}
     for report in reporter.stats.get("skipped", []):
         text = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
-        _, found, reason = text.partition(NOT_RUN)
-        if found:
+        _, marker, reason = text.partition(NOT_RUN)
+        if marker:
             counts[reason] = counts.get(reason, 0) + 1
     return counts
 

@@ -68,7 +68,7 @@ def _choice(name: str, label: str, chooser: str, *, several: bool = False) -> bu
 
 
 def _rendered(board: Board) -> str:
-    made = (
+    dashboard = (
         builders.Dashboard(board.title)
         .uid(board.name)
         .description(board.description)
@@ -88,14 +88,14 @@ def _rendered(board: Board) -> str:
         .with_variable(_choice("cluster", "Cluster", f'{{job="{ETCD_SCRAPE_JOB}"}}'))
     )
     if board.choose != "none":
-        made = made.with_variable(
+        dashboard = dashboard.with_variable(
             _choice("member", "Member", promql_selector("$cluster"), several=board.choose == "some")
         )
     for heading, panels in board.sections:
-        made = made.with_row(builders.Row(heading))
+        dashboard = dashboard.with_row(builders.Row(heading))
         for panel in panels:
-            made = made.with_panel(panel)
-    built = made.build()
+            dashboard = dashboard.with_panel(panel)
+    built = dashboard.build()
     for number, placed in enumerate(built.panels or [], 1):
         placed.id_val = number
     # What the library says of intervals in every variable is unknown to Grafana's own schema.

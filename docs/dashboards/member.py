@@ -57,7 +57,7 @@ def _now() -> Sequence[Panel]:
             "Its version.",
             "none",
             Query(f"etcd_server_version{chosen()}", "{{server_version}}"),
-            shown=BigValueTextMode.NAME,
+            text_mode=BigValueTextMode.NAME,
         ),
         number(
             "Uptime",

@@ -63,7 +63,7 @@ def _now() -> Sequence[Panel]:
             "none",
             Query(f"etcd_server_is_leader{members()} == 1"),
             empty="no leader",
-            shown=BigValueTextMode.NAME,
+            text_mode=BigValueTextMode.NAME,
         ),
         number(
             "Elections within an hour",

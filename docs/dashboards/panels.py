@@ -84,8 +84,8 @@ def _target(query: Query, number: int, kind: PromQueryFormat, *, instant: bool) 
 
 
 def _thresholds(steps: Steps) -> builders.ThresholdsConfig:
-    found = [models.Threshold(value, color) for value, color in steps]
-    return builders.ThresholdsConfig().mode(models.ThresholdsMode.ABSOLUTE).steps(found)
+    thresholds = [models.Threshold(value, color) for value, color in steps]
+    return builders.ThresholdsConfig().mode(models.ThresholdsMode.ABSOLUTE).steps(thresholds)
 
 
 def _mappings(texts: Mapping[str, tuple[str, str]]) -> list[models.ValueMapping]:
@@ -121,8 +121,8 @@ def lines(
         panel = panel.with_target(_target(query, number, PromQueryFormat.TIME_SERIES, instant=False))
         if query.dashed:
             style = {"fill": "dash", "dash": [8, 8]}
-            found = [("custom.lineStyle", style), ("color", {"mode": "fixed", "fixedColor": RED})]
-            limits = [models.DynamicConfigValue(name, value) for name, value in found]
+            properties = [("custom.lineStyle", style), ("color", {"mode": "fixed", "fixedColor": RED})]
+            limits = [models.DynamicConfigValue(name, value) for name, value in properties]
             panel = panel.override_by_query(chr(ord("A") + number), limits)
     return panel
 
@@ -137,7 +137,7 @@ def number(
     steps: Steps = PLAIN,
     texts: Mapping[str, tuple[str, str]] | None = None,
     empty: str = NOT_SCRAPED,
-    shown: common.BigValueTextMode = common.BigValueTextMode.AUTO,
+    text_mode: common.BigValueTextMode = common.BigValueTextMode.AUTO,
 ) -> Panel:
     """How something is now; several series side by side."""
     return (
@@ -145,7 +145,7 @@ def number(
         .thresholds(_thresholds(steps))
         .mappings(_mappings(texts or {}))
         .graph_mode(common.BigValueGraphMode.NONE)
-        .text_mode(shown)
+        .text_mode(text_mode)
         .reduce_options(common_builders.ReduceDataOptions().values(False).calcs(["lastNotNull"]))
         .with_target(_target(query, 0, PromQueryFormat.TIME_SERIES, instant=True))
     )
@@ -214,24 +214,28 @@ def rows(
         labels: Further labels that are shown, with their headings.
     """
     names = {key: key, **(labels or {})}
-    values = {f"Value #{chr(ord('A') + n)}" if len(columns) > 1 else "Value": one for n, one in enumerate(columns)}
+    values = {
+        f"Value #{chr(ord('A') + n)}" if len(columns) > 1 else "Value": value_column
+        for n, value_column in enumerate(columns)
+    }
     panel = _begun(table.Panel(), title, description, "none", empty, width, 7)
     for n, column in enumerate(columns):
         panel = panel.with_target(_target(Query(column.query, ""), n, PromQueryFormat.TABLE, instant=True))
         if not column.title:
             continue
-        found = [models.DynamicConfigValue("unit", column.unit)]
+        properties = [models.DynamicConfigValue("unit", column.unit)]
         if column.texts:
-            found.append(models.DynamicConfigValue("mappings", _mappings(column.texts)))
-        panel = panel.override_by_name(column.title, found)
+            properties.append(models.DynamicConfigValue("mappings", _mappings(column.texts)))
+        panel = panel.override_by_name(column.title, properties)
     if len(columns) > 1:
         joined = {"byField": key, "mode": "outer"}
         panel = panel.with_transformation(models.DataTransformerConfig("joinByField", options=joined))
     hidden = ["Time", *(f"Time {n}" for n in range(1, len(columns) + 1))]
-    hidden += [name for name, one in values.items() if not one.title]
+    hidden += [name for name, value_column in values.items() if not value_column.title]
     organized = {
         "excludeByName": dict.fromkeys(hidden, True),
         "indexByName": {name: n for n, name in enumerate([*names, *values])},
-        "renameByName": names | {name: one.title for name, one in values.items() if one.title},
+        "renameByName": names
+        | {name: value_column.title for name, value_column in values.items() if value_column.title},
     }
     return panel.with_transformation(models.DataTransformerConfig("organize", options=organized))

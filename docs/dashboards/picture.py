@@ -56,16 +56,18 @@ def panel(board: str, title: str, cluster: str, ask: Callable[[str, str], Mappin
     Args:
         ask: Takes a query and the legend of its series.
     """
-    (found,) = (
-        each for each in json.loads(read_grafana_dashboards()[f"{board}.json"])["panels"] if each["title"] == title
+    (definition,) = (
+        candidate
+        for candidate in json.loads(read_grafana_dashboards()[f"{board}.json"])["panels"]
+        if candidate["title"] == title
     )
     values = {"cluster": cluster, "member": ".+", "__rate_interval": "30s"}
     series: dict[str, Series] = {}
-    for target in found["targets"]:
+    for target in definition["targets"]:
         expr = re.sub(r"\$(\w+)", lambda name: values[name[1]], target["expr"])
         if "{" in expr:  # a limit is no measurement
             series |= ask(expr, target.get("legendFormat", ""))
-    return Drawn(title, found["fieldConfig"]["defaults"]["unit"], series)
+    return Drawn(title, definition["fieldConfig"]["defaults"]["unit"], series)
 
 
 def asking(url: str, begin: float, end: float) -> Callable[[str, str], Mapping[str, Series]]:
@@ -75,12 +77,12 @@ def asking(url: str, begin: float, end: float) -> Callable[[str, str], Mapping[s
         words = {"query": expr, "start": f"{begin}", "end": f"{end}", "step": f"{(end - begin) / _POINTS}"}
         address = f"{url}/api/v1/query_range?{urllib.parse.urlencode(words)}"
         with urllib.request.urlopen(address, timeout=30) as answer:  # noqa: S310 - whoever calls this names it
-            found = json.load(answer)["data"]["result"]
+            results = json.load(answer)["data"]["result"]
 
         def name(labels: Mapping[str, str]) -> str:
             return re.sub(r"{{(\w+)}}", lambda label: labels.get(label[1], ""), legend)
 
-        values = {name(one["metric"]): [(at, float(value)) for at, value in one["values"]] for one in found}
+        values = {name(result["metric"]): [(at, float(value)) for at, value in result["values"]] for result in results}
         return {text: [pair for pair in pairs if not math.isnan(pair[1])] for text, pairs in values.items()}
 
     return ask
@@ -96,27 +98,27 @@ def draw(panels: Sequence[Drawn], title: str, begin: float, end: float) -> str:
         f'<rect width="{width}" height="{height}" fill="#ffffff"/>',
         f'<text x="{_LEFT / 2:.0f}" y="22" font-size="14" font-weight="bold">{escape(title)}</text>',
     ]
-    for number, one in enumerate(panels):
+    for number, chart in enumerate(panels):
         x, y = number % _ACROSS * _WIDTH, 34 + number // _ACROSS * _HEIGHT
-        parts += [f'<g transform="translate({x} {y})">', *_panel(one, begin, end), "</g>"]
+        parts += [f'<g transform="translate({x} {y})">', *_panel(chart, begin, end), "</g>"]
     return "\n".join([*parts, "</svg>", ""])
 
 
-def _panel(one: Drawn, begin: float, end: float) -> Iterator[str]:
+def _panel(chart: Drawn, begin: float, end: float) -> Iterator[str]:
     right, bottom = _WIDTH - _RIGHT, _HEIGHT - _BOTTOM
-    top = _round_up(max((value for pairs in one.series.values() for _, value in pairs), default=1.0))
-    yield f'<text x="{_LEFT}" y="18" font-size="12" font-weight="bold">{escape(one.title)}</text>'
+    top = _round_up(max((value for pairs in chart.series.values() for _, value in pairs), default=1.0))
+    yield f'<text x="{_LEFT}" y="18" font-size="12" font-weight="bold">{escape(chart.title)}</text>'
     for share in (0, 0.5, 1):
         y = bottom - share * (bottom - _TOP)
         yield f'<line x1="{_LEFT}" y1="{y:.0f}" x2="{right}" y2="{y:.0f}" stroke="{_FAINT}"/>'
-        yield f'<text x="{_LEFT - 6}" y="{y + 3:.0f}" text-anchor="end">{_shown(share * top, one.unit)}</text>'
+        yield f'<text x="{_LEFT - 6}" y="{y + 3:.0f}" text-anchor="end">{_shown(share * top, chart.unit)}</text>'
     for at, anchor, x in ((begin, "start", _LEFT), (end, "end", right)):
         clock = time.strftime("%H:%M:%S", time.gmtime(at))
         yield f'<text x="{x}" y="{bottom + 13}" text-anchor="{anchor}">{clock}</text>'
-    names = sorted(one.series)
+    names = sorted(chart.series)
     for number, name in enumerate(names):
         colour = _COLOURS[number % len(_COLOURS)]
-        for stretch in _stretches(one.series[name], 2.5 * (end - begin) / _POINTS):
+        for stretch in _stretches(chart.series[name], 2.5 * (end - begin) / _POINTS):
             pairs = " ".join(
                 f"{_LEFT + (at - begin) / (end - begin) * (right - _LEFT):.1f},"
                 f"{bottom - value / top * (bottom - _TOP):.1f}"
@@ -139,14 +141,14 @@ def _legend(names: Sequence[str], top: int) -> Iterator[str]:
 
 def _stretches(pairs: Series, gap: float) -> Iterator[Series]:
     """Where values are missing the line is broken."""
-    found: list[tuple[float, float]] = []
+    stretch: list[tuple[float, float]] = []
     for pair in pairs:
-        if found and pair[0] - found[-1][0] > gap:
-            yield found
-            found = []
-        found.append(pair)
-    if found:
-        yield found
+        if stretch and pair[0] - stretch[-1][0] > gap:
+            yield stretch
+            stretch = []
+        stretch.append(pair)
+    if stretch:
+        yield stretch
 
 
 def _round_up(value: float) -> float:
@@ -170,12 +172,12 @@ def main() -> None:
     parser.add_argument("file", type=Path)
     parser.add_argument("--minutes", type=float, default=5)
     parser.add_argument("--title", default="")
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     end = time.time()
-    begin = end - 60 * given.minutes
-    ask = asking(given.url.rstrip("/"), begin, end)
-    panels = [panel(board, title, given.cluster, ask) for board, title in PANELS]
-    given.file.write_text(draw(panels, given.title or f"etcd cluster {given.cluster}", begin, end))
+    begin = end - 60 * arguments.minutes
+    ask = asking(arguments.url.rstrip("/"), begin, end)
+    panels = [panel(board, title, arguments.cluster, ask) for board, title in PANELS]
+    arguments.file.write_text(draw(panels, arguments.title or f"etcd cluster {arguments.cluster}", begin, end))
 
 
 if __name__ == "__main__":

@@ -86,8 +86,8 @@ class Scene:
         for argv in commands:
             began = time.monotonic()
             child = subprocess.Popen(argv, env=self.environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
-            _, said = child.communicate()
-            assert child.returncode == 0, (argv, said.decode()[-2000:])
+            _, stderr = child.communicate()
+            assert child.returncode == 0, (argv, stderr.decode()[-2000:])
             wall += time.monotonic() - began
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
         cpu, rss = usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 1024
@@ -108,13 +108,13 @@ class Scene:
         argv = [sys.executable, "-c", code, "snapshot-backup", str(self.product.file), "--json"]
         began = time.monotonic()
         with Writer(self) as writer:
-            done = subprocess.run(argv, env=self.environment, capture_output=True, text=True, check=False)
+            result = subprocess.run(argv, env=self.environment, capture_output=True, text=True, check=False)
         wall = time.monotonic() - began
         self.written += writer.count
         self.stall = max(self.stall, writer.stall)
-        assert done.returncode == 0, done.stdout + done.stderr
-        peak = float(done.stderr.rsplit("peak ", 1)[1].split()[0])
-        report = json.loads(done.stdout)
+        assert result.returncode == 0, result.stdout + result.stderr
+        peak = float(result.stderr.rsplit("peak ", 1)[1].split()[0])
+        report = json.loads(result.stdout)
         held = float(report["held_seconds"])
         codec = report["stores"]["s3"]["compression"]
         self.figures.setdefault(f"{name} [{codec}]", []).append((wall, held, peak))

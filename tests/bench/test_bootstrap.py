@@ -51,14 +51,14 @@ def captured(host: LabHost) -> bytes:
     return (host.root / "root/made.tar").read_bytes()
 
 
-def floor(lab: Lab, hosts: list[LabHost], release: Path, made: dict[str, bytes]) -> None:
+def floor(lab: Lab, hosts: list[LabHost], release: Path, archives: dict[str, bytes]) -> None:
     tarball = release.read_bytes()
     script = FLOOR.replace("SIZE", str(len(tarball)))
 
     def push(host: LabHost) -> None:
         command = ["ssh", "-q", "-i", str(lab.client_key), "-o", "StrictHostKeyChecking=no"]
         command += ["-o", "UserKnownHostsFile=/dev/null", "-o", "BatchMode=yes", f"root@{host.address}", script]
-        subprocess.run(command, input=tarball + made[host.name], check=True, capture_output=True, timeout=120)
+        subprocess.run(command, input=tarball + archives[host.name], check=True, capture_output=True, timeout=120)
 
     with ThreadPoolExecutor(len(hosts)) as pool:
         list(pool.map(push, hosts))
@@ -94,9 +94,9 @@ def test_bootstrap(
             meter.took(lambda: subprocess.run(bare, env=product.environment(), check=True, capture_output=True))
         )
         assert_healthy(hosts)
-        made = {host.name: captured(host) for host in hosts}
+        archives = {host.name: captured(host) for host in hosts}
         hosts = lab.fresh(members, IMAGES)
-        least.append(Meter(hosts, prefect_server).took(partial(floor, lab, hosts, release, made)))
+        least.append(Meter(hosts, prefect_server).took(partial(floor, lab, hosts, release, archives)))
         hosts = lab.fresh(members, IMAGES)
         playbook.describe(hosts)
         meter = Meter(hosts, prefect_server)

@@ -52,8 +52,8 @@ def took(argv: list[str], directory: Path, environ: Mapping[str, str]) -> Timing
         return used.ru_utime + used.ru_stime
 
     before, began = cpu(), time.monotonic()
-    done = subprocess.run(argv, cwd=directory, env=environ, capture_output=True, text=True, check=False)
-    assert done.returncode in (0, 2, 3), done.stderr
+    result = subprocess.run(argv, cwd=directory, env=environ, capture_output=True, text=True, check=False)
+    assert result.returncode in (0, 2, 3), result.stderr
     return Timing(time.monotonic() - began, cpu() - before)
 
 
@@ -62,7 +62,7 @@ def test_commands(server: PrefectServer, etcd_release_dir: Path, tmp_path: Path)
         fill(members)
         members.run("snapshot-backup")
         alone = members.environment()
-        shown = alone | {"PREFECT_API_URL": server.url}
+        server_environ = alone | {"PREFECT_API_URL": server.url}
         file = members.root / "stock.db"
         stock = (
             f"{etcdctl_command(members.spec.host(NAMES[0]), timeout=60)} snapshot save {file} && zstd -q -f -3 {file}"
@@ -72,13 +72,13 @@ def test_commands(server: PrefectServer, etcd_release_dir: Path, tmp_path: Path)
         for words in COMMANDS:
             argv = [*CLI, words[0], str(members.file), *words[1:]]
             work[" ".join(words)] = lambda argv=argv: took(argv, members.root, alone)  # type: ignore[misc]
-            work[f"{' '.join(words)}, with a server"] = lambda argv=argv: took(argv, members.root, shown)  # type: ignore[misc]
-        found: dict[str, list[Timing]] = {name: [] for name in work}
+            work[f"{' '.join(words)}, with a server"] = lambda argv=argv: took(argv, members.root, server_environ)  # type: ignore[misc]
+        timings: dict[str, list[Timing]] = {name: [] for name in work}
         for _ in range(RUNS):
             for name, run in work.items():
-                found[name].append(run())
-    cpu = {name: median(one.cpu for one in values) for name, values in found.items()}
-    wall = {name: median(one.wall for one in values) for name, values in found.items()}
+                timings[name].append(run())
+    cpu = {name: median(timing.cpu for timing in values) for name, values in timings.items()}
+    wall = {name: median(timing.wall for timing in values) for name, values in timings.items()}
     print("\n\ncommand                                      CPU s   wall s   with a server: CPU    wall")
     for words in COMMANDS:
         name = " ".join(words)

@@ -165,20 +165,20 @@ def test_continuous_backup(make_members: Callable[..., list[Member]], tmp_path: 
     (entry,), segments = catalog.entries, catalog.segments
     moment = extend_entry_to_last_change(entry, segments)
 
-    def get(wanted: CatalogEntry) -> None:
-        download_snapshot(wanted, store, None, tmp_path / "fetched.db").path.unlink()
+    def get(catalog_entry: CatalogEntry) -> None:
+        download_snapshot(catalog_entry, store, None, tmp_path / "fetched.db").path.unlink()
 
     plain, rebuilt = seconds_of(lambda: get(entry)), seconds_of(lambda: get(moment))
     without, with_it = median(p99[False]), median(p99[True])
-    stored, each = sum(one.bytes for one in segments), writes / 2 / PAIRS / SECONDS
-    print(f"\n\ncontinuous backup of {size / 1e9:.2f} GB, {each:.0f} writes a second")
+    stored, writes_per_second = sum(segment.bytes for segment in segments), writes / 2 / PAIRS / SECONDS
+    print(f"\n\ncontinuous backup of {size / 1e9:.2f} GB, {writes_per_second:.0f} writes a second")
     print(f"  p99 of a write: {with_it * 1000:.2f} ms, {without * 1000:.2f} ms without: {with_it / without:.2f} x")
     print(f"  stored: {stored / 1e6:.1f} MB for {writes / 2 * 500 / 1e6:.1f} MB of new values")
     print(f"  CPU of the run: {100 * follower_cpu / (PAIRS * SECONDS):.0f}% of a core")
     print(f"  memory of the run: {memory / 1e6:.0f} MB")
     share = for_changes / for_snapshot
     print(f"  CPU of the member for {changes} changes (1%): {for_changes:.2f} s, {100 * share:.1f}% of a snapshot's")
-    longest = max(one.ended - one.began for one in segments)
+    longest = max(segment.ended - segment.began for segment in segments)
     print(f"  longest time between two stored pieces: {longest:.1f} s, at an interval of {INTERVAL:g} s")
     print(f"  fetching the snapshot: {plain[0]:.1f} s, CPU {plain[1]:.1f} s")
     print(f"  rebuilding the last moment: {rebuilt[0] / plain[0]:.2f} x that, CPU {rebuilt[1] / plain[1]:.2f} x")

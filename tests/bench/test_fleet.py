@@ -45,8 +45,8 @@ Run = dict[str, Any]
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Fleet]:
-    with fleet(tmp_path) as made:
-        yield made
+    with fleet(tmp_path) as running_fleet:
+        yield running_fleet
 
 
 def describe(site: Fleet, name: str, **settings: Any) -> Path:
@@ -64,12 +64,14 @@ def describe(site: Fleet, name: str, **settings: Any) -> Path:
 
 def deploy(site: Fleet) -> None:
     """For the first time, and after changes of one file."""
-    seconds, said = site.run("deploy", "--json")
-    print(f"\nfirst deploy, {len(json.loads(said)['deployments'])} deployments: {seconds:.0f} s")
+    seconds, output = site.run("deploy", "--json")
+    print(f"\nfirst deploy, {len(json.loads(output)['deployments'])} deployments: {seconds:.0f} s")
     for day, words in enumerate([(), (NAMES[0],)], 1):
         describe(site, NAMES[0], drill={"schedule": f"H H {day} * *"})
-        seconds, said = site.run("deploy", *words, "--json")
-        changed = [one["name"] for one in json.loads(said)["deployments"] if one["change"] != "keep"]
+        seconds, output = site.run("deploy", *words, "--json")
+        changed = [
+            deployment["name"] for deployment in json.loads(output)["deployments"] if deployment["change"] != "keep"
+        ]
         assert changed == [f"restore-drill/{NAMES[0]}"]
         print(f"{' '.join(('deploy', *words))} after a change of one file: {seconds:.1f} s")
 
@@ -102,7 +104,7 @@ def break_some(site: Fleet, runs: Sequence[Run]) -> dict[str, str]:
     # The kernel accepts connections that nobody reads, as it does for a frozen etcd.
     silent = [site.stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=4096)) for _ in range(3)]
     ways: dict[str, dict[str, Any]] = {
-        "hanging": {"endpoints": [f"https://127.0.0.1:{one.getsockname()[1]}" for one in silent]},
+        "hanging": {"endpoints": [f"https://127.0.0.1:{listener.getsockname()[1]}" for listener in silent]},
         "refusing": {"endpoints": [f"https://127.0.0.1:{port}" for port in free_ports(3)]},
         "invalid": {"endpoint": "misspelled"},
     }
@@ -198,8 +200,10 @@ def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
         assert run["state_type"] == ("FAILED" if cluster_of(run) in broken else "COMPLETED"), run["state"]
     idle(site)
 
-    seconds, said = site.run("status", "--json", code=1)
-    assert {one["cluster"] for one in json.loads(said)["clusters"] if one["state"] != "healthy"} == broken.keys()
+    seconds, output = site.run("status", "--json", code=1)
+    assert {
+        status["cluster"] for status in json.loads(output)["clusters"] if status["state"] != "healthy"
+    } == broken.keys()
     print(f"status: {seconds:.0f} s")
     lines = ask(site, "/artifacts/clusters/latest")["data"].partition("\n\n")[0].splitlines()[2:]
     assert lines[0].split()[1] in broken

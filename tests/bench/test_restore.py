@@ -93,9 +93,9 @@ class Scene:
 
     def measure(self, name: str, work: Callable[[], dict[str, float]]) -> None:
         """Do something, keep what it took, whole and by steps; then remove the data that it left behind."""
-        found: dict[str, float] = {}
-        self.took.setdefault(name, []).append(self.meter.took(lambda: found.update(work())))
-        for step, seconds in found.items():
+        step_seconds: dict[str, float] = {}
+        self.took.setdefault(name, []).append(self.meter.took(lambda: step_seconds.update(work())))
+        for step, seconds in step_seconds.items():
             self.phases.setdefault(name, {}).setdefault(step, []).append(seconds)
         assert_healthy(self.hosts)
         for host in self.hosts:

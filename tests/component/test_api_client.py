@@ -31,15 +31,15 @@ class Proxy:
 def proxy(tmp_path: Path) -> Iterator[Proxy]:
     key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"
     words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 1 -subj /CN=proxy -addext"
-    made = ["openssl", *words.split(), "subjectAltName=IP:127.0.0.1", "-keyout", str(key), "-out", str(certificate)]
-    subprocess.run(made, check=True, capture_output=True, timeout=60)
+    command = ["openssl", *words.split(), "subjectAltName=IP:127.0.0.1", "-keyout", str(key), "-out", str(certificate)]
+    subprocess.run(command, check=True, capture_output=True, timeout=60)
 
     broken: set[str] = set()
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            wanted = "Basic " + base64.b64encode(LOGIN.encode()).decode()
-            known = self.path == "/api/ready" or self.headers["authorization"] == wanted
+            expected_header = "Basic " + base64.b64encode(LOGIN.encode()).decode()
+            known = self.path == "/api/ready" or self.headers["authorization"] == expected_header
             self.send_response((503 if self.path in broken else 200) if known else 401)
             self.end_headers()
 
@@ -78,5 +78,5 @@ def test_the_command_line_asks_as_prefect_is_configured(proxy: Proxy, tmp_path: 
     )
     environ = {**os.environ, **settings, "PREFECT_API_AUTH_STRING": LOGIN}
     words = [sys.executable, "-c", script]
-    done = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=120, check=True)
-    assert done.stdout == "\n"
+    result = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=120, check=True)
+    assert result.stdout == "\n"

@@ -40,25 +40,25 @@ _STORY = (
 
 
 def _root(output: str) -> Path:
-    found = re.search(r"Everything is in (\S+?)[.,]?(?=\s|$)", output)
-    assert found, output
-    return Path(found[1])
+    match = re.search(r"Everything is in (\S+?)[.,]?(?=\s|$)", output)
+    assert match, output
+    return Path(match[1])
 
 
 def _processes_of(root: Path) -> list[str]:
     """Every process that mentions the demo's directory in its words, environment, program or working directory."""
-    mark, found = str(root).encode(), []
+    mark, processes = str(root).encode(), []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdecimal():
             continue
         try:
-            said = [(entry / name).read_bytes() for name in ("cmdline", "environ")]
-            said += [str((entry / name).readlink()).encode() for name in ("exe", "cwd")]
+            texts = [(entry / name).read_bytes() for name in ("cmdline", "environ")]
+            texts += [str((entry / name).readlink()).encode() for name in ("exe", "cwd")]
         except OSError:
             continue
-        if any(mark in text for text in said):
-            found.append(f"{entry.name} {said[0]!r}")
-    return found
+        if any(mark in text for text in texts):
+            processes.append(f"{entry.name} {texts[0]!r}")
+    return processes
 
 
 def test_the_whole_story() -> None:
@@ -67,9 +67,9 @@ def test_the_whole_story() -> None:
     run.stdout = as_written(run.stdout)
     position = 0
     for expected in _STORY:
-        found = re.compile(expected).search(run.stdout, position)
-        assert found, f"{expected!r} is missing, or not in its place:\n{run.stdout}"
-        position = found.end()
+        match = re.compile(expected).search(run.stdout, position)
+        assert match, f"{expected!r} is missing, or not in its place:\n{run.stdout}"
+        position = match.end()
     assert "Traceback" not in run.stdout
     assert "\x1b" not in run.stdout  # no colours in a pipe
     assert _processes_of(_root(run.stdout)) == []
@@ -81,19 +81,19 @@ def test_the_whole_story() -> None:
 def test_interrupted_in_the_middle_it_leaves_nothing(number: signal.Signals) -> None:
     with subprocess.Popen(_COMMAND, cwd=_REPO, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as demo:
         assert demo.stdout
-        said = ""
+        output = ""
         for line in demo.stdout:
-            said += line
+            output += line
             if line.startswith("== start the members"):
                 break
         time.sleep(0.5)  # somewhere in the start of three supervisors
-        root = _root(said)
+        root = _root(output)
         assert _processes_of(root)
         demo.send_signal(number)
-        said += demo.stdout.read()
-        assert demo.wait(60) == 1, said
-    assert "interrupted: the demo's processes have been stopped" in said
-    assert "Traceback" not in said
+        output += demo.stdout.read()
+        assert demo.wait(60) == 1, output
+    assert "interrupted: the demo's processes have been stopped" in output
+    assert "Traceback" not in output
     assert _processes_of(root) == []
     assert not root.exists()
 

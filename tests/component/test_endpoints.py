@@ -33,20 +33,20 @@ SHOP = "/registry/configmaps/shop"
 class Newcomer:
     """Someone with a client certificate, an empty directory, and the pages."""
 
-    def __init__(self, here: Path, cluster: Kubeadm, mirror: Path) -> None:
-        self.here, self.cluster = here, cluster
-        path = f"{put_program(here).parent}:{binaries(cluster.version)}:{os.environ['PATH']}"
-        self.environ = {"HOME": str(here), "LC_ALL": "C.UTF-8", "PYTHONPATH": str(ROOT), "PATH": path}
-        self.readme, self.page = (DocsRunner(page, TESTER, here, self.environ) for page in PAGES)
+    def __init__(self, directory: Path, cluster: Kubeadm, mirror: Path) -> None:
+        self.here, self.cluster = directory, cluster
+        path = f"{put_program(directory).parent}:{binaries(cluster.version)}:{os.environ['PATH']}"
+        self.environ = {"HOME": str(directory), "LC_ALL": "C.UTF-8", "PYTHONPATH": str(ROOT), "PATH": path}
+        self.readme, self.page = (DocsRunner(page, TESTER, directory, self.environ) for page in PAGES)
         for reader in (self.readme, self.page):
             for number, url in enumerate(cluster.endpoints, 1):
                 reader.replace(f"https://10.0.0.2{number}:2379", url)
-            reader.replace("/srv/backups", str(here / "backups"))
+            reader.replace("/srv/backups", str(directory / "backups"))
             # Nothing is downloaded here.
             reader.replace("name: kube-prod\n", f"name: kube-prod\netcd: {{release: {{source: {mirror}}}}}\n")
-        (here / "backups").mkdir()
+        (directory / "backups").mkdir()
         for name in ("ca.crt", "healthcheck-client.crt", "healthcheck-client.key"):
-            (here / name).write_bytes((cluster.certificates / name).read_bytes())
+            (directory / name).write_bytes((cluster.certificates / name).read_bytes())
 
     def start(self, command: str, *words: str) -> subprocess.Popen[str]:
         """Run a command that prints JSON."""
@@ -56,9 +56,9 @@ class Newcomer:
     def run(self, command: str, *words: str, code: int = 0) -> dict[str, Any]:
         """What it prints."""
         run = self.start(command, *words)
-        said = run.communicate(timeout=120)[0]
-        assert run.returncode == code, said
-        printed: dict[str, Any] = assert_as_published(command.replace(" ", "-"), said)
+        output = run.communicate(timeout=120)[0]
+        assert run.returncode == code, output
+        printed: dict[str, Any] = assert_as_published(command.replace(" ", "-"), output)
         return printed
 
     def keys(self) -> list[str]:
@@ -76,36 +76,36 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -
 
 
 def test_a_first_backup_a_drill_and_a_deletion_undone(newcomer: Newcomer) -> None:
-    said = newcomer.readme.follow("Back up the etcd that you have")
-    assert "etcd 3.5" in said
-    assert "was restored successfully" in said
+    output = newcomer.readme.follow("Back up the etcd that you have")
+    assert "etcd 3.5" in output
+    assert "was restored successfully" in output
     assert newcomer.readme.passed_over() == []
     newcomer.cluster.ctl("del", "--prefix", SHOP)
-    said = newcomer.readme.type(f"etcd-flows history kube-prod.yaml --prefix {SHOP}")
-    undo = said.partition("To undo what was changed in revision ")[2].partition(": ")[2].splitlines()[0]
+    output = newcomer.readme.type(f"etcd-flows history kube-prod.yaml --prefix {SHOP}")
+    undo = output.partition("To undo what was changed in revision ")[2].partition(": ")[2].splitlines()[0]
     plan = newcomer.run("restore-keys", *shlex.split(undo)[3:])
     assert newcomer.keys() == []
-    done = newcomer.run("restore-keys", "--apply", plan["plan"], "--confirm", "kube-prod")
+    result = newcomer.run("restore-keys", "--apply", plan["plan"], "--confirm", "kube-prod")
     assert newcomer.keys() == ["value-0", "value-1", "value-2"]
-    assert done["safety_snapshot"]
+    assert result["safety_snapshot"]
 
 
 def test_everything_else_that_needs_no_host(newcomer: Newcomer, tmp_path: Path) -> None:
     changes = newcomer.start("continuous-backup", "--minutes", "1")
     newcomer.cluster.ctl("put", "later", "stored")  # now: the commands below can take longer than that minute
     opened = newcomer.run("verify-snapshots")
-    assert [one["ok"] for one in opened["verified"]] == [True]
-    found = newcomer.run("check-cluster", code=1)
-    wrong = {one["check"] for one in found["findings"] if one["level"] != "ok"}
+    assert [verification["ok"] for verification in opened["verified"]] == [True]
+    report = newcomer.run("check-cluster", code=1)
+    wrong = {finding["check"] for finding in report["findings"] if finding["level"] != "ok"}
     assert wrong == {"certificates"}, "they are valid for a day"
-    assert all("% of the quota" in one["text"] for one in found["findings"] if one["check"] == "database")
+    assert all("% of the quota" in one["text"] for one in report["findings"] if one["check"] == "database")
     assert len(newcomer.run("prune-snapshots", "--plan")["stores"][0]["snapshots"]) == 2
     newcomer.run("snapshots browse", "latest")
     newcomer.run("doctor")
-    (seen,) = newcomer.run("status")["clusters"]
-    assert (seen["state"], seen["responding"], seen["version"]) == ("healthy", 3, newcomer.cluster.version)
-    assert seen["lost_seconds"] <= seen["backup_seconds"]
-    assert seen["drill_seconds_ago"] > 0
+    (status,) = newcomer.run("status")["clusters"]
+    assert (status["state"], status["responding"], status["version"]) == ("healthy", 3, newcomer.cluster.version)
+    assert status["lost_seconds"] <= status["backup_seconds"]
+    assert status["drill_seconds_ago"] > 0
     assert len(newcomer.readme.type("etcd-flows etcdctl kube-prod.yaml -- member list").splitlines()) == 3
 
     with (newcomer.here / "kube-prod.yaml").open("a") as file:
@@ -113,10 +113,10 @@ def test_everything_else_that_needs_no_host(newcomer: Newcomer, tmp_path: Path) 
     newcomer.run("monitoring", str(tmp_path / "etcd"))
     config = {"global": {"scrape_interval": "1s"}, "scrape_config_files": ["etcd/*.scrape.yml"]}
     with prometheus(tmp_path, yaml.safe_dump({**config, "rule_files": ["etcd/*.rules.yml"]})) as running:
-        running.eventually(lambda: [one["value"][1] for one in running.query("up")] == ["1"] * 3)
+        running.eventually(lambda: [series["value"][1] for series in running.query("up")] == ["1"] * 3)
 
-    said = changes.communicate(timeout=120)[0]
-    stored = assert_as_published("continuous-backup", said)
+    output = changes.communicate(timeout=120)[0]
+    stored = assert_as_published("continuous-backup", output)
     assert (changes.returncode, stored["problem"], stored["snapshots"]) == (0, "", [])
     assert stored["changes"] >= 1
 
@@ -126,9 +126,9 @@ def test_the_last_member_is_backed_up_and_the_cluster_restored_by_hand(newcomer:
     for process in cluster.processes[1:]:
         process.kill()
         process.wait()
-    found = newcomer.run("check-cluster", code=1)
-    assert found["headline"].startswith("QUORUM LOST")
-    assert found["command"] == "etcd-flows snapshot-backup kube-prod.yaml"
+    report = newcomer.run("check-cluster", code=1)
+    assert report["headline"].startswith("QUORUM LOST")
+    assert report["command"] == "etcd-flows snapshot-backup kube-prod.yaml"
     assert newcomer.run("status", code=1)["clusters"][0]["state"] == "no quorum"
     newcomer.run("snapshot-backup")
     cluster.stop()

@@ -71,8 +71,8 @@ def test_who_listens_in_the_place_of_serve_gets_no_password(tmp_path: Path, word
 
     def run() -> str:
         argv = [sys.executable, "-m", "deployments.cli.main", *words]
-        done = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
-        return as_written(done.stderr)
+        result = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
+        return as_written(result.stderr)
 
     with listening(port, *NOBODY) as received:
         assert said in run()

@@ -15,7 +15,7 @@ from tests.support.ci.wheel import build_wheel
 
 ROOT = Path(__file__).parents[2]
 
-FLOWS = sorted(each.flow.module_name for each in declarations.FLOWS)
+FLOWS = sorted(declaration.flow.module_name for declaration in declarations.FLOWS)
 
 LOAD = """
 import importlib, sys
@@ -54,7 +54,7 @@ def test_every_flow_loads_from_an_empty_directory(wheel: Path, tmp_path: Path) -
     home, empty = tmp_path / "installed", tmp_path / "empty"
     empty.mkdir()
     zipfile.ZipFile(wheel).extractall(home)
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", LOAD, str(home), *FLOWS],
         cwd=empty,
         env={**os.environ, "PYTHONPATH": str(home)},
@@ -63,8 +63,8 @@ def test_every_flow_loads_from_an_empty_directory(wheel: Path, tmp_path: Path) -
         timeout=120,
         check=False,
     )
-    assert done.returncode == 0, done.stderr[-2000:]
-    assert done.stdout.count("loaded ") == len(FLOWS)
+    assert result.returncode == 0, result.stderr[-2000:]
+    assert result.stdout.count("loaded ") == len(FLOWS)
 
 
 @pytest.mark.extended  # test_serve.py approves a restore with the packages of constraints.txt
@@ -76,5 +76,5 @@ def test_a_restore_is_approved_with_the_newest_packages(wheel: Path, tmp_path: P
     subprocess.run([venv / "bin/pip", "install", "-q", f"{wheel}[demo,dev]"], check=True, timeout=900)
     approval = "tests/component/test_serve.py::test_a_restore_is_approved_by_plain_http"
     words: list[str | Path] = [venv / "bin/python", "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", approval]
-    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
-    assert done.returncode == 0, done.stdout[-4000:]
+    result = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
+    assert result.returncode == 0, result.stdout[-4000:]

@@ -91,16 +91,16 @@ def environment(server: PrefectServer) -> dict[str, str]:
 def test_two_write_at_once_into_sqlite(how: str, said: list[str], tmp_path: Path) -> None:
     """Should Prefect's own way be as good one day, deployments/server/process.py is not needed any more."""
     words = [sys.executable, "-c", WRITERS, str(tmp_path / "written.db"), how]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
-    printed = done.stdout.splitlines()
-    assert [*sorted(printed[:2]), *printed[2:]] == said, done.stderr[-2000:]
+    result = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+    printed = result.stdout.splitlines()
+    assert [*sorted(printed[:2]), *printed[2:]] == said, result.stderr[-2000:]
 
 
 def test_a_secret_is_read_from_its_block(environment: dict[str, str]) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", BLOCK], env=environment, capture_output=True, text=True, timeout=120, check=False
     )
-    assert done.returncode == 0, done.stderr[-2000:]
+    assert result.returncode == 0, result.stderr[-2000:]
 
 
 def test_serve_names_the_way_out_if_a_newer_prefect_has_migrated_its_database(tmp_path: Path) -> None:
@@ -110,10 +110,10 @@ def test_serve_names_the_way_out_if_a_newer_prefect_has_migrated_its_database(tm
     words = [sys.executable, "-m", "deployments.cli.main", "serve", "--state", str(tmp_path / "state")]
     words += ["--port", str(free_port())]
     environ = {**os.environ, "ETCD_FLOWS_CLUSTERS": str(tmp_path)}
-    done = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=200, check=False)
-    assert done.returncode == 1
-    assert "a newer version of Prefect has migrated the server's database" in as_written(done.stderr)
-    assert "start the newer version again, or restore the copy of the database" in as_written(done.stderr)
+    result = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=200, check=False)
+    assert result.returncode == 1
+    assert "a newer version of Prefect has migrated the server's database" in as_written(result.stderr)
+    assert "start the newer version again, or restore the copy of the database" in as_written(result.stderr)
 
 
 def test_the_doctor_asks_the_api(environment: dict[str, str], tmp_path: Path) -> None:
@@ -121,15 +121,20 @@ def test_the_doctor_asks_the_api(environment: dict[str, str], tmp_path: Path) ->
     file = tmp_path / "prod-a.yaml"
     file.write_text(FILE)
     words = [sys.executable, "-m", "deployments.cli.main", "doctor", str(file), "--json"]
-    done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=120, check=False)
-    found = json.loads(done.stdout)["findings"]
-    told = [(each["level"], each["text"]) for each in found if each["check"] == "prefect api"]
-    assert [level for level, _ in told] == ["warning", "ok"] or [level for level, _ in told] == ["ok", "warning"], told
-    assert any("anyone who reaches it can start a restore and read all secrets in blocks" in text for _, text in told)
-    there, missing = sorted(each["text"] for each in found if each["check"] == "secrets")
+    result = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    findings = json.loads(result.stdout)["findings"]
+    api_findings = [(finding["level"], finding["text"]) for finding in findings if finding["check"] == "prefect api"]
+    assert [level for level, _ in api_findings] == ["warning", "ok"] or [level for level, _ in api_findings] == [
+        "ok",
+        "warning",
+    ], api_findings
+    assert any(
+        "anyone who reaches it can start a restore and read all secrets in blocks" in text for _, text in api_findings
+    )
+    existing, missing = sorted(finding["text"] for finding in findings if finding["check"] == "secrets")
     assert "block:secret/no-such-block" in missing
-    assert "in Prefect's database; keep the secret in a second place" in there
-    assert "Canary" not in done.stdout
+    assert "in Prefect's database; keep the secret in a second place" in existing
+    assert "Canary" not in result.stdout
 
 
 def test_all_workers_share_the_keys_of_a_cluster(environment: dict[str, str], tmp_path: Path) -> None:
@@ -141,9 +146,9 @@ def test_all_workers_share_the_keys_of_a_cluster(environment: dict[str, str], tm
         file = tmp_path / ("prod-a.yaml" if shared else "alone.yaml")
         words = [sys.executable, "-m", "deployments.cli.main", "snapshots", "key", str(file)]
         environ = environment | {"XDG_STATE_HOME": str(tmp_path / worker)}
-        done = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=120, check=False)
-        assert done.returncode == code, done.stderr
-        return done.stdout if code == 0 else done.stderr
+        result = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=120, check=False)
+        assert result.returncode == code, result.stderr
+        return result.stdout if code == 0 else result.stderr
 
     (tmp_path / "alone.yaml").write_text(SHARED.replace("pki: {shared: true}", ""))
     other = key_of("third", shared=False)

@@ -46,11 +46,11 @@ class Upstream(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Answer."""
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        said = self.headers.get("Authorization", "").encode()
+        authorization = self.headers.get("Authorization", "").encode()
         self.send_response(200)
-        self.send_header("Content-Length", str(len(said)))
+        self.send_header("Content-Length", str(len(authorization)))
         self.end_headers()
-        self.wfile.write(said)
+        self.wfile.write(authorization)
 
     do_POST = do_PUT = do_PATCH = do_DELETE = do_GET
 
@@ -97,16 +97,16 @@ def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxy]:
     home = tmp_path_factory.mktemp("nginx")
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Upstream) as upstream:
         threading.Thread(target=upstream.serve_forever, daemon=True).start()
-        made = Proxy(home, upstream.server_address[1])
+        nginx_proxy = Proxy(home, upstream.server_address[1])
         process = subprocess.Popen([nginx, "-p", str(home), "-c", "nginx.conf"])
         try:
             until = time.monotonic() + 20
             while time.monotonic() < until and process.poll() is None:
                 with contextlib.suppress(ConnectionError):
-                    made.ask("looker", "GET", "/")
+                    nginx_proxy.ask("looker", "GET", "/")
                     break
                 time.sleep(0.05)
-            yield made
+            yield nginx_proxy
         finally:
             process.terminate()
             process.wait(20)

@@ -30,43 +30,45 @@ COUNT = "  snapshot_count: 100\n"
 def members() -> Iterator[LoopbackCluster]:
     """Three members of the oldest version that we support; they still accept requests of its v2 API."""
     first = {COUNT: f'{COUNT}  extra: {{ETCD_ENABLE_V2: "true"}}\n'}
-    with loopback(releases.mirror([OLD, NEXT, LAST]), OLD, {}, settings={"etcd": COUNT}, first=first) as made:
-        yield made
+    with loopback(
+        releases.mirror([OLD, NEXT, LAST]), OLD, {}, settings={"etcd": COUNT}, first=first
+    ) as loopback_cluster:
+        yield loopback_cluster
 
 
 @contextmanager
 def written(members: LoopbackCluster) -> Iterator[list[str]]:
     """Write one key after the other meanwhile; yields those that were acknowledged."""
-    done, end = list[str](), threading.Event()
+    acknowledged, end = list[str](), threading.Event()
 
     def write() -> None:
         while not end.is_set():
-            key = f"/load/{len(done)}"
-            members.ctl(NAMES[len(done) % 3], f"put {key} {'x' * 3000}")
-            done.append(key)
+            key = f"/load/{len(acknowledged)}"
+            members.ctl(NAMES[len(acknowledged) % 3], f"put {key} {'x' * 3000}")
+            acknowledged.append(key)
 
     thread = threading.Thread(target=write)
     thread.start()
     try:
-        yield done
+        yield acknowledged
     finally:
         end.set()
         thread.join()
 
 
 def rehearsed(members: LoopbackCluster, *versions: str, place: DrillHost | None = None) -> UpgradeRehearsal:
-    spec = members.spec
-    return rehearse_upgrade(spec, gather_all_facts(spec), versions, place=place)
+    cluster = members.spec
+    return rehearse_upgrade(cluster, gather_all_facts(cluster), versions, place=place)
 
 
 def test_all_members_through_all_versions(members: LoopbackCluster, tmp_path: Path) -> None:
     before = members.pids()
     with written(members) as keys:
         wait_until("the members have taken a raft snapshot", lambda: len(keys) > 100, 300)
-        done = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], str(tmp_path)))
-    assert (done.failure, done.snapshot_only_reason, done.machine) == ("", "", NAMES[0])
-    assert done.ok
-    assert [(each.version, sorted(name for name, _ in each.restart_seconds)) for each in done.versions] == [
+        rehearsal = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], str(tmp_path)))
+    assert (rehearsal.failure, rehearsal.snapshot_only_reason, rehearsal.machine) == ("", "", NAMES[0])
+    assert rehearsal.ok
+    assert [(stage.version, sorted(name for name, _ in stage.restart_seconds)) for stage in rehearsal.versions] == [
         (version, list(NAMES)) for version in (OLD, NEXT, LAST)
     ]
     assert members.pids() == before
@@ -75,10 +77,14 @@ def test_all_members_through_all_versions(members: LoopbackCluster, tmp_path: Pa
 
 
 def test_only_a_snapshot(members: LoopbackCluster) -> None:
-    done = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], "/proc"))
-    assert done.ok
-    assert [(each.version, len(each.restart_seconds)) for each in done.versions] == [(OLD, 1), (NEXT, 1), (LAST, 1)]
-    assert "/proc has 0 B free" in done.snapshot_only_reason
+    rehearsal = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], "/proc"))
+    assert rehearsal.ok
+    assert [(stage.version, len(stage.restart_seconds)) for stage in rehearsal.versions] == [
+        (OLD, 1),
+        (NEXT, 1),
+        (LAST, 1),
+    ]
+    assert "/proc has 0 B free" in rehearsal.snapshot_only_reason
 
 
 def test_all_is_removed_after_a_kill(members: LoopbackCluster, tmp_path: Path) -> None:
@@ -110,17 +116,17 @@ rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, place=dril
 
 
 def processes(place: Path) -> list[str]:
-    found = subprocess.run(["ps", "axwwo", "args"], capture_output=True, text=True, check=True).stdout
-    return [line for line in found.splitlines() if f"{place}/" in line]
+    listing = subprocess.run(["ps", "axwwo", "args"], capture_output=True, text=True, check=True).stdout
+    return [line for line in listing.splitlines() if f"{place}/" in line]
 
 
 @pytest.mark.extended
 def test_entries_of_an_older_version(members: LoopbackCluster) -> None:
     """They are still in the log, and etcd 3.7.3 can't read them (rule 43)."""
     releases.mirror(["3.7.3"])
-    done = rehearsed(members, OLD, NEXT, "3.7.3")
-    assert [each.version for each in done.versions] == [OLD, NEXT]
-    assert "does not work with etcd 3.7.3: execute job failed: unmarshal should never fail" in done.failure
+    rehearsal = rehearsed(members, OLD, NEXT, "3.7.3")
+    assert [stage.version for stage in rehearsal.versions] == [OLD, NEXT]
+    assert "does not work with etcd 3.7.3: execute job failed: unmarshal should never fail" in rehearsal.failure
 
 
 def test_a_history_that_breaks_the_upgrade(members: LoopbackCluster) -> None:
@@ -133,7 +139,7 @@ def test_a_history_that_breaks_the_upgrade(members: LoopbackCluster) -> None:
     ]
     words = f"curl -sSf --{' --'.join(files)} {host.client_url}/v2/keys/old -XPUT -d value=x"
     subprocess.run(words.split(), check=True)
-    done = rehearsed(members, OLD, NEXT, LAST)
-    assert [each.version for each in done.versions] == [OLD]
-    assert f"does not work with etcd {NEXT}" in done.failure
-    assert "--v2-deprecation" in done.failure
+    rehearsal = rehearsed(members, OLD, NEXT, LAST)
+    assert [stage.version for stage in rehearsal.versions] == [OLD]
+    assert f"does not work with etcd {NEXT}" in rehearsal.failure
+    assert "--v2-deprecation" in rehearsal.failure

@@ -86,9 +86,9 @@ class Site:
         subprocess.run(argv, env=environ, input=stdin, text=True, timeout=120, check=True, cwd=ROOT)
 
     def trigger(self, *words: str) -> dict[str, Any]:
-        done = self.run("trigger", *words, "--json")
-        said = assert_as_published("trigger", done.stdout) if done.stdout else {}
-        return {"code": done.returncode, **said, "stderr": done.stderr}
+        result = self.run("trigger", *words, "--json")
+        report = assert_as_published("trigger", result.stdout) if result.stdout else {}
+        return {"code": result.returncode, **report, "stderr": result.stderr}
 
     def start(self, *more: str) -> None:
         home = self.directory / "state/etcd-flows.server/prefect"
@@ -145,14 +145,14 @@ class Site:
     def paused(self, run: str, times: int) -> str:
         """Wait until it has asked for approval this many times; what the form says above its fields."""
         until = time.monotonic() + 180
-        while len(found := self._pauses(run)) < times:
+        while len(pauses := self._pauses(run)) < times:
             assert time.monotonic() < until, self.said
             time.sleep(0.5)
-        keys = max(found, key=lambda state: str(state["timestamp"]))["state_details"]["run_input_keyset"]
+        keys = max(pauses, key=lambda state: str(state["timestamp"]))["state_details"]["run_input_keyset"]
         return str(self.ask("GET", f"/flow_runs/{run}/input/{keys['description']}"))
 
     def _pauses(self, run: str) -> list[dict[str, Any]]:
-        return [each for each in self.ask("GET", f"/flow_run_states/?flow_run_id={run}") if each["type"] == "PAUSED"]
+        return [state for state in self.ask("GET", f"/flow_run_states/?flow_run_id={run}") if state["type"] == "PAUSED"]
 
     def write_cluster(self, name: str, mirror: Path, schedule: str) -> None:
         client, peer, metrics = free_ports(3)
@@ -170,8 +170,8 @@ class Site:
                 "stores": [{"name": "local", "directory": str(self.directory / "backups")}],
             },
         }
-        for made in ("clusters", "backups"):
-            (self.directory / made).mkdir(exist_ok=True)
+        for subdirectory in ("clusters", "backups"):
+            (self.directory / subdirectory).mkdir(exist_ok=True)
         (self.directory / "clusters" / f"{name}.yaml").write_text(yaml.safe_dump(document))
 
 
@@ -289,8 +289,8 @@ def test_a_restore_is_approved_by_plain_http(site: Site) -> None:
     assert "[healthy](http" in line
     run = restore_by_http(site, snapshot="latest")
 
-    def answer(**given: str) -> str:
-        return str(site.ask("POST", f"/flow_runs/{run}/resume", {"run_input": given})["status"])
+    def answer(**fields: str) -> str:
+        return str(site.ask("POST", f"/flow_runs/{run}/resume", {"run_input": fields})["status"])
 
     assert "disaster-restore: alpha" in site.paused(run, 1)
     assert answer(cluster="alpha") == "REJECT", "the form wants a reason"
@@ -334,15 +334,15 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     backup = site.trigger("snapshot-backup", "alpha", "-p", f"requested_by={site.secrets.planted}")
     assert backup["code"] == 0, backup
     looked = json.loads(site.run("doctor", "alpha", "--json").stdout)["findings"]
-    apis = [each for each in looked if each["check"] == "prefect api"]
-    assert [(each["level"], site.url in each["text"]) for each in apis] == [("ok", True)], looked
-    assert any(each["check"] == "store" and "1 snapshot, " in each["text"] for each in looked), looked
+    apis = [entry for entry in looked if entry["check"] == "prefect api"]
+    assert [(entry["level"], site.url in entry["text"]) for entry in apis] == [("ok", True)], looked
+    assert any(entry["check"] == "store" and "1 snapshot, " in entry["text"] for entry in looked), looked
     by_hand = site.run("check-cluster", "alpha")
     assert by_hand.returncode == 0, by_hand
     assert f"in the UI of `etcd-flows serve`: http://127.0.0.1:{site.port}" in by_hand.stderr
     typed = {"deployment_id": {"is_null_": True}, "name": {"any_": ["check alpha"]}}
-    seen = site.ask("POST", "/flow_runs/filter", {"flow_runs": typed})
-    assert [each["state"]["type"] for each in seen] == ["COMPLETED"], seen
+    flow_runs = site.ask("POST", "/flow_runs/filter", {"flow_runs": typed})
+    assert [entry["state"]["type"] for entry in flow_runs] == ["COMPLETED"], flow_runs
     odd = site.run("trigger", "snapshot-backup", "alpha", "-p", "kind=odd")
     assert odd.returncode == 2
     assert "'odd' is not one of" in odd.stderr
@@ -369,18 +369,18 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     assert site.ended(waiting)["type"] == "COMPLETED"
 
     backups = site.ask("GET", "/deployments/name/snapshot-backup/beta-snapshot-backup")
-    assert [each["schedule"]["cron"] for each in backups["schedules"]] == ["30 1 * * *"]
+    assert [entry["schedule"]["cron"] for entry in backups["schedules"]] == ["30 1 * * *"]
     site.python(CHANGE_SCHEDULES, "snapshot-backup/beta-snapshot-backup")
     site.write_cluster("beta", etcd_release_dir, "31 1 * * *")
     beta = "/deployments/name/snapshot-backup/beta-snapshot-backup"
     wait_until("serve has registered the change", lambda: "31 1 * * *" in json.dumps(site.ask("GET", beta)), 60)
     assert "(31 1 * * * UTC, instead of 30 1 * * *, stays paused)" in site.said
     backups = site.ask("GET", beta)
-    schedules = {each["slug"]: (each["schedule"]["cron"], each["active"]) for each in backups["schedules"]}
+    schedules = {entry["slug"]: (entry["schedule"]["cron"], entry["active"]) for entry in backups["schedules"]}
     assert schedules == {"cluster-file": ("31 1 * * *", False), "own": ("5 5 * * *", True)}
 
-    told = Webhook()
-    site.python(SAVE_BLOCK, told.url)
+    webhook = Webhook()
+    site.python(SAVE_BLOCK, webhook.url)
     registered = site.run("deploy", "--notify", "custom-webhook/on-call", "--json")
     assert registered.returncode == 0, registered
     assert {*assert_as_published("deploy", registered.stdout)["automations"].values()} == {"change"}, registered
@@ -395,13 +395,13 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     # Of restores other tests see to it.
     failed = ("backup failed", "drill failed", "verification failed", "cluster unhealthy")
     of_alpha = {subject: "alpha" for name, _, subject, _ in EVENT_NOTIFICATIONS if name in failed}
-    wanted = of_alpha | {"An etcd cluster is unhealthy": "beta"}
-    assert len(wanted) == len(failed)
-    subjects = told.wait_for({*wanted})
-    assert {subject: name for subject, name in wanted.items() if name not in subjects[subject]} == {}
+    cluster_by_subject = of_alpha | {"An etcd cluster is unhealthy": "beta"}
+    assert len(cluster_by_subject) == len(failed)
+    subjects = webhook.wait_for({*cluster_by_subject})
+    assert {subject: name for subject, name in cluster_by_subject.items() if name not in subjects[subject]} == {}
     site.python(MISS_SOON)  # in the place of all others: no backup in 15 seconds, where the real one waits for hours
-    told.wait_for({"No etcd backup of alpha"})
-    told.server.shutdown()
+    webhook.wait_for({"No etcd backup of alpha"})
+    webhook.server.shutdown()
 
     # Killed in the middle of a run; started again, the run is told to have crashed, and its deployment is free again.
     left = site.run("trigger", "check-cluster", "beta", "--detach").stdout.strip()
@@ -419,7 +419,7 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     assert site.auth.split(":")[1] not in site.said.replace(str(site.directory), ""), "not shown again"
     assert site.ask("GET", f"/flow_runs/{left}")["state"]["type"] in ("CRASHED", "COMPLETED", "FAILED", "CANCELLED")
     plan = assert_as_published("deploy", site.run("deploy", "--plan", "--json").stdout)
-    assert {each["change"] for each in plan["deployments"]} == {"keep"}
+    assert {entry["change"] for entry in plan["deployments"]} == {"keep"}
 
     assert find_secrets_in_api(site.secrets, site.ask) == {"planted"}
     leaks = unexpected(on_disk(site.secrets.canaries, site.directory), {"auth"})

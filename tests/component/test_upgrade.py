@@ -21,21 +21,23 @@ FAULTY = "3.5.19"
 
 def test_members_that_an_old_version_has_promoted_keep_their_votes() -> None:
     """The leader is the last to get etcd 3.5.36, and the first to get 3.6: it still has two learners on its disk."""
-    with loopback(mirror([FAULTY, OLD, NEXT]), FAULTY, {"PREFECT_API_URL": ""}) as made:
+    with loopback(mirror([FAULTY, OLD, NEXT]), FAULTY, {"PREFECT_API_URL": ""}) as loopback_cluster:
         for name in NAMES[1:]:
-            made.run("remove-member", name, "--confirm", "demo")
-            made.run("add-member", name, "--confirm", "demo")
-        direct = rehearse_upgrade(made.spec, gather_all_facts(made.spec), [FAULTY, NEXT], place=None)
+            loopback_cluster.run("remove-member", name, "--confirm", "demo")
+            loopback_cluster.run("add-member", name, "--confirm", "demo")
+        direct = rehearse_upgrade(
+            loopback_cluster.spec, gather_all_facts(loopback_cluster.spec), [FAULTY, NEXT], place=None
+        )
         assert "too many learner members in cluster" in direct.failure
-        members = json.loads(made.ctl(NAMES[0], "member list -w json"))["members"]
-        first = next(one["ID"] for one in members if one["name"] == NAMES[0])
+        members = json.loads(loopback_cluster.ctl(NAMES[0], "member list -w json"))["members"]
+        first = next(member["ID"] for member in members if member["name"] == NAMES[0])
         for name in NAMES[1:]:
             with contextlib.suppress(subprocess.CalledProcessError):  # it does not lead
-                made.ctl(name, f"move-leader {first:x}")
-        text = made.file.read_text()
-        made.file.write_text(text.replace(FAULTY, NEXT))
-        assert made.file.read_text() != text
-        made.run("upgrade-cluster")
-        assert json.loads(made.ctl(NAMES[0], "member list -w json"))["members"] == members
-        found = (json.loads(made.ctl(name, "endpoint status -w json")) for name in NAMES)
-        assert [status["Status"]["version"] for (status,) in found] == [NEXT] * 3
+                loopback_cluster.ctl(name, f"move-leader {first:x}")
+        text = loopback_cluster.file.read_text()
+        loopback_cluster.file.write_text(text.replace(FAULTY, NEXT))
+        assert loopback_cluster.file.read_text() != text
+        loopback_cluster.run("upgrade-cluster")
+        assert json.loads(loopback_cluster.ctl(NAMES[0], "member list -w json"))["members"] == members
+        statuses = (json.loads(loopback_cluster.ctl(name, "endpoint status -w json")) for name in NAMES)
+        assert [status["Status"]["version"] for (status,) in statuses] == [NEXT] * 3

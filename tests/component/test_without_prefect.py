@@ -58,15 +58,15 @@ def test_a_run_that_listens_or_unpickles_is_ended(tmp_path: Path, forked: bool, 
     """Each run that a test starts is watched like that."""
     (tmp_path / "bad.py").write_text(code)
     environ = {"PREFECT_HOME": str(tmp_path)} if forked else {}
-    done = FORK_SERVER.run([sys.executable, "-m", "bad"], tmp_path, environ, 60)
-    assert "a flow must not do this" in done.stderr
-    assert done.returncode == 70
+    result = FORK_SERVER.run([sys.executable, "-m", "bad"], tmp_path, environ, 60)
+    assert "a flow must not do this" in result.stderr
+    assert result.returncode == 70
 
 
 def test_nobody_would_see_the_run(tmp_path: Path) -> None:
-    done = run(tmp_path, "alone")
-    assert done.stdout.splitlines()[-1] == "not imported"
-    assert "Prefect" not in done.stderr
+    result = run(tmp_path, "alone")
+    assert result.stdout.splitlines()[-1] == "not imported"
+    assert "Prefect" not in result.stderr
 
 
 def test_a_secret_in_prefect_starts_no_server() -> None:
@@ -76,24 +76,24 @@ def test_a_secret_in_prefect_starts_no_server() -> None:
 
 def test_the_server_is_gone(tmp_path: Path) -> None:
     """It may depend on the etcd that is to be restored."""
-    done = run(tmp_path, "late", PREFECT_API_URL="http://127.0.0.1:9/api")
-    assert done.stdout.splitlines()[-1] == "not imported"
-    assert "http://127.0.0.1:9/api does not respond: this run will not be visible there" in as_written(done.stderr)
+    result = run(tmp_path, "late", PREFECT_API_URL="http://127.0.0.1:9/api")
+    assert result.stdout.splitlines()[-1] == "not imported"
+    assert "http://127.0.0.1:9/api does not respond: this run will not be visible there" in as_written(result.stderr)
 
 
 def test_a_server_shows_the_run(server: PrefectServer, tmp_path: Path) -> None:
-    done = run(tmp_path, "shown", PREFECT_API_URL=server.url, PREFECT_HOME=str(tmp_path))
-    assert done.stdout.splitlines()[-1] == "imported"
-    wanted = {"flow_runs": {"name": {"like_": "snapshots of shown"}}}
-    (found,) = httpx.post(f"{server.url}/flow_runs/filter", json=wanted).json()
-    assert (found["state_type"], found["parameters"]["plan_only"]) == ("COMPLETED", True)
-    assert found["state"]["data"] is None, "no result is kept that a client could load"
+    result = run(tmp_path, "shown", PREFECT_API_URL=server.url, PREFECT_HOME=str(tmp_path))
+    assert result.stdout.splitlines()[-1] == "imported"
+    query = {"flow_runs": {"name": {"like_": "snapshots of shown"}}}
+    (flow_run,) = httpx.post(f"{server.url}/flow_runs/filter", json=query).json()
+    assert (flow_run["state_type"], flow_run["parameters"]["plan_only"]) == ("COMPLETED", True)
+    assert flow_run["state"]["data"] is None, "no result is kept that a client could load"
 
 
 def test_a_failed_result_is_a_failed_run(server: PrefectServer, tmp_path: Path) -> None:
-    done = run(tmp_path, "failed", "./gone", PREFECT_API_URL=server.url, PREFECT_HOME=str(tmp_path))
-    assert done.returncode == 1
-    assert "gone does not exist" in as_written(done.stdout)
-    wanted = {"flow_runs": {"name": {"like_": "snapshots of failed"}}}
-    (found,) = httpx.post(f"{server.url}/flow_runs/filter", json=wanted).json()
-    assert (found["state_type"], "gone does not exist" in found["state"]["message"]) == ("FAILED", True)
+    result = run(tmp_path, "failed", "./gone", PREFECT_API_URL=server.url, PREFECT_HOME=str(tmp_path))
+    assert result.returncode == 1
+    assert "gone does not exist" in as_written(result.stdout)
+    query = {"flow_runs": {"name": {"like_": "snapshots of failed"}}}
+    (flow_run,) = httpx.post(f"{server.url}/flow_runs/filter", json=query).json()
+    assert (flow_run["state_type"], "gone does not exist" in flow_run["state"]["message"]) == ("FAILED", True)

@@ -104,14 +104,14 @@ class Site:
         return names
 
     def run(self, *words: str) -> str:
-        done = FORK_SERVER.run(words, ROOT, self.environ, timeout=300)
-        assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
-        return done.stdout
+        result = FORK_SERVER.run(words, ROOT, self.environ, timeout=300)
+        assert result.returncode == 0, f"{words}: {result.stdout}{result.stderr}"
+        return result.stdout
 
     def start_worker(self, name: str) -> subprocess.Popen[bytes]:
         words = ["-m", "prefect", "worker", "start", "--pool", "etcd-flows", "--type", "process", "--limit", "2"]
         with (self.directory / f"{name}.log").open("wb") as log:
-            made = subprocess.Popen(
+            worker = subprocess.Popen(
                 [sys.executable, *words, "--name", name],
                 env=self.environ,
                 cwd=self.directory,
@@ -120,8 +120,8 @@ class Site:
                 stderr=log,
                 start_new_session=True,
             )
-        self.workers.append(made)
-        return made
+        self.workers.append(worker)
+        return worker
 
     def ask(self, path: str, body: Any = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
@@ -132,9 +132,9 @@ class Site:
     def runs(self, *, begun: bool = True) -> list[dict[str, Any]]:
         """Backups that have started, or that the schedule has planned."""
         states = {"not_any_": ["SCHEDULED"]} if begun else {"any_": ["SCHEDULED"]}
-        wanted = {"flow_runs": {"state": {"type": states}}, "flows": {"name": {"any_": ["snapshot-backup"]}}}
-        found: list[dict[str, Any]] = self.ask("/flow_runs/filter", wanted)
-        return found
+        query = {"flow_runs": {"state": {"type": states}}, "flows": {"name": {"any_": ["snapshot-backup"]}}}
+        flow_runs: list[dict[str, Any]] = self.ask("/flow_runs/filter", query)
+        return flow_runs
 
 
 def kill(worker: subprocess.Popen[bytes]) -> None:
@@ -145,9 +145,9 @@ def kill(worker: subprocess.Popen[bytes]) -> None:
 
 
 def has_a_running_run(site: Site, worker: subprocess.Popen[bytes]) -> bool:
-    mine = set(family(worker.pid))
+    worker_pids = set(family(worker.pid))
     running = [run for run in site.runs() if run["state_type"] == "RUNNING"]
-    return any(int(str(run["infrastructure_pid"] or ":0").rpartition(":")[2]) in mine for run in running)
+    return any(int(str(run["infrastructure_pid"] or ":0").rpartition(":")[2]) in worker_pids for run in running)
 
 
 def stopped_in_a_run(site: Site, worker: subprocess.Popen[bytes]) -> bool:
@@ -171,15 +171,15 @@ def site(etcd_release_dir: Path) -> Iterator[Site]:
     (directory / "server").mkdir()
     with postgresql() as database:
         server = PrefectServer(directory / "server", PREFECT_API_DATABASE_CONNECTION_URL=database.url)
-        made = Site(directory, server)
+        worker_site = Site(directory, server)
         try:
-            made.server.wait_ready()
-            yield made
+            worker_site.server.wait_ready()
+            yield worker_site
         finally:
-            for worker in made.workers:
+            for worker in worker_site.workers:
                 if worker.poll() is None:
                     kill(worker)
-            made.server.stop()
+            worker_site.server.stop()
             for pid_file in (directory / "hosts").glob("*/**/supervisord.pid"):
                 os.kill(int(pid_file.read_text()), signal.SIGTERM)
             shutil.rmtree(directory, ignore_errors=True)
@@ -193,11 +193,11 @@ def test_the_other_worker_takes_the_backups_of_a_killed_one(site: Site, etcd_rel
     assert {*same.values()} == {"keep"}
     assert moved == dict.fromkeys(same, "change")
     site.run(sys.executable, "-c", MARK_SOON)
-    wanted = {}
+    cluster_by_run = {}
     for name in names:
         deployment = site.ask(f"/deployments/name/snapshot-backup/{name}-snapshot-backup")["id"]
         started = site.ask(f"/deployments/{deployment}/create_flow_run", {"parameters": {"kind": "scheduled"}})
-        wanted[started["id"]] = name
+        cluster_by_run[started["id"]] = name
     victim, _ = site.start_worker("first"), site.start_worker("second")
     half = time.monotonic() + 600
     while not stopped_in_a_run(site, victim):
@@ -209,7 +209,7 @@ def test_the_other_worker_takes_the_backups_of_a_killed_one(site: Site, etcd_rel
     while not {run["state_type"] for run in site.runs()} <= {"COMPLETED", "CRASHED"} or len(site.runs()) < COUNT:
         assert time.monotonic() < until, (site.runs(), site.server.log.read_text()[-3000:])
         time.sleep(0.5)
-    crashed = {wanted[run["id"]] for run in site.runs() if run["state_type"] == "CRASHED"}
+    crashed = {cluster_by_run[run["id"]] for run in site.runs() if run["state_type"] == "CRASHED"}
     assert 1 <= len(crashed) <= 2, "what the killed worker was doing"
     planned = Counter(run["deployment_id"] for run in site.runs(begun=False) if run["auto_scheduled"])
     assert len(planned) == COUNT, "the schedules of all clusters have runs to come"
@@ -223,6 +223,6 @@ def test_a_new_cluster_that_is_deployed_alone_runs_where_the_others_do(site: Sit
     first, second, *_ = site.describe(etcd_release_dir)
     site.run(*CLI, "deploy", first, "--pool", "own", "--git", "https://git.example.com/clusters")
     changed = json.loads(site.run(*CLI, "deploy", second, "--json"))["deployments"]
-    assert {(one["name"].partition("/")[2], one["change"]) for one in changed} == {(second, "create")}
-    found = site.ask(f"/deployments/name/check-cluster/{second}-check-cluster")
-    assert (found["work_pool_name"], len(found["pull_steps"])) == ("own", 1)
+    assert {(change["name"].partition("/")[2], change["change"]) for change in changed} == {(second, "create")}
+    deployment = site.ask(f"/deployments/name/check-cluster/{second}-check-cluster")
+    assert (deployment["work_pool_name"], len(deployment["pull_steps"])) == ("own", 1)

@@ -70,12 +70,12 @@ def test_a_change(
     run = interrupt(product, formed.hosts, [(where, kind)])
     quiet(run, formed.hosts)
     formed.change(**good, extra={})
-    done = then(run, product, record_property, phase=where.partition("|")[0])
+    result = then(run, product, record_property, phase=where.partition("|")[0])
     for host in formed.hosts:
         environ = host.exec("tr '\\0' '\\n' </proc/$(pidof etcd)/environ")
         assert f"ETCD_HEARTBEAT_INTERVAL={good['heartbeat_ms']}\n" in environ
         assert "MAX_REQUEST_BYTES" not in environ
-    assert_converged(done, formed.hosts, reference.shapes)
+    assert_converged(result, formed.hosts, reference.shapes)
 
 
 #: It comes to the first host in that step, when the others may not have begun it, or to the last.
@@ -97,6 +97,6 @@ def test_a_bootstrap(
     if (step, kind, arrival) == (STEPS[0], KINDS[0], 1):
         plan = product.bootstrap("--plan").json["plan"]
         assert tuple(dict.fromkeys(step["name"] for phase in plan["phases"] for step in phase["steps"])) == STEPS
-    run = interrupt(product, hosts, [(f"in/*/{step}", each) for each in (*[PASSED] * (arrival - 1), kind)])
+    run = interrupt(product, hosts, [(f"in/*/{step}", fault) for fault in (*[PASSED] * (arrival - 1), kind)])
     quiet(run, hosts)
     assert_converged(then(run, product, record_property), hosts, reference.shapes)

@@ -43,8 +43,8 @@ def four(lab: Lab, make_product: MakeProduct) -> RunningCluster:
 def steps(four: RunningCluster, flow: str, *words: str) -> list[tuple[str, str]]:
     """Host and name of each step to be interrupted that a flow would take now."""
     plan = four.product.must(flow, *words, "--plan").json["plan"]
-    found = (step for phase in plan["phases"] for step in phase["steps"] if step["name"] not in LEFT_OUT)
-    return list(dict.fromkeys((step["host"], step["name"]) for step in found))
+    host_steps = (step for phase in plan["phases"] for step in phase["steps"] if step["name"] not in LEFT_OUT)
+    return list(dict.fromkeys((step["host"], step["name"]) for step in host_steps))
 
 
 @pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)
@@ -86,22 +86,22 @@ def test_an_adoption_interrupted_at(
     tool: str, lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries, record_property: Record
 ) -> None:
     """Without a step for the return, the adoption is not finished, but undone."""
-    one = Adoption.of(tool, make_product(), lab.fresh(3), etcd_binaries(VERSION))
-    one.prepare()
-    one.set("ssh", connect_timeout=3)
-    members = one.members()
+    adoption = Adoption.of(tool, make_product(), lab.fresh(3), etcd_binaries(VERSION))
+    adoption.prepare()
+    adoption.set("ssh", connect_timeout=3)
+    members = adoption.members()
 
     def interrupted(flow: str, step: str, *, power: bool) -> InterruptedRun:
         point = (f"start/etcd-02/{step}", POWER) if power else (f"done/etcd-02/{step}", KILLED)
-        return interrupt(one.product, one.hosts, [point], *SURE, flow=flow)
+        return interrupt(adoption.product, adoption.hosts, [point], *SURE, flow=flow)
 
-    for number, (there, back) in enumerate(MOVES[tool]):
-        one.theirs.etcdctl(one.hosts[0], f"put kept {number}")
-        run = interrupted("adopt-cluster", there, power=number % 2 == 1)
+    for number, (adoption_step, back) in enumerate(MOVES[tool]):
+        adoption.theirs.etcdctl(adoption.hosts[0], f"put kept {number}")
+        run = interrupted("adopt-cluster", adoption_step, power=number % 2 == 1)
         if back:
-            then(run, one.product, record_property, *SURE)
-            one.assert_ours()
+            then(run, adoption.product, record_property, *SURE)
+            adoption.assert_ours()
             run = interrupted("destroy-cluster", back, power=number % 2 == 0)
-        then(replace(run, flow="destroy-cluster"), one.product, record_property, *SURE)
-        one.assert_theirs()
-        assert (one.members(), one.theirs.value("kept")) == (members, [str(number)] * 3)
+        then(replace(run, flow="destroy-cluster"), adoption.product, record_property, *SURE)
+        adoption.assert_theirs()
+        assert (adoption.members(), adoption.theirs.value("kept")) == (members, [str(number)] * 3)

@@ -63,14 +63,14 @@ def test_interrupted_at(
         lose_data(machine)
     before = {state_of(machine)["TIMELINE"] for machine in scene.hosts}
     step, _, again = point.partition(" ")
-    points = [(f"in/{step}", each) for each in (*([PASSED] if again else []), kind)]
+    points = [(f"in/{step}", fault) for fault in (*([PASSED] if again else []), kind)]
     words = ("--confirm", "prod-a") if lost else scene.words
     run = interrupt(scene.product, scene.hosts, points, *words, flow="disaster-restore")
     quiet(run, scene.hosts)
     committed = {state_of(machine)["TIMELINE"] for machine in scene.hosts} != before
     began = time.monotonic()
     typed = scene.product.follow_advice()
-    run.note(record_property, ", ".join(one.split()[1] for one in typed) or "healthy", time.monotonic() - began)
+    run.note(record_property, ", ".join(command.split()[1] for command in typed) or "healthy", time.monotonic() - began)
     for machine in scene.hosts:  # a power cut leaves the temporary file, until the state file is written again
         machine.exec("rm -f /var/lib/etcd-flows/.timeline.env.*")
     assert_one_cluster(scene.hosts, BEFORE if committed and not lost else AFTER)

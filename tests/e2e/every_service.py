@@ -78,8 +78,8 @@ def asked(host: LabHost, url: str, *words: str, user: str = LOGIN) -> str:
 
 def runs(server: LabHost, state: str) -> list[str]:
     """Ids of the backups' runs in a state."""
-    wanted = {"flows": {"name": {"any_": ["snapshot-backup"]}}, "flow_runs": {"state": {"type": {"any_": [state]}}}}
-    return [each["id"] for each in json.loads(asks(server, "flow_runs/filter", json.dumps(wanted)))]
+    query = {"flows": {"name": {"any_": ["snapshot-backup"]}}, "flow_runs": {"state": {"type": {"any_": [state]}}}}
+    return [flow_run["id"] for flow_run in json.loads(asks(server, "flow_runs/filter", json.dumps(query)))]
 
 
 def state(server: LabHost, run: str) -> str:
@@ -124,10 +124,10 @@ def machines(lab: Lab, mirror: Path, tmp_path: Path, packages: Path | None = Non
     member, server, worker, second = (OperatorHost(host) for host in lab.fresh(4, images))
     wheel, backups = build_wheel(tmp_path), tmp_path / "backups"
     backups.mkdir()
-    for each in (server, worker, second):
-        each.install(wheel, mirror, packages)
-    for each in (worker, second):
-        each.share(backups)
+    for machine in (server, worker, second):
+        machine.install(wheel, mirror, packages)
+    for machine in (worker, second):
+        machine.share(backups)
     serve_prefect(server)
     return member, server, worker, second
 
@@ -154,16 +154,16 @@ def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_releas
     member.host.open_ssh()
     wait_until("the next backup", lambda: worker.snapshots()[0] not in before, 600, every=2)
     events = "-X POST -H 'content-type: application/json' http://127.0.0.1:4200/api/events/filter"
-    wanted = '{"filter": {"event": {"name": ["etcd-flows.snapshot.completed"]}}}'
-    assert "prod-a" in server.host.exec(f"curl -s -u {LOGIN} {events} -d '{wanted}'"), "events come by websockets"
+    query = '{"filter": {"event": {"name": ["etcd-flows.snapshot.completed"]}}}'
+    assert "prod-a" in server.host.exec(f"curl -s -u {LOGIN} {events} -d '{query}'"), "events come by websockets"
 
     run = worker.flows("trigger", "disaster-restore", "prod-a", "-p", "snapshot=latest", "--detach").strip()
     wait_until("the restore has a plan", lambda: state(server.host, run) not in UNDER_WAY, 300, every=1)
     assert state(server.host, run) == "PAUSED", asks(server.host, f"flow_runs/{run}")
     worker.host.power_cut()
     work(second, server, member.host)
-    given = json.dumps({"run_input": {"cluster": "prod-a", "reason": "disks lost", "requested_by": "on call"}})
-    assert '"ACCEPT"' in asks(server.host, f"flow_runs/{run}/resume", given)
+    approval = json.dumps({"run_input": {"cluster": "prod-a", "reason": "disks lost", "requested_by": "on call"}})
+    assert '"ACCEPT"' in asks(server.host, f"flow_runs/{run}/resume", approval)
     wait_until("the other worker restores", lambda: state(server.host, run) not in {*UNDER_WAY, "PAUSED"}, 300, every=1)
     assert state(server.host, run) == "COMPLETED", asks(server.host, f"flow_runs/{run}")
     listed = json.loads(second.flows("snapshots", "list", "prod-a", "--json"))
@@ -181,9 +181,9 @@ def older_prefect() -> Path:
     if not (target / "prefect").is_dir():
         packages = (f"prefect=={OLDER}", "sqlalchemy<2.1")  # as constraints.txt had it before Prefect 3.9.8
         words = [sys.executable, "-m", "pip", "install", "-q", "--target", str(target), *packages]
-        done = outside(lambda: subprocess.run(words, capture_output=True, text=True, timeout=600))
-        if done.returncode:
-            pytest.skip(f"{NOT_RUN}Prefect {OLDER} could not be installed: {done.stderr[-300:]}")
+        result = outside(lambda: subprocess.run(words, capture_output=True, text=True, timeout=600))
+        if result.returncode:
+            pytest.skip(f"{NOT_RUN}Prefect {OLDER} could not be installed: {result.stderr[-300:]}")
     return target
 
 
@@ -202,22 +202,22 @@ def test_prefect_is_upgraded_and_rolled_back(
         return {*runs(server.host, "COMPLETED")}
 
     def switch(mark: str, checkout: str) -> None:
-        for each in workers:
-            each.host.exec("systemctl stop etcd-flows-worker", timeout=150)
+        for machine in workers:
+            machine.host.exec("systemctl stop etcd-flows-worker", timeout=150)
         server.follow(mark, checkout=checkout)
         serving(server.host)
-        for each in workers:
-            each.follow("upgrade worker", checkout=checkout)
+        for machine in workers:
+            machine.follow("upgrade worker", checkout=checkout)
 
-    for each in workers:
-        work(each, server, member.host)
+    for machine in workers:
+        work(machine, server, member.host)
     first.flows("deploy")
     first.flows("trigger", "bootstrap-cluster", "prod-a")
     oldest = works(OLDER)
 
-    for each in (server, *workers):
-        each.check_out(next(tmp_path.glob("*.whl")), new)
-        each.follow("new version", checkout=new)
+    for machine in (server, *workers):
+        machine.check_out(next(tmp_path.glob("*.whl")), new)
+        machine.follow("new version", checkout=new)
     switch("upgrade server", new)
     assert oldest < works(version("prefect"))
     first.flows("rotate-ca", "prod-a", "--stage", "trust", "--confirm", "prod-a")
@@ -232,6 +232,6 @@ def test_prefect_is_upgraded_and_rolled_back(
 
     switch("roll back server", "etcd-flows")
     assert oldest < works(OLDER)
-    for each in workers:
-        each.flows("check-cluster", "prod-a")
-        assert each.host.read(key) == newer_than_the_copy
+    for machine in workers:
+        machine.flows("check-cluster", "prod-a")
+        assert machine.host.read(key) == newer_than_the_copy

@@ -42,11 +42,11 @@ time.sleep(600)
 
 @pytest.fixture(scope="module")
 def site(lab: Lab, make_product: MakeProduct) -> Iterator[MonitoredCluster]:
-    with sinks.hook(monitored_cluster.HERE) as hook, monitored_cluster.site(lab, make_product, hook) as made:
-        made.change(metrics={"scheme": "https", "detail": "extensive"})
-        made.product.must("bootstrap-cluster")
-        enable(made)
-        yield made
+    with sinks.hook(monitored_cluster.HERE) as hook, monitored_cluster.site(lab, make_product, hook) as monitored:
+        monitored.change(metrics={"scheme": "https", "detail": "extensive"})
+        monitored.product.must("bootstrap-cluster")
+        enable(monitored)
+        yield monitored
 
 
 def enable(site: MonitoredCluster) -> None:
@@ -60,8 +60,8 @@ def enable(site: MonitoredCluster) -> None:
 
 def firing(site: MonitoredCluster, alert: str) -> set[str]:
     """Members and targets for which it fires; an empty name stands for the cluster."""
-    found = [row["metric"] for row in site.query(f'ALERTS{{alertname="{alert}", alertstate="firing"}}')]
-    return {labels.get(name, "") for labels in found for name in ("instance", "member")}
+    label_sets = [row["metric"] for row in site.query(f'ALERTS{{alertname="{alert}", alertstate="firing"}}')]
+    return {labels.get(name, "") for labels in label_sets for name in ("instance", "member")}
 
 
 def fires(site: MonitoredCluster, *alerts: str, member: str) -> None:
@@ -90,7 +90,11 @@ def writing(host: LabHost, clients: int) -> Iterator[None]:
 
 def etcd_of(host: LabHost) -> int:
     """Its process, as this machine counts."""
-    (pid,) = (one.pid for one in processes_in(host.namespace) if Path(f"/proc/{one.pid}/comm").read_text() == "etcd\n")
+    (pid,) = (
+        process.pid
+        for process in processes_in(host.namespace)
+        if Path(f"/proc/{process.pid}/comm").read_text() == "etcd\n"
+    )
     return pid
 
 

@@ -62,9 +62,9 @@ class Backed:
         return {"bucket": self.bucket, "endpoint": self.s3.tls_endpoint, "ca": str(self.s3.ca), **keys}
 
     def backup(self, *words: str, code: int = 0, **options: Any) -> CliResult:
-        done = self.product.run("snapshot-backup", *words, **options)
-        assert done.code == code, done.output
-        return done
+        result = self.product.run("snapshot-backup", *words, **options)
+        assert result.code == code, result.output
+        return result
 
     def entries(self, store: SnapshotStore) -> list[CatalogEntry]:
         from tasks.config.load import load_cluster
@@ -80,13 +80,13 @@ def cluster(lab: Lab, make_product: MakeProduct, running_s3: S3Server) -> Backed
     content = product.describe(hosts, ssh={"connect_timeout": 5})
     user = running_s3.owner
     product.environ |= {"KEY_ID": user.access_key, "KEY_SECRET": user.secret_key}
-    made = Backed(product, hosts, running_s3, running_s3.make_bucket(), content)
-    made.describe()
+    backed_up = Backed(product, hosts, running_s3, running_s3.make_bucket(), content)
+    backed_up.describe()
     product.bootstrap()
     hosts[0].exec("head -c 900000 /dev/urandom | base64 -w0 >/tmp/value")
     for number in range(24):
         etcdctl(hosts[0], f"put /big/{number} </tmp/value")
-    return made
+    return backed_up
 
 
 @pytest.fixture
@@ -115,28 +115,28 @@ def test_both_stores_hold_what_the_cluster_had(backed: Backed, tmp_path: Path) -
     assert planned["plan"]["way"] == "stream"
     assert list(backed.directory.iterdir()) == []
 
-    done = backed.backup("--reason", "before the upgrade", "--requested-by", "alice").json
-    assert (done["partial"], done["failed"], set(done["stores"])) == (False, {}, {"local", "offsite"})
+    result = backed.backup("--reason", "before the upgrade", "--requested-by", "alice").json
+    assert (result["partial"], result["failed"], set(result["stores"])) == (False, {}, {"local", "offsite"})
     for store in (backed.local, backed.remote):
         (entry,) = backed.entries(store)
         manifest = entry.manifest
-        assert (entry.id, entry.level, entry.unsound) == (done["snapshot"], "stored", "")
+        assert (entry.id, entry.level, entry.unsound) == (result["snapshot"], "stored", "")
         assert (manifest.revision_min, manifest.revision_max) == (revision, revision)
         assert (manifest.requested_by, manifest.reason) == ("alice", "before the upgrade")
         assert manifest.cluster_uuid == timeline(backed.hosts[0])["uuid"]
-        got = download_snapshot(entry, store, None, tmp_path / f"{store.name}.db")
-        assert got.has_trailer
+        downloaded = download_snapshot(entry, store, None, tmp_path / f"{store.name}.db")
+        assert downloaded.has_trailer
     assert (tmp_path / "local.db").read_bytes() == (tmp_path / "offsite.db").read_bytes()
     assert [main_pid(host) for host in backed.hosts] == pids
     assert all(host.exec("ls /var/lib/etcd-flows/lock 2>/dev/null; true") == "" for host in backed.hosts)
 
 
 def test_a_store_that_refuses_leaves_a_partial_backup_and_says_so(backed: Backed) -> None:
-    done = backed.backup(code=1, KEY_SECRET="wrong-" + "x" * 34)
-    assert done.json["partial"] is True
-    assert list(done.json["failed"]) == ["offsite"]
-    assert done.json["failed"]["offsite"]["remedy"]
-    assert "wrong-" not in done.output
+    result = backed.backup(code=1, KEY_SECRET="wrong-" + "x" * 34)
+    assert result.json["partial"] is True
+    assert list(result.json["failed"]) == ["offsite"]
+    assert result.json["failed"]["offsite"]["remedy"]
+    assert "wrong-" not in result.output
     assert len(backed.entries(backed.local)) == 1
     assert backed.entries(backed.remote) == []
     text = backed.backup(code=1, KEY_SECRET="wrong-" + "x" * 34, as_json=False).stdout
@@ -146,5 +146,5 @@ def test_a_store_that_refuses_leaves_a_partial_backup_and_says_so(backed: Backed
 
 def test_a_clear_word_where_there_is_no_store(backed: Backed) -> None:
     backed.product.write({key: value for key, value in backed.content.items() if key != "snapshots"})
-    done = backed.backup(code=2)
-    assert "no store for snapshots is configured" in done.errors[0]["message"]
+    result = backed.backup(code=2)
+    assert "no store for snapshots is configured" in result.errors[0]["message"]

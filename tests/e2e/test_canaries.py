@@ -146,7 +146,7 @@ def test_canaries(
     assert (product.state / "ca.key").stat().st_mode & 0o777 == 0o600
     canaries.key("operator-key", (product.state / "client.key").read_bytes())
     places = {host.name: keys_on(canaries, host) for host in hosts}
-    assert [len(found) for found in places.values()] == [5, 5, 0]
+    assert [len(keys) for keys in places.values()] == [5, 5, 0]
 
     for run in runs:
         assert canaries.seen_in(run.output.encode()) == set()
@@ -170,10 +170,10 @@ def planted(operator: Operator, host: LabHost, prefect_server: PrefectServer) ->
     host.exec("systemd-cat cat", stdin=word["file:secrets/jump-password"])
     host.write("/etc/leak", base64.b64encode(b"x" + word["file:secrets/ca-passphrase"].encode()).decode(), 0o644)
     operator.python(LEAKY_FLOW, word["block:sudo-password"])
-    found = on_host(operator.canaries, host)
-    assert Leak("login-password", SAMPLES[1:], 0o644) in found
-    assert Leak("jump-password", "the journal") in found
-    assert Leak("ca-passphrase", "etc/leak", 0o644) in found
+    leaks = on_host(operator.canaries, host)
+    assert Leak("login-password", SAMPLES[1:], 0o644) in leaks
+    assert Leak("jump-password", "the journal") in leaks
+    assert Leak("ca-passphrase", "etc/leak", 0o644) in leaks
     assert Leak("key-passphrase", "a command line") in worker.leaks(operator.canaries)
     in_database = {leak.secret for leak in on_disk(operator.canaries, prefect_server.home)}
     assert in_database == {"sudo-password"}

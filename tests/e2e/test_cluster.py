@@ -89,9 +89,9 @@ def test_etcd_runs_as_its_own_user_and_starts_at_boot(built: Built) -> None:
 
 
 def test_files_belong_to_whom_they_should(built: Built) -> None:
-    wanted = {f"/etc/etcd/pki/{name}.key": who for name, who in KEYS.items()}
-    wanted |= {f"/etc/etcd/pki/{name}.crt": ("root:root", "644") for name in ("ca", *KEYS)}
-    wanted |= {
+    ownership = {f"/etc/etcd/pki/{name}.key": who for name, who in KEYS.items()}
+    ownership |= {f"/etc/etcd/pki/{name}.crt": ("root:root", "644") for name in ("ca", *KEYS)}
+    ownership |= {
         "/etc/etcd/etcd.env": ("root:etcd", "640"),
         "/etc/etcd/etcdctl.env": ("root:root", "600"),
         "/etc/systemd/system/etcd.service": ("root:root", "644"),
@@ -102,8 +102,8 @@ def test_files_belong_to_whom_they_should(built: Built) -> None:
         "/var/lib/etcd": ("etcd:etcd", "700"),
     }
     for host in built.hosts:
-        lines = [line.split() for line in host.exec(f"stat -Lc '%n %U:%G %a' {' '.join(wanted)}").splitlines()]
-        assert {path: (owner, mode) for path, owner, mode in lines} == wanted
+        lines = [line.split() for line in host.exec(f"stat -Lc '%n %U:%G %a' {' '.join(ownership)}").splitlines()]
+        assert {path: (owner, mode) for path, owner, mode in lines} == ownership
         assert host.exec("runuser -u nobody -- cat /etc/etcd/pki/server.key 2>&1; true").endswith("denied\n")
 
 
@@ -156,28 +156,28 @@ def test_check_finds_nothing_wrong(built: Built) -> None:
     assert {frozenset(finding) for finding in answer["findings"]} == {
         frozenset({"level", "check", "host", "text", "remedy"})
     }
-    seen = {finding["check"] for finding in answer["findings"]}
-    assert {"service", "disk", "clock", "leader", "version", "raft", "database", "membership", "alarms"} <= seen
-    assert {"certificates", "drift", "latency", "data", "backups"} <= seen
+    checks = {finding["check"] for finding in answer["findings"]}
+    assert {"service", "disk", "clock", "leader", "version", "raft", "database", "membership", "alarms"} <= checks
+    assert {"certificates", "drift", "latency", "data", "backups"} <= checks
     assert [tree(host, "/etc", "/opt", "/usr/local", "/var/lib/etcd-flows") for host in built.hosts] == before
 
 
 def wrong(built: Built) -> list[dict[str, Any]]:
     """What check-cluster finds that is not in order, except that there is no store."""
-    found: list[dict[str, Any]] = built.product.run("check-cluster").json["findings"]
-    return [finding for finding in found if finding["level"] != "ok" and finding["check"] != "backups"]
+    findings: list[dict[str, Any]] = built.product.run("check-cluster").json["findings"]
+    return [finding for finding in findings if finding["level"] != "ok" and finding["check"] != "backups"]
 
 
 def test_check_names_what_is_wrong(built: Built) -> None:
     first, second, third = built.hosts
     second.exec("systemctl stop etcd")
     third.exec("chmod 644 /etc/etcd/pki/server.key")
-    found = wrong(built)
+    findings = wrong(built)
     second.exec("systemctl start etcd")
     third.exec("chmod 640 /etc/etcd/pki/server.key")
-    assert {finding["host"] for finding in found if finding["level"] == "error"} == {second.name}
-    assert all(finding["remedy"] for finding in found if finding["level"] == "error")
-    assert any("owner or mode" in finding["text"] for finding in found if finding["host"] == third.name)
+    assert {finding["host"] for finding in findings if finding["level"] == "error"} == {second.name}
+    assert all(finding["remedy"] for finding in findings if finding["level"] == "error")
+    assert any("owner or mode" in finding["text"] for finding in findings if finding["host"] == third.name)
     member = first.exec("etcdctl member list -w fields | sed -n 's/\"ID\" : //p' | head -1").strip()
     first.exec(
         # the only way to raise an alarm from outside is the API itself; the gateway speaks it in JSON
@@ -223,8 +223,8 @@ def test_all_members_at_once(built: Built) -> None:
     assert {"info", ""} <= {line["level"] for line in lines}, "etcd's own lines, and systemd's"
     newest = built.product.must("logs", "--lines", "1").json["lines"]
     assert newest[0]["time"] > lines[len(lines) // 2]["time"], "not the first lines of the last hour"
-    said = built.product.must("etcdctl", "--", "endpoint", "health", as_json=False).stdout
-    assert said.count("is healthy") == 3
+    output = built.product.must("etcdctl", "--", "endpoint", "health", as_json=False).stdout
+    assert output.count("is healthy") == 3
 
 
 def test_it_comes_back_by_itself_after_a_power_cut_of_all_hosts(built: Built) -> None:

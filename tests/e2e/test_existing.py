@@ -133,8 +133,8 @@ def test_an_interrupted_restore_ends_with_the_advice(pods: Theirs, point: str) -
 def test_old_data_is_removed(pods: Theirs) -> None:
     pods.product.must("snapshot-backup")
     pods.product.must("verify-snapshots")
-    done = pods.product.must("prune-data-dirs", "--keep", "0", "--confirm", "prod-a")
-    assert done.json["applied"]
+    result = pods.product.must("prune-data-dirs", "--keep", "0", "--confirm", "prod-a")
+    assert result.json["applied"]
     for host in pods.hosts:
         assert len(host.exec("ls /var/lib/etcd").split()) == 2
     pods.assert_as_before()
@@ -223,8 +223,10 @@ def test_nothing_is_planned_for_a_unit_that_init_describes(
     *others, last = hosts = lab.fresh(4)
     for layout, host in zip(layouts, others, strict=True):
         other_units.cluster(layout, [host], programs)
-    there = [(last.name, last.address)]
-    for path, (content, mode) in etcdadm.files(etcdadm.Authority(), *there[0], there, "token").items():
+    initial_members = [(last.name, last.address)]
+    for path, (content, mode) in etcdadm.files(
+        etcdadm.Authority(), *initial_members[0], initial_members, "token"
+    ).items():
         last.write(path, content.decode(), mode)
     for name in ("etcd", "etcdctl"):
         shutil.copy(programs / name, last.root / "opt/bin" / name)

@@ -38,9 +38,9 @@ class Bare:
     def refused(self, code: int) -> dict[str, Any]:
         """A bootstrap that must end so with one error, and leave all hosts as they are; the error."""
         before = [footprint(host) for host in self.hosts]
-        done = self.product.run("bootstrap-cluster")
-        assert done.code == code, done.output
-        (error,) = done.errors
+        result = self.product.run("bootstrap-cluster")
+        assert result.code == code, result.output
+        (error,) = result.errors
         assert error["remedy"]
         assert [footprint(host) for host in self.hosts] == before
         return error
@@ -165,11 +165,11 @@ def test_data_that_is_not_this_clusters(bare: Bare) -> None:
     hosts[1].write("/var/lib/etcd/customers.db", "precious\n")
     before = [tree(host, "/var/lib/etcd") + footprint(host) for host in hosts]
     for words in (("bootstrap-cluster",), ("destroy-cluster", "--confirm", "prod-a", "--delete-data")):
-        done = product.run(*words)
-        assert done.code == 3, done.output
-        said = {error["host"]: error["message"] for error in done.errors}
-        assert "unknown cluster" in said["etcd-01"]
-        assert "customers.db" in said["etcd-02"]
+        result = product.run(*words)
+        assert result.code == 3, result.output
+        message_by_host = {error["host"]: error["message"] for error in result.errors}
+        assert "unknown cluster" in message_by_host["etcd-01"]
+        assert "customers.db" in message_by_host["etcd-02"]
     assert [tree(host, "/var/lib/etcd") + footprint(host) for host in hosts] == before
     for host in hosts:
         host.exec("rm -rf /var/lib/etcd")
@@ -181,9 +181,9 @@ def test_a_wrong_cluster_file(bare: Bare) -> None:
         "name: prod-a\nhosts:\n  - {name: etcd-01, address: 198.18.0.11}\n  - {name: etcd-01, adress: 198.18.0.12}\n"
         "ssh: {sudo_password: hunter2-in-plain}\n"
     )
-    done = bare.product.run("bootstrap-cluster", as_json=False)
-    assert (done.code, done.stdout) == (2, "")
-    for wanted in ("cluster.yaml:4", "did you mean", "address", "sudo_password"):
-        assert wanted in done.stderr, done.stderr
-    assert "hunter2" not in done.stderr
-    assert "Traceback" not in done.stderr
+    result = bare.product.run("bootstrap-cluster", as_json=False)
+    assert (result.code, result.stdout) == (2, "")
+    for expected in ("cluster.yaml:4", "did you mean", "address", "sudo_password"):
+        assert expected in result.stderr, result.stderr
+    assert "hunter2" not in result.stderr
+    assert "Traceback" not in result.stderr

@@ -72,8 +72,8 @@ def assert_restores(nodes: Theirs, name: str, restore: Callable[[], object]) -> 
     ask(first, f"create configmap {name}-after")
     restore()
     for host in nodes.hosts:
-        found = ask(host, "get configmaps -o name").split()
-        assert [one for one in found if name in one] == [f"configmap/{name}-before"]
+        config_maps = ask(host, "get configmaps -o name").split()
+        assert [config_map for config_map in config_maps if name in config_map] == [f"configmap/{name}-before"]
     assert_works(nodes)
 
 

@@ -76,10 +76,10 @@ def test_a_bad_setting_stops_at_the_first_member_and_is_taken_back(trio: Running
     paths = ("/etc/etcd/etcd.env", "/etc/systemd/system/etcd.service")
     contents = [[host.read(path) for path in paths] for host in hosts]
     trio.change(extra={"ETCD_MAX_REQUEST_BYTES": "not-a-number"})
-    done = trio.product.run("bootstrap-cluster")
+    result = trio.product.run("bootstrap-cluster")
     trio.product.file.write_text(good)
-    assert done.code == 1
-    (error,) = done.errors
+    assert result.code == 1
+    (error,) = result.errors
     assert "not-a-number" in error["message"]
     assert "has its previous settings again and is healthy" in error["state"]
     assert [[host.read(path) for path in paths] for host in hosts] == contents
@@ -99,8 +99,8 @@ def test_defragmented_without_a_failed_write(trio: RunningCluster) -> None:
         assert hosts[1].read("/root/neighbour").split()[-1] == "stopped"
         product.must("maintain-cluster")
         assert hosts[1].read("/root/neighbour").split()[-1] == "started"
-        done = product.must("maintain-cluster", "--all").json
-    assert all(each["bytes_after"] < 10_000_000 for each in done["databases"]), done["databases"]
+        result = product.must("maintain-cluster", "--all").json
+    assert all(database["bytes_after"] < 10_000_000 for database in result["databases"]), result["databases"]
     assert {host.read("/root/neighbour").split()[-1] for host in hosts} == {"started"}
     assert_healthy(hosts)
     assert product.bootstrap().json["plan"]["empty"]
@@ -111,13 +111,13 @@ def test_a_full_database_accepts_writes_again(trio: RunningCluster) -> None:
     full = host.exec_result(FILL.format(100) + "etcdctl put events/$((n % 3)) </tmp/value >/dev/null || exit 1; done")
     assert full.returncode == 1
     assert "NOSPACE" in etcdctl(host, "alarm list")
-    done = product.must("maintain-cluster").json
+    result = product.must("maintain-cluster").json
     assert_healthy(trio.hosts)
     assert etcdctl(host, "alarm list") == ""
-    assert done["largest"][0]["prefix"] == "events/"
-    assert done["largest"][0]["writes"] > 30
+    assert result["largest"][0]["prefix"] == "events/"
+    assert result["largest"][0]["writes"] > 30
     stored = product.must("list", program=(*CLI, "snapshots")).json["snapshots"]
-    assert [one["kind"] for one in stored] == ["safety"], "the overwritten values can still be restored"
+    assert [snapshot["kind"] for snapshot in stored] == ["safety"], "the overwritten values can still be restored"
 
 
 def served(hosts: list[LabHost]) -> set[str]:

@@ -56,8 +56,8 @@ def assert_rebuilt(trio: RunningCluster, host: LabHost, before: dict[str, str], 
     assert_healthy(trio.hosts)
     assert cluster_id(host) == identity
     after = ids(host)
-    assert [name for name, one in after.items() if before.get(name) != one] == [host.name]
-    assert sorted(after) == sorted(one.name for one in trio.hosts)
+    assert [name for name, member_id in after.items() if before.get(name) != member_id] == [host.name]
+    assert sorted(after) == sorted(member.name for member in trio.hosts)
     assert '"Count" : 50\n' in etcdctl(host, "get filler/ --prefix --count-only -w fields")
     assert_settled(host)
     assert trio.product.bootstrap().json["plan"]["empty"]

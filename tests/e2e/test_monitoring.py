@@ -37,8 +37,8 @@ def hook(lab: Lab) -> Iterator[WebhookSink]:
 
 @pytest.fixture(scope="module")
 def site(lab: Lab, make_product: MakeProduct, hook: WebhookSink) -> Iterator[MonitoredCluster]:
-    with monitored_cluster.site(lab, make_product, hook) as made:
-        yield made
+    with monitored_cluster.site(lab, make_product, hook) as monitored:
+        yield monitored
 
 
 def test_set_up_from_tarballs_and_proven(site: MonitoredCluster, hook: WebhookSink) -> None:
@@ -51,12 +51,12 @@ def test_set_up_from_tarballs_and_proven(site: MonitoredCluster, hook: WebhookSi
     ]
     assert site.watcher.exec("ls /etc/prometheus /opt/etcd-flows 2>/dev/null; true") == ""
 
-    done = site.enable()
-    assert {(target["state"], target["health"]) for target in done.json["targets"]} == {("up", "healthy")}
-    assert [target["member"] for target in done.json["targets"]] == [host.name for host in site.hosts]
+    result = site.enable()
+    assert {(target["state"], target["health"]) for target in result.json["targets"]} == {("up", "healthy")}
+    assert [target["member"] for target in result.json["targets"]] == [host.name for host in site.hosts]
     assert hook.alerts("EtcdFlowsTest", "firing"), "the test alert"
     assert hook.tokens == {f"Bearer {TOKEN}"}
-    (message,) = [one for one in hook.slack if "EtcdFlowsTest" in json.dumps(one)]
+    (message,) = [post for post in hook.slack if "EtcdFlowsTest" in json.dumps(post)]
     assert message["channel"] == "#etcd"
     (event,) = hook.pages["/pagerduty"]
     assert (event["routing_key"], event["payload"]["severity"]) == (PAGING_KEY, "info")
@@ -74,25 +74,25 @@ def test_set_up_from_tarballs_and_proven(site: MonitoredCluster, hook: WebhookSi
 
 
 def test_a_paused_cluster_has_one_silence(site: MonitoredCluster, prefect_server: PrefectServer) -> None:
-    seen = {"PREFECT_API_URL": prefect_server.url}  # which holds back the schedules
-    assert site.product.must("pause", "--until", "2h", **seen).json["alerts_silenced"]
-    site.product.must("pause", "--until", "1h", **seen)
+    server_environ = {"PREFECT_API_URL": prefect_server.url}  # which holds back the schedules
+    assert site.product.must("pause", "--until", "2h", **server_environ).json["alerts_silenced"]
+    site.product.must("pause", "--until", "1h", **server_environ)
     query = f"silence query --alertmanager.url {ALERTMANAGER} -o json cluster=prod-a"
     (silence,) = json.loads(site.watcher.exec(f"$(echo /opt/etcd-flows/alertmanager-*/amtool) {query}"))
     assert silence["comment"] == "paused by etcd-flows"
-    site.product.must("pause", "--until", "now", **seen)
+    site.product.must("pause", "--until", "now", **server_environ)
     assert json.loads(site.watcher.exec(f"$(echo /opt/etcd-flows/alertmanager-*/amtool) {query}")) == []
 
 
 def test_each_secret_is_in_closed_files_only(site: MonitoredCluster) -> None:
     for secret, receivers in ((TOKEN, 2), (SLACK_KEY, 1), (PAGING_KEY, 2), (site.mail.password, 1)):
         words = f"grep -rl {secret} /etc /var/lib/etcd-flows /opt/etcd-flows 2>/dev/null; true"
-        found = site.watcher.exec(words).split()
-        assert len(found) == receivers, found
-        modes = site.watcher.exec(f"stat -c '%a %U:%G' {' '.join(found)}").splitlines()
+        paths = site.watcher.exec(words).split()
+        assert len(paths) == receivers, paths
+        modes = site.watcher.exec(f"stat -c '%a %U:%G' {' '.join(paths)}").splitlines()
         assert set(modes) == {"640 root:alertmanager"}
-        said = site.watcher.exec("cat /proc/[0-9]*/cmdline | tr '\\0' ' '; journalctl -o cat --no-pager")
-        assert secret not in said
+        logs = site.watcher.exec("cat /proc/[0-9]*/cmdline | tr '\\0' ' '; journalctl -o cat --no-pager")
+        assert secret not in logs
 
 
 def test_members_answer_the_monitoring_host_and_nobody_without_a_certificate(site: MonitoredCluster) -> None:
@@ -103,9 +103,11 @@ def test_members_answer_the_monitoring_host_and_nobody_without_a_certificate(sit
     client = f"--cert {folder}/client.crt --key {folder}/client.key"
     for host in site.hosts:
         url = f"https://{host.address}:2381"
-        said = {path: site.watcher.exec(f"{curl} -f {client} {url}/{path}") for path in ("livez", "readyz", "health")}
-        assert said["livez"].strip() == said["readyz"].strip() == "ok"
-        assert json.loads(said["health"])["health"] == "true"
+        responses = {
+            path: site.watcher.exec(f"{curl} -f {client} {url}/{path}") for path in ("livez", "readyz", "health")
+        }
+        assert responses["livez"].strip() == responses["readyz"].strip() == "ok"
+        assert json.loads(responses["health"])["health"] == "true"
         assert "etcd_server_has_leader 1" in site.watcher.exec(f"{curl} -f {client} {url}/metrics")
         assert site.watcher.exec_result(f"{curl} {url}/metrics").returncode != 0
     scraped = {row["metric"]["instance"] for row in site.query('up{job="etcd", cluster="prod-a"} == 1')}
@@ -114,8 +116,8 @@ def test_members_answer_the_monitoring_host_and_nobody_without_a_certificate(sit
 
 def test_a_rerun_has_nothing_to_do(site: MonitoredCluster) -> None:
     before, pids = tree(site.watcher, *CONFIG), site.pids()
-    done = site.enable()
-    assert done.json["plan"]["empty"] is True
+    result = site.enable()
+    assert result.json["plan"]["empty"] is True
     assert tree(site.watcher, *CONFIG) == before
     assert site.pids() == pids
 
@@ -154,7 +156,7 @@ def test_another_node_exporter_on_the_port_is_named_before_anything_changes(site
 def test_a_prometheus_that_is_down_is_noticed(site: MonitoredCluster) -> None:
     def seen() -> str:
         checks = site.product.run("check-cluster").json["findings"]
-        return next(str(one["text"]) for one in checks if one["check"] == "monitoring")
+        return next(str(check["text"]) for check in checks if check["check"] == "monitoring")
 
     site.watcher.exec("systemctl stop prometheus")
     assert "Prometheus does not respond" in seen()
@@ -188,8 +190,8 @@ def test_targets_follow_a_member_that_moved(site: MonitoredCluster, verb: str) -
     if verb == "replace-member":
         words = (verb, moved.name, "--confirm", "prod-a")
         moved.exec("systemctl stop etcd; . /var/lib/etcd-flows/timeline.env; rm -r $ETCD_DATA_DIR/member")
-    done = site.product.run(*words, as_json=False)
-    assert "Prometheus scrapes the members in the cluster file" in done.output
+    result = site.product.run(*words, as_json=False)
+    assert "Prometheus scrapes the members in the cluster file" in result.output
     eventually(lambda: [row["value"][1] for row in site.query(state)] == ["1"], "that it is scraped again")
     assert site.pids() == pids
     assert site.enable().json["plan"]["empty"] is True
@@ -201,11 +203,11 @@ def test_a_member_that_dies_is_told_and_so_is_its_return(site: MonitoredCluster,
     first.power_cut()
     eventually(lambda: site.told("EtcdMemberDown", "firing", member=first.name), "that a member is down")
     eventually(lambda: hook.alerts("TeamMemberGone", "firing"), "the team's own alert")
-    done = site.enable(code=1)
-    assert done.json["plan"]["empty"] is True, "a member that is down is no reason to change anything"
-    seen = {target["member"]: (target["state"], target["health"]) for target in done.json["targets"]}
-    assert seen[first.name] == ("down", "no response (HostUnreachable)")
-    assert {seen[host.name] for host in site.hosts if host is not first} == {("up", "healthy")}
+    result = site.enable(code=1)
+    assert result.json["plan"]["empty"] is True, "a member that is down is no reason to change anything"
+    targets = {target["member"]: (target["state"], target["health"]) for target in result.json["targets"]}
+    assert targets[first.name] == ("down", "no response (HostUnreachable)")
+    assert {targets[host.name] for host in site.hosts if host is not first} == {("up", "healthy")}
     pending = "/var/lib/etcd-flows/monitoring/prometheus.pending"
     site.watcher.exec(f"touch {pending}")
     planned = site.product.must("enable-monitoring", "--plan").output
@@ -217,9 +219,9 @@ def test_a_member_that_dies_is_told_and_so_is_its_return(site: MonitoredCluster,
     silent = {first.name: "suppressed", second.name: "suppressed"}
     eventually(lambda: site.known("EtcdMemberDown") == silent, "that it silences what follows from it")
     # As short as alerts wait here, it may have been told before the last member noticed that it has no leader.
-    told = len(hook.alerts("EtcdMemberDown", "firing"))
+    notification_count = len(hook.alerts("EtcdMemberDown", "firing"))
     time.sleep(4)  # four times as long as more alerts of a group wait
-    assert len(hook.alerts("EtcdMemberDown", "firing")) == told
+    assert len(hook.alerts("EtcdMemberDown", "firing")) == notification_count
 
     second.exec("systemctl start --no-block etcd")
     first.boot()

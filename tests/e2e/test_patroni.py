@@ -142,7 +142,10 @@ class Pair:
     def healthy(self) -> bool:
         """Whether pg1 leads and pg2 follows."""
         members = (self.ask("cluster") or {"members": []})["members"]
-        return [(each["role"], each["state"]) for each in members] == [("leader", "running"), ("replica", "streaming")]
+        return [(member["role"], member["state"]) for member in members] == [
+            ("leader", "running"),
+            ("replica", "streaming"),
+        ]
 
 
 @contextmanager
@@ -150,17 +153,17 @@ def pair(etcd3: dict[str, str]) -> Iterator[Pair]:
     """Both, as long as the block runs; what they logged is shown if it fails."""
     base = Path(tempfile.mkdtemp(prefix="efl-patroni-"))
     base.chmod(0o755)
-    made = Pair(base)
+    patroni = Pair(base)
     try:
         for name in PORTS:
-            made.configure(name, etcd3)
-        made.start_both()
-        yield made
+            patroni.configure(name, etcd3)
+        patroni.start_both()
+        yield patroni
     except BaseException:
         print(*(path.read_text()[-5000:] for path in base.glob("*.log")), sep="\n\n")
         raise
     finally:
-        made.close()
+        patroni.close()
 
 
 def test_patroni_notices_nothing(lab: Lab, make_product: MakeProduct) -> None:
@@ -178,10 +181,10 @@ def test_patroni_notices_nothing(lab: Lab, make_product: MakeProduct) -> None:
             work_on(product, hosts, keys)
             assert postgres.healthy()
             restore(product, hosts[1:], postgres)
-            said = json.loads(writer.communicate("end\n", timeout=60)[0])
-            print(f"{said['done']} transactions; the longest took {said['longest']:.2f} s")
-            assert said["failed"] == []
-            assert said["done"] > 100
+            summary = json.loads(writer.communicate("end\n", timeout=60)[0])
+            print(f"{summary['done']} transactions; the longest took {summary['longest']:.2f} s")
+            assert summary["failed"] == []
+            assert summary["done"] > 100
     finally:
         shutil.rmtree(keys)
 

@@ -29,9 +29,9 @@ def traces(host: LabHost) -> str:
     return host.exec(_TRACES)
 
 
-def found(done: CliResult, check: str, *levels: str) -> list[Found]:
+def found(result: CliResult, check: str, *levels: str) -> list[Found]:
     """The findings of one check; only those of certain levels, if told."""
-    findings = done.json["findings"]
+    findings = result.json["findings"]
     return [f for f in findings if f["check"] == check and (not levels or f["level"] in levels)]
 
 
@@ -45,15 +45,15 @@ def test_bare_hosts_are_ready_and_stay_as_they_are(fresh_hosts: Fresh, product: 
     hosts[0].small_disk(600)  # the disk is measured where the data will be, also if that is a mount point
     product.describe(hosts, etcd={"quota": "100MiB"})
     before = [footprint(host) for host in hosts]
-    done = product.must("preflight-cluster")
+    result = product.must("preflight-cluster")
     assert [footprint(host) for host in hosts] == before
     assert [traces(host) for host in hosts] == ["", "", ""]
-    assert found(done, "connectivity", "warning", "error") == []
-    assert sorted(f["host"] for f in found(done, "connectivity")) == [host.name for host in hosts]
-    assert all("2 other members, in " in finding["text"] for finding in found(done, "connectivity"))
-    assert all("fsync p99 " in finding["text"] for finding in found(done, "disk-speed"))
-    assert found(done, "ports", "ok")[0]["text"] == "2379, 2380, 2381: free"
-    assert "(" not in str({finding["check"] for finding in done.json["findings"]})
+    assert found(result, "connectivity", "warning", "error") == []
+    assert sorted(f["host"] for f in found(result, "connectivity")) == [host.name for host in hosts]
+    assert all("2 other members, in " in finding["text"] for finding in found(result, "connectivity"))
+    assert all("fsync p99 " in finding["text"] for finding in found(result, "disk-speed"))
+    assert found(result, "ports", "ok")[0]["text"] == "2379, 2380, 2381: free"
+    assert "(" not in str({finding["check"] for finding in result.json["findings"]})
 
 
 class Waived:
@@ -83,8 +83,8 @@ def waived(lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer) -
 
 def test_two_errors_are_told_at_once_and_nothing_is_changed(waived: Waived) -> None:
     assert waived.refused.code == 3
-    said = {error["host"]: error["message"].partition(":")[0] for error in waived.refused.errors}
-    assert said == {"etcd-01": "disk-space", "etcd-03": "ports"}
+    message_by_host = {error["host"]: error["message"].partition(":")[0] for error in waived.refused.errors}
+    assert message_by_host == {"etcd-01": "disk-space", "etcd-03": "ports"}
     assert all(error["state"] == "nothing was changed on any host" for error in waived.refused.errors)
     assert waived.after == waived.before
     table = [line.split() for line in waived.refused.stderr.splitlines()]
@@ -126,13 +126,13 @@ def test_a_converged_cluster_is_left_in_peace(waived: Waived) -> None:
 
 def test_a_running_member_is_not_disturbed(waived: Waived) -> None:
     before = [host.exec("systemctl show etcd -p MainPID -p NRestarts") for host in waived.hosts]
-    done = waived.product.must("preflight-cluster", "--waive", "disk-space")
+    result = waived.product.must("preflight-cluster", "--waive", "disk-space")
     assert [host.exec("systemctl show etcd -p MainPID -p NRestarts") for host in waived.hosts] == before
-    assert {finding["text"] for finding in found(done, "ports")} == {"2379, 2380, 2381: used by the member"}
-    assert all("not measured" in finding["text"] for finding in found(done, "disk-speed"))
-    assert found(done, "connectivity", "warning", "error") == [], "the members themselves are connected to"
+    assert {finding["text"] for finding in found(result, "ports")} == {"2379, 2380, 2381: used by the member"}
+    assert all("not measured" in finding["text"] for finding in found(result, "disk-speed"))
+    assert found(result, "connectivity", "warning", "error") == [], "the members themselves are connected to"
     waived.hosts[0].exec("systemctl stop etcd")
-    done = waived.product.must("preflight-cluster", "--waive", "disk-space")
-    assert found(done, "connectivity", "warning", "error") == [], "the host of a stopped one refuses connections"
+    result = waived.product.must("preflight-cluster", "--waive", "disk-space")
+    assert found(result, "connectivity", "warning", "error") == [], "the host of a stopped one refuses connections"
     waived.hosts[0].exec("systemctl start etcd")
     assert_healthy(waived.hosts)

@@ -47,9 +47,9 @@ def test_a_plan_and_refusals_change_nothing(scene: RestoreScenario) -> None:
     assert f"members afterwards: etcd-01, etcd-02, etcd-03, running etcd {DEFAULT_ETCD_VERSION}" in planned["notes"]
 
     def refused(*words: str, code: int = 3) -> str:
-        done = product.run("disaster-restore", *words)
-        assert done.code == code, done.output
-        return done.output
+        result = product.run("disaster-restore", *words)
+        assert result.code == code, result.output
+        return result.output
 
     assert "expected the cluster's name, 'prod-a'" in refused("--file", file, "--confirm", "prod-b")
     assert "healthy (3/3 members)" in refused("--confirm", "prod-a")
@@ -73,9 +73,9 @@ class Watcher:
 
     def __init__(self, host: LabHost) -> None:
         self._host = host
-        mine = "sed -n 's/^\"Revision\" : //p'"
+        extract_revision = "sed -n 's/^\"Revision\" : //p'"
         host.exec(
-            f"rm -f /root/watch.err; at=$(etcdctl get kept -w fields | {mine});"
+            f"rm -f /root/watch.err; at=$(etcdctl get kept -w fields | {extract_revision});"
             " (until grep -q compacted /root/watch.err; do"
             " timeout 20 etcdctl watch kept --rev=$at >/dev/null 2>>/root/watch.err; sleep 0.3; done)"
             " </dev/null >/dev/null 2>&1 &"
@@ -84,9 +84,9 @@ class Watcher:
     def told(self) -> str:
         """How it was told that it can't go on."""
         deadline = time.monotonic() + 30
-        while "compacted" not in (said := self._host.read("/root/watch.err")) and time.monotonic() < deadline:
+        while "compacted" not in (errors := self._host.read("/root/watch.err")) and time.monotonic() < deadline:
             time.sleep(0.2)
-        return said
+        return errors
 
 
 def test_to_an_earlier_state_under_writes_and_back(scene: RestoreScenario) -> None:
@@ -97,13 +97,13 @@ def test_to_an_earlier_state_under_writes_and_back(scene: RestoreScenario) -> No
         " </dev/null >/dev/null 2>&1 &"
     )
     watcher = Watcher(scene.hosts[0])
-    done = scene.restore().json
+    result = scene.restore().json
     writer.exec("touch /root/stop; until [ -e /root/stopped ]; do sleep 0.1; done; etcdctl del stream")
     assert_restored(scene)
     assert cluster_id(scene.hosts[0]) != identity
-    assert 0 < done["seconds_until_writable"] < done["seconds_until_verified"]
+    assert 0 < result["seconds_until_writable"] < result["seconds_until_verified"]
     assert "required revision has been compacted" in watcher.told()
-    back = scene.product.type(done["undo"])
+    back = scene.product.type(result["undo"])
     assert back.code == 0, back.output
     etcdctl(scene.hosts[0], "del stream")
     assert_one_cluster(scene.hosts, AFTER)

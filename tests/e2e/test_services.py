@@ -44,7 +44,7 @@ def test_serve_backs_up_by_schedule_before_and_after_a_power_cut(
     host.power_cycle()
     before = machine.snapshots()
     listed = json.loads(machine.flows("snapshots", "list", "prod-a", "--json"))["snapshots"]
-    assert [each["id"] for each in listed] == before
+    assert [snapshot["id"] for snapshot in listed] == before
     wait_until("it serves again", lambda: SERVE_READY_MESSAGE in journal(), 300, every=1)
     wait_until("a backup by schedule", lambda: machine.snapshots()[0] not in before, 240, every=2)
 

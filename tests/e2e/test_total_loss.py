@@ -28,9 +28,9 @@ BEGIN = ("bootstrap-cluster", "--from-snapshot", "latest")
 
 def cli(product: ClusterCli, *words: str) -> str:
     """A command whose first argument is not the cluster file; has to succeed."""
-    done = CliResult.of(product.start(*CLI, *words))
-    assert done.code == 0, done.output
-    return done.stdout
+    result = CliResult.of(product.start(*CLI, *words))
+    assert result.code == 0, result.output
+    return result.stdout
 
 
 def test_on_another_host_and_as_another_cluster(lab: Lab, make_product: MakeProduct, tmp_path: Path) -> None:
@@ -57,8 +57,8 @@ def test_on_another_host_and_as_another_cluster(lab: Lab, make_product: MakeProd
     # --- the operator's new machine
     place = ("--from", str(tmp_path / "offsite"), "--signer", signer, "--identity", str(key))
     cli(new, "snapshots", "bundle", "prod-a", "found", *place, "--host", f"{fresh.name}={fresh.address}")
-    found = yaml.safe_load((new.directory / "found/cluster.yaml").read_text())
-    new.write(found | {"hosts": [fresh.ssh_spec()], "pki": {"state_dir": str(new.directory / "found/state")}})
+    recovered = yaml.safe_load((new.directory / "found/cluster.yaml").read_text())
+    new.write(recovered | {"hosts": [fresh.ssh_spec()], "pki": {"state_dir": str(new.directory / "found/state")}})
     alive = new.run(*BEGIN, "--accept", "old-members-off")
     assert alive.code == 3, alive.output
     assert f"https://{lost.address}:2379" in alive.output

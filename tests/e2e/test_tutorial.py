@@ -50,14 +50,14 @@ def newcomer(lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_rel
     product, hosts = make_product(), lab.fresh(3)
     for host in hosts:
         host.add_user("ubuntu")
-    here = product.directory
-    (here / ".ssh").mkdir(mode=0o700)
-    (here / "backups").mkdir()
-    shutil.copy(lab.client_key, here / ".ssh/id_ed25519")
+    home = product.directory
+    (home / ".ssh").mkdir(mode=0o700)
+    (home / "backups").mkdir()
+    shutil.copy(lab.client_key, home / ".ssh/id_ed25519")
     user = running_s3.owner
     keys = {"AWS_ACCESS_KEY_ID": user.access_key, "AWS_SECRET_ACCESS_KEY": user.secret_key}
-    environ = product.environment(PATH=f"{put_program(here).parent}:/usr/local/bin:/usr/bin:/bin", **keys)
-    readers = [DocsRunner(page, TESTER, here, environ) for page in PAGES]
+    environ = product.environment(PATH=f"{put_program(home).parent}:/usr/local/bin:/usr/bin:/bin", **keys)
+    readers = [DocsRunner(page, TESTER, home, environ) for page in PAGES]
     login = "ssh: {user: ubuntu}\n"
     bucket = f"bucket: {running_s3.make_bucket(lock=True)}, endpoint: {running_s3.tls_endpoint}, ca: {running_s3.ca}"
     for reader in readers:
@@ -65,7 +65,7 @@ def newcomer(lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_rel
             reader.replace(f"10.0.0.1{host.number}", host.address)
         # The hosts' network is shut, and nothing is downloaded.
         reader.replace(login, f"{login}etcd: {{release: {{source: {etcd_release_dir}, cache: {product.cache}}}}}\n")
-        reader.replace("/srv/backups", str(here / "backups"))
+        reader.replace("/srv/backups", str(home / "backups"))
         reader.replace("bucket: etcd-backups, endpoint: https://s3.example.com", bucket)
         reader.learn(KEY, r"ublic key: (\S+)")
     made = Newcomer(product, hosts, *readers)
@@ -76,11 +76,11 @@ def newcomer(lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_rel
 
 def test_the_first_cluster_and_a_backup_in_a_bucket(newcomer: Newcomer) -> None:
     """The README's."""
-    said = newcomer.readme.follow("Your first cluster")
-    assert "prod-a: cluster is healthy (3 members" in said
+    output = newcomer.readme.follow("Your first cluster")
+    assert "prod-a: cluster is healthy (3 members" in output
     newcomer.readme.type("age-keygen -o age.key")
-    said = newcomer.readme.follow("Your first backup", then={"snapshots.yaml": "cat snapshots.yaml >>prod-a.yaml"})
-    assert [line.split()[1] for line in said.splitlines() if line.startswith(("local ", "offsite "))][:2] == [
+    output = newcomer.readme.follow("Your first backup", then={"snapshots.yaml": "cat snapshots.yaml >>prod-a.yaml"})
+    assert [line.split()[1] for line in output.splitlines() if line.startswith(("local ", "offsite "))][:2] == [
         "stored"
     ] * 2
     newcomer.tutorial.type("rm age.key")
@@ -103,10 +103,10 @@ def test_from_the_first_cluster_to_the_first_restore(newcomer: Newcomer) -> None
 
     for host in hosts:
         host.exec("systemctl stop etcd; rm -r /var/lib/etcd/*")
-    said = reader.follow("5")
-    assert "etcd is inactive" in said
-    assert "exit code 1" in said
-    assert "clients could write" in said
+    output = reader.follow("5")
+    assert "etcd is inactive" in output
+    assert "exit code 1" in output
+    assert "clients could write" in output
     assert etcdctl(hosts[2], "get greeting --print-value-only").strip() == "hello"
 
 
@@ -126,9 +126,9 @@ def test_it_runs_by_itself_and_a_restore_by_the_api(newcomer: Newcomer) -> None:
         assert etcdctl(hosts[1], "get greeting --print-value-only").strip() == "hello"
     assert "exit code 3" in automation.follow("From a script")
     assert tutorial.leave() == 0
-    said = automation.type(f"({restore}) || echo exit code $?")
-    assert "RESTORE OF prod-a NOT CONFIRMED: run was not started" in said
-    assert "exit code 1" in said
+    output = automation.type(f"({restore}) || echo exit code $?")
+    assert "RESTORE OF prod-a NOT CONFIRMED: run was not started" in output
+    assert "exit code 1" in output
     tutorial.follow("7")
     assert hosts[0].exec("ls /var/lib/etcd 2>/dev/null", check=False) == ""
 

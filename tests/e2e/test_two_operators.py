@@ -57,9 +57,9 @@ def test_a_restore_that_another_operator_continues(
     point = (f"in/{step}", InterruptionKind("colleague", colleague.interfere))
     run = interrupt(first, scene.hosts, [point], *scene.words, flow="disaster-restore")
     assert run.done.code == -signal.SIGKILL
-    for done in colleague.told:
-        assert done.code == 3, done.output
-        assert "disaster-restore" in done.errors[0]["message"]
+    for result in colleague.told:
+        assert result.code == 3, result.output
+        assert "disaster-restore" in result.errors[0]["message"]
     quiet(run, scene.hosts)
     second.follow_advice()
     assert_one_cluster(scene.hosts, data)

@@ -39,8 +39,10 @@ def test_a_closed_directory_is_known_before_a_member_is_stopped(member: tuple[Cl
     assert main_pid(host) == before
     host.exec("systemctl restart --no-block etcd")
     wait_until("the start has failed", lambda: "Failed to execute" in host.exec("journalctl -u etcd --no-pager"), 60)
-    found = [each["text"] for each in product.run("check-cluster").json["findings"] if each["check"] == "service"]
-    assert "Failed to execute /opt/bin/etcd: Permission denied" in found[0]
+    texts = [
+        finding["text"] for finding in product.run("check-cluster").json["findings"] if finding["check"] == "service"
+    ]
+    assert "Failed to execute /opt/bin/etcd: Permission denied" in texts[0]
     host.exec("chmod 755 /opt")
 
 
@@ -71,12 +73,12 @@ def test_a_closed_directory_is_known_before_a_member_is_stopped(member: tuple[Cl
     ],
 )
 def test_the_reason(member: tuple[ClusterCli, LabHost, Host], damage: str, repair: str, words: list[str]) -> None:
-    _, host, spec = member
+    _, host, host_config = member
     host.exec(f"systemctl stop etcd; {damage}; systemctl daemon-reload; systemctl --no-block start etcd || :")
     try:
         deadline = time.monotonic() + 60  # for systemd to try the start, and for the journal to have the reason
         while True:
-            report = host.exec(service_report_script(spec))
+            report = host.exec(service_report_script(host_config))
             reason = explain_service_failure(report)
             if all(re.search(word, reason) for word in words):
                 break

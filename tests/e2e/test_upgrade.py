@@ -52,17 +52,17 @@ def contents(trio: RunningCluster, revision: int) -> tuple[int, list[dict[str, A
     """Hash of the data at a revision, which all members have, and the member list."""
     for host in trio.hosts:
         etcdctl(host, "get probe")  # linearizable: the member has the revision
-    found = json.loads(etcdctl(trio.hosts[0], f"endpoint hashkv --cluster --rev={revision} -w json"))
-    assert len(found) == len(trio.hosts)
-    (same,) = {one["HashKV"]["hash"] for one in found}
+    hashes = json.loads(etcdctl(trio.hosts[0], f"endpoint hashkv --cluster --rev={revision} -w json"))
+    assert len(hashes) == len(trio.hosts)
+    (same,) = {entry["HashKV"]["hash"] for entry in hashes}
     members = json.loads(etcdctl(trio.hosts[0], "member list -w json"))["members"]
-    return same, sorted(members, key=lambda one: str(one["name"]))
+    return same, sorted(members, key=lambda entry: str(entry["name"]))
 
 
 def versions(trio: RunningCluster) -> list[str]:
     """What the members run."""
-    found = (json.loads(etcdctl(host, "endpoint status -w json")) for host in trio.hosts)
-    return [status["Status"]["version"] for (status,) in found]
+    statuses = (json.loads(etcdctl(host, "endpoint status -w json")) for host in trio.hosts)
+    return [status["Status"]["version"] for (status,) in statuses]
 
 
 def test_a_member_that_does_not_start_takes_all_back(trio: RunningCluster, writer: BackgroundWriter) -> None:

@@ -48,15 +48,15 @@ def test_an_unusual_cluster(lab: Lab, visible_product: ClusterCli, prefect_serve
     assert "ssh.sudo_password" in refused.errors[0]["remedy"]
     first.exec(f"systemd-run -q --unit=watch --property=StandardOutput=truncate:/root/seen sh -c {WATCH!r}")
     product.environ["SUDO_PASSWORD"] = PASSWORD
-    done = product.bootstrap("--verbose")
+    result = product.bootstrap("--verbose")
     first.exec("systemctl stop watch")
     assert "etcd-flows-" in first.exec("tr '\\0' ' ' </root/seen | grep -o 'etcd-flows-[0-9a-f]*' | head -1"), "it saw"
     for word in (PASSWORD, WRONG):
-        assert word not in refused.output + done.output
+        assert word not in refused.output + result.output
         assert_secret(first, word, product.directory, prefect_server.home)
 
-    assert [member["name"] for member in done.json["members"]] == list(NAMES)
-    assert {member["version"] for member in done.json["members"]} == {version}
+    assert [member["name"] for member in result.json["members"]] == list(NAMES)
+    assert {member["version"] for member in result.json["members"]} == {version}
     health = json.loads(etcdctl(first, "endpoint health --cluster -w json"))
     assert sorted(entry["endpoint"] for entry in health) == [f"https://[{host.address6}]:2379" for host in hosts]
     assert all(entry["health"] for entry in health), health

@@ -67,15 +67,15 @@ make lab-down removes them."""
 
 def status() -> None:
     """Say which labs there are and what runs in them."""
-    found = labs()
-    for lab_id in found:
+    lab_ids = labs()
+    for lab_id in lab_ids:
         spaces = sorted(Path("/run/netns").glob(f"{PREFIX}{lab_id}-etcd-*"))
         running = [space.name.rpartition("-etcd-")[2] for space in spaces if processes_in(space.name)]
         state = "left behind by a killed run" if abandoned(lab_id) else "kept" if lab_id == KEPT else "of a test run"
         print(f"{lab_id}: {state}; hosts up: {', '.join(f'etcd-{number}' for number in running) or 'none'}")
-    if KEPT in found:
+    if KEPT in lab_ids:
         _explain(LABS / KEPT, PREFIX + KEPT)
-    elif not found:
+    elif not lab_ids:
         print("no lab")
 
 
@@ -95,12 +95,12 @@ def main() -> None:
     verbs.add_parser("up").add_argument("count", type=int, nargs="?", default=3)
     verbs.add_parser("status")
     verbs.add_parser("down").add_argument("ids", nargs="*")
-    told = parser.parse_args()
+    arguments = parser.parse_args()
     try:
-        if told.verb == "up":
-            up(told.count)
-        elif told.verb == "down":
-            down(told.ids)
+        if arguments.verb == "up":
+            up(arguments.count)
+        elif arguments.verb == "down":
+            down(arguments.ids)
         else:
             status()
     except LabError as error:

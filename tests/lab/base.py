@@ -28,9 +28,9 @@ PACKAGES = (
 
 def _suite() -> str:
     """The release to install: this machine's own, unless told otherwise."""
-    told = os.environ.get("ETCD_FLOWS_LAB_SUITE")
-    if told:
-        return told
+    configured = os.environ.get("ETCD_FLOWS_LAB_SUITE")
+    if configured:
+        return configured
     for line in Path("/etc/os-release").read_text().splitlines():
         if line.startswith("VERSION_CODENAME="):
             return line.partition("=")[2].strip('"')

@@ -17,13 +17,13 @@ _TOP = "etcd-flows-lab"
 
 def _hierarchies() -> list[Path]:
     """Where systemd keeps track of units on this machine: cgroup v2, and v1's name=systemd."""
-    found = []
+    mount_points = []
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         left, _, right = line.partition(" - ")
         kind, _, options = right.split(" ", 2)
         if kind == "cgroup2" or (kind == "cgroup" and "name=systemd" in options):
-            found.append(Path(left.split()[4]))
-    return found
+            mount_points.append(Path(left.split()[4]))
+    return mount_points
 
 
 def wrapped(lab_id: str, host: str, argv: list[str]) -> list[str]:

@@ -116,8 +116,8 @@ class LabHost(Machine):
 
     def jump_spec(self, user: str = "root", **ssh: Any) -> dict[str, Any]:
         """A cluster file's ``jump`` that goes over this host."""
-        wanted = {"address": self.address, "user": user, "key": str(self.place.client_key), "host_key": self.host_key}
-        return {key: value for key, value in (wanted | ssh).items() if value is not None}
+        settings = {"address": self.address, "user": user, "key": str(self.place.client_key), "host_key": self.host_key}
+        return {key: value for key, value in (settings | ssh).items() if value is not None}
 
     def slow_network(self, ms: float, loss: float = 0.0, nic: str = "eth0") -> None:
         """Delay what it sends by ``ms`` milliseconds and lose ``loss`` percent of it. Ends with :meth:`fast_network`.

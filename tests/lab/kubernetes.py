@@ -106,8 +106,8 @@ def release(version: str, etcd: str) -> Release:
             except LabError as error:
                 raise KubernetesUnavailable(f"no Kubernetes {version}: {str(error)[-400:]}") from error
             work.rename(target)
-    found = [*(target / "bin").iterdir(), *releases.binaries(etcd).iterdir()]
-    return Release(version, etcd, {path.name: path for path in found})
+    programs = [*(target / "bin").iterdir(), *releases.binaries(etcd).iterdir()]
+    return Release(version, etcd, {path.name: path for path in programs})
 
 
 def control_plane(hosts: list[LabHost], release: Release) -> None:
@@ -140,9 +140,9 @@ def control_plane(hosts: list[LabHost], release: Release) -> None:
     ]
     first.write("/root/kubeadm.yaml", yaml.safe_dump_all(documents))
     unchecked = "--ignore-preflight-errors=SystemVerification,Swap"
-    said = first.exec(f"kubeadm init --config /root/kubeadm.yaml --upload-certs {unchecked}", timeout=600)
-    join = re.search(r"kubeadm join .*?--certificate-key \w+", said, re.DOTALL)
-    assert join, said
+    output = first.exec(f"kubeadm init --config /root/kubeadm.yaml --upload-certs {unchecked}", timeout=600)
+    join = re.search(r"kubeadm join .*?--certificate-key \w+", output, re.DOTALL)
+    assert join, output
     for host in others:
         host.exec(f"{join[0]} {unchecked}", timeout=600)
     first.exec(f"{KUBECTL} taint nodes --all node-role.kubernetes.io/control-plane-")

@@ -85,9 +85,9 @@ class Lab:
     def record(self) -> None:
         """Write down what runs, atomically, for whoever must clean up after us."""
         owner = None if self.keep else Process.of(os.getpid())
-        found = [p for host in self.hosts for p in (host.init, host.nspawn, *host.helpers) if p is not None]
-        state = {"owner": asdict(owner) if owner else None, "processes": [asdict(process) for process in found]}
-        temporary = self.directory / f".lab.json.{os.getpid()}.{id(found)}"
+        processes = [p for host in self.hosts for p in (host.init, host.nspawn, *host.helpers) if p is not None]
+        state = {"owner": asdict(owner) if owner else None, "processes": [asdict(process) for process in processes]}
+        temporary = self.directory / f".lab.json.{os.getpid()}.{id(processes)}"
         temporary.write_text(json.dumps(state))
         temporary.replace(self.directory / "lab.json")
 

@@ -126,11 +126,11 @@ class Machine:
 
     def ssh_spec(self, user: str = "root", **ssh: Any) -> dict[str, Any]:
         """An entry for the cluster file's ``hosts``; more keys for its ``ssh`` as arguments (None leaves one out)."""
-        wanted = {"user": user, "key": str(self.place.client_key), "host_key": self.host_key} | ssh
+        settings = {"user": user, "key": str(self.place.client_key), "host_key": self.host_key} | ssh
         return {
             "name": self.name,
             "address": self.address,
-            "ssh": {key: value for key, value in wanted.items() if value is not None},
+            "ssh": {key: value for key, value in settings.items() if value is not None},
         }
 
     def known_hosts_lines(self) -> str:
@@ -305,10 +305,10 @@ class Machine:
         Raises:
             LabError: The host is off, or the script failed and ``check`` is set.
         """
-        done = self.exec_result(script, stdin=stdin, timeout=timeout)
-        if check and done.returncode != 0:
-            raise LabError(f"{self.name}: exit {done.returncode}: {script}\n{done.stdout}{done.stderr}")
-        return done.stdout
+        result = self.exec_result(script, stdin=stdin, timeout=timeout)
+        if check and result.returncode != 0:
+            raise LabError(f"{self.name}: exit {result.returncode}: {script}\n{result.stdout}{result.stderr}")
+        return result.stdout
 
     def exec_result(self, script: str, *, stdin: str = "", timeout: float = 60.0) -> subprocess.CompletedProcess[str]:
         """Like :meth:`exec`, with the exit code and both outputs."""

@@ -40,8 +40,8 @@ class ReleaseUnavailable(Exception):
 
 def cache() -> Path:
     """Where releases are kept, outside of the repository."""
-    told = os.environ.get("ETCD_FLOWS_TEST_CACHE")
-    return Path(told) if told else Path.home() / ".cache" / "etcd-flows-tests"
+    configured = os.environ.get("ETCD_FLOWS_TEST_CACHE")
+    return Path(configured) if configured else Path.home() / ".cache" / "etcd-flows-tests"
 
 
 def arch() -> str:
@@ -127,8 +127,8 @@ def _valid(directory: Path, version: str) -> bool:
     if not tarball.is_file() or not sums.is_file():
         return False
     lines = [line.split() for line in sums.read_text().splitlines()]
-    wanted = {words[1]: words[0] for words in lines if len(words) == 2}
-    return wanted.get(tarball.name) == _sha256(tarball)
+    checksums = {words[1]: words[0] for words in lines if len(words) == 2}
+    return checksums.get(tarball.name) == _sha256(tarball)
 
 
 def _obtain(top: Path, version: str) -> None:
@@ -180,9 +180,9 @@ def _build(work: Path, version: str) -> None:
         steps.append(["build", "-trimpath", "-ldflags", flags, "-o", str(out / name), module])
     for number, step in enumerate(steps, 1):
         _say(f"etcd {version}: step {number} of {len(steps)}: go {step[0]} {step[-1].rpartition('/etcd/')[2]}")
-        done = subprocess.run([go, *step], cwd=source, env=environ, capture_output=True, text=True, check=False)
-        if done.returncode != 0:
-            raise ReleaseUnavailable(f"go {step[0]} failed: {done.stderr.strip()[-300:]}")
+        result = subprocess.run([go, *step], cwd=source, env=environ, capture_output=True, text=True, check=False)
+        if result.returncode != 0:
+            raise ReleaseUnavailable(f"go {step[0]} failed: {result.stderr.strip()[-300:]}")
     pack(out, work, version)
     shutil.rmtree(source)
     shutil.rmtree(out)
@@ -220,9 +220,9 @@ def _check_versions(directory: Path, version: str) -> None:
         for name in BINARIES:
             program = Path(scratch) / tarball_name(version).removesuffix(".tar.gz") / name
             argv = [str(program), "--version" if name == "etcd" else "version"]
-            said = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=30).stdout
-            if said.partition("\n")[0].split()[-1] != version:
-                raise ReleaseUnavailable(f"{name} says {said.splitlines()[:1]}, not {version}")
+            output = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=30).stdout
+            if output.partition("\n")[0].split()[-1] != version:
+                raise ReleaseUnavailable(f"{name} says {output.splitlines()[:1]}, not {version}")
 
 
 if __name__ == "__main__":

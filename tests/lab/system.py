@@ -36,12 +36,12 @@ def run(*argv: str | Path, stdin: str | None = None, check: bool = True, timeout
     """
     words = [str(word) for word in argv]
     try:
-        done = subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=timeout, check=False)
+        result = subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=timeout, check=False)
     except (subprocess.TimeoutExpired, OSError) as error:
         raise LabError(f"{' '.join(words)}: {error}") from error
-    if check and done.returncode != 0:
-        raise LabError(f"{' '.join(words)}: exit {done.returncode}: {done.stderr.strip() or done.stdout.strip()}")
-    return done.stdout
+    if check and result.returncode != 0:
+        raise LabError(f"{' '.join(words)}: exit {result.returncode}: {result.stderr.strip() or result.stdout.strip()}")
+    return result.stdout
 
 
 def missing() -> str | None:
@@ -99,19 +99,20 @@ class Process:
 def processes_in(namespace: str) -> list[Process]:
     """All processes whose network namespace is the one of that name."""
     try:
-        wanted = (NETNS_DIR / namespace).stat()
+        namespace_inode = (NETNS_DIR / namespace).stat()
     except OSError:
         return []
-    found = []
+    processes = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with contextlib.suppress(OSError):
-                there = (entry / "ns/net").stat()
-                if (there.st_ino, there.st_dev) == (wanted.st_ino, wanted.st_dev) and (
-                    p := Process.of(int(entry.name))
-                ):
-                    found.append(p)
-    return found
+                process_inode = (entry / "ns/net").stat()
+                if (process_inode.st_ino, process_inode.st_dev) == (
+                    namespace_inode.st_ino,
+                    namespace_inode.st_dev,
+                ) and (p := Process.of(int(entry.name))):
+                    processes.append(p)
+    return processes
 
 
 def init_of(namespace: str) -> Process | None:

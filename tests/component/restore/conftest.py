@@ -17,8 +17,8 @@ from tests.support.prefect.server import PrefectServer
 def members(server: PrefectServer, etcd_release_dir: Path) -> Iterator[LoopbackCluster]:
     """Three members; what they run is recorded by the server."""
     environ = {"PREFECT_API_URL": server.url, "PREFECT_HOME": str(server.home / "client")}
-    with loopback(etcd_release_dir, VERSIONS[0], environ) as made:
-        yield made
+    with loopback(etcd_release_dir, VERSIONS[0], environ) as loopback_cluster:
+        yield loopback_cluster
 
 
 @pytest.fixture(scope="module")
@@ -27,9 +27,9 @@ def deployed(server: PrefectServer, members: LoopbackCluster) -> Iterator[Restor
     members.ctl(NAMES[0], "put kept before")
     members.run("snapshot-backup")
     members.ctl(NAMES[0], "put kept after")
-    made = RestoreDeployment(server, members)
-    made.start_worker()
+    deployment = RestoreDeployment(server, members)
+    deployment.start_worker()
     try:
-        yield made
+        yield deployment
     finally:
-        made.stop()
+        deployment.stop()

@@ -22,13 +22,13 @@ pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 def expire(members: LoopbackCluster) -> tuple[str, ...]:
     """Give all members certificates that have just expired."""
-    spec = members.spec
-    authority = load_ca(spec.pki)
+    cluster = members.spec
+    authority = load_ca(cluster.pki)
     assert authority
-    for host in spec.hosts:
-        for leaf in host_cert_specs(host, spec)[:2]:
-            made = authority.issue(replace(leaf, days=0), datetime.now(UTC))
-            for suffix, pem in (("crt", made.cert_pem), ("key", made.key_pem)):
+    for host in cluster.hosts:
+        for leaf in host_cert_specs(host, cluster)[:2]:
+            issued = authority.issue(replace(leaf, days=0), datetime.now(UTC))
+            for suffix, pem in (("crt", issued.cert_pem), ("key", issued.key_pem)):
                 (Path(host.paths.pki_dir) / f"{leaf.name}.{suffix}").write_bytes(pem)
     return NAMES
 
@@ -54,11 +54,11 @@ def test_members_that_refuse_each_other(
     for pid in before:  # they keep existing connections
         os.kill(pid, signal.SIGKILL)
     wait_until("they run again", lambda: len(set(members.pids().values()) - before - {0}) == len(NAMES), 60)
-    seen = members.run("check-cluster", code=1)
-    assert seen["headline"].startswith(f"QUORUM LOST: the certificates on {', '.join(spoiled)} {headline}")
-    found = [one for one in seen["findings"] if one["check"] == "certificates" and one["level"] == "error"]
-    assert {one["host"] for one in found} == set(spoiled)
-    assert all(finding in one["text"] for one in found), found
-    verb, _, *words = shlex.split(seen["command"])[1:]
+    report = members.run("check-cluster", code=1)
+    assert report["headline"].startswith(f"QUORUM LOST: the certificates on {', '.join(spoiled)} {headline}")
+    errors = [error for error in report["findings"] if error["check"] == "certificates" and error["level"] == "error"]
+    assert {error["host"] for error in errors} == set(spoiled)
+    assert all(finding in error["text"] for error in errors), errors
+    verb, _, *words = shlex.split(report["command"])[1:]
     members.run(verb, *words)
     assert "healthy" in members.run("check-cluster")["headline"]

@@ -36,12 +36,12 @@ def notes(members: LoopbackCluster) -> str:
 @pytest.mark.extended  # tests/unit/restore/test_contents.py has the leases, test_drill.py a full quota
 def test_a_former_leader_and_a_full_quota_do_not_come_back(members: LoopbackCluster) -> None:
     """Patroni's leader key was served again; a NOSPACE alarm kept the restored cluster down."""
-    with client(members) as one:
-        raw = one._raw
+    with client(members) as etcd:
+        raw = etcd._raw
         raw.put("/service/main/leader", "old-primary", lease=raw.lease(30))
         raw.put("/certificates/a", "x", lease=raw.lease(90_000))
         for _ in range(30):
-            one.put(b"kept", bytes(100_000))
+            etcd.put(b"kept", bytes(100_000))
         raw.put("kept", "before")
         raw.create_alarm()
         members.run("snapshot-backup")
@@ -50,18 +50,18 @@ def test_a_former_leader_and_a_full_quota_do_not_come_back(members: LoopbackClus
             raw.put(f"/later/{number}", "x")
     plain = members.file.read_text()
     members.file.write_text(plain.replace("\netcd:\n", "\netcd:\n  quota: 2MiB\n"))  # enough without the history
-    said = notes(members)
+    plan_notes = notes(members)
     for expected in (
         "not restored: keys with a lease: 1 key below /service/main/ (TTL 30 s)",
         "restored with their full TTL: keys with a lease: 1 key below /certificates/",
         "NOSPACE alarm is cleared",
     ):
-        assert expected in said, said
+        assert expected in plan_notes, plan_notes
     # One more if the leader's lease has ended by then.
-    assert re.search("UTC will be lost: 5[01] revisions, compared with the members", said), said
-    done = members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
+    assert re.search("UTC will be lost: 5[01] revisions, compared with the members", plan_notes), plan_notes
+    result = members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
     members.file.write_text(plain)
-    assert re.search("UTC was lost: 5[01] revisions, compared with the members", done["lost"]), done["lost"]
+    assert re.search("UTC was lost: 5[01] revisions, compared with the members", result["lost"]), result["lost"]
     for name in NAMES:
         assert members.ctl(name, "get '' --prefix --keys-only").split() == ["/certificates/a", "kept"]
     assert len(json.loads(members.ctl(NAMES[0], "lease list -w json"))["leases"]) == 1

@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.component, pytest.mark.extended, pytest.mark.timeout(6
 
 @pytest.fixture
 def api(members: LoopbackCluster, tmp_path: Path) -> Iterator[ApiServer]:
-    with api_server(members, tmp_path) as made:
-        yield made
+    with api_server(members, tmp_path) as server:
+        yield server
 
 
 def test_maintenance_goes_unnoticed(members: LoopbackCluster, api: ApiServer) -> None:
@@ -33,8 +33,8 @@ def test_maintenance_goes_unnoticed(members: LoopbackCluster, api: ApiServer) ->
     watcher.start()
     writer.start()
     try:
-        done = members.run("maintain-cluster", "--all")
-        assert len(done["databases"]) == len(NAMES)
+        result = members.run("maintain-cluster", "--all")
+        assert len(result["databases"]) == len(NAMES)
         members.run("renew-certificates", "--all")
     finally:
         api.stop.set()
@@ -54,7 +54,7 @@ def test_it_agrees_with_the_cluster_after_a_restore(members: LoopbackCluster, ap
     assert "after" not in api.names()
     assert "before" in api.names()
     cached = api.client.get(MAPS, params={"resourceVersion": "0"}).raise_for_status().json()["items"]
-    assert {one["metadata"]["name"] for one in cached} == api.names()
+    assert {config_map["metadata"]["name"] for config_map in cached} == api.names()
     api.create("later")
     assert "later" in api.names()
 
@@ -63,8 +63,8 @@ def test_the_documented_hook_marks_all_cronjobs_as_run(api: ApiServer, tmp_path:
     """kube-controller-manager starts what was due since ``lastScheduleTime``. No CronJob at all is no error."""
     if shutil.which("kubectl") is None:
         pytest.skip(f"{NOT_RUN}kubectl is not in PATH")
-    shown = [block.text for block in blocks((ROOT / "docs/kubernetes.md").read_text()) if "mark-cron" in block.text]
-    command = yaml.safe_load(shown[0])["restore"]["after_verification"][0]["command"]
+    examples = [block.text for block in blocks((ROOT / "docs/kubernetes.md").read_text()) if "mark-cron" in block.text]
+    command = yaml.safe_load(examples[0])["restore"]["after_verification"][0]["command"]
     login = {
         "clusters": [{"name": "a", "cluster": {"server": api.url, "insecure-skip-tls-verify": True}}],
         "users": [{"name": "a", "user": {"token": TOKEN}}],
@@ -77,8 +77,8 @@ def test_the_documented_hook_marks_all_cronjobs_as_run(api: ApiServer, tmp_path:
     jobs = "/apis/batch/v1/namespaces/default/cronjobs"
     pod = {"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]}
     for name in ("one", "two"):
-        spec = {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {"spec": pod}}}}
-        api.client.post(jobs, json={"metadata": {"name": name}, "spec": spec}).raise_for_status()
+        job_spec = {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {"spec": pod}}}}
+        api.client.post(jobs, json={"metadata": {"name": name}, "spec": job_spec}).raise_for_status()
     for _ in range(2):  # hooks may run more than once
         run(command)
     for job in api.client.get(jobs).raise_for_status().json()["items"]:

@@ -171,8 +171,10 @@ def test_a_worker_is_killed(deployed: RestoreDeployment, soon: Webhook) -> None:
     deployed.start_worker()
     for run in (crashed, not_begun, cancelled):
         assert "its worker was probably lost" in ended(deployed, run)
-    told = soon.bodies  # a message for each of them
-    wait_until("who is on call knows", lambda: any(crashed in each["body"] for each in told), 120)
+    notifications = soon.bodies  # a message for each of them
+    wait_until(
+        "who is on call knows", lambda: any(crashed in notification["body"] for notification in notifications), 120
+    )
     assert not members.pids(), "nobody goes on unasked"
     assert deployed.state(waiting)[0] == "PAUSED", "a run that waits for approval has no worker to lose"
     again = deployed.restore()
@@ -197,9 +199,9 @@ def test_the_server_dies_under_the_command_line(deployed: RestoreDeployment, ser
         [*CLI, *words], cwd=members.root, env=members.environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
     assert run.stderr
-    said = b""
-    while b"hold" not in said and (line := run.stderr.readline()):
-        said += line
+    early_stderr = b""
+    while b"hold" not in early_stderr and (line := run.stderr.readline()):
+        early_stderr += line
     server.kill()
     try:
         began = time.monotonic()
@@ -208,7 +210,7 @@ def test_the_server_dies_under_the_command_line(deployed: RestoreDeployment, ser
     finally:
         server.start()
         server.wait_ready()
-    assert run.returncode == 0, (said + rest).decode()
+    assert run.returncode == 0, (early_stderr + rest).decode()
     assert b"is not recorded" in rest
     assert b"Traceback" not in rest
     assert out

@@ -48,9 +48,9 @@ def test_a_mistake_is_undone_to_the_second(followed: LoopbackCluster) -> None:
         time.sleep(1.1)
         bad = put(members, "bad")
         wait_until("it is stored as well", lambda: stored(members) >= bad, 60)
-    found = members.run("history", "kept")["versions"]
-    assert [(one["revision"], one["what"]) for one in found] == [(bad, "changed"), (good, "created")]
-    assert found[1]["at"] < before.isoformat() < found[0]["at"]
+    versions = members.run("history", "kept")["versions"]
+    assert [(version["revision"], version["what"]) for version in versions] == [(bad, "changed"), (good, "created")]
+    assert versions[1]["at"] < before.isoformat() < versions[0]["at"]
 
     planned = members.run("restore-keys", "--undo", str(bad))
     members.run("restore-keys", "--apply", planned["plan"], "--confirm", "demo")
@@ -91,7 +91,7 @@ def test_it_resumes_after_a_kill_and_a_restore(followed: LoopbackCluster) -> Non
         wait_until("it goes on after a gap", lambda: stored(members) >= last, 120)
     refused = members.run("disaster-restore", "--snapshot", f"at revision {missed}", "--plan", code=2)
     assert "had compacted it" in refused["errors"][0]["message"]
-    times = {one["revision"]: one["at"] for one in members.run("history", "kept")["versions"]}
+    times = {version["revision"]: version["at"] for version in members.run("history", "kept")["versions"]}
     assert times[second] is times[third] is None, "nobody was there to see when they were written"
     planned = members.run("disaster-restore", "--snapshot", f"at revision {second}", "--plan")
     assert any(f"revision {second}" in note for note in planned["plan"]["notes"]), planned
@@ -119,8 +119,8 @@ def test_many_changes_end_in_a_new_snapshot(followed: LoopbackCluster) -> None:
     members.run("snapshot-backup")
     for number in range(20):
         members.ctl(NAMES[0], f"put many/{number} {secrets.token_hex(10_000)}")
-    done = members.run("continuous-backup", "--minutes", "1", program=(sys.executable, "-c", HASTY))
+    result = members.run("continuous-backup", "--minutes", "1", program=(sys.executable, "-c", HASTY))
     with open_repository(members.spec) as library:
-        found = library.catalogs[0].newest_backup
-    assert found
-    assert (done["snapshots"], found.kind) == ([found.id], "scheduled")
+        newest = library.catalogs[0].newest_backup
+    assert newest
+    assert (result["snapshots"], newest.kind) == ([newest.id], "scheduled")

@@ -131,7 +131,7 @@ def test_a_member_that_dies_on_the_way_is_given_up_for_the_next(make_members: Ma
         first = find_snapshot_sources(members[0].cluster, files_of(members[0])).choices[0].name
         plain = DirectoryStore("local", tmp_path / "backups", "prod-a")
         store = Disturbed(plain, 4 << 20, by_name[first].stop)
-        made = run(members, store, told=told)
+        made = run(members, store, notes=told)
         assert made.source.name != first
         assert made.manifest.source == made.source.name
         assert len(told) == 1

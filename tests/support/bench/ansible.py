@@ -58,8 +58,8 @@ class Ansible:
         }
         argv = ["ansible-playbook", "-i", "inventory.json", str(PLAYBOOK)]
         argv += ["-e", json.dumps({"release": str(self.tarball), "pki": str(self.home / "pki")})]
-        done = subprocess.run(
+        result = subprocess.run(
             argv, cwd=self.home, env=environ, capture_output=True, text=True, timeout=600, check=False
         )
-        assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-1000:]
-        return done.stdout
+        assert result.returncode == 0, result.stdout[-3000:] + result.stderr[-1000:]
+        return result.stdout

@@ -36,8 +36,8 @@ def upload(endpoint: str, ca: str, bucket: str, file: str) -> None:
         with Path(file).open("rb") as handle:
             handle.seek(number * PART)
             body = handle.read(PART)
-        done = s3.upload_part(Bucket=bucket, Key="floor", UploadId=begun, PartNumber=number + 1, Body=body)
-        return {"PartNumber": number + 1, "ETag": done["ETag"]}
+        response = s3.upload_part(Bucket=bucket, Key="floor", UploadId=begun, PartNumber=number + 1, Body=body)
+        return {"PartNumber": number + 1, "ETag": response["ETag"]}
 
     with ThreadPoolExecutor(8) as pool:
         parts = list(pool.map(one, range(-(-size // PART))))

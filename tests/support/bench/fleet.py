@@ -51,9 +51,9 @@ class Fleet:
     def run(self, *words: str, code: int = 0) -> tuple[float, str]:
         """Run ``etcd-flows``; returns its seconds and its output."""
         began = time.monotonic()
-        done = subprocess.run(["etcd-flows", *words], env=self.environ, cwd="/", capture_output=True, text=True)
-        assert done.returncode == code, f"{words}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
-        return time.monotonic() - began, done.stdout
+        result = subprocess.run(["etcd-flows", *words], env=self.environ, cwd="/", capture_output=True, text=True)
+        assert result.returncode == code, f"{words}: {result.stdout[-3000:]}{result.stderr[-3000:]}"
+        return time.monotonic() - began, result.stdout
 
     def start(self, name: str, *words: str, settings: Mapping[str, str] | None = None) -> None:
         """Start a process, which writes to :meth:`log`."""
@@ -105,7 +105,7 @@ class Fleet:
 
     def cpu(self) -> dict[str, float]:
         """CPU seconds so far; those of a process that has ended count for its parent (proc(5), stat, 14 to 17)."""
-        workers = [one.pid for name, one in self.processes.items() if name.startswith("worker")]
+        workers = [process.pid for name, process in self.processes.items() if name.startswith("worker")]
         own = sum(_ticks(pid, 2) for pid in workers)
         ticks = {
             "server": sum(map(_ticks, family(self.processes["server"].pid))),
@@ -117,7 +117,7 @@ class Fleet:
 
     def memory(self) -> dict[str, int]:
         """MB now; shared pages are divided among their users (proc(5), smaps, Pss)."""
-        workers = [family(one.pid) for name, one in self.processes.items() if name.startswith("worker")]
+        workers = [family(process.pid) for name, process in self.processes.items() if name.startswith("worker")]
         runs = [_megabytes(pid) for _, *started in workers for pid in started]
         return {
             "server": _megabytes(self.processes["server"].pid),
@@ -145,6 +145,6 @@ def fleet(root: Path) -> Iterator[Fleet]:
     """A running server without deployments and workers."""
     (root / "clusters").mkdir()
     with postgresql() as database, ExitStack() as stack:
-        made = Fleet(root, database, free_ports(1)[0], stack)
-        made.start_server()
-        yield made
+        running_fleet = Fleet(root, database, free_ports(1)[0], stack)
+        running_fleet.start_server()
+        yield running_fleet

@@ -62,7 +62,7 @@ class ManualRestore:
 
         return self._steps(all_hosts)
 
-    def _steps(self, each: Callable[[Callable[[LabHost], None]], None]) -> dict[str, float]:
+    def _steps(self, run_on_hosts: Callable[[Callable[[LabHost], None]], None]) -> dict[str, float]:
         steps = {
             "stop": lambda host: self._ssh(host, "systemctl stop etcd"),
             "copy": self._copy,
@@ -73,13 +73,13 @@ class ManualRestore:
         took = {}
         for name, work in steps.items():
             began = time.monotonic()
-            each(work)
+            run_on_hosts(work)
             took[name] = time.monotonic() - began
         return took
 
     def _options(self) -> list[str]:
-        wanted = ("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "BatchMode=yes", "LogLevel=ERROR")
-        return ["-i", str(self.lab.client_key), *(word for option in wanted for word in ("-o", option))]
+        options = ("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "BatchMode=yes", "LogLevel=ERROR")
+        return ["-i", str(self.lab.client_key), *(word for option in options for word in ("-o", option))]
 
     def _ssh(self, host: LabHost, script: str) -> None:
         _run("ssh", *self._options(), f"root@{host.address}", script)
@@ -89,5 +89,5 @@ class ManualRestore:
 
 
 def _run(*argv: str) -> None:
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == 0, f"{argv}: {done.stdout}{done.stderr}"
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == 0, f"{argv}: {result.stdout}{result.stderr}"

@@ -54,9 +54,9 @@ class Meter:
         return Timing(wall, *(b - a for a, b in zip(before, after, strict=True)))
 
     def _cpu(self) -> tuple[float, float, float]:
-        here = resource.getrusage(resource.RUSAGE_CHILDREN)
+        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
         on_hosts = [_cpu_of(process.pid) for host in self._hosts for process in processes_in(host.namespace)]
-        return here.ru_utime + here.ru_stime, sum(on_hosts), _cpu_of(self._server.pid)
+        return usage.ru_utime + usage.ru_stime, sum(on_hosts), _cpu_of(self._server.pid)
 
 
 def _cpu_of(pid: int) -> float:
@@ -71,9 +71,9 @@ def _cpu_of(pid: int) -> float:
 def format_timings(name: str, values: list[Timing]) -> str:
     """One line: median, range, CPU."""
     walls = [value.wall for value in values]
-    here, there, server = (median(getattr(v, which) for v in values) for which in ("cpu", "hosts", "server"))
+    local, remote, server = (median(getattr(v, which) for v in values) for which in ("cpu", "hosts", "server"))
     spread = f"({min(walls):.2f} to {max(walls):.2f}, {len(walls)} runs)"
-    cpu = f"CPU {here + there + server:5.2f} s: here {here:.2f}, hosts {there:.2f}, Prefect's server {server:.2f}"
+    cpu = f"CPU {local + remote + server:5.2f} s: here {local:.2f}, hosts {remote:.2f}, Prefect's server {server:.2f}"
     return f"  {name:<50} {median(walls):6.2f} s  {spread:<26} {cpu}"
 
 
@@ -95,13 +95,13 @@ def _all(value: Timing) -> float:
 
 def steps(logs: Iterable[Path]) -> list[str]:
     """Where the time of runs of :mod:`tests.support.bench.timed_run` went: medians of all runs, one line a stretch."""
-    found: dict[str, list[tuple[float, float]]] = {}
+    timings: dict[str, list[tuple[float, float]]] = {}
     for log in logs:
         for name, wall, cpu in _stretches([json.loads(line) for line in log.read_text().splitlines()]):
-            found.setdefault(name, []).append((wall, cpu))
+            timings.setdefault(name, []).append((wall, cpu))
     return [
         f"    {name:<48} {median(w for w, _ in values):6.2f} s  CPU {median(c for _, c in values):5.2f} s"
-        for name, values in found.items()
+        for name, values in timings.items()
     ]
 
 

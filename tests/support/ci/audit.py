@@ -25,27 +25,30 @@ def evaluate_audit(report: dict[str, Any]) -> tuple[int, list[str]]:
         The exit code (1 if anything is known to be vulnerable), and lines for people.
     """
     packages = report["dependencies"]
-    found = [
+    vulnerabilities = [
         f"{package['name']} {package['version']}: {hole['id']}, mended in {', '.join(hole['fix_versions']) or '-'}"
         for package in packages
         for hole in package.get("vulns", ())
     ]
     unknown = [package["name"] for package in packages if "skip_reason" in package]
-    lines = [f"{len(packages) - len(unknown)} packages looked up, {len(found)} known vulnerabilities", *found]
+    lines = [
+        f"{len(packages) - len(unknown)} packages looked up, {len(vulnerabilities)} known vulnerabilities",
+        *vulnerabilities,
+    ]
     if unknown:
         lines.append(f"{NOT_RUN}{len(unknown)} of {len(packages)} packages could not be looked up in the database")
-    return (1 if found else 0), lines
+    return (1 if vulnerabilities else 0), lines
 
 
 def main() -> int:
     """Look up what ``constraints.txt`` pins."""
     REPORT.unlink(missing_ok=True)
     try:
-        said = subprocess.run([TOOL, *OPTIONS], capture_output=True, text=True, timeout=600, check=False).stderr
+        stderr = subprocess.run([TOOL, *OPTIONS], capture_output=True, text=True, timeout=600, check=False).stderr
     except (OSError, subprocess.TimeoutExpired) as error:
-        said = str(error)
+        stderr = str(error)
     if not REPORT.exists():  # without any network there is no tool, or it has nothing to report on
-        sys.stdout.write(f"{NOT_RUN}the packages could not be looked up: {said.strip()[-300:]}\n")
+        sys.stdout.write(f"{NOT_RUN}the packages could not be looked up: {stderr.strip()[-300:]}\n")
         return 0
     code, lines = evaluate_audit(json.loads(REPORT.read_text()))
     sys.stdout.write("\n".join(lines) + "\n")

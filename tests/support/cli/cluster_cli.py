@@ -62,8 +62,8 @@ class CliResult:
     @property
     def errors(self) -> list[dict[str, Any]]:
         """The errors in it."""
-        found: list[dict[str, Any]] = self.json["errors"]
-        return found
+        errors: list[dict[str, Any]] = self.json["errors"]
+        return errors
 
 
 @dataclass
@@ -133,13 +133,13 @@ class ClusterCli:
         verb, *rest = words
         process = self.start(*program, verb, str(self.file), *rest, *(["--json"] if as_json else []), **environ)
         try:
-            done = CliResult.of(process)
+            result = CliResult.of(process)
         finally:
             process.kill()
-        if as_json and done.stdout.strip():
+        if as_json and result.stdout.strip():
             group = program[len(CLI) :] if program[: len(CLI)] == CLI else ()
-            assert_as_published(name_of(*group, verb), done.stdout)
-        return done
+            assert_as_published(name_of(*group, verb), result.stdout)
+        return result
 
     def start(self, *argv: str, **environ: str) -> CliProcess:
         """A process of its own, in the operator's home."""
@@ -147,9 +147,9 @@ class ClusterCli:
 
     def must(self, *words: str, **options: Any) -> CliResult:
         """A run that has to succeed."""
-        done = self.run(*words, **options)
-        assert done.code == 0, done.output
-        return done
+        result = self.run(*words, **options)
+        assert result.code == 0, result.output
+        return result
 
     def bootstrap(self, *words: str, **options: Any) -> CliResult:
         """``bootstrap-cluster``, which has to succeed."""
@@ -168,10 +168,10 @@ class ClusterCli:
         while command := self.run("check-cluster").json["command"]:
             assert len(typed) < 4, f"no end: {typed}, {command}"
             typed.append(command)
-            done = self.type(command)
-            if done.code and (source := re.search(r"choose the data to restore: (--[\w-]+ \S+)", done.output)):
-                done = self.type(f"{command} {source[1]}")
-            assert done.code in (0, 3), f"{typed}: {done.output}"
+            result = self.type(command)
+            if result.code and (source := re.search(r"choose the data to restore: (--[\w-]+ \S+)", result.output)):
+                result = self.type(f"{command} {source[1]}")
+            assert result.code in (0, 3), f"{typed}: {result.output}"
         return typed
 
 
@@ -245,8 +245,8 @@ def state_of(host: LabHost) -> dict[str, str]:
 
 def timeline(host: LabHost) -> dict[str, Any]:
     """What the member's data directory is a part of."""
-    found: dict[str, Any] = json.loads(host.read(f"{data_dir(host)}/timeline.json"))
-    return found
+    record: dict[str, Any] = json.loads(host.read(f"{data_dir(host)}/timeline.json"))
+    return record
 
 
 def data_dir(host: LabHost) -> str:

@@ -62,7 +62,7 @@ class FencedBlock:
 
 def blocks(text: str) -> list[FencedBlock]:
     """All of a page or a chapter."""
-    return [FencedBlock(each["mark"] or "", each["language"], each["text"]) for each in _BLOCK.finditer(text)]
+    return [FencedBlock(match["mark"] or "", match["language"], match["text"]) for match in _BLOCK.finditer(text)]
 
 
 def put_program(directory: Path) -> Path:
@@ -80,13 +80,13 @@ class DocsRunner:
     Args:
         page: Path in the project.
         tester: The test's file, path in the project.
-        here: Where commands are typed.
+        directory: Where commands are typed.
         environ: All that is in their environment.
     """
 
-    def __init__(self, page: str, tester: str, here: Path, environ: Mapping[str, str]) -> None:
+    def __init__(self, page: str, tester: str, directory: Path, environ: Mapping[str, str]) -> None:
         self._page, self._text, self._tester = page, (ROOT / page).read_text(), tester
-        self._here, self.environ = here, dict(environ)
+        self._here, self.environ = directory, dict(environ)
         self._words: dict[str, str] = {}
         self._answers: dict[str, str] = {}
         self._typed: set[str] = set()
@@ -102,9 +102,9 @@ class DocsRunner:
 
     def chapter(self, heading: str) -> list[FencedBlock]:
         """The blocks below a heading that begins so."""
-        found = re.search(rf"^## {re.escape(heading)}.*?(?=^## |\Z)", self._text, re.MULTILINE | re.DOTALL)
-        assert found, f"{self._page} has no chapter {heading!r}"
-        return blocks(found[0])
+        match = re.search(rf"^## {re.escape(heading)}.*?(?=^## |\Z)", self._text, re.MULTILINE | re.DOTALL)
+        assert match, f"{self._page} has no chapter {heading!r}"
+        return blocks(match[0])
 
     def follow(self, heading: str, then: Mapping[str, str] | None = None) -> str:
         """Every file and every command of a chapter that has our mark; each has to succeed.
@@ -115,14 +115,14 @@ class DocsRunner:
         Returns:
             What was printed.
         """
-        said = ""
+        output = ""
         for block in self.chapter(heading):
             if block.file:
                 (self._here / block.file).write_text(self.mine(block.text))
-                said += self.type((then or {}).get(block.file, "true"))
+                output += self.type((then or {}).get(block.file, "true"))
             elif block.mark == "tested" or block.tester == self._tester:
-                said += "".join(self.type(command) for command in block.commands)
-        return said
+                output += "".join(self.type(command) for command in block.commands)
+        return output
 
     def type(self, *commands: str) -> str:
         """In one shell; the output, of both kinds. What serves goes on in a terminal of its own until
@@ -132,19 +132,19 @@ class DocsRunner:
         command = self.mine("\n".join(commands))
         if command.endswith(_SERVES):
             return self._serve(command)
-        done = self._run(command)
-        said = done.stdout + (done.stderr or "")
-        assert done.returncode == 0, f"{self._page}: {command}: {said}"
+        result = self._run(command)
+        output = result.stdout + (result.stderr or "")
+        assert result.returncode == 0, f"{self._page}: {command}: {output}"
         for old, pattern in self._answers.items():
-            for found in re.findall(pattern, said):
-                self.replace(old, found)
-        return said
+            for value in re.findall(pattern, output):
+                self.replace(old, value)
+        return output
 
     def _run(self, command: str) -> subprocess.CompletedProcess[str]:
         if command.startswith("etcd-flows ") and not set(command) & set("|&;<>$`\\\n"):  # needs no shell
             words = shlex.split(command, comments=True)[1:]
             return FORK_SERVER.run([sys.executable, "-m", "deployments.cli.main", *words], self._here, self.environ)
-        done = subprocess.run(
+        result = subprocess.run(
             ["bash", "-c", command],
             cwd=self._here,
             env=self.environ,
@@ -155,8 +155,8 @@ class DocsRunner:
             timeout=300,
             check=False,
         )
-        done.stdout = unwrapped(done.stdout)  # of any program
-        return done
+        result.stdout = unwrapped(result.stdout)  # of any program
+        return result
 
     def _serve(self, command: str) -> str:
         terminal = self._here / "terminal"

@@ -61,8 +61,8 @@ class CliProcess:
     def poll(self) -> int | None:
         """Its exit code, or minus the signal that killed it; None while it runs."""
         if self.returncode is None:
-            done, status = os.waitpid(self.pid, os.WNOHANG)
-            self.returncode = os.waitstatus_to_exitcode(status) if done else None
+            ended_pid, status = os.waitpid(self.pid, os.WNOHANG)
+            self.returncode = os.waitstatus_to_exitcode(status) if ended_pid else None
         return self.returncode
 
     def communicate(self, timeout: float | None = None) -> tuple[str, str]:
@@ -118,8 +118,8 @@ class ForkServer:
         out, err = (tempfile.TemporaryFile("w+", encoding="utf-8") for _ in range(2))  # noqa: SIM115
         with self._lock:
             wire = self._wire = self._wire or _begin()
-            wanted = {"argv": list(argv), "cwd": str(cwd), "env": dict(env), "fresh": fresh or self._fresh(argv, env)}
-            request = json.dumps(wanted).encode()
+            launch = {"argv": list(argv), "cwd": str(cwd), "env": dict(env), "fresh": fresh or self._fresh(argv, env)}
+            request = json.dumps(launch).encode()
             descriptors = array.array("i", [out.fileno(), err.fileno()]).tobytes()
             _adopt(True)  # the run's parent ends at once: whoever is next above it, and wants them, gets its orphans
             try:
@@ -167,8 +167,8 @@ class ForkServer:
 FORK_SERVER = ForkServer()
 
 
-def _adopt(wanted: bool) -> None:
-    ctypes.CDLL(None).prctl(_SUBREAPER, int(wanted), 0, 0, 0)
+def _adopt(enabled: bool) -> None:
+    ctypes.CDLL(None).prctl(_SUBREAPER, int(enabled), 0, 0, 0)
 
 
 def _begin() -> socket.socket:
@@ -204,7 +204,7 @@ def main() -> None:
     gc.freeze()  # nothing of it is garbage, nor is to be copied because someone looked
     gc.enable()
     while request := _asked(wire):
-        wanted, (out, err) = request
+        launch, (out, err) = request
         receiving, sending = os.pipe()
         between = os.fork()
         if between == 0:
@@ -213,7 +213,7 @@ def main() -> None:
             os.setsid()
             os.write(sending, os.getpid().to_bytes(8, "big"))
             wire.close()
-            _become(wanted, out, err)
+            _become(launch, out, err)
             return
         os.waitpid(between, 0)  # from now on the run is the child of whoever asked
         os.close(sending)
@@ -232,24 +232,24 @@ def _asked(wire: socket.socket) -> tuple[dict[str, Any], list[int]] | None:
     return json.loads(request), list(descriptors)
 
 
-def _become(wanted: dict[str, Any], out: int, err: int) -> None:
-    argv: list[str] = wanted["argv"]
+def _become(launch: dict[str, Any], out: int, err: int) -> None:
+    argv: list[str] = launch["argv"]
     os.dup2(out, 1)
     os.dup2(err, 2)
     os.closerange(3, max(out, err) + 8)
-    os.chdir(wanted["cwd"])
+    os.chdir(launch["cwd"])
     watched = "serve" not in argv  # which has a port
-    if wanted["fresh"]:
+    if launch["fresh"]:
         paths = [str(ROOT / "tests/support/site")] if watched else []
-        paths += filter(None, [wanted["env"].get("PYTHONPATH")])
-        os.execve(argv[0], argv, wanted["env"] | {"PYTHONPATH": os.pathsep.join(paths)})  # noqa: S606 - our own Python
+        paths += filter(None, [launch["env"].get("PYTHONPATH")])
+        os.execve(argv[0], argv, launch["env"] | {"PYTHONPATH": os.pathsep.join(paths)})  # noqa: S606 - our own Python
     if watched:
         importlib.import_module("tests.support.site.sitecustomize")
     os.environ.clear()
-    os.environ.update(wanted["env"])
+    os.environ.update(launch["env"])
     tempfile.tempdir = None
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    sys.path[0] = wanted["cwd"]
+    sys.path[0] = launch["cwd"]
     sys.argv = argv[2:]
     if "--verbose" not in argv:  # the command line's own setting comes too late for logging that is set up
         for handler in logging.getLogger().handlers:
@@ -279,7 +279,7 @@ class _Again(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         sys.meta_path.remove(self)
         return importlib.util.spec_from_loader(fullname, self, is_package=True)
 
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
+    def create_module(self, module_spec: ModuleSpec) -> ModuleType:
         """The module that is there already."""
         return self._module
 

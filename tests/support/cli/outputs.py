@@ -39,10 +39,10 @@ def name_of(*words: str) -> str:
 
 def _deepest(validator: Draft202012Validator, document: Any) -> list[Any]:
     """The errors themselves, not that none of the alternatives fits."""
-    found = []
+    errors = []
     for error in validator.iter_errors(document):
-        found += list(error.context or ()) or [error]
-    return found
+        errors += list(error.context or ()) or [error]
+    return errors
 
 
 #: A line that can't be shorter: one word, which may be quoted.
@@ -84,9 +84,9 @@ def invoke(words: Sequence[str], answers: str | None = None, columns: int = 100)
     from deployments.cli.main import main
 
     environ = {"COLUMNS": str(columns)}
-    done = CliRunner(env=environ).invoke(main, words, input=answers, prog_name="etcd-flows")
-    stdout, stderr = read(words, done.stdout, done.stderr, environ)
-    done.stdout_bytes, done.stderr_bytes = stdout.encode(), stderr.encode()
+    result = CliRunner(env=environ).invoke(main, words, input=answers, prog_name="etcd-flows")
+    stdout, stderr = read(words, result.stdout, result.stderr, environ)
+    result.stdout_bytes, result.stderr_bytes = stdout.encode(), stderr.encode()
     if not _is_data(words):
-        done.output_bytes = as_written(done.output, columns).encode()
-    return done
+        result.output_bytes = as_written(result.output, columns).encode()
+    return result

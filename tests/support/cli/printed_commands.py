@@ -23,9 +23,9 @@ def check_commands() -> None:
 
 
 def _checked(words: Iterable[str]) -> str:
-    line = shlex.join(given := [*words])
+    line = shlex.join(argv := [*words])
     try:
-        parse(given[1:])
+        parse(argv[1:])
     except Exception as error:
         raise UnusableCommand(f"{line}: {error}") from error
     return line
@@ -46,8 +46,10 @@ def parse(words: list[str]) -> None:
         return
     if placeholders := [word for word in rest if _PLACEHOLDER.fullmatch(word)]:
         raise ValueError(f"{placeholders} must be filled in")
-    given = command.make_context(name, rest).params
+    parameters = command.make_context(name, rest).params
     for declared in FLOWS:
         if declared.flow.name == name:
-            names = {each.name for each in declared.options()}
-            check_override_names(declared.from_parameters({key: value for key, value in given.items() if key in names}))
+            names = {option.name for option in declared.options()}
+            check_override_names(
+                declared.from_parameters({key: value for key, value in parameters.items() if key in names})
+            )

@@ -26,6 +26,6 @@ hosts:
 
 def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedProcess[str]:
     env = {**os.environ, "PYTHONPATH": str(ROOT), **environ}
-    done = subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
-    done.stderr = unwrapped(done.stderr)  # where it is wrapped depends on the length of temporary paths
-    return done
+    result = subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
+    result.stderr = unwrapped(result.stderr)  # where it is wrapped depends on the length of temporary paths
+    return result

@@ -60,10 +60,10 @@ class LoopbackCluster:
 
     def run(self, *words: str, code: int = 0, program: tuple[str, ...] = CLI) -> dict[str, Any]:
         """Run the command line; returns what it printed as JSON, with ``stderr`` in it."""
-        done = FORK_SERVER.run(self.argv(*words, program=program), self.root, self.environment())
-        assert done.returncode == code, f"{words}: {done.returncode}\n{done.stdout}{done.stderr}"
-        printed: dict[str, Any] = assert_as_published(_command(program, words), done.stdout) if done.stdout else {}
-        return {**printed, "stderr": done.stderr}
+        result = FORK_SERVER.run(self.argv(*words, program=program), self.root, self.environment())
+        assert result.returncode == code, f"{words}: {result.returncode}\n{result.stdout}{result.stderr}"
+        printed: dict[str, Any] = assert_as_published(_command(program, words), result.stdout) if result.stdout else {}
+        return {**printed, "stderr": result.stderr}
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -84,14 +84,14 @@ class LoopbackCluster:
 
     def pids(self) -> dict[str, int]:
         """Which etcd serves each member."""
-        found = {}
+        pids = {}
         for name in NAMES:
             for pid, program in demo.find_processes_under(self.root / name).items():
                 with contextlib.suppress(OSError):
                     # not one that only tells its version
                     if program == "etcd" and b"ETCD_DATA_DIR=" in Path(f"/proc/{pid}/environ").read_bytes():
-                        found[name] = pid
-        return found
+                        pids[name] = pid
+        return pids
 
     def records(self, member: str, path: str) -> Path:
         """A file in a member's record directory."""
@@ -116,7 +116,7 @@ def loopback(
     """
     root = Path(tempfile.mkdtemp(prefix="efl-loop-", dir="/tmp"))
     try:
-        made = LoopbackCluster(root, environ)
+        loopback_cluster = LoopbackCluster(root, environ)
         text = demo.render_demo_cluster_file(root, version)
         text = text.replace("source: ./release", f"source: {shlex.quote(str(mirror))}") + more
         for section, lines in (settings or {}).items():
@@ -124,11 +124,11 @@ def loopback(
         begun = text
         for later, before in (first or {}).items():
             begun = begun.replace(later, before)
-        made.file.write_text(begun)
+        loopback_cluster.file.write_text(begun)
         (root / "backups").mkdir()
-        made.run("bootstrap-cluster")
-        made.file.write_text(text)
-        yield made
+        loopback_cluster.run("bootstrap-cluster")
+        loopback_cluster.file.write_text(text)
+        yield loopback_cluster
     finally:
         demo.stop_processes_under(root)
         shutil.rmtree(root, ignore_errors=True)

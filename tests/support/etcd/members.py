@@ -130,15 +130,15 @@ def build(
 @pytest.fixture
 def make_members(tmp_path: Path) -> Iterator[Callable[..., list[Member]]]:
     """``make_members(NEWEST["3.6"], members=3, quota=...)``; all are stopped at the end."""
-    made: list[Member] = []
+    all_members: list[Member] = []
 
     def make(version: str = DEFAULT_ETCD_VERSION, members: int = 1, **changes: Any) -> list[Member]:
-        found = build(tmp_path, version, members, **changes)
-        made.extend(found)
-        return found
+        new_members = build(tmp_path, version, members, **changes)
+        all_members.extend(new_members)
+        return new_members
 
     yield make
-    for member in made:
+    for member in all_members:
         member.stop()
 
 

@@ -14,9 +14,9 @@ VERSION = "3.6.16"
 NAME = f"etcd-v{VERSION}-linux-amd64.tar.gz"
 
 
-def elf(name: str, machine: int = 62, order: str = "<") -> bytes:
-    head = b"\x7fELF\x02" + (b"\x01" if order == "<" else b"\x02") + b"\x01" + bytes(9)
-    return head + struct.pack(f"{order}HH", 2, machine) + name.encode() * 100
+def elf(name: str, machine: int = 62, byte_order: str = "<") -> bytes:
+    head = b"\x7fELF\x02" + (b"\x01" if byte_order == "<" else b"\x02") + b"\x01" + bytes(9)
+    return head + struct.pack(f"{byte_order}HH", 2, machine) + name.encode() * 100
 
 
 def pack(path: Path, files: dict[str, bytes]) -> Path:

@@ -47,15 +47,15 @@ setsid sh /root/writer.sh >/dev/null 2>&1 </dev/null &
 def etcdadm_cluster(hosts: list[LabHost], programs: Path) -> etcdadm.Authority:
     """``etcdadm init`` on the first host, ``etcdadm join`` on the others, one after the other."""
     ca = etcdadm.Authority()
-    there: list[tuple[str, str]] = []
+    initial_members: list[tuple[str, str]] = []
     for host in hosts:
-        there.append((host.name, host.address))
-        token = "3f2a9c01" if len(there) == 1 else None
-        for path, (content, mode) in etcdadm.files(ca, host.name, host.address, there, token).items():
+        initial_members.append((host.name, host.address))
+        token = "3f2a9c01" if len(initial_members) == 1 else None
+        for path, (content, mode) in etcdadm.files(ca, host.name, host.address, initial_members, token).items():
             host.write(path, content.decode(), mode)
         for name in ("etcd", "etcdctl"):
             shutil.copy(programs / name, host.root / "opt/bin" / name)
-        if len(there) > 1:
+        if len(initial_members) > 1:
             add = f"{etcdadm.WRAPPER} member add {host.name} --peer-urls=https://{host.address}:2380"
             hosts[0].exec(f"for n in 1 2 3 4; do {add} && exit; sleep 2; done; {add}")  # etcdadm tries five times too
         host.exec("systemctl daemon-reload && systemctl enable --now etcd")
@@ -90,7 +90,7 @@ class Adoption:
     def set(self, section: str = "etcd", **keys: object) -> None:
         """Change the cluster file; None removes a key."""
         content = yaml.safe_load(self.product.file.read_text())
-        content[section] = {key: one for key, one in (content.get(section, {}) | keys).items() if one is not None}
+        content[section] = {key: value for key, value in (content.get(section, {}) | keys).items() if value is not None}
         self.product.write(content)
 
     def prepare(self) -> None:
@@ -115,7 +115,7 @@ class Adoption:
     def writing(self) -> Iterator[None]:
         """A client with a certificate of theirs writes to all members; no acknowledged write may be lost."""
         host = self.hosts[0]
-        everywhere = ":2379,https://".join(one.address for one in self.hosts)
+        everywhere = ":2379,https://".join(member.address for member in self.hosts)
         host.exec(WRITER.replace("ETCDCTL", self.theirs.ctl.format(name=host.name, address=everywhere)))
         yield
         host.exec("rm /root/write; while kill -0 $(cat /root/writer.pid) 2>/dev/null; do sleep 0.1; done")

@@ -143,11 +143,11 @@ class Authority:
 
     def files(self, member: str, address: str) -> dict[str, tuple[bytes, int]]:
         """All of ``/etc/etcd/pki`` with modes, by path."""
-        found = {f"{PKI}/ca.crt": (self.cert, 0o644), f"{PKI}/ca.key": (self.key, 0o600)}
+        files = {f"{PKI}/ca.crt": (self.cert, 0o644), f"{PKI}/ca.key": (self.key, 0o600)}
         for name in LEAVES:
             cert, key = self.leaf(name, member, address)
-            found |= {f"{PKI}/{name}.crt": (cert, 0o644), f"{PKI}/{name}.key": (key, 0o600)}
-        return found
+            files |= {f"{PKI}/{name}.crt": (cert, 0o644), f"{PKI}/{name}.key": (key, 0o600)}
+        return files
 
 
 def _usage(*, sign: bool) -> x509.KeyUsage:

@@ -77,8 +77,8 @@ class Theirs:
         assert [files(host, *self.setup) for host in self.hosts] == self.before
         checked = self.product.run("check-cluster").json
         assert not checked["command"], checked
-        assert not [one for one in checked["findings"] if one["level"] == "error"], checked
-        assert len(self.hosts) == 1 or any("same data" in one["text"] for one in checked["findings"]), checked
+        assert not [finding for finding in checked["findings"] if finding["level"] == "error"], checked
+        assert len(self.hosts) == 1 or any("same data" in finding["text"] for finding in checked["findings"]), checked
         assert [leftovers(host) for host in self.hosts] == [[]] * len(self.hosts)
 
     def value(self, key: str) -> list[str]:

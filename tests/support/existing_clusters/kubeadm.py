@@ -27,7 +27,7 @@ def flags(name: str, client: str, peer: str, initial: str, data_dir: Path, certi
         client, peer: Its URLs.
         initial: Members with their peer URLs; on a node that has joined, all that there were then.
     """
-    given = {
+    values = {
         "advertise-client-urls": client,
         "cert-file": certificates / "server.crt",
         "client-cert-auth": "true",
@@ -45,7 +45,7 @@ def flags(name: str, client: str, peer: str, initial: str, data_dir: Path, certi
         "snapshot-count": "10000",
         "trusted-ca-file": certificates / "ca.crt",
     }
-    return [f"--{name}={value}" for name, value in given.items()]
+    return [f"--{name}={value}" for name, value in values.items()]
 
 
 @dataclass
@@ -98,15 +98,19 @@ def kubeadm(root: Path, version: str) -> Iterator[Kubeadm]:
     commands = []
     for number, (client, peer, metrics) in enumerate(ports, 1):
         url = "https://127.0.0.1:"
-        given = flags(f"cp-{number}", f"{url}{client}", f"{url}{peer}", initial, root / f"cp-{number}", certificates)
-        commands.append([str(binaries(version) / "etcd"), *given, f"--listen-metrics-urls=http://127.0.0.1:{metrics}"])
+        member_flags = flags(
+            f"cp-{number}", f"{url}{client}", f"{url}{peer}", initial, root / f"cp-{number}", certificates
+        )
+        commands.append(
+            [str(binaries(version) / "etcd"), *member_flags, f"--listen-metrics-urls=http://127.0.0.1:{metrics}"]
+        )
     clients, peers = ([f"https://127.0.0.1:{port[kind]}" for port in ports] for kind in (0, 1))
-    made = Kubeadm(root, version, certificates, clients, peers, commands)
+    kubeadm_cluster = Kubeadm(root, version, certificates, clients, peers, commands)
     try:
-        made.start()
-        yield made
+        kubeadm_cluster.start()
+        yield kubeadm_cluster
     finally:
-        made.stop()
+        kubeadm_cluster.stop()
 
 
 PKI, MANIFESTS = Path("/etc/kubernetes/pki/etcd"), "/etc/kubernetes/manifests"
@@ -173,15 +177,22 @@ status: {{}}
 
 def manifest(name: str, address: str, initial: str, version: str) -> str:
     """The static pod of a member, ``/etc/kubernetes/manifests/etcd.yaml``."""
-    given = flags(name, f"https://{address}:2379", f"https://{address}:2380", initial, Path("/var/lib/etcd"), PKI)
-    given = [one + (",https://127.0.0.1:2379" if "--listen-client" in one else "") for one in given]
-    given += ["--listen-metrics-urls=http://127.0.0.1:2381"]
+    member_flags = flags(
+        name, f"https://{address}:2379", f"https://{address}:2380", initial, Path("/var/lib/etcd"), PKI
+    )
+    member_flags = [flag + (",https://127.0.0.1:2379" if "--listen-client" in flag else "") for flag in member_flags]
+    member_flags += ["--listen-metrics-urls=http://127.0.0.1:2381"]
     if version.startswith("3.5"):
-        given += ["--experimental-initial-corrupt-check=true", "--experimental-watch-progress-notify-interval=5s"]
+        member_flags += [
+            "--experimental-initial-corrupt-check=true",
+            "--experimental-watch-progress-notify-interval=5s",
+        ]
     else:
-        given += ["--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s"]
-    given += ["--initial-cluster-state=existing"] if "," in initial else []
-    return MANIFEST.format(address=address, version=version, flags="\n    ".join(f"- {flag}" for flag in sorted(given)))
+        member_flags += ["--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s"]
+    member_flags += ["--initial-cluster-state=existing"] if "," in initial else []
+    return MANIFEST.format(
+        address=address, version=version, flags="\n    ".join(f"- {flag}" for flag in sorted(member_flags))
+    )
 
 
 #: etcdctl on a host, for the member at an address.

@@ -198,9 +198,9 @@ def cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.Aut
         host.write(f"{layout.pki}/ca.pem", ca.cert.decode())
         for kind, name in layout.certificates.items():
             cert, key = ca.leaf(kind, host.name, host.address)
-            there = f"{layout.pki}/{name.format(name=host.name)}"
-            host.write(f"{there}.pem", cert.decode())
-            host.write(f"{there}-key.pem", key.decode(), 0o600)
+            stem = f"{layout.pki}/{name.format(name=host.name)}"
+            host.write(f"{stem}.pem", cert.decode())
+            host.write(f"{stem}-key.pem", key.decode(), 0o600)
         host.exec(f"chown -R {layout.user}: {layout.pki}")
         for path, text in layout.files.items():
             host.write(path, text.format(name=host.name, address=host.address, initial=initial))

@@ -96,10 +96,12 @@ class SimulatedHosts:
         members = tuple(
             MemberListEntry(h.name, h.name, (h.peer_url,), (h.client_url,), False) for h in self.cluster.hosts
         )
-        found = build_cluster_state(
-            self.cluster, self.facts, views={name: ClusterView(one, members, ()) for name, one in statuses.items()}
+        state = build_cluster_state(
+            self.cluster,
+            self.facts,
+            views={name: ClusterView(status, members, ()) for name, status in statuses.items()},
         )
-        return replace(found, quorum=self.seen) if self.seen else found
+        return replace(state, quorum=self.seen) if self.seen else state
 
     def plan(self) -> Plan:
         """What bootstrap-cluster would do now; each run has other values for a new cluster."""
@@ -148,7 +150,12 @@ class SimulatedHosts:
             case RemoveOldDataDirs(paths=paths):
                 data = self.facts[host.name].data_dir
                 assert data.path not in paths
-                self._change(host, data_dir=replace(data, all=tuple(one for one in data.all if one.path not in paths)))
+                self._change(
+                    host,
+                    data_dir=replace(
+                        data, all=tuple(directory for directory in data.all if directory.path not in paths)
+                    ),
+                )
             case _:
                 raise AssertionError(f"the simulation does not know {action}")
 
@@ -156,10 +163,10 @@ class SimulatedHosts:
         issued = [(leaf, self._made.issue(leaf, NOW)) for leaf in action.leaves]
         for file in pki_files_to_write(action, self._made, issued):
             self.put(host, file.path, file.content, file.mode, file.owner, file.group)
-        for wanted in action.modes:
-            owner, group = (wanted.owner or "me:me").split(":")
-            seen = self.facts[host.name].files
-            seen[wanted.path] = replace(seen[wanted.path], mode=wanted.mode, owner=owner, group=group)
+        for expected in action.modes:
+            owner, group = (expected.owner or "me:me").split(":")
+            files = self.facts[host.name].files
+            files[expected.path] = replace(files[expected.path], mode=expected.mode, owner=owner, group=group)
         self.remove(host, f"{host.paths.pki_dir}/{PKI_WRITE_MARKER}")
 
     def _write_config(self, host: Host, action: WriteConfig) -> None:
@@ -172,7 +179,7 @@ class SimulatedHosts:
     def _directory(self, host: Host, path: str, timeline: Timeline, **known: bool) -> None:
         """Have a data directory with a record."""
         data = self.facts[host.name].data_dir
-        others = tuple(one for one in data.all if one.path != path)
+        others = tuple(directory for directory in data.all if directory.path != path)
         new = DataDir(path, record=timeline.to_bytes().decode(), **known)
         self._change(
             host, data_dir=replace(data, all=(*others, new), owner=data.owner or self.cluster.data_owner(host))
@@ -186,8 +193,10 @@ class SimulatedHosts:
             self.stop(host)
         gone = action.replaced if isinstance(action, SwitchToEmptyDataDir) else ()
         data = facts.data_dir
-        every = tuple(replace(one, replaced=one.replaced or one.path in gone) for one in data.all)
-        log = any(one.log for one in every if one.path == action.state.data_dir)
+        every = tuple(
+            replace(directory, replaced=directory.replaced or directory.path in gone) for directory in data.all
+        )
+        log = any(directory.log for directory in every if directory.path == action.state.data_dir)
         kind = "etcd" if log else "empty"
         self._change(host, data_dir=replace(data, kind=kind, path=action.state.data_dir, all=every))  # type: ignore[arg-type]
 
@@ -203,16 +212,16 @@ class SimulatedHosts:
         assert facts.etcd_version
         assert state
         assert not state.held
-        used = next(one for one in data.all if one.path == state.data_dir)
+        used = next(directory for directory in data.all if directory.path == state.data_dir)
         assert used.log or used.start_empty, "its data is missing"
         used = replace(used, log=True, database=True, prepared=False, start_empty=False)
-        every = tuple(used if one.path == used.path else one for one in data.all)
+        every = tuple(used if directory.path == used.path else directory for directory in data.all)
         owner = action.new_owner.partition(":")[0] or data.owner
         environ = parse_env_file(facts.file(host.paths.env_file).text) | parse_env_file(facts.state)
         environ = {name: value for name, value in environ.items() if name.startswith("ETCD_") or name == "GOMAXPROCS"}
         service = ServiceFact(True, "active", enabled=True, main_pid=7, environ=environ, exe_replaced=False)
-        there = replace(data, kind="etcd", path=used.path, all=every, owner=owner, mode=0o700)
-        self._change(host, service=service, data_dir=there)
+        data_in_use = replace(data, kind="etcd", path=used.path, all=every, owner=owner, mode=0o700)
+        self._change(host, service=service, data_dir=data_in_use)
 
     def put(self, host: Host, path: str, content: bytes, mode: int, owner: str = "root", group: str = "root") -> None:
         """Have a file on a host."""

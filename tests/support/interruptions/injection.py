@@ -138,7 +138,7 @@ def interrupt(
             host and for the second.
         words: Further words of the command line.
     """
-    wanted = list(points)
+    faults = list(points)
     began = time.monotonic()
     directory = Path(tempfile.mkdtemp(dir=product.directory))
     names = {host.name: host for host in hosts}
@@ -147,12 +147,12 @@ def interrupt(
         "-m",
         "tests.support.interruptions.breakpoint_run",
         str(directory),
-        ",".join(point for point, _ in wanted),
+        ",".join(point for point, _ in faults),
     ]
     process = product.start(*argv, flow, str(product.file), *words, "--json")
     hits: list[InjectedFault] = []
     try:
-        pending = dict(enumerate(wanted))
+        pending = dict(enumerate(faults))
         while process.poll() is None:
             assert time.monotonic() < began + TIMEOUT, "the interrupted run does not end"
             for number in [n for n in pending if (directory / f"{n}.reached").exists()]:
@@ -165,27 +165,27 @@ def interrupt(
         process.kill()
     for hit in hits:
         hit.kind.mend(hit.host)
-    done = CliResult.of(process)
+    result = CliResult.of(process)
     shutil.rmtree(directory)
     missed = [point for point, _ in pending.values()]
-    assert not missed, f"not reached: {missed}\n{done.output}"
-    return InterruptedRun(done, tuple(hits), time.monotonic() - began, flow)
+    assert not missed, f"not reached: {missed}\n{result.output}"
+    return InterruptedRun(result, tuple(hits), time.monotonic() - began, flow)
 
 
 def then(run: InterruptedRun, product: ClusterCli, note: Record, *words: str, phase: str = "") -> CliResult:
     """Run the flow again, which must end well, and keep how it went for the report."""
     began = time.monotonic()
-    done = product.run(run.flow, *words)
-    run.note(note, ending(done), time.monotonic() - began, phase)
-    assert done.code == 0, done.output
-    return done
+    result = product.run(run.flow, *words)
+    run.note(note, ending(result), time.monotonic() - began, phase)
+    assert result.code == 0, result.output
+    return result
 
 
-def ending(done: CliResult) -> str:
+def ending(result: CliResult) -> str:
     """How the next run ended, in words."""
-    if done.code != 0:
-        return f"EXIT {done.code}"
-    steps = sum(len(phase["steps"]) for phase in done.json["plan"]["phases"])
+    if result.code != 0:
+        return f"EXIT {result.code}"
+    steps = sum(len(phase["steps"]) for phase in result.json["plan"]["phases"])
     return f"healthy after {plural(steps, 'step')}" if steps else "healthy, nothing to do"
 
 
@@ -225,7 +225,7 @@ def assert_converged(rerun: CliResult, hosts: list[LabHost], shapes: Mapping[str
         shapes: Of the hosts after a bootstrap that nobody interrupted.
     """
     assert_healthy(hosts)
-    assert len({(one["number"], one["uuid"], one["token"]) for one in map(timeline, hosts)}) == 1
+    assert len({(record["number"], record["uuid"], record["token"]) for record in map(timeline, hosts)}) == 1
     for host in hosts:
         assert_settled(host)
         differs = "\n".join(unified_diff(shapes[host.name].splitlines(), shape(host).splitlines(), lineterm="", n=0))

@@ -20,8 +20,8 @@ def main() -> None:
     paused = flag.with_name(f"{flag.name}.paused")
 
     def pause(event: ProgressEvent) -> None:
-        here = f"{event.kind}/{event.host}/{event.step}" == point or event.text.startswith(point)
-        if not here or paused.exists():
+        is_at_point = f"{event.kind}/{event.host}/{event.step}" == point or event.text.startswith(point)
+        if not is_at_point or paused.exists():
             return
         paused.touch()
         while not flag.exists():

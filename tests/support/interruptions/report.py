@@ -48,11 +48,11 @@ def write_report(reporter: Any) -> list[str]:
     rows = {tuple(value.items()): (InterruptionRow(**value), _WHOLE in report.nodeid) for report, value in kept}
     lines = []
     for flow, whole in sorted({(row.flow, whole) for row, whole in rows.values()}):
-        mine = [row for row, of_whole in rows.values() if (row.flow, of_whole) == (flow, whole)]
+        flow_rows = [row for row, of_whole in rows.values() if (row.flow, of_whole) == (flow, whole)]
         path = REPORTS / f"interruptions-{flow}{'' if whole else '-sample'}.md"
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(_table(flow, mine, whole, failed))
-        lines.append(f"{flow}: {_figures(mine, failed)}; see {path}")
+        path.write_text(_table(flow, flow_rows, whole, failed))
+        lines.append(f"{flow}: {_figures(flow_rows, failed)}; see {path}")
     return lines
 
 
@@ -71,6 +71,6 @@ def _table(flow: str, rows: list[InterruptionRow], whole: bool, failed: int) -> 
     lines += ["", "Each came in the middle of the step; the next run had to end with one healthy cluster.", ""]
     lines += ["| step | interruption | how that run ended | the next run | seconds |", "|---|---|---|---|---:|"]
     for row in rows:
-        said = row.said.replace("|", "\\|").replace("\n", " ")
-        lines.append(f"| {row.step} | {row.kind} | {said} | {row.rerun} | {row.seconds:.0f} |")
+        outcome = row.said.replace("|", "\\|").replace("\n", " ")
+        lines.append(f"| {row.step} | {row.kind} | {outcome} | {row.rerun} | {row.seconds:.0f} |")
     return "\n".join(lines) + "\n"

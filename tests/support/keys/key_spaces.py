@@ -30,11 +30,11 @@ class InMemoryKeySpace:
     counted: int = 0
 
     def __call__(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
-        found = [key for key in sorted(self.data) if start <= key and (end is None or key < end)]
-        page = tuple(kv(key, b"" if keys_only else self.data[key]) for key in found[:limit])
+        keys = [key for key in sorted(self.data) if start <= key and (end is None or key < end)]
+        page = tuple(kv(key, b"" if keys_only else self.data[key]) for key in keys[:limit])
         self.largest = max(self.largest, sum(len(item.value) for item in page))
-        self.counted += len(found)
-        return KeyPage(page, len(found) > limit, revision)
+        self.counted += len(keys)
+        return KeyPage(page, len(keys) > limit, revision)
 
 
 def space(data: Mapping[bytes, bytes]) -> Keyspace:
@@ -81,15 +81,15 @@ def volume(name: str, claim: str, uid: str, policy: str = "Delete", phase: str =
     namespace, _, claimed = claim.partition("/")
     reference = field(1, b"PersistentVolumeClaim") + field(2, namespace.encode()) + field(3, claimed.encode())
     reference += field(4, uid.encode()) if uid else b""
-    spec = field(2, b"disk of " + name.encode()) + field(4, reference) + field(5, policy.encode())
+    volume_spec = field(2, b"disk of " + name.encode()) + field(4, reference) + field(5, policy.encode())
     metadata = field(1, name.encode()) + field(5, b"uid-of-" + name.encode())
-    return b"k8s\0" + field(2, field(1, metadata) + field(2, spec) + field(3, field(1, phase.encode())))
+    return b"k8s\0" + field(2, field(1, metadata) + field(2, volume_spec) + field(3, field(1, phase.encode())))
 
 
 def claim(name: str, uid: str, bound_to: str, *owners: tuple[str, str, str], deleted: int = 0) -> bytes:
     """A PersistentVolumeClaim in JSON; an API server can store built-in resources as that too."""
-    found = json.loads(json_object(name, uid, *owners, deleted=deleted))
-    return json.dumps({**found, "kind": "PersistentVolumeClaim", "spec": {"volumeName": bound_to}}).encode()
+    document = json.loads(json_object(name, uid, *owners, deleted=deleted))
+    return json.dumps({**document, "kind": "PersistentVolumeClaim", "spec": {"volumeName": bound_to}}).encode()
 
 
 def _annotations(account: tuple[str, str] | None) -> dict[str, str]:

@@ -27,8 +27,8 @@ class Model:
     sent: list[bytes] = field(default_factory=list)  # keys whose values were read
 
     def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool = False) -> KeyPage:
-        found = [self.data[key] for key in sorted(self.data) if start <= key and (end is None or key < end)]
-        return KeyPage(tuple(found[:limit]), len(found) > limit, self.revision)
+        items = [self.data[key] for key in sorted(self.data) if start <= key and (end is None or key < end)]
+        return KeyPage(tuple(items[:limit]), len(items) > limit, self.revision)
 
     def get(self, key: bytes) -> KeyValue | None:
         return self.data.get(key)
@@ -63,8 +63,8 @@ class Model:
     def read(self, keys: Sequence[bytes], keys_only: bool = False) -> tuple[KeyValue | None, ...]:
         assert len(keys) <= 128
         self.sent += [] if keys_only else keys
-        found = map(self.data.get, keys)
-        return tuple(replace(item, value=b"") if item and keys_only else item for item in found)
+        items = map(self.data.get, keys)
+        return tuple(replace(item, value=b"") if item and keys_only else item for item in items)
 
     @property
     def values(self) -> dict[bytes, bytes]:
@@ -75,10 +75,10 @@ class Model:
 
 
 def of(values: dict[bytes, bytes], leased: set[bytes] = frozenset()) -> Model:  # type: ignore[assignment]
-    made = Model()
+    model = Model()
     for key, value in values.items():
-        made.put(key, value, lease=7 if key in leased else 0)
-    return made
+        model.put(key, value, lease=7 if key in leased else 0)
+    return model
 
 
 def then(model: Model) -> Keyspace:

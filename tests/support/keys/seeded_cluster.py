@@ -61,20 +61,20 @@ class SeededCluster:
         return run([self.member], self.store).manifest.id
 
     def keep_leased(self, key: bytes, value: str, seconds: int = 600) -> None:
-        said = self.member.etcdctl("lease", "grant", str(seconds), "-w", "json")
-        lease = json.loads(said.stdout)["ID"]
+        granted = self.member.etcdctl("lease", "grant", str(seconds), "-w", "json")
+        lease = json.loads(granted.stdout)["ID"]
         put = self.member.etcdctl("put", key.decode(), value, f"--lease={lease:x}")
         assert put.returncode == 0, put.stderr
 
     def snapshots(self, *words: str) -> Result:
-        done = invoke(["snapshots", words[0], str(self.file), *words[1:]])
-        assert done.exception is None or isinstance(done.exception, SystemExit), done.exc_info
-        return done
+        result = invoke(["snapshots", words[0], str(self.file), *words[1:]])
+        assert result.exception is None or isinstance(result.exception, SystemExit), result.exc_info
+        return result
 
     def json(self, *words: str) -> Any:
-        done = self.snapshots(*words, "--json")
-        assert done.exit_code == 0, done.output
-        return assert_as_published(f"snapshots-{words[0]}", done.stdout)
+        result = self.snapshots(*words, "--json")
+        assert result.exit_code == 0, result.output
+        return assert_as_published(f"snapshots-{words[0]}", result.stdout)
 
 
 def create_seeded_cluster(root: Path, releases: Path) -> SeededCluster:
@@ -111,10 +111,10 @@ def create_seeded_cluster(root: Path, releases: Path) -> SeededCluster:
         "snapshots": {"stores": [{"name": "local", "directory": str(root / "backups")}]},
     }
     (root / "backups").mkdir()
-    house = SeededCluster(root, member)
-    house.file.write_text(yaml.safe_dump(described, sort_keys=False))
-    with house.client() as client:
+    seeded = SeededCluster(root, member)
+    seeded.file.write_text(yaml.safe_dump(described, sort_keys=False))
+    with seeded.client() as client:
         for written, value in DATA.items():
             client.put(written, value)
-    house.keep_leased(LEASED, "happened")
-    return house
+    seeded.keep_leased(LEASED, "happened")
+    return seeded

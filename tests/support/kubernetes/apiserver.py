@@ -47,7 +47,9 @@ class ApiServer:
 
     def names(self) -> set[str]:
         """All ConfigMaps as etcd has them, not the API server's cache."""
-        return {one["metadata"]["name"] for one in self.client.get(MAPS).raise_for_status().json()["items"]}
+        return {
+            config_map["metadata"]["name"] for config_map in self.client.get(MAPS).raise_for_status().json()["items"]
+        }
 
     def write(self) -> None:
         """Create one after the other, until it is told to stop."""
@@ -97,7 +99,7 @@ def api_server(members: LoopbackCluster, directory: Path) -> Iterator[ApiServer]
         trust, login = ssl.create_default_context(), {"authorization": f"Bearer {TOKEN}"}
         trust.check_hostname, trust.verify_mode = False, ssl.CERT_NONE
         with httpx.Client(base_url=f"https://127.0.0.1:{port}", verify=trust, timeout=10, headers=login) as client:
-            made = ApiServer(f"https://127.0.0.1:{port}", client)
+            api = ApiServer(f"https://127.0.0.1:{port}", client)
             for _ in range(600):
                 assert server.poll() is None, (directory / "apiserver.log").read_text()[-3000:]
                 try:
@@ -106,7 +108,7 @@ def api_server(members: LoopbackCluster, directory: Path) -> Iterator[ApiServer]
                 except httpx.HTTPError:
                     pass
                 time.sleep(0.2)
-            yield made
+            yield api
             assert server.poll() is None, "the API server has ended"
     finally:
         server.kill()

@@ -75,7 +75,7 @@ class Canaries:
 
     def halves(self) -> bytes:
         """Both halves of each form, a line for each: one of them is whole wherever a secret is broken into lines."""
-        looks = [look for each in self._forms.values() for look in each]
+        looks = [look for secret_forms in self._forms.values() for look in secret_forms]
         return b"".join(b"%b\n%b\n" % (look[: len(look) // 2], look[len(look) // 2 :]) for look in looks)
 
     def seen_in(self, data: bytes) -> set[str]:
@@ -86,12 +86,12 @@ class Canaries:
 
 def forms(secret: bytes) -> tuple[bytes, ...]:
     """A secret in its own form, in hexadecimal, and in base64 at whatever offset it begins."""
-    found = [secret, secret.hex().encode()]
+    encodings = [secret, secret.hex().encode()]
     for offset in range(3):
         text = base64.b64encode(bytes(offset) + secret)
         # The first and the last characters hold bits of what is around it.
-        found.append(text[4 if offset else 0 : -4])
-    return tuple(found)
+        encodings.append(text[4 if offset else 0 : -4])
+    return tuple(encodings)
 
 
 # --- places -----------------------------------------------------------------------------------------------------------
@@ -103,7 +103,7 @@ def on_disk(canaries: Canaries, top: Path) -> set[Leak]:
     # grep looks for all halves in one pass: a gigabyte takes a second, and Python's search of it a minute.
     argv = ["grep", "--recursive", "--files-with-matches", "--null", "--text", "--fixed-strings", "--file=-", str(top)]
     # In the locale C: with UTF-8 a megabyte takes a second.
-    found = subprocess.run(
+    grep = subprocess.run(
         argv,
         input=canaries.halves(),
         stdout=subprocess.PIPE,
@@ -111,7 +111,7 @@ def on_disk(canaries: Canaries, top: Path) -> set[Leak]:
         env={"PATH": os.environ["PATH"], "LC_ALL": "C"},
         check=False,
     )
-    for path in (Path(os.fsdecode(name)) for name in found.stdout.split(b"\0") if name):
+    for path in (Path(os.fsdecode(name)) for name in grep.stdout.split(b"\0") if name):
         with contextlib.suppress(FileNotFoundError):  # of a server at work
             mode = stat.S_IMODE(path.lstat().st_mode)
             leaks |= {Leak(name, str(path.relative_to(top)), mode) for name in canaries.seen_in(path.read_bytes())}

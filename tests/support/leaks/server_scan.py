@@ -47,24 +47,24 @@ class Secrets:
 
 def find_secrets_in_api(secrets: Secrets, ask: Callable[..., Any]) -> set[str]:
     """Names of secrets in what the API tells."""
-    found: set[str] = set()
+    names: set[str] = set()
     for path in LISTS:
         offset = 0
         while page := ask("POST", path, {"limit": _PAGE, "offset": offset}):
             offset += len(page)
-            found |= secrets.canaries.seen_in(json.dumps(page).encode())
+            names |= secrets.canaries.seen_in(json.dumps(page).encode())
     events = {"limit": 50, "filter": {"event": {"prefix": ["etcd-flows", "prefect"]}}}
-    return found | secrets.canaries.seen_in(json.dumps(ask("POST", "/events/filter", events)).encode())
+    return names | secrets.canaries.seen_in(json.dumps(ask("POST", "/events/filter", events)).encode())
 
 
 def readable_by_others(pid: int) -> set[str]:
     """Environments of a process's family that a user without rights can read."""
-    files = [f"/proc/{each}/environ" for each in family(pid)]
+    files = [f"/proc/{descendant}/environ" for descendant in family(pid)]
     words = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"] if os.geteuid() == 0 else []
     if not words:
         return {file for file in files if Path(file).stat().st_mode & 0o077}
-    done = subprocess.run([*words, "head", "-c1", "-q", *files], capture_output=True, check=False)
-    return {"some"} if done.stdout else set()
+    result = subprocess.run([*words, "head", "-c1", "-q", *files], capture_output=True, check=False)
+    return {"some"} if result.stdout else set()
 
 
 def unexpected(leaks: set[Leak], homes: set[str]) -> set[Leak]:

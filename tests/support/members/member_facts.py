@@ -51,22 +51,22 @@ def member(host: Host, *, running: bool = True, timeline: Timeline = NOW, **chan
     Args:
         changes: Of the data directory.
     """
-    path, found = timeline_data_dir(host, timeline.number), bare(CLUSTER, host)
+    path, bare_facts = timeline_data_dir(host, timeline.number), bare(CLUSTER, host)
     used = replace(
         DataDir(path, log=True, database=True, record=timeline.for_member(host.name).to_bytes().decode()), **changes
     )
     kind: Any = "etcd" if used.log else "absent"
-    state = build_state_file(host, found, timeline).to_bytes().decode()
+    state = build_state_file(host, bare_facts, timeline).to_bytes().decode()
     service = ServiceFact(True, enabled=True)
     if running:
         service = replace(service, active="active", main_pid=9, environ=parse_env_file(state))
-    data = replace(found.data_dir, kind=kind, path=path, all=(used,) if used.log else ())
-    return replace(found, state=state, data_dir=data, service=service, etcd_version="3.6.16", etcd_user=True)
+    data = replace(bare_facts.data_dir, kind=kind, path=path, all=(used,) if used.log else ())
+    return replace(bare_facts, state=state, data_dir=data, service=service, etcd_version="3.6.16", etcd_user=True)
 
 
 def facts_in(host: Host, condition: Condition) -> HostFacts | EtcdFlowsError:
     """A host in a condition."""
-    there, stopped = member(host), member(host, running=False)
+    running, stopped = member(host), member(host, running=False)
     held = build_state_file(host, stopped, NOW, held=True).to_bytes().decode()
     prepared = DataDir(
         timeline_data_dir(host, NOW.number), prepared=True, record=NOW.for_member(host.name).to_bytes().decode()
@@ -74,28 +74,28 @@ def facts_in(host: Host, condition: Condition) -> HostFacts | EtcdFlowsError:
     old = member(host, running=False, timeline=OLD)
     restored = replace(old.data_dir, all=(*old.data_dir.all, prepared))
     empty = member(host, running=False, log=False)
-    unmanaged = replace(there.data_dir, path=host.paths.data_dir, all=(DataDir(host.paths.data_dir, log=True),))
+    unmanaged = replace(running.data_dir, path=host.paths.data_dir, all=(DataDir(host.paths.data_dir, log=True),))
     own = {"ETCD_NAME": host.name, "ETCD_DATA_DIR": host.paths.data_dir, "ETCD_CLIENT_CERT_AUTH": "true"}
     own |= {"ETCD_LISTEN_PEER_URLS": host.peer_url, "ETCD_LISTEN_CLIENT_URLS": host.client_url}
     settings = FileFact(host.paths.env_file, "file", content=render_env_file(own.items()).encode())
     by_hand = replace(
-        there,
+        running,
         state="",
         data_dir=unmanaged,
-        files={**there.files, settings.path: settings},
-        service=replace(there.service, environ=own),
+        files={**running.files, settings.path: settings},
+        service=replace(running.service, environ=own),
     )
     failed = ServiceFact(True, "failed", enabled=True, failure="walpb: crc mismatch")
     known: dict[Condition, HostFacts | EtcdFlowsError] = {
-        "runs": there,
-        "corrupt": there,
+        "runs": running,
+        "corrupt": running,
         "stopped": stopped,
         "removed": stopped,
         "held": replace(stopped, state=held),
         "prepared": replace(old, data_dir=restored),
         "old": old,
         "emptied": empty,
-        "deleted": replace(there, data_dir=empty.data_dir),
+        "deleted": replace(running, data_dir=empty.data_dir),
         "by hand": by_hand,
         "damaged": replace(stopped, service=failed),
         "reinstalled": replace(stopped, state="", service=ServiceFact(False), etcd_version=None),
@@ -117,26 +117,28 @@ def make_cluster_views(
         listed: Number of members, if there are others than those in the cluster file.
     """
     names = [host.name for host in HOSTS]
-    up = [n for n, one in enumerate(conditions) if one in ("runs", "corrupt", "deleted", "by hand")]
+    up = [n for n, condition in enumerate(conditions) if condition in ("runs", "corrupt", "deleted", "by hand")]
     members = [
         MemberListEntry(f"a{n}", host.name, (host.peer_url,), (host.client_url,), False)
-        for n, (host, one) in enumerate(zip(HOSTS, conditions, strict=True))
-        if one != "removed"
+        for n, (host, condition) in enumerate(zip(HOSTS, conditions, strict=True))
+        if condition != "removed"
     ]
     unknown = MemberListEntry("b9", "etcd-09", ("https://x:2380",), ("https://x:2379",), False)
     members += [unknown] * (listed - len(HOSTS))
     if 2 * len(up) <= len(members):
         return {}
-    said = (*alarms, *(f"memberID:{int(f'a{n}', 16)} alarm:CORRUPT" for n in up if conditions[n] == "corrupt"))
+    all_alarms = (*alarms, *(f"memberID:{int(f'a{n}', 16)} alarm:CORRUPT" for n in up if conditions[n] == "corrupt"))
     status = MemberStatus("", "", "", f"a{up[0]}", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1, ())
-    return {names[n]: ClusterView(replace(status, name=names[n], member_id=f"a{n}"), tuple(members), said) for n in up}
+    return {
+        names[n]: ClusterView(replace(status, name=names[n], member_id=f"a{n}"), tuple(members), all_alarms) for n in up
+    }
 
 
 def make_cluster_state(
     *conditions: Condition, alarms: Sequence[str] = (), listed: int = 3, dead: Sequence[str] = ()
 ) -> ClusterState:
     """A cluster whose hosts are in these conditions."""
-    each = {host.name: facts_in(host, one) for host, one in zip(HOSTS, conditions, strict=True)}
-    errors = {name: one for name, one in each.items() if isinstance(one, EtcdFlowsError)}
-    facts = {name: one for name, one in each.items() if isinstance(one, HostFacts)}
+    observed = {host.name: facts_in(host, condition) for host, condition in zip(HOSTS, conditions, strict=True)}
+    errors = {name: outcome for name, outcome in observed.items() if isinstance(outcome, EtcdFlowsError)}
+    facts = {name: one for name, one in observed.items() if isinstance(one, HostFacts)}
     return build_cluster_state(CLUSTER, facts, errors, make_cluster_views(conditions, alarms, listed), dead=dead)

@@ -54,13 +54,13 @@ def choices(values: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
     for name, board in boards().items():
         for variable in board["templating"]["list"]:
             if variable["type"] == "query":
-                found = _LABEL_VALUES.fullmatch(variable["query"]["query"])
-                assert found, variable
-                yield f"{name}: {variable['name']}", found["label"], fill_variables(found["series"], values)
+                match = _LABEL_VALUES.fullmatch(variable["query"]["query"])
+                assert match, variable
+                yield f"{name}: {variable['name']}", match["label"], fill_variables(match["series"], values)
 
 
 def fill_variables(text: str, values: Mapping[str, str]) -> str:
     """A query without variables."""
-    done = re.sub(r"\$(\w+)", lambda found: values[found[1]], text)
-    assert "$" not in done, text
-    return done
+    filled = re.sub(r"\$(\w+)", lambda match: values[match[1]], text)
+    assert "$" not in filled, text
+    return filled

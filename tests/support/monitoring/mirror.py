@@ -28,8 +28,8 @@ CONTENTS = {
 
 def templates() -> dict[str, str]:
     """The files that Debian's Alertmanager reads from its package, by path; upstream's has them inside."""
-    found = sorted((folder().parent / "share/prometheus/alertmanager").glob("*.tmpl"))
-    return {f"/usr/share/prometheus/alertmanager/{path.name}": path.read_text() for path in found}
+    paths = sorted((folder().parent / "share/prometheus/alertmanager").glob("*.tmpl"))
+    return {f"/usr/share/prometheus/alertmanager/{path.name}": path.read_text() for path in paths}
 
 
 def mirror() -> tuple[Path, dict[str, str]]:
@@ -43,10 +43,10 @@ def mirror() -> tuple[Path, dict[str, str]]:
     versions = {}
     with locked(cache() / "monitoring.lock"):
         for name, programs in CONTENTS.items():
-            found = {ours: _find(folders, theirs) for ours, theirs in programs.items()}
-            versions[name] = _version(found[name])
+            paths = {ours: _find(folders, theirs) for ours, theirs in programs.items()}
+            versions[name] = _version(paths[name])
             if not (top / f"v{versions[name]}" / "sha256sums.txt").is_file():
-                _pack(top, name, versions[name], found)
+                _pack(top, name, versions[name], paths)
     return top, versions
 
 
@@ -55,10 +55,10 @@ def _find(folders: list[Path], name: str) -> Path:
 
 
 def _version(program: Path) -> str:
-    said = subprocess.run([program, "--version"], capture_output=True, text=True, check=True, timeout=30)
-    found = re.search(r"version (\d+\.\d+\.\d+)", said.stdout + said.stderr)
-    assert found, said
-    return found[1]
+    result = subprocess.run([program, "--version"], capture_output=True, text=True, check=True, timeout=30)
+    match = re.search(r"version (\d+\.\d+\.\d+)", result.stdout + result.stderr)
+    assert match, result
+    return match[1]
 
 
 def _pack(top: Path, name: str, version: str, programs: dict[str, Path]) -> None:

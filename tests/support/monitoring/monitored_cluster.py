@@ -65,46 +65,50 @@ class MonitoredCluster:
 
     def enable(self, code: int = 0) -> CliResult:
         """Run enable-monitoring."""
-        done = self.product.run("enable-monitoring")
-        assert done.code == code, done.output
-        return done
+        result = self.product.run("enable-monitoring")
+        assert result.code == code, result.output
+        return result
 
     def query(self, expr: str) -> list[dict[str, Any]]:
         """What Prometheus says."""
         tool = "$(echo /opt/etcd-flows/prometheus-*/promtool)"
-        found: list[dict[str, Any]] = json.loads(
+        series: list[dict[str, Any]] = json.loads(
             self.watcher.exec(f"{tool} query instant -o json {PROMETHEUS} '{expr}'")
         )
-        return found
+        return series
 
     def known(self, alert: str) -> dict[str, str]:
         """An alert's states in Alertmanager, by member: ``active``, or ``suppressed`` where it is inhibited."""
         tool = "$(echo /opt/etcd-flows/alertmanager-*/amtool)"
         words = f"alert query --alertmanager.url {ALERTMANAGER} --inhibited --active -o json alertname={alert}"
-        found = json.loads(self.watcher.exec(f"{tool} {words}"))
-        return {one["labels"].get("member", ""): one["status"]["state"] for one in found}
+        alerts = json.loads(self.watcher.exec(f"{tool} {words}"))
+        return {entry["labels"].get("member", ""): entry["status"]["state"] for entry in alerts}
 
     def told(self, alert: str, status: str, **labels: str) -> bool:
         """Whether all three receivers have been told that it fires, or is resolved."""
-        came = [one for one in self.hook.alerts(alert, status) if labels.items() <= one["labels"].items()]
+        came = [entry for entry in self.hook.alerts(alert, status) if labels.items() <= entry["labels"].items()]
         head = f"[{status.upper()}"
         titles = (self.hook.titles(), self.mail.subjects())
-        return bool(came) and all(any(t.startswith(head) and alert in t for t in one) for one in titles)
+        return bool(came) and all(
+            any(t.startswith(head) and alert in t for t in receiver_titles) for receiver_titles in titles
+        )
 
     def pids(self) -> list[str]:
         """Processes of all three programs, and how often they were restarted."""
-        shown = "systemctl show -p MainPID -p NRestarts -p ExecMainStartTimestamp --value"
-        return [self.watcher.exec(f"{shown} {unit}") for unit in ("prometheus", "alertmanager", "node_exporter")]
+        command = "systemctl show -p MainPID -p NRestarts -p ExecMainStartTimestamp --value"
+        return [self.watcher.exec(f"{command} {unit}") for unit in ("prometheus", "alertmanager", "node_exporter")]
 
 
 def certificate(product: ClusterCli, name: str, address: str) -> tuple[Path, Path]:
     """Issued for one address."""
     authority = load_ca(load_cluster(str(product.file)).cluster.pki)
     assert authority is not None
-    made = authority.issue(CertificateSpec(name, name, None, ("server",), (address,), "ec-p256", 30), datetime.now(UTC))
+    issued = authority.issue(
+        CertificateSpec(name, name, None, ("server",), (address,), "ec-p256", 30), datetime.now(UTC)
+    )
     cert, key = product.directory / f"{name}.crt", product.directory / f"{name}.key"
-    cert.write_bytes(made.cert_pem)
-    key.write_bytes(made.key_pem)
+    cert.write_bytes(issued.cert_pem)
+    key.write_bytes(issued.key_pem)
     key.chmod(0o600)
     return cert, key
 
@@ -125,8 +129,8 @@ def expired(product: ClusterCli) -> dict[str, str]:
         .not_valid_after(now - timedelta(days=1))
     )
     plain = (Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    made = builder.sign(authority.key, SHA256()).public_bytes(Encoding.PEM)
-    return {"client.crt": made.decode(), "client.key": key.private_bytes(*plain).decode()}
+    cert_pem = builder.sign(authority.key, SHA256()).public_bytes(Encoding.PEM)
+    return {"client.crt": cert_pem.decode(), "client.key": key.private_bytes(*plain).decode()}
 
 
 def eventually(what: Callable[[], object], words: str) -> None:

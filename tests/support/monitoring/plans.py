@@ -14,11 +14,11 @@ def watched(more: str = "", name: str = "prod-a", metrics: str = "http") -> Clus
 
 
 def settled(
-    spec: Cluster, inputs: MonitoringInputs | None = None, host: SimulatedMonitoringHost | None = None
+    monitored_cluster: Cluster, inputs: MonitoringInputs | None = None, host: SimulatedMonitoringHost | None = None
 ) -> SimulatedMonitoringHost:
     """A host on which enable-monitoring has run."""
     host = host or SimulatedMonitoringHost()
-    for step in host.plan(spec, inputs).steps:
+    for step in host.plan(monitored_cluster, inputs).steps:
         host.carry_out(step)
-    assert host.plan(spec, inputs).empty
+    assert host.plan(monitored_cluster, inputs).empty
     return host

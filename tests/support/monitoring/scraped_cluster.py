@@ -74,12 +74,12 @@ def telling(
             yield Told(members, running, folder, server)
 
 
-def fires(told: Told, *alerts: str) -> None:
+def fires(scraped: Told, *alerts: str) -> None:
     """Each of them, within a minute."""
-    told.prometheus.eventually(lambda: {(alert, "firing") for alert in alerts} <= told.prometheus.alerts(), 60)
+    scraped.prometheus.eventually(lambda: {(alert, "firing") for alert in alerts} <= scraped.prometheus.alerts(), 60)
 
 
-def ended(told: Told, *alerts: str) -> None:
+def ended(scraped: Told, *alerts: str) -> None:
     """None of them fires any more, and Prometheus still has data."""
-    told.prometheus.eventually(lambda: not {*alerts} & {name for name, _ in told.prometheus.alerts()}, 60)
-    assert told.prometheus.query("up")
+    scraped.prometheus.eventually(lambda: not {*alerts} & {name for name, _ in scraped.prometheus.alerts()}, 60)
+    assert scraped.prometheus.query("up")

@@ -33,8 +33,8 @@ class Prometheus:
 
     def query(self, expr: str) -> list[dict[str, Any]]:
         """The series that an expression gives now."""
-        found: list[dict[str, Any]] = self.get("query", query=expr)["result"]
-        return found
+        series: list[dict[str, Any]] = self.get("query", query=expr)["result"]
+        return series
 
     def alerts(self) -> set[tuple[str, str]]:
         """Names and states of alerts."""

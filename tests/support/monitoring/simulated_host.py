@@ -45,9 +45,11 @@ class SimulatedMonitoringHost:
     def facts(self, cluster: Cluster) -> MonitoringFacts:
         """What a run of this cluster sees."""
         stat, contents = monitoring_fact_paths(cluster)
-        seen = {path: self.files.get(path, FileFact(path, "absent")) for path in stat | contents}
-        shown = {path: fact if path in contents else replace(fact, content=None) for path, fact in seen.items()}
-        roots = tuple(f"{one.clusters_dir}/" for one in MONITORING_PROGRAMS)
+        all_files = {path: self.files.get(path, FileFact(path, "absent")) for path in stat | contents}
+        visible_files = {
+            path: fact if path in contents else replace(fact, content=None) for path, fact in all_files.items()
+        }
+        roots = tuple(f"{program.clusters_dir}/" for program in MONITORING_PROGRAMS)
         below = frozenset(path for path in self.files if path.startswith(roots))
         below |= {path.rpartition("/")[0] for path in self.files if path.endswith("/release.json")}
         parts = {
@@ -55,7 +57,7 @@ class SimulatedMonitoringHost:
             for path, fact in self.files.items()
             if path.startswith(f"{ALERTMANAGER.clusters_dir}/") and path.endswith(".json")
         }
-        host = replace(machine("watcher"), files=shown)
+        host = replace(machine("watcher"), files=visible_files)
         return MonitoringFacts(host, dict(self.units), frozenset(self.accounts), below, parts)
 
     def plan(self, cluster: Cluster, inputs: MonitoringInputs | None = None) -> Plan:
@@ -106,12 +108,12 @@ class SimulatedMonitoringHost:
             self.units.pop(unit, None)
 
     def _install(self, name: str, version: str) -> None:
-        one = get_monitoring_program(name)
+        program = get_monitoring_program(name)
         sums = {}
-        for binary in one.product.programs:
-            self.put(one.binary_path(version, binary), binary.encode(), 0o755)
+        for binary in program.product.programs:
+            self.put(program.binary_path(version, binary), binary.encode(), 0o755)
             sums[binary] = hashlib.sha256(binary.encode()).hexdigest()
-        self.put(one.receipt_path(version), json.dumps({"binaries": sums}).encode())
+        self.put(program.receipt_path(version), json.dumps({"binaries": sums}).encode())
 
     def _configure(self, action: actions.ConfigureMonitoringProgram) -> None:
         self.put(pending_reload_path(get_monitoring_program(action.name)), b"")

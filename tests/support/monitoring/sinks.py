@@ -47,19 +47,19 @@ class WebhookSink:
 @contextmanager
 def hook(address: str) -> Iterator[WebhookSink]:
     """A server on any free port of an address."""
-    found = WebhookSink("")
+    sink = WebhookSink("")
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["content-length"])))
             refused = self.path == "/refuse"
             if self.path.startswith(SLACK):
-                found.slack.append(body)
+                sink.slack.append(body)
             elif "alerts" not in body:
-                found.pages.setdefault(self.path, []).append(body)
+                sink.pages.setdefault(self.path, []).append(body)
             elif not refused:
-                found.tokens.add(self.headers.get("authorization"))
-                found.got.append(body)
+                sink.tokens.add(self.headers.get("authorization"))
+                sink.got.append(body)
             self.send_response(403 if refused else 200)
             self.end_headers()
             self.wfile.write(b"ok")  # by which Slack says that it took it
@@ -69,8 +69,8 @@ def hook(address: str) -> Iterator[WebhookSink]:
 
     with http.server.ThreadingHTTPServer((address, 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        found.url = f"http://{address}:{server.server_address[1]}"
-        yield found
+        sink.url = f"http://{address}:{server.server_address[1]}"
+        yield sink
         server.shutdown()
 
 
@@ -129,21 +129,21 @@ def mailbox(address: str, port: int, certificate: str, key: str) -> Iterator[Mai
         certificate: Path of what it shows after STARTTLS.
         key: Path of that certificate's key.
     """
-    found = Mailbox(f"{address}:{port}", "etcd", "m4il-secret")
+    inbox = Mailbox(f"{address}:{port}", "etcd", "m4il-secret")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(certificate, key)
     running = Controller(
-        found,
+        inbox,
         hostname=address,
         port=port,
         tls_context=context,
         require_starttls=True,
         auth_required=True,
-        authenticator=found.login,
+        authenticator=inbox.login,
         auth_exclude_mechanism=["LOGIN"],  # aiosmtpd asks for it in words that no other mail server uses
     )
     running.start()
     try:
-        yield found
+        yield inbox
     finally:
         running.stop()

@@ -93,8 +93,8 @@ class InMemoryDisk:
             self.write(file)
         if operations <= len(writes):
             return
-        for wanted in action.modes:
-            owner, group = (wanted.owner or "me:me").split(":")
-            self.files[wanted.path] = replace(self.files[wanted.path], mode=wanted.mode, owner=owner, group=group)
+        for expected in action.modes:
+            owner, group = (expected.owner or "me:me").split(":")
+            self.files[expected.path] = replace(self.files[expected.path], mode=expected.mode, owner=owner, group=group)
         if action.leaves or action.clear_marker:
             self.files.pop(pki_write_marker_path(self.host), None)

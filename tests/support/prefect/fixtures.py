@@ -20,12 +20,12 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrefectServer]:
         pytest.skip(f"{NOT_RUN}the extra [demo] is not installed")
     # Nobody here asks for task runs; recording them is 40% of the server's CPU time.
     without = {"PREFECT_SERVER_SERVICES_TASK_RUN_RECORDER_ENABLED": "false"}
-    made = PrefectServer(tmp_path_factory.mktemp("prefect"), **SERVER_SETTINGS, **without)
+    running_server = PrefectServer(tmp_path_factory.mktemp("prefect"), **SERVER_SETTINGS, **without)
     try:
-        made.wait_ready()
-        yield made
+        running_server.wait_ready()
+        yield running_server
     finally:
-        made.stop()
+        running_server.stop()
 
 
 @pytest.fixture(scope="module")

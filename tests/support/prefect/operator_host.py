@@ -75,8 +75,8 @@ class OperatorHost:
 
     def _lend(self, directory: Path, place: str, *, writable: bool = False) -> None:
         held, point = self.host.directory / "lent" / Path(place).name, self.host.root / place.lstrip("/")
-        for made in (held, point):
-            made.mkdir(parents=True)
+        for mount_point in (held, point):
+            mount_point.mkdir(parents=True)
         run("mount", "--bind", directory, held)
         if not writable:
             run("mount", "-o", "remount,bind,ro", held)
@@ -85,14 +85,14 @@ class OperatorHost:
     def follow(self, mark: str, *members: LabHost, checkout: str = "etcd-flows", typed: str = "") -> None:
         """Type what the page says; with these hosts in the place of the page's, and ``typed`` at prompts."""
         for line in commands(mark):
-            mine = line.replace("10.0.0.11 10.0.0.12 10.0.0.13", " ".join(each.address for each in members))
-            self.host.exec(f"cd /root/{checkout} && {mine}", stdin=typed, timeout=400)
+            command = line.replace("10.0.0.11 10.0.0.12 10.0.0.13", " ".join(member.address for member in members))
+            self.host.exec(f"cd /root/{checkout} && {command}", stdin=typed, timeout=400)
 
     def flows(self, *words: str, code: int = 0) -> str:
         """``etcd-flows ...`` by the wrapper, as an administrator types it."""
-        done = self.host.exec_result(f"etcd-flows {' '.join(words)}", timeout=300)
-        assert done.returncode == code, done.stdout + done.stderr
-        return read(words, done.stdout, done.stderr, {})[0]
+        result = self.host.exec_result(f"etcd-flows {' '.join(words)}", timeout=300)
+        assert result.returncode == code, result.stdout + result.stderr
+        return read(words, result.stdout, result.stderr, {})[0]
 
     def share(self, directory: Path) -> None:
         """Mount what is the store of several operators."""
@@ -124,7 +124,7 @@ class OperatorHost:
 
     def exposure(self, unit: str) -> float:
         """How `systemd-analyze security` rates it, from 0 (confined) to 10."""
-        said = self.host.exec(f"systemd-analyze security --no-pager {unit}")
-        found = re.search(r"Overall exposure level for \S+: ([\d.]+)", said)
-        assert found, said
-        return float(found[1])
+        output = self.host.exec(f"systemd-analyze security --no-pager {unit}")
+        match = re.search(r"Overall exposure level for \S+: ([\d.]+)", output)
+        assert match, output
+        return float(match[1])

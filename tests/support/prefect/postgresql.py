@@ -23,10 +23,10 @@ _START_SECONDS = 60
 
 
 def _program(name: str) -> str:
-    found = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), key=lambda path: int(path.parts[4]))
-    if not found:
+    paths = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), key=lambda path: int(path.parts[4]))
+    if not paths:
         pytest.skip("NOT RUN: PostgreSQL is not installed; as root, `make test-tools` installs it")
-    return str(found[-1])
+    return str(paths[-1])
 
 
 @dataclass(frozen=True)

@@ -68,9 +68,9 @@ class RestoreDeployment:
 
     def command(self, *words: str) -> str:
         """The command line; returns what it printed."""
-        done = FORK_SERVER.run([*CLI, *words], self.members.root, self.environment())
-        assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
-        return done.stdout
+        result = FORK_SERVER.run([*CLI, *words], self.members.root, self.environment())
+        assert result.returncode == 0, f"{words}: {result.stdout}{result.stderr}"
+        return result.stdout
 
     def python(self, script: str, *words: str) -> None:
         """Run a script that asks Prefect's API."""
@@ -109,11 +109,11 @@ class RestoreDeployment:
     def runs(self) -> str:
         """The environments of the worker's processes: each names the run that the process works on."""
         assert self.worker
-        found = ""
+        environments = ""
         for pid in family(self.worker.pid):
             with contextlib.suppress(OSError):
-                found += Path(f"/proc/{pid}/environ").read_text(errors="replace")
-        return found
+                environments += Path(f"/proc/{pid}/environ").read_text(errors="replace")
+        return environments
 
     def stop(self) -> None:
         """Without waiting for runs that still go on."""
@@ -151,8 +151,8 @@ class RestoreDeployment:
         """An event has come in whose payload has the word in it."""
 
         def there() -> bool:
-            found = self.ask("/events/filter", {"filter": {"event": {"name": [event]}}})["events"]
-            return any(word in json.dumps(one["payload"]) for one in found)
+            events = self.ask("/events/filter", {"filter": {"event": {"name": [event]}}})["events"]
+            return any(word in json.dumps(entry["payload"]) for entry in events)
 
         wait_until(f"{event} with {word}", there, 60)
 
@@ -170,13 +170,13 @@ class RestoreDeployment:
         """Wait for a state; returns its message."""
         ends = {"COMPLETED", "FAILED", "CRASHED", "CANCELLED"}
         wait_until(f"{run} is {kind}", lambda: self.state(run)[0] in {kind} | ends, seconds)
-        found, message = self.state(run)
-        assert found == kind, message
+        actual_kind, message = self.state(run)
+        assert actual_kind == kind, message
         return message
 
-    def answer(self, run: str, **given: str) -> str:
+    def answer(self, run: str, **fields: str) -> str:
         """Fill in the form; returns the API's status."""
-        return str(self.ask(f"/flow_runs/{run}/resume", {"run_input": given})["status"])
+        return str(self.ask(f"/flow_runs/{run}/resume", {"run_input": fields})["status"])
 
     def paused(self, run: str, times: int) -> dict[str, Any]:
         """Wait until it was paused this many times; returns the state."""

@@ -113,5 +113,5 @@ def ask(server: PrefectServer, path: str, body: dict[str, Any]) -> list[dict[str
         f"{server.url}{path}", json.dumps(body).encode(), {"content-type": "application/json"}
     )
     with urllib.request.urlopen(request, timeout=20) as answer:  # noqa: S310
-        found: list[dict[str, Any]] = json.load(answer)
-    return found
+        rows: list[dict[str, Any]] = json.load(answer)
+    return rows

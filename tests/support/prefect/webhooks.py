@@ -39,7 +39,7 @@ class Webhook:
     def wait_for(self, subjects: set[str]) -> dict[str, str]:
         """The bodies of these messages, as soon as all have come."""
         until = time.monotonic() + 120
-        while not subjects <= {each["subject"] for each in self.bodies}:
+        while not subjects <= {message["subject"] for message in self.bodies}:
             assert time.monotonic() < until, self.bodies
             time.sleep(0.2)
-        return {each["subject"]: each["body"] for each in self.bodies}
+        return {message["subject"]: message["body"] for message in self.bodies}

@@ -78,8 +78,8 @@ class PreflightScenario:
         self.probes[host] = replace(self.probes[host], **changes)
 
     def knocks(self) -> dict[str, tuple[ConnectionResult, ...]]:
-        wanted = list_member_ports(self.cluster, self.facts)
-        return {name: tuple(self._knock(name, t) for t in wanted if t.host != name) for name in self.probes}
+        ports = list_member_ports(self.cluster, self.facts)
+        return {name: tuple(self._knock(name, t) for t in ports if t.host != name) for name in self.probes}
 
     def _knock(self, name: str, target: MemberPort) -> ConnectionResult:
         changes = self.outcomes.get((name, target.host, target.kind), {})

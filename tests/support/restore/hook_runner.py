@@ -14,11 +14,11 @@ from tests.support.config import etcd_specs as specs
 
 def run(command: str, timeout: float = 30.0, secrets: tuple[tuple[str, SecretRef], ...] = ()) -> list[str]:
     """Run a hook; what it showed."""
-    here = replace(specs.host("local"), ssh=specs.LOCAL.replace(sudo="none"))
-    said: list[ProgressEvent] = []
+    host = replace(specs.host("local"), ssh=specs.LOCAL.replace(sudo="none"))
+    events: list[ProgressEvent] = []
     try:
-        with subscribe_to_progress(said.append):
-            run_hook(Shell(here), RestoreHook("a-hook", here, command, timeout, secrets))
+        with subscribe_to_progress(events.append):
+            run_hook(Shell(host), RestoreHook("a-hook", host, command, timeout, secrets))
     finally:
         close_all_connections()
-    return [event.text.strip() for event in said]
+    return [event.text.strip() for event in events]

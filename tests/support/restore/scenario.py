@@ -41,9 +41,9 @@ class RestoreScenario:
 
     def restore(self, *words: str, code: int = 0, **options: object) -> CliResult:
         """``disaster-restore --file``, which has to end so."""
-        done = self.product.run("disaster-restore", *self.words, *words, **options)  # type: ignore[arg-type]
-        assert done.code == code, done.output
-        return done
+        result = self.product.run("disaster-restore", *self.words, *words, **options)  # type: ignore[arg-type]
+        assert result.code == code, result.output
+        return result
 
     def write_more(self) -> None:
         """What a restore takes away again: another value, a new key, a key gone."""
@@ -67,8 +67,8 @@ def content(host: LabHost) -> dict[str, str]:
 def hashes(hosts: list[LabHost]) -> set[int]:
     """Hash of each member's data at the newest revision that all have."""
     at = min(map(revision, hosts))
-    found = [json.loads(etcdctl(host, f"endpoint hashkv --rev {at} -w json")) for host in hosts]
-    return {one[0]["HashKV"]["hash"] for one in found}
+    responses = [json.loads(etcdctl(host, f"endpoint hashkv --rev {at} -w json")) for host in hosts]
+    return {response[0]["HashKV"]["hash"] for response in responses}
 
 
 def fetch_snapshot(host: LabHost, directory: Path) -> Path:
@@ -91,11 +91,11 @@ def prepare(product: ClusterCli, hosts: list[LabHost], **keys: object) -> Restor
     return scene
 
 
-def assert_one_cluster(hosts: list[LabHost], wanted: dict[str, str]) -> None:
+def assert_one_cluster(hosts: list[LabHost], expected_data: dict[str, str]) -> None:
     """One healthy cluster of these hosts, with exactly this data on each; nothing half-done is left."""
     assert_healthy(hosts)
     for host in hosts:
-        assert content(host) == wanted, host.name
+        assert content(host) == expected_data, host.name
         assert_settled(host)
     assert len(hashes(hosts)) == 1
     assert len({cluster_id(host) for host in hosts}) == 1

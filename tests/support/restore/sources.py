@@ -32,18 +32,20 @@ def cluster(count: int = 3) -> Cluster:
     return specs.cluster(*hosts)
 
 
-def restoration(spec: Cluster, name: str = SNAPSHOT, *, clone: bool = False, **changed: Any) -> RestoredData:
+def restoration(
+    restored_cluster: Cluster, name: str = SNAPSHOT, *, clone: bool = False, **changed: Any
+) -> RestoredData:
     """The restore of a small snapshot."""
     source = RestoreSource(name, None, 20512, "a" * 64, True, 100, 20, 1.0, timeline=20261101000000)
     origin = Origin("snapshot", name, source.timeline, source.revision)
-    timeline = new_timeline(spec, NUMBER, "uuid-1", "fresh", origin, clone=clone)
+    timeline = new_timeline(restored_cluster, NUMBER, "uuid-1", "fresh", origin, clone=clone)
     return replace(RestoredData(timeline, source, "a" * 64, 20512, True, 100, 20, 1_000_000_000), **changed)
 
 
-def fetch(spec: Cluster, wanted: SnapshotChoice, scratch: Path) -> FetchedSource:
+def fetch(restored_cluster: Cluster, choice: SnapshotChoice, scratch: Path) -> FetchedSource:
     """Fetch what is to be restored."""
     scratch.mkdir()
-    return fetch_source(spec, wanted, (), scratch)
+    return fetch_source(restored_cluster, choice, (), scratch)
 
 
 def take(tmp_path: Path, taken: datetime, until: int, *into: DirectoryStore) -> str:
@@ -54,8 +56,8 @@ def take(tmp_path: Path, taken: datetime, until: int, *into: DirectoryStore) -> 
         editor.commit()
     append_checksum(path)
     data, known = path.read_bytes(), HashKV(until, 0, 1)
-    (found,) = {
-        add_stored_snapshot(one, taken, data=data, revision_min=until, revision_max=until, hashkv=known).id
-        for one in into
+    (snapshot_id,) = {
+        add_stored_snapshot(store, taken, data=data, revision_min=until, revision_max=until, hashkv=known).id
+        for store in into
     }
-    return found
+    return snapshot_id

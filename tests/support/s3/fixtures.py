@@ -38,15 +38,15 @@ def s3_server(running_s3: S3Server) -> S3Server:
 @pytest.fixture
 def make_s3_store(s3_server: S3Server) -> Iterator[Callable[..., S3Store]]:
     """``make_s3_store(bucket=..., user=..., storage_class=...)``: stores that are closed at the end."""
-    made: list[S3Store] = []
+    stores: list[S3Store] = []
 
     def make(bucket: str | None = None, **options: Any) -> S3Store:
         store = s3_server.store(bucket, **options)
-        made.append(store)
+        stores.append(store)
         return store
 
     yield make
-    for store in made:
+    for store in stores:
         store.close()
 
 

@@ -125,10 +125,10 @@ class FaultProxy:
 
     def add(self, **fault: Any) -> Fault:
         """Spoil requests from now on; see :class:`Fault`. Of several that fit, the first in order of addition does."""
-        made = Fault(**fault)
+        new_fault = Fault(**fault)
         with self._lock:
-            self._faults.append(made)
-        return made
+            self._faults.append(new_fault)
+        return new_fault
 
     def clear(self) -> None:
         """Spoil nothing any more, and forget what was seen."""
@@ -138,7 +138,7 @@ class FaultProxy:
 
     def asked(self, method: str, contains: str = "") -> list[Request]:
         """The requests seen so far that fit."""
-        return [found for found in self.seen if found.method == method and contains in found.target]
+        return [request for request in self.seen if request.method == method and contains in request.target]
 
     def stop(self) -> None:
         """Close it."""
@@ -152,7 +152,7 @@ class FaultProxy:
         request = Request(handler.command, handler.path, headers, body)
         with self._lock:
             self.seen.append(request)
-            fault = next((found for found in self._faults if found.fits(request)), None)
+            fault = next((candidate for candidate in self._faults if candidate.fits(request)), None)
             if fault is not None:
                 fault.times -= 1
         fault = fault or Fault()
@@ -165,14 +165,14 @@ class FaultProxy:
             self._relay(handler, request, fault)
 
     def _relay(self, handler: BaseHTTPRequestHandler, request: Request, fault: Fault) -> None:
-        status, found, content = self._ask(request, fault)
+        status, response_headers, content = self._ask(request, fault)
         if fault.lose:
             _cut(handler)
             return
         if fault.corrupt and content:
             content = _spoiled(content)
         handler.send_response_only(status)
-        for name, value in (found | fault.headers).items():
+        for name, value in (response_headers | fault.headers).items():
             if value is not None:
                 handler.send_header(name, value)
         body = b"" if request.method == "HEAD" else content

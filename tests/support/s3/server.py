@@ -252,11 +252,11 @@ class S3Server:
 
     def _run(self, program: str, *args: str, **environ: str) -> None:
         argv = self._argv(program, *args)
-        done = subprocess.run(
+        result = subprocess.run(
             argv, env=self._environment() | environ, capture_output=True, text=True, check=False, timeout=60
         )
-        if done.returncode != 0:
-            raise S3Unavailable(f"{program} failed: {(done.stderr or done.stdout).strip()[-400:]}")
+        if result.returncode != 0:
+            raise S3Unavailable(f"{program} failed: {(result.stderr or result.stdout).strip()[-400:]}")
 
     def _ceph(self, *args: str) -> None:
         python = next(path.name for path in sorted((self._root / "usr/bin").glob("python3.??")))

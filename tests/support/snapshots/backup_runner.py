@@ -34,21 +34,21 @@ def run(
     *stores: Any,
     locks: EncryptionKeys | None = None,
     compression: Literal["auto", "none"] = "auto",
-    told: list[str] | None = None,
-    seen: list[UploadProgress] | None = None,
+    notes: list[str] | None = None,
+    progress_events: list[UploadProgress] | None = None,
 ) -> CompletedBackup:
     cluster = members[0].cluster
     snapshots = cluster.snapshots.replace(compression=compression)
-    order = BackupRequest(replace(cluster, snapshots=snapshots), None, "manual", RUN_ID, "ops", "a test")
+    request = BackupRequest(replace(cluster, snapshots=snapshots), None, "manual", RUN_ID, "ops", "a test")
     into = UploadTarget(
         stores={store.name: store for store in stores},
         locks=locks,
         key=KEY,
-        progress=(seen if seen is not None else []).append,
+        progress=(progress_events if progress_events is not None else []).append,
     )
     files = files_of(members[0])
     return take_and_store_snapshot(
-        order, into, find_snapshot_sources(cluster, files), files, (told if told is not None else []).append
+        request, into, find_snapshot_sources(cluster, files), files, (notes if notes is not None else []).append
     )
 
 

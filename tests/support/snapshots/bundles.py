@@ -24,10 +24,10 @@ FILE = b"name: prod-a\n# every secret by reference\n"
 def cluster_with_ca(base: Path) -> Cluster:
     """With a CA and a cluster file."""
     (base / "prod-a.yaml").write_bytes(FILE)
-    made = sample_cluster(base / "state", encryption={"identity": "file:/run/secrets/age-key"})
-    create_ca(made.pki, made.name, NOW)
+    cluster = sample_cluster(base / "state", encryption={"identity": "file:/run/secrets/age-key"})
+    create_ca(cluster.pki, cluster.name, NOW)
     mirror = ReleaseSpec("3.6.16", "https://joe:hunter2@mirror.example.com/etcd", "ab" * 32, base)
-    return replace(made, source=base / "prod-a.yaml", release=mirror)
+    return replace(cluster, source=base / "prod-a.yaml", release=mirror)
 
 
 def bundle(cluster: Cluster, locks: EncryptionKeys | None = LOCKS) -> bytes:

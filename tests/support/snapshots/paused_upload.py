@@ -43,33 +43,33 @@ def around(name: str, inner: Callable[..., Any]) -> Callable[..., Any]:
     return outer
 
 
-def store_of(told: dict[str, Any]) -> SnapshotStore:
-    if "directory" in told:
+def store_of(target: dict[str, Any]) -> SnapshotStore:
+    if "directory" in target:
         # Every step of the kernel that matters is a stage.
         os.fsync = around("fsync", os.fsync)
         os.replace = around("rename", os.replace)
         directory.DirectoryUpload._check = around(  # type: ignore[method-assign]
             "reading back", directory.DirectoryUpload._check
         )
-        return DirectoryStore("local", Path(told["directory"]), "prod-a")
+        return DirectoryStore("local", Path(target["directory"]), "prod-a")
     call = s3_bucket.S3Bucket.call
 
     def stopping(self: s3_bucket.S3Bucket, operation: str, **params: Any) -> dict[str, Any]:
         if operation in ("upload_part", "head_object"):  # several at once, or nothing is changed by it
             return call(self, operation, **params)
-        done: dict[str, Any] = around(operation, call)(self, operation, **params)
-        return done
+        response: dict[str, Any] = around(operation, call)(self, operation, **params)
+        return response
 
     s3_bucket.S3Bucket.call = stopping  # type: ignore[method-assign]
-    settings = nowhere().replace(**told["s3"], **User(*told["keys"]).settings)
+    settings = nowhere().replace(**target["s3"], **User(*target["keys"]).settings)
     return S3Store("offsite", settings, "prod-a")
 
 
-def write(test: Connection, told: dict[str, Any]) -> None:
+def write(test: Connection, target: dict[str, Any]) -> None:
     """All of it, in a process of its own."""
     global _test
     _test = test
-    store = store_of(told)
+    store = store_of(target)
     parts = [bytes([number]) * PART for number in range(3)]
     with store.upload(DATA) as upload:
         for number, part in enumerate(parts, 1):

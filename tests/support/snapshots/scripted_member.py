@@ -32,9 +32,11 @@ class Member:
         return time.time() + self.ahead
 
     def take(self, until: int, _timeout: float) -> tuple[list[KeyChange], Sequence[tuple[float, int]]]:
-        found = [KeyChange(one, b"k", b"%d" % one, False, 0) for one in range(self.sent + 1, self.newest + 1)]
+        changes = [
+            KeyChange(revision, b"k", b"%d" % revision, False, 0) for revision in range(self.sent + 1, self.newest + 1)
+        ]
         self.sent, self.waited_for = self.newest, until
-        return found, [(self.now(), self.newest)] if found else []
+        return changes, [(self.now(), self.newest)] if changes else []
 
     def __exit__(self, *error: object) -> None:
         pass

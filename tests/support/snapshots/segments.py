@@ -25,17 +25,17 @@ def changes(after: int, until: int, began: datetime, **more: Any) -> SegmentCont
     """One change for each revision, spread over a minute."""
     revisions = range(after + 1, until + 1)
     start = began.timestamp()
-    made = SegmentContents(
+    contents = SegmentContents(
         lineage=FIRST,
         after=after,
         until=until,
         began=start,
         ended=start + 60,
-        marks=tuple((start + 60 * number / len(revisions), one) for number, one in enumerate(revisions)),
+        marks=tuple((start + 60 * number / len(revisions), revision) for number, revision in enumerate(revisions)),
         leases={},
-        records=tuple((one.to_bytes(8, "big") + b"_" + bytes(8), put(one)) for one in revisions),
+        records=tuple((revision.to_bytes(8, "big") + b"_" + bytes(8), put(revision)) for revision in revisions),
     )
-    return replace(made, **more)
+    return replace(contents, **more)
 
 
 def put(revision: int) -> bytes:
@@ -44,8 +44,8 @@ def put(revision: int) -> bytes:
 
 
 def add(store: DirectoryStore, *segments: SegmentContents) -> None:
-    for one in segments:
-        store.put(*encode_segment(one, None, KEY))
+    for segment in segments:
+        store.put(*encode_segment(segment, None, KEY))
 
 
 def damage(store: DirectoryStore, segment: SegmentContents) -> str:

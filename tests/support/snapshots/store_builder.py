@@ -116,10 +116,10 @@ def add_stored_snapshot(
 
 def upload(store: SnapshotStore, key: str, data: bytes) -> str:
     """Write a large object; returns how the store verified it."""
-    with store.upload(key) as made:
+    with store.upload(key) as object_upload:
         for start in range(0, len(data), 300_000):
-            made.write(data[start : start + 300_000])
-        return made.commit(hashlib.sha256(data).hexdigest())
+            object_upload.write(data[start : start + 300_000])
+        return object_upload.commit(hashlib.sha256(data).hexdigest())
 
 
 def sealed(manifest: Manifest, key: SigningKey | None) -> bytes:

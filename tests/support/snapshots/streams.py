@@ -60,8 +60,10 @@ def objects(size: int) -> bytes:
         uid = "".join(rng.choices("0123456789abcdef", k=32))
         labels = {"app": f"web-{number % 50}", "pod-template-hash": uid[:10]}
         meta = {"name": f"web-{uid[:8]}", "uid": uid, "resourceVersion": str(number), "labels": labels}
-        spec = {"containers": [{"name": f"c{n}", "image": f"registry/web:{uid[:7]}", "env": labels} for n in range(6)]}
-        out.append(json.dumps({"kind": "Pod", "metadata": meta, "spec": spec}).encode())
+        pod_spec = {
+            "containers": [{"name": f"c{n}", "image": f"registry/web:{uid[:7]}", "env": labels} for n in range(6)]
+        }
+        out.append(json.dumps({"kind": "Pod", "metadata": meta, "spec": pod_spec}).encode())
         total += len(out[-1])
         if total >= size:
             return b"".join(out)[:size]

@@ -103,7 +103,7 @@ class Sshd:
 
     def children(self) -> list[int]:
         assert self.process
-        found: list[int] = []
+        pids: list[int] = []
         frontier = [self.process.pid]
         while frontier:
             parent = frontier.pop()
@@ -111,18 +111,18 @@ class Sshd:
                 kids = [int(kid) for kid in Path(f"/proc/{parent}/task/{parent}/children").read_text().split()]
             except OSError:
                 continue
-            found += kids
+            pids += kids
             frontier += kids
-        return found
+        return pids
 
     def sessions(self) -> list[int]:
         """The server's side of all connections, not what runs in them."""
-        found = []
+        pids = []
         for pid in self.children():
             with contextlib.suppress(OSError):
                 if Path(f"/proc/{pid}/comm").read_text().startswith("sshd"):
-                    found.append(pid)
-        return found
+                    pids.append(pid)
+        return pids
 
     def cut(self, how: int = signal.SIGKILL) -> None:
         """Kill (or freeze) the server's side of all connections."""

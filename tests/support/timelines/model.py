@@ -51,250 +51,295 @@ def with_writes(host: HostTimelineState, timeline: int, new: int) -> HostTimelin
     """The same member, whose running etcd has these writes now."""
     if host.unsaved:
         return host._replace(unsaved=new)
-    return host._replace(data=tuple((t, new if t == timeline else w) for t, w in host.data))
+    return host._replace(data=tuple((t, new if t == timeline else written) for t, written in host.data))
 
 
-def following(s: State) -> TimelineStep | None:
+def following(state: State) -> TimelineStep | None:
     """The next step of the command in progress."""
-    if s.run[0] == "restore":
-        return rules.next_restore_step(s, s.run[1])
-    return {"start": rules.next_start_step, "replace": rules.next_replace_step}[s.run[0]](s)
+    if state.run[0] == "restore":
+        return rules.next_restore_step(state, state.run[1])
+    return {"start": rules.next_start_step, "replace": rules.next_replace_step}[state.run[0]](state)
 
 
-def begin(s: State, source: rules.DataVersion, named: bool, again: bool = True) -> State:
+def begin(state: State, source: rules.DataVersion, named: bool, again: bool = True) -> State:
     """Begin a restore on all hosts that respond; the operator has said that the others are lost (--dead)."""
-    if not again and s.made == (rules.find_current_timeline(s), source):
-        return s._replace(run=("start",))  # without --again: it was interrupted after its commit, or has ended
-    off = rules.has_split_brain_risk(s)
+    if not again and state.made == (rules.find_current_timeline(state), source):
+        return state._replace(run=("start",))  # without --again: it was interrupted after its commit, or has ended
+    off = rules.has_split_brain_risk(state)
     if off:
-        s = switched_off(s)
-    run = RestoreAttempt(s.clock, source, named, not any(h.held for h in s.hosts if h.reach == "on"))
-    seen = rules.state_at_restore_start(rules.ObservedTimelines(s.hosts, s.store, s.store_up), run, all_members=not off)
-    return s._replace(hosts=seen.hosts, clock=s.clock + 1, run=("restore", run))
+        state = switched_off(state)
+    run = RestoreAttempt(state.clock, source, named, not any(host.held for host in state.hosts if host.reach == "on"))
+    observed = rules.state_at_restore_start(
+        rules.ObservedTimelines(state.hosts, state.store, state.store_up), run, all_members=not off
+    )
+    return state._replace(hosts=observed.hosts, clock=state.clock + 1, run=("restore", run))
 
 
 # --- what a host does on its own --------------------------------------------------------------------------------------
 
 
-def settle(s: State, before: State | None = None) -> State:
+def settle(state: State, before: State | None = None) -> State:
     """Members with a quorum get the same data. Check what clients see, compared to `before` a step; sort the hosts."""
-    hosts, serving = s.hosts, []
-    for t in {h.etcd for h in hosts if h.etcd}:
-        if rules.has_timeline_quorum(s, t):
-            serving.append(t)
-            full = max(rules.newest_revision_on_host(h, t) for h in hosts if rules.is_serving_timeline(h, t))
-            if s.keep & ~full and not s.forked:
-                raise InvariantViolation(f"timeline {t} serves clients without acknowledged writes")
-            newer = t < s.served and any(one[0] >= s.served for one in everywhere(s, "on", "cut", "off"))
-            if before and newer and not rules.has_timeline_quorum(before, t):
+    hosts, serving = state.hosts, []
+    for timeline in {host.etcd for host in hosts if host.etcd}:
+        if rules.has_timeline_quorum(state, timeline):
+            serving.append(timeline)
+            full = max(
+                rules.newest_revision_on_host(host, timeline)
+                for host in hosts
+                if rules.is_serving_timeline(host, timeline)
+            )
+            if state.keep & ~full and not state.forked:
+                raise InvariantViolation(f"timeline {timeline} serves clients without acknowledged writes")
+            newer = timeline < state.served and any(
+                version[0] >= state.served for version in everywhere(state, "on", "cut", "off")
+            )
+            if before and newer and not rules.has_timeline_quorum(before, timeline):
                 raise InvariantViolation(
-                    f"a command lets timeline {t} serve again, after {s.served} has accepted writes"
+                    f"a command lets timeline {timeline} serve again, after {state.served} has accepted writes"
                 )
-            hosts = tuple(with_writes(h, t, full) if rules.is_serving_timeline(h, t) else h for h in hosts)
+            hosts = tuple(
+                with_writes(host, timeline, full) if rules.is_serving_timeline(host, timeline) else host
+                for host in hosts
+            )
     if len(serving) > 1:
         raise InvariantViolation(f"two timelines serve clients: {serving}")
-    return s._replace(hosts=tuple(sorted(hosts)))
+    return state._replace(hosts=tuple(sorted(hosts)))
 
 
-def everywhere(s: State, *reach: str) -> list[rules.DataVersion]:
+def everywhere(state: State, *reach: str) -> list[rules.DataVersion]:
     """All data, also on hosts that do not respond."""
-    hosts = tuple(h._replace(reach="on") for h in s.hosts if h.reach in reach)
-    return rules.reachable_data_versions(s._replace(hosts=hosts))
+    hosts = tuple(host._replace(reach="on") for host in state.hosts if host.reach in reach)
+    return rules.reachable_data_versions(state._replace(hosts=hosts))
 
 
-def switched_off(s: State) -> State:
+def switched_off(state: State) -> State:
     """The operator confirms that all lost hosts are off for good: if they come back, it is as new machines."""
     hosts = tuple(
-        h if h.reach == "on" else HostTimelineState(reach="off", votes=h.votes, restore=h.restore) for h in s.hosts
+        host if host.reach == "on" else HostTimelineState(reach="off", votes=host.votes, restore=host.restore)
+        for host in state.hosts
     )
-    left = [one for _, one in rules.reachable_data_versions(s._replace(hosts=hosts, store_up=True))]
-    return s._replace(hosts=hosts, keep=s.keep & functools.reduce(int.__or__, left, 0))
+    left = [writes for _, writes in rules.reachable_data_versions(state._replace(hosts=hosts, store_up=True))]
+    return state._replace(hosts=hosts, keep=state.keep & functools.reduce(int.__or__, left, 0))
 
 
 # --- everything that can happen ---------------------------------------------------------------------------------------
 
 
-def put(s: State, old: HostTimelineState, new: HostTimelineState, **more: Any) -> State:
-    at = s.hosts.index(old)
-    return s._replace(hosts=(new, *s.hosts[:at], *s.hosts[at + 1 :]), **more)
+def put(state: State, old: HostTimelineState, new: HostTimelineState, **more: Any) -> State:
+    at = state.hosts.index(old)
+    return state._replace(hosts=(new, *state.hosts[:at], *state.hosts[at + 1 :]), **more)
 
 
-def committed(s: State, run: RestoreAttempt, *, late: bool = False) -> State:
+def committed(state: State, run: RestoreAttempt, *, late: bool = False) -> State:
     """The operator has been told that everything which is not in the source will be discarded."""
     kept = run.source[1]
-    better = any(w & s.keep != kept & s.keep and not kept & s.keep & ~w for _, w in rules.reachable_data_versions(s))
-    if better and not run.named and not late and not s.forked:
+    better = any(
+        written & state.keep != kept & state.keep and not kept & state.keep & ~written
+        for _, written in rules.reachable_data_versions(state)
+    )
+    if better and not run.named and not late and not state.forked:
         raise InvariantViolation("a restore discards writes although there is a newer copy")
-    return s._replace(keep=s.keep & kept, made=(run.number, run.source))
+    return state._replace(keep=state.keep & kept, made=(run.number, run.source))
 
 
-def step(s: State) -> tuple[str, State]:
+def step(state: State) -> tuple[str, State]:
     """The next step of the command in progress; it ends if there is none."""
-    found = following(s)
-    if found is None:
-        return f"{s.run[0]} ends", settle(s._replace(run=()))
-    then = put(s, found.host, found.then)
-    named = s.run[0] == "restore" and s.run[1].named
-    if found.what == "commit":
-        then = committed(then, s.run[1])
-    elif not named and not s.forked and len(s.hosts) > 1:
-        left = {w for _, w in everywhere(then, "on", "cut")}
-        if any(all(w & s.keep & ~one for one in left) for _, w in rules.reachable_data_versions(s)):
-            raise InvariantViolation(f"the only copy of acknowledged writes is destroyed by: {found.what}")
-    return f"{s.run[0]}: {found.what}", settle(then, s)
+    next_step = following(state)
+    if next_step is None:
+        return f"{state.run[0]} ends", settle(state._replace(run=()))
+    then = put(state, next_step.host, next_step.then)
+    named = state.run[0] == "restore" and state.run[1].named
+    if next_step.what == "commit":
+        then = committed(then, state.run[1])
+    elif not named and not state.forked and len(state.hosts) > 1:
+        left = {written for _, written in everywhere(then, "on", "cut")}
+        if any(
+            all(written & state.keep & ~writes for writes in left)
+            for _, written in rules.reachable_data_versions(state)
+        ):
+            raise InvariantViolation(f"the only copy of acknowledged writes is destroyed by: {next_step.what}")
+    return f"{state.run[0]}: {next_step.what}", settle(then, state)
 
 
-def command(s: State, name: str) -> list[State]:
+def command(state: State, name: str) -> list[State]:
     """The states after a command has begun: a restore has several if the operator has to name the source."""
-    s = s._replace(late=())  # it takes the lock, without which no late step is carried out
+    state = state._replace(late=())  # it takes the lock, without which no late step is carried out
     if name != "restore":
-        return [settle(s._replace(run=(name,)))]
-    asks = rules.needs_explicit_source(s)
+        return [settle(state._replace(run=(name,)))]
+    asks = rules.needs_explicit_source(state)
     every = {
-        t: max(one for one in rules.reachable_data_versions(s) if one[0] == t)
-        for t, _ in rules.reachable_data_versions(s)
+        timeline: max(version for version in rules.reachable_data_versions(state) if version[0] == timeline)
+        for timeline, _ in rules.reachable_data_versions(state)
     }
-    found = every if asks else {0: rules.newest_data_version(s)}
-    return [settle(begin(s, one, asks)) for one in found.values()]
+    sources = every if asks else {0: rules.newest_data_version(state)}
+    return [settle(begin(state, source, asks)) for source in sources.values()]
 
 
-def interrupted(s: State) -> State:
+def interrupted(state: State) -> State:
     """The run ends. Its next step may already be on its way to a host, where it is carried out at any later time."""
-    found = following(s)
-    if not found or found.host.votes != found.then.votes:
-        return s._replace(run=())
-    old, new = found.host, found.then
+    next_step = following(state)
+    if not next_step or next_step.host.votes != next_step.then.votes:
+        return state._replace(run=())
+    old, new = next_step.host, next_step.then
     changes = tuple((field, value) for field, value in new._asdict().items() if value != getattr(old, field))
-    return s._replace(run=(), late=((old.runs, old.held), changes, s.run[1:] if found.what == "commit" else ()))
+    return state._replace(
+        run=(), late=((old.runs, old.held), changes, state.run[1:] if next_step.what == "commit" else ())
+    )
 
 
-def unanswered(s: State) -> State | None:
+def unanswered(state: State) -> State | None:
     """The host that is switched first stops responding, so the run switches another one: all are held by then.
 
     Nobody knows whether the first one was switched: it may be at any later time.
     """
-    found = following(s)
-    others = [h for h in s.hosts if found and h is not found.host and h.restore == s.run[1].number]
-    if not found or found.what != "commit" or 2 * len(others) <= sum(s.run[1].number in h.votes for h in s.hosts):
+    next_step = following(state)
+    others = [
+        host for host in state.hosts if next_step and host is not next_step.host and host.restore == state.run[1].number
+    ]
+    if (
+        not next_step
+        or next_step.what != "commit"
+        or 2 * len(others) <= sum(state.run[1].number in host.votes for host in state.hosts)
+    ):
         return None
-    late = interrupted(s).late
-    then = put(s, found.host, found.host._replace(reach="off"), late=late)
-    then = put(then, others[0], others[0]._replace(runs=s.run[1].number, held=False))
-    return settle(committed(then, s.run[1]), s)
+    late = interrupted(state).late
+    then = put(state, next_step.host, next_step.host._replace(reach="off"), late=late)
+    then = put(then, others[0], others[0]._replace(runs=state.run[1].number, held=False))
+    return settle(committed(then, state.run[1]), state)
 
 
-def arrives(s: State) -> Iterator[tuple[str, Callable[[], State]]]:
+def arrives(state: State) -> Iterator[tuple[str, Callable[[], State]]]:
     """The late step is carried out on its host, if the state file there is still the one that the run has read."""
-    target, changes, commit = s.late
-    for h in dict.fromkeys(s.hosts):
-        if h.reach == "on" and (h.runs, h.held) == target:
-            new = h._replace(**dict(changes))
+    target, changes, commit = state.late
+    for host in dict.fromkeys(state.hosts):
+        if host.reach == "on" and (host.runs, host.held) == target:
+            new = host._replace(**dict(changes))
             if "etcd" in dict(changes):  # it starts what the state file says by then, or stops what runs by then
-                new = rules.state_after_start(h._replace(held=new.held)) if new.etcd else h._replace(etcd=0, unsaved=0)
-            then = put(s, h, new, late=())
+                new = (
+                    rules.state_after_start(host._replace(held=new.held))
+                    if new.etcd
+                    else host._replace(etcd=0, unsaved=0)
+                )
+            then = put(state, host, new, late=())
             then = committed(then, commit[0], late=True) if commit else then
             yield "LATE STEP", lambda then=then: settle(then)  # type: ignore[misc]
 
 
-def moves(s: State, faults: frozenset[str]) -> Iterator[tuple[str, Callable[[], State]]]:
+def moves(state: State, faults: frozenset[str]) -> Iterator[tuple[str, Callable[[], State]]]:
     """All that can happen next, each with a function that returns the state after it."""
-    fault, stop, choice, write, backup = s.left
-    less = [tuple(n - (at == kind) for at, n in enumerate(s.left)) for kind in range(5)]
-    if s.run:
-        yield s.run[0], lambda: step(s)[1]
+    fault, stop, choice, write, backup = state.left
+    less = [tuple(n - (at == kind) for at, n in enumerate(state.left)) for kind in range(5)]
+    if state.run:
+        yield state.run[0], lambda: step(state)[1]
         if stop:
-            then = interrupted(s) if "late" in faults else s._replace(run=())
+            then = interrupted(state) if "late" in faults else state._replace(run=())
             yield "INTERRUPTED", lambda: then._replace(left=less[1])
-        if fault and "late" in faults and s.run[0] == "restore" and (other := unanswered(s)):
+        if fault and "late" in faults and state.run[0] == "restore" and (other := unanswered(state)):
             yield "FAULT: the first host does not answer", lambda: other._replace(left=less[0])
     else:
-        yield from by_operator(s, less[2] if choice else None)
-    serving = next((t for t in {h.etcd for h in s.hosts} - {0} if rules.has_timeline_quorum(s, t)), 0)
+        yield from by_operator(state, less[2] if choice else None)
+    serving = next(
+        (
+            timeline
+            for timeline in {host.etcd for host in state.hosts} - {0}
+            if rules.has_timeline_quorum(state, timeline)
+        ),
+        0,
+    )
     if serving and write:
         bit = 1 << 8 - write
         hosts = (
-            with_writes(h, serving, rules.newest_revision_on_host(h, serving) | bit)
-            if rules.is_serving_timeline(h, serving)
-            else h
-            for h in s.hosts
+            with_writes(host, serving, rules.newest_revision_on_host(host, serving) | bit)
+            if rules.is_serving_timeline(host, serving)
+            else host
+            for host in state.hosts
         )
-        after = s._replace(hosts=tuple(hosts), keep=s.keep | bit, served=max(serving, s.served), left=less[3])
+        after = state._replace(
+            hosts=tuple(hosts), keep=state.keep | bit, served=max(serving, state.served), left=less[3]
+        )
         yield f"clients write to timeline {serving}", lambda: settle(after)
-    if serving and backup and s.store_up and serving == rules.find_current_timeline(s):
-        seen = [
-            rules.newest_revision_on_host(h, serving)
-            for h in s.hosts
-            if h.reach == "on" and rules.is_serving_timeline(h, serving)
+    if serving and backup and state.store_up and serving == rules.find_current_timeline(state):
+        revisions = [
+            rules.newest_revision_on_host(host, serving)
+            for host in state.hosts
+            if host.reach == "on" and rules.is_serving_timeline(host, serving)
         ]
-        one = (serving, max(seen, default=0))
-        if one[1] and one not in s.store:
-            yield "backup", lambda: s._replace(store=(*s.store, one), left=less[4])
-    if s.late:
-        yield from arrives(s)
-    if not s.store_up:
-        yield "the store is back", lambda: s._replace(store_up=True)
-    yield from accidents(s, faults, less[0] if fault else None)
+        version = (serving, max(revisions, default=0))
+        if version[1] and version not in state.store:
+            yield "backup", lambda: state._replace(store=(*state.store, version), left=less[4])
+    if state.late:
+        yield from arrives(state)
+    if not state.store_up:
+        yield "the store is back", lambda: state._replace(store_up=True)
+    yield from accidents(state, faults, less[0] if fault else None)
 
 
-def by_operator(s: State, after_choice: tuple[int, ...] | None) -> Iterator[tuple[str, Callable[[], State]]]:
+def by_operator(state: State, after_choice: tuple[int, ...] | None) -> Iterator[tuple[str, Callable[[], State]]]:
     """The operator follows the advice, or restores an old snapshot by choice."""
-    advice: str = rules.advise_recovery(s)
-    advice = "restore" if advice == "bring hosts back" and rules.can_skip_unreachable_hosts(s) else advice
-    for then in command(s, advice) if advice in COMMANDS else ():
+    advice: str = rules.advise_recovery(state)
+    advice = "restore" if advice == "bring hosts back" and rules.can_skip_unreachable_hosts(state) else advice
+    for then in command(state, advice) if advice in COMMANDS else ():
         yield f"operator: {advice}", lambda then=then: then  # type: ignore[misc]
-    if after_choice and s.store_up and any(h.reach == "on" for h in s.hosts):
-        now = command(s._replace(left=after_choice), "start")[0]  # any command takes the lock
-        yield "operator: restore the first backup", lambda: settle(begin(now, s.store[0], True, again=False))
+    if after_choice and state.store_up and any(host.reach == "on" for host in state.hosts):
+        now = command(state._replace(left=after_choice), "start")[0]  # any command takes the lock
+        yield "operator: restore the first backup", lambda: settle(begin(now, state.store[0], True, again=False))
 
 
 def accidents(
-    s: State, faults: frozenset[str], less: tuple[int, ...] | None
+    state: State, faults: frozenset[str], less: tuple[int, ...] | None
 ) -> Iterator[tuple[str, Callable[[], State]]]:
     """Faults, and hosts that come back."""
-    if less and "store" in faults and s.store_up:
-        yield "FAULT: store", lambda: s._replace(store_up=False, left=less)
-    if less and "clone" in faults and s.store_up:  # a test restore with the same UUID has made a backup
-        cloned = s._replace(store=(*s.store, (s.clock, 1)), clock=s.clock + 1, left=less)
+    if less and "store" in faults and state.store_up:
+        yield "FAULT: store", lambda: state._replace(store_up=False, left=less)
+    if less and "clone" in faults and state.store_up:  # a test restore with the same UUID has made a backup
+        cloned = state._replace(store=(*state.store, (state.clock, 1)), clock=state.clock + 1, left=less)
         yield "FAULT: clone", lambda: cloned
-    for h in dict.fromkeys(s.hosts):
-        if h.reach != "on":
+    for host in dict.fromkeys(state.hosts):
+        if host.reach != "on":
             yield (
-                f"host is back from {h.reach}",
-                lambda h=h: settle(put(s, h, rules.state_after_start(h._replace(reach="on")))),  # type: ignore[misc]
+                f"host is back from {host.reach}",
+                lambda host=host: settle(put(state, host, rules.state_after_start(host._replace(reach="on")))),  # type: ignore[misc]
             )
             continue
         if less and "old-disk" in faults:
             # It gets an old disk with a higher number, from a test restore, or made while a clock was wrong.
-            old = HostTimelineState(runs=s.clock, etcd=s.clock, data=((s.clock, 1),), votes=h.votes, restore=h.restore)
-            hosts = tuple(o._replace(votes=(*o.votes, s.clock)) for o in put(s, h, old).hosts)
-            after = s._replace(hosts=hosts, clock=s.clock + 1, left=less)
+            old = HostTimelineState(
+                runs=state.clock, etcd=state.clock, data=((state.clock, 1),), votes=host.votes, restore=host.restore
+            )
+            hosts = tuple(other._replace(votes=(*other.votes, state.clock)) for other in put(state, host, old).hosts)
+            after = state._replace(hosts=hosts, clock=state.clock + 1, left=less)
             yield "FAULT: old-disk", lambda after=after: settle(after)  # type: ignore[misc]
         for kind in faults & set(FAULTS) if less else ():
-            if (new := FAULTS[kind](h, s.made)) != h:
-                then = put(s, h, new, left=less, forked=s.forked or "reset" in kind)
+            if (new := FAULTS[kind](host, state.made)) != host:
+                then = put(state, host, new, left=less, forked=state.forked or "reset" in kind)
                 yield f"FAULT: {kind}", lambda then=then: settle(then)  # type: ignore[misc]
 
 
-def _held_in_restore(h: HostTimelineState, made: tuple[Any, ...]) -> HostTimelineState:
-    """The host, reset to an image from the middle of the last restore, whose number and source are in ``made``."""
-    if not made:
-        return h
-    ready = (made[0], *made[1][::-1])
-    return HostTimelineState(runs=1, held=True, data=((1, 1),), ready=ready, votes=h.votes, restore=h.restore)
+def _held_in_restore(host: HostTimelineState, last_restore: tuple[Any, ...]) -> HostTimelineState:
+    """The host, reset to an image from the middle of the last restore, whose number and source are in ``last_restore``."""
+    if not last_restore:
+        return host
+    ready = (last_restore[0], *last_restore[1][::-1])
+    return HostTimelineState(runs=1, held=True, data=((1, 1),), ready=ready, votes=host.votes, restore=host.restore)
 
 
 #: What can happen to a host.
 FAULTS: dict[str, Callable[[HostTimelineState, tuple[Any, ...]], HostTimelineState]] = {
-    "off": lambda h, made: h._replace(reach="off", etcd=0, unsaved=0),
-    "cut": lambda h, made: h._replace(reach="cut"),
-    "reboot": lambda h, made: rules.state_after_start(h._replace(etcd=0, unsaved=0)),
-    "new": lambda h, made: HostTimelineState(votes=h.votes, restore=h.restore),  # a new machine, or all disks lost
-    "emptied": lambda h, made: h._replace(
-        data=(), ready=(), unsaved=rules.newest_revision_on_host(h, h.etcd) if h.etcd else 0
+    "off": lambda host, last_restore: host._replace(reach="off", etcd=0, unsaved=0),
+    "cut": lambda host, last_restore: host._replace(reach="cut"),
+    "reboot": lambda host, last_restore: rules.state_after_start(host._replace(etcd=0, unsaved=0)),
+    "new": lambda host, last_restore: HostTimelineState(
+        votes=host.votes, restore=host.restore
+    ),  # a new machine, or all disks lost
+    "emptied": lambda host, last_restore: host._replace(
+        data=(), ready=(), unsaved=rules.newest_revision_on_host(host, host.etcd) if host.etcd else 0
     ),
-    "reinstalled": lambda h, made: h._replace(runs=0, held=False, etcd=0, unsaved=0),  # the data disk is kept
-    "reset": lambda h, made: rules.state_after_start(
-        HostTimelineState(runs=1, data=((1, 1),), votes=h.votes, restore=h.restore)
+    "reinstalled": lambda host, last_restore: host._replace(
+        runs=0, held=False, etcd=0, unsaved=0
+    ),  # the data disk is kept
+    "reset": lambda host, last_restore: rules.state_after_start(
+        HostTimelineState(runs=1, data=((1, 1),), votes=host.votes, restore=host.restore)
     ),
     "reset-held": _held_in_restore,
 }
@@ -304,9 +349,9 @@ COMMANDS = ("start", "replace", "restore")
 # --- exploring --------------------------------------------------------------------------------------------------------
 
 
-def settles(s: State, known: dict[State, bool]) -> None:
+def settles(state: State, known: dict[State, bool]) -> None:
     """Check that without further faults, the operator reaches a healthy cluster by following the advice."""
-    todo: list[State | None] = [s._replace(left=(0,) * 5, late=(), keep=0, served=0, forked=True)]
+    todo: list[State | None] = [state._replace(left=(0,) * 5, late=(), keep=0, served=0, forked=True)]
     path: list[State] = []
     while todo:
         now = todo.pop()
@@ -320,33 +365,37 @@ def settles(s: State, known: dict[State, bool]) -> None:
             raise InvariantViolation("following the advice leads back to the same state")
 
 
-def continued(s: State) -> list[State]:
+def continued(state: State) -> list[State]:
     """The states to which the operator gets by the next step, or by each way that the advice offers."""
-    if s.run:
-        return [step(s)[1]]
-    advice = rules.advise_recovery(s)
+    if state.run:
+        return [step(state)[1]]
+    advice = rules.advise_recovery(state)
     if advice == "healthy":
         return []
-    if advice == "bring the store back" and not s.store_up:
-        return [s._replace(store_up=True)]
+    if advice == "bring the store back" and not state.store_up:
+        return [state._replace(store_up=True)]
     if advice == "bring hosts back":
-        ways = [settle(s._replace(hosts=tuple(rules.state_after_start(h._replace(reach="on")) for h in s.hosts)))]
-        return [*ways, *command(s, "restore")] if rules.can_skip_unreachable_hosts(s) else ways
-    free = [h.etcd for h in s.hosts if h.etcd and not h.held and not h.unsaved]
-    if advice == "restore" and any(2 * free.count(t) > len(s.hosts) for t in free):
+        ways = [
+            settle(
+                state._replace(hosts=tuple(rules.state_after_start(host._replace(reach="on")) for host in state.hosts))
+            )
+        ]
+        return [*ways, *command(state, "restore")] if rules.can_skip_unreachable_hosts(state) else ways
+    free = [host.etcd for host in state.hosts if host.etcd and not host.held and not host.unsaved]
+    if advice == "restore" and any(2 * free.count(timeline) > len(state.hosts) for timeline in free):
         raise InvariantViolation("a healthy majority would be restored")
-    if advice not in COMMANDS or any(step(one)[0].endswith("ends") for one in command(s, advice)):
+    if advice not in COMMANDS or any(step(started)[0].endswith("ends") for started in command(state, advice)):
         raise InvariantViolation(f"this advice leads to nothing: {advice}")
-    return command(s, advice)
+    return command(state, advice)
 
 
-def show(s: State) -> str:
+def show(state: State) -> str:
     """The hosts in one line; ``1:101`` is timeline 1 with the writes 101."""
     text = []
-    for h in s.hosts:
-        parts = h._asdict() | {"data": " ".join(f"{t}:{w:b}" for t, w in h.data)}
+    for host in state.hosts:
+        parts = host._asdict() | {"data": " ".join(f"{timeline}:{written:b}" for timeline, written in host.data)}
         text.append(" ".join(f"{name} {value}" for name, value in parts.items() if value))
-    return " | ".join(text) + f"  keep {s.keep:b}"
+    return " | ".join(text) + f"  keep {state.keep:b}"
 
 
 def explore(first: State, faults: frozenset[str], seconds: float) -> str:
@@ -372,7 +421,7 @@ def explore(first: State, faults: frozenset[str], seconds: float) -> str:
                 settles(now, ends)
                 run = now.run[1] if now.run and now.run[0] == "restore" else None
                 source = run.source if run and run.named else rules.newest_data_version(now)
-                if run and source != (0, 0) and any(h.reach == "on" for h in now.hosts):
+                if run and source != (0, 0) and any(host.reach == "on" for host in now.hosts):
                     what = "(the same command again from here)"
                     settles(settle(begin(now, source, run.named, again=False)), ends)
                 for what, result in moves(now, faults):

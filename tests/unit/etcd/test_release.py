@@ -112,7 +112,7 @@ def test_a_directorys_new_sums_are_believed(mirror: Path, tmp_path: Path) -> Non
     ("files", "sentence"),
     [
         (release_files(etcdctl=elf("etcdctl", machine=183)), "built for arm64, the hosts are amd64"),
-        (release_files(etcd=elf("etcd", machine=22, order=">")), "built for s390x"),
+        (release_files(etcd=elf("etcd", machine=22, byte_order=">")), "built for s390x"),
         (release_files(etcd=elf("etcd", machine=9999)), "machine 9999"),
         (release_files(etcd=b"#!/bin/sh\n"), "is not a Linux program"),
         (release_files(etcd=b""), "is not a Linux program"),
