@@ -55,8 +55,8 @@ QUOTA_FULL_RATIO = 0.9
 QUOTA_SAFE_RATIO = 0.75
 #: The safety check to override if no store works: overwritten and deleted values are lost then.
 NO_SAFETY_SNAPSHOT = "no-safety-snapshot"
-#: Name of the task that stores a snapshot before a compaction.
-STORE_HISTORY_TASK = "store-history"
+#: Names of the tasks that recover from a full database.
+STORE_HISTORY_TASK, DEFRAGMENT_TASK, CLEAR_ALARM_TASK = "store-history", "defragment-member", "clear-alarm"
 
 
 @dataclass(frozen=True)
@@ -129,12 +129,12 @@ class Defragment:
     """Defragment a member's database and verify that it is below the quota.
 
     Args:
-        grow: Command that applies a larger quota, for the remedy.
+        grow_command: Command that applies a larger quota, for the remedy.
     """
 
     quota_bytes: int
     data_dir: str
-    grow: str
+    grow_command: str
 
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`."""
@@ -174,7 +174,7 @@ class Defragment:
                 state="the NOSPACE alarm stays: clients can read and delete, but not write",
                 remedy=f"set etcd.quota to {format_size_setting(2 * after.db_bytes)} or more in the cluster file, "
                 "then run: "
-                f"{self.grow}",
+                f"{self.grow_command}",
             )
 
 
@@ -292,7 +292,7 @@ def plan_nospace_recovery(
         bootstrap.plan_readiness_check(cluster, host, facts[host.name] if unchanged else None, full_passes=False)
         for host in hosts
     ]
-    parts.append(host_phase("clear-alarm", "clear the NOSPACE alarm", [disarm]))
+    parts.append(host_phase(CLEAR_ALARM_TASK, "clear the NOSPACE alarm", [disarm]))
     parts.append(host_phase("check-member", "verify that clients can write", write_checks))
     return parts
 
@@ -337,7 +337,7 @@ def _plan_freeing_space(
     for host in hosts:
         action = Defragment(cluster.etcd.quota, facts[host.name].data_dir.path, grow_command)
         defragment = Step(host.name, "defragment", "free up database space", action)
-        phases.append(host_phase("defragment-member", f"defragment {host.name}", [defragment]))
+        phases.append(host_phase(DEFRAGMENT_TASK, f"defragment {host.name}", [defragment]))
     return Stage(*phases, on_failure=recovery)
 
 

@@ -143,15 +143,20 @@ def _unhealthy(cluster: Cluster, seen: Quorum) -> list[Refused]:
 
 
 def plan_certificate_rollout(
-    cluster: Cluster, facts: Mapping[str, HostFacts], steps: Sequence[Step], *, quorum: bool, heals: bool = True
+    cluster: Cluster,
+    facts: Mapping[str, HostFacts],
+    steps: Sequence[Step],
+    *,
+    has_quorum: bool,
+    restores_quorum: bool = True,
 ) -> list[Phase]:
     """Issue certificates on one host after the other, so that an invalid one stops the run at the first member.
 
     Args:
-        quorum: Whether the members have a quorum. Without one, certificates are issued on all hosts first: no member
-            completes a TLS handshake with clients (seen after a restart), and most members need new certificates if the
-            old ones have expired.
-        heals: Whether the members will have a quorum after that.
+        has_quorum: Whether the members have a quorum. Without one, certificates are issued on all hosts first: no
+            member completes a TLS handshake with clients (seen after a restart), and most members need new certificates
+            if the old ones have expired.
+        restores_quorum: Whether the members will have a quorum after that.
 
     Raises:
         Refused: A member runs as another user than the cluster file's, so it could not read its new keys.
@@ -160,13 +165,13 @@ def plan_certificate_rollout(
 
     def check(name: str) -> Step:
         summary = "check that etcd serves the certificates on its disk"
-        return Step(name, "verify", summary, VerifyServedCertificates(serves_clients=quorum))
+        return Step(name, "verify", summary, VerifyServedCertificates(serves_clients=has_quorum))
 
     running = [step.host for step in steps if facts[step.host].service.running]
-    if not quorum:
+    if not has_quorum:
         gates = (
             [bootstrap.plan_readiness_check(cluster, cluster.host(name), facts[name]) for name in running]
-            if heals
+            if restores_quorum
             else []
         )
         ready = HostPhase("wait-for-member", "wait until the members are ready", tuple(gates or map(check, running)))

@@ -39,6 +39,7 @@ from tasks.pki.certificates import (
 )
 from tasks.pki.renewal import KUBE_APISERVER_CERT_PATH, host_cert_path, loaded_ca_checksum_path
 from tasks.plans.model import PlainAction, RunContext, Step
+from tasks.run import task
 from tasks.ssh.shell import FileWrite, Shell
 
 
@@ -114,6 +115,7 @@ def prepare_rotation_stage(
     return replace(known, next_ca=create_ca_certificate(key, cluster_name, settings.ca_days, now), next_ca_key=key)
 
 
+@task("save-ca")
 def save_rotation_stage(settings: PkiSettings, prepared: CaRotation, stage: str) -> None:
     """Write what :func:`prepare_rotation_stage` has prepared to the state directory. Can be repeated.
 
@@ -133,6 +135,7 @@ def save_rotation_stage(settings: PkiSettings, prepared: CaRotation, stage: str)
             state_dir.write_file_atomically(directory / "ca-next.crt", certificate_to_pem(prepared.next_ca), 0o644)
 
 
+@task("update-local-ca")
 def write_local_ca_bundle(settings: PkiSettings, rotation: CaRotation, *, retire: bool) -> None:
     """Write the CAs that the members trust now to the operator's ca.crt, the signing one first.
 

@@ -21,6 +21,9 @@ def run_stages(stages: Iterable[Stage], context: RunContext) -> None:
         _run_stage(stage, context)
         if stage.on_success:
             stage.on_success(context)
+        if stage.replan:
+            run_stages(stage.replan(context), context)
+            return
 
 
 def _run_stage(stage: Stage, context: RunContext) -> None:

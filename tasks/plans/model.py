@@ -153,6 +153,7 @@ class Stage:
         title: What is true while these phases run, for the plan and its diagram.
         on_failure: None to end the run with the error. It is not used once the cluster's lock is lost.
         on_success: Called after the last phase, or after ``on_failure`` has recovered.
+        replan: Called after that. The stages that it returns replace all later ones, which were only a forecast.
     """
 
     def __init__(
@@ -161,11 +162,13 @@ class Stage:
         title: str = "",
         on_failure: Recovery | None = None,
         on_success: Callable[[RunContext], None] | None = None,
+        replan: Callable[[RunContext], Iterable[Stage]] | None = None,
     ) -> None:
         self.phases = tuple(phase for phase in phases if phase.steps)
         self.title = title
         self.on_failure = on_failure
         self.on_success = on_success
+        self.replan = replan
 
 
 class AuthorityChange(NamedTuple):

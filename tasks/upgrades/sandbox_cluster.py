@@ -25,7 +25,7 @@ from tasks.snapshots.verify.temporary_member import temporary_member_timeout
 from tasks.ssh.errors import find_failure_in_log
 from tasks.ssh.scripts import FileWrite, load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput
-from tasks.upgrades.plan import rewrite_voters_script
+from tasks.upgrades.actions import rewrite_voters_script
 
 _CREATE_NETWORK_SCRIPT = load_script(__file__, "create_network.sh")
 
@@ -213,7 +213,7 @@ class SandboxCluster:
         return SandboxState(revision, hashes, members)
 
     def rewrite_voters(self, version: str, members: Iterable[MemberListEntry]) -> None:
-        """What an upgrade does before etcd 3.6, see :func:`tasks.upgrades.plan.rewrite_voters_script`."""
+        """What an upgrade does before etcd 3.6, see :func:`tasks.upgrades.actions.rewrite_voters_script`."""
         self._run(self.hosts[0], version, rewrite_voters_script("$ctl", members), "updating the member list")
 
     def _run(self, host: Host, version: str, script: str, what: str) -> ScriptOutput:

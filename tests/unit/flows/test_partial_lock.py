@@ -8,16 +8,11 @@ from typing import Any
 
 import pytest
 
-from flows import maintain_cluster, restore_keys
+from flows import restore_keys
 from flows.declarations.backups import RestoreKeys
-from flows.declarations.clusters import MaintainCluster
-from flows.steps.runner import Change, Draft
 from tasks.cluster import locking
 from tasks.config.cluster import Cluster
-from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, LockHeld, Refused
-from tasks.members.membership import DisarmAlarm
-from tasks.plans.model import Step, make_plan
-from tasks.plans.phases import HostPhase
+from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, LockHeld, Refused
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.broken_hosts import break_hosts
 
@@ -62,51 +57,6 @@ def test_a_majority_is_needed_to_change_keys(
     break_hosts(monkeypatch, broken)
     with pytest.raises(EtcdFlowsError, match=error or "2 locked"):
         restore_keys._apply(spec, plan, RestoreKeys(confirm=spec.name, accept=("no-safety-snapshot",)))
-
-
-@pytest.mark.parametrize(
-    ("steps", "reachable", "enough"),
-    [
-        ({"etcd-01": "disarm"}, 3, True),
-        ({"etcd-01": "disarm"}, 2, False),
-        ({"etcd-01": "defragment"}, 3, False),
-        ({"etcd-01": "disarm", "etcd-02": "defragment"}, 3, False),  # it serves: the alarm would return at once
-    ],
-)
-def test_a_full_disk_does_not_keep_clients_from_writing(
-    monkeypatch: pytest.MonkeyPatch, steps: dict[str, str], reachable: int, enough: bool
-) -> None:
-    """A majority is enough to free up space in the database, but not to restart members."""
-    spec, held = specs.cluster(), list[str]()
-    plan = make_plan(
-        "",
-        "",
-        [
-            HostPhase(
-                "change-host", "", tuple(Step(h, step, "", DisarmAlarm("NOSPACE", "")) for h, step in steps.items())
-            )
-        ],
-    )
-
-    def apply(change: Change[Any, Any, Any]) -> None:
-        assert change.lock
-        with change.lock as locked:
-            change.plan(locked.facts)
-            held.extend(host.name for host in locked.lock.hosts)
-
-    for name, value in {
-        "load": spec,
-        "look": (spec, dict.fromkeys(ALL[:reachable]), {}),
-        "draft_maintenance": Draft(plan),
-        "answering": {},
-        "publish_plan": None,
-    }.items():
-        monkeypatch.setattr(maintain_cluster, name, lambda *_, value=value, **__: value)
-    monkeypatch.setattr(maintain_cluster, "apply_change", apply)
-    break_hosts(monkeypatch, ALL[1:2])
-    with nullcontext() if enough else pytest.raises(CommandFailed, match="Read-only"):
-        maintain_cluster.maintain_cluster("prod-a", MaintainCluster(every=False, largest=False))
-    assert held == (["etcd-01", "etcd-03"] if enough else [])
 
 
 @pytest.mark.parametrize("error", [LockHeld("a restore is running", host="etcd-01"), InputError("no key")])

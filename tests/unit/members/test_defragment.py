@@ -1,107 +1,136 @@
-"""A full cluster accepts writes again while one of its hosts is down."""
+"""Plans of maintain-cluster: defragmentation, and a full cluster that accepts writes again while a host is down."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from flows import maintain_cluster
 from flows.declarations.clusters import MaintainCluster
+from flows.maintain_cluster import plan_maintenance
 from tasks.cluster.facts import add_lost_host_remedies
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
 from tasks.config.values import parse_size_setting
-from tasks.errors import EtcdFlowsError, HealthCheckFailed, HostUnreachable
+from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed, HostUnreachable
 from tasks.etcd.members import ClusterView
-from tasks.hosts.facts import HostFacts
+from tasks.keys.largest_prefixes import find_largest_prefixes
 from tasks.members import defragment
 from tasks.members.defragment import Defragment, SnapshotBeforeCompaction, quota_too_low_errors
+from tasks.members.maintenance import find_largest_prefixes_or_warn, lock_for_maintenance
+from tasks.plans.model import Plan
+from tests.support.hosts.broken_hosts import break_hosts
 from tests.support.hosts.simulation import bare
-from tests.support.members.member_facts import CLUSTER, HOSTS, make_cluster_views, member
+from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_cluster_views, member
 
 DOWN: dict[str, EtcdFlowsError] = {HOSTS[2].name: HostUnreachable("no route to host", host=HOSTS[2].name)}
 FACTS = {host.name: member(host) for host in HOSTS[:2]}
 
 
+NOSPACE = ["memberID:160 alarm:NOSPACE"]
+STORED = replace(
+    CLUSTER, snapshots=CLUSTER.snapshots.replace(stores=(StoreSettings(name="local", directory=Path("/srv")),))
+)
+
+
 def views(*alarms: str) -> dict[str, ClusterView]:
-    """What the first two members say; the first one is the leader."""
+    """What the first two members report; the first one is the leader."""
     return dict(make_cluster_views(("runs", "runs", "off"), alarms))
 
 
-@pytest.fixture(autouse=True)
-def full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The members report that the database of the first one is full."""
-
-    def look_around(
-        cluster: Cluster, facts: Mapping[str, HostFacts], errors: Mapping[str, EtcdFlowsError]
-    ) -> ClusterState:
-        return build_cluster_state(cluster, facts, errors, views("memberID:160 alarm:NOSPACE"))
-
-    monkeypatch.setattr(maintain_cluster, "inspect_members", look_around)
+def full_state(cluster: Cluster = CLUSTER) -> ClusterState:
+    """The database is full, and the third host is down."""
+    return build_cluster_state(cluster, FACTS, DOWN, views(*NOSPACE))
 
 
-def test_no_member_is_restarted() -> None:
-    steps = maintain_cluster.draft_maintenance(CLUSTER, FACTS, DOWN, every=False).plan.steps
-    assert [(step.host, step.name) for step in steps] == [
-        ("etcd-02", "compact"),
-        ("etcd-02", "defragment"),
-        ("etcd-01", "defragment"),
-        ("etcd-02", "disarm"),
-        ("etcd-02", "gate"),
-        ("etcd-01", "gate"),
+def tasks_and_hosts(plan: Plan) -> list[tuple[str, tuple[str, ...]]]:
+    return [(phase.task, phase.hosts) for phase in plan.phases]
+
+
+def test_members_are_defragmented_by_one_restart_each_the_leader_last() -> None:
+    state = make_cluster_state("runs", "runs", "runs")
+    assert plan_maintenance(state, MaintainCluster()).empty, "they are not fragmented"
+    plan = plan_maintenance(state, MaintainCluster(every=True))
+    assert tasks_and_hosts(plan) == [
+        ("check-member", ("etcd-01", "etcd-02", "etcd-03")),
+        ("restart-member", ("etcd-02",)),
+        ("restart-member", ("etcd-03",)),
+        ("restart-member", ("etcd-01",)),
     ]
-    assert isinstance(steps[1].action, Defragment)
-    assert "replace-member prod-a etcd-03 --confirm prod-a" in steps[1].action.grow, "for a larger quota"
+    assert [step.name for step in plan.phases[-1].steps] == ["leadership", "defragment", "gate"]
 
 
-def test_largest_prefixes_that_can_not_be_read_do_not_hide_that_clients_can_write(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Only they need the client ports: all other steps work through SSH."""
-    warn, unread = Mock(), HostUnreachable("no client port can be reached", state="nothing was changed")
-    for name, value in {
-        "load": lambda *_: CLUSTER,
-        "look": lambda _: (CLUSTER, FACTS, DOWN),
-        "answering": lambda *_: {},
-        "publish_plan": Mock(),
-        "apply_change": lambda change: change.shown,
-        "find_largest": Mock(side_effect=unread),
-        "emit": warn,
-    }.items():
-        monkeypatch.setattr(maintain_cluster, name, value)
-    run = maintain_cluster.maintain_cluster
-    result = run("prod-a", MaintainCluster(every=False, largest=True))
-    assert (result.applied, result.largest) == (True, ())
-    assert "no client port can be reached" in warn.call_args.args[1]
-    with pytest.raises(HostUnreachable):
-        run("prod-a", MaintainCluster(every=False, largest=True, plan_only=True))
+def test_a_full_database_is_stored_compacted_and_defragmented_without_a_restart() -> None:
+    plan = plan_maintenance(full_state(STORED), MaintainCluster())
+    assert tasks_and_hosts(plan) == [
+        ("store-history", ("etcd-02",)),
+        ("compact-history", ("etcd-02",)),
+        ("defragment-member", ("etcd-02",)),
+        ("defragment-member", ("etcd-01",)),
+        ("clear-alarm", ("etcd-02",)),
+        ("check-member", ("etcd-02", "etcd-01")),
+    ]
+    assert [step.name for step in plan.steps] == [
+        "store-history",
+        "compact",
+        "defragment",
+        "defragment",
+        "disarm",
+        "gate",
+        "gate",
+    ]
+    action = plan.steps[2].action
+    assert isinstance(action, Defragment)
+    assert "replace-member prod-a etcd-03 --confirm prod-a" in action.grow_command
+    assert plan.notes[0].startswith("etcd-03: not changed")
+
+
+def test_unreadable_prefixes_are_only_a_warning_after_a_maintenance(tmp_path: Path) -> None:
+    """Only they need the client ports and a client certificate: all other steps work through SSH."""
+    cluster = replace(CLUSTER, pki=CLUSTER.pki.replace(state_dir=tmp_path))
+    with pytest.raises(EtcdFlowsError):
+        find_largest_prefixes(cluster)
+    assert find_largest_prefixes_or_warn(cluster) == []
 
 
 @pytest.mark.parametrize("every", [True, False])
-def test_restarts_wait_for_the_host_but_keys_can_be_read(monkeypatch: pytest.MonkeyPatch, every: bool) -> None:
-    found = {"prefix": "/registry/events/", "keys": 1, "bytes": 1, "writes": 1}
-    for name, value in {
-        "load": CLUSTER,
-        "look": (CLUSTER, FACTS, DOWN),
-        "look_around": build_cluster_state(CLUSTER, FACTS, DOWN, views()),
-        "answering": {},
-        "publish_plan": None,
-        "find_largest": (found,),
-    }.items():
-        monkeypatch.setattr(maintain_cluster, name, lambda *_, value=value: value)
-    run = maintain_cluster.maintain_cluster
+def test_restarts_are_refused_while_a_host_is_down(every: bool) -> None:
     with pytest.raises(HostUnreachable, match="put a new machine in its place"):
-        run("prod-a", MaintainCluster(every=every, largest=every))
-    result = run("prod-a", MaintainCluster(every=False, largest=True))
-    assert (result.plan.steps, result.largest) == ((), (found,))
-    (note,) = result.plan.notes
+        plan_maintenance(make_cluster_state("runs", "runs", "off"), MaintainCluster(every=every, largest=every))
+
+
+def test_the_largest_prefixes_can_be_listed_while_a_host_is_down() -> None:
+    plan = plan_maintenance(make_cluster_state("runs", "runs", "off"), MaintainCluster(largest=True))
+    assert plan.empty
+    (note,) = plan.notes
     assert note.startswith("no member is defragmented: no route to host; if the host is permanently lost")
+
+
+@pytest.mark.parametrize(
+    ("conditions", "alarms", "locked_hosts"),
+    [
+        (("runs", "stopped", "runs"), NOSPACE, ["etcd-01", "etcd-03"]),
+        (("runs", "runs", "runs"), NOSPACE, []),  # its member serves: the alarm would return immediately
+        (("runs", "runs", "off"), NOSPACE, []),  # no majority is left
+        (("runs", "runs", "runs"), [], []),  # restarts need all hosts
+    ],
+)
+def test_a_host_with_a_full_disk_is_left_out_only_to_clear_the_alarm(
+    monkeypatch: pytest.MonkeyPatch, conditions: tuple[Condition, ...], alarms: list[str], locked_hosts: list[str]
+) -> None:
+    state = make_cluster_state(*conditions, alarms=alarms)
+    lock = lock_for_maintenance(state, plan_maintenance(state, MaintainCluster(every=True)))
+    break_hosts(monkeypatch, ["etcd-02"])
+    if locked_hosts:
+        with lock as locked:
+            assert [host.name for host in locked.lock.hosts] == locked_hosts
+    else:
+        with pytest.raises(CommandFailed, match="Read-only"), lock:
+            pass
 
 
 def test_a_larger_quota_needs_the_host_back_or_replaced() -> None:
@@ -113,19 +142,18 @@ def test_a_larger_quota_needs_the_host_back_or_replaced() -> None:
     assert add_lost_host_remedies(CLUSTER, {host.name: bare(CLUSTER, host) for host in HOSTS[:2]}, DOWN) == DOWN
 
 
-def test_no_restart_while_the_cluster_file_lacks_a_member() -> None:
+def test_the_alarm_is_cleared_without_a_restart_if_the_cluster_file_lacks_a_member() -> None:
     """It is down, and was deleted from the file: a larger quota would need restarts, which would cost the quorum."""
-    two = replace(CLUSTER, hosts=HOSTS[:2])
-    steps = maintain_cluster.draft_maintenance(two, FACTS, {}, every=False).plan.steps
-    assert "disarm" in {step.name for step in steps}
+    state = build_cluster_state(replace(CLUSTER, hosts=HOSTS[:2]), FACTS, {}, views(*NOSPACE))
+    plan = plan_maintenance(state, MaintainCluster())
+    assert plan.has_task("clear-alarm")
+    assert not plan.has_task("restart-member")
 
 
-def test_a_larger_quota_is_no_way_out_while_a_host_is_down() -> None:
+def test_a_larger_quota_is_not_suggested_while_a_host_is_down() -> None:
     """If the stores don't work either, only consent is left."""
-    store = StoreSettings(name="local", directory=Path("/srv"))
-    stored = replace(CLUSTER, snapshots=CLUSTER.snapshots.replace(stores=(store,)))
-    first = maintain_cluster.draft_maintenance(stored, FACTS, DOWN, every=False).plan.steps[0]
-    assert first.action == SnapshotBeforeCompaction(needed=True, instead="")
+    first_step = plan_maintenance(full_state(STORED), MaintainCluster()).steps[0]
+    assert first_step.action == SnapshotBeforeCompaction(needed=True, instead="")
 
 
 def test_the_quota_that_a_remedy_names_can_be_set(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,19 +164,22 @@ def test_the_quota_that_a_remedy_names_can_be_set(monkeypatch: pytest.MonkeyPatc
     shell.run.return_value.text, shell.run.return_value.stderr = "0", ""
     with pytest.raises(HealthCheckFailed, match="still full") as caught:
         Defragment(8 << 30, "/var/lib/etcd", "bootstrap-cluster").apply(shell, HOSTS[0], Mock())
-    (named,) = re.findall(r"set etcd.quota to (.+) or more", caught.value.remedy or "")
-    assert parse_size_setting(named) == 16 << 30
+    (suggested_quota,) = re.findall(r"set etcd.quota to (.+) or more", caught.value.remedy or "")
+    assert parse_size_setting(suggested_quota) == 16 << 30
 
 
 def test_a_quota_that_the_database_already_exceeds_is_refused() -> None:
     """The members would restart with it, pass their gates, and refuse the next write."""
-    statuses = {name: replace(one.status, db_bytes=3 << 30) for name, one in views().items()}
+    statuses = {name: replace(view.status, db_bytes=3 << 30) for name, view in views().items()}
     environ = {"ETCD_QUOTA_BACKEND_BYTES": str(8 << 30)}
-    facts = {name: replace(one, service=replace(one.service, environ=environ)) for name, one in FACTS.items()}
+    facts = {
+        name: replace(host_facts, service=replace(host_facts.service, environ=environ))
+        for name, host_facts in FACTS.items()
+    }
 
-    def refused(quota: int) -> set[str | None]:
+    def refused_hosts(quota: int) -> set[str | None]:
         lower = replace(CLUSTER, etcd=CLUSTER.etcd.model_copy(update={"quota": quota}))
-        return {one.host for one in quota_too_low_errors(lower, facts, statuses)}
+        return {error.host for error in quota_too_low_errors(lower, facts, statuses)}
 
-    assert refused(2 << 30) == set(statuses)
-    assert refused(4 << 30) == refused(16 << 30) == set()
+    assert refused_hosts(2 << 30) == set(statuses)
+    assert refused_hosts(4 << 30) == refused_hosts(16 << 30) == set()

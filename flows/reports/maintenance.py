@@ -1,0 +1,49 @@
+"""The report of maintain-cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from flows.reports.common import PlannedReport
+from tasks.keys.largest_prefixes import PrefixUsage
+from tasks.output.blocks import Block, Table, Text
+from tasks.output.report import ReportPart
+from tasks.output.units import format_size
+
+
+class DatabaseSize(ReportPart):
+    """The size of a member's database before and after the run."""
+
+    member: str
+    bytes_before: int
+    bytes_after: int
+
+
+def compare_database_sizes(sizes_before: Mapping[str, int], sizes_after: Mapping[str, int]) -> list[DatabaseSize]:
+    """Combine sizes in bytes by member; members that were measured only once are left out."""
+    return [
+        DatabaseSize(member=name, bytes_before=size, bytes_after=sizes_after[name])
+        for name, size in sizes_before.items()
+        if name in sizes_after
+    ]
+
+
+class MaintenanceReport(PlannedReport):
+    """Output of maintain-cluster."""
+
+    databases: list[DatabaseSize]
+    largest: list[PrefixUsage]
+    """With --largest, or if the database was full."""
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        yield from super().render()
+        if self.applied:
+            sizes = [
+                (size.member, format_size(size.bytes_before), format_size(size.bytes_after)) for size in self.databases
+            ]
+            yield Table.of(("member", "before", "after"), sizes)
+        if self.largest:
+            prefixes = [(usage.prefix, usage.keys, format_size(usage.bytes), usage.writes) for usage in self.largest]
+            yield Table.of(("prefix", "keys", "data", "writes"), prefixes)
+            yield Text("etcd keeps the previous values of a key until they are compacted (etcd.auto_compaction).")

@@ -1,0 +1,96 @@
+"""What maintain-cluster checks, locks and measures. Its phases are in :mod:`tasks.members.defragment`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+from tasks.cluster.advice import advise_next_step
+from tasks.cluster.facts import add_lost_host_remedies
+from tasks.cluster.inspect import advise_from_live_state
+from tasks.cluster.locking import Locked, cluster_lock
+from tasks.cluster.member_status import get_member_statuses
+from tasks.cluster.quorum import Quorum
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, raise_if_errors
+from tasks.etcd.members import MemberStatus
+from tasks.hosts.facts import HostFacts
+from tasks.keys.largest_prefixes import PrefixUsage, find_largest_prefixes
+from tasks.members.defragment import CLEAR_ALARM_TASK, DEFRAGMENT_TASK
+from tasks.output.progress import emit
+from tasks.plans.model import Plan
+from tasks.preflight.run import check_no_host_errors
+from tasks.run import task
+from tasks.ssh.parallel import ErrorsByHost
+
+
+def require_healthy_cluster(state: ClusterState) -> Quorum:
+    """The quorum of a cluster whose members may be restarted.
+
+    Raises:
+        EtcdFlowsError: A host is unreachable, or the cluster needs a repair first; the error says which.
+    """
+    check_no_host_errors((), _host_errors(state))
+    if state.quorum is None or advise_next_step(state).action != "none":
+        raise advise_from_live_state(state).to_error()
+    return state.quorum
+
+
+def _host_errors(state: ClusterState) -> ErrorsByHost:
+    return add_lost_host_remedies(state.cluster, state.facts, dict(state.host_errors))
+
+
+def skipped_defragmentation_notes(state: ClusterState) -> list[str]:
+    """For each unreachable host, a note that no member is defragmented because of it."""
+    return [f"no member is defragmented: {error.message}; {error.remedy}" for error in _host_errors(state).values()]
+
+
+def get_healthy_statuses(state: ClusterState) -> dict[str, MemberStatus]:
+    """Status of each healthy member by name, in the order of the cluster file."""
+    healthy_members = state.quorum.healthy if state.quorum else ()
+    return {host.name: state.statuses[host.name] for host in state.cluster.hosts if host.name in healthy_members}
+
+
+def skipped_member_notes(state: ClusterState) -> list[str]:
+    """A note on the members whose full databases are not changed, since they are down."""
+    statuses = get_healthy_statuses(state)
+    down_members = ", ".join(host.name for host in state.cluster.hosts if host.name not in statuses)
+    if not down_members:
+        return []
+    return [f"{down_members}: not changed. If the NOSPACE alarm returns after a restart there, run this again"]
+
+
+@contextmanager
+def lock_for_maintenance(state: ClusterState, plan: Plan) -> Iterator[Locked[dict[str, HostFacts]]]:
+    """Lock the reachable hosts. To clear the NOSPACE alarm, a majority is enough: a host's disk may be full, too.
+
+    Raises:
+        LockHeld: Another run is working on these hosts.
+        EtcdFlowsError: Too few hosts can be locked, or not the host of a member to defragment: as long as its database
+            is full, the alarm returns.
+    """
+    enough_hosts = state.cluster.quorum if plan.has_task(CLEAR_ALARM_TASK) else None
+    required_hosts = {name for phase in plan.phases if phase.task == DEFRAGMENT_TASK for name in phase.hosts}
+    lock_errors: ErrorsByHost = {}
+    with cluster_lock(state.cluster.with_only_hosts(state.facts), plan.flow, enough_hosts, lock_errors) as locked:
+        raise_if_errors([error for name, error in lock_errors.items() if name in required_hosts])
+        yield locked
+
+
+@task("measure-databases")
+def measure_databases(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, int]:
+    """Size in bytes of the database of each member that responds, by name."""
+    return {name: status.db_bytes for name, status in get_member_statuses(cluster, facts).items()}
+
+
+def find_largest_prefixes_or_warn(cluster: Cluster) -> list[PrefixUsage]:
+    """The largest prefixes after a maintenance; empty if they can't be read.
+
+    Only this needs the client ports, so its failure must not hide that the maintenance has succeeded.
+    """
+    try:
+        return find_largest_prefixes(cluster)
+    except EtcdFlowsError as error:
+        emit("warning", f"the maintenance is done, but the largest prefixes are unknown: {error.message}")
+        return []

@@ -1,0 +1,116 @@
+"""Rolling back an upgrade that has failed, and repairing what an interrupted one has left."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from tasks.cluster.advice import advise_next_step
+from tasks.cluster.facts import gather_all_facts
+from tasks.cluster.inspect import refresh_state
+from tasks.cluster.state import ClusterState
+from tasks.errors import (
+    EtcdFlowsError,
+    LockLost,
+    TransientHostError,
+)
+from tasks.etcd import bootstrap
+from tasks.etcd.actions import WriteConfig
+from tasks.etcd.versions import (
+    parse_version,
+)
+from tasks.output.progress import emit
+from tasks.plans.executor import run_phases
+from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
+from tasks.plans.phases import host_phase
+from tasks.run import task
+from tasks.upgrades.phases import plan_activate_release, plan_missing_releases, plan_prepared_restart_cleanup
+from tasks.upgrades.versions import VersionChange, find_version_changes, get_running_versions
+
+#: Returns the phases that move all members to a version.
+ChangePlanner = Callable[[VersionChange], list[Phase]]
+
+
+def roll_back_all_members(state: ClusterState, change: VersionChange, plan_change: ChangePlanner) -> Recovery:
+    """The recovery of a version's stage: if a member does not become healthy, all return to the previous version.
+
+    The run fails in any case. Other errors roll nothing back, since the next run can continue after them.
+
+    Args:
+        plan_change: Plans the rollback, which is a change of the version like any other.
+    """
+
+    def recover(context: RunContext, failure: PhaseFailure) -> None:
+        error = failure.error
+        if failure.phase.undo and not isinstance(error, TransientHostError):
+            error.remedy = f"correct the cause, which is in etcd's log on {error.host}"
+            error.command = state.cluster.command("upgrade-cluster")
+            current_state = _inspect_for_rollback(state, change.previous_version)
+            error.state = _roll_back(current_state, plan_change, context) or error.state
+        raise error
+
+    return Recovery(
+        f"if a member stays unhealthy, all return to etcd {change.previous_version}; the run stops", recover
+    )
+
+
+@task("inspect-cluster")
+def _inspect_for_rollback(state: ClusterState, version: str) -> ClusterState:
+    """The current state, as if the cluster file had this version."""
+    return refresh_state(replace(state, cluster=state.cluster.with_version(version)), gather_all_facts(state.cluster))
+
+
+def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunContext) -> str:
+    """Return all members to the version of ``state.cluster``, which is possible as long as one of them runs it.
+
+    Returns:
+        The resulting state, for the error; empty if nothing was tried.
+    """
+    version = state.cluster.release.version
+    running_versions = {status.version for status in state.statuses.values()}
+    if running_versions == {version} or version not in running_versions:
+        return ""
+    emit("phase", f"roll back to etcd {version}")
+    try:
+        changes = find_version_changes(state)
+        if not changes:  # a member is unhealthy
+            run_phases(plan_upgrade_repair(state), context)
+            changes = find_version_changes(_inspect_for_rollback(state, version))
+        for change in changes:
+            run_phases(plan_change(change), context)
+    except LockLost:
+        raise
+    except EtcdFlowsError as error:
+        return f"members run etcd {', '.join(sorted(running_versions))}; going back failed as well: {error.message}"
+    return f"all members run etcd {version} again, and are healthy"
+
+
+def plan_upgrade_repair(state: ClusterState) -> list[Phase]:
+    """Undo what an interrupted run has left; the cluster must have a quorum.
+
+    Unhealthy members return to the oldest version of the others. If all are healthy, programs and settings that were
+    prepared for a restart are undone.
+
+    Raises:
+        Refused: An unhealthy member already has that version, so an upgrade is not the cause.
+    """
+    facts, running_versions = state.facts, get_running_versions(state)
+    unhealthy_hosts = [host for host in state.cluster.hosts if host.name not in running_versions]
+    if not unhealthy_hosts:
+        return [plan_prepared_restart_cleanup(state.cluster, running_versions, facts)]
+    version = min(running_versions.values(), key=parse_version)
+    if any(facts[host.name].etcd_version == version for host in unhealthy_hosts):
+        raise advise_next_step(state).to_error()
+    cluster = state.cluster.with_version(version)
+    installations = plan_missing_releases(version, unhealthy_hosts, facts)
+    phases: list[Phase] = [host_phase("install-etcd", f"install etcd {version}", installations)]
+    for host in unhealthy_hosts:
+        write_config = WriteConfig((), bootstrap.desired_config_files(cluster, host, facts[host.name]))
+        steps = [
+            plan_activate_release(host, version),
+            Step(host.name, "config", f"write the settings for etcd {version}", write_config),
+            bootstrap.plan_restart_member(cluster, host, facts[host.name], ("it is not healthy",)),
+            bootstrap.plan_readiness_check(cluster, host),
+        ]
+        phases.append(host_phase("roll-back-member", f"return {host.name} to etcd {version}", steps))
+    return phases
