@@ -131,7 +131,7 @@ def _events_page() -> str:
     told_of = [
         (
             automation.name.removeprefix(OURS),
-            _when(automation),
+            _describe_trigger(automation),
             automation.subject or getattr(automation.actions[0], "message", ""),
         )
         for automation in (*crash_automations(), *APPROVAL_AUTOMATIONS)
@@ -152,7 +152,7 @@ def _events_page() -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _when(automation: AutomationSpec) -> str:
+def _describe_trigger(automation: AutomationSpec) -> str:
     if automation.trigger.within:
         return f"no event of the run for {format_duration(automation.trigger.within.total_seconds())}"
     return f"`{min(automation.trigger.expect)}`"
@@ -179,7 +179,7 @@ def _usage(declared: type[FlowOptions]) -> Iterator[str]:
     context = click.Context(command, info_name=f"etcd-flows {declared.flow.name}")
     yield "## Use"
     yield f"```console\n$ {context.command_path} {' '.join(command.collect_usage_pieces(context))}\n```"
-    yield _joined(command.help or "")
+    yield _join_lines(command.help or "")
     cron = declared.flow.schedule(_example())
     when = "on demand"
     if cron:
@@ -202,7 +202,7 @@ def _options(declared: type[FlowOptions]) -> Iterator[str]:
         return
     command = main.commands[declared.flow.name]
     context = click.Context(command, info_name=command.name)
-    usage = {parameter.name: _shown(parameter, context) for parameter in command.params}
+    usage = {parameter.name: _parameter_usage(parameter, context) for parameter in command.params}
     rows = [
         (usage.get(option.name, ""), f"`{option.name}`", _default(option), option.help) for option in declared.options()
     ]
@@ -210,7 +210,7 @@ def _options(declared: type[FlowOptions]) -> Iterator[str]:
     yield as_markdown_rows(("command line", "form and API", "default", "meaning"), rows)
 
 
-def _shown(parameter: click.Parameter, context: click.Context) -> str:
+def _parameter_usage(parameter: click.Parameter, context: click.Context) -> str:
     if not isinstance(parameter, OptionWithAliases):
         return f"`{parameter.make_metavar(context)}`"
     value = "" if parameter.is_flag else f" {parameter.make_metavar(context)}"
@@ -232,7 +232,7 @@ def _summary(declared: type[FlowOptions]) -> str:
     return (declared.__doc__ or "").partition("\n")[0]
 
 
-def _joined(text: str) -> str:
+def _join_lines(text: str) -> str:
     return re.sub(r"(?<!\n)\n(?!\n)", " ", text)
 
 

@@ -41,15 +41,15 @@ ROOT = IMAGES.parents[1]
 CLI = (sys.executable, "-m", "deployments.cli.main")
 CLUSTER = "prod-a"
 #: Milliseconds that a page may take: the machine may be busy.
-PATIENCE = 60_000
+TIMEOUT_MS = 60_000
 #: Number of colours in a picture, which makes it a third as large; this method keeps the colours of
 #: small things, such as a line.
-COLOURS, WAY = 128, Image.Quantize.FASTOCTREE
+COLOURS, QUANTIZE_METHOD = 128, Image.Quantize.FASTOCTREE
 WIDTH, HEIGHT = 1100, 760
 
 
 @dataclass
-class Site:
+class DemoSite:
     """A directory with a cluster file, the members' directories, a store, and what `serve` keeps."""
 
     directory: Path
@@ -80,7 +80,7 @@ class Site:
 
     def ask(self, path: str, body: Any = None) -> Any:
         """Prefect's API; on SQLite it answers 503 while its database is busy."""
-        until = time.monotonic() + PATIENCE / 1000
+        until = time.monotonic() + TIMEOUT_MS / 1000
         while True:
             try:
                 return self._ask(path, body)
@@ -99,10 +99,10 @@ class Site:
 
 
 @contextmanager
-def site() -> Iterator[Site]:
+def site() -> Iterator[DemoSite]:
     """A cluster that serves, with a backup, a drill and a check behind it, as people find it on a usual day."""
     directory = Path(tempfile.mkdtemp(prefix="efl-", dir="/tmp"))
-    running_site = Site(directory, free_port())
+    running_site = DemoSite(directory, free_port())
     server = None
     try:
         describe(directory)
@@ -142,10 +142,10 @@ def describe(directory: Path) -> None:
 class Pictures:
     """A person at the UI, who takes pictures of what is seen."""
 
-    def __init__(self, site: Site, page: Page) -> None:
+    def __init__(self, site: DemoSite, page: Page) -> None:
         self.site = site
         self.page = page
-        page.set_default_timeout(PATIENCE)
+        page.set_default_timeout(TIMEOUT_MS)
 
     def log_in(self) -> None:
         """With what `serve` has shown."""
@@ -166,16 +166,16 @@ class Pictures:
             sees: What has to be on the page.
         """
         for text in sees:
-            expect(self.page.get_by_text(text).first).to_be_visible(timeout=PATIENCE)
+            expect(self.page.get_by_text(text).first).to_be_visible(timeout=TIMEOUT_MS)
         self.page.wait_for_timeout(1500)  # moving parts
         shot = Image.open(io.BytesIO(self.page.screenshot()))
-        shot.convert("RGB").quantize(COLOURS, WAY).save(IMAGES / f"{name}.png", optimize=True)
+        shot.convert("RGB").quantize(COLOURS, QUANTIZE_METHOD).save(IMAGES / f"{name}.png", optimize=True)
         click.echo(f"{name}: {(IMAGES / name).with_suffix('.png').stat().st_size // 1024} KiB")
 
     def form(self, flow: str) -> None:
         """The form of a flow's deployment."""
         self.go(f"deployments/deployment/{self.site.ask(f'/deployments/name/{flow}/{CLUSTER}-{flow}')['id']}/run")
-        expect(self.page.get_by_role("button", name="Submit")).to_be_visible(timeout=PATIENCE)
+        expect(self.page.get_by_role("button", name="Submit")).to_be_visible(timeout=TIMEOUT_MS)
 
     def artifact(self, key: str) -> None:
         """The newest with this key."""
@@ -201,7 +201,7 @@ class Pictures:
         self.page.locator("main button[aria-haspopup=menu], button[aria-haspopup=menu]").last.click()
         self.page.get_by_role("menuitem", name="Resume").click()
         dialog = self.page.get_by_role("dialog")
-        expect(dialog.locator("textarea").first).to_be_visible(timeout=PATIENCE)
+        expect(dialog.locator("textarea").first).to_be_visible(timeout=TIMEOUT_MS)
         return dialog
 
 
@@ -223,11 +223,11 @@ def restore(pictures: Pictures) -> None:
     dialog = pictures.answer_form(run)
     dialog.locator("textarea").first.fill("prod-b")
     dialog.get_by_role("button", name="Resume").click()
-    expect(dialog).to_be_hidden(timeout=PATIENCE)
+    expect(dialog).to_be_hidden(timeout=TIMEOUT_MS)
     time.sleep(5)
     pictures.run_in("PAUSED")
     dialog = pictures.answer_form(run)
-    expect(dialog).to_contain_text("'prod-b' was typed, which is not this cluster's name", timeout=PATIENCE)
+    expect(dialog).to_contain_text("'prod-b' was typed, which is not this cluster's name", timeout=TIMEOUT_MS)
     expect(dialog.get_by_text("Who you are")).to_have_count(1)
     dialog.locator("textarea").first.fill(CLUSTER)
     dialog.locator("textarea").first.scroll_into_view_if_needed()

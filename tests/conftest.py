@@ -15,7 +15,7 @@ import pytest
 from tasks.config.commands import set_current_cluster
 from tests.lab import releases
 from tests.lab.hosts import LabHost
-from tests.lab.lab import Lab, sweep, unusable
+from tests.lab.lab import Lab, lab_unavailable_reason, remove_abandoned_labs
 from tests.lab.system import outside
 from tests.support.cli.fork_server import FIRST_RUNS
 from tests.support.cli.printed_commands import check_commands
@@ -64,7 +64,7 @@ def pytest_runtest_setup() -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     needing = [item for item in items if "lab" in getattr(item, "fixturenames", ())]
-    reason = unusable() if needing else None
+    reason = lab_unavailable_reason() if needing else None
     for item in needing:
         item.add_marker("lab")
         if reason:
@@ -75,9 +75,9 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """Move this process into its lab's network before the first test: later, threads and servers would stay outside."""
     if session.config.option.collectonly:
         return
-    if unusable() or not any(item.get_closest_marker("lab") for item in session.items):
+    if lab_unavailable_reason() or not any(item.get_closest_marker("lab") for item in session.items):
         return
-    sweep()
+    remove_abandoned_labs()
     lab = Lab(f"{_worker()}-{os.getpid()}")
     session.config.stash[_lab_key] = lab
     session.config.add_cleanup(lab.close)
@@ -148,5 +148,5 @@ def etcd_release_dir() -> Path:
 @pytest.fixture
 def etcd_release_server(etcd_release_dir: Path) -> Iterator[str]:
     """URL of an HTTP mirror with the same content, on this process's loopback."""
-    with releases.served(etcd_release_dir) as url:
+    with releases.serve_directory(etcd_release_dir) as url:
         yield url

@@ -7,7 +7,7 @@ from functools import partial
 
 from docs.dashboards.panels import (
     GREEN,
-    NOT_TOLD,
+    NOT_REPORTED,
     ORANGE,
     PLAIN,
     RED,
@@ -16,12 +16,12 @@ from docs.dashboards.panels import (
     Panel,
     Query,
     Steps,
+    flow_metric,
     lines,
     members,
     number,
     rows,
     share,
-    told,
 )
 
 _ENDED = {"0": ("failed", RED), "1": ("successful", GREEN)}
@@ -35,30 +35,39 @@ def sections() -> Sequence[tuple[str, Sequence[Panel]]]:
 
 
 def _since(name: str) -> str:
-    return f"time() - {told(name)}"
+    return f"time() - {flow_metric(name)}"
 
 
-def _outcome(title: str, description: str, name: str, empty: str = NOT_TOLD) -> Panel:
+def _outcome(title: str, description: str, name: str, empty: str = NOT_REPORTED) -> Panel:
     steps = ((None, RED), (1, GREEN))
-    return number(title, description, "none", Query(told(name), "outcome"), steps=steps, texts=_ENDED, empty=empty)
+    return number(
+        title, description, "none", Query(flow_metric(name), "outcome"), steps=steps, texts=_ENDED, empty=empty
+    )
 
 
 def _seconds(
-    title: str, description: str, expr: str, legend: str, empty: str = NOT_TOLD, *, width: int = 4, steps: Steps = PLAIN
+    title: str,
+    description: str,
+    expr: str,
+    legend: str,
+    empty: str = NOT_REPORTED,
+    *,
+    width: int = 4,
+    steps: Steps = PLAIN,
 ) -> Panel:
     return number(title, description, "s", Query(expr, legend), empty=empty, width=width, steps=steps)
 
 
-def _ago(title: str, description: str, name: str, empty: str = NOT_TOLD) -> Panel:
+def _ago(title: str, description: str, name: str, empty: str = NOT_REPORTED) -> Panel:
     return _seconds(title, description, _since(name), "ago", empty)
 
 
-_told_lines = partial(lines, empty=NOT_TOLD)
+_told_lines = partial(lines, empty=NOT_REPORTED)
 
 
 def _backups() -> Sequence[Panel]:
-    taken = told("snapshot_taken_timestamp_seconds")
-    limit = told("backup_age_limit_seconds")
+    taken = flow_metric("snapshot_taken_timestamp_seconds")
+    limit = flow_metric("backup_age_limit_seconds")
     revision = f"max(etcd_debugging_mvcc_current_revision{members()})"
     return (
         _outcome("Last backup", "Whether it reached every store, and all later steps succeeded.", "backup_success"),
@@ -67,7 +76,7 @@ def _backups() -> Sequence[Panel]:
         _seconds(
             "Duration",
             "Of the last successful backup.",
-            told("backup_duration_seconds"),
+            flow_metric("backup_duration_seconds"),
             "duration",
         ),
         _seconds("Maximum age", "Maximum age of the newest backup in a store.", limit, "limit"),
@@ -92,13 +101,13 @@ def _backups() -> Sequence[Panel]:
             Query(f"(time() - {taken}) / on (cluster) group_left () {limit}", "{{store}}"),
             width=6,
             steps=((None, GREEN), (0.8, ORANGE), (1, RED)),
-            empty=NOT_TOLD,
+            empty=NOT_REPORTED,
         ),
         _told_lines(
             "Revisions not in a backup",
             "Written since the newest backup of each store was taken.",
             "short",
-            Query(f"scalar({revision}) - {told('snapshot_revision')}", "{{store}}"),
+            Query(f"scalar({revision}) - {flow_metric('snapshot_revision')}", "{{store}}"),
             width=6,
         ),
     )
@@ -106,7 +115,7 @@ def _backups() -> Sequence[Panel]:
 
 def _stores() -> Sequence[Panel]:
     def of(name: str) -> str:
-        return f"max by (store) ({told(name)})"
+        return f"max by (store) ({flow_metric(name)})"
 
     def ago(name: str) -> str:
         return f"time() - {of(name)}"
@@ -125,21 +134,21 @@ def _stores() -> Sequence[Panel]:
             Column("newest: verification", of("snapshot_level"), texts=_LEVELS),
             Column("newest verified taken ago", ago("snapshot_verified_taken_timestamp_seconds"), "s"),
             Column("stored size", of("snapshot_stored_bytes"), "bytes"),
-            empty=NOT_TOLD,
+            empty=NOT_REPORTED,
         ),
         _told_lines(
             "Backups",
             "Valid ones in each store, and invalid ones: damaged, not trusted, or failed verification.",
             "short",
-            Query(told("snapshots"), "{{store}}"),
-            Query(told("snapshots_unsound"), "{{store}} invalid"),
+            Query(flow_metric("snapshots"), "{{store}}"),
+            Query(flow_metric("snapshots_unsound"), "{{store}} invalid"),
         ),
         _told_lines(
             "Size of the newest",
             "The database in it, and its size in the store.",
             "bytes",
-            Query(told("snapshot_database_bytes"), "{{store}} database"),
-            Query(told("snapshot_stored_bytes"), "{{store}} stored"),
+            Query(flow_metric("snapshot_database_bytes"), "{{store}} database"),
+            Query(flow_metric("snapshot_stored_bytes"), "{{store}} stored"),
         ),
         lines(
             "Age of the newest verified",
@@ -159,21 +168,21 @@ def _drills() -> Sequence[Panel]:
         _seconds(
             "Maximum age",
             "Maximum age of the last successful drill.",
-            told("drill_age_limit_seconds"),
+            flow_metric("drill_age_limit_seconds"),
             "limit",
-            NOT_TOLD,
+            NOT_REPORTED,
         ),
         _seconds(
             "Duration",
             "Of the last successful drill, including verification.",
-            told("drill_duration_seconds"),
+            flow_metric("drill_duration_seconds"),
             "duration",
             _NEVER,
         ),
         _seconds(
             "Target (RTO)",
             "How long a restore may take: `drill.rto` of the cluster file.",
-            told("rto_target_seconds"),
+            flow_metric("rto_target_seconds"),
             "target",
             "the cluster file has no `drill.rto`",
         ),
@@ -181,9 +190,9 @@ def _drills() -> Sequence[Panel]:
             "How long a restore takes (RTO)",
             "Duration of the last successful drill and the last restore, compared with the target.",
             "s",
-            Query(told("drill_duration_seconds"), "drill"),
-            Query(told("restore_proven_seconds"), "restore"),
-            Query(told("rto_target_seconds"), "target", dashed=True),
+            Query(flow_metric("drill_duration_seconds"), "drill"),
+            Query(flow_metric("restore_proven_seconds"), "restore"),
+            Query(flow_metric("rto_target_seconds"), "target", dashed=True),
             width=12,
             empty=_NEVER,
         ),
@@ -192,7 +201,7 @@ def _drills() -> Sequence[Panel]:
             "Compared with the maximum age.",
             "s",
             Query(_since("drill_succeeded_timestamp_seconds"), "last successful drill"),
-            Query(told("drill_age_limit_seconds"), "allowed", dashed=True),
+            Query(flow_metric("drill_age_limit_seconds"), "allowed", dashed=True),
             width=12,
             empty=_NEVER,
         ),
@@ -208,7 +217,7 @@ def _restores() -> Sequence[Panel]:
         _seconds(
             "Until writable",
             since_stop.format("clients could write again"),
-            told("restore_writable_seconds"),
+            flow_metric("restore_writable_seconds"),
             "seconds",
             none,
             width=8,
@@ -216,7 +225,7 @@ def _restores() -> Sequence[Panel]:
         _seconds(
             "Until verified",
             since_stop.format("the cluster was verified"),
-            told("restore_proven_seconds"),
+            flow_metric("restore_proven_seconds"),
             "seconds",
             none,
             width=8,

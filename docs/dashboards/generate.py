@@ -15,7 +15,7 @@ from docs.dashboards import backup, latency, member, overview
 from docs.dashboards.panels import SOURCE, Panel
 from tasks.monitoring.rules import ETCD_SCRAPE_JOB, promql_selector
 
-PLACE = Path(__file__).resolve().parents[2] / "tasks" / "monitoring" / "dashboards"
+DASHBOARD_DIR = Path(__file__).resolve().parents[2] / "tasks" / "monitoring" / "dashboards"
 _TAG = "etcd-flows"
 
 
@@ -51,7 +51,7 @@ def boards() -> tuple[Board, ...]:
     )
 
 
-def _choice(name: str, label: str, chooser: str, *, several: bool = False) -> builders.QueryVariable:
+def _query_variable(name: str, label: str, chooser: str, *, several: bool = False) -> builders.QueryVariable:
     words = f"label_values(up{chooser}, {'instance' if name == 'member' else name})"
     variable = (
         builders.QueryVariable(name)
@@ -67,7 +67,7 @@ def _choice(name: str, label: str, chooser: str, *, several: bool = False) -> bu
     return variable.current(models.VariableOption(True, ["All"], ["$__all"])) if several else variable
 
 
-def _rendered(board: Board) -> str:
+def _render_board(board: Board) -> str:
     dashboard = (
         builders.Dashboard(board.title)
         .uid(board.name)
@@ -85,11 +85,11 @@ def _rendered(board: Board) -> str:
             .keep_time(True)
         )
         .with_variable(builders.DatasourceVariable("datasource").label("Prometheus").type("prometheus"))
-        .with_variable(_choice("cluster", "Cluster", f'{{job="{ETCD_SCRAPE_JOB}"}}'))
+        .with_variable(_query_variable("cluster", "Cluster", f'{{job="{ETCD_SCRAPE_JOB}"}}'))
     )
     if board.choose != "none":
         dashboard = dashboard.with_variable(
-            _choice("member", "Member", promql_selector("$cluster"), several=board.choose == "some")
+            _query_variable("member", "Member", promql_selector("$cluster"), several=board.choose == "some")
         )
     for heading, panels in board.sections:
         dashboard = dashboard.with_row(builders.Row(heading))
@@ -106,14 +106,14 @@ def _rendered(board: Board) -> str:
 
 def files() -> dict[str, str]:
     """All dashboards as Grafana reads them, by file name."""
-    return {f"{board.name}.json": _rendered(board) for board in boards()}
+    return {f"{board.name}.json": _render_board(board) for board in boards()}
 
 
 def main() -> None:
     """Write what is shipped."""
-    PLACE.mkdir(exist_ok=True)
+    DASHBOARD_DIR.mkdir(exist_ok=True)
     for name, text in files().items():
-        (PLACE / name).write_text(text)
+        (DASHBOARD_DIR / name).write_text(text)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from docs.dashboards.panels import Panel, Query, chosen, lines, quantile, rate, spread
+from docs.dashboards.panels import Panel, Query, chosen_members, heatmap_panel, lines, quantile, rate
 
 _FSYNC = "etcd_disk_wal_fsync_duration_seconds"
 _COMMIT = "etcd_disk_backend_commit_duration_seconds"
@@ -19,14 +19,16 @@ def sections() -> Sequence[tuple[str, Sequence[Panel]]]:
 
 def _disk(title: str, description: str, what: str, histogram: str, good: float) -> tuple[Panel, Panel]:
     """How long something on the disk takes: quantiles over time against what a good disk needs, and a heatmap."""
-    p99, p50 = (f"{quantile(share, histogram, chosen(), 'instance')} >= 0" for share in (0.99, 0.5))
+    p99, p50 = (f"{quantile(share, histogram, chosen_members(), 'instance')} >= 0" for share in (0.99, 0.5))
     limit = Query(f"vector({good:g})", "good disk", dashed=True)
     queries = (Query(p99, "{{instance}} p99"), Query(p50, "{{instance}} p50"), limit)
     return lines(title, description, "s", *queries, width=12), _spread(what, histogram)
 
 
 def _spread(what: str, histogram: str) -> Panel:
-    return spread(f"How long {what} took", "Counts by duration, of all chosen members.", histogram, chosen())
+    return heatmap_panel(
+        f"How long {what} took", "Counts by duration, of all chosen members.", histogram, chosen_members()
+    )
 
 
 def _log() -> Sequence[Panel]:
@@ -39,13 +41,17 @@ def _log() -> Sequence[Panel]:
             0.01,
         ),
         lines(
-            "Syncs a second", "How often the log is synced.", "ops", Query(rate(f"{_FSYNC}_count", chosen())), width=12
+            "Syncs a second",
+            "How often the log is synced.",
+            "ops",
+            Query(rate(f"{_FSYNC}_count", chosen_members())),
+            width=12,
         ),
         lines(
             "Bytes logged",
             "Bytes written to the log per second.",
             "binBps",
-            Query(rate("etcd_disk_wal_write_bytes_total", chosen())),
+            Query(rate("etcd_disk_wal_write_bytes_total", chosen_members())),
             width=12,
         ),
     )
@@ -65,7 +71,7 @@ def _database() -> Sequence[Panel]:
             "Time to apply committed proposals, by kind (p99).",
             "s",
             Query(
-                f"{quantile(0.99, 'etcd_server_apply_duration_seconds', chosen(), 'instance', 'op')} >= 0",
+                f"{quantile(0.99, 'etcd_server_apply_duration_seconds', chosen_members(), 'instance', 'op')} >= 0",
                 "{{instance}} {{op}}",
             ),
             empty=_IDLE,
@@ -74,14 +80,14 @@ def _database() -> Sequence[Panel]:
             "Defragmenting",
             "How long it took; the member serves no requests meanwhile.",
             "s",
-            Query(f"{quantile(1, 'etcd_disk_backend_defrag_duration_seconds', chosen(), 'instance')} >= 0"),
+            Query(f"{quantile(1, 'etcd_disk_backend_defrag_duration_seconds', chosen_members(), 'instance')} >= 0"),
             empty=_IDLE,
         ),
         lines(
             "Snapshots sent",
             "Time to stream the database to a backup, or to a member that was far behind.",
             "s",
-            Query(f"{quantile(1, 'etcd_disk_backend_snapshot_duration_seconds', chosen(), 'instance')} >= 0"),
+            Query(f"{quantile(1, 'etcd_disk_backend_snapshot_duration_seconds', chosen_members(), 'instance')} >= 0"),
             empty=_IDLE,
         ),
     )
@@ -94,7 +100,7 @@ def _network() -> Sequence[Panel]:
             "From each member to another (hexadecimal id), p99; the heartbeat interval should be 0.5 to 1.5 times as "
             "long.",
             "s",
-            Query(f"{quantile(0.99, _ROUND, chosen(), 'instance', 'To')} >= 0", "{{instance}} to {{To}}"),
+            Query(f"{quantile(0.99, _ROUND, chosen_members(), 'instance', 'To')} >= 0", "{{instance}} to {{To}}"),
             width=12,
         ),
         _spread("round trips", _ROUND),
@@ -102,14 +108,14 @@ def _network() -> Sequence[Panel]:
             "Bytes sent to members",
             "Sent by each member to the others.",
             "binBps",
-            Query(f"sum by (instance) ({rate('etcd_network_peer_sent_bytes_total', chosen())})"),
+            Query(f"sum by (instance) ({rate('etcd_network_peer_sent_bytes_total', chosen_members())})"),
             width=6,
         ),
         lines(
             "Bytes received from members",
             "Received by each member from the others.",
             "binBps",
-            Query(f"sum by (instance) ({rate('etcd_network_peer_received_bytes_total', chosen())})"),
+            Query(f"sum by (instance) ({rate('etcd_network_peer_received_bytes_total', chosen_members())})"),
             width=6,
         ),
         lines(
@@ -117,10 +123,11 @@ def _network() -> Sequence[Panel]:
             "Messages per second that could not be sent or received.",
             "ops",
             Query(
-                f"sum by (instance) ({rate('etcd_network_peer_sent_failures_total', chosen())})", "{{instance}} sending"
+                f"sum by (instance) ({rate('etcd_network_peer_sent_failures_total', chosen_members())})",
+                "{{instance}} sending",
             ),
             Query(
-                f"sum by (instance) ({rate('etcd_network_peer_received_failures_total', chosen())})",
+                f"sum by (instance) ({rate('etcd_network_peer_received_failures_total', chosen_members())})",
                 "{{instance}} receiving",
             ),
             width=6,
@@ -130,7 +137,7 @@ def _network() -> Sequence[Panel]:
             "Late heartbeats",
             "Heartbeats per second that a leader sent too late: its disk or CPUs are overloaded.",
             "ops",
-            Query(rate("etcd_server_heartbeat_send_failures_total", chosen())),
+            Query(rate("etcd_server_heartbeat_send_failures_total", chosen_members())),
             width=6,
         ),
     )

@@ -8,13 +8,14 @@ from grafana_foundation_sdk.models.common import BigValueTextMode
 
 from docs.dashboards.panels import (
     GREEN,
-    NOT_TOLD,
+    NOT_REPORTED,
     ORANGE,
     RED,
     Column,
     Panel,
     Query,
-    chosen,
+    chosen_members,
+    flow_metric,
     lines,
     members,
     number,
@@ -22,7 +23,6 @@ from docs.dashboards.panels import (
     rate,
     rows,
     share,
-    told,
     yes_no,
 )
 
@@ -39,31 +39,31 @@ def sections() -> Sequence[tuple[str, Sequence[Panel]]]:
 
 def _now() -> Sequence[Panel]:
     return (
-        yes_no("Up", "Whether Prometheus gets its metrics.", f"up{chosen()}"),
+        yes_no("Up", "Whether Prometheus gets its metrics.", f"up{chosen_members()}"),
         number(
             "Role",
             "Leader, follower or learner.",
             "none",
-            Query(f"etcd_server_is_leader{chosen()} + 2 * etcd_server_is_learner{chosen()}"),
+            Query(f"etcd_server_is_leader{chosen_members()} + 2 * etcd_server_is_learner{chosen_members()}"),
             texts={"0": ("follower", "text"), "1": ("leader", GREEN), "2": ("learner", ORANGE)},
         ),
         yes_no(
             "Knows a leader",
             "Without a leader, the member refuses writes and consistent reads.",
-            f"etcd_server_has_leader{chosen()}",
+            f"etcd_server_has_leader{chosen_members()}",
         ),
         number(
             "etcd",
             "Its version.",
             "none",
-            Query(f"etcd_server_version{chosen()}", "{{server_version}}"),
+            Query(f"etcd_server_version{chosen_members()}", "{{server_version}}"),
             text_mode=BigValueTextMode.NAME,
         ),
         number(
             "Uptime",
             "Since its process started.",
             "s",
-            Query(f"time() - process_start_time_seconds{chosen()}"),
+            Query(f"time() - process_start_time_seconds{chosen_members()}"),
             steps=((None, ORANGE), (600, GREEN)),
         ),
         number(
@@ -71,7 +71,9 @@ def _now() -> Sequence[Panel]:
             "Other members that respond to its probes.",
             "none",
             # As EtcdPeerDisconnected has it in tasks/monitoring/rules.yaml.
-            Query(f"count(rate(etcd_network_peer_round_trip_time_seconds_count{chosen()}[2m]) < 0.13)", "peers"),
+            Query(
+                f"count(rate(etcd_network_peer_round_trip_time_seconds_count{chosen_members()}[2m]) < 0.13)", "peers"
+            ),
             empty="none",
         ),
     )
@@ -85,64 +87,64 @@ def _raft() -> Sequence[Panel]:
             "short",
             Query(
                 f"scalar(max(etcd_server_proposals_committed_total{members()}))"
-                f" - etcd_server_proposals_applied_total{chosen()}"
+                f" - etcd_server_proposals_applied_total{chosen_members()}"
             ),
         ),
         lines(
             "Proposals",
             "Committed and applied per second: both lines should be the same.",
             "ops",
-            Query(rate("etcd_server_proposals_committed_total", chosen()), "committed"),
-            Query(rate("etcd_server_proposals_applied_total", chosen()), "applied"),
+            Query(rate("etcd_server_proposals_committed_total", chosen_members()), "committed"),
+            Query(rate("etcd_server_proposals_applied_total", chosen_members()), "applied"),
         ),
         lines(
             "Pending and failed proposals",
             "Pending now, and failed per second: caused by elections or an unstable quorum.",
             "short",
-            Query(f"etcd_server_proposals_pending{chosen()}", "waiting"),
-            Query(rate("etcd_server_proposals_failed_total", chosen()), "failed per second"),
+            Query(f"etcd_server_proposals_pending{chosen_members()}", "waiting"),
+            Query(rate("etcd_server_proposals_failed_total", chosen_members()), "failed per second"),
         ),
         lines(
             "Too slow",
             "Slow applies, slow reads and late heartbeats per second, by etcd's own limits.",
             "ops",
-            Query(rate("etcd_server_slow_apply_total", chosen()), "slow applies"),
-            Query(rate("etcd_server_slow_read_indexes_total", chosen()), "slow reads"),
-            Query(rate("etcd_server_heartbeat_send_failures_total", chosen()), "late heartbeats"),
+            Query(rate("etcd_server_slow_apply_total", chosen_members()), "slow applies"),
+            Query(rate("etcd_server_slow_read_indexes_total", chosen_members()), "slow reads"),
+            Query(rate("etcd_server_heartbeat_send_failures_total", chosen_members()), "late heartbeats"),
         ),
         lines(
             "Catching up",
             "Whether it is receiving a full database from the leader, or being defragmented: it serves no requests "
             "then.",
             "none",
-            Query(f"etcd_server_snapshot_apply_in_progress_total{chosen()}", "receiving a database"),
-            Query(f"etcd_disk_defrag_inflight{chosen()}", "defragments"),
+            Query(f"etcd_server_snapshot_apply_in_progress_total{chosen_members()}", "receiving a database"),
+            Query(f"etcd_disk_defrag_inflight{chosen_members()}", "defragments"),
         ),
         lines(
             "Revision",
             "Current revision, and the last compacted one.",
             "short",
-            Query(f"etcd_debugging_mvcc_current_revision{chosen()}", "revision"),
-            Query(f"etcd_debugging_mvcc_compact_revision{chosen()}", "compacted"),
+            Query(f"etcd_debugging_mvcc_current_revision{chosen_members()}", "revision"),
+            Query(f"etcd_debugging_mvcc_compact_revision{chosen_members()}", "compacted"),
         ),
     )
 
 
 def _requests() -> Sequence[Panel]:
     handled = "grpc_server_handled_total"
-    fast = chosen(_UNARY, 'grpc_method!="Defragment"')
+    fast = chosen_members(_UNARY, 'grpc_method!="Defragment"')
     return (
         lines(
             "Requests",
             "Requests a second by kind.",
             "reqps",
-            Query(f"sum by (grpc_method) ({rate(handled, chosen(_UNARY))}) > 0", "{{grpc_method}}"),
+            Query(f"sum by (grpc_method) ({rate(handled, chosen_members(_UNARY))}) > 0", "{{grpc_method}}"),
         ),
         lines(
             "Answers",
             "Requests per second by status code.",
             "reqps",
-            Query(f"sum by (grpc_code) ({rate(handled, chosen(_UNARY))}) > 0", "{{grpc_code}}"),
+            Query(f"sum by (grpc_code) ({rate(handled, chosen_members(_UNARY))}) > 0", "{{grpc_code}}"),
         ),
         lines(
             "Duration of requests",
@@ -155,17 +157,17 @@ def _requests() -> Sequence[Panel]:
             "Watches",
             "Open watchers, watchers that can't keep up, and events pending for them.",
             "short",
-            Query(f"etcd_debugging_mvcc_watcher_total{chosen()}", "watchers"),
-            Query(f"etcd_debugging_mvcc_slow_watcher_total{chosen()}", "slow watchers"),
-            Query(f"etcd_debugging_mvcc_pending_events_total{chosen()}", "waiting events"),
+            Query(f"etcd_debugging_mvcc_watcher_total{chosen_members()}", "watchers"),
+            Query(f"etcd_debugging_mvcc_slow_watcher_total{chosen_members()}", "slow watchers"),
+            Query(f"etcd_debugging_mvcc_pending_events_total{chosen_members()}", "waiting events"),
         ),
         lines(
             "Streams",
             "Long-running calls: watches and lease keep-alives.",
             "short",
             Query(
-                f"sum by (grpc_service) (grpc_server_started_total{chosen(_STREAM)})"
-                f" - sum by (grpc_service) (grpc_server_handled_total{chosen(_STREAM)})",
+                f"sum by (grpc_service) (grpc_server_started_total{chosen_members(_STREAM)})"
+                f" - sum by (grpc_service) (grpc_server_handled_total{chosen_members(_STREAM)})",
                 "{{grpc_service}}",
             ),
         ),
@@ -173,8 +175,8 @@ def _requests() -> Sequence[Panel]:
             "Bytes to and from clients",
             "Received and sent.",
             "binBps",
-            Query(rate("etcd_network_client_grpc_received_bytes_total", chosen()), "received"),
-            Query(rate("etcd_network_client_grpc_sent_bytes_total", chosen()), "sent"),
+            Query(rate("etcd_network_client_grpc_received_bytes_total", chosen_members()), "received"),
+            Query(rate("etcd_network_client_grpc_sent_bytes_total", chosen_members()), "sent"),
         ),
     )
 
@@ -182,46 +184,49 @@ def _requests() -> Sequence[Panel]:
 def _process() -> Sequence[Panel]:
     return (
         lines(
-            "CPU", "Processors that it keeps busy.", "none", Query(rate("process_cpu_seconds_total", chosen()), "CPUs")
+            "CPU",
+            "Processors that it keeps busy.",
+            "none",
+            Query(rate("process_cpu_seconds_total", chosen_members()), "CPUs"),
         ),
         lines(
             "Memory",
             "Resident memory, and the part used by Go's heap.",
             "bytes",
-            Query(f"process_resident_memory_bytes{chosen()}", "resident"),
-            Query(f"go_memstats_heap_inuse_bytes{chosen()}", "heap"),
+            Query(f"process_resident_memory_bytes{chosen_members()}", "resident"),
+            Query(f"go_memstats_heap_inuse_bytes{chosen_members()}", "heap"),
         ),
         share(
             "File descriptors",
             "Share of the limit that is in use, mostly by client connections.",
-            Query(f"process_open_fds{chosen()} / process_max_fds{chosen()}"),
+            Query(f"process_open_fds{chosen_members()} / process_max_fds{chosen_members()}"),
             steps=((None, GREEN), (0.7, ORANGE), (0.9, RED)),
         ),
         lines(
             "Database",
             "File size, the part in use, and the quota.",
             "bytes",
-            Query(f"etcd_mvcc_db_total_size_in_bytes{chosen()}", "file"),
-            Query(f"etcd_mvcc_db_total_size_in_use_in_bytes{chosen()}", "in use"),
-            Query(f"etcd_server_quota_backend_bytes{chosen()}", "quota", dashed=True),
+            Query(f"etcd_mvcc_db_total_size_in_bytes{chosen_members()}", "file"),
+            Query(f"etcd_mvcc_db_total_size_in_use_in_bytes{chosen_members()}", "in use"),
+            Query(f"etcd_server_quota_backend_bytes{chosen_members()}", "quota", dashed=True),
         ),
         lines(
             "Goroutines",
             "If the number only grows, there is a leak, or clients never disconnect.",
             "short",
-            Query(f"go_goroutines{chosen()}", "goroutines"),
+            Query(f"go_goroutines{chosen_members()}", "goroutines"),
         ),
         lines(
             "Read transactions",
             "Open read transactions; a long one prevents free pages from being reused.",
             "short",
-            Query(f"etcd_mvcc_db_open_read_transactions{chosen()}", "open"),
+            Query(f"etcd_mvcc_db_open_read_transactions{chosen_members()}", "open"),
         ),
     )
 
 
 def _host() -> Sequence[Panel]:
-    ends = told("certificate_not_after_timestamp_seconds", _MINE)
+    ends = flow_metric("certificate_not_after_timestamp_seconds", _MINE)
     return (
         rows(
             "Certificates",
@@ -229,30 +234,30 @@ def _host() -> Sequence[Panel]:
             "certificate",
             Column("expires in", f"min by (certificate) ({ends}) - time()", "s"),
             width=8,
-            empty=NOT_TOLD,
+            empty=NOT_REPORTED,
         ),
         lines(
             "Clock",
             "Offset from the worker's clock, and the uncertainty of that measurement.",
             "s",
-            Query(told("clock_offset_seconds", _MINE), "ahead"),
-            Query(told("clock_error_seconds", _MINE), "uncertainty"),
-            empty=NOT_TOLD,
+            Query(flow_metric("clock_offset_seconds", _MINE), "ahead"),
+            Query(flow_metric("clock_error_seconds", _MINE), "uncertainty"),
+            empty=NOT_REPORTED,
         ),
         number(
             "Last check",
             "How long ago check-cluster checked its host.",
             "s",
-            Query(f"time() - {told('member_seen_timestamp_seconds', _MINE)}"),
+            Query(f"time() - {flow_metric('member_seen_timestamp_seconds', _MINE)}"),
             width=8,
             steps=((None, GREEN), (2 * 3600, ORANGE), (_DAY, RED)),
-            empty=NOT_TOLD,
+            empty=NOT_REPORTED,
         ),
         lines(
             "Free disk space",
             "On the disk of its data directory, as of the last check-cluster.",
             "bytes",
-            Query(told("data_disk_free_bytes", _MINE), "free"),
-            empty=NOT_TOLD,
+            Query(flow_metric("data_disk_free_bytes", _MINE), "free"),
+            empty=NOT_REPORTED,
         ),
     )

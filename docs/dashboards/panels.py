@@ -29,7 +29,7 @@ RATE = "$__rate_interval"
 _STEP = "30s"
 SOURCE = models.DataSourceRef("prometheus", "${datasource}")
 NOT_SCRAPED = "no data in Prometheus: check that it scrapes the members"
-NOT_TOLD = "the flows have not reported this yet"
+NOT_REPORTED = "the flows have not reported this yet"
 
 GREEN, ORANGE, RED, BLUE = "green", "orange", "red", "blue"
 PLAIN: Steps = ((None, BLUE),)
@@ -55,12 +55,12 @@ def members(*matchers: str) -> str:
     return promql_selector(CLUSTER, *matchers)
 
 
-def chosen(*matchers: str) -> str:
+def chosen_members(*matchers: str) -> str:
     """Selects the chosen members of the chosen cluster."""
     return promql_selector(CLUSTER, 'instance=~"$member"', *matchers)
 
 
-def told(name: str, *matchers: str) -> str:
+def flow_metric(name: str, *matchers: str) -> str:
     """What the flows tell of the chosen cluster; see :mod:`tasks.monitoring.flow_metrics`."""
     return f"etcd_flows_{name}{promql_selector(CLUSTER, *matchers, job=FLOWS_SCRAPE_JOB)}"
 
@@ -93,7 +93,7 @@ def _mappings(texts: Mapping[str, tuple[str, str]]) -> list[models.ValueMapping]
     return [models.ValueMap(named)] if named else []
 
 
-def _begun(kind: _Kind, title: str, description: str, unit: str, empty: str, width: int, height: int) -> _Kind:
+def _base_panel(kind: _Kind, title: str, description: str, unit: str, empty: str, width: int, height: int) -> _Kind:
     """What every panel has."""
     named = kind.title(title).description(description).datasource(SOURCE)
     return named.unit(unit).no_value(empty).span(width).height(height)
@@ -104,7 +104,7 @@ def lines(
 ) -> Panel:
     """Series over time; limits are dashed."""
     panel = (
-        _begun(timeseries.Panel(), title, description, unit, empty, width, 8)
+        _base_panel(timeseries.Panel(), title, description, unit, empty, width, 8)
         .axis_soft_min(least)
         .fill_opacity(5)
         .legend(
@@ -141,7 +141,7 @@ def number(
 ) -> Panel:
     """How something is now; several series side by side."""
     return (
-        _begun(stat.Panel(), title, description, unit, empty, width, 4)
+        _base_panel(stat.Panel(), title, description, unit, empty, width, 4)
         .thresholds(_thresholds(steps))
         .mappings(_mappings(texts or {}))
         .graph_mode(common.BigValueGraphMode.NONE)
@@ -161,7 +161,7 @@ def share(
 ) -> Panel:
     """How much of what is allowed is used; 1 is all."""
     return (
-        _begun(gauge.Panel(), title, description, "percentunit", empty, width, 8)
+        _base_panel(gauge.Panel(), title, description, "percentunit", empty, width, 8)
         .min(0)
         .max(1)
         .thresholds(_thresholds(steps))
@@ -170,11 +170,11 @@ def share(
     )
 
 
-def spread(title: str, description: str, histogram: str, chooser: str, *, width: int = 12) -> Panel:
+def heatmap_panel(title: str, description: str, histogram: str, chooser: str, *, width: int = 12) -> Panel:
     """How often each duration occurred, over time."""
     query = Query(f"sum by (le) (increase({histogram}_bucket{chooser}[{RATE}]))", "{{le}}")
     return (
-        _begun(heatmap.Panel(), title, description, "s", NOT_SCRAPED, width, 8)
+        _base_panel(heatmap.Panel(), title, description, "s", NOT_SCRAPED, width, 8)
         .calculate(False)
         .color(heatmap.HeatmapColorOptions().mode(HeatmapColorMode.SCHEME).scheme("Spectral").steps(64))
         .with_target(_target(query, 0, PromQueryFormat.HEATMAP, instant=False))
@@ -218,7 +218,7 @@ def rows(
         f"Value #{chr(ord('A') + n)}" if len(columns) > 1 else "Value": value_column
         for n, value_column in enumerate(columns)
     }
-    panel = _begun(table.Panel(), title, description, "none", empty, width, 7)
+    panel = _base_panel(table.Panel(), title, description, "none", empty, width, 7)
     for n, column in enumerate(columns):
         panel = panel.with_target(_target(Query(column.query, ""), n, PromQueryFormat.TABLE, instant=True))
         if not column.title:

@@ -42,7 +42,7 @@ Series = Sequence[tuple[float, float]]
 
 
 @dataclass(frozen=True)
-class Drawn:
+class Chart:
     """A panel and what is to be seen in it; series by legend."""
 
     title: str
@@ -50,7 +50,7 @@ class Drawn:
     series: Mapping[str, Series]
 
 
-def panel(board: str, title: str, cluster: str, ask: Callable[[str, str], Mapping[str, Series]]) -> Drawn:
+def panel(board: str, title: str, cluster: str, ask: Callable[[str, str], Mapping[str, Series]]) -> Chart:
     """A panel of a dashboard, its queries asked.
 
     Args:
@@ -67,10 +67,10 @@ def panel(board: str, title: str, cluster: str, ask: Callable[[str, str], Mappin
         expr = re.sub(r"\$(\w+)", lambda name: values[name[1]], target["expr"])
         if "{" in expr:  # a limit is no measurement
             series |= ask(expr, target.get("legendFormat", ""))
-    return Drawn(title, definition["fieldConfig"]["defaults"]["unit"], series)
+    return Chart(title, definition["fieldConfig"]["defaults"]["unit"], series)
 
 
-def asking(url: str, begin: float, end: float) -> Callable[[str, str], Mapping[str, Series]]:
+def make_range_query(url: str, begin: float, end: float) -> Callable[[str, str], Mapping[str, Series]]:
     """Asks a Prometheus for a time."""
 
     def ask(expr: str, legend: str) -> Mapping[str, Series]:
@@ -88,7 +88,7 @@ def asking(url: str, begin: float, end: float) -> Callable[[str, str], Mapping[s
     return ask
 
 
-def draw(panels: Sequence[Drawn], title: str, begin: float, end: float) -> str:
+def draw(panels: Sequence[Chart], title: str, begin: float, end: float) -> str:
     """The picture."""
     width, height = _ACROSS * _WIDTH, 34 + math.ceil(len(panels) / _ACROSS) * _HEIGHT
     parts = [
@@ -104,14 +104,14 @@ def draw(panels: Sequence[Drawn], title: str, begin: float, end: float) -> str:
     return "\n".join([*parts, "</svg>", ""])
 
 
-def _panel(chart: Drawn, begin: float, end: float) -> Iterator[str]:
+def _panel(chart: Chart, begin: float, end: float) -> Iterator[str]:
     right, bottom = _WIDTH - _RIGHT, _HEIGHT - _BOTTOM
     top = _round_up(max((value for pairs in chart.series.values() for _, value in pairs), default=1.0))
     yield f'<text x="{_LEFT}" y="18" font-size="12" font-weight="bold">{escape(chart.title)}</text>'
     for share in (0, 0.5, 1):
         y = bottom - share * (bottom - _TOP)
         yield f'<line x1="{_LEFT}" y1="{y:.0f}" x2="{right}" y2="{y:.0f}" stroke="{_FAINT}"/>'
-        yield f'<text x="{_LEFT - 6}" y="{y + 3:.0f}" text-anchor="end">{_shown(share * top, chart.unit)}</text>'
+        yield f'<text x="{_LEFT - 6}" y="{y + 3:.0f}" text-anchor="end">{_format_value(share * top, chart.unit)}</text>'
     for at, anchor, x in ((begin, "start", _LEFT), (end, "end", right)):
         clock = time.strftime("%H:%M:%S", time.gmtime(at))
         yield f'<text x="{x}" y="{bottom + 13}" text-anchor="{anchor}">{clock}</text>'
@@ -158,7 +158,7 @@ def _round_up(value: float) -> float:
     return math.ceil(value * 1.05 / step * 2) / 2 * step
 
 
-def _shown(value: float, unit: str) -> str:
+def _format_value(value: float, unit: str) -> str:
     if unit == "s":
         return f"{1000 * value:g} ms" if value < 1 else f"{value:g} s"
     return format_size(value) if unit == "bytes" else f"{value:g}"
@@ -175,7 +175,7 @@ def main() -> None:
     arguments = parser.parse_args()
     end = time.time()
     begin = end - 60 * arguments.minutes
-    ask = asking(arguments.url.rstrip("/"), begin, end)
+    ask = make_range_query(arguments.url.rstrip("/"), begin, end)
     panels = [panel(board, title, arguments.cluster, ask) for board, title in PANELS]
     arguments.file.write_text(draw(panels, arguments.title or f"etcd cluster {arguments.cluster}", begin, end))
 

@@ -52,7 +52,7 @@ def aws() -> Path:
 
 
 @dataclass
-class Scene:
+class BackupBenchmark:
     """One member with data, a bucket, and the operator."""
 
     product: ClusterCli
@@ -137,9 +137,9 @@ class Scene:
 class Writer:
     """A client that writes as fast as it may, ten times a second at most, and fails if one write does."""
 
-    def __init__(self, scene: Scene) -> None:
-        ca, cert, key = (Path(path) for path in scene.certificate)
-        self._client = connect_etcd(scene.endpoint, ca, cert, key, 30.0)
+    def __init__(self, benchmark: BackupBenchmark) -> None:
+        ca, cert, key = (Path(path) for path in benchmark.certificate)
+        self._client = connect_etcd(benchmark.endpoint, ca, cert, key, 30.0)
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._write)
         self._error: Exception | None = None
@@ -168,7 +168,7 @@ class Writer:
 @pytest.mark.parametrize(
     ("kind", "make"), [("incompressible", random_value), ("Kubernetes-like", json_value)], ids=["random", "json"]
 )
-def test_backup(
+def test_backup_time_is_compared_with_stock_tools(
     lab: Lab,
     make_product: MakeProduct,
     running_s3: S3Server,
@@ -180,45 +180,47 @@ def test_backup(
     content = product.describe([host])
     product.bootstrap()
     tools = outside(lambda: releases.binaries(DEFAULT_ETCD_VERSION))
-    scene = Scene(product, host, running_s3, outside(aws), tools, content)
-    _fill(scene, make)
+    benchmark = BackupBenchmark(product, host, running_s3, outside(aws), tools, content)
+    _fill(benchmark, make)
     file = tmp_path / "snapshot.db"
     identity = pyrage.x25519.Identity.generate()
     for _ in range(RUNS):
         file.unlink(missing_ok=True)
-        scene.measure("etcdctl snapshot save; aws s3 cp", scene.etcdctl(file), scene.aws("cp", str(file), _url(scene)))
+        benchmark.measure(
+            "etcdctl snapshot save; aws s3 cp", benchmark.etcdctl(file), benchmark.aws("cp", str(file), _url(benchmark))
+        )
         size = file.stat().st_size
         packed = tmp_path / "snapshot.db.zst"
         pack = ["zstd", "-q", "-f", "-3", "-T0", str(file), "-o", str(packed)]
         file2 = tmp_path / "again.db"
         file2.unlink(missing_ok=True)
-        copy = scene.aws("cp", str(packed), _url(scene))
-        scene.measure("etcdctl snapshot save; zstd -3; aws s3 cp", scene.etcdctl(file2), pack, copy)
-        stream = [*FLOOR, "stream", scene.endpoint, *scene.certificate]
-        scene.measure("floor: bare gRPC stream in Python", stream)
-        bucket = scene.bucket()  # first: it may start the server afresh, elsewhere
-        upload = [*FLOOR, "upload", scene.s3.tls_endpoint, str(scene.s3.ca), bucket, str(file)]
-        scene.measure("floor: bare parallel upload of the same bytes", upload)
-        scene.ours("ours")
-        scene.ours("ours, encrypted", encryption={"recipients": [str(identity.to_public())]})
-    _print(scene, kind, size)
+        copy = benchmark.aws("cp", str(packed), _url(benchmark))
+        benchmark.measure("etcdctl snapshot save; zstd -3; aws s3 cp", benchmark.etcdctl(file2), pack, copy)
+        stream = [*FLOOR, "stream", benchmark.endpoint, *benchmark.certificate]
+        benchmark.measure("floor: bare gRPC stream in Python", stream)
+        bucket = benchmark.bucket()  # first: it may start the server afresh, elsewhere
+        upload = [*FLOOR, "upload", benchmark.s3.tls_endpoint, str(benchmark.s3.ca), bucket, str(file)]
+        benchmark.measure("floor: bare parallel upload of the same bytes", upload)
+        benchmark.ours("ours")
+        benchmark.ours("ours, encrypted", encryption={"recipients": [str(identity.to_public())]})
+    _print(benchmark, kind, size)
 
 
-def _url(scene: Scene) -> str:
-    return f"s3://{scene.bucket()}/snapshot.db"
+def _url(benchmark: BackupBenchmark) -> str:
+    return f"s3://{benchmark.bucket()}/snapshot.db"
 
 
-def _fill(scene: Scene, make: Callable[[int], bytes]) -> None:
-    ca, cert, key = (Path(path) for path in scene.certificate)
+def _fill(benchmark: BackupBenchmark, make: Callable[[int], bytes]) -> None:
+    ca, cert, key = (Path(path) for path in benchmark.certificate)
     size = len(make(0))
-    with connect_etcd(scene.endpoint, ca, cert, key, 60.0) as client, ThreadPoolExecutor(4) as pool:
+    with connect_etcd(benchmark.endpoint, ca, cert, key, 60.0) as client, ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda number: client.put(b"/data/%d" % number, make(number)), range((MIB << 20) // size)))
 
 
-def _print(scene: Scene, kind: str, size: int) -> None:
+def _print(benchmark: BackupBenchmark, kind: str, size: int) -> None:
     print(f"\nbackup of {size / 1e9:.2f} GB, {kind}; {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}")
     walls = {}
-    for name, values in scene.figures.items():
+    for name, values in benchmark.figures.items():
         walls[name] = median(wall for wall, _, _ in values)
         spread = f"({min(v[0] for v in values):.1f} to {max(v[0] for v in values):.1f})"
         more = (
@@ -230,7 +232,8 @@ def _print(scene: Scene, kind: str, size: int) -> None:
     floor = max(wall for name, wall in walls.items() if name.startswith("floor"))
     stock = min(wall for name, wall in walls.items() if name.startswith("etcdctl"))
     print(
-        f"  {scene.written} writes by a client during ours, none failed, the slowest took {scene.stall * 1000:.0f} ms"
+        f"  {benchmark.written} writes by a client during ours, none failed, the slowest took "
+        f"{benchmark.stall * 1000:.0f} ms"
     )
     saved = walls["etcdctl snapshot save; aws s3 cp"]
     for name, value, target in (

@@ -21,8 +21,8 @@ from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import outside
-from tests.support.bench.ansible import Ansible, installed
-from tests.support.bench.measure import RUNS, Meter, Timing, format_timings, ratio, steps
+from tests.support.bench.ansible import Ansible, ensure_ansible
+from tests.support.bench.measure import RUNS, Meter, Timing, format_ratio, format_step_timings, format_timings
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.prefect.server import PrefectServer
@@ -76,12 +76,12 @@ def head(text: str) -> None:
 
 
 @pytest.mark.parametrize("members", [3, 5])
-def test_bootstrap(
+def test_bootstrap_time_is_compared_with_plain_ssh_and_ansible(
     lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer, tmp_path: Path, members: int
 ) -> None:
     product = make_product()
     release = next(product.mirror.glob("v3.6.*/*.tar.gz"))
-    playbook = Ansible(lab, outside(installed), tmp_path, release)
+    playbook = Ansible(lab, outside(ensure_ansible), tmp_path, release)
     bare = [sys.executable, "-m", "tests.support.bench.prefect_overhead", str(PHASES), str(members)]
     ours, again, least, theirs, theirs_again, prefect = [], [], [], [], [], []
     for run in range(RUNS):
@@ -107,15 +107,25 @@ def test_bootstrap(
     print(format_timings("floor: same bytes, parallel ssh, first read", least))
     print(format_timings("plain Ansible", theirs))
     print(format_timings("of etcd-flows, Prefect doing nothing", prefect))
-    print(ratio("etcd-flows to floor", ours, least, "at most 2"))
-    print(ratio("Ansible to etcd-flows", theirs, ours, "at least 5"))
+    print(format_ratio("etcd-flows to floor", ours, least, "at most 2"))
+    print(format_ratio("Ansible to etcd-flows", theirs, ours, "at least 5"))
     print(format_timings("etcd-flows again, nothing to do", again) + "  target: at most 3 s")
     print(format_timings("Ansible again, nothing to do", theirs_again))
-    print("  where etcd-flows' time goes", *steps(tmp_path / f"first-{run}" for run in range(RUNS)), sep="\n")
-    print("  where it goes with nothing to do", *steps(tmp_path / f"again-{run}" for run in range(RUNS)), sep="\n")
+    print(
+        "  where etcd-flows' time goes",
+        *format_step_timings(tmp_path / f"first-{run}" for run in range(RUNS)),
+        sep="\n",
+    )
+    print(
+        "  where it goes with nothing to do",
+        *format_step_timings(tmp_path / f"again-{run}" for run in range(RUNS)),
+        sep="\n",
+    )
 
 
-def test_four_clusters_at_once(lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer) -> None:
+def test_four_parallel_bootstraps_are_compared_with_one(
+    lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer
+) -> None:
     """Twelve hosts of one machine: what is shown is how much the clusters hinder each other next to the CPU."""
     hosts = lab.fresh(12, IMAGES)
     products = [make_product() for _ in range(5)]
@@ -134,4 +144,4 @@ def test_four_clusters_at_once(lab: Lab, make_product: MakeProduct, prefect_serv
     alone = Meter(hosts, prefect_server).took(products[4].bootstrap)
     head("12 hosts as four clusters at once")
     print(format_timings("four at once", [together]), format_timings("one alone", [alone]), sep="\n")
-    print(ratio("four at once to one alone", [together], [alone], "below 4"))
+    print(format_ratio("four at once to one alone", [together], [alone], "below 4"))

@@ -38,7 +38,7 @@ COMMANDS = (
 
 def fill(members: LoopbackCluster) -> None:
     pki = members.root / "operator"
-    url = members.spec.host(NAMES[0]).client_url
+    url = members.cluster.host(NAMES[0]).client_url
     with connect_etcd(url, pki / "ca.crt", pki / "client.crt", pki / "client.key", 30.0) as client:
         number = 0
         while number % 100 or client.status().db_bytes < BYTES:
@@ -46,7 +46,7 @@ def fill(members: LoopbackCluster) -> None:
             number += 1
 
 
-def took(argv: list[str], directory: Path, environ: Mapping[str, str]) -> Timing:
+def time_command(argv: list[str], directory: Path, environ: Mapping[str, str]) -> Timing:
     def cpu() -> float:
         used = resource.getrusage(resource.RUSAGE_CHILDREN)
         return used.ru_utime + used.ru_stime
@@ -57,7 +57,9 @@ def took(argv: list[str], directory: Path, environ: Mapping[str, str]) -> Timing
     return Timing(time.monotonic() - began, cpu() - before)
 
 
-def test_commands(server: PrefectServer, etcd_release_dir: Path, tmp_path: Path) -> None:
+def test_command_costs_are_measured_with_and_without_a_server(
+    server: PrefectServer, etcd_release_dir: Path, tmp_path: Path
+) -> None:
     with loopback(etcd_release_dir, VERSIONS[0], {"PREFECT_HOME": str(tmp_path)}) as members:
         fill(members)
         members.run("snapshot-backup")
@@ -65,14 +67,17 @@ def test_commands(server: PrefectServer, etcd_release_dir: Path, tmp_path: Path)
         server_environ = alone | {"PREFECT_API_URL": server.url}
         file = members.root / "stock.db"
         stock = (
-            f"{etcdctl_command(members.spec.host(NAMES[0]), timeout=60)} snapshot save {file} && zstd -q -f -3 {file}"
+            f"{etcdctl_command(members.cluster.host(NAMES[0]), timeout=60)} snapshot save {file} && zstd -q -f -3 "
+            f"{file}"
         )
         usual = "etcdctl snapshot save; zstd -3"
-        work: dict[str, Callable[[], Timing]] = {usual: lambda: took(["sh", "-c", stock], members.root, alone)}
+        work: dict[str, Callable[[], Timing]] = {usual: lambda: time_command(["sh", "-c", stock], members.root, alone)}
         for words in COMMANDS:
             argv = [*CLI, words[0], str(members.file), *words[1:]]
-            work[" ".join(words)] = lambda argv=argv: took(argv, members.root, alone)  # type: ignore[misc]
-            work[f"{' '.join(words)}, with a server"] = lambda argv=argv: took(argv, members.root, server_environ)  # type: ignore[misc]
+            work[" ".join(words)] = lambda argv=argv: time_command(argv, members.root, alone)  # type: ignore[misc]
+            work[f"{' '.join(words)}, with a server"] = lambda argv=argv: time_command(
+                argv, members.root, server_environ
+            )  # type: ignore[misc]
         timings: dict[str, list[Timing]] = {name: [] for name in work}
         for _ in range(RUNS):
             for name, run in work.items():

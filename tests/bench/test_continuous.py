@@ -113,7 +113,7 @@ def seconds_of(work: Callable[[], object]) -> tuple[float, float]:
     return median(wall for wall, _ in took), median(cpu for _, cpu in took)
 
 
-def test_continuous_backup(make_members: Callable[..., list[Member]], tmp_path: Path) -> None:
+def test_costs_of_a_continuous_backup_are_measured(make_members: Callable[..., list[Member]], tmp_path: Path) -> None:
     (member,) = make_members()
     member.start()
     assert member.process

@@ -166,7 +166,7 @@ def report(runs: Sequence[Run], broken: dict[str, str], flows: dict[str, str]) -
         print(f"  {len(some):3} {' '.join(kind):<40} late {late}; took {took}")
 
 
-def test_deploy_with_hosts(site: Fleet) -> None:
+def test_deploy_changes_only_the_edited_cluster_of_a_fleet(site: Fleet) -> None:
     """Clusters that etcd-flows has built have all flows."""
     for name in NAMES:
         describe(site, name, hosts=[{"name": f"etcd-{n}", "address": f"192.0.2.{n}"} for n in (1, 2, 3)])
@@ -174,7 +174,7 @@ def test_deploy_with_hosts(site: Fleet) -> None:
 
 
 def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
-    etcd = site.stack.enter_context(loopback(etcd_release_dir, NEWEST_ETCD_VERSIONS["3.6"], {})).spec
+    etcd = site.stack.enter_context(loopback(etcd_release_dir, NEWEST_ETCD_VERSIONS["3.6"], {})).cluster
     login = get_operator_client_files(etcd)
     for name in NAMES:
         file = describe(

@@ -30,7 +30,7 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import outside, wait_until
 from tests.support.bench.manual_restore import ManualRestore
-from tests.support.bench.measure import RUNS, Meter, Timing, format_timings, ratio, steps
+from tests.support.bench.measure import RUNS, Meter, Timing, format_ratio, format_step_timings, format_timings
 from tests.support.bench.values import MIB, json_value, random_value
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy, etcdctl
 from tests.support.cli.fixtures import MakeProduct
@@ -80,7 +80,7 @@ def snapshot_of(make: Callable[[int], bytes], tools: Path, directory: Path) -> t
 
 
 @dataclass
-class Scene:
+class RestoreBenchmark:
     """The cluster, the operator, and what has been measured."""
 
     product: ClusterCli
@@ -144,7 +144,7 @@ HAND, FLOOR = "by hand, host by host", "floor: the same, all hosts at once"
     [("incompressible", random_value, "at most 1.1"), ("Kubernetes-like", json_value, "below 1")],
     ids=["random", "json"],
 )
-def test_restore(
+def test_restore_time_is_compared_with_the_manual_runbook(
     lab: Lab,
     make_product: MakeProduct,
     prefect_server: PrefectServer,
@@ -158,25 +158,25 @@ def test_restore(
     product, hosts = make_product(), lab.fresh(3, IMAGES)
     product.describe(hosts)  # no store: what the old members hold is stored by nobody
     product.bootstrap()
-    scene = Scene(product, hosts, Meter(hosts, prefect_server), tmp_path)
+    benchmark = RestoreBenchmark(product, hosts, Meter(hosts, prefect_server), tmp_path)
     hand = ManualRestore(lab, hosts, file)
     hand.at_once()  # a gigabyte to lose, for the first one too
     for _ in range(RUNS):
-        scene.measure(HAND, hand.in_sequence)
-        scene.measure(FLOOR, hand.at_once)
-        scene.measure(OURS, lambda: scene.ours(file, keys, "--accept", "no-safety-snapshot"))
-    logs = list(scene.logs)
+        benchmark.measure(HAND, hand.in_sequence)
+        benchmark.measure(FLOOR, hand.at_once)
+        benchmark.measure(OURS, lambda: benchmark.ours(file, keys, "--accept", "no-safety-snapshot"))
+    logs = list(benchmark.logs)
     product.describe(hosts, snapshots={"stores": [{"name": "local", "directory": str(tmp_path / "store")}]})
-    scene.measure(SAFE, lambda: scene.ours(file, keys))
-    _print(scene, kind, target, file.stat().st_size, logs)
+    benchmark.measure(SAFE, lambda: benchmark.ours(file, keys))
+    _print(benchmark, kind, target, file.stat().st_size, logs)
 
 
-def _print(scene: Scene, kind: str, target: str, size: int, logs: list[Path]) -> None:
-    took = scene.took
+def _print(benchmark: RestoreBenchmark, kind: str, target: str, size: int, logs: list[Path]) -> None:
+    took = benchmark.took
     machine = f"{os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}"
     print(f"\n\nrestore of {size / 1e9:.2f} GB onto 3 members, {kind} ({machine})")
     for name in (HAND, FLOOR, OURS, SAFE):
-        print(format_timings(name, took[name]), f"    {scene.medians(name)} s", sep="\n")
-    print(ratio("by hand to ours", took[HAND], took[OURS], "at least 2"))
-    print(ratio("ours to the floor", took[OURS], took[FLOOR], target))
-    print("  where the time of ours goes", *steps(logs), sep="\n")
+        print(format_timings(name, took[name]), f"    {benchmark.medians(name)} s", sep="\n")
+    print(format_ratio("by hand to ours", took[HAND], took[OURS], "at least 2"))
+    print(format_ratio("ours to the floor", took[OURS], took[FLOOR], target))
+    print("  where the time of ours goes", *format_step_timings(logs), sep="\n")

@@ -21,14 +21,14 @@ LOGIN = "alice:opensesame"
 
 
 @dataclass
-class Proxy:
+class TlsApi:
     url: str
     ca: Path
     broken: set[str]
 
 
 @pytest.fixture
-def proxy(tmp_path: Path) -> Iterator[Proxy]:
+def proxy(tmp_path: Path) -> Iterator[TlsApi]:
     key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"
     words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 1 -subj /CN=proxy -addext"
     command = ["openssl", *words.split(), "subjectAltName=IP:127.0.0.1", "-keyout", str(key), "-out", str(certificate)]
@@ -51,12 +51,12 @@ def proxy(tmp_path: Path) -> Iterator[Proxy]:
     context.load_cert_chain(certificate, key)
     server.socket = context.wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    yield Proxy(f"https://127.0.0.1:{server.server_address[1]}/api", certificate, broken)
+    yield TlsApi(f"https://127.0.0.1:{server.server_address[1]}/api", certificate, broken)
     server.shutdown()
     server.server_close()
 
 
-def test_why_an_api_can_not_be_used(proxy: Proxy) -> None:
+def test_the_probe_reports_why_an_api_is_unusable(proxy: TlsApi) -> None:
     """A server without its database, or with another password, takes no run: the run needs one of its own."""
     refused = "rejects these credentials (PREFECT_API_AUTH_STRING)"
     assert PrefectApi(proxy.url, LOGIN, ca=str(proxy.ca)).probe_problem(60) == ""
@@ -71,7 +71,7 @@ def test_why_an_api_can_not_be_used(proxy: Proxy) -> None:
     assert PrefectApi(proxy.url, LOGIN, ca=str(proxy.ca)).probe_problem(60) == "is not ready (status 503)"
 
 
-def test_the_command_line_asks_as_prefect_is_configured(proxy: Proxy, tmp_path: Path) -> None:
+def test_the_probe_uses_the_ca_and_login_from_prefect_settings(proxy: TlsApi, tmp_path: Path) -> None:
     settings = {"PREFECT_API_URL": proxy.url, "PREFECT_API_SSL_CERT_FILE": str(proxy.ca), "PREFECT_HOME": str(tmp_path)}
     script = (
         "from deployments.server.api import PrefectApi; print(PrefectApi.from_prefect_settings('').probe_problem(60))"

@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
-from tests.support.cli.docs_runner import ROOT, DocsRunner, put_program
+from tests.support.cli.docs_runner import ROOT, DocsRunner, install_cli_wrapper
 from tests.support.cli.outputs import assert_as_published
 from tests.support.etcd.members import binaries
 from tests.support.existing_clusters.kubeadm import Kubeadm, kubeadm
@@ -30,12 +30,12 @@ PAGES = ("README.md", "docs/existing-clusters.md")
 SHOP = "/registry/configmaps/shop"
 
 
-class Newcomer:
+class EndpointsReader:
     """Someone with a client certificate, an empty directory, and the pages."""
 
     def __init__(self, directory: Path, cluster: Kubeadm, mirror: Path) -> None:
-        self.here, self.cluster = directory, cluster
-        path = f"{put_program(directory).parent}:{binaries(cluster.version)}:{os.environ['PATH']}"
+        self.directory, self.cluster = directory, cluster
+        path = f"{install_cli_wrapper(directory).parent}:{binaries(cluster.version)}:{os.environ['PATH']}"
         self.environ = {"HOME": str(directory), "LC_ALL": "C.UTF-8", "PYTHONPATH": str(ROOT), "PATH": path}
         self.readme, self.page = (DocsRunner(page, TESTER, directory, self.environ) for page in PAGES)
         for reader in (self.readme, self.page):
@@ -51,7 +51,7 @@ class Newcomer:
     def start(self, command: str, *words: str) -> subprocess.Popen[str]:
         """Run a command that prints JSON."""
         argv = [sys.executable, "-m", "deployments.cli.main", *command.split(), "kube-prod.yaml", *words, "--json"]
-        return subprocess.Popen(argv, cwd=self.here, env=self.environ, stdout=subprocess.PIPE, text=True)
+        return subprocess.Popen(argv, cwd=self.directory, env=self.environ, stdout=subprocess.PIPE, text=True)
 
     def run(self, command: str, *words: str, code: int = 0) -> dict[str, Any]:
         """What it prints."""
@@ -67,19 +67,19 @@ class Newcomer:
 
 
 @pytest.fixture(scope="module")
-def newcomer(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[Newcomer]:
+def newcomer(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[EndpointsReader]:
     """Kubernetes 1.33 and older have etcd 3.5, whose status lacks the quota."""
     with kubeadm(tmp_path_factory.mktemp("kubeadm"), NEWEST_ETCD_VERSIONS["3.5"]) as cluster:
         for number in range(3):
             cluster.ctl("put", f"{SHOP}/c{number}", f"value-{number}")
-        yield Newcomer(tmp_path_factory.mktemp("newcomer"), cluster, etcd_release_dir)
+        yield EndpointsReader(tmp_path_factory.mktemp("newcomer"), cluster, etcd_release_dir)
 
 
-def test_a_first_backup_a_drill_and_a_deletion_undone(newcomer: Newcomer) -> None:
+def test_the_readme_backs_up_drills_and_undoes_a_deletion(newcomer: EndpointsReader) -> None:
     output = newcomer.readme.follow("Back up the etcd that you have")
     assert "etcd 3.5" in output
     assert "was restored successfully" in output
-    assert newcomer.readme.passed_over() == []
+    assert newcomer.readme.skipped_commands() == []
     newcomer.cluster.ctl("del", "--prefix", SHOP)
     output = newcomer.readme.type(f"etcd-flows history kube-prod.yaml --prefix {SHOP}")
     undo = output.partition("To undo what was changed in revision ")[2].partition(": ")[2].splitlines()[0]
@@ -90,7 +90,7 @@ def test_a_first_backup_a_drill_and_a_deletion_undone(newcomer: Newcomer) -> Non
     assert result["safety_snapshot"]
 
 
-def test_everything_else_that_needs_no_host(newcomer: Newcomer, tmp_path: Path) -> None:
+def test_all_commands_that_need_no_ssh_work_with_endpoints(newcomer: EndpointsReader, tmp_path: Path) -> None:
     changes = newcomer.start("continuous-backup", "--minutes", "1")
     newcomer.cluster.ctl("put", "later", "stored")  # now: the commands below can take longer than that minute
     opened = newcomer.run("verify-snapshots")
@@ -108,7 +108,7 @@ def test_everything_else_that_needs_no_host(newcomer: Newcomer, tmp_path: Path) 
     assert status["drill_seconds_ago"] > 0
     assert len(newcomer.readme.type("etcd-flows etcdctl kube-prod.yaml -- member list").splitlines()) == 3
 
-    with (newcomer.here / "kube-prod.yaml").open("a") as file:
+    with (newcomer.directory / "kube-prod.yaml").open("a") as file:
         file.write("monitoring: {}\n")
     newcomer.run("monitoring", str(tmp_path / "etcd"))
     config = {"global": {"scrape_interval": "1s"}, "scrape_config_files": ["etcd/*.scrape.yml"]}
@@ -121,7 +121,7 @@ def test_everything_else_that_needs_no_host(newcomer: Newcomer, tmp_path: Path) 
     assert stored["changes"] >= 1
 
 
-def test_the_last_member_is_backed_up_and_the_cluster_restored_by_hand(newcomer: Newcomer) -> None:
+def test_the_last_member_is_backed_up_and_the_cluster_restored_by_hand(newcomer: EndpointsReader) -> None:
     cluster, page = newcomer.cluster, newcomer.page
     for process in cluster.processes[1:]:
         process.kill()

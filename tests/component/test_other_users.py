@@ -19,7 +19,7 @@ from tests.support.cli.outputs import as_written
 from tests.support.cli.subprocess_runner import ROOT
 from tests.support.config.cluster_files import CLUSTER
 from tests.support.ports import free_ports
-from tests.support.processes import NOBODY, family
+from tests.support.processes import NOBODY, process_tree
 
 pytestmark = [pytest.mark.component, pytest.mark.skipif(os.geteuid() != 0, reason="starts a process of another user")]
 
@@ -53,13 +53,15 @@ def listening(port: int, *as_user: str) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (("prune-snapshots", "alone", "--plan"), "does not respond: this run will not be visible there"),
         (("trigger", "check-cluster", "alone"), "does not respond (ConnectError)"),
     ],
 )
-def test_who_listens_in_the_place_of_serve_gets_no_password(tmp_path: Path, words: tuple[str, ...], said: str) -> None:
+def test_another_user_on_the_port_of_serve_gets_no_password(
+    tmp_path: Path, words: tuple[str, ...], message: str
+) -> None:
     served = LocalPrefectServer(tmp_path / "etcd-flows.server")
     served.ensure_credentials()
     (port,) = free_ports(1)
@@ -75,7 +77,7 @@ def test_who_listens_in_the_place_of_serve_gets_no_password(tmp_path: Path, word
         return as_written(result.stderr)
 
     with listening(port, *NOBODY) as received:
-        assert said in run()
+        assert message in run()
     assert received == []
     with listening(port) as received:
         run()
@@ -97,7 +99,7 @@ def test_nobody_else_gets_the_port_or_the_files_of_serve(tmp_path: Path) -> None
         written = [file for file in directory.rglob("*") if file.is_file() and "ui" not in file.parts]
         assert {"prefect.db", "server.log", "worker.log", "url", "auth"} <= {file.name for file in written}
         assert [file for file in written if file.stat().st_mode & 0o077] == []
-        os.kill(family(process.pid)[1], signal.SIGKILL)
+        os.kill(process_tree(process.pid)[1], signal.SIGKILL)
         wait_until("the server is missed", lambda: "the server exited" in log.read_text(), 60)
         taken = [*NOBODY, "/usr/bin/python3", "-c", LISTENER, str(port)]
         assert "Address already in use" in subprocess.run(taken, capture_output=True, text=True, check=False).stderr

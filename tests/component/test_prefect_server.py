@@ -82,18 +82,20 @@ def environment(server: PrefectServer) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(
-    ("how", "said"),
+    ("how", "expected_lines"),
     [
         ("does not respond like Prefect", ["NoneType", "OperationalError", "[(0,)]"]),
         ("at once", ["NoneType", "NoneType", "[(0,), (1,)]"]),
     ],
 )
-def test_two_write_at_once_into_sqlite(how: str, said: list[str], tmp_path: Path) -> None:
+def test_parallel_sqlite_writers_succeed_only_with_immediate_transactions(
+    how: str, expected_lines: list[str], tmp_path: Path
+) -> None:
     """Should Prefect's own way be as good one day, deployments/server/process.py is not needed any more."""
     words = [sys.executable, "-c", WRITERS, str(tmp_path / "written.db"), how]
     result = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
     printed = result.stdout.splitlines()
-    assert [*sorted(printed[:2]), *printed[2:]] == said, result.stderr[-2000:]
+    assert [*sorted(printed[:2]), *printed[2:]] == expected_lines, result.stderr[-2000:]
 
 
 def test_a_secret_is_read_from_its_block(environment: dict[str, str]) -> None:
@@ -103,7 +105,7 @@ def test_a_secret_is_read_from_its_block(environment: dict[str, str]) -> None:
     assert result.returncode == 0, result.stderr[-2000:]
 
 
-def test_serve_names_the_way_out_if_a_newer_prefect_has_migrated_its_database(tmp_path: Path) -> None:
+def test_serve_names_the_remedy_if_a_newer_prefect_has_migrated_its_database(tmp_path: Path) -> None:
     """As after an upgrade that was undone: systemd starts it again and again, and no backup runs."""
     newer_database(tmp_path / "state/prefect")
     (tmp_path / "prod-a.yaml").write_text("name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\n")
@@ -116,7 +118,7 @@ def test_serve_names_the_way_out_if_a_newer_prefect_has_migrated_its_database(tm
     assert "start the newer version again, or restore the copy of the database" in as_written(result.stderr)
 
 
-def test_the_doctor_asks_the_api(environment: dict[str, str], tmp_path: Path) -> None:
+def test_the_doctor_reports_an_open_api_and_a_missing_block(environment: dict[str, str], tmp_path: Path) -> None:
     """After the test above: one of the two blocks is there."""
     file = tmp_path / "prod-a.yaml"
     file.write_text(FILE)

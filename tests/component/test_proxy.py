@@ -58,7 +58,7 @@ class Upstream(http.server.BaseHTTPRequestHandler):
         """Say nothing."""
 
 
-class Proxy:
+class NginxProxy:
     """nginx with the example configuration, and what it sends requests to."""
 
     def __init__(self, home: Path, upstream: int) -> None:
@@ -90,14 +90,14 @@ class Proxy:
 
 
 @pytest.fixture(scope="module")
-def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxy]:
+def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NginxProxy]:
     nginx = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
     if nginx is None:
         pytest.skip("NOT RUN: nginx is not installed")
     home = tmp_path_factory.mktemp("nginx")
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Upstream) as upstream:
         threading.Thread(target=upstream.serve_forever, daemon=True).start()
-        nginx_proxy = Proxy(home, upstream.server_address[1])
+        nginx_proxy = NginxProxy(home, upstream.server_address[1])
         process = subprocess.Popen([nginx, "-p", str(home), "-c", "nginx.conf"])
         try:
             until = time.monotonic() + 20
@@ -145,7 +145,7 @@ READ = ["viewer", "operator", "admin"]
         (f"POST /api/deployments/{ID}/create_flow_run?x=/filter", ["operator", "admin"]),
     ],
 )
-def test_roles(proxy: Proxy, request_line: str, allowed: list[str]) -> None:
+def test_each_role_may_send_only_its_allowed_requests(proxy: NginxProxy, request_line: str, allowed: list[str]) -> None:
     method, path = request_line.split(" ")
     answers = {role: proxy.ask(user, method, path) for user, role in ROLES.items()}
     assert {role: answer.status for role, answer in answers.items()} == {r: 200 if r in allowed else 403 for r in READ}
@@ -164,7 +164,7 @@ def test_roles(proxy: Proxy, request_line: str, allowed: list[str]) -> None:
         ("null", 403),  # from a sandboxed frame
     ],
 )
-def test_other_web_pages_can_not_use_the_remembered_password(proxy: Proxy, origin: str, status: int) -> None:
+def test_other_web_pages_can_not_use_the_remembered_password(proxy: NginxProxy, origin: str, status: int) -> None:
     """As `fetch(..., {method: "POST", mode: "no-cors", credentials: "include"})` sends it, without asking first."""
     start, headers = f"/api/deployments/{ID}/create_flow_run", {"Origin": origin.format(port=proxy.port)}
     for user in ("oncall", "alice"):

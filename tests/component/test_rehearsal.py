@@ -37,7 +37,7 @@ def members() -> Iterator[LoopbackCluster]:
 
 
 @contextmanager
-def written(members: LoopbackCluster) -> Iterator[list[str]]:
+def background_writes(members: LoopbackCluster) -> Iterator[list[str]]:
     """Write one key after the other meanwhile; yields those that were acknowledged."""
     acknowledged, end = list[str](), threading.Event()
 
@@ -56,16 +56,18 @@ def written(members: LoopbackCluster) -> Iterator[list[str]]:
         thread.join()
 
 
-def rehearsed(members: LoopbackCluster, *versions: str, place: DrillHost | None = None) -> UpgradeRehearsal:
-    cluster = members.spec
+def rehearse(members: LoopbackCluster, *versions: str, place: DrillHost | None = None) -> UpgradeRehearsal:
+    cluster = members.cluster
     return rehearse_upgrade(cluster, gather_all_facts(cluster), versions, place=place)
 
 
-def test_all_members_through_all_versions(members: LoopbackCluster, tmp_path: Path) -> None:
+def test_copies_of_all_members_pass_through_all_versions_without_touching_the_cluster(
+    members: LoopbackCluster, tmp_path: Path
+) -> None:
     before = members.pids()
-    with written(members) as keys:
+    with background_writes(members) as keys:
         wait_until("the members have taken a raft snapshot", lambda: len(keys) > 100, 300)
-        rehearsal = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], str(tmp_path)))
+        rehearsal = rehearse(members, OLD, NEXT, LAST, place=DrillHost(members.cluster.hosts[0], str(tmp_path)))
     assert (rehearsal.failure, rehearsal.snapshot_only_reason, rehearsal.machine) == ("", "", NAMES[0])
     assert rehearsal.ok
     assert [(stage.version, sorted(name for name, _ in stage.restart_seconds)) for stage in rehearsal.versions] == [
@@ -76,8 +78,8 @@ def test_all_members_through_all_versions(members: LoopbackCluster, tmp_path: Pa
     assert list(tmp_path.iterdir()) == []
 
 
-def test_only_a_snapshot(members: LoopbackCluster) -> None:
-    rehearsal = rehearsed(members, OLD, NEXT, LAST, place=DrillHost(members.spec.hosts[0], "/proc"))
+def test_only_a_snapshot_is_rehearsed_without_disk_space_for_all_members(members: LoopbackCluster) -> None:
+    rehearsal = rehearse(members, OLD, NEXT, LAST, place=DrillHost(members.cluster.hosts[0], "/proc"))
     assert rehearsal.ok
     assert [(stage.version, len(stage.restart_seconds)) for stage in rehearsal.versions] == [
         (OLD, 1),
@@ -87,7 +89,7 @@ def test_only_a_snapshot(members: LoopbackCluster) -> None:
     assert "/proc has 0 B free" in rehearsal.snapshot_only_reason
 
 
-def test_all_is_removed_after_a_kill(members: LoopbackCluster, tmp_path: Path) -> None:
+def test_the_copies_are_removed_after_the_run_is_killed(members: LoopbackCluster, tmp_path: Path) -> None:
     """The watchdog acts once the last heartbeat is old."""
     program = f"""
 from pathlib import Path
@@ -95,7 +97,7 @@ from tasks.cluster.facts import gather_all_facts
 from tasks.config.cluster import DrillHost
 from tasks.upgrades.rehearsal import rehearse_upgrade
 from tests.support.etcd.loopback import LoopbackCluster
-cluster = LoopbackCluster(Path({str(members.root)!r}), {{}}).spec
+cluster = LoopbackCluster(Path({str(members.root)!r}), {{}}).cluster
 drill_host = DrillHost(cluster.hosts[0], {str(tmp_path)!r})
 rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, place=drill_host)
 """
@@ -121,17 +123,17 @@ def processes(place: Path) -> list[str]:
 
 
 @pytest.mark.extended
-def test_entries_of_an_older_version(members: LoopbackCluster) -> None:
+def test_log_entries_that_a_new_version_cannot_read_fail_the_rehearsal(members: LoopbackCluster) -> None:
     """They are still in the log, and etcd 3.7.3 can't read them (rule 43)."""
     releases.mirror(["3.7.3"])
-    rehearsal = rehearsed(members, OLD, NEXT, "3.7.3")
+    rehearsal = rehearse(members, OLD, NEXT, "3.7.3")
     assert [stage.version for stage in rehearsal.versions] == [OLD, NEXT]
     assert "does not work with etcd 3.7.3: execute job failed: unmarshal should never fail" in rehearsal.failure
 
 
-def test_a_history_that_breaks_the_upgrade(members: LoopbackCluster) -> None:
+def test_a_v2_key_fails_the_rehearsal(members: LoopbackCluster) -> None:
     """A single key that was written through the v2 API, years ago."""
-    host = members.spec.host(NAMES[0])
+    host = members.cluster.host(NAMES[0])
     files = [
         word
         for word in etcdctl_command(host).replace("=", " ").split(" --")
@@ -139,7 +141,7 @@ def test_a_history_that_breaks_the_upgrade(members: LoopbackCluster) -> None:
     ]
     words = f"curl -sSf --{' --'.join(files)} {host.client_url}/v2/keys/old -XPUT -d value=x"
     subprocess.run(words.split(), check=True)
-    rehearsal = rehearsed(members, OLD, NEXT, LAST)
+    rehearsal = rehearse(members, OLD, NEXT, LAST)
     assert [stage.version for stage in rehearsal.versions] == [OLD]
     assert f"does not work with etcd {NEXT}" in rehearsal.failure
     assert "--v2-deprecation" in rehearsal.failure

@@ -28,12 +28,12 @@ from deployments.server.automations import EVENT_NOTIFICATIONS
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.cli.outputs import as_written, assert_as_published
-from tests.support.leaks.canaries import WorkerSampler, on_disk
-from tests.support.leaks.server_scan import Secrets, find_secrets_in_api, readable_by_others, unexpected
+from tests.support.leaks.canaries import WorkerSampler, find_leaks_on_disk
+from tests.support.leaks.server_scan import Secrets, find_secrets_in_api, readable_by_others, unexpected_leaks
 from tests.support.ports import free_ports
 from tests.support.prefect.database import copy_database
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
-from tests.support.processes import family
+from tests.support.processes import process_tree
 
 pytestmark = [pytest.mark.component, pytest.mark.slow]
 
@@ -43,7 +43,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @dataclass
-class Site:
+class ServeSite:
     """One machine: cluster files, a state directory, a port for Prefect."""
 
     directory: Path
@@ -56,7 +56,7 @@ class Site:
         return f"http://127.0.0.1:{self.port}/api"
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         return as_written((self.directory / "serve.log").read_text())
 
     @property
@@ -100,9 +100,9 @@ class Site:
                 words, env=self.environ, stdout=log, stderr=subprocess.STDOUT, start_new_session=True
             )
         until = time.monotonic() + START_SECONDS
-        while SERVE_READY_MESSAGE not in self.said:
-            assert self.process.poll() is None, self.said
-            assert time.monotonic() < until, self.said
+        while SERVE_READY_MESSAGE not in self.output:
+            assert self.process.poll() is None, self.output
+            assert time.monotonic() < until, self.output
             time.sleep(0.2)
 
     def stop(self) -> int:
@@ -140,13 +140,13 @@ class Site:
             if state["type"] in ("COMPLETED", "FAILED", "CRASHED", "CANCELLED"):
                 return state
             time.sleep(0.5)
-        pytest.fail(f"the run has not ended: {self.said}")
+        pytest.fail(f"the run has not ended: {self.output}")
 
     def paused(self, run: str, times: int) -> str:
         """Wait until it has asked for approval this many times; what the form says above its fields."""
         until = time.monotonic() + 180
         while len(pauses := self._pauses(run)) < times:
-            assert time.monotonic() < until, self.said
+            assert time.monotonic() < until, self.output
             time.sleep(0.5)
         keys = max(pauses, key=lambda state: str(state["timestamp"]))["state_details"]["run_input_keyset"]
         return str(self.ask("GET", f"/flow_runs/{run}/input/{keys['description']}"))
@@ -232,10 +232,10 @@ with get_client(sync_client=True) as client:
 
 
 @pytest.fixture
-def site(etcd_release_dir: Path) -> Iterator[Site]:
+def site(etcd_release_dir: Path) -> Iterator[ServeSite]:
     directory = Path(tempfile.mkdtemp(prefix="efl-site-"))  # short: a supervisor's socket lies below it
     (directory / "tmp").mkdir()
-    site = Site(directory, free_ports(1)[0], Secrets())
+    site = ServeSite(directory, free_ports(1)[0], Secrets())
     site.write_cluster("alpha", etcd_release_dir, "0 */6 * * *")
     try:
         yield site
@@ -255,12 +255,12 @@ def is_running(pid: int) -> bool:
         return False
 
 
-def bootstrap(site: Site) -> None:
+def bootstrap(site: ServeSite) -> None:
     built = site.trigger("bootstrap-cluster", "alpha")
     assert (built["code"], built["state"]) == (0, "Completed"), built
 
 
-def restore_by_http(site: Site, **parameters: str) -> str:
+def restore_by_http(site: ServeSite, **parameters: str) -> str:
     """As a runbook's curl does it; the same key again is the same run, whose id is returned."""
     deployment = site.ask("GET", "/deployments/name/disaster-restore/alpha-disaster-restore")["id"]
     body = {"parameters": parameters, "idempotency_key": "incident-7"}
@@ -270,10 +270,10 @@ def restore_by_http(site: Site, **parameters: str) -> str:
     return str(started["id"])
 
 
-def test_a_restore_is_approved_by_plain_http(site: Site) -> None:
+def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     """Twice, since the member loses its data while the plan waits."""
     site.start("--notify", "custom-webhook/on-call")
-    assert "there is no notification block" in site.said, "it can only be made while the server runs"
+    assert "there is no notification block" in site.output, "it can only be made while the server runs"
     site.python(SAVE_SECRET, stdin=site.secrets.block)
     page = "/artifacts/clusters/latest"
     assert "No cluster has been checked yet" in site.ask("GET", page)["data"]
@@ -306,23 +306,25 @@ def test_a_restore_is_approved_by_plain_http(site: Site) -> None:
     record = json.loads(max((site.directory / "hosts/alpha/var/lib/etcd").glob("*/timeline.json")).read_text())
     assert (record["requested_by"], record["reason"]) == ("J. Doe", "second yes")
     assert find_secrets_in_api(site.secrets, site.ask) == set()
-    assert site.stop() == 0, site.said
+    assert site.stop() == 0, site.output
     assert not (site.directory / "state/etcd-flows.server/url").exists(), "later commands would warn of it"
 
 
 @pytest.mark.extended  # the test before has what matters most of it
-def test_the_whole_life_of_one_machine(site: Site, etcd_release_dir: Path) -> None:
+def test_serve_schedules_notifies_and_restarts_without_leaking_a_secret(
+    site: ServeSite, etcd_release_dir: Path
+) -> None:
     site.write_cluster("beta", etcd_release_dir, "30 1 * * *")
     site.start()
-    assert site.auth.split(":")[1] not in site.said, "it is only in its file"
+    assert site.auth.split(":")[1] not in site.output, "it is only in its file"
     site.secrets.known("API's password", site.auth.split(":")[1])
     site.python(SAVE_SECRET, stdin=site.secrets.block)
     with WorkerSampler() as sampler:
-        the_life(site, etcd_release_dir)
+        exercise_serve(site, etcd_release_dir)
     assert {leak.secret for leak in sampler.leaks(site.secrets.canaries)} == {"planted"}, "by the test's own trigger"
 
 
-def the_life(site: Site, etcd_release_dir: Path) -> None:
+def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     with pytest.raises(urllib.error.HTTPError, match="401"):
         site.ask("POST", "/deployments/filter", {}, auth="admin:wrong")
 
@@ -352,7 +354,7 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     while not (
         skipped := site.ask("POST", "/flow_runs/filter", {"flow_runs": {"state": {"name": {"any_": ["Skipped"]}}}})
     ):
-        assert time.monotonic() < until, site.said
+        assert time.monotonic() < until, site.output
         time.sleep(0.5)
     assert "alpha is paused until" in skipped[0]["state"]["message"]
     site.python(SOON)
@@ -374,7 +376,7 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     site.write_cluster("beta", etcd_release_dir, "31 1 * * *")
     beta = "/deployments/name/snapshot-backup/beta-snapshot-backup"
     wait_until("serve has registered the change", lambda: "31 1 * * *" in json.dumps(site.ask("GET", beta)), 60)
-    assert "(31 1 * * * UTC, instead of 30 1 * * *, stays paused)" in site.said
+    assert "(31 1 * * * UTC, instead of 30 1 * * *, stays paused)" in site.output
     backups = site.ask("GET", beta)
     schedules = {entry["slug"]: (entry["schedule"]["cron"], entry["active"]) for entry in backups["schedules"]}
     assert schedules == {"cluster-file": ("31 1 * * *", False), "own": ("5 5 * * *", True)}
@@ -407,22 +409,22 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     left = site.run("trigger", "check-cluster", "beta", "--detach").stdout.strip()
     until = time.monotonic() + 60
     while site.ask("GET", f"/flow_runs/{left}")["state"]["type"] in ("SCHEDULED", "PENDING"):
-        assert time.monotonic() < until, site.said
+        assert time.monotonic() < until, site.output
         time.sleep(0.2)
-    assert site.stop() == 0, site.said
+    assert site.stop() == 0, site.output
     site.write_cluster("alpha", etcd_release_dir, "15 * * * *")
     (site.directory / "clusters/beta.yaml").unlink()
     site.start()
-    assert "change  snapshot-backup/alpha  (15 * * * * UTC" in site.said
-    assert "other registered clusters, unchanged: beta" in site.said
+    assert "change  snapshot-backup/alpha  (15 * * * * UTC" in site.output
+    assert "other registered clusters, unchanged: beta" in site.output
     assert "remove  snapshot-backup/beta" in site.run("deploy", "--remove", "beta").stdout
-    assert site.auth.split(":")[1] not in site.said.replace(str(site.directory), ""), "not shown again"
+    assert site.auth.split(":")[1] not in site.output.replace(str(site.directory), ""), "not shown again"
     assert site.ask("GET", f"/flow_runs/{left}")["state"]["type"] in ("CRASHED", "COMPLETED", "FAILED", "CANCELLED")
     plan = assert_as_published("deploy", site.run("deploy", "--plan", "--json").stdout)
     assert {entry["change"] for entry in plan["deployments"]} == {"keep"}
 
     assert find_secrets_in_api(site.secrets, site.ask) == {"planted"}
-    leaks = unexpected(on_disk(site.secrets.canaries, site.directory), {"auth"})
+    leaks = unexpected_leaks(find_leaks_on_disk(site.secrets.canaries, site.directory), {"auth"})
     assert {leak.secret for leak in leaks} == {"planted"}, leaks
     assert site.process
     assert readable_by_others(site.process.pid) == set()
@@ -430,11 +432,11 @@ def the_life(site: Site, etcd_release_dir: Path) -> None:
     os.kill(int(children[0]), signal.SIGKILL)
     until = time.monotonic() + 90
     while (version := site.version()) is None:
-        assert time.monotonic() < until, site.said
+        assert time.monotonic() < until, site.output
         time.sleep(0.5)
     assert version
-    assert "restarting it" in site.said
-    every = family(site.process.pid)
+    assert "restarting it" in site.output
+    every = process_tree(site.process.pid)
     assert len(every) >= 3, "serve, server, worker"
     site.process.kill()
     site.process.wait(30)

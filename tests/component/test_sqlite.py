@@ -39,7 +39,7 @@ async def a_waiting_writer_gets_the_lock(path: Path) -> None:
         await waiting
 
 
-def test_what_failed_keeps_nobody_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_statement_does_not_block_other_writers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(aiosqlite.Cursor, "_execute", aiosqlite.Cursor._execute)  # as it was, after the test
     close_failed_cursors()
     asyncio.run(a_waiting_writer_gets_the_lock(tmp_path / "prefect.db"))

@@ -63,7 +63,7 @@ def test_a_run_that_listens_or_unpickles_is_ended(tmp_path: Path, forked: bool, 
     assert result.returncode == 70
 
 
-def test_nobody_would_see_the_run(tmp_path: Path) -> None:
+def test_prefect_is_not_imported_without_a_server(tmp_path: Path) -> None:
     result = run(tmp_path, "alone")
     assert result.stdout.splitlines()[-1] == "not imported"
     assert "Prefect" not in result.stderr
@@ -74,7 +74,7 @@ def test_a_secret_in_prefect_starts_no_server() -> None:
         read_secret_block("secret/etcd-sudo")
 
 
-def test_the_server_is_gone(tmp_path: Path) -> None:
+def test_a_run_warns_and_continues_when_the_server_is_down(tmp_path: Path) -> None:
     """It may depend on the etcd that is to be restored."""
     result = run(tmp_path, "late", PREFECT_API_URL="http://127.0.0.1:9/api")
     assert result.stdout.splitlines()[-1] == "not imported"

@@ -24,7 +24,7 @@ from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.ports import free_ports
 from tests.support.prefect.postgresql import postgresql
 from tests.support.prefect.server import PrefectServer
-from tests.support.processes import family
+from tests.support.processes import process_tree
 
 # Extended: test_outages.py kills a worker too; only this one has PostgreSQL and several workers.
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.extended]
@@ -58,7 +58,7 @@ print(json.dumps(plans))
 
 
 @dataclass
-class Site:
+class WorkerSite:
     """Cluster files, their one etcd member, a Prefect server, workers."""
 
     directory: Path
@@ -139,22 +139,22 @@ class Site:
 
 def kill(worker: subprocess.Popen[bytes]) -> None:
     """As if its machine had lost its power."""
-    for pid in family(worker.pid):
+    for pid in process_tree(worker.pid):
         os.kill(pid, signal.SIGKILL)
     worker.wait(30)
 
 
-def has_a_running_run(site: Site, worker: subprocess.Popen[bytes]) -> bool:
-    worker_pids = set(family(worker.pid))
+def has_a_running_run(site: WorkerSite, worker: subprocess.Popen[bytes]) -> bool:
+    worker_pids = set(process_tree(worker.pid))
     running = [run for run in site.runs() if run["state_type"] == "RUNNING"]
     return any(int(str(run["infrastructure_pid"] or ":0").rpartition(":")[2]) in worker_pids for run in running)
 
 
-def stopped_in_a_run(site: Site, worker: subprocess.Popen[bytes]) -> bool:
+def stopped_in_a_run(site: WorkerSite, worker: subprocess.Popen[bytes]) -> bool:
     """Stop it where it stands; whether one of its runs is in the middle then, and so can't end before it is killed."""
     if not has_a_running_run(site, worker):
         return False
-    stopped = family(worker.pid)
+    stopped = process_tree(worker.pid)
     for pid in stopped:
         os.kill(pid, signal.SIGSTOP)
     time.sleep(0.5)  # for what was under way to the server
@@ -166,12 +166,12 @@ def stopped_in_a_run(site: Site, worker: subprocess.Popen[bytes]) -> bool:
 
 
 @pytest.fixture
-def site(etcd_release_dir: Path) -> Iterator[Site]:
+def site(etcd_release_dir: Path) -> Iterator[WorkerSite]:
     directory = Path(tempfile.mkdtemp(prefix="efl-many-", dir="/tmp"))
     (directory / "server").mkdir()
     with postgresql() as database:
         server = PrefectServer(directory / "server", PREFECT_API_DATABASE_CONNECTION_URL=database.url)
-        worker_site = Site(directory, server)
+        worker_site = WorkerSite(directory, server)
         try:
             worker_site.server.wait_ready()
             yield worker_site
@@ -185,7 +185,7 @@ def site(etcd_release_dir: Path) -> Iterator[Site]:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_the_other_worker_takes_the_backups_of_a_killed_one(site: Site, etcd_release_dir: Path) -> None:
+def test_the_other_worker_takes_the_backups_of_a_killed_one(site: WorkerSite, etcd_release_dir: Path) -> None:
     names = site.describe(etcd_release_dir)
     site.run(*CLI, "bootstrap-cluster", "real")
     site.run(*CLI, "deploy")
@@ -219,7 +219,9 @@ def test_the_other_worker_takes_the_backups_of_a_killed_one(site: Site, etcd_rel
         assert [*(site.directory / "backups" / name).rglob("manifests/*.json")], name
 
 
-def test_a_new_cluster_that_is_deployed_alone_runs_where_the_others_do(site: Site, etcd_release_dir: Path) -> None:
+def test_a_new_cluster_that_is_deployed_alone_runs_where_the_others_do(
+    site: WorkerSite, etcd_release_dir: Path
+) -> None:
     first, second, *_ = site.describe(etcd_release_dir)
     site.run(*CLI, "deploy", first, "--pool", "own", "--git", "https://git.example.com/clusters")
     changed = json.loads(site.run(*CLI, "deploy", second, "--json"))["deployments"]

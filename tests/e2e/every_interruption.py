@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.lab.lab import Lab
-from tests.support.cli.cluster_cli import ClusterCli, RunningCluster, form
+from tests.support.cli.cluster_cli import ClusterCli, RunningCluster, bootstrap_with_store
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.interruptions.injection import (
     CUT,
@@ -19,12 +19,12 @@ from tests.support.interruptions.injection import (
     PASSED,
     POWER,
     InterruptionKind,
-    Record,
+    RecordProperty,
     assert_converged,
+    describe_installation,
     interrupt,
-    quiet,
-    shape,
-    then,
+    rerun_to_success,
+    wait_until_hosts_are_clean,
 )
 
 #: Steps of each host in the order of the plan.
@@ -44,8 +44,8 @@ class Reference(NamedTuple):
 
 @pytest.fixture(scope="module")
 def reference(lab: Lab, make_product: MakeProduct) -> Reference:
-    formed = form(make_product(), lab.fresh(3))
-    return Reference(formed, {host.name: shape(host) for host in formed.hosts})
+    formed = bootstrap_with_store(make_product(), lab.fresh(3))
+    return Reference(formed, {host.name: describe_installation(host) for host in formed.hosts})
 
 
 #: Kinds of interruptions of a change, and to which member, in the order in which it comes to them: the leader last.
@@ -55,8 +55,8 @@ CHANGES = [(0, KILLED), (2, KILLED), (2, CUT), (2, POWER)]
 @pytest.mark.parametrize("bad", [False, True], ids=["good", "undone"])
 @pytest.mark.parametrize("step", ["config", "restart", "gate"])
 @pytest.mark.parametrize(("member", "kind"), CHANGES, ids=lambda value: getattr(value, "name", str(value)))
-def test_a_change(
-    reference: Reference, record_property: Record, member: int, step: str, kind: InterruptionKind, *, bad: bool
+def test_an_interrupted_change_of_settings_converges_on_the_next_run(
+    reference: Reference, record_property: RecordProperty, member: int, step: str, kind: InterruptionKind, *, bad: bool
 ) -> None:
     """Interrupted at a point, and run again; a bad one while the previous settings are restored."""
     formed, product = reference.formed, reference.formed.product
@@ -68,9 +68,9 @@ def test_a_change(
     formed.change(**good, extra={"ETCD_MAX_REQUEST_BYTES": "not-a-number"} if bad else {})
     where = f"roll back|in/{name}/{'undo' if step == 'config' else step}" if bad else f"change {name}|in/{name}/{step}"
     run = interrupt(product, formed.hosts, [(where, kind)])
-    quiet(run, formed.hosts)
+    wait_until_hosts_are_clean(run, formed.hosts)
     formed.change(**good, extra={})
-    result = then(run, product, record_property, phase=where.partition("|")[0])
+    result = rerun_to_success(run, product, record_property, phase=where.partition("|")[0])
     for host in formed.hosts:
         environ = host.exec("tr '\\0' '\\n' </proc/$(pidof etcd)/environ")
         assert f"ETCD_HEARTBEAT_INTERVAL={good['heartbeat_ms']}\n" in environ
@@ -83,11 +83,11 @@ ARRIVALS = [(step, KINDS[n % len(KINDS)], 1 + 2 * (n % 2)) for n, step in enumer
 
 
 @pytest.mark.parametrize(("step", "kind", "arrival"), ARRIVALS, ids=lambda value: getattr(value, "name", str(value)))
-def test_a_bootstrap(
+def test_an_interrupted_bootstrap_converges_on_the_next_run(
     reference: Reference,
     lab: Lab,
     product: ClusterCli,
-    record_property: Record,
+    record_property: RecordProperty,
     step: str,
     kind: InterruptionKind,
     arrival: int,
@@ -98,5 +98,5 @@ def test_a_bootstrap(
         plan = product.bootstrap("--plan").json["plan"]
         assert tuple(dict.fromkeys(step["name"] for phase in plan["phases"] for step in phase["steps"])) == STEPS
     run = interrupt(product, hosts, [(f"in/*/{step}", fault) for fault in (*[PASSED] * (arrival - 1), kind)])
-    quiet(run, hosts)
-    assert_converged(then(run, product, record_property), hosts, reference.shapes)
+    wait_until_hosts_are_clean(run, hosts)
+    assert_converged(rerun_to_success(run, product, record_property), hosts, reference.shapes)

@@ -11,21 +11,28 @@ import pytest
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.lab import Lab
-from tests.support.cli.cluster_cli import RunningCluster, assert_healthy, form, lose_data
+from tests.support.cli.cluster_cli import RunningCluster, assert_healthy, bootstrap_with_store, lose_data
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters.adoption import VERSION, Adoption, Binaries
-from tests.support.interruptions.injection import KILLED, POWER, InterruptedRun, Record, interrupt, then
+from tests.support.interruptions.injection import (
+    KILLED,
+    POWER,
+    InterruptedRun,
+    RecordProperty,
+    interrupt,
+    rerun_to_success,
+)
 
-SURE = ("--confirm", "prod-a")
+CONFIRM = ("--confirm", "prod-a")
 #: They only read, or are interrupted by :mod:`tests.e2e.every_interruption`.
 LEFT_OUT = {"compare", "gate", "account", "release"}
 #: Flows with their words; the next one begins where the last one has ended.
 ROUNDS = {
-    "replacement": [("replace-member", "etcd-02", *SURE)],
-    "members": [("add-member", "etcd-04", *SURE), ("remove-member", "etcd-04", *SURE)],
+    "replacement": [("replace-member", "etcd-02", *CONFIRM)],
+    "members": [("add-member", "etcd-04", *CONFIRM), ("remove-member", "etcd-04", *CONFIRM)],
     "maintenance": [("maintain-cluster", "--all")],
     "certificates": [("renew-certificates", "--all")],
-    "ca": [("rotate-ca", "--stage", stage, *SURE) for stage in ("trust", "issue", "retire")],
+    "ca": [("rotate-ca", "--stage", stage, *CONFIRM) for stage in ("trust", "issue", "retire")],
     "upgrade": [("upgrade-cluster", "--accept", "no-rehearsal"), ("upgrade-cluster", "--downgrade")],
 }
 
@@ -34,13 +41,13 @@ ROUNDS = {
 def four(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     """Three members, and a host that is not one yet."""
     hosts = lab.fresh(4)
-    formed = form(make_product(), hosts[:3])
+    formed = bootstrap_with_store(make_product(), hosts[:3])
     formed.product.describe(hosts)
     formed.hosts = hosts
     return formed
 
 
-def steps(four: RunningCluster, flow: str, *words: str) -> list[tuple[str, str]]:
+def planned_steps(four: RunningCluster, flow: str, *words: str) -> list[tuple[str, str]]:
     """Host and name of each step to be interrupted that a flow would take now."""
     plan = four.product.must(flow, *words, "--plan").json["plan"]
     host_steps = (step for phase in plan["phases"] for step in phase["steps"] if step["name"] not in LEFT_OUT)
@@ -48,7 +55,9 @@ def steps(four: RunningCluster, flow: str, *words: str) -> list[tuple[str, str]]
 
 
 @pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)
-def test_interrupted_at(four: RunningCluster, record_property: Record, rounds: list[tuple[str, ...]]) -> None:
+def test_an_operation_interrupted_at_any_step_ends_healthy_on_the_next_run(
+    four: RunningCluster, record_property: RecordProperty, rounds: list[tuple[str, ...]]
+) -> None:
     grows = rounds == ROUNDS["members"]
     members = four.hosts if grows else four.hosts[:3]
     four.product.describe(members, snapshots=four.product.snapshots, ssh={"connect_timeout": 3})
@@ -60,13 +69,13 @@ def test_interrupted_at(four: RunningCluster, record_property: Record, rounds: l
                 lose_data(four.hosts[1])
             if flow == "upgrade-cluster":
                 four.change(version=NEWEST_ETCD_VERSIONS["3.6" if "--downgrade" in words else "3.7"])
-            todo = steps(four, flow, *words)
+            todo = planned_steps(four, flow, *words)
             if number < len(todo):
                 left = True
                 kind = POWER if number % 2 else KILLED
                 point = f"{'done' if kind is KILLED else 'start'}/{'/'.join(todo[number])}"
                 run = interrupt(four.product, four.hosts, [(point, kind)], *words, flow=flow)
-                then(run, four.product, record_property, *words)
+                rerun_to_success(run, four.product, record_property, *words)
             else:
                 four.product.must(flow, *words)
             members = four.hosts if flow == "add-member" else four.hosts[:3]
@@ -82,8 +91,8 @@ MOVES = {
 
 
 @pytest.mark.parametrize("tool", MOVES)
-def test_an_adoption_interrupted_at(
-    tool: str, lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries, record_property: Record
+def test_an_interrupted_adoption_can_be_finished_or_undone(
+    tool: str, lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries, record_property: RecordProperty
 ) -> None:
     """Without a step for the return, the adoption is not finished, but undone."""
     adoption = Adoption.of(tool, make_product(), lab.fresh(3), etcd_binaries(VERSION))
@@ -93,15 +102,15 @@ def test_an_adoption_interrupted_at(
 
     def interrupted(flow: str, step: str, *, power: bool) -> InterruptedRun:
         point = (f"start/etcd-02/{step}", POWER) if power else (f"done/etcd-02/{step}", KILLED)
-        return interrupt(adoption.product, adoption.hosts, [point], *SURE, flow=flow)
+        return interrupt(adoption.product, adoption.hosts, [point], *CONFIRM, flow=flow)
 
     for number, (adoption_step, back) in enumerate(MOVES[tool]):
         adoption.theirs.etcdctl(adoption.hosts[0], f"put kept {number}")
         run = interrupted("adopt-cluster", adoption_step, power=number % 2 == 1)
         if back:
-            then(run, adoption.product, record_property, *SURE)
+            rerun_to_success(run, adoption.product, record_property, *CONFIRM)
             adoption.assert_ours()
             run = interrupted("destroy-cluster", back, power=number % 2 == 0)
-        then(replace(run, flow="destroy-cluster"), adoption.product, record_property, *SURE)
+        rerun_to_success(replace(run, flow="destroy-cluster"), adoption.product, record_property, *CONFIRM)
         adoption.assert_theirs()
         assert (adoption.members(), adoption.theirs.value("kept")) == (members, [str(number)] * 3)

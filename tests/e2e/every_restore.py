@@ -12,17 +12,25 @@ import pytest
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import data_dir, lose_data, state_of
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.interruptions.injection import KILLED, PASSED, POWER, InterruptionKind, Record, interrupt, quiet
-from tests.support.restore.scenario import AFTER, BEFORE, RestoreScenario, assert_one_cluster, prepare
+from tests.support.interruptions.injection import (
+    KILLED,
+    PASSED,
+    POWER,
+    InterruptionKind,
+    RecordProperty,
+    interrupt,
+    wait_until_hosts_are_clean,
+)
+from tests.support.restore.scenario import AFTER, BEFORE, RestoreScenario, assert_one_cluster, prepare_scenario
 
 
 @pytest.fixture(scope="module")
 def prepared(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
-    return prepare(make_product(), lab.fresh(3), ssh={"connect_timeout": 3})
+    return prepare_scenario(make_product(), lab.fresh(3), ssh={"connect_timeout": 3})
 
 
 @pytest.fixture
-def scene(prepared: RestoreScenario) -> RestoreScenario:
+def scenario(prepared: RestoreScenario) -> RestoreScenario:
     prepared.product.follow_advice()  # if the test before has failed
     return prepared
 
@@ -52,25 +60,25 @@ CASES = [
 
 
 @pytest.mark.parametrize(("point", "kind", "lost"), CASES, ids=lambda value: str(getattr(value, "name", value)))
-def test_interrupted_at(
-    scene: RestoreScenario, record_property: Record, point: str, kind: InterruptionKind, lost: int
+def test_advice_after_an_interrupted_restore_leads_to_one_cluster(
+    scenario: RestoreScenario, record_property: RecordProperty, point: str, kind: InterruptionKind, lost: int
 ) -> None:
-    scene.write_more()
-    for machine in scene.hosts:  # there is no room for the data of all restores
+    scenario.write_more()
+    for machine in scenario.hosts:  # there is no room for the data of all restores
         others = f"-mindepth 1 -maxdepth 1 ! -path {data_dir(machine)}"
         machine.exec(f"find /var/lib/etcd {others} -exec rm -r {{}} +")
-    for machine in scene.hosts[:lost]:
+    for machine in scenario.hosts[:lost]:
         lose_data(machine)
-    before = {state_of(machine)["TIMELINE"] for machine in scene.hosts}
+    before = {state_of(machine)["TIMELINE"] for machine in scenario.hosts}
     step, _, again = point.partition(" ")
     points = [(f"in/{step}", fault) for fault in (*([PASSED] if again else []), kind)]
-    words = ("--confirm", "prod-a") if lost else scene.words
-    run = interrupt(scene.product, scene.hosts, points, *words, flow="disaster-restore")
-    quiet(run, scene.hosts)
-    committed = {state_of(machine)["TIMELINE"] for machine in scene.hosts} != before
+    words = ("--confirm", "prod-a") if lost else scenario.words
+    run = interrupt(scenario.product, scenario.hosts, points, *words, flow="disaster-restore")
+    wait_until_hosts_are_clean(run, scenario.hosts)
+    committed = {state_of(machine)["TIMELINE"] for machine in scenario.hosts} != before
     began = time.monotonic()
-    typed = scene.product.follow_advice()
+    typed = scenario.product.follow_advice()
     run.note(record_property, ", ".join(command.split()[1] for command in typed) or "healthy", time.monotonic() - began)
-    for machine in scene.hosts:  # a power cut leaves the temporary file, until the state file is written again
+    for machine in scenario.hosts:  # a power cut leaves the temporary file, until the state file is written again
         machine.exec("rm -f /var/lib/etcd-flows/.timeline.env.*")
-    assert_one_cluster(scene.hosts, BEFORE if committed and not lost else AFTER)
+    assert_one_cluster(scenario.hosts, BEFORE if committed and not lost else AFTER)

@@ -31,14 +31,14 @@ PREFECT_SERVER_DATABASE_CONNECTION_URL=postgresql+asyncpg://prefect:of-postgres@
 PREFECT_SERVER_API_AUTH_STRING={LOGIN}
 PREFECT_SERVER_UI_API_URL=https://{NAME}/api
 """
-WAY = f"""\
+WORKER_SETTINGS = f"""\
 PREFECT_API_URL=https://{NAME}:4443/api
 PREFECT_API_AUTH_STRING={LOGIN}
 PREFECT_API_SSL_CERT_FILE=/etc/etcd-flows/prefect-ca.crt
 """
 #: A version of Prefect whose database has an older schema than that of the one in constraints.txt.
 OLDER = "3.9.4"
-UNDER_WAY = {"SCHEDULED", "PENDING", "RUNNING"}
+UNFINISHED_STATES = {"SCHEDULED", "PENDING", "RUNNING"}
 NEW_KEY = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes"
 CERTIFICATES = f"""\
 openssl req -x509 {NEW_KEY} -days 9 -subj /CN=ca -keyout /root/ca.key -out /root/ca.crt
@@ -60,65 +60,65 @@ def serve_prefect(machine: OperatorHost) -> None:
     machine.host.write("/etc/etcd-flows/server.env", SETTINGS, 0o600)
     machine.host.exec(f"set -e\n{CERTIFICATES}{PROXY}", timeout=120)
     machine.follow("database", typed="of-postgres\n" * 2)
-    serving(machine.host)
+    wait_for_server(machine.host)
 
 
-def serving(server: LabHost) -> str:
+def wait_for_server(server: LabHost) -> str:
     """The version of Prefect's server, as soon as it responds."""
-    wait_until("Prefect answers", lambda: asked(server, "http://127.0.0.1:4200/api/health") == "200", 300, 1)
-    return str(json.loads(asks(server, "admin/version")))
+    wait_until("Prefect answers", lambda: http_status(server, "http://127.0.0.1:4200/api/health") == "200", 300, 1)
+    return str(json.loads(query_api(server, "admin/version")))
 
 
-def asked(host: LabHost, url: str, *words: str, user: str = LOGIN) -> str:
+def http_status(host: LabHost, url: str, *words: str, user: str = LOGIN) -> str:
     """The status of an answer."""
     trust = f"--cacert /root/ca.crt --resolve {NAME}:443:127.0.0.1 --resolve {NAME}:4443:{host.address}"
     command = f"curl -s -o /dev/null -w '%{{http_code}}' {trust} -u {user} {' '.join(words)} {url}"
     return host.exec(command, check=False).strip()
 
 
-def runs(server: LabHost, state: str) -> list[str]:
+def backup_run_ids(server: LabHost, state: str) -> list[str]:
     """Ids of the backups' runs in a state."""
     query = {"flows": {"name": {"any_": ["snapshot-backup"]}}, "flow_runs": {"state": {"type": {"any_": [state]}}}}
-    return [flow_run["id"] for flow_run in json.loads(asks(server, "flow_runs/filter", json.dumps(query)))]
+    return [flow_run["id"] for flow_run in json.loads(query_api(server, "flow_runs/filter", json.dumps(query)))]
 
 
 def state(server: LabHost, run: str) -> str:
     """The type of a run's state."""
-    return str(json.loads(asks(server, f"flow_runs/{run}"))["state"]["type"])
+    return str(json.loads(query_api(server, f"flow_runs/{run}"))["state"]["type"])
 
 
-def asks(server: LabHost, path: str, body: str = "") -> str:
+def query_api(server: LabHost, path: str, body: str = "") -> str:
     """What the API answers."""
     data = "-H 'content-type: application/json' -d @-" if body else ""
     return server.exec(f"curl -s -u {LOGIN} http://127.0.0.1:4200/api/{path} {data}", stdin=body)
 
 
-def who_may_what(host: LabHost) -> None:
+def assert_roles_are_enforced(host: LabHost) -> None:
     filters = ("-X POST", "-H 'content-type: application/json'", "-d '{}'")
     people = f"https://{NAME}/api"
-    assert asked(host, f"{people}/flow_runs/filter", *filters, user="looker:of-looker") == "200"
-    assert asked(host, f"{people}/block_documents/filter", *filters, user="looker:of-looker") == "403"
-    assert asked(host, f"{people}/block_documents/filter", *filters, user="alice:of-alice") == "200"
-    assert asked(host, f"{people}/flow_runs/filter", *filters, user="looker:wrong") == "401"
+    assert http_status(host, f"{people}/flow_runs/filter", *filters, user="looker:of-looker") == "200"
+    assert http_status(host, f"{people}/block_documents/filter", *filters, user="looker:of-looker") == "403"
+    assert http_status(host, f"{people}/block_documents/filter", *filters, user="alice:of-alice") == "200"
+    assert http_status(host, f"{people}/flow_runs/filter", *filters, user="looker:wrong") == "401"
     start = f"{people}/deployments/{uuid4()}/create_flow_run"
-    assert asked(host, start, *filters, user="looker:of-looker") == "403"
-    assert asked(host, start, *filters, user="oncall:of-oncall") == "404", "there is no such deployment"
-    assert asked(host, f"{people}/automations/", *filters, user="oncall:of-oncall") == "403"
-    assert asked(host, f"https://{NAME}:4443/api/flow_runs/filter", *filters, user="looker:of-looker") == "401"
+    assert http_status(host, start, *filters, user="looker:of-looker") == "403"
+    assert http_status(host, start, *filters, user="oncall:of-oncall") == "404", "there is no such deployment"
+    assert http_status(host, f"{people}/automations/", *filters, user="oncall:of-oncall") == "403"
+    assert http_status(host, f"https://{NAME}:4443/api/flow_runs/filter", *filters, user="looker:of-looker") == "401"
 
 
-def work(worker: OperatorHost, server: OperatorHost, member: LabHost) -> None:
+def set_up_worker(worker: OperatorHost, server: OperatorHost, member: LabHost) -> None:
     """Make a machine one of the workers."""
     worker.follow("serve")
     worker.describe(member, "* * * * *")
     worker.host.exec("cat >>/etc/hosts", stdin=f"{server.host.address} {NAME}\n")
     worker.host.write("/etc/etcd-flows/prefect-ca.crt", server.host.read("/root/ca.crt"))
-    worker.host.write("/etc/etcd-flows/worker.env", WAY, 0o600)
+    worker.host.write("/etc/etcd-flows/worker.env", WORKER_SETTINGS, 0o600)
     worker.follow("worker")
     assert f"https://{NAME}:4443/api (from PREFECT_API_URL) responds" in " ".join(worker.flows("doctor").split())
 
 
-def machines(lab: Lab, mirror: Path, tmp_path: Path, packages: Path | None = None) -> tuple[OperatorHost, ...]:
+def set_up_machines(lab: Lab, mirror: Path, tmp_path: Path, packages: Path | None = None) -> tuple[OperatorHost, ...]:
     """An empty host for a member, the running server, and two machines for workers, which share a store."""
     images = (Image(), Image(more=(*PACKAGES, "postgresql", "nginx-light")), *2 * [Image(more=PACKAGES)])
     member, server, worker, second = (OperatorHost(host) for host in lab.fresh(4, images))
@@ -133,10 +133,10 @@ def machines(lab: Lab, mirror: Path, tmp_path: Path, packages: Path | None = Non
 
 
 def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_release_dir: Path, tmp_path: Path) -> None:
-    member, server, worker, second = machines(lab, etcd_release_dir, tmp_path)
-    who_may_what(server.host)
+    member, server, worker, second = set_up_machines(lab, etcd_release_dir, tmp_path)
+    assert_roles_are_enforced(server.host)
 
-    work(worker, server, member.host)
+    set_up_worker(worker, server, member.host)
     worker.flows("deploy")
     worker.flows("trigger", "bootstrap-cluster", "prod-a")
     wait_until("a backup by schedule", lambda: bool(worker.snapshots()), 240, every=2)
@@ -148,7 +148,7 @@ def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_releas
     before = worker.snapshots()
     wait_until("a backup after the server's power cut", lambda: worker.snapshots()[0] not in before, 400, every=2)
     member.host.cut_ssh()
-    wait_until("a backup waits for the member", lambda: bool(runs(server.host, "RUNNING")), 180, every=0.5)
+    wait_until("a backup waits for the member", lambda: bool(backup_run_ids(server.host, "RUNNING")), 180, every=0.5)
     before = worker.snapshots()
     worker.host.power_cycle()
     member.host.open_ssh()
@@ -158,14 +158,16 @@ def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_releas
     assert "prod-a" in server.host.exec(f"curl -s -u {LOGIN} {events} -d '{query}'"), "events come by websockets"
 
     run = worker.flows("trigger", "disaster-restore", "prod-a", "-p", "snapshot=latest", "--detach").strip()
-    wait_until("the restore has a plan", lambda: state(server.host, run) not in UNDER_WAY, 300, every=1)
-    assert state(server.host, run) == "PAUSED", asks(server.host, f"flow_runs/{run}")
+    wait_until("the restore has a plan", lambda: state(server.host, run) not in UNFINISHED_STATES, 300, every=1)
+    assert state(server.host, run) == "PAUSED", query_api(server.host, f"flow_runs/{run}")
     worker.host.power_cut()
-    work(second, server, member.host)
+    set_up_worker(second, server, member.host)
     approval = json.dumps({"run_input": {"cluster": "prod-a", "reason": "disks lost", "requested_by": "on call"}})
-    assert '"ACCEPT"' in asks(server.host, f"flow_runs/{run}/resume", approval)
-    wait_until("the other worker restores", lambda: state(server.host, run) not in {*UNDER_WAY, "PAUSED"}, 300, every=1)
-    assert state(server.host, run) == "COMPLETED", asks(server.host, f"flow_runs/{run}")
+    assert '"ACCEPT"' in query_api(server.host, f"flow_runs/{run}/resume", approval)
+    wait_until(
+        "the other worker restores", lambda: state(server.host, run) not in {*UNFINISHED_STATES, "PAUSED"}, 300, every=1
+    )
+    assert state(server.host, run) == "COMPLETED", query_api(server.host, f"flow_runs/{run}")
     listed = json.loads(second.flows("snapshots", "list", "prod-a", "--json"))
     assert listed["snapshots"]
     assert not listed["ignored"], "all workers sign with one key"
@@ -190,27 +192,27 @@ def older_prefect() -> Path:
 def test_prefect_is_upgraded_and_rolled_back(
     lab: Lab, etcd_release_dir: Path, tmp_path: Path, older_prefect: Path
 ) -> None:
-    member, server, *workers = machines(lab, etcd_release_dir, tmp_path, older_prefect)
+    member, server, *workers = set_up_machines(lab, etcd_release_dir, tmp_path, older_prefect)
     first, new = workers[0], "etcd-flows-2"
 
     def works(prefect: str) -> set[str]:
         """Wait for a backup by schedule; returns all that Prefect knows."""
-        assert serving(server.host) == prefect
-        stored, known = {*first.snapshots()}, len(runs(server.host, "COMPLETED"))
+        assert wait_for_server(server.host) == prefect
+        stored, known = {*first.snapshots()}, len(backup_run_ids(server.host, "COMPLETED"))
         wait_until("a backup by schedule", lambda: not stored.issuperset(first.snapshots()), 300, every=2)
-        wait_until("its run has ended", lambda: len(runs(server.host, "COMPLETED")) > known, 120, every=2)
-        return {*runs(server.host, "COMPLETED")}
+        wait_until("its run has ended", lambda: len(backup_run_ids(server.host, "COMPLETED")) > known, 120, every=2)
+        return {*backup_run_ids(server.host, "COMPLETED")}
 
     def switch(mark: str, checkout: str) -> None:
         for machine in workers:
             machine.host.exec("systemctl stop etcd-flows-worker", timeout=150)
         server.follow(mark, checkout=checkout)
-        serving(server.host)
+        wait_for_server(server.host)
         for machine in workers:
             machine.follow("upgrade worker", checkout=checkout)
 
     for machine in workers:
-        work(machine, server, member.host)
+        set_up_worker(machine, server, member.host)
     first.flows("deploy")
     first.flows("trigger", "bootstrap-cluster", "prod-a")
     oldest = works(OLDER)
@@ -228,7 +230,7 @@ def test_prefect_is_upgraded_and_rolled_back(
     server.host.exec(f"cp {unit} /etc/systemd/system/ && systemctl daemon-reload && systemctl restart prefect-server")
     journal = "journalctl -u prefect-server --no-pager"
     wait_until("the older server refuses", lambda: "Can't locate revision" in server.host.exec(journal), 120, every=2)
-    assert asked(server.host, "http://127.0.0.1:4200/api/health") == "000"
+    assert http_status(server.host, "http://127.0.0.1:4200/api/health") == "000"
 
     switch("roll back server", "etcd-flows")
     assert oldest < works(OLDER)

@@ -18,12 +18,12 @@ from tests.support.cli.cluster_cli import (
     main_pid,
 )
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.existing_clusters.adoption import LAYOUTS, SURE, VERSION, Adoption, Binaries
+from tests.support.existing_clusters.adoption import CONFIRM, LAYOUTS, VERSION, Adoption, Binaries
 
 CLIENT = "[Unit]\nRequires={unit}\nAfter={unit}\n[Service]\nExecStart=/bin/sleep infinity\n"
 
 
-def untouched(host: LabHost) -> tuple[list[str], tuple[str, str]]:
+def fingerprint_host(host: LabHost) -> tuple[list[str], tuple[str, str]]:
     """What a plan must not change. etcd writes to its data when it is asked for alarms: that goes through raft."""
     return [line for line in footprint(host).splitlines() if "/member/" not in line], main_pid(host)
 
@@ -31,7 +31,9 @@ def untouched(host: LabHost) -> tuple[list[str], tuple[str, str]]:
 @pytest.mark.parametrize(
     "tool", ["etcdadm", *(pytest.param(name, marks=pytest.mark.extended) for name in LAYOUTS)]
 )  # etcdadm's files are where ours are, so it has the most to put back
-def test_there_and_back(tool: str, lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries) -> None:
+def test_adoption_and_return_to_the_previous_setup_keep_members_and_data(
+    tool: str, lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries
+) -> None:
     adoption = Adoption.of(tool, make_product(), lab.fresh(3), etcd_binaries(VERSION))
     members = adoption.members()
     for host in adoption.hosts:
@@ -42,13 +44,13 @@ def test_there_and_back(tool: str, lab: Lab, make_product: MakeProduct, etcd_bin
     adoption.prepare()
     assert "adopt-cluster" in adoption.product.run("bootstrap-cluster").errors[0]["remedy"]
     with adoption.writing():
-        adoption.product.must("adopt-cluster", *SURE)
+        adoption.product.must("adopt-cluster", *CONFIRM)
     assert adoption.members() == members
     adoption.assert_ours()
     for host in adoption.hosts:
         host.exec("systemctl is-active client && systemctl restart client")
     etcdctl(adoption.hosts[0], "put kept ours")
-    adoption.product.must("destroy-cluster", *SURE)
+    adoption.product.must("destroy-cluster", *CONFIRM)
     assert f"set `existing: {adoption.unit}`" in adoption.product.run("check-cluster").json["headline"]
     assert [host.exec("systemctl is-active client") for host in adoption.hosts] == ["active\n"] * 3
     adoption.assert_theirs()
@@ -56,39 +58,39 @@ def test_there_and_back(tool: str, lab: Lab, make_product: MakeProduct, etcd_bin
 
 
 @pytest.mark.extended  # each of these flows has its own tests
-def test_an_adopted_cluster_is_like_our_own(lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries) -> None:
+def test_all_flows_work_on_an_adopted_cluster(lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries) -> None:
     """It was restored before, too. The previous setup gets the newest data, and only if it can open that."""
     adoption = Adoption.of("by hand", make_product(), lab.fresh(3), etcd_binaries(VERSION))
     product, first = adoption.product, adoption.hosts[0]
     product.must("snapshot-backup")
-    product.must("disaster-restore", "--snapshot", "latest", *SURE)
+    product.must("disaster-restore", "--snapshot", "latest", *CONFIRM)
     adoption.prepare()
-    product.must("adopt-cluster", *SURE)
+    product.must("adopt-cluster", *CONFIRM)
     adoption.set(existing=adoption.unit)
     assert "remove `existing`" in product.run("check-cluster").json["headline"]
     adoption.set(existing=None)
     product.must("renew-certificates", "--all")
-    product.must("replace-member", "etcd-02", *SURE)
+    product.must("replace-member", "etcd-02", *CONFIRM)
     assert adoption.hosts[1].exec(f"systemctl is-active {adoption.unit}") == "active\n"
     product.must("snapshot-backup")
-    product.must("disaster-restore", "--snapshot", "latest", *SURE)
+    product.must("disaster-restore", "--snapshot", "latest", *CONFIRM)
     first.power_cut()
     first.boot()
     adoption.theirs.wait(first)
     assert_settled(first)
     adoption.set(version=NEWEST_ETCD_VERSIONS["3.6"])
     product.must("upgrade-cluster")
-    (refused,) = product.run("destroy-cluster", *SURE).errors
+    (refused,) = product.run("destroy-cluster", *CONFIRM).errors
     assert f'set `version: "{VERSION}"`' in refused["remedy"], refused
     adoption.set(version=VERSION)
     product.must("upgrade-cluster", "--downgrade")
     etcdctl(first, "put kept newest")
     first.exec("mv /srv/bin/etcd /root/")
-    (refused,) = product.run("destroy-cluster", *SURE).errors
+    (refused,) = product.run("destroy-cluster", *CONFIRM).errors
     assert "would not start without /srv/bin/etcd" in refused["message"], refused
     assert_healthy(adoption.hosts)
     first.exec("mv /root/etcd /srv/bin/")
-    product.must("destroy-cluster", *SURE)
+    product.must("destroy-cluster", *CONFIRM)
     adoption.assert_theirs()
     assert adoption.theirs.value("kept") == ["newest"] * 3
 
@@ -99,17 +101,17 @@ def test_a_member_that_does_not_start_gets_its_setup_back(
 ) -> None:
     adoption = Adoption.of("Debian", make_product(), lab.fresh(3), etcd_binaries(VERSION))
     adoption.prepare()
-    before = [untouched(host) for host in adoption.hosts]
+    before = [fingerprint_host(host) for host in adoption.hosts]
     adoption.set(extra={"ETCD_MAX_TXN_OPS": "many"})
     adoption.product.must("adopt-cluster", "--plan")
-    assert [untouched(host) for host in adoption.hosts] == before
+    assert [fingerprint_host(host) for host in adoption.hosts] == before
     with adoption.writing():
-        (failed,) = adoption.product.run("adopt-cluster", *SURE).errors
+        (failed,) = adoption.product.run("adopt-cluster", *CONFIRM).errors
     assert "has its previous settings again and is healthy" in failed["state"], failed
     adoption.set(extra=None)
     assert [command.split()[1] for command in adoption.product.follow_advice()] == ["adopt-cluster"]
     adoption.assert_ours()
-    adoption.product.must("destroy-cluster", "--delete-data", *SURE)
+    adoption.product.must("destroy-cluster", "--delete-data", *CONFIRM)
     for host in adoption.hosts:
         assert host.exec_result("pidof etcd || systemctl is-enabled etcd || ls /var/lib/etcd/*").returncode != 0
         assert not leftovers(host)
@@ -121,13 +123,13 @@ def test_a_quorum_that_is_lost_in_the_middle_is_restored_in_the_previous_setup(
 ) -> None:
     adoption = Adoption.of("kubespray", make_product(), lab.fresh(3), etcd_binaries(VERSION))
     adoption.prepare()
-    assert adoption.product.run("adopt-cluster", *SURE, program=(*KILLED, "done/etcd-02/restart")).code < 0
+    assert adoption.product.run("adopt-cluster", *CONFIRM, program=(*KILLED, "done/etcd-02/restart")).code < 0
     adoption.theirs.wait(adoption.hosts[1])
     etcdctl(adoption.hosts[0], "put kept newest")
     for host in adoption.hosts[1:]:
         lose_data(host)
     command = adoption.product.run("check-cluster").json["command"]
-    assert {refused["command"] for refused in adoption.product.run("adopt-cluster", *SURE).errors} == {command}
+    assert {refused["command"] for refused in adoption.product.run("adopt-cluster", *CONFIRM).errors} == {command}
     assert adoption.product.type(command).code == 0
     adoption.set(existing=adoption.unit)
     adoption.product.follow_advice()

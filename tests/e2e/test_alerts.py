@@ -42,7 +42,10 @@ time.sleep(600)
 
 @pytest.fixture(scope="module")
 def site(lab: Lab, make_product: MakeProduct) -> Iterator[MonitoredCluster]:
-    with sinks.hook(monitored_cluster.HERE) as hook, monitored_cluster.site(lab, make_product, hook) as monitored:
+    with (
+        sinks.webhook_sink(monitored_cluster.LAB_GATEWAY) as hook,
+        monitored_cluster.monitored_lab_cluster(lab, make_product, hook) as monitored,
+    ):
         monitored.change(metrics={"scheme": "https", "detail": "extensive"})
         monitored.product.must("bootstrap-cluster")
         enable(monitored)
@@ -58,22 +61,22 @@ def enable(site: MonitoredCluster) -> None:
     site.watcher.exec("systemctl reload prometheus")
 
 
-def firing(site: MonitoredCluster, alert: str) -> set[str]:
+def firing_targets(site: MonitoredCluster, alert: str) -> set[str]:
     """Members and targets for which it fires; an empty name stands for the cluster."""
     label_sets = [row["metric"] for row in site.query(f'ALERTS{{alertname="{alert}", alertstate="firing"}}')]
     return {labels.get(name, "") for labels in label_sets for name in ("instance", "member")}
 
 
-def fires(site: MonitoredCluster, *alerts: str, member: str) -> None:
+def wait_until_firing(site: MonitoredCluster, *alerts: str, member: str) -> None:
     """Each of them, for this member."""
     for alert in alerts:
-        eventually(lambda alert=alert: member in firing(site, alert), f"{alert} fires")  # type: ignore[misc]
+        eventually(lambda alert=alert: member in firing_targets(site, alert), f"{alert} fires")  # type: ignore[misc]
 
 
-def ended(site: MonitoredCluster, *alerts: str) -> None:
+def wait_until_resolved(site: MonitoredCluster, *alerts: str) -> None:
     """None of them fires for anyone, and Prometheus has data of all members."""
     for alert in alerts:
-        eventually(lambda alert=alert: not firing(site, alert), f"{alert} is over")  # type: ignore[misc]
+        eventually(lambda alert=alert: not firing_targets(site, alert), f"{alert} is over")  # type: ignore[misc]
     eventually(lambda: len(site.query('up{job="etcd"} == 1')) == len(site.hosts), "that all members are scraped")
 
 
@@ -88,7 +91,7 @@ def writing(host: LabHost, clients: int) -> Iterator[None]:
         host.exec("systemctl stop load")
 
 
-def etcd_of(host: LabHost) -> int:
+def etcd_pid(host: LabHost) -> int:
     """Its process, as this machine counts."""
     (pid,) = (
         process.pid
@@ -102,7 +105,7 @@ def etcd_of(host: LabHost) -> int:
 def slow_syncs(host: LabHost) -> Iterator[None]:
     """Each sync of this etcd takes 0.6 s longer, until it is stopped, as on a disk that is worn out."""
     delay = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=600000"]
-    tracer = subprocess.Popen(["strace", "-f", "-qq", *delay, "-o", "/dev/null", "-p", str(etcd_of(host))])
+    tracer = subprocess.Popen(["strace", "-f", "-qq", *delay, "-o", "/dev/null", "-p", str(etcd_pid(host))])
     try:
         yield
     finally:
@@ -110,80 +113,80 @@ def slow_syncs(host: LabHost) -> Iterator[None]:
         tracer.wait()
 
 
-def test_a_slow_disk_is_exchanged(site: MonitoredCluster) -> None:
+def test_slow_disk_alerts_fire_until_the_disk_is_replaced(site: MonitoredCluster) -> None:
     """As docs/alerts.md says under EtcdSyncSlow."""
     host = site.hosts[0]
     slow = ("EtcdSyncSlow", "EtcdCommitSlow", "EtcdRequestsSlow", "EtcdProposalsPending")
     with slow_syncs(host):
         with writing(host, 12):
-            fires(site, *slow, member=host.name)
+            wait_until_firing(site, *slow, member=host.name)
         host.exec("systemctl stop etcd")
         host.small_disk(700)
         site.product.must("replace-member", host.name, "--confirm", "prod-a")
-    ended(site, *slow)
+    wait_until_resolved(site, *slow)
 
 
-def test_a_member_that_is_cut_off_has_no_leader(site: MonitoredCluster) -> None:
+def test_no_leader_alert_fires_while_a_member_is_cut_off(site: MonitoredCluster) -> None:
     alone, *others = site.hosts
     for other in others:
         alone.cut_from(other)
     with writing(alone, 4):
-        fires(site, "EtcdNoLeader", "EtcdProposalsFail", "EtcdRequestsFail", member=alone.name)
+        wait_until_firing(site, "EtcdNoLeader", "EtcdProposalsFail", "EtcdRequestsFail", member=alone.name)
     alone.reconnect()
-    ended(site, "EtcdNoLeader", "EtcdProposalsFail", "EtcdRequestsFail")
+    wait_until_resolved(site, "EtcdNoLeader", "EtcdProposalsFail", "EtcdRequestsFail")
 
 
-def test_members_that_freeze_and_members_that_are_killed(site: MonitoredCluster) -> None:
+def test_frozen_leaders_and_killed_members_fire_their_alerts(site: MonitoredCluster) -> None:
     """As virtual machines whose host is overloaded, and by the kernel when memory runs out."""
     for _ in range(5):
         leads = site.query('etcd_server_is_leader{cluster="prod-a"} == 1')[0]["metric"]["instance"]
         (leader,) = (host for host in site.hosts if host.name == leads)
         leader.exec("systemctl kill -s STOP etcd; sleep 3; systemctl kill -s CONT etcd; sleep 1")
-    fires(site, "EtcdLeaderChangesOften", member="")
+    wait_until_firing(site, "EtcdLeaderChangesOften", member="")
     host = site.hosts[0]
     for _ in range(4):
         host.exec("systemctl kill -s KILL etcd; sleep 8")
-    fires(site, "EtcdRestartsOften", member=host.name)
-    ended(site, "EtcdLeaderChangesOften", "EtcdRestartsOften")
+    wait_until_firing(site, "EtcdRestartsOften", member=host.name)
+    wait_until_resolved(site, "EtcdLeaderChangesOften", "EtcdRestartsOften")
 
 
-def test_connections_that_nobody_closes(site: MonitoredCluster) -> None:
+def test_leaked_connections_fire_the_file_descriptor_alert(site: MonitoredCluster) -> None:
     """``ss``, as docs/alerts.md has it, shows whose they are."""
     host = site.hosts[0]
     as_etcd = "setpriv --reuid etcd --regid etcd --clear-groups"
     host.exec(f"{as_etcd} prlimit --pid $(systemctl show -p MainPID --value etcd) --nofile=150")
     client = subprocess.Popen([sys.executable, "-c", _LEAK, host.address, str(host.root / "etc/etcd/pki")])
     try:
-        fires(site, "EtcdFewFileDescriptors", member=host.name)
+        wait_until_firing(site, "EtcdFewFileDescriptors", member=host.name)
         listed = host.exec("ss -tn state established '( sport = :2379 )'")
-        assert listed.count(monitored_cluster.HERE) >= 100, listed
+        assert listed.count(monitored_cluster.LAB_GATEWAY) >= 100, listed
     finally:
         client.kill()
         client.wait()
-    ended(site, "EtcdFewFileDescriptors")
+    wait_until_resolved(site, "EtcdFewFileDescriptors")
 
 
-def test_a_clock_is_off_and_nobody_looks(site: MonitoredCluster) -> None:
+def test_clock_drift_and_stale_checks_fire_their_alerts(site: MonitoredCluster) -> None:
     """All lab hosts share one clock, so the host's ``date`` is made to lie."""
     host = site.hosts[1]
     host.write("/usr/local/bin/date", '#!/bin/sh\nexec /usr/bin/date -d "40 seconds" "$@"\n', 0o755)
     site.product.run("check-cluster")
-    fires(site, "EtcdClockDrift", member=host.name)
-    fires(site, "EtcdFlowsStale", member=host.name)
+    wait_until_firing(site, "EtcdClockDrift", member=host.name)
+    wait_until_firing(site, "EtcdFlowsStale", member=host.name)
     host.exec("rm /usr/local/bin/date")
     site.product.must("check-cluster")
-    ended(site, "EtcdClockDrift", "EtcdFlowsStale")
+    wait_until_resolved(site, "EtcdClockDrift", "EtcdFlowsStale")
 
 
-def test_members_far_apart_get_longer_intervals(site: MonitoredCluster) -> None:
+def test_slow_peers_alert_ends_with_a_longer_heartbeat_interval(site: MonitoredCluster) -> None:
     """Those of docs/alerts.md; the alert tells the round trip."""
     for host in site.hosts:
         host.slow_network(90)
-    fires(site, "EtcdPeersSlow", member=site.hosts[0].name)
+    wait_until_firing(site, "EtcdPeersSlow", member=site.hosts[0].name)
     site.content["etcd"] |= {"heartbeat_ms": 300, "election_ms": 3000}
     site.product.write(site.content)
     site.product.must("bootstrap-cluster")
     enable(site)
-    ended(site, "EtcdPeersSlow")
+    wait_until_resolved(site, "EtcdPeersSlow")
     for host in site.hosts:
         host.fast_network()

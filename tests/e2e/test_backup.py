@@ -29,7 +29,7 @@ __all__ = ["running_s3"]
 
 
 @dataclass
-class Backed:
+class BackedUpCluster:
     """A cluster of three whose file names two stores."""
 
     product: ClusterCli
@@ -75,12 +75,12 @@ class Backed:
 
 
 @pytest.fixture(scope="module")
-def cluster(lab: Lab, make_product: MakeProduct, running_s3: S3Server) -> Backed:
+def cluster(lab: Lab, make_product: MakeProduct, running_s3: S3Server) -> BackedUpCluster:
     product, hosts = make_product(), lab.fresh(3)
     content = product.describe(hosts, ssh={"connect_timeout": 5})
     user = running_s3.owner
     product.environ |= {"KEY_ID": user.access_key, "KEY_SECRET": user.secret_key}
-    backed_up = Backed(product, hosts, running_s3, running_s3.make_bucket(), content)
+    backed_up = BackedUpCluster(product, hosts, running_s3, running_s3.make_bucket(), content)
     backed_up.describe()
     product.bootstrap()
     hosts[0].exec("head -c 900000 /dev/urandom | base64 -w0 >/tmp/value")
@@ -90,7 +90,7 @@ def cluster(lab: Lab, make_product: MakeProduct, running_s3: S3Server) -> Backed
 
 
 @pytest.fixture
-def backed(cluster: Backed) -> Iterator[Backed]:
+def backed(cluster: BackedUpCluster) -> Iterator[BackedUpCluster]:
     """With empty stores."""
     cluster.describe()
     yield cluster
@@ -107,7 +107,7 @@ def newest_revision(host: LabHost) -> int:
     return int(status["Status"]["header"]["revision"])
 
 
-def test_both_stores_hold_what_the_cluster_had(backed: Backed, tmp_path: Path) -> None:
+def test_both_stores_get_the_same_snapshot_of_the_current_revision(backed: BackedUpCluster, tmp_path: Path) -> None:
     pids = [main_pid(host) for host in backed.hosts]
     revision = newest_revision(backed.hosts[0])
     planned = backed.backup("--plan").json
@@ -131,7 +131,7 @@ def test_both_stores_hold_what_the_cluster_had(backed: Backed, tmp_path: Path) -
     assert all(host.exec("ls /var/lib/etcd-flows/lock 2>/dev/null; true") == "" for host in backed.hosts)
 
 
-def test_a_store_that_refuses_leaves_a_partial_backup_and_says_so(backed: Backed) -> None:
+def test_a_store_that_refuses_is_reported_as_a_partial_backup(backed: BackedUpCluster) -> None:
     result = backed.backup(code=1, KEY_SECRET="wrong-" + "x" * 34)
     assert result.json["partial"] is True
     assert list(result.json["failed"]) == ["offsite"]
@@ -144,7 +144,7 @@ def test_a_store_that_refuses_leaves_a_partial_backup_and_says_so(backed: Backed
     assert "FAILED: offsite" in text
 
 
-def test_a_clear_word_where_there_is_no_store(backed: Backed) -> None:
+def test_a_backup_without_a_store_is_an_input_error(backed: BackedUpCluster) -> None:
     backed.product.write({key: value for key, value in backed.content.items() if key != "snapshots"})
     result = backed.backup(code=2)
     assert "no store for snapshots is configured" in result.errors[0]["message"]

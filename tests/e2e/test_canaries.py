@@ -17,7 +17,15 @@ import pytest
 
 from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import CliResult, ClusterCli, assert_healthy
-from tests.support.leaks.canaries import SAMPLES, Canaries, Leak, WorkerSampler, on_disk, on_host, sampled
+from tests.support.leaks.canaries import (
+    SAMPLES,
+    Canaries,
+    Leak,
+    WorkerSampler,
+    find_leaks_on_disk,
+    find_leaks_on_host,
+    sample_host_processes,
+)
 from tests.support.prefect.server import PrefectServer
 
 PKI = "etc/etcd/pki"
@@ -86,7 +94,7 @@ class Operator:
         return self.product.run(*words, "--verbose", as_json=as_json, **options)
 
 
-def described(operator: Operator, hosts: list[LabHost]) -> None:
+def describe_cluster(operator: Operator, hosts: list[LabHost]) -> None:
     """Two members: one is entered with a password, the other with a key, through a bastion, and has a sudo password."""
     first, second, bastion = hosts
     login, passphrase = operator.env("login-password"), operator.env("key-passphrase")
@@ -109,7 +117,7 @@ def described(operator: Operator, hosts: list[LabHost]) -> None:
     operator.product.write(content)
 
 
-def keys_on(canaries: Canaries, host: LabHost) -> set[Leak]:
+def register_host_keys(canaries: Canaries, host: LabHost) -> set[Leak]:
     """From now on the host's private keys are canaries too. They belong where they are, and nowhere else."""
     places = set()
     for path in sorted((host.root / PKI).glob("*.key")):
@@ -120,15 +128,15 @@ def keys_on(canaries: Canaries, host: LabHost) -> set[Leak]:
 
 
 @pytest.mark.extended  # tests/component/test_serve.py looks for secrets too, without hosts
-def test_canaries(
+def test_no_secret_leaks_into_output_processes_journals_or_files(
     fresh_hosts: Callable[[int], list[LabHost]], visible_product: ClusterCli, prefect_server: PrefectServer
 ) -> None:
     product = visible_product
     hosts, canaries = fresh_hosts(3), Canaries()
     product.forked = False  # all that a run shows of itself in /proc is looked at
     operator = Operator(product, canaries)
-    described(operator, hosts)
-    with sampled(hosts), WorkerSampler() as worker:
+    describe_cluster(operator, hosts)
+    with sample_host_processes(hosts), WorkerSampler() as worker:
         wrong = operator.run("bootstrap-cluster", LOGIN_PASSWORD=canaries.new("wrong-password"))
         runs = [
             wrong,
@@ -145,7 +153,7 @@ def test_canaries(
     canaries.key("ca-key", ca_key, operator.values["file:secrets/ca-passphrase"])
     assert (product.state / "ca.key").stat().st_mode & 0o777 == 0o600
     canaries.key("operator-key", (product.state / "client.key").read_bytes())
-    places = {host.name: keys_on(canaries, host) for host in hosts}
+    places = {host.name: register_host_keys(canaries, host) for host in hosts}
     assert [len(keys) for keys in places.values()] == [5, 5, 0]
 
     for run in runs:
@@ -154,26 +162,29 @@ def test_canaries(
     for host in hosts:
         ours = host.exec_result(f"grep -aq 'etcd-flows-[0-9a-f]' {SAMPLES}").returncode == 0
         assert ours == (host in hosts[:2]), "the sampler saw our commands, of which there are none on the bastion"
-        assert on_host(canaries, host) == places[host.name]
-    assert on_disk(canaries, prefect_server.home) == set()
-    assert on_disk(canaries, product.directory) == {*home.values(), Leak("operator-key", "state/client.key", 0o600)}
+        assert find_leaks_on_host(canaries, host) == places[host.name]
+    assert find_leaks_on_disk(canaries, prefect_server.home) == set()
+    assert find_leaks_on_disk(canaries, product.directory) == {
+        *home.values(),
+        Leak("operator-key", "state/client.key", 0o600),
+    }
 
-    planted(operator, hosts[0], prefect_server)
+    assert_planted_leaks_are_found(operator, hosts[0], prefect_server)
 
 
-def planted(operator: Operator, host: LabHost, prefect_server: PrefectServer) -> None:
+def assert_planted_leaks_are_found(operator: Operator, host: LabHost, prefect_server: PrefectServer) -> None:
     """The hunt finds what is there: in a process, a journal, a file, Prefect's database."""
     word = operator.values
-    with sampled([host]), WorkerSampler() as worker:
+    with sample_host_processes([host]), WorkerSampler() as worker:
         host.exec("sh -c 'sleep 0.4; :' sh \"$(cat)\"", stdin=word["env:LOGIN_PASSWORD"])
         subprocess.run(["sh", "-c", "sleep 0.3; :", "sh", word["env:KEY_PASSPHRASE"]], check=True)
     host.exec("systemd-cat cat", stdin=word["file:secrets/jump-password"])
     host.write("/etc/leak", base64.b64encode(b"x" + word["file:secrets/ca-passphrase"].encode()).decode(), 0o644)
     operator.python(LEAKY_FLOW, word["block:sudo-password"])
-    leaks = on_host(operator.canaries, host)
+    leaks = find_leaks_on_host(operator.canaries, host)
     assert Leak("login-password", SAMPLES[1:], 0o644) in leaks
     assert Leak("jump-password", "the journal") in leaks
     assert Leak("ca-passphrase", "etc/leak", 0o644) in leaks
     assert Leak("key-passphrase", "a command line") in worker.leaks(operator.canaries)
-    in_database = {leak.secret for leak in on_disk(operator.canaries, prefect_server.home)}
+    in_database = {leak.secret for leak in find_leaks_on_disk(operator.canaries, prefect_server.home)}
     assert in_database == {"sudo-password"}

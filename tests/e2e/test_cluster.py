@@ -13,17 +13,17 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import (
-    OURS,
+    PRODUCT_PATHS,
     CliResult,
     ClusterCli,
     assert_healthy,
     assert_settled,
     cluster_id,
+    describe_tree,
     etcdctl,
     footprint,
     main_pid,
     timeline,
-    tree,
 )
 from tests.support.cli.fixtures import MakeProduct
 
@@ -37,27 +37,27 @@ KEYS = {
 
 
 @dataclass
-class Built:
+class BuiltCluster:
     product: ClusterCli
     hosts: list[LabHost]
     planned: CliResult
     bare: list[str]
     after_plan: list[str]
-    done: CliResult
+    result: CliResult
 
 
 @pytest.fixture(scope="module")
-def built(lab: Lab, make_product: MakeProduct) -> Built:
+def built(lab: Lab, make_product: MakeProduct) -> BuiltCluster:
     """Three hosts: first only planned for, then bootstrapped."""
     product, hosts = make_product(), lab.fresh(3)
     product.describe(hosts)
     bare = [footprint(host) for host in hosts]
     planned = product.bootstrap("--plan")
     after_plan = [footprint(host) for host in hosts]
-    return Built(product, hosts, planned, bare, after_plan, product.bootstrap())
+    return BuiltCluster(product, hosts, planned, bare, after_plan, product.bootstrap())
 
 
-def test_a_plan_changes_nothing_on_bare_hosts(built: Built) -> None:
+def test_a_plan_changes_nothing_on_bare_hosts(built: BuiltCluster) -> None:
     assert built.after_plan == built.bare
     answer = built.planned.json
     assert answer["ok"] is True
@@ -68,9 +68,9 @@ def test_a_plan_changes_nothing_on_bare_hosts(built: Built) -> None:
     assert phases["wait until the member is ready"] == {"gate"}
 
 
-def test_three_members_are_one_healthy_cluster(built: Built) -> None:
+def test_three_members_are_one_healthy_cluster(built: BuiltCluster) -> None:
     assert_healthy(built.hosts)
-    answer = built.done.json
+    answer = built.result.json
     assert (answer["ok"], answer["applied"]) == (True, True)
     assert [member["name"] for member in answer["members"]] == ["etcd-01", "etcd-02", "etcd-03"]
     assert {member["cluster_id"] for member in answer["members"]} == {cluster_id(host) for host in built.hosts}
@@ -80,7 +80,7 @@ def test_three_members_are_one_healthy_cluster(built: Built) -> None:
     assert uuid
 
 
-def test_etcd_runs_as_its_own_user_and_starts_at_boot(built: Built) -> None:
+def test_etcd_runs_as_its_own_user_and_starts_at_boot(built: BuiltCluster) -> None:
     for host in built.hosts:
         assert_settled(host)
         pid, restarts = main_pid(host)
@@ -88,7 +88,7 @@ def test_etcd_runs_as_its_own_user_and_starts_at_boot(built: Built) -> None:
         assert restarts == "0"
 
 
-def test_files_belong_to_whom_they_should(built: Built) -> None:
+def test_installed_files_have_the_expected_owners_and_modes(built: BuiltCluster) -> None:
     ownership = {f"/etc/etcd/pki/{name}.key": who for name, who in KEYS.items()}
     ownership |= {f"/etc/etcd/pki/{name}.crt": ("root:root", "644") for name in ("ca", *KEYS)}
     ownership |= {
@@ -107,17 +107,19 @@ def test_files_belong_to_whom_they_should(built: Built) -> None:
         assert host.exec("runuser -u nobody -- cat /etc/etcd/pki/server.key 2>&1; true").endswith("denied\n")
 
 
-def test_the_ca_key_stays_with_the_operator(built: Built) -> None:
+def test_the_ca_key_stays_with_the_operator(built: BuiltCluster) -> None:
     key = built.product.state / "ca.key"
     assert key.stat().st_mode & 0o777 == 0o600
     assert built.product.state.stat().st_mode & 0o777 == 0o700
     secret = key.read_text().splitlines()[1]
     for host in built.hosts:
         assert host.exec("find / -xdev -name 'ca.key*' -not -path '/proc/*'") == ""
-        assert host.exec_result(f"grep -rqsF {secret} {' '.join(OURS)} /root /home /tmp /var/tmp").returncode == 1
+        assert (
+            host.exec_result(f"grep -rqsF {secret} {' '.join(PRODUCT_PATHS)} /root /home /tmp /var/tmp").returncode == 1
+        )
 
 
-def test_metrics_answer_on_loopback_only(built: Built) -> None:
+def test_metrics_answer_on_loopback_only(built: BuiltCluster) -> None:
     for host in built.hosts:
         assert "etcd_server_has_leader 1" in host.exec("curl -sf http://127.0.0.1:2381/metrics")
         assert json.loads(host.exec("curl -sf http://127.0.0.1:2381/health"))["health"] == "true"
@@ -125,7 +127,7 @@ def test_metrics_answer_on_loopback_only(built: Built) -> None:
             assert host.exec_result(f"curl -sf -m 2 http://{address}:2381/metrics").returncode != 0
 
 
-def test_listening_only_where_told(built: Built) -> None:
+def test_etcd_listens_only_on_the_configured_addresses(built: BuiltCluster) -> None:
     for host in built.hosts:
         assert listening(host) == {
             f"{host.address}:2379",
@@ -140,7 +142,7 @@ def listening(host: LabHost) -> set[str]:
     return {line.split()[3] for line in host.exec("ss -Hltnp").splitlines() if '"etcd"' in line}
 
 
-def test_no_client_without_a_certificate(built: Built) -> None:
+def test_a_client_without_a_certificate_is_refused(built: BuiltCluster) -> None:
     host = built.hosts[0]
     ca = "--cacert /etc/etcd/pki/ca.crt"
     pair = "--cert /etc/etcd/pki/etcdctl-etcd-client.crt --key /etc/etcd/pki/etcdctl-etcd-client.key"
@@ -149,8 +151,8 @@ def test_no_client_without_a_certificate(built: Built) -> None:
     assert host.exec_result(f"curl -sf {ca} https://{host.address}:2380/version").returncode != 0
 
 
-def test_check_finds_nothing_wrong(built: Built) -> None:
-    before = [tree(host, "/etc", "/opt", "/usr/local", "/var/lib/etcd-flows") for host in built.hosts]
+def test_check_finds_nothing_wrong(built: BuiltCluster) -> None:
+    before = [describe_tree(host, "/etc", "/opt", "/usr/local", "/var/lib/etcd-flows") for host in built.hosts]
     answer = built.product.must("check-cluster").json
     assert (answer["ok"], answer["cluster"], answer["verdict"]) == (True, "prod-a", "warning"), "no store"
     assert {frozenset(finding) for finding in answer["findings"]} == {
@@ -159,20 +161,20 @@ def test_check_finds_nothing_wrong(built: Built) -> None:
     checks = {finding["check"] for finding in answer["findings"]}
     assert {"service", "disk", "clock", "leader", "version", "raft", "database", "membership", "alarms"} <= checks
     assert {"certificates", "drift", "latency", "data", "backups"} <= checks
-    assert [tree(host, "/etc", "/opt", "/usr/local", "/var/lib/etcd-flows") for host in built.hosts] == before
+    assert [describe_tree(host, "/etc", "/opt", "/usr/local", "/var/lib/etcd-flows") for host in built.hosts] == before
 
 
-def wrong(built: Built) -> list[dict[str, Any]]:
+def problem_findings(built: BuiltCluster) -> list[dict[str, Any]]:
     """What check-cluster finds that is not in order, except that there is no store."""
     findings: list[dict[str, Any]] = built.product.run("check-cluster").json["findings"]
     return [finding for finding in findings if finding["level"] != "ok" and finding["check"] != "backups"]
 
 
-def test_check_names_what_is_wrong(built: Built) -> None:
+def test_check_reports_a_stopped_member_a_wrong_mode_and_an_alarm(built: BuiltCluster) -> None:
     first, second, third = built.hosts
     second.exec("systemctl stop etcd")
     third.exec("chmod 644 /etc/etcd/pki/server.key")
-    findings = wrong(built)
+    findings = problem_findings(built)
     second.exec("systemctl start etcd")
     third.exec("chmod 640 /etc/etcd/pki/server.key")
     assert {finding["host"] for finding in findings if finding["level"] == "error"} == {second.name}
@@ -185,21 +187,21 @@ def test_check_names_what_is_wrong(built: Built) -> None:
         " --key /etc/etcd/pki/etcdctl-etcd-client.key https://127.0.0.1:2379/v3/maintenance/alarm"
         f' -d \'{{"action": 1, "memberID": "{member}", "alarm": 1}}\''
     )
-    (alarm,) = (finding for finding in wrong(built) if finding["check"] == "alarms")
+    (alarm,) = (finding for finding in problem_findings(built) if finding["check"] == "alarms")
     first.exec("etcdctl alarm disarm")
     assert "NOSPACE" in alarm["text"]
     assert "bootstrap-cluster" in alarm["remedy"]
 
 
-def test_a_second_run_does_nothing_at_all(built: Built) -> None:
+def test_a_second_run_does_nothing_at_all(built: BuiltCluster) -> None:
     paths = ("/etc", "/opt", "/usr/local", "/var/lib/etcd-flows")
-    files, pids = [tree(host, *paths) for host in built.hosts], [main_pid(host) for host in built.hosts]
+    files, pids = [describe_tree(host, *paths) for host in built.hosts], [main_pid(host) for host in built.hosts]
     revision = etcdctl(built.hosts[0], "endpoint status -w fields")
     answer = built.product.bootstrap().json
     assert answer["plan"]["empty"] is True
     assert answer["applied"] is False
     assert [member["name"] for member in answer["members"]] == ["etcd-01", "etcd-02", "etcd-03"]
-    assert [tree(host, *paths) for host in built.hosts] == files
+    assert [describe_tree(host, *paths) for host in built.hosts] == files
     assert [main_pid(host) for host in built.hosts] == pids
     line = '"Revision" :'
     now = etcdctl(built.hosts[0], "endpoint status -w fields")
@@ -208,14 +210,14 @@ def test_a_second_run_does_nothing_at_all(built: Built) -> None:
     ]
 
 
-def test_people_get_a_table(built: Built) -> None:
+def test_text_output_lists_all_endpoints(built: BuiltCluster) -> None:
     text = built.product.bootstrap(as_json=False).stdout
     assert "nothing to do" in text
     for host in built.hosts:
         assert f"https://{host.address}:2379" in text
 
 
-def test_all_members_at_once(built: Built) -> None:
+def test_logs_and_etcdctl_cover_all_members(built: BuiltCluster) -> None:
     """Their logs, and etcdctl on the operator's machine."""
     lines = built.product.must("logs", "--since", "1h").json["lines"]
     assert {line["member"] for line in lines} == {host.name for host in built.hosts}
@@ -227,7 +229,7 @@ def test_all_members_at_once(built: Built) -> None:
     assert output.count("is healthy") == 3
 
 
-def test_it_comes_back_by_itself_after_a_power_cut_of_all_hosts(built: Built) -> None:
+def test_the_cluster_recovers_from_a_power_cut_of_all_hosts(built: BuiltCluster) -> None:
     etcdctl(built.hosts[0], "put before-the-cut kept")
     identity = cluster_id(built.hosts[0])
     for host in built.hosts:
@@ -256,7 +258,7 @@ INSTALLED = (
 )
 
 
-def test_destroyed_and_built_again_and_destroyed_with_its_data(built: Built) -> None:
+def test_destroy_keeps_the_data_unless_asked_to_delete_it(built: BuiltCluster) -> None:
     """Data is only removed if told; until then, the next bootstrap finds it."""
     product, hosts = built.product, built.hosts
     for words in (("--delete-data",), ("--confirm", "prod-b")):

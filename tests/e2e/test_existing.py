@@ -19,17 +19,22 @@ from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import KILLED
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters import etcdadm, kubeadm, other_units
-from tests.support.existing_clusters.external_cluster import EMPTY, Theirs, files, init
+from tests.support.existing_clusters.external_cluster import (
+    LOSE_DATA,
+    ExternalCluster,
+    describe_files,
+    init_cluster_file,
+)
 
 VERSION = "3.5.36"
 
 
 @pytest.fixture(scope="module")
-def pods(lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]) -> Theirs:
+def pods(lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]) -> ExternalCluster:
     """kubeadm's stacked control plane."""
     product, hosts = make_product(), lab.fresh(3)
     kubeadm.control_plane(hosts, etcd_binaries(VERSION), VERSION)
-    return Theirs.found(product, hosts, kubeadm.CTL, "/etc/kubernetes")
+    return ExternalCluster.discover(product, hosts, kubeadm.CTL, "/etc/kubernetes")
 
 
 def control_planes(hosts: list[LabHost]) -> list[bool]:
@@ -37,17 +42,17 @@ def control_planes(hosts: list[LabHost]) -> list[bool]:
     return [host.exec_result("pidof -x kube-apiserver").returncode == 0 for host in hosts]
 
 
-def test_a_check_and_a_backup_write_nothing_on_the_hosts(pods: Theirs) -> None:
+def test_a_check_and_a_backup_write_nothing_on_the_hosts(pods: ExternalCluster) -> None:
     pods.etcdctl(pods.hosts[0], "put kept before")
     places = ("/etc", "/opt", "/usr/local", "/var/lib/etcd-flows")
-    before = [files(host, *places) for host in pods.hosts]
+    before = [describe_files(host, *places) for host in pods.hosts]
     pods.product.must("snapshot-backup")
     assert pods.product.bootstrap().json["applied"] is False
     pods.assert_as_before()
-    assert [files(host, *places) for host in pods.hosts] == before
+    assert [describe_files(host, *places) for host in pods.hosts] == before
 
 
-def test_a_restore_needs_no_decision(pods: Theirs) -> None:
+def test_a_restore_of_static_pods_needs_no_override(pods: ExternalCluster) -> None:
     pods.etcdctl(pods.hosts[0], "put kept after")
     # Calico's: its first 15 characters, which are all that the kernel keeps, are those of kube-controller-manager.
     pods.hosts[0].exec("cp /bin/sleep /root/kube-controllers && systemd-run /root/kube-controllers infinity")
@@ -62,7 +67,7 @@ def test_a_restore_needs_no_decision(pods: Theirs) -> None:
 
 
 @pytest.mark.extended  # like that of our own clusters
-def test_a_key_is_restored(pods: Theirs) -> None:
+def test_a_key_is_restored(pods: ExternalCluster) -> None:
     pods.etcdctl(pods.hosts[0], "put kept wrong")
     plan = pods.product.must("restore-keys", "--from", "latest", "--key", "kept", "--on-conflict", "overwrite").json
     pods.product.must("restore-keys", "--apply", plan["plan"], "--confirm", "prod-a")
@@ -70,28 +75,28 @@ def test_a_key_is_restored(pods: Theirs) -> None:
 
 
 def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
-    pods: Theirs, etcd_binaries: Callable[[str], Path]
+    pods: ExternalCluster, etcd_binaries: Callable[[str], Path]
 ) -> None:
     """An upgrade writes other manifests, one node after the other: to the same directory as always."""
     first, *others = pods.hosts
     programs = etcd_binaries(NEWEST_ETCD_VERSIONS["3.6"])
     kubeadm.upgrade(first, programs, NEWEST_ETCD_VERSIONS["3.6"])
-    pods.before[0] = files(first, *pods.setup)
+    pods.before[0] = describe_files(first, *pods.setup)
     pods.assert_as_before()
     for host in others:
         kubeadm.upgrade(host, programs, NEWEST_ETCD_VERSIONS["3.6"])
     first.power_cut()
     first.boot()
     pods.wait(first)
-    pods.before = [files(host, *pods.setup) for host in pods.hosts]
+    pods.before = [describe_files(host, *pods.setup) for host in pods.hosts]
     assert pods.value("kept") == ["before"] * 3
     pods.assert_as_before()
     pods.product.must("snapshot-backup")  # a backup of another version would need a decision
 
 
-def test_an_emptied_host_is_rebuilt(pods: Theirs) -> None:
+def test_an_emptied_host_is_rebuilt(pods: ExternalCluster) -> None:
     host = pods.hosts[2]
-    host.exec(EMPTY)
+    host.exec(LOSE_DATA)
     (command,) = pods.product.follow_advice()
     assert f"replace-member {pods.product.file} {host.name}" in command
     assert pods.value("kept") == ["before"] * 3
@@ -100,10 +105,10 @@ def test_an_emptied_host_is_rebuilt(pods: Theirs) -> None:
 
 @pytest.mark.extended  # like the replacement of members of our own
 @pytest.mark.parametrize("point", ["done/etcd-02/switch", "start/etcd-02/catch-up", "start/etcd-02/restart"])
-def test_an_interrupted_replacement_ends_with_the_advice(pods: Theirs, point: str) -> None:
+def test_following_the_advice_finishes_an_interrupted_replacement(pods: ExternalCluster, point: str) -> None:
     host = pods.hosts[1]
     before = pods.value("kept")
-    host.exec(EMPTY)
+    host.exec(LOSE_DATA)
     killed = pods.product.run("replace-member", host.name, "--confirm", "prod-a", program=(*KILLED, point))
     assert killed.code < 0, killed.output
     host.power_cut()
@@ -115,7 +120,7 @@ def test_an_interrupted_replacement_ends_with_the_advice(pods: Theirs, point: st
 
 @pytest.mark.extended  # like the restore of our own clusters
 @pytest.mark.parametrize("point", ["done/etcd-02/hold", "start/etcd-02/switch", "start/etcd-01/verify"])
-def test_an_interrupted_restore_ends_with_the_advice(pods: Theirs, point: str) -> None:
+def test_following_the_advice_finishes_an_interrupted_restore(pods: ExternalCluster, point: str) -> None:
     """No API server runs before the data is verified."""
     pods.etcdctl(pods.hosts[0], "put kept again")
     restore = ("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
@@ -130,7 +135,7 @@ def test_an_interrupted_restore_ends_with_the_advice(pods: Theirs, point: str) -
 
 
 @pytest.mark.extended  # like that of our own clusters
-def test_old_data_is_removed(pods: Theirs) -> None:
+def test_old_data_is_removed(pods: ExternalCluster) -> None:
     pods.product.must("snapshot-backup")
     pods.product.must("verify-snapshots")
     result = pods.product.must("prune-data-dirs", "--keep", "0", "--confirm", "prod-a")
@@ -141,7 +146,7 @@ def test_old_data_is_removed(pods: Theirs) -> None:
 
 
 @pytest.mark.extended  # like a restore after an interruption
-def test_a_total_loss(pods: Theirs) -> None:
+def test_static_pods_are_restored_after_a_total_loss(pods: ExternalCluster) -> None:
     """All data and all that etcd-flows has noted on the hosts is gone; the kubelet keeps starting etcd."""
     for host in pods.hosts:
         host.exec(
@@ -157,7 +162,7 @@ def test_a_total_loss(pods: Theirs) -> None:
 
 
 @pytest.mark.extended  # the next test has a unit that does not exist
-def test_a_host_that_kubeadm_has_to_set_up_again_is_refused(pods: Theirs) -> None:
+def test_a_host_that_kubeadm_has_to_set_up_again_is_refused(pods: ExternalCluster) -> None:
     host, path = pods.hosts[1], f"{kubeadm.MANIFESTS}/etcd.yaml"
     host.exec(f"mv {path} /root/; while kill $(pidof etcd); do sleep 1; done; find /var/lib/etcd -mindepth 1 -delete")
     (refused,) = pods.product.run("replace-member", host.name, "--confirm", "prod-a").errors
@@ -167,12 +172,12 @@ def test_a_host_that_kubeadm_has_to_set_up_again_is_refused(pods: Theirs) -> Non
 
 
 @pytest.mark.extended  # like the stacked one
-def test_the_external_etcd_of_kubeadm(
+def test_the_external_etcd_of_kubeadm_is_restored_without_changing_its_setup(
     lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
 ) -> None:
     hosts = lab.fresh(3)
     kubeadm.control_plane(hosts, etcd_binaries(VERSION), VERSION, stacked=False)
-    theirs = Theirs.found(make_product(), hosts, kubeadm.CTL, "/etc/kubernetes")
+    theirs = ExternalCluster.discover(make_product(), hosts, kubeadm.CTL, "/etc/kubernetes")
     theirs.etcdctl(hosts[0], "put kept before")
     theirs.product.must("snapshot-backup")
     theirs.etcdctl(hosts[0], "put kept after")
@@ -185,13 +190,13 @@ def test_the_external_etcd_of_kubeadm(
 @pytest.mark.parametrize(
     "layout", [other_units.KUBESPRAY, other_units.DEBIAN, other_units.BY_HAND], ids=["kubespray", "Debian", "by hand"]
 )
-def test_an_existing_unit(
+def test_an_existing_unit_is_restored_and_repaired_without_changing_its_setup(
     layout: other_units.Layout, lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
 ) -> None:
     """They differ in users, paths, certificates, flags and variables; Debian's enables no metrics."""
     hosts = lab.fresh(3)
-    other_units.cluster(layout, hosts, etcd_binaries(NEWEST_ETCD_VERSIONS["3.6"]))
-    theirs = Theirs.found(make_product(), hosts, layout.ctl, *layout.setup)
+    other_units.install_cluster(layout, hosts, etcd_binaries(NEWEST_ETCD_VERSIONS["3.6"]))
+    theirs = ExternalCluster.discover(make_product(), hosts, layout.ctl, *layout.setup)
     theirs.etcdctl(hosts[0], "put kept before")
     theirs.assert_as_before()
     theirs.product.must("snapshot-backup")
@@ -222,10 +227,10 @@ def test_nothing_is_planned_for_a_unit_that_init_describes(
     layouts = (other_units.KUBESPRAY, other_units.DEBIAN, other_units.BY_HAND)
     *others, last = hosts = lab.fresh(4)
     for layout, host in zip(layouts, others, strict=True):
-        other_units.cluster(layout, [host], programs)
+        other_units.install_cluster(layout, [host], programs)
     initial_members = [(last.name, last.address)]
-    for path, (content, mode) in etcdadm.files(
-        etcdadm.Authority(), *initial_members[0], initial_members, "token"
+    for path, (content, mode) in etcdadm.etcdadm_files(
+        etcdadm.EtcdadmAuthority(), *initial_members[0], initial_members, "token"
     ).items():
         last.write(path, content.decode(), mode)
     for name in ("etcd", "etcdctl"):
@@ -233,7 +238,7 @@ def test_nothing_is_planned_for_a_unit_that_init_describes(
     last.exec("systemctl enable --now etcd")
     for host in hosts:
         product = make_product()
-        init(product, [host])
+        init_cluster_file(product, [host])
         planned = product.must("bootstrap-cluster", "--plan").json
         assert not planned["plan"]["phases"], planned
     content = yaml.safe_load(product.file.read_text())
@@ -242,10 +247,10 @@ def test_nothing_is_planned_for_a_unit_that_init_describes(
     assert "there is no other.service" in refused["message"], refused
     product.write(content)
     ctl, setup = "/opt/bin/etcdctl.sh", ("/etc/etcd", etcdadm.UNIT_FILE, "/opt/bin")
-    theirs = Theirs(product, [last], ctl, setup, [files(last, *setup)])
+    theirs = ExternalCluster(product, [last], ctl, setup, [describe_files(last, *setup)])
     theirs.etcdctl(last, "put kept before")
     product.must("snapshot-backup")
     theirs.etcdctl(last, "put kept after")
     product.must("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
     assert theirs.value("kept") == ["before"]
-    assert files(last, *setup) == theirs.before[0]
+    assert describe_files(last, *setup) == theirs.before[0]

@@ -21,7 +21,7 @@ from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
-from tests.support.cli.cluster_cli import ClusterCli, footprint, tree
+from tests.support.cli.cluster_cli import ClusterCli, describe_tree, footprint
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.config import etcd_specs as specs
 
@@ -29,7 +29,7 @@ VERSION = releases.VERSIONS[0]
 
 
 @dataclass
-class Bare:
+class BareHosts:
     """Hosts on which nothing was ever done, for runs that must not do anything either."""
 
     product: ClusterCli
@@ -47,8 +47,8 @@ class Bare:
 
 
 @pytest.fixture(scope="module")
-def bare(lab: Lab, make_product: MakeProduct) -> Bare:
-    return Bare(make_product(), lab.fresh(2))
+def bare(lab: Lab, make_product: MakeProduct) -> BareHosts:
+    return BareHosts(make_product(), lab.fresh(2))
 
 
 # --- the release ------------------------------------------------------------------------------------------------------
@@ -59,7 +59,7 @@ def release(product: ClusterCli, tmp_path: Path, source: str, **more: str) -> di
     return {"version": VERSION, "release": {"source": source, "cache": str(tmp_path / "cache"), **more}}
 
 
-def test_a_wrong_checksum(bare: Bare, tmp_path: Path) -> None:
+def test_a_release_with_a_wrong_checksum_is_refused(bare: BareHosts, tmp_path: Path) -> None:
     source = str(bare.product.mirror)
     bare.product.describe(bare.hosts, etcd=release(bare.product, tmp_path, source, sha256="0" * 64))
     error = bare.refused(1)
@@ -77,13 +77,13 @@ def make_ca(directory: Path, *, days: int = 3650, ago: int = 0) -> bytes:
 
 
 @pytest.fixture
-def own_state(bare: Bare) -> Iterator[Path]:
+def own_state(bare: BareHosts) -> Iterator[Path]:
     """The operator's state directory, which is gone afterwards."""
     yield bare.product.state
     shutil.rmtree(bare.product.state, ignore_errors=True)
 
 
-def test_an_expired_ca(bare: Bare, own_state: Path) -> None:
+def test_an_expired_ca_is_refused(bare: BareHosts, own_state: Path) -> None:
     make_ca(own_state, days=30, ago=60)
     bare.product.describe(bare.hosts)
     error = bare.refused(1)
@@ -91,7 +91,7 @@ def test_an_expired_ca(bare: Bare, own_state: Path) -> None:
     assert error["remedy"]
 
 
-def test_a_host_with_a_ca_of_its_own(bare: Bare, own_state: Path, tmp_path: Path) -> None:
+def test_a_host_with_another_ca_is_refused(bare: BareHosts, own_state: Path, tmp_path: Path) -> None:
     make_ca(own_state)
     theirs = make_ca(tmp_path / "theirs")
     bare.hosts[1].write("/etc/etcd/pki/ca.crt", theirs.decode())
@@ -105,7 +105,7 @@ def test_a_host_with_a_ca_of_its_own(bare: Bare, own_state: Path, tmp_path: Path
 # --- the way to the hosts ---------------------------------------------------------------------------------------------
 
 
-def test_sudo_that_wants_a_terminal(bare: Bare) -> None:
+def test_sudo_with_requiretty_fails_and_the_remedy_works(bare: BareHosts) -> None:
     host = bare.hosts[1]
     host.add_user("modem", sudo="nopasswd")
     host.exec("sed -i '1i Defaults requiretty' /etc/sudoers && visudo -c")
@@ -136,7 +136,7 @@ def agent(lab: Lab, tmp_path: Path) -> Iterator[str]:
         process.wait(10)
 
 
-def test_a_key_that_only_the_agent_has(bare: Bare, agent: str) -> None:
+def test_a_key_from_the_ssh_agent_logs_in(bare: BareHosts, agent: str) -> None:
     content = bare.product.describe(bare.hosts)
     content["hosts"][0] = bare.hosts[0].ssh_spec(key=None)
     bare.product.write(content)
@@ -144,7 +144,7 @@ def test_a_key_that_only_the_agent_has(bare: Bare, agent: str) -> None:
     bare.product.bootstrap("--plan", SSH_AUTH_SOCK=agent)
 
 
-def test_a_user_who_may_not_become_root(bare: Bare) -> None:
+def test_a_user_without_sudo_is_refused(bare: BareHosts) -> None:
     host = bare.hosts[1]
     host.add_user("guest", sudo="none")
     content = bare.product.describe(bare.hosts)
@@ -156,26 +156,26 @@ def test_a_user_who_may_not_become_root(bare: Bare) -> None:
 # --- the hosts --------------------------------------------------------------------------------------------------------
 
 
-def test_data_that_is_not_this_clusters(bare: Bare) -> None:
+def test_foreign_data_is_refused_and_left_unchanged(bare: BareHosts) -> None:
     """Of an unknown etcd, and files that are not etcd's: not one byte is changed, on any host."""
     product, hosts = bare.product, bare.hosts
     product.describe(hosts)
     hosts[0].exec("mkdir -p /var/lib/etcd/member/snap /var/lib/etcd/member/wal; touch /var/lib/etcd/member/wal/0-0.wal")
     hosts[0].exec("head -c 100000 /dev/urandom >/var/lib/etcd/member/snap/db")
     hosts[1].write("/var/lib/etcd/customers.db", "precious\n")
-    before = [tree(host, "/var/lib/etcd") + footprint(host) for host in hosts]
+    before = [describe_tree(host, "/var/lib/etcd") + footprint(host) for host in hosts]
     for words in (("bootstrap-cluster",), ("destroy-cluster", "--confirm", "prod-a", "--delete-data")):
         result = product.run(*words)
         assert result.code == 3, result.output
         message_by_host = {error["host"]: error["message"] for error in result.errors}
         assert "unknown cluster" in message_by_host["etcd-01"]
         assert "customers.db" in message_by_host["etcd-02"]
-    assert [tree(host, "/var/lib/etcd") + footprint(host) for host in hosts] == before
+    assert [describe_tree(host, "/var/lib/etcd") + footprint(host) for host in hosts] == before
     for host in hosts:
         host.exec("rm -rf /var/lib/etcd")
 
 
-def test_a_wrong_cluster_file(bare: Bare) -> None:
+def test_all_problems_of_a_cluster_file_are_reported_without_its_secrets(bare: BareHosts) -> None:
     """Every problem at once, by line, before anything is contacted."""
     bare.product.file.write_text(
         "name: prod-a\nhosts:\n  - {name: etcd-01, address: 198.18.0.11}\n  - {name: etcd-01, adress: 198.18.0.12}\n"

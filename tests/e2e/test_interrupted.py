@@ -14,11 +14,11 @@ from tests.support.interruptions.injection import (
     KILLED,
     LOST,
     POWER,
-    Record,
+    RecordProperty,
     assert_converged,
     interrupt,
-    quiet,
-    shapes_of,
+    reference_installations,
+    wait_until_hosts_are_clean,
 )
 
 #: For each run on the same hosts, what is done to the first host, and to the second, that is in the middle of a step.
@@ -30,13 +30,15 @@ RUNS = (
 )
 
 
-def test_interrupted_again_and_again(lab: Lab, make_product: MakeProduct, record_property: Record) -> None:
-    shapes = shapes_of(make_product(), lab.fresh(3))
+def test_a_repeatedly_interrupted_bootstrap_converges(
+    lab: Lab, make_product: MakeProduct, record_property: RecordProperty
+) -> None:
+    shapes = reference_installations(make_product(), lab.fresh(3))
     product, hosts = make_product(), lab.fresh(3)
     product.describe(hosts)
     for points in RUNS:
         run = interrupt(product, hosts, [(f"in/*/{step}", kind) for step, kind in points])
-        assert run.done.code == (-signal.SIGKILL if points[-1][1] is KILLED else 1), run.done.output
+        assert run.result.code == (-signal.SIGKILL if points[-1][1] is KILLED else 1), run.result.output
         run.note(record_property, "interrupted again", 0)
-        quiet(run, hosts)
+        wait_until_hosts_are_clean(run, hosts)
     assert_converged(product.bootstrap(), hosts, shapes)

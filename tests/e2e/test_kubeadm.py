@@ -18,7 +18,7 @@ from tests.lab.system import outside, wait_until
 from tests.support.cli.cluster_cli import CLI, KILLED
 from tests.support.cli.docs_runner import ROOT, blocks
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.existing_clusters.external_cluster import EMPTY, Theirs, files
+from tests.support.existing_clusters.external_cluster import LOSE_DATA, ExternalCluster, describe_files
 from tests.support.skips import NOT_RUN
 
 # In `make test`, test_existing.py has a stand-in for the kubelet.
@@ -40,58 +40,58 @@ def first_release() -> Release:
 
 
 @pytest.fixture(scope="module")
-def nodes(lab: Lab, make_product: MakeProduct, first_release: Release) -> Theirs:
+def nodes(lab: Lab, make_product: MakeProduct, first_release: Release) -> ExternalCluster:
     hosts = lab.fresh(3, [kubernetes.NODE])
     kubernetes.control_plane(hosts, first_release)
-    return Theirs.found(make_product(), hosts, "", "/etc/kubernetes")
+    return ExternalCluster.discover(make_product(), hosts, "", "/etc/kubernetes")
 
 
-def ask(host: LabHost, command: str) -> str:
+def run_kubectl(host: LabHost, command: str) -> str:
     """kubectl with the host's own API server, as soon as that is ready."""
     kubectl = f"{KUBECTL} --server https://{host.address}:6443"
     return host.exec(f"until {kubectl} get --raw /readyz >&2; do sleep 1; done; {kubectl} {command}", timeout=400)
 
 
-def assert_works(nodes: Theirs) -> None:
+def assert_works(nodes: ExternalCluster) -> None:
     """Controllers, a scheduler and a kubelet run a pod; the setup is as kubeadm has left it."""
     first = nodes.hosts[0]
     for host in nodes.hosts:
-        assert ask(host, "get configmap kube-root-ca.crt")
-    name = ask(first, f"create deployment probe --image {kubernetes.PAUSE} -o name").strip()
-    ask(first, f"rollout status {name}")
-    ask(first, f"delete {name}")
+        assert run_kubectl(host, "get configmap kube-root-ca.crt")
+    name = run_kubectl(first, f"create deployment probe --image {kubernetes.PAUSE} -o name").strip()
+    run_kubectl(first, f"rollout status {name}")
+    run_kubectl(first, f"delete {name}")
     nodes.assert_as_before()
 
 
-def assert_restores(nodes: Theirs, name: str, restore: Callable[[], object]) -> None:
+def assert_restores(nodes: ExternalCluster, name: str, restore: Callable[[], object]) -> None:
     """Every API server shows what was there at a backup, and nothing later."""
     first = nodes.hosts[0]
-    ask(first, f"create configmap {name}-before")
+    run_kubectl(first, f"create configmap {name}-before")
     nodes.product.must("snapshot-backup")
-    ask(first, f"delete configmap {name}-before")
-    ask(first, f"create configmap {name}-after")
+    run_kubectl(first, f"delete configmap {name}-before")
+    run_kubectl(first, f"create configmap {name}-after")
     restore()
     for host in nodes.hosts:
-        config_maps = ask(host, "get configmaps -o name").split()
+        config_maps = run_kubectl(host, "get configmaps -o name").split()
         assert [config_map for config_map in config_maps if name in config_map] == [f"configmap/{name}-before"]
     assert_works(nodes)
 
 
-def shown(page: str, word: str) -> str:
+def documented_block(page: str, word: str) -> str:
     """The first block of a page that has this word."""
     return next(block.text for block in blocks((ROOT / "docs" / page).read_text()) if word in block.text)
 
 
-def test_the_documented_restore_without_ssh(nodes: Theirs, first_release: Release) -> None:
+def test_the_documented_restore_without_ssh_works(nodes: ExternalCluster, first_release: Release) -> None:
     def restore() -> None:
         product, page = nodes.product, "existing-clusters.md"
         product.must("fetch", "latest", "snapshot.db", program=(*CLI, "snapshots"))
         for host in nodes.hosts:
             shutil.copy(product.directory / "snapshot.db", host.root)
             shutil.copy(first_release.programs["etcdutl"], host.root / "usr/local/bin")
-            host.exec("bash -e", stdin=shown(page, "/root/stopped"))
+            host.exec("bash -e", stdin=documented_block(page, "/root/stopped"))
         for host in nodes.hosts:
-            command = shown(page, "etcdutl").replace("--name cp-1", f"--name {host.name}")
+            command = documented_block(page, "etcdutl").replace("--name cp-1", f"--name {host.name}")
             command = command.replace("urls https://10.0.0.21", f"urls https://{host.address}")
             host.exec(command.replace("cp-", "etcd-0").replace("10.0.0.2", "198.18.0.1"))
             host.exec("mv /root/stopped/etcd.yaml /etc/kubernetes/manifests")
@@ -102,28 +102,28 @@ def test_the_documented_restore_without_ssh(nodes: Theirs, first_release: Releas
     assert_restores(nodes, "by-hand", restore)
 
 
-def test_a_restore_runs_the_documented_hook_before_the_controllers(nodes: Theirs) -> None:
+def test_a_restore_runs_the_documented_hook_before_the_controllers(nodes: ExternalCluster) -> None:
     first, product = nodes.hosts[0], nodes.product
-    ask(first, f"create cronjob yearly --image {kubernetes.PAUSE} --schedule @yearly")
+    run_kubectl(first, f"create cronjob yearly --image {kubernetes.PAUSE} --schedule @yearly")
     content = yaml.safe_load(product.file.read_text())
-    hook = yaml.safe_load(shown("kubernetes.md", "mark-cron"))["restore"]["after_verification"][0]
+    hook = yaml.safe_load(documented_block("kubernetes.md", "mark-cron"))["restore"]["after_verification"][0]
     hook |= {"machine": first.name, "command": f'test -z "$(pidof kube-controller-manager)"\n{hook["command"]}'}
     product.write(content | {"restore": {"after_verification": [hook]}})
     assert_restores(nodes, "hooked", lambda: product.must(*RESTORE))
     product.write(content)
-    assert ask(first, "get cronjob yearly -o jsonpath={.status.lastScheduleTime}")
+    assert run_kubectl(first, "get cronjob yearly -o jsonpath={.status.lastScheduleTime}")
 
 
-def test_an_emptied_node_is_rebuilt(nodes: Theirs) -> None:
+def test_an_emptied_node_is_rebuilt(nodes: ExternalCluster) -> None:
     """The manifest of the first node lists no other member: its etcd forms a new cluster."""
     first = nodes.hosts[0]
-    first.exec(EMPTY)
+    first.exec(LOSE_DATA)
     (command,) = nodes.product.follow_advice()
     assert f"replace-member {nodes.product.file} {first.name}" in command
     assert_works(nodes)
 
 
-def test_a_restore_after_a_long_outage(nodes: Theirs) -> None:
+def test_a_restore_works_after_a_long_outage(nodes: ExternalCluster) -> None:
     """One kubelet has never reached an API server, and stops no pods; the others have all but given up on etcd."""
 
     def restore() -> None:
@@ -138,7 +138,7 @@ def test_a_restore_after_a_long_outage(nodes: Theirs) -> None:
     assert_restores(nodes, "outage", restore)
 
 
-def test_an_interrupted_restore_and_a_reboot_end_with_the_advice(nodes: Theirs) -> None:
+def test_following_the_advice_finishes_a_restore_after_a_kill_and_a_reboot(nodes: ExternalCluster) -> None:
     def restore() -> None:
         killed = nodes.product.run(*RESTORE, program=(*KILLED, "start/etcd-02/switch"))
         assert killed.code < 0, killed.output
@@ -158,10 +158,10 @@ def test_kubeadm_upgrades_a_restored_cluster_which_is_restored_again(
     """On a new cluster of one node, since each takes minutes."""
     (host,) = hosts = lab.fresh(1, [kubernetes.NODE])
     kubernetes.control_plane(hosts, first_release)
-    node = Theirs.found(make_product(), hosts, "", "/etc/kubernetes")
+    node = ExternalCluster.discover(make_product(), hosts, "", "/etc/kubernetes")
     assert_restores(node, "first", lambda: node.product.must(*RESTORE))
     kubernetes.upgrade(host, release("1.34.3", "3.6"))
-    node.before = [files(host, *node.setup)]
-    assert ask(host, "get configmap first-before")
+    node.before = [describe_files(host, *node.setup)]
+    assert run_kubectl(host, "get configmap first-before")
     assert_restores(node, "upgraded", lambda: node.product.must(*RESTORE))
     assert NEWEST_ETCD_VERSIONS["3.6"] in host.exec("/proc/$(pidof etcd)/exe --version")

@@ -14,9 +14,9 @@ from tests.support.cli.cluster_cli import (
     KILLED,
     RunningCluster,
     assert_healthy,
+    bootstrap_with_store,
     cluster_id,
     etcdctl,
-    form,
     leftovers,
     main_pid,
 )
@@ -29,7 +29,7 @@ FILL = "head -c 1000000 /dev/urandom | base64 -w0 | head -c 1000000 >/tmp/value;
 
 @pytest.fixture(scope="module")
 def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
-    return form(make_product(), lab.fresh(3), etcd={"quota": "64MiB"}, maintenance=COMMANDS)
+    return bootstrap_with_store(make_product(), lab.fresh(3), etcd={"quota": "64MiB"}, maintenance=COMMANDS)
 
 
 def test_settings_change_member_by_member(trio: RunningCluster) -> None:
@@ -71,7 +71,7 @@ def _metrics_are_shown_on_the_other_network(hosts: list[LabHost]) -> None:
         assert "etcd_server_has_leader 1" in host.exec("curl -sf http://127.0.0.1:2381/metrics")
 
 
-def test_a_bad_setting_stops_at_the_first_member_and_is_taken_back(trio: RunningCluster) -> None:
+def test_a_bad_setting_stops_at_the_first_member_and_is_rolled_back(trio: RunningCluster) -> None:
     hosts, good = trio.hosts, trio.product.file.read_text()
     paths = ("/etc/etcd/etcd.env", "/etc/systemd/system/etcd.service")
     contents = [[host.read(path) for path in paths] for host in hosts]
@@ -87,7 +87,7 @@ def test_a_bad_setting_stops_at_the_first_member_and_is_taken_back(trio: Running
     assert trio.product.bootstrap("--plan").json["plan"]["empty"]
 
 
-def test_defragmented_without_a_failed_write(trio: RunningCluster) -> None:
+def test_defragmentation_fails_no_write(trio: RunningCluster) -> None:
     product, hosts = trio.product, trio.hosts
     hosts[0].exec(FILL.format(40) + "etcdctl put fill/$n </tmp/value >/dev/null || exit 1; done")
     etcdctl(hosts[0], "del fill/ --prefix")

@@ -16,23 +16,23 @@ from tests.support.cli.cluster_cli import (
     RunningCluster,
     assert_healthy,
     assert_settled,
+    bootstrap_with_store,
     cluster_id,
     data_dir,
     etcdctl,
-    form,
     lose_data,
 )
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.etcd.background_writer import BackgroundWriter
 
-SURE = ("--confirm", "prod-a")
+CONFIRM = ("--confirm", "prod-a")
 
 
 @pytest.fixture(scope="module")
 def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     """Three members; there is a fourth host, which is no member yet."""
     hosts = lab.fresh(4)
-    trio = form(make_product(), hosts[:3], ssh={"connect_timeout": 3})
+    trio = bootstrap_with_store(make_product(), hosts[:3], ssh={"connect_timeout": 3})
     hosts[0].exec("for i in $(seq 50); do etcdctl put filler/$i $i; done >/dev/null")
     return trio
 
@@ -44,7 +44,7 @@ def writer(trio: RunningCluster) -> Iterator[BackgroundWriter]:
         yield writer
 
 
-def ids(host: LabHost) -> dict[str, str]:
+def member_ids(host: LabHost) -> dict[str, str]:
     """Member ids by name; all of them vote."""
     members = json.loads(etcdctl(host, "member list -w json"))["members"]
     assert not any(member.get("isLearner") for member in members)
@@ -55,7 +55,7 @@ def assert_rebuilt(trio: RunningCluster, host: LabHost, before: dict[str, str], 
     """A full member of the very same cluster with another id, which holds everything; nothing half-done is left."""
     assert_healthy(trio.hosts)
     assert cluster_id(host) == identity
-    after = ids(host)
+    after = member_ids(host)
     assert [name for name, member_id in after.items() if before.get(name) != member_id] == [host.name]
     assert sorted(after) == sorted(member.name for member in trio.hosts)
     assert '"Count" : 50\n' in etcdctl(host, "get filler/ --prefix --count-only -w fields")
@@ -63,18 +63,18 @@ def assert_rebuilt(trio: RunningCluster, host: LabHost, before: dict[str, str], 
     assert trio.product.bootstrap().json["plan"]["empty"]
 
 
-def test_a_follower_has_lost_its_data(trio: RunningCluster, writer: BackgroundWriter) -> None:
+def test_a_follower_without_data_is_rebuilt_despite_kills(trio: RunningCluster, writer: BackgroundWriter) -> None:
     """Everybody points the same way; killed in the middle, the same command ends it."""
     product, host = trio.product, trio.others(trio.leader())[0]
-    via, before, identity = trio.others(host)[0], ids(host), cluster_id(host)
+    via, before, identity = trio.others(host)[0], member_ids(host), cluster_id(host)
     lose_data(host)
     checked = product.run("check-cluster").json
     assert checked["headline"] == f"{host.name} has lost its data; the other members still serve clients."
     assert checked["command"].startswith(f"etcd-flows replace-member {product.file} {host.name}")
-    restore = product.run("disaster-restore", *SURE)
+    restore = product.run("disaster-restore", *CONFIRM)
     assert restore.code == 3, restore.output
     assert checked["command"] in restore.output
-    words = ("replace-member", host.name, *SURE)
+    words = ("replace-member", host.name, *CONFIRM)
     for point in (f"done/{via.name}/remove-{host.name}", f"done/{host.name}/start"):
         assert product.run(*words, program=(*KILLED, point)).code < 0
         assert host.name in product.run("check-cluster").json["command"]
@@ -83,10 +83,10 @@ def test_a_follower_has_lost_its_data(trio: RunningCluster, writer: BackgroundWr
     assert "is a healthy member" in product.must(*words).json["plan"]["notes"][0]
 
 
-def test_the_leaders_machine_is_swapped_for_a_bare_one(trio: RunningCluster) -> None:
+def test_the_leader_is_rebuilt_on_a_bare_machine(trio: RunningCluster) -> None:
     """Same name, same address, nothing on it: user, programs and certificates come first."""
     host = trio.leader()
-    before, identity = ids(host), cluster_id(host)
+    before, identity = member_ids(host), cluster_id(host)
     host.reset()
     host.boot()
     trio.product.describe(trio.hosts, snapshots=trio.product.snapshots, ssh={"connect_timeout": 3})  # its new host key
@@ -95,9 +95,9 @@ def test_the_leaders_machine_is_swapped_for_a_bare_one(trio: RunningCluster) -> 
     assert_rebuilt(trio, host, before, identity)
 
 
-def test_damaged_data_and_the_alarm(trio: RunningCluster) -> None:
+def test_a_corrupt_member_is_rebuilt_and_the_alarm_is_cleared(trio: RunningCluster) -> None:
     """A value is changed in a follower's file; etcd's periodic check finds it, and serves nobody until it is cured."""
-    product, before, identity = trio.product, ids(trio.hosts[0]), cluster_id(trio.hosts[0])
+    product, before, identity = trio.product, member_ids(trio.hosts[0]), cluster_id(trio.hosts[0])
     trio.change(corruption_checks=False, extra={"ETCD_CORRUPT_CHECK_TIME": "2s"})
     product.bootstrap()
     leader = trio.leader()
@@ -124,10 +124,10 @@ def renumber(host: LabHost, old: str, new: str) -> None:
     host.exec(f"ip address del {old}/24 dev eth0 && ip address add {new}/24 dev eth0")
 
 
-def test_an_address_changes(trio: RunningCluster) -> None:
+def test_a_member_keeps_its_id_when_its_address_changes(trio: RunningCluster) -> None:
     """The member keeps its data and its id."""
     product, host = trio.product, trio.hosts[1]
-    before, good = ids(host), product.file.read_text()
+    before, good = member_ids(host), product.file.read_text()
     content = yaml.safe_load(good)
     content["hosts"][1] |= {"address": "198.18.0.93", "ssh": {**content["hosts"][1]["ssh"], "address": host.address2}}
     product.write(content)
@@ -136,13 +136,13 @@ def test_an_address_changes(trio: RunningCluster) -> None:
     assert "198.18.0.93 is not an address of this host" in typo.output
     renumber(host, host.address, "198.18.0.93")
     product.bootstrap()
-    assert ids(trio.hosts[0]) == before
+    assert member_ids(trio.hosts[0]) == before
     assert "https://198.18.0.93:2380" in etcdctl(host, "member list")
     assert product.bootstrap().json["plan"]["empty"]
     renumber(host, "198.18.0.93", host.address)
     product.file.write_text(good)
     product.bootstrap()
-    assert ids(trio.hosts[0]) == before
+    assert member_ids(trio.hosts[0]) == before
     assert_healthy(trio.hosts)
 
 
@@ -155,13 +155,13 @@ def test_a_member_moves_to_another_host(trio: RunningCluster, writer: Background
     assert refused.code == 3, refused.output
     assert refused.errors[0]["remedy"] == f"etcd-flows add-member {product.file} {new.name} --confirm prod-a"
     assert product.run("add-member", new.name).code == 3, "not without the cluster's name"
-    assert product.run("add-member", new.name, *SURE, program=(*KILLED, f"done/etcd-01/add-{new.name}")).code < 0
+    assert product.run("add-member", new.name, *CONFIRM, program=(*KILLED, f"done/etcd-01/add-{new.name}")).code < 0
     product.follow_advice()
     assert_healthy(hosts)
     assert_settled(new)
     assert product.bootstrap().json["plan"]["empty"]
     writer.hosts = hosts[1:]
-    removed = product.must("remove-member", first.name, *SURE).json
+    removed = product.must("remove-member", first.name, *CONFIRM).json
     assert f"delete {first.name} from {product.file} (line" in removed["next"]
     assert first.exec("pidof etcd; systemctl is-enabled etcd 2>/dev/null; true") == ""
     assert first.exec("ls -d /var/lib/etcd/*/member"), "its data is kept"

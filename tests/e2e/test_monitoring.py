@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab.lab import Lab
-from tests.support.cli.cluster_cli import leftovers, tree
+from tests.support.cli.cluster_cli import describe_tree, leftovers
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.monitoring import monitored_cluster, sinks
 from tests.support.monitoring.monitored_cluster import (
@@ -31,17 +31,19 @@ CONFIG = ("/etc/prometheus", "/etc/alertmanager", "/etc/systemd/system", "/var/l
 
 @pytest.fixture(scope="module")
 def hook(lab: Lab) -> Iterator[WebhookSink]:
-    with sinks.hook(monitored_cluster.HERE) as running:
+    with sinks.webhook_sink(monitored_cluster.LAB_GATEWAY) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
 def site(lab: Lab, make_product: MakeProduct, hook: WebhookSink) -> Iterator[MonitoredCluster]:
-    with monitored_cluster.site(lab, make_product, hook) as monitored:
+    with monitored_cluster.monitored_lab_cluster(lab, make_product, hook) as monitored:
         yield monitored
 
 
-def test_set_up_from_tarballs_and_proven(site: MonitoredCluster, hook: WebhookSink) -> None:
+def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
+    site: MonitoredCluster, hook: WebhookSink
+) -> None:
     planned = site.product.must("enable-monitoring", "--plan").json["plan"]
     assert [phase["name"] for phase in planned["phases"]] == [
         "prepare the monitoring host",
@@ -62,7 +64,7 @@ def test_set_up_from_tarballs_and_proven(site: MonitoredCluster, hook: WebhookSi
     assert (event["routing_key"], event["payload"]["severity"]) == (PAGING_KEY, "info")
     assert hook.pages["/opsgenie/v2/alerts"][0]["priority"] == "P3"
     eventually(lambda: hook.alerts("EtcdWatchdog", "firing"), "the heartbeat")
-    (mail,) = site.mail.got
+    (mail,) = site.mail.received
     assert (mail.to, mail.sender, mail.encrypted) == (["oncall@example.com"], "etcd@example.com", True)
     assert "EtcdFlowsTest" in mail.subject
     assert "test alert from etcd-flows to mail; nothing is wrong with prod-a" in mail.text
@@ -84,7 +86,7 @@ def test_a_paused_cluster_has_one_silence(site: MonitoredCluster, prefect_server
     assert json.loads(site.watcher.exec(f"$(echo /opt/etcd-flows/alertmanager-*/amtool) {query}")) == []
 
 
-def test_each_secret_is_in_closed_files_only(site: MonitoredCluster) -> None:
+def test_secrets_are_only_in_files_that_others_cannot_read(site: MonitoredCluster) -> None:
     for secret, receivers in ((TOKEN, 2), (SLACK_KEY, 1), (PAGING_KEY, 2), (site.mail.password, 1)):
         words = f"grep -rl {secret} /etc /var/lib/etcd-flows /opt/etcd-flows 2>/dev/null; true"
         paths = site.watcher.exec(words).split()
@@ -115,14 +117,14 @@ def test_members_answer_the_monitoring_host_and_nobody_without_a_certificate(sit
 
 
 def test_a_rerun_has_nothing_to_do(site: MonitoredCluster) -> None:
-    before, pids = tree(site.watcher, *CONFIG), site.pids()
+    before, pids = describe_tree(site.watcher, *CONFIG), site.pids()
     result = site.enable()
     assert result.json["plan"]["empty"] is True
-    assert tree(site.watcher, *CONFIG) == before
+    assert describe_tree(site.watcher, *CONFIG) == before
     assert site.pids() == pids
 
 
-def test_what_the_flows_know_reaches_prometheus(site: MonitoredCluster) -> None:
+def test_metrics_of_the_flows_reach_prometheus(site: MonitoredCluster) -> None:
     """check-cluster writes it on the monitoring host over SSH, where node_exporter reads it."""
     site.product.must("snapshot-backup")
     checked = site.product.must("check-cluster").json
@@ -143,25 +145,25 @@ def test_another_node_exporter_on_the_port_is_named_before_anything_changes(site
     theirs = "$(echo /opt/etcd-flows/node_exporter-*/node_exporter) --web.listen-address=:9111"
     site.watcher.exec(f"systemd-run -q --unit theirs {theirs}")
     eventually(lambda: site.watcher.exec_result("curl -sf 127.0.0.1:9111/metrics").returncode == 0, "that it listens")
-    ours, before = site.content["monitoring"]["node_exporter"], tree(site.watcher, *CONFIG)
+    ours, before = site.content["monitoring"]["node_exporter"], describe_tree(site.watcher, *CONFIG)
     site.change(node_exporter={**ours, "port": 9111})
     refused = site.enable(code=3)
     assert "port 9111, for node_exporter, is in use by node_exporter (pid " in refused.errors[0]["message"]
     assert "systemctl disable --now theirs.service" in refused.errors[0]["remedy"]
-    assert tree(site.watcher, *CONFIG) == before
+    assert describe_tree(site.watcher, *CONFIG) == before
     site.change(node_exporter=ours)
     site.watcher.exec("systemctl stop theirs")
 
 
 def test_a_prometheus_that_is_down_is_noticed(site: MonitoredCluster) -> None:
-    def seen() -> str:
+    def monitoring_finding() -> str:
         checks = site.product.run("check-cluster").json["findings"]
         return next(str(check["text"]) for check in checks if check["check"] == "monitoring")
 
     site.watcher.exec("systemctl stop prometheus")
-    assert "Prometheus does not respond" in seen()
+    assert "Prometheus does not respond" in monitoring_finding()
     site.watcher.exec("systemctl start prometheus")
-    eventually(lambda: seen() == "Prometheus has metrics from all members", "that it is back")
+    eventually(lambda: monitoring_finding() == "Prometheus has metrics from all members", "that it is back")
 
 
 def test_a_cluster_that_never_ran_pages_nobody(
@@ -169,13 +171,13 @@ def test_a_cluster_that_never_ran_pages_nobody(
 ) -> None:
     keys = {name: site.content["monitoring"][name] for name in ("prometheus", "alertmanager", "node_exporter")}
     receivers = [{"name": "oncall", "webhook": {"url": f"{hook.url}/other"}}]
-    other, before = make_product(), tree(site.watcher, *CONFIG)
+    other, before = make_product(), describe_tree(site.watcher, *CONFIG)
     monitoring = {"host": {"machine": site.watcher.name}, "receivers": receivers, **keys}
     other.describe([site.watcher], name="prod-c", monitoring=monitoring)
     refused = other.run("enable-monitoring")
     assert refused.code == 3, refused.output
     assert "no member of prod-c responds" in refused.errors[0]["message"]
-    assert tree(site.watcher, *CONFIG) == before
+    assert describe_tree(site.watcher, *CONFIG) == before
 
 
 @pytest.mark.parametrize("verb", ["bootstrap-cluster", pytest.param("replace-member", marks=pytest.mark.extended)])
@@ -197,11 +199,11 @@ def test_targets_follow_a_member_that_moved(site: MonitoredCluster, verb: str) -
     assert site.enable().json["plan"]["empty"] is True
 
 
-def test_a_member_that_dies_is_told_and_so_is_its_return(site: MonitoredCluster, hook: WebhookSink) -> None:
+def test_member_down_and_quorum_alerts_fire_and_resolve(site: MonitoredCluster, hook: WebhookSink) -> None:
     """And while a second one takes the quorum away, that is told, and no longer who else is down."""
     first, second = site.hosts[1:]
     first.power_cut()
-    eventually(lambda: site.told("EtcdMemberDown", "firing", member=first.name), "that a member is down")
+    eventually(lambda: site.was_notified("EtcdMemberDown", "firing", member=first.name), "that a member is down")
     eventually(lambda: hook.alerts("TeamMemberGone", "firing"), "the team's own alert")
     result = site.enable(code=1)
     assert result.json["plan"]["empty"] is True, "a member that is down is no reason to change anything"
@@ -215,9 +217,9 @@ def test_a_member_that_dies_is_told_and_so_is_its_return(site: MonitoredCluster,
     site.watcher.exec(f"rm {pending}")
 
     second.exec("systemctl stop etcd")
-    eventually(lambda: site.told("EtcdQuorumLost", "firing"), "that the quorum is lost")
+    eventually(lambda: site.was_notified("EtcdQuorumLost", "firing"), "that the quorum is lost")
     silent = {first.name: "suppressed", second.name: "suppressed"}
-    eventually(lambda: site.known("EtcdMemberDown") == silent, "that it silences what follows from it")
+    eventually(lambda: site.alert_states("EtcdMemberDown") == silent, "that it silences what follows from it")
     # As short as alerts wait here, it may have been told before the last member noticed that it has no leader.
     notification_count = len(hook.alerts("EtcdMemberDown", "firing"))
     time.sleep(4)  # four times as long as more alerts of a group wait
@@ -226,18 +228,18 @@ def test_a_member_that_dies_is_told_and_so_is_its_return(site: MonitoredCluster,
     second.exec("systemctl start --no-block etcd")
     first.boot()
     for alert in ("EtcdQuorumLost", "EtcdMemberDown"):
-        eventually(lambda alert=alert: site.told(alert, "resolved"), f"that {alert} is over")  # type: ignore[misc]
+        eventually(lambda alert=alert: site.was_notified(alert, "resolved"), f"that {alert} is over")  # type: ignore[misc]
     eventually(lambda: hook.alerts("TeamMemberGone", "resolved"), "that the team's alert is over")
 
 
-def test_an_old_backup_is_told_until_there_is_a_new_one(site: MonitoredCluster) -> None:
+def test_old_backup_alert_fires_until_there_is_a_new_backup(site: MonitoredCluster) -> None:
     """The last one was made some tests ago, and may be half a minute old."""
-    eventually(lambda: site.told("EtcdBackupTooOld", "firing", store="local"), "that the backup is old")
+    eventually(lambda: site.was_notified("EtcdBackupTooOld", "firing", store="local"), "that the backup is old")
     site.product.must("snapshot-backup")
-    eventually(lambda: site.told("EtcdBackupTooOld", "resolved", store="local"), "that there is a new one")
+    eventually(lambda: site.was_notified("EtcdBackupTooOld", "resolved", store="local"), "that there is a new one")
 
 
-def test_the_last_cluster_takes_the_programs_with_it(site: MonitoredCluster) -> None:
+def test_removing_the_last_cluster_uninstalls_the_programs(site: MonitoredCluster) -> None:
     """What they have gathered stays."""
     planned = site.product.must("enable-monitoring", "--remove", "--plan").json["plan"]
     assert [phase["name"] for phase in planned["phases"]] == [f"stop monitoring prod-a on {site.watcher.address}"]

@@ -63,13 +63,13 @@ def packages() -> Path:
     return place
 
 
-def run(*words: str, **options: Any) -> subprocess.Popen[str]:
+def start_system_python(*words: str, **options: Any) -> subprocess.Popen[str]:
     """Start the system's Python with these packages."""
     environ = {**os.environ, "PYTHONPATH": str(CACHE / "patroni")}
     return subprocess.Popen(["/usr/bin/python3", *words], env=environ, text=True, **options)
 
 
-class Pair:
+class PatroniPair:
     """Two PostgreSQL servers, and a Patroni for each, which can be stopped without its server."""
 
     def __init__(self, base: Path) -> None:
@@ -106,7 +106,7 @@ class Pair:
         home = self.base / name
         with (self.base / f"{name}.log").open("ab") as log:
             words = ("-m", "patroni", str(home / "patroni.yml"))
-            self.running[name] = run(*words, stdout=log, stderr=log, cwd=home, **NOBODY)
+            self.running[name] = start_system_python(*words, stdout=log, stderr=log, cwd=home, **NOBODY)
 
     def start_both(self) -> None:
         """Start them, the primary's first."""
@@ -149,11 +149,11 @@ class Pair:
 
 
 @contextmanager
-def pair(etcd3: dict[str, str]) -> Iterator[Pair]:
+def pair(etcd3: dict[str, str]) -> Iterator[PatroniPair]:
     """Both, as long as the block runs; what they logged is shown if it fails."""
     base = Path(tempfile.mkdtemp(prefix="efl-patroni-"))
     base.chmod(0o755)
-    patroni = Pair(base)
+    patroni = PatroniPair(base)
     try:
         for name in PORTS:
             patroni.configure(name, etcd3)
@@ -166,19 +166,19 @@ def pair(etcd3: dict[str, str]) -> Iterator[Pair]:
         patroni.close()
 
 
-def test_patroni_notices_nothing(lab: Lab, make_product: MakeProduct) -> None:
+def test_no_patroni_transaction_fails_during_maintenance_and_a_restore(lab: Lab, make_product: MakeProduct) -> None:
     outside(packages)
     product, hosts = make_product(), lab.fresh(4)
     product.describe(hosts[:3])
     product.bootstrap()
     keys = Path(tempfile.mkdtemp(prefix="efl-keys-"))
     try:
-        log_in(product, keys)
+        issue_client_certificate(product, keys)
         places = ",".join(f"{host.address}:2379" for host in hosts[:3])
         files = {"cacert": str(keys / "ca.crt"), "cert": str(keys / "patroni.crt"), "key": str(keys / "patroni.key")}
         with pair({"hosts": places, "protocol": "https", **files}) as postgres:
-            writer = run("-c", WRITER, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            work_on(product, hosts, keys)
+            writer = start_system_python("-c", WRITER, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            run_all_maintenance(product, hosts, keys)
             assert postgres.healthy()
             restore(product, hosts[1:], postgres)
             summary = json.loads(writer.communicate("end\n", timeout=60)[0])
@@ -189,7 +189,7 @@ def test_patroni_notices_nothing(lab: Lab, make_product: MakeProduct) -> None:
         shutil.rmtree(keys)
 
 
-def restore(product: ClusterCli, hosts: list[LabHost], postgres: Pair) -> None:
+def restore(product: ClusterCli, hosts: list[LabHost], postgres: PatroniPair) -> None:
     """As docs/patroni.md says."""
     snapshot = fetch_snapshot(hosts[0], product.directory)
     postgres.ask("config", change={"pause": True})
@@ -200,14 +200,14 @@ def restore(product: ClusterCli, hosts: list[LabHost], postgres: Pair) -> None:
     postgres.start_both()
 
 
-def log_in(product: ClusterCli, keys: Path) -> None:
+def issue_client_certificate(product: ClusterCli, keys: Path) -> None:
     """Give Patroni a new certificate, and the CAs of now."""
     product.must("client-certificate", "patroni", "--for", "patroni", "--dir", str(keys))
     for path in (keys, *keys.iterdir()):
         shutil.chown(path, "nobody", "nogroup")
 
 
-def work_on(product: ClusterCli, hosts: list[LabHost], keys: Path) -> None:
+def run_all_maintenance(product: ClusterCli, hosts: list[LabHost], keys: Path) -> None:
     """All that is done to a cluster while it serves."""
     sure = ("--confirm", "prod-a")
     product.describe(hosts)
@@ -221,6 +221,6 @@ def work_on(product: ClusterCli, hosts: list[LabHost], keys: Path) -> None:
     product.must("renew-certificates", "--all")
     for stage in ("trust", "issue", "retire"):
         product.must("rotate-ca", "--stage", stage, *sure)
-        log_in(product, keys)
+        issue_client_certificate(product, keys)
         time.sleep(3)
     assert_healthy(hosts[1:])

@@ -11,11 +11,11 @@ import pytest
 
 from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
-from tests.support.prefect.server import PrefectServer, ask
+from tests.support.prefect.server import PrefectServer, query_api
 
 
 @pytest.mark.extended  # tests/component/test_without_prefect.py
-def test_with_and_without_a_server(
+def test_flows_work_with_a_live_a_dead_and_no_prefect_server(
     fresh_hosts: Callable[[int], list[LabHost]], product: ClusterCli, prefect_server: PrefectServer
 ) -> None:
     (host,) = fresh_hosts(1)
@@ -25,7 +25,7 @@ def test_with_and_without_a_server(
 
     recorded = product.bootstrap("--plan", program=(program,))
     assert "this run will not be visible" not in recorded.stderr
-    artifacts = ask(prefect_server, "/artifacts/filter", {"artifacts": {"key": {"like_": "recorded-7"}}})
+    artifacts = query_api(prefect_server, "/artifacts/filter", {"artifacts": {"key": {"like_": "recorded-7"}}})
     by_key = {artifact["key"]: str(artifact["data"]) for artifact in artifacts}
     assert set(by_key) == {"recorded-7-bootstrap-cluster-plan", "recorded-7-preflight"}
     assert "198.18.0.11" in by_key["recorded-7-bootstrap-cluster-plan"]
@@ -40,7 +40,7 @@ def test_with_and_without_a_server(
     assert "http://127.0.0.1:9/api does not respond" in dead.stderr
     assert dead.json["verdict"] == "warning", "there is no store"
 
-    flows = ask(prefect_server, "/flow_runs/filter", {"flow_runs": {"name": {"like_": "plan to set up"}}})
+    flows = query_api(prefect_server, "/flow_runs/filter", {"flow_runs": {"name": {"like_": "plan to set up"}}})
     ours = [run for run in flows if run["parameters"]["cluster"] == str(product.file)]
     assert [(run["state_type"], run["name"]) for run in ours] == [("COMPLETED", f"plan to set up {product.file.stem}")]
     assert url == prefect_server.url

@@ -17,7 +17,7 @@ from tests.support.cli.fixtures import MakeProduct
 from tests.support.prefect.server import PrefectServer
 
 Fresh = Callable[[int], list[LabHost]]
-Found = dict[str, Any]
+FindingJson = dict[str, Any]
 _TRACES = """systemctl list-units --all --no-legend 'etcd-flows*'
 find / /run /tmp -xdev -name '*etcd-flows-preflight*'
 ss -Hltn '( sport >= 2379 and sport <= 2381 )'
@@ -29,13 +29,13 @@ def traces(host: LabHost) -> str:
     return host.exec(_TRACES)
 
 
-def found(result: CliResult, check: str, *levels: str) -> list[Found]:
+def findings_of(result: CliResult, check: str, *levels: str) -> list[FindingJson]:
     """The findings of one check; only those of certain levels, if told."""
     findings = result.json["findings"]
     return [f for f in findings if f["check"] == check and (not levels or f["level"] in levels)]
 
 
-def test_bare_hosts_are_ready_and_stay_as_they_are(fresh_hosts: Fresh, product: ClusterCli) -> None:
+def test_bare_hosts_pass_and_stay_unchanged(fresh_hosts: Fresh, product: ClusterCli) -> None:
     hosts = fresh_hosts(3)
     product.describe(hosts)
     wrong = product.run("bootstrap-cluster", "--waive", "disk-sped")
@@ -48,15 +48,15 @@ def test_bare_hosts_are_ready_and_stay_as_they_are(fresh_hosts: Fresh, product: 
     result = product.must("preflight-cluster")
     assert [footprint(host) for host in hosts] == before
     assert [traces(host) for host in hosts] == ["", "", ""]
-    assert found(result, "connectivity", "warning", "error") == []
-    assert sorted(f["host"] for f in found(result, "connectivity")) == [host.name for host in hosts]
-    assert all("2 other members, in " in finding["text"] for finding in found(result, "connectivity"))
-    assert all("fsync p99 " in finding["text"] for finding in found(result, "disk-speed"))
-    assert found(result, "ports", "ok")[0]["text"] == "2379, 2380, 2381: free"
+    assert findings_of(result, "connectivity", "warning", "error") == []
+    assert sorted(f["host"] for f in findings_of(result, "connectivity")) == [host.name for host in hosts]
+    assert all("2 other members, in " in finding["text"] for finding in findings_of(result, "connectivity"))
+    assert all("fsync p99 " in finding["text"] for finding in findings_of(result, "disk-speed"))
+    assert findings_of(result, "ports", "ok")[0]["text"] == "2379, 2380, 2381: free"
     assert "(" not in str({finding["check"] for finding in result.json["findings"]})
 
 
-class Waived:
+class WaivedBootstrap:
     """Three hosts with two faults, bootstrapped in spite of one of them."""
 
     def __init__(self, product: ClusterCli, hosts: list[LabHost]) -> None:
@@ -71,17 +71,17 @@ class Waived:
         self.half = product.run("bootstrap-cluster", "--waive", "disk-space")
         self.after = [footprint(host) for host in hosts]
         hosts[2].exec("systemctl stop squatter")
-        self.done = product.bootstrap("--waive", "disk-space")
+        self.result = product.bootstrap("--waive", "disk-space")
 
 
 @pytest.fixture(scope="module")
-def waived(lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer) -> Waived:
+def waived(lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer) -> WaivedBootstrap:
     product = make_product()
     product.environ["PREFECT_API_URL"] = prefect_server.url
-    return Waived(product, lab.fresh(3))
+    return WaivedBootstrap(product, lab.fresh(3))
 
 
-def test_two_errors_are_told_at_once_and_nothing_is_changed(waived: Waived) -> None:
+def test_two_errors_are_reported_together_and_nothing_is_changed(waived: WaivedBootstrap) -> None:
     assert waived.refused.code == 3
     message_by_host = {error["host"]: error["message"].partition(":")[0] for error in waived.refused.errors}
     assert message_by_host == {"etcd-01": "disk-space", "etcd-03": "ports"}
@@ -91,19 +91,21 @@ def test_two_errors_are_told_at_once_and_nothing_is_changed(waived: Waived) -> N
     assert {tuple(line[:3]) for line in table} >= {("error", "disk-space", "etcd-01"), ("error", "ports", "etcd-03")}
 
 
-def test_a_plan_tells_them_too(waived: Waived) -> None:
+def test_a_plan_reports_preflight_errors(waived: WaivedBootstrap) -> None:
     assert waived.planned.code == 3
     assert "prepare the hosts" in waived.planned.stdout
     assert "would be refused" in waived.planned.stdout
     assert "[::]:2379 is in use" in waived.planned.stderr
 
 
-def test_a_waiver_lets_it_go_on_and_is_kept(waived: Waived, prefect_server: PrefectServer) -> None:
+def test_a_waiver_lets_the_bootstrap_continue_and_is_recorded(
+    waived: WaivedBootstrap, prefect_server: PrefectServer
+) -> None:
     assert [error["host"] for error in waived.half.errors] == ["etcd-03"], "only what was waived is waived"
     assert_healthy(waived.hosts)
-    (finding,) = [f for f in waived.done.json["preflight"] if f["level"] == "waived"]
+    (finding,) = [f for f in waived.result.json["preflight"] if f["level"] == "waived"]
     assert (finding["check"], finding["host"]) == ("disk-space", "etcd-01")
-    assert any("waived by the operator: disk-space: etcd-01" in note for note in waived.done.json["plan"]["notes"])
+    assert any("waived by the operator: disk-space: etcd-01" in note for note in waived.result.json["plan"]["notes"])
     request = urllib.request.Request(  # noqa: S310 - our own server
         f"{prefect_server.url}/artifacts/filter",
         data=json.dumps({"artifacts": {"key": {"like_": "prod-a-"}}, "sort": "CREATED_DESC", "limit": 9}).encode(),
@@ -115,7 +117,7 @@ def test_a_waiver_lets_it_go_on_and_is_kept(waived: Waived, prefect_server: Pref
     assert "waived" in str(kept["prod-a-preflight"])
 
 
-def test_a_converged_cluster_is_left_in_peace(waived: Waived) -> None:
+def test_a_converged_cluster_gets_no_preflight(waived: WaivedBootstrap) -> None:
     for host in waived.hosts:
         host.exec("journalctl --rotate -q; journalctl --vacuum-time=1s -q")
     answer = waived.product.bootstrap().json
@@ -124,15 +126,17 @@ def test_a_converged_cluster_is_left_in_peace(waived: Waived) -> None:
     assert all("etcd-flows-preflight" not in host.exec("journalctl --no-pager") for host in waived.hosts)
 
 
-def test_a_running_member_is_not_disturbed(waived: Waived) -> None:
+def test_a_running_member_is_not_disturbed(waived: WaivedBootstrap) -> None:
     before = [host.exec("systemctl show etcd -p MainPID -p NRestarts") for host in waived.hosts]
     result = waived.product.must("preflight-cluster", "--waive", "disk-space")
     assert [host.exec("systemctl show etcd -p MainPID -p NRestarts") for host in waived.hosts] == before
-    assert {finding["text"] for finding in found(result, "ports")} == {"2379, 2380, 2381: used by the member"}
-    assert all("not measured" in finding["text"] for finding in found(result, "disk-speed"))
-    assert found(result, "connectivity", "warning", "error") == [], "the members themselves are connected to"
+    assert {finding["text"] for finding in findings_of(result, "ports")} == {"2379, 2380, 2381: used by the member"}
+    assert all("not measured" in finding["text"] for finding in findings_of(result, "disk-speed"))
+    assert findings_of(result, "connectivity", "warning", "error") == [], "the members themselves are connected to"
     waived.hosts[0].exec("systemctl stop etcd")
     result = waived.product.must("preflight-cluster", "--waive", "disk-space")
-    assert found(result, "connectivity", "warning", "error") == [], "the host of a stopped one refuses connections"
+    assert findings_of(result, "connectivity", "warning", "error") == [], (
+        "the host of a stopped one refuses connections"
+    )
     waived.hosts[0].exec("systemctl start etcd")
     assert_healthy(waived.hosts)

@@ -15,34 +15,37 @@ from tasks.etcd.versions import DEFAULT_ETCD_VERSION
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
-from tests.support.cli.cluster_cli import STATE, assert_healthy, cluster_id, etcdctl, tree
+from tests.support.cli.cluster_cli import STATE_FILE, assert_healthy, cluster_id, describe_tree, etcdctl
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.interruptions.injection import KILLED, POWER, InterruptionKind, interrupt, quiet
+from tests.support.interruptions.injection import KILLED, POWER, InterruptionKind, interrupt, wait_until_hosts_are_clean
 from tests.support.restore.scenario import (
     AFTER,
     BEFORE,
     RestoreScenario,
     assert_one_cluster,
     assert_restored,
-    prepare,
+    prepare_scenario,
     revision,
 )
 
 
 @pytest.fixture(scope="module")
-def scene(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
-    return prepare(make_product(), lab.fresh(3), ssh={"connect_timeout": 3})
+def scenario(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
+    return prepare_scenario(make_product(), lab.fresh(3), ssh={"connect_timeout": 3})
 
 
-def untouched(scene: RestoreScenario) -> list[str]:
+def fingerprint_hosts(scenario: RestoreScenario) -> list[str]:
     """What a restore changes, and which processes run."""
     look = "pidof etcd; ls -A /var/lib/etcd /var/lib/etcd-flows"
-    return [tree(host, "/etc/etcd", "/etc/systemd/system", "/opt", STATE) + host.exec(look) for host in scene.hosts]
+    return [
+        describe_tree(host, "/etc/etcd", "/etc/systemd/system", "/opt", STATE_FILE) + host.exec(look)
+        for host in scenario.hosts
+    ]
 
 
-def test_a_plan_and_refusals_change_nothing(scene: RestoreScenario) -> None:
-    before = untouched(scene)
-    product, file = scene.product, str(scene.file)
+def test_a_plan_and_refusals_change_nothing(scenario: RestoreScenario) -> None:
+    before = fingerprint_hosts(scenario)
+    product, file = scenario.product, str(scenario.file)
     planned = product.must("disaster-restore", "--file", file, "--plan").json["plan"]
     assert f"members afterwards: etcd-01, etcd-02, etcd-03, running etcd {DEFAULT_ETCD_VERSION}" in planned["notes"]
 
@@ -55,17 +58,17 @@ def test_a_plan_and_refusals_change_nothing(scene: RestoreScenario) -> None:
     assert "healthy (3/3 members)" in refused("--confirm", "prod-a")
     assert "it responds" in refused("--file", file, "--confirm", "prod-a", "--dead", "etcd-03")
     tampered = product.directory / "tampered.db"
-    content = bytearray(scene.file.read_bytes())
+    content = bytearray(scenario.file.read_bytes())
     content[len(content) // 2] ^= 1
     tampered.write_bytes(content)
     assert "checksum mismatch" in refused("--file", str(tampered), "--confirm", "prod-a", code=1)
-    scene.hosts[2].cut_ssh()
+    scenario.hosts[2].cut_ssh()
     try:
         assert "--dead etcd-03" in refused("--file", file, "--confirm", "prod-a")
     finally:
-        scene.hosts[2].open_ssh()
-    assert untouched(scene) == before
-    assert_healthy(scene.hosts)
+        scenario.hosts[2].open_ssh()
+    assert fingerprint_hosts(scenario) == before
+    assert_healthy(scenario.hosts)
 
 
 class Watcher:
@@ -81,7 +84,7 @@ class Watcher:
             " </dev/null >/dev/null 2>&1 &"
         )
 
-    def told(self) -> str:
+    def wait_for_error(self) -> str:
         """How it was told that it can't go on."""
         deadline = time.monotonic() + 30
         while "compacted" not in (errors := self._host.read("/root/watch.err")) and time.monotonic() < deadline:
@@ -89,24 +92,24 @@ class Watcher:
         return errors
 
 
-def test_to_an_earlier_state_under_writes_and_back(scene: RestoreScenario) -> None:
+def test_a_restore_under_writes_ends_watches_and_can_be_undone(scenario: RestoreScenario) -> None:
     """A client watches and others write all the time; the watch is told that it has to start from scratch."""
-    writer, identity = scene.hosts[1], cluster_id(scene.hosts[0])
+    writer, identity = scenario.hosts[1], cluster_id(scenario.hosts[0])
     writer.exec(
         "(while [ ! -e /root/stop ]; do etcdctl put stream $(date +%N); sleep 0.05; done; touch /root/stopped)"
         " </dev/null >/dev/null 2>&1 &"
     )
-    watcher = Watcher(scene.hosts[0])
-    result = scene.restore().json
+    watcher = Watcher(scenario.hosts[0])
+    result = scenario.restore().json
     writer.exec("touch /root/stop; until [ -e /root/stopped ]; do sleep 0.1; done; etcdctl del stream")
-    assert_restored(scene)
-    assert cluster_id(scene.hosts[0]) != identity
+    assert_restored(scenario)
+    assert cluster_id(scenario.hosts[0]) != identity
     assert 0 < result["seconds_until_writable"] < result["seconds_until_verified"]
-    assert "required revision has been compacted" in watcher.told()
-    back = scene.product.type(result["undo"])
+    assert "required revision has been compacted" in watcher.wait_for_error()
+    back = scenario.product.type(result["undo"])
     assert back.code == 0, back.output
-    etcdctl(scene.hosts[0], "del stream")
-    assert_one_cluster(scene.hosts, AFTER)
+    etcdctl(scenario.hosts[0], "del stream")
+    assert_one_cluster(scenario.hosts, AFTER)
 
 
 #: What happens in the middle of which step, and the data that the advice leads to.
@@ -116,55 +119,55 @@ INTERRUPTIONS = [
 ]
 
 
-@pytest.mark.parametrize(("point", "kind", "said", "wanted"), INTERRUPTIONS, ids=["all kept", "all restored"])
-def test_interrupted_and_the_advice_followed(
-    scene: RestoreScenario, point: str, kind: InterruptionKind, said: str, wanted: dict[str, str]
+@pytest.mark.parametrize(("point", "kind", "outcome", "expected_data"), INTERRUPTIONS, ids=["all kept", "all restored"])
+def test_advice_after_an_interruption_keeps_or_restores_all_data(
+    scenario: RestoreScenario, point: str, kind: InterruptionKind, outcome: str, expected_data: dict[str, str]
 ) -> None:
     """Before the first member is switched, all data is kept; afterwards, the restore is finished."""
-    scene.write_more()
-    run = interrupt(scene.product, scene.hosts, [(point, kind)], *scene.words, flow="disaster-restore")
-    assert run.said == said, run.done.output
-    quiet(run, scene.hosts)
-    scene.product.follow_advice()
-    assert_one_cluster(scene.hosts, wanted)
+    scenario.write_more()
+    run = interrupt(scenario.product, scenario.hosts, [(point, kind)], *scenario.words, flow="disaster-restore")
+    assert run.outcome == outcome, run.result.output
+    wait_until_hosts_are_clean(run, scenario.hosts)
+    scenario.product.follow_advice()
+    assert_one_cluster(scenario.hosts, expected_data)
 
 
-def test_two_members_lose_their_data(scene: RestoreScenario) -> None:
+def test_the_survivor_restores_two_members_that_lost_their_data(scenario: RestoreScenario) -> None:
     """Power off, two empty data directories, and those two boot first: they form no new cluster."""
-    scene.write_more()
-    for host in scene.hosts:
+    scenario.write_more()
+    for host in scenario.hosts:
         host.power_cut()
-    for host in scene.hosts[:2]:
+    for host in scenario.hosts[:2]:
         for entry in (host.root / "var/lib/etcd").iterdir():
             shutil.rmtree(entry)
         host.boot()
     refusal = "refused to start: the data of timeline"
-    for host in scene.hosts[:2]:
+    for host in scenario.hosts[:2]:
         wait_until("the unit refuses", partial(lambda host: refusal in host.exec("journalctl -b -u etcd"), host), 30)
-    scene.hosts[2].boot()
-    headline = scene.product.run("check-cluster").json["headline"]
+    scenario.hosts[2].boot()
+    headline = scenario.product.run("check-cluster").json["headline"]
     assert headline.startswith("QUORUM LOST: No usable data on 2 of 3 members (etcd-01, etcd-02).")
-    scene.product.follow_advice()
-    assert_one_cluster(scene.hosts, AFTER)
+    scenario.product.follow_advice()
+    assert_one_cluster(scenario.hosts, AFTER)
 
 
-def test_data_that_was_given_to_root_by_mistake(scene: RestoreScenario) -> None:
+def test_data_owned_by_root_is_repaired_in_one_run(scenario: RestoreScenario) -> None:
     """One run repairs it."""
-    for host in scene.hosts:
+    for host in scenario.hosts:
         host.exec("systemctl stop etcd; chown -R root:root /var/lib/etcd; systemctl start --no-block etcd")
-    assert len(scene.product.follow_advice()) == 1
-    assert_one_cluster(scene.hosts, AFTER)
+    assert len(scenario.product.follow_advice()) == 1
+    assert_one_cluster(scenario.hosts, AFTER)
 
 
-def test_all_machines_are_replaced_by_new_ones(scene: RestoreScenario) -> None:
+def test_the_store_restores_the_cluster_onto_new_machines(scenario: RestoreScenario) -> None:
     """The store and the operator's files are left."""
-    scene.product.must("snapshot-backup")
-    newest = revision(scene.hosts[0])
-    for host in scene.hosts:
+    scenario.product.must("snapshot-backup")
+    newest = revision(scenario.hosts[0])
+    for host in scenario.hosts:
         host.reset()
         host.boot()
-    scene.product.describe(scene.hosts, snapshots=scene.product.snapshots)
-    (command,) = scene.product.follow_advice()
+    scenario.product.describe(scenario.hosts, snapshots=scenario.product.snapshots)
+    (command,) = scenario.product.follow_advice()
     assert "--from-snapshot" in command
-    assert_one_cluster(scene.hosts, AFTER)
-    assert revision(scene.hosts[0]) > newest
+    assert_one_cluster(scenario.hosts, AFTER)
+    assert revision(scenario.hosts[0]) > newest

@@ -21,9 +21,9 @@ from tests.support.cli.cluster_cli import (
     timeline,
 )
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.restore.scenario import content, revision
+from tests.support.restore.scenario import read_all_keys, revision
 
-BEGIN = ("bootstrap-cluster", "--from-snapshot", "latest")
+BOOTSTRAP_FROM_SNAPSHOT = ("bootstrap-cluster", "--from-snapshot", "latest")
 
 
 def cli(product: ClusterCli, *words: str) -> str:
@@ -33,7 +33,9 @@ def cli(product: ClusterCli, *words: str) -> str:
     return result.stdout
 
 
-def test_on_another_host_and_as_another_cluster(lab: Lab, make_product: MakeProduct, tmp_path: Path) -> None:
+def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
+    lab: Lab, make_product: MakeProduct, tmp_path: Path
+) -> None:
     lost, fresh, staging = lab.fresh(3)
     old, new, copy = make_product(), make_product(), make_product()
     identity, key = pyrage.x25519.Identity.generate(), tmp_path / "age.key"
@@ -48,7 +50,7 @@ def test_on_another_host_and_as_another_cluster(lab: Lab, make_product: MakeProd
     old.bootstrap()
     lost.exec("for i in $(seq 30); do etcdctl put key/$i $i; done")
     old.must("snapshot-backup")
-    uuid, values, newest = timeline(lost)["uuid"], content(lost), revision(lost)
+    uuid, values, newest = timeline(lost)["uuid"], read_all_keys(lost), revision(lost)
     signer = cli(old, "snapshots", "key", str(old.file)).split()[-1]
     for name in ("client.crt", "client.key", "ca.crt"):  # a client of the cluster, elsewhere
         shutil.copy(old.state / name, tmp_path / name)
@@ -59,34 +61,34 @@ def test_on_another_host_and_as_another_cluster(lab: Lab, make_product: MakeProd
     cli(new, "snapshots", "bundle", "prod-a", "found", *place, "--host", f"{fresh.name}={fresh.address}")
     recovered = yaml.safe_load((new.directory / "found/cluster.yaml").read_text())
     new.write(recovered | {"hosts": [fresh.ssh_spec()], "pki": {"state_dir": str(new.directory / "found/state")}})
-    alive = new.run(*BEGIN, "--accept", "old-members-off")
+    alive = new.run(*BOOTSTRAP_FROM_SNAPSHOT, "--accept", "old-members-off")
     assert alive.code == 3, alive.output
     assert f"https://{lost.address}:2379" in alive.output
     lost.power_cut()
-    unseen = new.run(*BEGIN)
+    unseen = new.run(*BOOTSTRAP_FROM_SNAPSHOT)
     assert unseen.code == 3, unseen.output
     assert "--accept old-members-off" in unseen.output
     assert fresh.exec("ls -d /etc/etcd /var/lib/etcd* 2>/dev/null; true") == ""
-    new.must(*BEGIN, "--accept", "old-members-off")
+    new.must(*BOOTSTRAP_FROM_SNAPSHOT, "--accept", "old-members-off")
     assert_healthy([fresh])
     assert_settled(fresh)
-    assert content(fresh) == values
+    assert read_all_keys(fresh) == values
     assert revision(fresh) > newest + 1_000_000_000
     assert timeline(fresh)["uuid"] == uuid
     ca, cert, secret = (tmp_path / name for name in ("ca.crt", "client.crt", "client.key"))
     with connect_etcd(f"https://{fresh.address}:2379", ca, cert, secret) as kept:
         assert kept.get(b"key/30")
-    assert new.must(*BEGIN).json["plan"]["empty"]
+    assert new.must(*BOOTSTRAP_FROM_SNAPSHOT).json["plan"]["empty"]
 
     # --- the same data, another identity, another CA; the original does not notice
     before = cluster_id(fresh)
     copy.describe([staging], name="staging", snapshots=snapshots)
-    begin = (*BEGIN, "--from-cluster", str(new.file))
+    begin = (*BOOTSTRAP_FROM_SNAPSHOT, "--from-cluster", str(new.file))
     refused = copy.run(*begin)
     assert refused.code == 3, refused.output
     assert "belongs to the cluster 'prod-a'" in refused.output
     assert copy.must(*begin, "--clone").json["restored"]["clone"]
-    assert content(staging) == values
+    assert read_all_keys(staging) == values
     assert timeline(staging)["uuid"] != uuid
     assert revision(staging) < 1000, "not raised"
     assert_healthy([staging])

@@ -15,7 +15,7 @@ import pytest
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import ClusterCli, etcdctl
-from tests.support.cli.docs_runner import DocsRunner, put_program
+from tests.support.cli.docs_runner import DocsRunner, install_cli_wrapper
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.s3.fixtures import running_s3
 from tests.support.s3.server import S3Server
@@ -28,7 +28,7 @@ PAGES = ("README.md", "docs/tutorial.md", "docs/automation.md")
 
 
 @dataclass
-class Newcomer:
+class TutorialReader:
     """Someone with a machine, three hosts, and the pages."""
 
     product: ClusterCli
@@ -38,12 +38,14 @@ class Newcomer:
     automation: DocsRunner
 
     @property
-    def here(self) -> Path:
+    def directory(self) -> Path:
         return self.product.directory
 
 
 @pytest.fixture(scope="module")
-def newcomer(lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_release_dir: Path) -> Iterator[Newcomer]:
+def newcomer(
+    lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_release_dir: Path
+) -> Iterator[TutorialReader]:
     missing = [tool for tool in ("age-keygen", "jq", "curl") if shutil.which(tool) is None]
     if missing:
         pytest.skip(f"NOT RUN: {' '.join(missing)} is not installed; as root, `make test-tools` installs it")
@@ -56,7 +58,7 @@ def newcomer(lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_rel
     shutil.copy(lab.client_key, home / ".ssh/id_ed25519")
     user = running_s3.owner
     keys = {"AWS_ACCESS_KEY_ID": user.access_key, "AWS_SECRET_ACCESS_KEY": user.secret_key}
-    environ = product.environment(PATH=f"{put_program(home).parent}:/usr/local/bin:/usr/bin:/bin", **keys)
+    environ = product.environment(PATH=f"{install_cli_wrapper(home).parent}:/usr/local/bin:/usr/bin:/bin", **keys)
     readers = [DocsRunner(page, TESTER, home, environ) for page in PAGES]
     login = "ssh: {user: ubuntu}\n"
     bucket = f"bucket: {running_s3.make_bucket(lock=True)}, endpoint: {running_s3.tls_endpoint}, ca: {running_s3.ca}"
@@ -68,13 +70,13 @@ def newcomer(lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_rel
         reader.replace("/srv/backups", str(home / "backups"))
         reader.replace("bucket: etcd-backups, endpoint: https://s3.example.com", bucket)
         reader.learn(KEY, r"ublic key: (\S+)")
-    made = Newcomer(product, hosts, *readers)
-    yield made
+    tutorial_reader = TutorialReader(product, hosts, *readers)
+    yield tutorial_reader
     for reader in readers:
         reader.leave()
 
 
-def test_the_first_cluster_and_a_backup_in_a_bucket(newcomer: Newcomer) -> None:
+def test_the_readme_builds_a_cluster_and_backs_it_up_to_a_bucket(newcomer: TutorialReader) -> None:
     """The README's."""
     output = newcomer.readme.follow("Your first cluster")
     assert "prod-a: cluster is healthy (3 members" in output
@@ -87,7 +89,7 @@ def test_the_first_cluster_and_a_backup_in_a_bucket(newcomer: Newcomer) -> None:
 
 
 @pytest.mark.extended  # the test before follows the README, which is the shorter way to the same commands
-def test_from_the_first_cluster_to_the_first_restore(newcomer: Newcomer) -> None:
+def test_the_tutorial_builds_backs_up_and_restores_a_cluster(newcomer: TutorialReader) -> None:
     reader, hosts = newcomer.tutorial, newcomer.hosts
     newcomer.readme.type("etcd-flows destroy-cluster prod-a.yaml --confirm prod-a --delete-data")
     reader.follow("1")
@@ -111,7 +113,7 @@ def test_from_the_first_cluster_to_the_first_restore(newcomer: Newcomer) -> None
 
 
 @pytest.mark.extended  # tests/component/test_serve.py does the same on one machine
-def test_it_runs_by_itself_and_a_restore_by_the_api(newcomer: Newcomer) -> None:
+def test_the_documented_server_backs_up_and_restores_through_the_api(newcomer: TutorialReader) -> None:
     """On what the last test left. The same lines again are another run; without a server they end with an error."""
     automation, tutorial, hosts = newcomer.automation, newcomer.tutorial, newcomer.hosts
     for reader in (automation, tutorial):
@@ -134,7 +136,7 @@ def test_it_runs_by_itself_and_a_restore_by_the_api(newcomer: Newcomer) -> None:
 
 
 @pytest.mark.extended  # it is about the tests before
-def test_nothing_that_is_marked_was_passed_over(newcomer: Newcomer) -> None:
-    assert newcomer.readme.passed_over() == []
-    assert newcomer.tutorial.passed_over() == []
-    assert newcomer.automation.passed_over() == []
+def test_every_command_marked_as_tested_was_run(newcomer: TutorialReader) -> None:
+    assert newcomer.readme.skipped_commands() == []
+    assert newcomer.tutorial.skipped_commands() == []
+    assert newcomer.automation.skipped_commands() == []

@@ -12,8 +12,8 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import CliResult, ClusterCli
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.interruptions.injection import KILLED, InterruptionKind, interrupt, quiet
-from tests.support.restore.scenario import AFTER, BEFORE, RestoreScenario, assert_one_cluster, prepare
+from tests.support.interruptions.injection import KILLED, InterruptionKind, interrupt, wait_until_hosts_are_clean
+from tests.support.restore.scenario import AFTER, BEFORE, RestoreScenario, assert_one_cluster, prepare_scenario
 
 
 @dataclass
@@ -21,23 +21,23 @@ class Colleague:
     """Another operator, with the same cluster file and a copy of the state directory.
 
     Args:
-        told: How the commands ended that were run while the first operator was at work.
+        results: How the commands ended that were run while the first operator was at work.
     """
 
     product: ClusterCli
-    told: list[CliResult] = field(default_factory=list)
+    results: list[CliResult] = field(default_factory=list)
 
     def interfere(self, pid: int, host: LabHost) -> None:
         """Do what somebody does who does not know of the other; then the other is killed."""
         sure = ("--confirm", "prod-a")
         for words in (("bootstrap-cluster",), ("disaster-restore", *sure), ("replace-member", host.name, *sure)):
-            self.told.append(self.product.run(*words))
+            self.results.append(self.product.run(*words))
         KILLED.act(pid, host)
 
 
 @pytest.fixture(scope="module")
-def scene(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
-    return prepare(make_product(), lab.fresh(3))
+def scenario(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
+    return prepare_scenario(make_product(), lab.fresh(3))
 
 
 @pytest.mark.parametrize(
@@ -47,19 +47,19 @@ def scene(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
         ("etcd-02/switch", BEFORE),
     ],
 )
-def test_a_restore_that_another_operator_continues(
-    scene: RestoreScenario, make_product: MakeProduct, step: str, data: dict[str, str]
+def test_a_second_operator_is_refused_and_then_finishes_the_killed_restore(
+    scenario: RestoreScenario, make_product: MakeProduct, step: str, data: dict[str, str]
 ) -> None:
-    first, second = scene.product, make_product()
-    second.describe(scene.hosts, snapshots=first.snapshots)
+    first, second = scenario.product, make_product()
+    second.describe(scenario.hosts, snapshots=first.snapshots)
     shutil.copytree(first.state, second.state)
     colleague = Colleague(second)
     point = (f"in/{step}", InterruptionKind("colleague", colleague.interfere))
-    run = interrupt(first, scene.hosts, [point], *scene.words, flow="disaster-restore")
-    assert run.done.code == -signal.SIGKILL
-    for result in colleague.told:
+    run = interrupt(first, scenario.hosts, [point], *scenario.words, flow="disaster-restore")
+    assert run.result.code == -signal.SIGKILL
+    for result in colleague.results:
         assert result.code == 3, result.output
         assert "disaster-restore" in result.errors[0]["message"]
-    quiet(run, scene.hosts)
+    wait_until_hosts_are_clean(run, scenario.hosts)
     second.follow_advice()
-    assert_one_cluster(scene.hosts, data)
+    assert_one_cluster(scenario.hosts, data)

@@ -28,7 +28,7 @@ def member(lab: Lab, make_product: MakeProduct) -> tuple[ClusterCli, LabHost, Ho
     return product, host, load_cluster(product.file).cluster.hosts[0]
 
 
-def test_a_closed_directory_is_known_before_a_member_is_stopped(member: tuple[ClusterCli, LabHost, Host]) -> None:
+def test_an_unreadable_program_is_refused_before_a_member_is_stopped(member: tuple[ClusterCli, LabHost, Host]) -> None:
     product, host, _ = member
     before = main_pid(host)
     host.exec("chmod 750 /opt")
@@ -72,7 +72,9 @@ def test_a_closed_directory_is_known_before_a_member_is_stopped(member: tuple[Cl
         ),
     ],
 )
-def test_the_reason(member: tuple[ClusterCli, LabHost, Host], damage: str, repair: str, words: list[str]) -> None:
+def test_the_reason_for_a_failed_start_is_quoted(
+    member: tuple[ClusterCli, LabHost, Host], damage: str, repair: str, words: list[str]
+) -> None:
     _, host, host_config = member
     host.exec(f"systemctl stop etcd; {damage}; systemctl daemon-reload; systemctl --no-block start etcd || :")
     try:

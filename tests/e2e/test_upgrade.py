@@ -18,9 +18,9 @@ from tests.support.cli.cluster_cli import (
     RunningCluster,
     assert_healthy,
     assert_settled,
+    bootstrap_with_store,
     data_dir,
     etcdctl,
-    form,
     lose_data,
 )
 from tests.support.cli.fixtures import MakeProduct
@@ -34,7 +34,7 @@ OLD, NEXT, NEW = NEWEST_ETCD_VERSIONS.values()
 @pytest.fixture(scope="module")
 def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     """Three members of the oldest line."""
-    return form(make_product(), lab.fresh(3), version=OLD)
+    return bootstrap_with_store(make_product(), lab.fresh(3), version=OLD)
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def versions(trio: RunningCluster) -> list[str]:
     return [status["Status"]["version"] for (status,) in statuses]
 
 
-def test_a_member_that_does_not_start_takes_all_back(trio: RunningCluster, writer: BackgroundWriter) -> None:
+def test_a_member_that_does_not_start_rolls_all_members_back(trio: RunningCluster, writer: BackgroundWriter) -> None:
     """The run is killed when one member has the new version; the next run finds a broken program on another."""
     product, leader = trio.product, trio.leader()
     first, second = trio.others(leader)
@@ -83,7 +83,9 @@ def test_a_member_that_does_not_start_takes_all_back(trio: RunningCluster, write
     second.exec(f"mv /root/etcd {program}")
 
 
-def test_up_through_all_minor_versions(trio: RunningCluster, writer: BackgroundWriter) -> None:
+def test_an_upgrade_passes_through_all_minor_versions_without_losing_a_write(
+    trio: RunningCluster, writer: BackgroundWriter
+) -> None:
     trio.change(version=NEW)
     refused = trio.product.run("bootstrap-cluster")
     assert refused.code == 3, refused.output
@@ -93,7 +95,7 @@ def test_up_through_all_minor_versions(trio: RunningCluster, writer: BackgroundW
     assert_healthy(trio.hosts)
 
 
-def test_down_again(trio: RunningCluster, writer: BackgroundWriter) -> None:
+def test_a_downgrade_needs_its_flag_and_loses_no_write(trio: RunningCluster, writer: BackgroundWriter) -> None:
     trio.change(version=NEXT)
     assert trio.product.run("upgrade-cluster").code == 3
     trio.product.must("upgrade-cluster", "--downgrade")
@@ -104,9 +106,9 @@ def test_down_again(trio: RunningCluster, writer: BackgroundWriter) -> None:
 
 
 @pytest.mark.extended  # the same upgrades
-def test_a_cluster_with_a_history(lab: Lab, make_product: MakeProduct) -> None:
+def test_a_cluster_from_etcd_3_4_upgrades_after_replacements_and_restores(lab: Lab, make_product: MakeProduct) -> None:
     """Created by etcd 3.4, whose log one member still has; later restored twice. Members are replaced in between."""
-    old = form(make_product(), lab.fresh(3), version=OLD)
+    old = bootstrap_with_store(make_product(), lab.fresh(3), version=OLD)
     program = binaries_34() / "etcd"
     for host in old.hosts:
         empty = f"cd {data_dir(host)}; systemctl stop etcd; rm -r member; install -o etcd /dev/null start-empty"

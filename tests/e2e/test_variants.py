@@ -18,18 +18,20 @@ PASSWORD, WRONG = "correct-horse-7351", "wrong-battery-9264"
 WATCH = "while :; do for p in /proc/[0-9]*; do cat $p/cmdline $p/environ; done 2>/dev/null; sleep 0.05; done"
 
 
-def holds(path: Path, word: str) -> bool:
+def file_contains(path: Path, word: str) -> bool:
     return path.is_file() and word.encode() in path.read_bytes()
 
 
-def assert_secret(host: LabHost, word: str, *places: Path) -> None:
+def assert_not_leaked(host: LabHost, word: str, *places: Path) -> None:
     """No process has shown it, and it is in no journal and no file."""
     assert host.exec_result(f"grep -aq {word} /root/seen").returncode == 1
     assert host.exec_result(f"journalctl --no-pager | grep -q {word}").returncode == 1
-    assert not [path for place in places for path in place.rglob("*") if holds(path, word)]
+    assert not [path for place in places for path in place.rglob("*") if file_contains(path, word)]
 
 
-def test_an_unusual_cluster(lab: Lab, visible_product: ClusterCli, prefect_server: PrefectServer) -> None:
+def test_a_cluster_with_ipv6_odd_names_and_a_sudo_password_is_built(
+    lab: Lab, visible_product: ClusterCli, prefect_server: PrefectServer
+) -> None:
     product = visible_product
     hosts, version = lab.fresh(3), NEWEST_ETCD_VERSIONS["3.7"]
     for host in hosts:
@@ -53,7 +55,7 @@ def test_an_unusual_cluster(lab: Lab, visible_product: ClusterCli, prefect_serve
     assert "etcd-flows-" in first.exec("tr '\\0' ' ' </root/seen | grep -o 'etcd-flows-[0-9a-f]*' | head -1"), "it saw"
     for word in (PASSWORD, WRONG):
         assert word not in refused.output + result.output
-        assert_secret(first, word, product.directory, prefect_server.home)
+        assert_not_leaked(first, word, product.directory, prefect_server.home)
 
     assert [member["name"] for member in result.json["members"]] == list(NAMES)
     assert {member["version"] for member in result.json["members"]} == {version}

@@ -10,7 +10,7 @@ from pathlib import Path
 import yaml
 
 from tests.lab import releases
-from tests.lab.lab import LABS, PREFIX, Lab, abandoned, labs, remove, sweep
+from tests.lab.lab import LABS, PREFIX, Lab, is_abandoned, list_lab_ids, remove, remove_abandoned_labs
 from tests.lab.system import LabError, processes_in
 
 KEPT = "lab"
@@ -28,8 +28,8 @@ def _etcd_section() -> dict[str, object]:
 
 def up(count: int) -> None:
     """Boot hosts that stay, write a cluster file for them, say how to use it."""
-    sweep()
-    if KEPT in labs():
+    remove_abandoned_labs()
+    if KEPT in list_lab_ids():
         sys.exit("there is a lab already; make lab-status shows it, make lab-down removes it")
     begin = time.monotonic()
     lab = Lab(KEPT, keep=True)
@@ -67,11 +67,11 @@ make lab-down removes them."""
 
 def status() -> None:
     """Say which labs there are and what runs in them."""
-    lab_ids = labs()
+    lab_ids = list_lab_ids()
     for lab_id in lab_ids:
         spaces = sorted(Path("/run/netns").glob(f"{PREFIX}{lab_id}-etcd-*"))
         running = [space.name.rpartition("-etcd-")[2] for space in spaces if processes_in(space.name)]
-        state = "left behind by a killed run" if abandoned(lab_id) else "kept" if lab_id == KEPT else "of a test run"
+        state = "left behind by a killed run" if is_abandoned(lab_id) else "kept" if lab_id == KEPT else "of a test run"
         print(f"{lab_id}: {state}; hosts up: {', '.join(f'etcd-{number}' for number in running) or 'none'}")
     if KEPT in lab_ids:
         _explain(LABS / KEPT, PREFIX + KEPT)
@@ -81,8 +81,8 @@ def status() -> None:
 
 def down(ids: list[str]) -> None:
     """Remove the kept lab and all that was left behind, or the labs named."""
-    gone = sweep() if not ids else []
-    for lab_id in ids or [name for name in labs() if name == KEPT]:
+    gone = remove_abandoned_labs() if not ids else []
+    for lab_id in ids or [name for name in list_lab_ids() if name == KEPT]:
         remove(lab_id, lodgers=False)
         gone.append(lab_id)
     print(f"removed: {', '.join(gone)}" if gone else "nothing to remove")

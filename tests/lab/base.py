@@ -61,7 +61,7 @@ class Image:
         return CACHE / f"{self.suite or _suite()}-{digest}"
 
 
-def ensure(image: Image) -> Path:
+def ensure_image(image: Image) -> Path:
     """The image; made now (about a minute) if it is not there. Two runs at once make one.
 
     Raises:

@@ -19,7 +19,7 @@ from typing import Any
 
 from tests.lab import base, cgroups
 from tests.lab.hosts import LabHost
-from tests.lab.machine import Place
+from tests.lab.machine import LabContext
 from tests.lab.system import (
     NETNS_DIR,
     LabError,
@@ -28,7 +28,7 @@ from tests.lab.system import (
     delete_namespace,
     enter,
     locked,
-    missing,
+    missing_requirement,
     outside,
     processes_in,
     run,
@@ -40,9 +40,9 @@ LABS = Path(os.environ.get("ETCD_FLOWS_LAB_DIR", "/var/tmp/etcd-flows-lab"))
 PREFIX = "efl-"
 
 
-def unusable() -> str | None:
+def lab_unavailable_reason() -> str | None:
     """Why no lab can run on this machine, or None when one can."""
-    reason = missing()
+    reason = missing_requirement()
     if reason is None and not base.Image().path.is_dir() and shutil.which("debootstrap") is None:
         reason = "the hosts' base image is not made yet and package debootstrap is missing (make lab-tools installs it)"
     return reason
@@ -52,7 +52,7 @@ class Lab:
     """Hosts that boot on demand. Owned by this process unless ``keep``: then it lives until ``make lab-down``."""
 
     def __init__(self, lab_id: str, keep: bool = False) -> None:
-        if reason := unusable():
+        if reason := lab_unavailable_reason():
             raise LabError(reason)
         self.id = lab_id
         self.namespace = PREFIX + lab_id
@@ -103,8 +103,8 @@ class Lab:
         """
         for image in images:
             if image not in self._bases:
-                self._bases[image] = outside(functools.partial(base.ensure, image))
-        place = Place(self.id, self.directory, self.namespace, self.client_key, self.record)
+                self._bases[image] = outside(functools.partial(base.ensure_image, image))
+        place = LabContext(self.id, self.directory, self.namespace, self.client_key, self.record)
         chosen = self.hosts[:count]
         for number in range(len(self.hosts) + 1, count + 1):
             chosen.append(LabHost(place, number))
@@ -158,7 +158,7 @@ def _state(lab_id: str) -> dict[str, Any]:
     return state
 
 
-def labs() -> list[str]:
+def list_lab_ids() -> list[str]:
     """Ids of all labs on this machine, also of those that were left behind."""
     known = {entry.name for entry in LABS.iterdir() if entry.is_dir()} if LABS.is_dir() else set()
     spaces = {entry.name for entry in NETNS_DIR.iterdir()} if NETNS_DIR.is_dir() else set()
@@ -167,7 +167,7 @@ def labs() -> list[str]:
     )
 
 
-def abandoned(lab_id: str) -> bool:
+def is_abandoned(lab_id: str) -> bool:
     """Whether the process that owned the lab is gone (kept labs have no owner and are never abandoned)."""
     owner = _state(lab_id)["owner"]
     return owner is not None and not Process(**owner).alive
@@ -200,10 +200,10 @@ def remove(lab_id: str, lodgers: bool = True) -> None:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def sweep() -> list[str]:
+def remove_abandoned_labs() -> list[str]:
     """Remove what killed runs left; returns the ids of the labs that were removed."""
     with locked(LABS / ".lock"):
-        gone = [lab_id for lab_id in labs() if abandoned(lab_id)]
+        gone = [lab_id for lab_id in list_lab_ids() if is_abandoned(lab_id)]
         for lab_id in gone:
             remove(lab_id)
     return gone

@@ -42,7 +42,7 @@ _MASKED = (
 
 
 @dataclass(frozen=True)
-class Place:
+class LabContext:
     """What a host needs to know of the lab it is in.
 
     Args:
@@ -67,7 +67,7 @@ class Machine:
         base: The disk image that its own disk lies over.
     """
 
-    place: Place
+    place: LabContext
     number: int
     base: Path | None = None
     nspawn: Process | None = None

@@ -64,7 +64,7 @@ def mirror(versions: Sequence[str] = VERSIONS) -> Path:
     top = cache() / "mirror"
     for version in versions:
         with locked(cache() / "lock"):
-            if not _valid(top / f"v{version}", version):
+            if not _has_valid_tarball(top / f"v{version}", version):
                 _obtain(top, version)
     return top
 
@@ -89,7 +89,7 @@ def binaries(version: str) -> Path:
 
 
 @contextmanager
-def served(directory: Path) -> Iterator[str]:
+def serve_directory(directory: Path) -> Iterator[str]:
     """Serve a directory over HTTP on loopback; yields the URL."""
 
     class Quiet(http.server.SimpleHTTPRequestHandler):
@@ -107,7 +107,7 @@ def served(directory: Path) -> Iterator[str]:
             thread.join()
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(f"releases: {text}", file=sys.stderr, flush=True)
 
 
@@ -121,7 +121,7 @@ def _sha256(path: Path) -> str:
         return hashlib.file_digest(handle, "sha256").hexdigest()
 
 
-def _valid(directory: Path, version: str) -> bool:
+def _has_valid_tarball(directory: Path, version: str) -> bool:
     """Whether the tarball is there and is what the sums say."""
     tarball, sums = directory / tarball_name(version), directory / "SHA256SUMS"
     if not tarball.is_file() or not sums.is_file():
@@ -137,7 +137,7 @@ def _obtain(top: Path, version: str) -> None:
         work = _workdir()
         try:
             source(work, version)
-            if not _valid(work, version):
+            if not _has_valid_tarball(work, version):
                 raise ReleaseUnavailable("the tarball is not what SHA256SUMS says")
             _check_versions(work, version)
             target = top / f"v{version}"
@@ -145,7 +145,7 @@ def _obtain(top: Path, version: str) -> None:
             top.mkdir(parents=True, exist_ok=True)
             work.chmod(0o755)
             work.rename(target)
-            _say(f"etcd {version} is in {target}")
+            _log(f"etcd {version} is in {target}")
             return
         except (OSError, ReleaseUnavailable, subprocess.CalledProcessError) as error:
             reasons.append(f"{source.__name__.strip('_')}: {error}")
@@ -155,7 +155,7 @@ def _obtain(top: Path, version: str) -> None:
 
 
 def _download(work: Path, version: str) -> None:
-    _say(f"looking for etcd {version} on the release page")
+    _log(f"looking for etcd {version} on the release page")
     for name in ("SHA256SUMS", tarball_name(version)):
         with (
             urllib.request.urlopen(f"{OFFICIAL}/v{version}/{name}", timeout=15) as answer,  # noqa: S310 - https
@@ -168,7 +168,7 @@ def _build(work: Path, version: str) -> None:
     go = shutil.which("go") or shutil.which("/usr/local/go/bin/go")
     if go is None:
         raise ReleaseUnavailable("no go toolchain")
-    _say(f"building etcd {version} from its Go modules, once, some minutes")
+    _log(f"building etcd {version} from its Go modules, once, some minutes")
     source, out = work / "build", work / "out"
     source.mkdir()
     environ = os.environ | {"CGO_ENABLED": "0", "GOFLAGS": "-mod=mod"}
@@ -179,7 +179,7 @@ def _build(work: Path, version: str) -> None:
     for name, module in zip(_MODULES, modules, strict=True):
         steps.append(["build", "-trimpath", "-ldflags", flags, "-o", str(out / name), module])
     for number, step in enumerate(steps, 1):
-        _say(f"etcd {version}: step {number} of {len(steps)}: go {step[0]} {step[-1].rpartition('/etcd/')[2]}")
+        _log(f"etcd {version}: step {number} of {len(steps)}: go {step[0]} {step[-1].rpartition('/etcd/')[2]}")
         result = subprocess.run([go, *step], cwd=source, env=environ, capture_output=True, text=True, check=False)
         if result.returncode != 0:
             raise ReleaseUnavailable(f"go {step[0]} failed: {result.stderr.strip()[-300:]}")

@@ -44,7 +44,7 @@ def run(*argv: str | Path, stdin: str | None = None, check: bool = True, timeout
     return result.stdout
 
 
-def missing() -> str | None:
+def missing_requirement() -> str | None:
     """Why no lab can run on this machine, or None when one can."""
     if os.geteuid() != 0:
         return "the lab of real hosts needs root"

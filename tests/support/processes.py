@@ -9,7 +9,7 @@ from pathlib import Path
 NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
 
 
-def family(pid: int) -> list[int]:
+def process_tree(pid: int) -> list[int]:
     """Return ``pid`` and the ids of all its descendants; processes may end while they are listed."""
     children: list[str] = []
     with suppress(FileNotFoundError, ProcessLookupError):
@@ -18,5 +18,5 @@ def family(pid: int) -> list[int]:
                 children += (thread / "children").read_text().split()
     pids = [pid]
     for child in children:
-        pids += family(int(child))
+        pids += process_tree(int(child))
     return pids

@@ -12,7 +12,7 @@ import pytest
 
 from deployments.cli.main import main
 from tasks.config.load import parse_cluster
-from tests.support.cli.docs_runner import blocks, put_program
+from tests.support.cli.docs_runner import blocks, install_cli_wrapper
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -75,7 +75,7 @@ def test_what_is_made_from_the_code_is_up_to_date() -> None:
 def test_commands_marked_as_tested_do_what_is_shown(page: str, tmp_path: Path) -> None:
     for name, content in re.findall(r"<!-- file: (\S+) -->\n```\w+\n(.*?)```", PAGES[page], re.DOTALL):
         (tmp_path / name).write_text(content)
-    path = f"{put_program(tmp_path).parent}:{os.environ['PATH']}"
+    path = f"{install_cli_wrapper(tmp_path).parent}:{os.environ['PATH']}"
     environ = {"HOME": str(tmp_path), "PATH": path, "PYTHONPATH": str(ROOT), "LC_ALL": "C.UTF-8"}
     for block in TESTED.findall(PAGES[page]):
         for command, shown in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
@@ -103,7 +103,7 @@ def test_marks_are_known_and_whoever_they_name_follows_the_page(page: str) -> No
         if block.tester:
             text = (ROOT / block.tester).read_text()
             assert f'"{page}"' in text, f"{block.tester} does not follow {page}"
-            assert ".passed_over() == []" in text, f"{block.tester} does not look whether it passed something over"
+            assert ".skipped_commands() == []" in text, f"{block.tester} does not look whether it passed something over"
 
 
 UNITS = sorted((ROOT / "docs/units").glob("*.service"))

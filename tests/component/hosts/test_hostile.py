@@ -246,7 +246,7 @@ def strings(value: Any) -> Iterator[str]:
 
 @pytest.mark.parametrize("name", READERS)
 def test_each_value_is_valid_or_refused(members: LoopbackCluster, wire: Wire, name: str) -> None:
-    spec, shell, refused = members.spec, Shell(members.spec.host(BAD)), 0
+    spec, shell, refused = members.cluster, Shell(members.cluster.host(BAD)), 0
     facts = read_host_facts(shell, member_fact_query(spec, shell.host))
     wire.recorded.clear()
     lock, _ = acquire_cluster_lock([shell.host], new_lock_owner("run", "a-flow", "demo"))
@@ -270,7 +270,7 @@ def test_no_file_is_written_outside_of_a_copied_data_directory(members: Loopback
     for path in ("../../../etc/cron.d/db", "/etc/cron.d/db", "snap/../../../db", "snap/$(reboot)/db", ".ssh/db"):
         listed = ScriptOutput(0, f"/data/member\n7\t1797922060.5\t{path}\n".encode(), "", 0.1)
         with pytest.raises(CommandFailed, match="the list of files in etcd-02:/data is damaged"):
-            list_remote_data_dir(Mock(host=members.spec.host(BAD), run=Mock(return_value=listed)), "/data")
+            list_remote_data_dir(Mock(host=members.cluster.host(BAD), run=Mock(return_value=listed)), "/data")
 
 
 #: Flows with their options. The cluster file was changed, so that bootstrap-cluster has something to do.

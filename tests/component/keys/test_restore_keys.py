@@ -317,7 +317,7 @@ def test_pages_and_writes_in_every_supported_etcd(version: str, make_members: Ca
             list(space.items([ALL_KEYS_RANGE]))
 
 
-def test_a_member_that_dies_in_the_middle_is_passed_over(
+def test_a_member_that_dies_in_the_middle_is_skipped_commands(
     sides: Sides, make_members: Callable[..., list[Member]]
 ) -> None:
     """Into an empty cluster of three: the member that the writes go through is killed, another one takes over."""

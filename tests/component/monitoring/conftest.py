@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.monitoring.scraped_cluster import Told, telling
+from tests.support.monitoring.scraped_cluster import ScrapedCluster, scraped_loopback_cluster
 from tests.support.prefect.server import PrefectServer
 
 _MORE = """\
@@ -21,7 +21,9 @@ monitoring:
 
 
 @pytest.fixture(scope="module")
-def told(server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
+def told(
+    server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ScrapedCluster]:
     """Nothing has run yet but the bootstrap."""
-    with telling(server, etcd_release_dir, tmp_path_factory.mktemp("prometheus"), _MORE) as made:
+    with scraped_loopback_cluster(server, etcd_release_dir, tmp_path_factory.mktemp("prometheus"), _MORE) as made:
         yield made

@@ -17,7 +17,12 @@ import pytest
 
 from deployments.cli.commands import demo
 from tests.support.etcd.loopback import NAMES
-from tests.support.monitoring.scraped_cluster import Told, ended, fires, telling
+from tests.support.monitoring.scraped_cluster import (
+    ScrapedCluster,
+    scraped_loopback_cluster,
+    wait_until_firing,
+    wait_until_resolved,
+)
 from tests.support.prefect.restore_deployment import data_dir
 from tests.support.prefect.server import PrefectServer
 from tests.support.skips import NOT_RUN
@@ -45,33 +50,35 @@ _LIMITS = {
 
 
 @pytest.fixture(scope="module")
-def told(server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
+def told(
+    server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ScrapedCluster]:
     """Nothing has run yet but the bootstrap."""
     folder = tmp_path_factory.mktemp("prometheus")
-    with telling(server, etcd_release_dir, folder, _MORE, settings=_SETTINGS, limits=_LIMITS) as made:
+    with scraped_loopback_cluster(server, etcd_release_dir, folder, _MORE, settings=_SETTINGS, limits=_LIMITS) as made:
         yield made
 
 
-def is_critical(told: Told, alert: str) -> bool:
+def is_critical(told: ScrapedCluster, alert: str) -> bool:
     """Whether it fires with that severity."""
     return bool(told.prometheus.query(f'ALERTS{{alertname="{alert}", severity="critical", alertstate="firing"}}'))
 
 
-def test_changes_are_not_stored_and_drills_do_not_run(told: Told) -> None:
+def test_changes_are_not_stored_and_drills_do_not_run(told: ScrapedCluster) -> None:
     """Never, and no more since the worker died."""
     members = told.members
     members.run("snapshot-backup")
     members.run("restore-drill")
     for alert in ("EtcdChangesNeverStored", "EtcdChangesNotStored"):
-        fires(told, alert)
+        wait_until_firing(told, alert)
         with members.following():
-            ended(told, alert)
-    fires(told, "EtcdDrillTooOld")
+            wait_until_resolved(told, alert)
+    wait_until_firing(told, "EtcdDrillTooOld")
     members.run("restore-drill")
-    ended(told, "EtcdDrillTooOld")
+    wait_until_resolved(told, "EtcdDrillTooOld")
 
 
-def test_a_member_with_other_data(told: Told) -> None:
+def test_a_member_with_other_data(told: ScrapedCluster) -> None:
     """A value is changed in its file; etcd's periodic check finds it."""
     members, (first, damaged, _) = told.members, NAMES
     members.ctl(damaged, "put precious good-value")
@@ -95,12 +102,12 @@ def test_a_member_with_other_data(told: Told) -> None:
     advised = found["command"].split()
     assert advised[1:] == ["replace-member", str(members.file), damaged, "--confirm", "demo"], advised
     members.run("replace-member", *advised[3:])
-    ended(told, "EtcdCorrupt")
+    wait_until_resolved(told, "EtcdCorrupt")
     members.ctl(first, "put other y")
     assert "good-value" in members.ctl(damaged, "get precious --consistency=s")
 
 
-def test_all_members_are_reset_to_an_old_image(told: Told) -> None:
+def test_all_members_are_reset_to_an_old_image(told: ScrapedCluster) -> None:
     members, images = told.members, told.folder / "images"
     where = {name: data_dir(members, name) for name in NAMES}
 
@@ -122,15 +129,15 @@ def test_all_members_are_reset_to_an_old_image(told: Told) -> None:
     time.sleep(5)  # Prometheus has to see the new revision
     while_stopped(reset)
     assert "written" not in members.ctl(NAMES[0], "get written/ --prefix")
-    fires(told, "EtcdDataLost")
+    wait_until_firing(told, "EtcdDataLost")
     (found,) = [one for one in members.run("check-cluster", code=1)["findings"] if one["check"] == "backups"]
     assert "it has newer data than the members" in found["text"]
     members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
     assert members.ctl(NAMES[0], "get written/ --prefix --keys-only").count("written/") == 11
-    ended(told, "EtcdDataLost")
+    wait_until_resolved(told, "EtcdDataLost")
 
 
-def test_a_database_near_its_quota(told: Told) -> None:
+def test_a_database_near_its_quota(told: ScrapedCluster) -> None:
     members, value = told.members, told.members.root / "value"
     growing = ("EtcdDatabaseGrowsFast", "EtcdQuotaUsedSoon")
     value.write_bytes(b"x" * _MIB)
@@ -144,21 +151,21 @@ def test_a_database_near_its_quota(told: Told) -> None:
         return is_critical(told, "EtcdQuotaNearlyUsed")
 
     told.prometheus.eventually(nearly_full, 120)
-    fires(told, *growing)
+    wait_until_firing(told, *growing)
     found = [one for one in members.run("check-cluster", code=1)["findings"] if one["check"] == "database"]
     assert all("raise etcd.quota" in one["remedy"] for one in found), found
     members.file.write_text(members.file.read_text().replace("quota: 64MiB", "quota: 1GiB"))
     members.run("bootstrap-cluster")
-    ended(told, "EtcdQuotaNearlyUsed", *growing)
+    wait_until_resolved(told, "EtcdQuotaNearlyUsed", *growing)
     assert members.run("maintain-cluster", "--largest")["largest"][0]["prefix"] == "large/"
 
 
 @pytest.fixture
-def small_disk(told: Told) -> Iterator[Path]:
+def small_disk(told: ScrapedCluster) -> Iterator[Path]:
     """An empty one, mounted where the last member has its data; that member is lost in the end."""
     members, name = told.members, NAMES[2]
     demo.kill_processes_under(members.root / name)
-    data = Path(members.spec.host(name).paths.data_dir)
+    data = Path(members.cluster.host(name).paths.data_dir)
     options = f"mode=700,size={1400 * _MIB}"
     if os.geteuid() or subprocess.run(["mount", "-t", "tmpfs", "-o", options, "none", data], check=False).returncode:
         pytest.skip(f"{NOT_RUN}mounting a small disk needs root")
@@ -169,7 +176,7 @@ def small_disk(told: Told) -> Iterator[Path]:
         subprocess.run(["umount", "-l", data], check=True)
 
 
-def test_a_disk_with_data_of_replaced_members(told: Told, small_disk: Path) -> None:
+def test_a_disk_with_data_of_replaced_members(told: ScrapedCluster, small_disk: Path) -> None:
     """Another program takes the space; a member that was replaced twice has left its data."""
     members, name = told.members, NAMES[2]
     advised = members.run("check-cluster", code=1)["command"].split()
@@ -187,4 +194,4 @@ def test_a_disk_with_data_of_replaced_members(told: Told, small_disk: Path) -> N
     members.run("restore-drill")
     assert "`--keep 0` removes it" in members.run("prune-data-dirs", "--plan")["plan"]["notes"][-1]
     members.run("prune-data-dirs", "--keep", "0", "--confirm", "demo")
-    ended(told, "EtcdDiskFull")
+    wait_until_resolved(told, "EtcdDiskFull")

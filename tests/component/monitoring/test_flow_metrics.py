@@ -15,13 +15,13 @@ from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES
 from tests.support.monitoring.dashboard_queries import PanelQuery, choices, list_panel_queries
 from tests.support.monitoring.programs import program
-from tests.support.monitoring.scraped_cluster import AGE, Told
-from tests.support.prefect.server import PrefectServer, ask
+from tests.support.monitoring.scraped_cluster import MAX_BACKUP_AGE_SECONDS, ScrapedCluster
+from tests.support.prefect.server import PrefectServer, query_api
 
 pytestmark = pytest.mark.component
 
 
-def value(told: Told, name: str, labels: str = "") -> float | None:
+def value(told: ScrapedCluster, name: str, labels: str = "") -> float | None:
     """What Prometheus knows now."""
     found = told.prometheus.query(f'etcd_flows_{name}{{job="flows", cluster="demo"{labels}}}')
     return float(found[0]["value"][1]) if found else None
@@ -31,13 +31,13 @@ def assert_heard(server: PrefectServer, event: str, word: str) -> None:
     """Prefect has got the event, with the word in its payload."""
 
     def heard() -> bool:
-        found: Any = ask(server, "/events/filter", {"filter": {"event": {"name": [event]}}})
+        found: Any = query_api(server, "/events/filter", {"filter": {"event": {"name": [event]}}})
         return any(word in json.dumps(one["payload"]) for one in found["events"])
 
     wait_until(f"{event} with {word}", heard, 20)
 
 
-def test_a_backup_a_check_and_a_drill_are_told(told: Told) -> None:
+def test_a_backup_a_check_and_a_drill_are_told(told: ScrapedCluster) -> None:
     members, server = told.members, told.prometheus
     backup = members.run("snapshot-backup", code=0)
     manifest = backup["stores"]["local"]
@@ -82,7 +82,7 @@ EMPTY_BY_DESIGN = {
 CHOSEN = {"cluster": "demo", "member": "etcd-0[123]", "__rate_interval": "2m"}
 
 
-def load(told: Told) -> None:
+def load(told: ScrapedCluster) -> None:
     """All kinds of requests for some seconds, one defragmentation and one snapshot."""
     members = told.members
     for number in range(30):
@@ -98,7 +98,7 @@ def load(told: Told) -> None:
         members.ctl("etcd-02", command)
 
 
-def values(told: Told, expr: str) -> dict[str, float]:
+def values(told: ScrapedCluster, expr: str) -> dict[str, float]:
     """What Prometheus gives for a panel's query, by member."""
     return {found["metric"].get("instance", ""): float(found["value"][1]) for found in told.prometheus.query(expr)}
 
@@ -109,7 +109,7 @@ def panel(title: str) -> str:
     return found
 
 
-def empty(told: Told, queries: list[PanelQuery]) -> set[str]:
+def empty(told: ScrapedCluster, queries: list[PanelQuery]) -> set[str]:
     """Panels that one of these queries leaves empty, asked as Grafana asks them, until none is or a minute is over."""
     server = told.prometheus
 
@@ -132,7 +132,7 @@ def empty(told: Told, queries: list[PanelQuery]) -> set[str]:
         time.sleep(1)
 
 
-def test_no_panel_of_the_dashboards_is_empty(told: Told) -> None:
+def test_no_panel_of_the_dashboards_is_empty(told: ScrapedCluster) -> None:
     server = told.prometheus
     up = 'count(up{job="etcd"} == 1) == 3'  # Prometheus finds its targets some seconds after its start
     server.eventually(lambda: bool(server.query(up)), 60)
@@ -145,7 +145,7 @@ def test_no_panel_of_the_dashboards_is_empty(told: Told) -> None:
     assert len(queries) > 100
 
 
-def test_dashboards_show_what_etcd_says(told: Told) -> None:
+def test_dashboards_show_what_etcd_says(told: ScrapedCluster) -> None:
     members, server = told.members, told.prometheus
     said = {name: json.loads(members.ctl(name, "endpoint status -w json"))[0]["Status"] for name in NAMES}
     (leader,) = (name for name in NAMES if said[name]["header"]["member_id"] == said[name]["leader"])
@@ -157,13 +157,13 @@ def test_dashboards_show_what_etcd_says(told: Told) -> None:
     assert values(told, panel("etcd-cluster: Keys")) == dict.fromkeys(NAMES, keys)
     assert values(told, panel("etcd-cluster: In use")) == {name: said[name]["dbSizeInUse"] for name in NAMES}
     size = max(said[name]["dbSize"] for name in NAMES)
-    quota = told.members.spec.etcd.quota
+    quota = told.members.cluster.etcd.quota
     assert values(told, panel("etcd-cluster: Quota used"))[""] == pytest.approx(size / quota)
     assert values(told, panel("etcd-cluster: Members down")) == {"": 0}
     assert values(told, panel("etcd-cluster: Failures tolerated")) == {"": 1}
 
 
-def test_the_file_follows_prometheus_s_conventions(told: Told) -> None:
+def test_the_file_follows_prometheus_s_conventions(told: ScrapedCluster) -> None:
     done = subprocess.run(
         [program("promtool"), "check", "metrics"],
         input=told.file.read_bytes(),
@@ -174,7 +174,7 @@ def test_the_file_follows_prometheus_s_conventions(told: Told) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
 
 
-def test_nothing_is_scraped_twice_or_of_others(told: Told) -> None:
+def test_nothing_is_scraped_twice_or_of_others(told: ScrapedCluster) -> None:
     other = told.file.with_name("etcd_flows_other.prom")
     other.write_text('etcd_flows_backup_success{cluster="other"} 0\n')
     try:
@@ -185,10 +185,10 @@ def test_nothing_is_scraped_twice_or_of_others(told: Told) -> None:
         other.unlink()
 
 
-def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(told: Told) -> None:
+def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(told: ScrapedCluster) -> None:
     server = told.prometheus
     old = ("EtcdBackupTooOld", "firing")
-    server.eventually(lambda: old in server.alerts(), AGE + 60)
+    server.eventually(lambda: old in server.alerts(), MAX_BACKUP_AGE_SECONDS + 60)
     (alert,) = (
         a["annotations"] | a["labels"]
         for a in server.get("alerts")["alerts"]
@@ -200,7 +200,7 @@ def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(told: Told) -> None
     server.eventually(lambda: not any(name == "EtcdBackupTooOld" for name, _ in server.alerts()), 60)
 
 
-def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(told: Told) -> None:
+def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(told: ScrapedCluster) -> None:
     members, server = told.members, told.prometheus
     taken = value(told, "snapshot_taken_timestamp_seconds")
     good = value(told, "backup_succeeded_timestamp_seconds")
@@ -222,7 +222,7 @@ def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(told: Told) ->
     assert value(told, "backup_success") == 0, "only a good backup ends that"
 
 
-def test_a_good_backup_is_good_although_prometheus_can_t_be_told(told: Told) -> None:
+def test_a_good_backup_is_good_although_prometheus_can_t_be_told(told: ScrapedCluster) -> None:
     folder = told.file.parent
     away = folder.rename(folder.with_name("moved"))
     try:
@@ -236,7 +236,7 @@ def test_a_good_backup_is_good_although_prometheus_can_t_be_told(told: Told) -> 
 
 
 @pytest.mark.extended  # tests/unit/monitoring/test_flow_metrics.py has what a restore tells
-def test_a_restore_is_told_and_its_panels_show_it(told: Told) -> None:
+def test_a_restore_is_told_and_its_panels_show_it(told: ScrapedCluster) -> None:
     members, server = told.members, told.prometheus
     queries = [each for each in list_panel_queries(CHOSEN) if OF_RESTORES in each.expr]
     assert len(queries) == 5

@@ -21,7 +21,12 @@ from tasks.monitoring.prometheus import render_prometheus_files
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.signing import ensure_signing_key
 from tests.support.etcd.loopback import NAMES
-from tests.support.monitoring.scraped_cluster import Told, ended, fires, telling
+from tests.support.monitoring.scraped_cluster import (
+    ScrapedCluster,
+    scraped_loopback_cluster,
+    wait_until_firing,
+    wait_until_resolved,
+)
 from tests.support.prefect.restore_deployment import data_dir
 from tests.support.prefect.server import PrefectServer
 from tests.support.snapshots.store_builder import add_stored_snapshot
@@ -36,108 +41,110 @@ _MIB = 1 << 20
 
 
 @pytest.fixture(scope="module")
-def told(server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
+def told(
+    server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ScrapedCluster]:
     """Its certificates and its CA end soon, as if they were old."""
     folder = tmp_path_factory.mktemp("prometheus")
     short = {"./operator}": "./operator, leaf_days: 20, ca_days: 100}"}
-    with telling(server, etcd_release_dir, folder, _AT_ONCE, short) as made:
+    with scraped_loopback_cluster(server, etcd_release_dir, folder, _AT_ONCE, short) as made:
         yield made
 
 
-def test_nobody_has_looked_and_certificates_end(told: Told) -> None:
+def test_nobody_has_looked_and_certificates_end(told: ScrapedCluster) -> None:
     members = told.members
-    fires(told, "EtcdFlowsSilent")
+    wait_until_firing(told, "EtcdFlowsSilent")
     members.run("check-cluster")
-    ended(told, "EtcdFlowsSilent")
-    fires(told, "EtcdCertificateEnds", "EtcdCaEnds", "EtcdBackupMissing")
+    wait_until_resolved(told, "EtcdFlowsSilent")
+    wait_until_firing(told, "EtcdCertificateEnds", "EtcdCaEnds", "EtcdBackupMissing")
     members.run("renew-certificates")
-    ended(told, "EtcdCertificateEnds")
+    wait_until_resolved(told, "EtcdCertificateEnds")
     for stage in ("trust", "issue", "retire"):
         members.run("rotate-ca", "--stage", stage, "--confirm", "demo")
-    ended(told, "EtcdCaEnds")
+    wait_until_resolved(told, "EtcdCaEnds")
 
 
-def test_backups_and_drills(told: Told) -> None:
+def test_backups_and_drills(told: ScrapedCluster) -> None:
     members = told.members
     members.run("snapshot-backup")
-    ended(told, "EtcdBackupMissing")
-    fires(told, "EtcdNeverDrilled")
+    wait_until_resolved(told, "EtcdBackupMissing")
+    wait_until_firing(told, "EtcdNeverDrilled")
     members.run("restore-drill")
-    ended(told, "EtcdNeverDrilled")
+    wait_until_resolved(told, "EtcdNeverDrilled")
 
     backups = members.root / "backups"
     away = backups.rename(members.root / "away")
     backups.write_text("no directory any more")
     members.run("snapshot-backup", code=1)
     members.run("restore-drill", code=1)
-    fires(told, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
+    wait_until_firing(told, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
     backups.unlink()
     away.rename(backups)
     members.run("snapshot-backup")
     members.run("restore-drill")
-    ended(told, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
+    wait_until_resolved(told, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
 
 
-def test_a_backup_of_the_future(told: Told) -> None:
+def test_a_backup_of_the_future(told: ScrapedCluster) -> None:
     """Taken while a clock was wrong, of the same cluster."""
     members = told.members
     members.run("snapshot-backup")
-    with open_repository(members.spec) as library:
+    with open_repository(members.cluster) as library:
         (store,), (catalog,) = library.stores.values(), library.catalogs
         wrong = add_stored_snapshot(
             store,
             datetime.now(UTC) + timedelta(hours=2),
-            key=ensure_signing_key(members.spec),
+            key=ensure_signing_key(members.cluster),
             cluster="demo",
             etcd_cluster_id=catalog.entries[0].manifest.etcd_cluster_id,
             revision_min=1,
             revision_max=1,
         )
     members.run("check-cluster")
-    fires(told, "EtcdBackupOfFuture")
+    wait_until_firing(told, "EtcdBackupOfFuture")
     members.run("snapshot-backup")
     members.run("prune-snapshots", "--remove", wrong.id)
-    ended(told, "EtcdBackupOfFuture")
+    wait_until_resolved(told, "EtcdBackupOfFuture")
 
 
-def test_members_that_are_down(told: Told) -> None:
+def test_members_that_are_down(told: ScrapedCluster) -> None:
     """One, then the majority: followed is what check-cluster says."""
     members = told.members
     for names, alert in ((NAMES[:1], "EtcdMemberDown"), (NAMES[:2], "EtcdQuorumLost")):
         for name in names:
             demo.kill_processes_under(members.root / name)
-        fires(told, alert)
+        wait_until_firing(told, alert)
         advised = members.run("check-cluster", code=1)["command"].split()
         assert advised[:2] == ["etcd-flows", "bootstrap-cluster"], advised
         members.run("bootstrap-cluster")
-        ended(told, alert)
+        wait_until_resolved(told, alert)
 
 
-def test_a_member_without_its_data(told: Told) -> None:
+def test_a_member_without_its_data(told: ScrapedCluster) -> None:
     """Replaced as check-cluster says; then removed, and added again."""
     members, name = told.members, NAMES[2]
     demo.kill_processes_under(members.root / name)
     shutil.rmtree(data_dir(members, name) / "member")
-    fires(told, "EtcdMemberDown")
+    wait_until_firing(told, "EtcdMemberDown")
     advised = members.run("check-cluster", code=1)["command"].split()
     assert advised[1:] == ["replace-member", str(members.file), name, "--confirm", "demo"], advised
     members.run("replace-member", name, "--confirm", "demo")
-    ended(told, "EtcdMemberDown")
+    wait_until_resolved(told, "EtcdMemberDown")
     members.run("remove-member", name, "--confirm", "demo")
     members.run("add-member", name, "--confirm", "demo")
-    ended(told, "EtcdMemberDown")
+    wait_until_resolved(told, "EtcdMemberDown")
 
 
-def test_targets_that_are_gone(told: Told) -> None:
+def test_targets_that_are_gone(told: ScrapedCluster) -> None:
     folder = told.folder / "etcd"
     (targets,) = folder.glob("*targets*")
     targets.unlink()
-    fires(told, "EtcdNotWatched")
-    write_changed_files(folder, render_prometheus_files(told.members.spec))
-    ended(told, "EtcdNotWatched")
+    wait_until_firing(told, "EtcdNotWatched")
+    write_changed_files(folder, render_prometheus_files(told.members.cluster))
+    wait_until_resolved(told, "EtcdNotWatched")
 
 
-def test_a_database_of_free_pages(told: Told) -> None:
+def test_a_database_of_free_pages(told: ScrapedCluster) -> None:
     members = told.members
     value = members.root / "value"
     value.write_bytes(b"x" * _MIB)
@@ -152,12 +159,12 @@ def test_a_database_of_free_pages(told: Told) -> None:
         return len(told.prometheus.query(free)) == len(NAMES)
 
     told.prometheus.eventually(compacted, 60)
-    fires(told, "EtcdFragmented")
+    wait_until_firing(told, "EtcdFragmented")
     members.run("maintain-cluster")
-    ended(told, "EtcdFragmented")
+    wait_until_resolved(told, "EtcdFragmented")
 
 
-def test_a_drill_that_takes_too_long(told: Told) -> None:
+def test_a_drill_that_takes_too_long(told: ScrapedCluster) -> None:
     """The database has grown; the maximum lies between what a drill took before and what it takes since."""
     members, value = told.members, told.members.root / "value"
 
@@ -173,12 +180,12 @@ def test_a_drill_that_takes_too_long(told: Told) -> None:
         members.ctl(NAMES[0], f"put grown/{number} <{value}")
     between = (before + drilled()) / 2
     members.file.write_text(f"{members.file.read_text()}drill: {{rto: {between:.0f}s}}\n")
-    write_changed_files(told.folder / "etcd", render_prometheus_files(members.spec))
+    write_changed_files(told.folder / "etcd", render_prometheus_files(members.cluster))
     told.prometheus.reload()
-    fires(told, "EtcdDrillSlow")
+    wait_until_firing(told, "EtcdDrillSlow")
     members.ctl(NAMES[0], "del --prefix grown/")
     revision = json.loads(members.ctl(NAMES[0], "get grown -w json"))["header"]["revision"]
     members.ctl(NAMES[0], f"compact --physical {revision}")
     members.run("maintain-cluster", "--all")
     drilled()
-    ended(told, "EtcdDrillSlow")
+    wait_until_resolved(told, "EtcdDrillSlow")

@@ -17,7 +17,7 @@ from tasks.config.restore import DrillSettings
 from tasks.config.snapshots import ContinuousBackupSettings, StoreSettings
 from tasks.monitoring.rules import build_alert_rule_groups, render_alert_rules
 from tests.support.config import etcd_specs as specs
-from tests.support.monitoring.alert_cases import CASES, AlertCase, healthy
+from tests.support.monitoring.alert_cases import CASES, AlertCase, healthy_series
 from tests.support.monitoring.plans import watched
 from tests.support.monitoring.programs import program
 
@@ -59,7 +59,7 @@ def firing(case: AlertCase, at: int, count: int) -> dict[str, Any]:
 
 
 def question(case: AlertCase) -> dict[str, Any]:
-    series = {name: values for name, values in healthy().items() if not name.startswith(f"{case.without}{{")}
+    series = {name: values for name, values in healthy_series().items() if not name.startswith(f"{case.without}{{")}
     questions = [firing(case, case.at, case.count)]
     if case.not_at is not None:
         questions.append(firing(case, case.not_at, 0))
@@ -104,7 +104,7 @@ def test_a_member_that_returns_counts_as_connected(tmp_path: Path) -> None:
 
 
 def test_none_fires_in_a_healthy_cluster(tmp_path: Path) -> None:
-    quiet = [{"series": name, "values": values} for name, values in healthy().items()]
+    quiet = [{"series": name, "values": values} for name, values in healthy_series().items()]
     nothing = [
         {"expr": 'ALERTS{severity!="none"}', "eval_time": f"{at}m", "exp_samples": []} for at in (1, 15, 90, 350)
     ]
@@ -117,7 +117,7 @@ def test_none_fires_in_a_healthy_cluster(tmp_path: Path) -> None:
 
 def test_rules_of_etcd_s_own_mixin_see_one_cluster_of_three(tmp_path: Path) -> None:
     """They aggregate `without (instance)` over jobs named like etcd: a label more, and each member is a cluster."""
-    quiet = [{"series": name, "values": values} for name, values in healthy().items()]
+    quiet = [{"series": name, "values": values} for name, values in healthy_series().items()]
     one = [{"labels": '{job="etcd", cluster="prod-a"}', "value": 3}]
     seen = {"expr": 'count without (instance) (up{job=~".*etcd.*"})', "eval_time": "5m", "exp_samples": one}
     path = tmp_path / "test.yml"

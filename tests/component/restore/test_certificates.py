@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 def expire(members: LoopbackCluster) -> tuple[str, ...]:
     """Give all members certificates that have just expired."""
-    cluster = members.spec
+    cluster = members.cluster
     authority = load_ca(cluster.pki)
     assert authority
     for host in cluster.hosts:
@@ -35,7 +35,7 @@ def expire(members: LoopbackCluster) -> tuple[str, ...]:
 
 def copy(members: LoopbackCluster) -> tuple[str, ...]:
     """Give all members the certificates of the first."""
-    first, *others = (Path(host.paths.pki_dir) for host in members.spec.hosts)
+    first, *others = (Path(host.paths.pki_dir) for host in members.cluster.hosts)
     for folder in others:
         for name in ("server.crt", "server.key", "peer.crt", "peer.key"):
             (folder / name).write_bytes((first / name).read_bytes())
@@ -46,7 +46,7 @@ def copy(members: LoopbackCluster) -> tuple[str, ...]:
     ("spoil", "headline", "finding"),
     [(expire, "have expired", "expired on "), (copy, "are for other hosts", "is not valid for 127.")],
 )
-def test_members_that_refuse_each_other(
+def test_unusable_certificates_are_reported_and_the_advice_repairs_them(
     members: LoopbackCluster, spoil: Callable[[LoopbackCluster], tuple[str, ...]], headline: str, finding: str
 ) -> None:
     spoiled = spoil(members)

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def client(members: LoopbackCluster) -> EtcdClient:
-    host = members.spec.host(NAMES[0])
+    host = members.cluster.host(NAMES[0])
     folder = Path(host.paths.pki_dir)
     pair = folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key"
     return connect_etcd(host.client_url, folder / "ca.crt", *pair, 10.0)
@@ -34,7 +34,7 @@ def notes(members: LoopbackCluster) -> str:
 
 
 @pytest.mark.extended  # tests/unit/restore/test_contents.py has the leases, test_drill.py a full quota
-def test_a_former_leader_and_a_full_quota_do_not_come_back(members: LoopbackCluster) -> None:
+def test_short_leases_and_the_nospace_alarm_are_not_restored(members: LoopbackCluster) -> None:
     """Patroni's leader key was served again; a NOSPACE alarm kept the restored cluster down."""
     with client(members) as etcd:
         raw = etcd._raw
@@ -131,7 +131,7 @@ restore:
         members.file.write_text(plain)
 
 
-def test_a_survivor_whose_authentication_refuses_snapshots(members: LoopbackCluster) -> None:
+def test_a_survivor_is_restored_although_its_authentication_refuses_snapshots(members: LoopbackCluster) -> None:
     """Users for etcd-flows can't be created without a quorum."""
     members.ctl(NAMES[0], "put kept newest")
     for command in ("user add root --no-password", "user grant-role root root", "auth enable"):
@@ -147,7 +147,7 @@ def test_a_survivor_whose_authentication_refuses_snapshots(members: LoopbackClus
 
 
 @pytest.mark.extended  # tests/unit/restore/test_notes.py
-def test_what_was_written_since_the_snapshot_is_lost_with_the_members(members: LoopbackCluster) -> None:
+def test_the_amount_of_lost_data_is_unknown_when_all_members_are_lost(members: LoopbackCluster) -> None:
     """``nothing was written in the 1 s since`` was said of 50 keys: a snapshot's own begin and end were compared."""
     members.run("snapshot-backup")
     members.ctl(NAMES[0], "put later x")

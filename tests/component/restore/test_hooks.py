@@ -12,13 +12,13 @@ from tasks.config.secrets import SecretRef
 from tasks.errors import CommandFailed, InputError, TransientHostError
 from tasks.restore.hooks import check_hook_secrets
 from tests.support.config import etcd_specs as specs
-from tests.support.restore.hook_runner import run
+from tests.support.restore.hook_runner import run_local_hook
 
 pytestmark = pytest.mark.component
 
 
-def test_it_runs_as_people_write_sh() -> None:
-    assert run("echo one; echo two >&2; echo ${unset}three; cat; umask") == [
+def test_a_hook_runs_in_a_plain_shell_and_its_output_is_shown() -> None:
+    assert run_local_hook("echo one; echo two >&2; echo ${unset}three; cat; umask") == [
         "a-hook: one",
         "a-hook: three",
         "a-hook: 0022",
@@ -26,23 +26,23 @@ def test_it_runs_as_people_write_sh() -> None:
     ]
 
 
-def test_the_first_command_that_fails_ends_it() -> None:
+def test_a_hook_ends_at_its_first_failed_command() -> None:
     with pytest.raises(CommandFailed, match=r"hook a-hook ended with exit code 3: so far"):
-        run("echo so far\n(exit 3)\necho never")
+        run_local_hook("echo so far\n(exit 3)\necho never")
 
 
-def test_it_does_not_take_forever() -> None:
+def test_a_hook_is_stopped_at_its_timeout() -> None:
     began = time.monotonic()
     with pytest.raises(TransientHostError, match="hook a-hook did not end within 1 s"):
-        run("sleep 60", timeout=1.0)
+        run_local_hook("sleep 60", timeout=1.0)
     assert time.monotonic() - began < 20
 
 
-def test_its_secrets_are_on_no_command_line_and_in_no_output(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hook_secrets_are_on_no_command_line_and_in_no_output(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MY_TOKEN", "hunter2$(id)'2")
     secrets = (("TOKEN", SecretRef("env", "MY_TOKEN")),)
     look = "echo is $TOKEN; [ ${#TOKEN} = 14 ]; ! tr '\\0' ' ' </proc/$$/cmdline | grep hunter2"
-    assert run(look, secrets=secrets) == ["a-hook: is (hidden)"]
+    assert run_local_hook(look, secrets=secrets) == ["a-hook: is (hidden)"]
     monkeypatch.delenv("MY_TOKEN")
     hook = RestoreHook("a-hook", specs.host("local"), "true", 1.0, secrets)
     cluster = specs.cluster()

@@ -15,7 +15,7 @@ import yaml
 from tests.support.cli.docs_runner import blocks
 from tests.support.etcd.loopback import NAMES, ROOT, LoopbackCluster
 from tests.support.kubernetes.apiserver import MAPS, TOKEN, ApiServer, api_server
-from tests.support.restore.hook_runner import run
+from tests.support.restore.hook_runner import run_local_hook
 from tests.support.skips import NOT_RUN
 
 # In `make test`, tests/e2e/test_maintenance.py has other clients.
@@ -28,7 +28,7 @@ def api(members: LoopbackCluster, tmp_path: Path) -> Iterator[ApiServer]:
         yield server
 
 
-def test_maintenance_goes_unnoticed(members: LoopbackCluster, api: ApiServer) -> None:
+def test_maintenance_fails_no_write_and_breaks_no_watch(members: LoopbackCluster, api: ApiServer) -> None:
     writer, watcher = threading.Thread(target=api.write), threading.Thread(target=api.watch)
     watcher.start()
     writer.start()
@@ -43,10 +43,10 @@ def test_maintenance_goes_unnoticed(members: LoopbackCluster, api: ApiServer) ->
         watcher.join(30)
     print(f"{len(api.written)} objects created, {len(api.failed)} failed; the longest took {api.longest:.2f} s")
     assert not api.failed
-    assert [name for name in api.seen if name in api.written] == api.written, "the watch has missed or repeated some"
+    assert [name for name in api.watched if name in api.written] == api.written, "the watch has missed or repeated some"
 
 
-def test_it_agrees_with_the_cluster_after_a_restore(members: LoopbackCluster, api: ApiServer) -> None:
+def test_the_api_server_cache_agrees_with_the_cluster_after_a_restore(members: LoopbackCluster, api: ApiServer) -> None:
     api.create("before")
     members.run("snapshot-backup")
     api.create("after")
@@ -73,14 +73,14 @@ def test_the_documented_hook_marks_all_cronjobs_as_run(api: ApiServer, tmp_path:
     }
     (tmp_path / "admin.conf").write_text(json.dumps(login))
     command = f"export HOME={tmp_path}\n{command.replace('/etc/kubernetes/admin.conf', str(tmp_path / 'admin.conf'))}"
-    run(command)
+    run_local_hook(command)
     jobs = "/apis/batch/v1/namespaces/default/cronjobs"
     pod = {"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]}
     for name in ("one", "two"):
         job_spec = {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {"spec": pod}}}}
         api.client.post(jobs, json={"metadata": {"name": name}, "spec": job_spec}).raise_for_status()
     for _ in range(2):  # hooks may run more than once
-        run(command)
+        run_local_hook(command)
     for job in api.client.get(jobs).raise_for_status().json()["items"]:
         marked = datetime.fromisoformat(job["status"]["lastScheduleTime"])
         assert timedelta(0) <= datetime.now(UTC) - marked < timedelta(minutes=1)

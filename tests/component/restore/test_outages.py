@@ -14,10 +14,10 @@ import pytest
 
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster
-from tests.support.prefect.restore_deployment import RestoreDeployment, locked, values
+from tests.support.prefect.restore_deployment import RestoreDeployment, is_locked, kept_values
 from tests.support.prefect.server import PrefectServer
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
-from tests.support.processes import family
+from tests.support.processes import process_tree
 
 # Extended: each waits for minutes.
 pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -34,7 +34,7 @@ with get_client(sync_client=True) as client:
 """
 
 
-def test_cancelled_before_its_approval(deployed: RestoreDeployment) -> None:
+def test_a_restore_cancelled_before_approval_stops_no_member(deployed: RestoreDeployment) -> None:
     members = deployed.members
     before = members.pids()
     run = deployed.begin(snapshot="latest", requested_by="night shift")
@@ -44,39 +44,39 @@ def test_cancelled_before_its_approval(deployed: RestoreDeployment) -> None:
     assert members.pids() == before
 
 
-def test_cancelled_when_all_are_stopped(deployed: RestoreDeployment) -> None:
+def test_a_restore_cancelled_after_the_stop_is_finished_by_the_next_run(deployed: RestoreDeployment) -> None:
     members = deployed.members
     deployed.stop_at(f"done/{NAMES[1]}/hold")
     run = deployed.restore()
-    wait_until("the run is there", deployed.there.exists, 120)
+    wait_until("the run is there", deployed.reached.exists, 120)
     wait_until("all are stopped", lambda: not members.pids(), 60)
     deployed.cancel(run)
-    wait_until("the lock is free", lambda: not locked(members), 60)
+    wait_until("the lock is free", lambda: not is_locked(members), 60)
     deployed.point.unlink()
     deployed.wait(run, "CANCELLED", 150)
     assert not members.pids(), "nothing was started since"
     again = deployed.restore()
     deployed.wait(again, "COMPLETED")
-    assert values(members) == {"before"}
+    assert kept_values(members) == {"before"}
 
 
-def test_paused_when_all_are_stopped(deployed: RestoreDeployment) -> None:
+def test_a_restore_paused_after_the_stop_crashes_and_releases_the_lock(deployed: RestoreDeployment) -> None:
     """Prefect ends its process after the current step, and calls no hook by itself."""
     members = deployed.members
     deployed.stop_at(f"done/{NAMES[1]}/hold")
     run = deployed.restore()
-    wait_until("the run is there", deployed.there.exists, 120)
+    wait_until("the run is there", deployed.reached.exists, 120)
     wait_until("all are stopped", lambda: not members.pids(), 60)
     deployed.pause(run)
-    deployed.heard("prefect.flow-run.Suspended", "Suspended")
+    deployed.wait_for_event("prefect.flow-run.Suspended", "Suspended")
     time.sleep(2)  # until the run has heard it as well
     deployed.point.unlink()
     assert "paused" in deployed.wait(run, "CRASHED", 60)
-    assert not locked(members)
+    assert not is_locked(members)
     assert not members.pids(), "nothing was started since"
     again = deployed.restore()
     deployed.wait(again, "COMPLETED")
-    assert values(members) == {"before"}
+    assert kept_values(members) == {"before"}
 
 
 @pytest.fixture(scope="module")
@@ -89,39 +89,41 @@ def soon(deployed: RestoreDeployment) -> Webhook:
 
 @pytest.mark.parametrize("what", ["server killed", "all suspended"])
 @pytest.mark.usefixtures("soon")
-def test_an_outage_in_the_middle(deployed: RestoreDeployment, server: PrefectServer, what: str) -> None:
+def test_runs_finish_and_are_recorded_despite_a_server_outage(
+    deployed: RestoreDeployment, server: PrefectServer, what: str
+) -> None:
     """For longer than a run may be silent. A backup and a restore still end, and are recorded as they ended."""
     suspended = what == "all suspended"
     members = deployed.members
     members.ctl(NAMES[0], "put kept before")
     deployed.stop_at("done/None/None")
     backup = deployed.begin("snapshot-backup")
-    wait_until("the backup is there", deployed.there.exists, 120)
+    wait_until("the backup is there", deployed.reached.exists, 120)
     with outage(deployed, server, what):
         deployed.point.unlink()
-        wait_until("the backup has ended", lambda: suspended or not locked(members), 60)
-    recorded(deployed, backup)
+        wait_until("the backup has ended", lambda: suspended or not is_locked(members), 60)
+    wait_until_completed(deployed, backup)
 
     members.ctl(NAMES[0], "put kept after")
     deployed.stop_at(f"done/{NAMES[1]}/hold")
     restore = deployed.restore()
-    wait_until("the restore is there", deployed.there.exists, 120)
+    wait_until("the restore is there", deployed.reached.exists, 120)
     wait_until("all are stopped", lambda: not members.pids(), 60)
     with outage(deployed, server, what):
         deployed.point.unlink()
         if not suspended:
-            wait_until("the restored data is served", lambda: serves(members, "before"), 120)
-            wait_until("the restore has ended", lambda: not locked(members), 60)
-    recorded(deployed, restore)
-    assert serves(members, "before")
+            wait_until("the restored data is served", lambda: serves_value(members, "before"), 120)
+            wait_until("the restore has ended", lambda: not is_locked(members), 60)
+    wait_until_completed(deployed, restore)
+    assert serves_value(members, "before")
 
 
-def recorded(deployed: RestoreDeployment, run: str) -> None:
+def wait_until_completed(deployed: RestoreDeployment, run: str) -> None:
     """Its end, even if it was marked as crashed before."""
     wait_until(f"{run} is completed", lambda: deployed.state(run)[0] == "COMPLETED", 180)
 
 
-def ended(deployed: RestoreDeployment, run: str) -> str:
+def wait_until_marked_lost(deployed: RestoreDeployment, run: str) -> str:
     """Wait until a lost run is marked; returns its message. One that was being cancelled may end either way."""
     wait_until(f"{run} has ended", lambda: deployed.state(run)[0] in ("CRASHED", "CANCELLED"), 240)
     return deployed.state(run)[1]
@@ -131,7 +133,7 @@ def ended(deployed: RestoreDeployment, run: str) -> str:
 def outage(deployed: RestoreDeployment, server: PrefectServer, what: str) -> Iterator[None]:
     """The server is killed, and started again later; or it, the worker and its runs are stopped, and continued."""
     assert deployed.worker
-    stopped = [*family(server.pid), *family(deployed.worker.pid)] if what == "all suspended" else []
+    stopped = [*process_tree(server.pid), *process_tree(deployed.worker.pid)] if what == "all suspended" else []
     for pid in stopped:
         os.kill(pid, signal.SIGSTOP)
     if what == "server killed":
@@ -148,21 +150,23 @@ def outage(deployed: RestoreDeployment, server: PrefectServer, what: str) -> Ite
             server.wait_ready()
 
 
-def test_a_worker_is_killed(deployed: RestoreDeployment, soon: Webhook) -> None:
+def test_runs_of_a_killed_worker_are_marked_as_lost_and_the_next_run_finishes(
+    deployed: RestoreDeployment, soon: Webhook
+) -> None:
     """In the middle, before the run began, and before it is cancelled. check-cluster shows how to continue."""
     members = deployed.members
     waiting = deployed.begin(snapshot="latest", again=True, accept=["no-safety-snapshot"])
     deployed.paused(waiting, 1)
     deployed.stop_at("phase/None/None")
     cancelled = deployed.restore()
-    wait_until("the first run is there", deployed.there.exists, 120)
+    wait_until("the first run is there", deployed.reached.exists, 120)
     deployed.stop_at(f"done/{NAMES[2]}/hold")
     crashed = deployed.restore()
-    wait_until("the run is there", deployed.there.exists, 120)
+    wait_until("the run is there", deployed.reached.exists, 120)
     wait_until("all are stopped", lambda: not members.pids(), 60)
     deployed.stop_at("start")
     not_begun = deployed.restore()
-    wait_until("it is about to begin", deployed.there.exists, 120)
+    wait_until("it is about to begin", deployed.reached.exists, 120)
     deployed.kill_worker()
     deployed.point.unlink()
     assert deployed.state(not_begun)[0] == "PENDING"
@@ -170,7 +174,7 @@ def test_a_worker_is_killed(deployed: RestoreDeployment, soon: Webhook) -> None:
     members.run("check-cluster", code=1)
     deployed.start_worker()
     for run in (crashed, not_begun, cancelled):
-        assert "its worker was probably lost" in ended(deployed, run)
+        assert "its worker was probably lost" in wait_until_marked_lost(deployed, run)
     notifications = soon.bodies  # a message for each of them
     wait_until(
         "who is on call knows", lambda: any(crashed in notification["body"] for notification in notifications), 120
@@ -179,18 +183,20 @@ def test_a_worker_is_killed(deployed: RestoreDeployment, soon: Webhook) -> None:
     assert deployed.state(waiting)[0] == "PAUSED", "a run that waits for approval has no worker to lose"
     again = deployed.restore()
     deployed.wait(again, "COMPLETED")
-    assert values(members) == {"before"}
+    assert kept_values(members) == {"before"}
 
 
-def serves(members: LoopbackCluster, value: str) -> bool:
+def serves_value(members: LoopbackCluster, value: str) -> bool:
     """Whether all members answer, with this value."""
     try:
-        return values(members) == {value}
+        return kept_values(members) == {value}
     except subprocess.CalledProcessError:
         return False
 
 
-def test_the_server_dies_under_the_command_line(deployed: RestoreDeployment, server: PrefectServer) -> None:
+def test_a_command_line_restore_finishes_when_the_server_dies(
+    deployed: RestoreDeployment, server: PrefectServer
+) -> None:
     """The result is printed, and the command does not wait for the server."""
     members = deployed.members
     members.ctl(NAMES[0], "put kept after")
@@ -215,4 +221,4 @@ def test_the_server_dies_under_the_command_line(deployed: RestoreDeployment, ser
     assert b"Traceback" not in rest
     assert out
     assert took < 90
-    assert serves(members, "before")
+    assert serves_value(members, "before")

@@ -12,7 +12,7 @@ import pytest
 from tasks.snapshots.catalog.repository import open_repository
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster
-from tests.support.prefect.restore_deployment import values
+from tests.support.prefect.restore_deployment import kept_values
 
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -24,9 +24,9 @@ def followed(members: LoopbackCluster) -> LoopbackCluster:
     return members
 
 
-def stored(members: LoopbackCluster) -> int:
+def stored_revision(members: LoopbackCluster) -> int:
     """The newest revision that the store has."""
-    with open_repository(members.spec) as library:
+    with open_repository(members.cluster) as library:
         (catalog,) = library.catalogs
         return max((segment.until for segment in catalog.segments), default=0)
 
@@ -40,41 +40,41 @@ def put(members: LoopbackCluster, value: str) -> int:
 def test_a_mistake_is_undone_to_the_second(followed: LoopbackCluster) -> None:
     members = followed
     with members.following():
-        wait_until("the first segment is there", lambda: stored(members) > 0, 120)
+        wait_until("the first segment is there", lambda: stored_revision(members) > 0, 120)
         good = put(members, "good")
-        wait_until("it is stored", lambda: stored(members) >= good, 60)
+        wait_until("it is stored", lambda: stored_revision(members) >= good, 60)
         time.sleep(1.1)
         before = datetime.now(UTC)
         time.sleep(1.1)
         bad = put(members, "bad")
-        wait_until("it is stored as well", lambda: stored(members) >= bad, 60)
+        wait_until("it is stored as well", lambda: stored_revision(members) >= bad, 60)
     versions = members.run("history", "kept")["versions"]
     assert [(version["revision"], version["what"]) for version in versions] == [(bad, "changed"), (good, "created")]
     assert versions[1]["at"] < before.isoformat() < versions[0]["at"]
 
     planned = members.run("restore-keys", "--undo", str(bad))
     members.run("restore-keys", "--apply", planned["plan"], "--confirm", "demo")
-    assert values(members) == {"good"}
+    assert kept_values(members) == {"good"}
 
     latest = members.run("disaster-restore", "--snapshot", "latest", "--plan")["plan"]["notes"]
-    assert any(f"revision {stored(members)}, the state at" in note for note in latest), latest
+    assert any(f"revision {stored_revision(members)}, the state at" in note for note in latest), latest
 
     put(members, "worse")
     members.run("disaster-restore", "--snapshot", f"at {before:%Y-%m-%d %H:%M:%S}", "--confirm", "demo")
-    assert values(members) == {"good"}
+    assert kept_values(members) == {"good"}
 
 
 @pytest.mark.extended  # tests/unit/snapshots has where to resume; the test before restores what was followed
-def test_it_resumes_after_a_kill_and_a_restore(followed: LoopbackCluster) -> None:
+def test_continuous_backup_resumes_after_a_kill_and_a_restore(followed: LoopbackCluster) -> None:
     """No gap where it was killed; a new timeline, with a snapshot of its own, after a restore."""
     members = followed
     with members.following():
         first = put(members, "first")
-        wait_until("the new timeline is stored", lambda: stored(members) >= first, 120)
+        wait_until("the new timeline is stored", lambda: stored_revision(members) >= first, 120)
     second = put(members, "second")
     third = put(members, "third")
     with members.following():
-        wait_until("it has caught up", lambda: stored(members) >= third, 120)
+        wait_until("it has caught up", lambda: stored_revision(members) >= third, 120)
     backups = members.root / "backups"
     with members.following():
         away = backups.rename(members.root / "away")
@@ -83,12 +83,12 @@ def test_it_resumes_after_a_kill_and_a_restore(followed: LoopbackCluster) -> Non
         time.sleep(10)
         backups.unlink()
         away.rename(backups)
-        wait_until("the store gets what has waited for it", lambda: stored(members) >= waits, 120)
+        wait_until("the store gets what has waited for it", lambda: stored_revision(members) >= waits, 120)
     missed = put(members, "missed")
     members.ctl(NAMES[0], f"compact {put(members, 'third')}")
     with members.following():
         last = put(members, "last")
-        wait_until("it goes on after a gap", lambda: stored(members) >= last, 120)
+        wait_until("it goes on after a gap", lambda: stored_revision(members) >= last, 120)
     refused = members.run("disaster-restore", "--snapshot", f"at revision {missed}", "--plan", code=2)
     assert "had compacted it" in refused["errors"][0]["message"]
     times = {version["revision"]: version["at"] for version in members.run("history", "kept")["versions"]}
@@ -96,11 +96,11 @@ def test_it_resumes_after_a_kill_and_a_restore(followed: LoopbackCluster) -> Non
     planned = members.run("disaster-restore", "--snapshot", f"at revision {second}", "--plan")
     assert any(f"revision {second}" in note for note in planned["plan"]["notes"]), planned
     members.run("disaster-restore", "--snapshot", f"at revision {second}", "--confirm", "demo")
-    assert values(members) == {"second"}
+    assert kept_values(members) == {"second"}
 
 
 #: The command line, with a run whose clock is ten times as fast, and for which a few changes are many.
-HASTY = """
+ACCELERATED_CLI = """
 import importlib, sys, time, types
 from deployments.cli.main import main
 from tasks.snapshots.backup import continuous
@@ -119,8 +119,8 @@ def test_many_changes_end_in_a_new_snapshot(followed: LoopbackCluster) -> None:
     members.run("snapshot-backup")
     for number in range(20):
         members.ctl(NAMES[0], f"put many/{number} {secrets.token_hex(10_000)}")
-    result = members.run("continuous-backup", "--minutes", "1", program=(sys.executable, "-c", HASTY))
-    with open_repository(members.spec) as library:
+    result = members.run("continuous-backup", "--minutes", "1", program=(sys.executable, "-c", ACCELERATED_CLI))
+    with open_repository(members.cluster) as library:
         newest = library.catalogs[0].newest_backup
     assert newest
     assert (result["snapshots"], newest.kind) == ([newest.id], "scheduled")

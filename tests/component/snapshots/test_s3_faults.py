@@ -224,10 +224,10 @@ def test_a_server_that_refuses_checksums(
     s3_proxy.add(when=has_checksum, status=status, code=code)
     s3_proxy.add(headers={"x-amz-checksum-crc32": None})
     assert upload(spoiled_store, data=data) == "checksum"
-    first = len([request for request in s3_proxy.seen if has_checksum(request)])
+    first = len([request for request in s3_proxy.requests if has_checksum(request)])
     assert first <= 2
     assert upload(spoiled_store, data=data) == "checksum"
-    assert len([request for request in s3_proxy.seen if has_checksum(request)]) == first
+    assert len([request for request in s3_proxy.requests if has_checksum(request)]) == first
 
 
 def test_a_server_that_tells_no_checksums_at_all_is_read_back(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:

@@ -82,7 +82,7 @@ def test_server_side_encryption_is_asked_for(
     store.put("manifests/a.json", b"{}")
     asked = {
         request.target.partition("?")[0].rpartition("prod-a/")[2]
-        for request in s3_proxy.seen
+        for request in s3_proxy.requests
         if request.headers.get("x-amz-server-side-encryption") == "AES256"
     }
     assert asked == {"data/x", "manifests/a.json"}

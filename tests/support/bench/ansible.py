@@ -17,7 +17,7 @@ from tests.lab.system import locked
 PLAYBOOK = Path(__file__).parent / "playbook/etcd.yml"
 
 
-def installed() -> Path:
+def ensure_ansible() -> Path:
     """The directory of Ansible's programs; installed now, with pip, if it is not there."""
     home = releases.cache() / "ansible"
     with locked(releases.cache() / "ansible.lock"):

@@ -20,7 +20,7 @@ from tests.lab.system import wait_until
 from tests.support.ci.wheel import ROOT
 from tests.support.ports import free_ports
 from tests.support.prefect.postgresql import Database, postgresql
-from tests.support.processes import family
+from tests.support.processes import process_tree
 
 
 def _settings(unit: str) -> dict[str, str]:
@@ -71,7 +71,7 @@ class Fleet:
     def kill(self, name: str) -> None:
         """As if its machine had lost its power."""
         if process := self.processes.pop(name, None):
-            for pid in family(process.pid):
+            for pid in process_tree(process.pid):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             process.wait()
@@ -108,20 +108,20 @@ class Fleet:
         workers = [process.pid for name, process in self.processes.items() if name.startswith("worker")]
         own = sum(_ticks(pid, 2) for pid in workers)
         ticks = {
-            "server": sum(map(_ticks, family(self.processes["server"].pid))),
-            "PostgreSQL": sum(map(_ticks, family(self.database.pid))),
+            "server": sum(map(_ticks, process_tree(self.processes["server"].pid))),
+            "PostgreSQL": sum(map(_ticks, process_tree(self.database.pid))),
             "workers": own,
-            "runs": sum(_ticks(pid) for worker in workers for pid in family(worker)) - own,
+            "runs": sum(_ticks(pid) for worker in workers for pid in process_tree(worker)) - own,
         }
         return {name: count / os.sysconf("SC_CLK_TCK") for name, count in ticks.items()}
 
     def memory(self) -> dict[str, int]:
         """MB now; shared pages are divided among their users (proc(5), smaps, Pss)."""
-        workers = [family(process.pid) for name, process in self.processes.items() if name.startswith("worker")]
+        workers = [process_tree(process.pid) for name, process in self.processes.items() if name.startswith("worker")]
         runs = [_megabytes(pid) for _, *started in workers for pid in started]
         return {
             "server": _megabytes(self.processes["server"].pid),
-            "PostgreSQL": sum(map(_megabytes, family(self.database.pid))),
+            "PostgreSQL": sum(map(_megabytes, process_tree(self.database.pid))),
             "a worker": max(_megabytes(first) for first, *_ in workers),
             "a run": max(runs, default=0),
             "all runs": sum(runs),

@@ -77,7 +77,7 @@ def format_timings(name: str, values: list[Timing]) -> str:
     return f"  {name:<50} {median(walls):6.2f} s  {spread:<26} {cpu}"
 
 
-def ratio(name: str, of: list[Timing], to: list[Timing], target: str) -> str:
+def format_ratio(name: str, of: list[Timing], to: list[Timing], target: str) -> str:
     """One line: how many times as long the one takes as the other, by their medians."""
     pairs = [a.wall / b.wall for a, b in zip(of, to, strict=True)]
     value = median(a.wall for a in of) / median(b.wall for b in to)
@@ -93,7 +93,7 @@ def _all(value: Timing) -> float:
 # --- where the time goes ----------------------------------------------------------------------------------------------
 
 
-def steps(logs: Iterable[Path]) -> list[str]:
+def format_step_timings(logs: Iterable[Path]) -> list[str]:
     """Where the time of runs of :mod:`tests.support.bench.timed_run` went: medians of all runs, one line a stretch."""
     timings: dict[str, list[tuple[float, float]]] = {}
     for log in logs:

@@ -201,7 +201,7 @@ class RunningCluster:
         self.product.write(content)
 
 
-def form(product: ClusterCli, hosts: list[LabHost], **keys: Any) -> RunningCluster:
+def bootstrap_with_store(product: ClusterCli, hosts: list[LabHost], **keys: Any) -> RunningCluster:
     """Bootstrap a cluster with a store."""
     product.describe(hosts, **{"snapshots": product.snapshots, **keys})
     product.bootstrap()
@@ -234,12 +234,12 @@ def cluster_id(host: LabHost) -> str:
 
 
 #: Says which data the member uses.
-STATE = "/var/lib/etcd-flows/timeline.env"
+STATE_FILE = "/var/lib/etcd-flows/timeline.env"
 
 
 def state_of(host: LabHost) -> dict[str, str]:
     """The host's state file."""
-    lines = host.read(STATE).splitlines()
+    lines = host.read(STATE_FILE).splitlines()
     return {name: value.strip('"') for name, _, value in (line.partition("=") for line in lines if "=" in line)}
 
 
@@ -285,7 +285,7 @@ def main_pid(host: LabHost) -> tuple[str, str]:
 SHA256 = "openssl dgst -sha256 -r"
 
 
-def tree(host: LabHost, *paths: str) -> str:
+def describe_tree(host: LabHost, *paths: str) -> str:
     """Everything about the files below some paths except when they were read: type, mode, owner, time, content."""
     where = " ".join(paths)
     return host.exec(
@@ -296,7 +296,7 @@ def tree(host: LabHost, *paths: str) -> str:
 
 
 #: Where the product writes on a host; and where it must not leave anything lying about.
-OURS = ("/etc", "/opt", "/usr/local", "/var/lib/etcd", "/var/lib/etcd-flows")
+PRODUCT_PATHS = ("/etc", "/opt", "/usr/local", "/var/lib/etcd", "/var/lib/etcd-flows")
 
 
 #: What the hosts' packages consist of, where the product writes nothing: most files of a host.

@@ -65,7 +65,7 @@ def blocks(text: str) -> list[FencedBlock]:
     return [FencedBlock(match["mark"] or "", match["language"], match["text"]) for match in _BLOCK.finditer(text)]
 
 
-def put_program(directory: Path) -> Path:
+def install_cli_wrapper(directory: Path) -> Path:
     """``etcd-flows``, as an installation would bring it; returns the file."""
     program = directory / "bin/etcd-flows"
     program.parent.mkdir()
@@ -86,7 +86,7 @@ class DocsRunner:
 
     def __init__(self, page: str, tester: str, directory: Path, environ: Mapping[str, str]) -> None:
         self._page, self._text, self._tester = page, (ROOT / page).read_text(), tester
-        self._here, self.environ = directory, dict(environ)
+        self._directory, self.environ = directory, dict(environ)
         self._words: dict[str, str] = {}
         self._answers: dict[str, str] = {}
         self._typed: set[str] = set()
@@ -118,7 +118,7 @@ class DocsRunner:
         output = ""
         for block in self.chapter(heading):
             if block.file:
-                (self._here / block.file).write_text(self.mine(block.text))
+                (self._directory / block.file).write_text(self.substitute(block.text))
                 output += self.type((then or {}).get(block.file, "true"))
             elif block.mark == "tested" or block.tester == self._tester:
                 output += "".join(self.type(command) for command in block.commands)
@@ -129,7 +129,7 @@ class DocsRunner:
         :meth:`disable_monitoring`.
         """
         self._typed.update(commands)
-        command = self.mine("\n".join(commands))
+        command = self.substitute("\n".join(commands))
         if command.endswith(_SERVES):
             return self._serve(command)
         result = self._run(command)
@@ -143,10 +143,12 @@ class DocsRunner:
     def _run(self, command: str) -> subprocess.CompletedProcess[str]:
         if command.startswith("etcd-flows ") and not set(command) & set("|&;<>$`\\\n"):  # needs no shell
             words = shlex.split(command, comments=True)[1:]
-            return FORK_SERVER.run([sys.executable, "-m", "deployments.cli.main", *words], self._here, self.environ)
+            return FORK_SERVER.run(
+                [sys.executable, "-m", "deployments.cli.main", *words], self._directory, self.environ
+            )
         result = subprocess.run(
             ["bash", "-c", command],
-            cwd=self._here,
+            cwd=self._directory,
             env=self.environ,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -159,11 +161,11 @@ class DocsRunner:
         return result
 
     def _serve(self, command: str) -> str:
-        terminal = self._here / "terminal"
+        terminal = self._directory / "terminal"
         with terminal.open("wb") as out:
             self._serving = subprocess.Popen(
                 ["bash", "-c", f"exec env {command}"],
-                cwd=self._here,
+                cwd=self._directory,
                 env=self.environ,
                 stdin=subprocess.DEVNULL,
                 stdout=out,
@@ -185,13 +187,13 @@ class DocsRunner:
             os.killpg(self._serving.pid, signal.SIGINT)
         return self._serving.wait(120)
 
-    def mine(self, text: str) -> str:
+    def substitute(self, text: str) -> str:
         """What this reader writes where the page says so."""
         for old, new in self._words.items():
             text = text.replace(old, new)
         return text
 
-    def passed_over(self) -> list[str]:
+    def skipped_commands(self) -> list[str]:
         """What is marked as tested by us, and was not typed."""
         marked = [block for block in blocks(self._text) if block.tester == self._tester]
         return [command for block in marked for command in block.commands if command not in self._typed]

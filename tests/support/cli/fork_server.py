@@ -117,17 +117,19 @@ class ForkServer:
         # closed with the run, whenever nobody has it any more
         out, err = (tempfile.TemporaryFile("w+", encoding="utf-8") for _ in range(2))  # noqa: SIM115
         with self._lock:
-            wire = self._wire = self._wire or _begin()
+            wire = self._wire = self._wire or _start_fork_server()
             launch = {"argv": list(argv), "cwd": str(cwd), "env": dict(env), "fresh": fresh or self._fresh(argv, env)}
             request = json.dumps(launch).encode()
             descriptors = array.array("i", [out.fileno(), err.fileno()]).tobytes()
-            _adopt(True)  # the run's parent ends at once: whoever is next above it, and wants them, gets its orphans
+            _set_subreaper(
+                True
+            )  # the run's parent ends at once: whoever is next above it, and wants them, gets its orphans
             try:
                 wire.sendmsg([len(request).to_bytes(8, "big")], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptors)])
                 wire.sendall(request)
                 answer = wire.recv(8, socket.MSG_WAITALL)
             finally:
-                _adopt(False)
+                _set_subreaper(False)
         assert len(answer) == 8, "the process that starts runs is gone"
         return CliProcess(int.from_bytes(answer, "big"), out, err, argv, env)
 
@@ -167,11 +169,11 @@ class ForkServer:
 FORK_SERVER = ForkServer()
 
 
-def _adopt(enabled: bool) -> None:
+def _set_subreaper(enabled: bool) -> None:
     ctypes.CDLL(None).prctl(_SUBREAPER, int(enabled), 0, 0, 0)
 
 
-def _begin() -> socket.socket:
+def _start_fork_server() -> socket.socket:
     ours, theirs = socket.socketpair()
     clean = {"PATH": os.environ["PATH"], "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT), "HOME": os.environ["PREFECT_HOME"]}
     with theirs:
@@ -203,7 +205,7 @@ def main() -> None:
     check_commands()
     gc.freeze()  # nothing of it is garbage, nor is to be copied because someone looked
     gc.enable()
-    while request := _asked(wire):
+    while request := _receive_request(wire):
         launch, (out, err) = request
         receiving, sending = os.pipe()
         between = os.fork()
@@ -213,7 +215,7 @@ def main() -> None:
             os.setsid()
             os.write(sending, os.getpid().to_bytes(8, "big"))
             wire.close()
-            _become(launch, out, err)
+            _run_request(launch, out, err)
             return
         os.waitpid(between, 0)  # from now on the run is the child of whoever asked
         os.close(sending)
@@ -222,7 +224,7 @@ def main() -> None:
             os.close(descriptor)
 
 
-def _asked(wire: socket.socket) -> tuple[dict[str, Any], list[int]] | None:
+def _receive_request(wire: socket.socket) -> tuple[dict[str, Any], list[int]] | None:
     size, ancillary, _, _ = wire.recvmsg(8, socket.CMSG_SPACE(2 * array.array("i").itemsize))
     if not size:
         return None
@@ -232,7 +234,7 @@ def _asked(wire: socket.socket) -> tuple[dict[str, Any], list[int]] | None:
     return json.loads(request), list(descriptors)
 
 
-def _become(launch: dict[str, Any], out: int, err: int) -> None:
+def _run_request(launch: dict[str, Any], out: int, err: int) -> None:
     argv: list[str] = launch["argv"]
     os.dup2(out, 1)
     os.dup2(err, 2)
@@ -254,19 +256,19 @@ def _become(launch: dict[str, Any], out: int, err: int) -> None:
     if "--verbose" not in argv:  # the command line's own setting comes too late for logging that is set up
         for handler in logging.getLogger().handlers:
             handler.setLevel(logging.CRITICAL)
-    _refresh()
+    _refresh_settings()
     sys.modules.pop(_SETTINGS, None)
-    sys.meta_path.insert(0, _Again(sys.modules["prefect"].settings))
+    sys.meta_path.insert(0, _SettingsReloader(sys.modules["prefect"].settings))
     runpy.run_module(argv[2], run_name="__main__", alter_sys=True)
 
 
-def _refresh() -> None:
+def _refresh_settings() -> None:
     from prefect.context import refresh_global_settings_context
 
     refresh_global_settings_context()
 
 
-class _Again(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+class _SettingsReloader(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """Prefect's settings, as the environment has them when they are imported for the first time."""
 
     def __init__(self, module: ModuleType) -> None:
@@ -285,7 +287,7 @@ class _Again(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         """Read the environment."""
-        _refresh()
+        _refresh_settings()
 
 
 if __name__ == "__main__":

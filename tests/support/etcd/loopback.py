@@ -45,7 +45,7 @@ class LoopbackCluster:
         return self.root / "demo.yaml"
 
     @property
-    def spec(self) -> Cluster:
+    def cluster(self) -> Cluster:
         """The cluster as its file says."""
         return load_cluster(self.file).cluster
 
@@ -79,7 +79,7 @@ class LoopbackCluster:
 
     def ctl(self, member: str, command: str) -> str:
         """etcdctl on one member's own endpoint."""
-        line = f"{etcdctl_command(self.spec.host(member))} {command}"
+        line = f"{etcdctl_command(self.cluster.host(member))} {command}"
         return subprocess.run(["sh", "-c", line], check=True, capture_output=True, text=True, timeout=30).stdout
 
     def pids(self) -> dict[str, int]:
@@ -95,7 +95,7 @@ class LoopbackCluster:
 
     def records(self, member: str, path: str) -> Path:
         """A file in a member's record directory."""
-        return Path(self.spec.host(member).paths.record_dir) / path
+        return Path(self.cluster.host(member).paths.record_dir) / path
 
 
 @contextmanager

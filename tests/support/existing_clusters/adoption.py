@@ -16,12 +16,12 @@ from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
 from tests.support.existing_clusters import etcdadm, other_units
-from tests.support.existing_clusters.external_cluster import Theirs
+from tests.support.existing_clusters.external_cluster import ExternalCluster
 
 Binaries = Callable[[str], Path]
 
 
-VERSION, SURE = NEWEST_ETCD_VERSIONS["3.5"], ("--confirm", "prod-a")
+VERSION, CONFIRM = NEWEST_ETCD_VERSIONS["3.5"], ("--confirm", "prod-a")
 
 
 LAYOUTS = {"kubespray": other_units.KUBESPRAY, "Debian": other_units.DEBIAN, "by hand": other_units.BY_HAND}
@@ -44,14 +44,14 @@ setsid sh /root/writer.sh >/dev/null 2>&1 </dev/null &
 """
 
 
-def etcdadm_cluster(hosts: list[LabHost], programs: Path) -> etcdadm.Authority:
+def etcdadm_cluster(hosts: list[LabHost], programs: Path) -> etcdadm.EtcdadmAuthority:
     """``etcdadm init`` on the first host, ``etcdadm join`` on the others, one after the other."""
-    ca = etcdadm.Authority()
+    ca = etcdadm.EtcdadmAuthority()
     initial_members: list[tuple[str, str]] = []
     for host in hosts:
         initial_members.append((host.name, host.address))
         token = "3f2a9c01" if len(initial_members) == 1 else None
-        for path, (content, mode) in etcdadm.files(ca, host.name, host.address, initial_members, token).items():
+        for path, (content, mode) in etcdadm.etcdadm_files(ca, host.name, host.address, initial_members, token).items():
             host.write(path, content.decode(), mode)
         for name in ("etcd", "etcdctl"):
             shutil.copy(programs / name, host.root / "opt/bin" / name)
@@ -66,18 +66,22 @@ def etcdadm_cluster(hosts: list[LabHost], programs: Path) -> etcdadm.Authority:
 class Adoption:
     """A cluster of another tool, and an operator who wants full control of it."""
 
-    theirs: Theirs
-    ca: etcdadm.Authority
+    theirs: ExternalCluster
+    ca: etcdadm.EtcdadmAuthority
     unit: str
 
     @classmethod
     def of(cls, tool: str, product: ClusterCli, hosts: list[LabHost], programs: Path) -> Adoption:
         """Set up the cluster, and let ``init`` describe it."""
         if layout := LAYOUTS.get(tool):
-            ca = other_units.cluster(layout, hosts, programs)
-            return cls(Theirs.found(product, hosts, layout.ctl, *layout.setup), ca, layout.unit)
+            ca = other_units.install_cluster(layout, hosts, programs)
+            return cls(ExternalCluster.discover(product, hosts, layout.ctl, *layout.setup), ca, layout.unit)
         ca, ctl = etcdadm_cluster(hosts, programs), f"{etcdadm.WRAPPER} --endpoints=https://{{address}}:2379"
-        return cls(Theirs.found(product, hosts, ctl, "/etc/etcd", etcdadm.UNIT_FILE, "/opt/bin"), ca, "etcd.service")
+        return cls(
+            ExternalCluster.discover(product, hosts, ctl, "/etc/etcd", etcdadm.UNIT_FILE, "/opt/bin"),
+            ca,
+            "etcd.service",
+        )
 
     @property
     def product(self) -> ClusterCli:

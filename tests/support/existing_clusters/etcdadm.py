@@ -64,7 +64,7 @@ fi
 """  # noqa: E501 - as it is
 
 
-def env(name: str, address: str, initial: Sequence[tuple[str, str]], token: str | None) -> str:
+def render_env_file(name: str, address: str, initial: Sequence[tuple[str, str]], token: str | None) -> str:
     """``etcd.env`` of a member; only the first, which was made by ``etcdadm init``, has a token.
 
     Args:
@@ -105,7 +105,7 @@ GOMAXPROCS=2
 """
 
 
-class Authority:
+class EtcdadmAuthority:
     """etcdadm's CA: RSA 2048, CN=etcd, ten years; its key is copied to every host."""
 
     def __init__(self) -> None:
@@ -158,12 +158,12 @@ def _pem(key: rsa.RSAPrivateKey) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
 
 
-def files(
-    ca: Authority, member: str, address: str, initial: Sequence[tuple[str, str]], token: str | None
+def etcdadm_files(
+    ca: EtcdadmAuthority, member: str, address: str, initial: Sequence[tuple[str, str]], token: str | None
 ) -> dict[str, tuple[bytes, int]]:
     """Everything that etcdadm writes on a host except the programs, by path, with modes; all of it is root's."""
     return ca.files(member, address) | {
-        ENV: (env(member, address, initial, token).encode(), 0o600),
+        ENV: (render_env_file(member, address, initial, token).encode(), 0o600),
         "/etc/etcd/etcdctl.env": (ETCDCTL_ENV.encode(), 0o600),
         WRAPPER: (ETCDCTL_SH.encode(), 0o755),
         UNIT_FILE: (UNIT.encode(), 0o755),

@@ -9,20 +9,20 @@ import yaml
 
 from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import SHA256, ClusterCli, leftovers
-from tests.support.cli.docs_runner import DocsRunner, put_program
+from tests.support.cli.docs_runner import DocsRunner, install_cli_wrapper
 
 
-def files(host: LabHost, *paths: str) -> str:
+def describe_files(host: LabHost, *paths: str) -> str:
     """Files below some paths: mode, owner, time of the last change, content."""
     return host.exec(
         f"find {' '.join(paths)} -type f -printf '%p %m %u:%g %T@\\n' -exec {SHA256} {{}} + 2>/dev/null | LC_ALL=C sort"
     )
 
 
-def init(product: ClusterCli, hosts: list[LabHost]) -> None:
+def init_cluster_file(product: ClusterCli, hosts: list[LabHost]) -> None:
     """Have ``init`` write the cluster file, for someone whose SSH configuration has the lab's key."""
     home = product.directory
-    program = put_program(home).with_name("ssh")
+    program = install_cli_wrapper(home).with_name("ssh")
     program.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F "$HOME/.ssh/config" "$@"\n')
     program.chmod(0o755)
     (home / ".ssh").mkdir()
@@ -36,14 +36,14 @@ def init(product: ClusterCli, hosts: list[LabHost]) -> None:
     reader.replace("cp-1 cp-2 cp-3", " ".join(host.address for host in hosts))
     reader.replace("/srv/backups", str(product.backups))
     reader.follow("Restore and repair with SSH")
-    assert reader.passed_over() == []
+    assert reader.skipped_commands() == []
     content = yaml.safe_load((home / "prod-a.yaml").read_text())
     content["etcd"]["release"] = {"source": str(product.mirror), "cache": str(product.cache)}
     product.write(content)
 
 
 @dataclass
-class Theirs:
+class ExternalCluster:
     """A running cluster that another tool has set up.
 
     Args:
@@ -58,10 +58,10 @@ class Theirs:
     before: list[str]
 
     @classmethod
-    def found(cls, product: ClusterCli, hosts: list[LabHost], ctl: str, *setup: str) -> Theirs:
+    def discover(cls, product: ClusterCli, hosts: list[LabHost], ctl: str, *setup: str) -> ExternalCluster:
         """A cluster that was just set up, and whose file ``init`` writes."""
-        before = [files(host, *setup) for host in hosts]
-        init(product, hosts)
+        before = [describe_files(host, *setup) for host in hosts]
+        init_cluster_file(product, hosts)
         return cls(product, hosts, ctl, setup, before)
 
     def etcdctl(self, host: LabHost, command: str) -> str:
@@ -74,7 +74,7 @@ class Theirs:
 
     def assert_as_before(self) -> None:
         """All members have the same data, and nothing of their setup has changed; nothing is left to do."""
-        assert [files(host, *self.setup) for host in self.hosts] == self.before
+        assert [describe_files(host, *self.setup) for host in self.hosts] == self.before
         checked = self.product.run("check-cluster").json
         assert not checked["command"], checked
         assert not [finding for finding in checked["findings"] if finding["level"] == "error"], checked
@@ -87,4 +87,4 @@ class Theirs:
 
 
 #: The kubelet starts etcd again at once, which forms a cluster of its own, as its manifest says.
-EMPTY = "kill -9 $(pidof etcd); find /var/lib/etcd -mindepth 1 -delete; sleep 2"
+LOSE_DATA = "kill -9 $(pidof etcd); find /var/lib/etcd -mindepth 1 -delete; sleep 2"

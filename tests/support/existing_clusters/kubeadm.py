@@ -20,7 +20,7 @@ from tests.support.existing_clusters import etcdadm
 from tests.support.ports import free_ports
 
 
-def flags(name: str, client: str, peer: str, initial: str, data_dir: Path, certificates: Path) -> list[str]:
+def member_flags_of(name: str, client: str, peer: str, initial: str, data_dir: Path, certificates: Path) -> list[str]:
     """Flags of a member, without the one for its metrics.
 
     Args:
@@ -98,7 +98,7 @@ def kubeadm(root: Path, version: str) -> Iterator[Kubeadm]:
     commands = []
     for number, (client, peer, metrics) in enumerate(ports, 1):
         url = "https://127.0.0.1:"
-        member_flags = flags(
+        member_flags = member_flags_of(
             f"cp-{number}", f"{url}{client}", f"{url}{peer}", initial, root / f"cp-{number}", certificates
         )
         commands.append(
@@ -175,9 +175,9 @@ status: {{}}
 """
 
 
-def manifest(name: str, address: str, initial: str, version: str) -> str:
+def render_manifest(name: str, address: str, initial: str, version: str) -> str:
     """The static pod of a member, ``/etc/kubernetes/manifests/etcd.yaml``."""
-    member_flags = flags(
+    member_flags = member_flags_of(
         name, f"https://{address}:2379", f"https://{address}:2380", initial, Path("/var/lib/etcd"), PKI
     )
     member_flags = [flag + (",https://127.0.0.1:2379" if "--listen-client" in flag else "") for flag in member_flags]
@@ -238,7 +238,7 @@ def control_plane(hosts: list[LabHost], programs: Path, version: str, *, stacked
     Args:
         stacked: False for kubeadm's external etcd, whose hosts run only that pod.
     """
-    ca, joined = etcdadm.Authority(), list[str]()
+    ca, joined = etcdadm.EtcdadmAuthority(), list[str]()
     names = {"server": "server", "peer": "peer", "etcdctl-etcd-client": "healthcheck-client"}
     for host in hosts:
         host.write(f"{PKI}/ca.crt", ca.cert.decode())
@@ -273,4 +273,4 @@ def _run_etcd(host: LabHost, initial: str, programs: Path, version: str) -> None
     image.mkdir(parents=True)
     for name in ("etcd", "etcdctl", "etcdutl"):
         shutil.copy(programs / name, image)
-    host.write(f"{MANIFESTS}/etcd.yaml", manifest(host.name, host.address, initial, version), 0o600)
+    host.write(f"{MANIFESTS}/etcd.yaml", render_manifest(host.name, host.address, initial, version), 0o600)

@@ -186,9 +186,9 @@ peer-transport-security:
 )
 
 
-def cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.Authority:
+def install_cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.EtcdadmAuthority:
     """Install and start all members at the same time; returns their CA."""
-    ca, initial = etcdadm.Authority(), ",".join(f"{host.name}=https://{host.address}:2380" for host in hosts)
+    ca, initial = etcdadm.EtcdadmAuthority(), ",".join(f"{host.name}=https://{host.address}:2380" for host in hosts)
     for host in hosts:
         host.exec(
             f"useradd --system etcd; mkdir -p {layout.programs}; install -d -m 700 -o {layout.user} {layout.data}"

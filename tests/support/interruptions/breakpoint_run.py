@@ -33,7 +33,7 @@ class Breakpoints:
         self._waiting = dict(enumerate(points))
         self._directory = directory
         self._lock = threading.Lock()
-        self._here = threading.local()
+        self._thread_state = threading.local()
         self._phase = ""
 
     def listen(self, event: ProgressEvent) -> None:
@@ -42,7 +42,7 @@ class Breakpoints:
             self._phase = event.text
         if event.step is not None:
             step = f"{event.host}/{event.step}"
-            self._here.step = step if event.kind == "start" else None
+            self._thread_state.step = step if event.kind == "start" else None
             self.reach(event.kind, step)
 
     def sending(self, payload: Callable[..., Iterator[bytes]]) -> Callable[..., Iterator[bytes]]:
@@ -50,7 +50,7 @@ class Breakpoints:
 
         def stopping(*args: Any) -> Iterator[bytes]:
             # Called in the step's thread, read in one of the connection's.
-            step, pieces = getattr(self._here, "step", None), payload(*args)
+            step, pieces = getattr(self._thread_state, "step", None), payload(*args)
             return pieces if step is None else self._halves(list(pieces), step)
 
         return stopping

@@ -34,21 +34,22 @@ from tests.support.cli.cluster_cli import (
 )
 from tests.support.interruptions.report import PROPERTY, InterruptionRow
 
-Record = Callable[[str, object], None]  # pytest's record_property
+RecordProperty = Callable[[str, object], None]  # pytest's record_property
 
 
 @dataclass(frozen=True)
 class InterruptionKind:
-    """A kind of interruption; :data:`tests.support.interruptions.report.WHAT` says in words what it does.
+    """A kind of interruption; :data:`tests.support.interruptions.report.INTERRUPTION_DESCRIPTIONS` says in words what
+    it does.
 
     Args:
         act: Done at the point, to the run's process and to the host.
-        mend: Done to the host once the run has ended.
+        repair: Done to the host once the run has ended.
     """
 
     name: str
     act: Callable[[int, LabHost], None]
-    mend: Callable[[LabHost], None] = lambda host: None
+    repair: Callable[[LabHost], None] = lambda host: None
 
 
 def _kill(pid: int, host: LabHost) -> None:
@@ -59,18 +60,18 @@ def _cut(pid: int, host: LabHost) -> None:
     host.drop_ssh_sessions()
 
 
-def _lose(pid: int, host: LabHost) -> None:
+def _refuse_ssh(pid: int, host: LabHost) -> None:
     host.refuse_ssh()
 
 
-def _unplug(pid: int, host: LabHost) -> None:
+def _cut_power(pid: int, host: LabHost) -> None:
     host.power_cut()
 
 
 KILLED = InterruptionKind("killed", _kill)
 CUT = InterruptionKind("cut", _cut)
-LOST = InterruptionKind("lost", _lose, LabHost.open_ssh)
-POWER = InterruptionKind("power cut", _unplug, LabHost.boot)
+LOST = InterruptionKind("lost", _refuse_ssh, LabHost.open_ssh)
+POWER = InterruptionKind("power cut", _cut_power, LabHost.boot)
 KINDS = (KILLED, CUT, LOST, POWER)
 #: For the arrivals at a point before the one that is meant.
 PASSED = InterruptionKind("passed", lambda pid, host: None)
@@ -87,26 +88,26 @@ class InjectedFault:
 
 @dataclass(frozen=True)
 class InterruptedRun:
-    """A run that was interrupted; what it did to hosts has been mended."""
+    """A run that was interrupted; what it did to hosts has been repaired."""
 
-    done: CliResult
+    result: CliResult
     hits: tuple[InjectedFault, ...]
     seconds: float
     flow: str
 
     @property
-    def said(self) -> str:
+    def outcome(self) -> str:
         """How it ended, in a line."""
-        if self.done.code == -signal.SIGKILL:
+        if self.result.code == -signal.SIGKILL:
             return "killed"
-        if self.done.code == 0:
+        if self.result.code == 0:
             return "done: it went on by itself"
-        if missing := self.done.json.get("missing"):
+        if missing := self.result.json.get("missing"):
             return f"done without {', '.join(missing)}"
-        errors = self.done.errors
-        return f"exit {self.done.code}: " + "; ".join(f"{e['host'] or 'cluster'}: {e['message']}" for e in errors)
+        errors = self.result.errors
+        return f"exit {self.result.code}: " + "; ".join(f"{e['host'] or 'cluster'}: {e['message']}" for e in errors)
 
-    def note(self, note: Record, rerun: str, seconds: float, phase: str = "") -> None:
+    def note(self, note: RecordProperty, rerun: str, seconds: float, phase: str = "") -> None:
         """Keep it for the report (``note``: pytest's ``record_property``).
 
         Args:
@@ -119,7 +120,7 @@ class InterruptedRun:
             if hit.kind is PASSED:
                 continue
             row = InterruptionRow(
-                self.flow, where + hit.step, hit.kind.name, self.said, rerun, round(self.seconds + seconds, 1)
+                self.flow, where + hit.step, hit.kind.name, self.outcome, rerun, round(self.seconds + seconds, 1)
             )
             note(PROPERTY, asdict(row))
 
@@ -164,7 +165,7 @@ def interrupt(
     finally:
         process.kill()
     for hit in hits:
-        hit.kind.mend(hit.host)
+        hit.kind.repair(hit.host)
     result = CliResult.of(process)
     shutil.rmtree(directory)
     missed = [point for point, _ in pending.values()]
@@ -172,16 +173,18 @@ def interrupt(
     return InterruptedRun(result, tuple(hits), time.monotonic() - began, flow)
 
 
-def then(run: InterruptedRun, product: ClusterCli, note: Record, *words: str, phase: str = "") -> CliResult:
+def rerun_to_success(
+    run: InterruptedRun, product: ClusterCli, note: RecordProperty, *words: str, phase: str = ""
+) -> CliResult:
     """Run the flow again, which must end well, and keep how it went for the report."""
     began = time.monotonic()
     result = product.run(run.flow, *words)
-    run.note(note, ending(result), time.monotonic() - began, phase)
+    run.note(note, describe_rerun(result), time.monotonic() - began, phase)
     assert result.code == 0, result.output
     return result
 
 
-def ending(result: CliResult) -> str:
+def describe_rerun(result: CliResult) -> str:
     """How the next run ended, in words."""
     if result.code != 0:
         return f"EXIT {result.code}"
@@ -192,7 +195,7 @@ def ending(result: CliResult) -> str:
 # --- what must be true ------------------------------------------------------------------------------------------------
 
 
-def quiet(run: InterruptedRun, hosts: list[LabHost]) -> None:
+def wait_until_hosts_are_clean(run: InterruptedRun, hosts: list[LabHost]) -> None:
     """What an interrupted run had started on the hosts ends by itself once its connection is gone, and tidies up.
 
     A host that has lost its power keeps temporary files until the next run writes the same ones.
@@ -204,7 +207,7 @@ def quiet(run: InterruptedRun, hosts: list[LabHost]) -> None:
         pytest.fail(f"left on the hosts: {[leftovers(host) for host in hosts]}")
 
 
-def shape(host: LabHost) -> str:
+def describe_installation(host: LabHost) -> str:
     """All that a bootstrap makes on a host: names, kinds, modes, owners; the programs by content. No times, no data."""
     return host.exec(
         "find /etc /opt /usr/local /var/lib/etcd /var/lib/etcd-flows"
@@ -228,7 +231,9 @@ def assert_converged(rerun: CliResult, hosts: list[LabHost], shapes: Mapping[str
     assert len({(record["number"], record["uuid"], record["token"]) for record in map(timeline, hosts)}) == 1
     for host in hosts:
         assert_settled(host)
-        differs = "\n".join(unified_diff(shapes[host.name].splitlines(), shape(host).splitlines(), lineterm="", n=0))
+        differs = "\n".join(
+            unified_diff(shapes[host.name].splitlines(), describe_installation(host).splitlines(), lineterm="", n=0)
+        )
         assert not differs, f"{host.name} differs from a host that nobody interrupted:\n{differs}"
         # A run that finds nothing to do takes no lock, and so leaves a dead one to the next that does.
         locks = host.exec("ls -A /var/lib/etcd-flows/lock 2>/dev/null; true").split()
@@ -236,8 +241,8 @@ def assert_converged(rerun: CliResult, hosts: list[LabHost], shapes: Mapping[str
     assert etcdctl(hosts[0], "get etcd-flows/ --prefix --keys-only").split() == [], "gates clean up after themselves"
 
 
-def shapes_of(product: ClusterCli, hosts: list[LabHost]) -> dict[str, str]:
+def reference_installations(product: ClusterCli, hosts: list[LabHost]) -> dict[str, str]:
     """Bootstrap hosts and let nobody interrupt it; what they look like then, by name."""
     product.describe(hosts)
     product.bootstrap()
-    return {host.name: shape(host) for host in hosts}
+    return {host.name: describe_installation(host) for host in hosts}

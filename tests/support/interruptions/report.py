@@ -9,8 +9,8 @@ from typing import Any
 
 REPORTS = Path(__file__).parents[3] / "build/reports"
 PROPERTY = "interruption"
-_WHOLE = "/every_"
-WHAT = {
+_EXHAUSTIVE_TEST_MARK = "/every_"
+INTERRUPTION_DESCRIPTIONS = {
     "killed": "the run is killed with SIGKILL",
     "cut": "the host's SSH sessions are cut, new ones are let in",
     "lost": "the host's SSH sessions are cut, new ones are refused until the run has ended",
@@ -26,7 +26,7 @@ class InterruptionRow:
         flow: That was interrupted.
         step: ``host/step``, after its phase where the step occurs in several.
         kind: What was done in the middle of it.
-        said: How the interrupted run ended.
+        outcome: How the interrupted run ended.
         rerun: How the next one ended.
         seconds: That both took, boot included.
     """
@@ -34,7 +34,7 @@ class InterruptionRow:
     flow: str
     step: str
     kind: str
-    said: str
+    outcome: str
     rerun: str
     seconds: float
 
@@ -45,7 +45,10 @@ def write_report(reporter: Any) -> list[str]:
     kept = [(report, value) for report in reports for name, value in report.user_properties if name == PROPERTY]
     failed = sum(PROPERTY in dict(report.user_properties) for report in reporter.stats.get("failed", []))
     # A report of its own for each phase of a test carries the same properties; only that of its end counts.
-    rows = {tuple(value.items()): (InterruptionRow(**value), _WHOLE in report.nodeid) for report, value in kept}
+    rows = {
+        tuple(value.items()): (InterruptionRow(**value), _EXHAUSTIVE_TEST_MARK in report.nodeid)
+        for report, value in kept
+    }
     lines = []
     for flow, whole in sorted({(row.flow, whole) for row, whole in rows.values()}):
         flow_rows = [row for row, of_whole in rows.values() if (row.flow, of_whole) == (flow, whole)]
@@ -59,7 +62,7 @@ def write_report(reporter: Any) -> list[str]:
 def _figures(rows: list[InterruptionRow], failed: int) -> str:
     counts = Counter(row.kind for row in rows)
     by_kind = ", ".join(f"{count} {kind}" for kind, count in counts.items())
-    alone = sum(row.said.startswith("done") for row in rows)
+    alone = sum(row.outcome.startswith("done") for row in rows)
     bad = f"; {failed} TESTS FAILED" if failed else ""
     return f"{len(rows)} interruptions ({by_kind}), {alone} survived without another run{bad}"
 
@@ -67,10 +70,10 @@ def _figures(rows: list[InterruptionRow], failed: int) -> str:
 def _table(flow: str, rows: list[InterruptionRow], whole: bool, failed: int) -> str:
     scope = "Steps of the plan, each by itself" if whole else "A sample (`make interruptions` does every step)"
     lines = [f"# Interruptions of {flow}", "", f"{scope}: {_figures(rows, failed)}.", ""]
-    lines += [f"- {name}: {what}" for name, what in WHAT.items()]
+    lines += [f"- {name}: {what}" for name, what in INTERRUPTION_DESCRIPTIONS.items()]
     lines += ["", "Each came in the middle of the step; the next run had to end with one healthy cluster.", ""]
     lines += ["| step | interruption | how that run ended | the next run | seconds |", "|---|---|---|---|---:|"]
     for row in rows:
-        outcome = row.said.replace("|", "\\|").replace("\n", " ")
+        outcome = row.outcome.replace("|", "\\|").replace("\n", " ")
         lines.append(f"| {row.step} | {row.kind} | {outcome} | {row.rerun} | {row.seconds:.0f} |")
     return "\n".join(lines) + "\n"

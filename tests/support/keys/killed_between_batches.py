@@ -22,17 +22,17 @@ def main(file: str, digest: str, operations: int, keys: int) -> None:
         if applied.processed == keys:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    spec = load_cluster(file).cluster
-    plan = load_key_plan(key_plans_dir(spec.pki), digest)
-    with open_repository(spec) as library:
+    cluster = load_cluster(file).cluster
+    plan = load_key_plan(key_plans_dir(cluster.pki), digest)
+    with open_repository(cluster) as library:
         entry = find_snapshot(library.catalogs, plan.header.snapshot)
         store = library.stores[entry.store]
         with (
-            open_snapshot_keyspace(spec, entry, store, Path(file).parent) as snapshot,
-            connect_to_members(spec) as cluster,
+            open_snapshot_keyspace(cluster, entry, store, Path(file).parent) as snapshot,
+            connect_to_members(cluster) as members,
         ):
             applied = apply_key_plan(
-                plan, snapshot, cluster, TransactionLimits(operations=operations), before_each=maybe
+                plan, snapshot, members, TransactionLimits(operations=operations), before_each=maybe
             )
     print(sum(applied.done.values()), applied.already, applied.left)
 

@@ -38,7 +38,7 @@ class ApiServer:
     stop: threading.Event = field(default_factory=threading.Event)
     written: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
-    seen: list[str] = field(default_factory=list)
+    watched: list[str] = field(default_factory=list)
     longest: float = 0.0
 
     def create(self, name: str) -> None:
@@ -70,8 +70,8 @@ class ApiServer:
         with self.client.stream("GET", MAPS, params={"watch": "1"}, timeout=None) as answer:
             for line in answer.iter_lines():
                 event = json.loads(line)
-                self.seen.append(event["object"]["metadata"].get("name", event["type"]))
-                if self.seen[-1] == "the-end":
+                self.watched.append(event["object"]["metadata"].get("name", event["type"]))
+                if self.watched[-1] == "the-end":
                     return
 
 

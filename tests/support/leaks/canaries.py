@@ -1,9 +1,9 @@
 """Secrets with a known look, and the hunt for them in every place where one could end up.
 
 A test makes one for each place a secret can be given (:meth:`Canaries.new`), adds keys that came into being meanwhile
-(:meth:`Canaries.key`), and then looks where they are: :func:`on_disk` of hosts and of the worker, :func:`on_host` in
-what a host did, :meth:`Canaries.seen_in` in anything else. Found is a secret in its own form, in hexadecimal and in
-base64, also broken into lines; what is compressed or encrypted is beyond this hunt.
+(:meth:`Canaries.key`), and then looks where they are: :func:`find_leaks_on_disk` of hosts and of the worker,
+:func:`find_leaks_on_host` in what a host did, :meth:`Canaries.seen_in` in anything else. Found is a secret in its own
+form, in hexadecimal and in base64, also broken into lines; what is compressed or encrypted is beyond this hunt.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.lab.hosts import LabHost
 #: Where the sampler on a host writes what it saw.
 SAMPLES = "/root/canaries-seen"
 #: How often the command line of one process is read on the worker, 20 times a second.
-_LOOKS = 20
+_SAMPLES_PER_PROCESS = 20
 
 
 @dataclass(frozen=True, order=True)
@@ -60,7 +60,7 @@ class Canaries:
 
     def add(self, name: str, value: bytes) -> None:
         """One that someone else has made."""
-        self._forms[name] = forms(value)
+        self._forms[name] = encodings_of(value)
 
     def key(self, name: str, pem: bytes, passphrase: str | None = None) -> None:
         """A private key; looked for by the number that is the secret, which every encoding holds."""
@@ -68,10 +68,10 @@ class Canaries:
         load = load_ssh_private_key if b"OPENSSH" in pem else load_pem_private_key
         key = load(pem, word)
         if isinstance(key, Ed25519PrivateKey):
-            self._forms[name] = forms(key.private_bytes_raw())
+            self._forms[name] = encodings_of(key.private_bytes_raw())
             return
         assert isinstance(key, EllipticCurvePrivateKey), "no other kind is in use here"
-        self._forms[name] = forms(key.private_numbers().private_value.to_bytes((key.key_size + 7) // 8, "big"))
+        self._forms[name] = encodings_of(key.private_numbers().private_value.to_bytes((key.key_size + 7) // 8, "big"))
 
     def halves(self) -> bytes:
         """Both halves of each form, a line for each: one of them is whole wherever a secret is broken into lines."""
@@ -84,7 +84,7 @@ class Canaries:
         return {name for name, looks in self._forms.items() if any(look in data or look in joined for look in looks)}
 
 
-def forms(secret: bytes) -> tuple[bytes, ...]:
+def encodings_of(secret: bytes) -> tuple[bytes, ...]:
     """A secret in its own form, in hexadecimal, and in base64 at whatever offset it begins."""
     encodings = [secret, secret.hex().encode()]
     for offset in range(3):
@@ -97,7 +97,7 @@ def forms(secret: bytes) -> tuple[bytes, ...]:
 # --- places -----------------------------------------------------------------------------------------------------------
 
 
-def on_disk(canaries: Canaries, top: Path) -> set[Leak]:
+def find_leaks_on_disk(canaries: Canaries, top: Path) -> set[Leak]:
     """All files below a directory that contain a secret; their paths are relative to it."""
     leaks = set()
     # grep looks for all halves in one pass: a gigabyte takes a second, and Python's search of it a minute.
@@ -118,15 +118,17 @@ def on_disk(canaries: Canaries, top: Path) -> set[Leak]:
     return leaks
 
 
-def on_host(canaries: Canaries, host: LabHost) -> set[Leak]:
-    """What a host wrote since it was new, its journal, and what its processes showed while :func:`sampled`."""
-    leaks = on_disk(canaries, host.directory / "up")
+def find_leaks_on_host(canaries: Canaries, host: LabHost) -> set[Leak]:
+    """What a host wrote since it was new, its journal, and what its processes showed while
+    :func:`sample_host_processes`.
+    """
+    leaks = find_leaks_on_disk(canaries, host.directory / "up")
     journal = host.exec("journalctl --sync; journalctl --no-pager -o export", timeout=120)
     return leaks | {Leak(name, "the journal") for name in canaries.seen_in(journal.encode())}
 
 
 @contextlib.contextmanager
-def sampled(hosts: list[LabHost]) -> Iterator[None]:
+def sample_host_processes(hosts: list[LabHost]) -> Iterator[None]:
     """Write down command lines and environments of all processes on the hosts, again and again."""
     watch = "while :; do cat /proc/[0-9]*/cmdline /proc/[0-9]*/environ 2>/dev/null; echo; sleep 0.05; done"
     for host in hosts:
@@ -142,7 +144,7 @@ class WorkerSampler:
     """The same on the worker, command lines only: there the environment is one of the places a secret is given in."""
 
     def __init__(self) -> None:
-        self.seen: set[bytes] = set()
+        self.command_lines: set[bytes] = set()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
@@ -158,11 +160,11 @@ class WorkerSampler:
         looks: dict[str, int] = {}  # a process has its last command line soon, by exec(2); most live much longer
         while not self._stop.is_set():
             looks = {pid: looks.get(pid, 0) + 1 for pid in os.listdir("/proc") if pid.isdigit()}  # noqa: PTH208
-            for pid in (pid for pid, count in looks.items() if count <= _LOOKS):
+            for pid in (pid for pid, count in looks.items() if count <= _SAMPLES_PER_PROCESS):
                 with contextlib.suppress(OSError):
-                    self.seen.add(Path("/proc", pid, "cmdline").read_bytes())
+                    self.command_lines.add(Path("/proc", pid, "cmdline").read_bytes())
             time.sleep(0.05)
 
     def leaks(self, canaries: Canaries) -> set[Leak]:
         """What was seen."""
-        return {Leak(name, "a command line") for name in canaries.seen_in(b"\n".join(self.seen))}
+        return {Leak(name, "a command line") for name in canaries.seen_in(b"\n".join(self.command_lines))}

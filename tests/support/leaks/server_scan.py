@@ -12,7 +12,7 @@ from typing import Any
 import pyrage
 
 from tests.support.leaks.canaries import Canaries, Leak
-from tests.support.processes import family
+from tests.support.processes import process_tree
 
 #: What Prefect's API tells of runs, deployments, blocks and whatever people have made there.
 LISTS = (
@@ -59,7 +59,7 @@ def find_secrets_in_api(secrets: Secrets, ask: Callable[..., Any]) -> set[str]:
 
 def readable_by_others(pid: int) -> set[str]:
     """Environments of a process's family that a user without rights can read."""
-    files = [f"/proc/{descendant}/environ" for descendant in family(pid)]
+    files = [f"/proc/{descendant}/environ" for descendant in process_tree(pid)]
     words = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"] if os.geteuid() == 0 else []
     if not words:
         return {file for file in files if Path(file).stat().st_mode & 0o077}
@@ -67,7 +67,7 @@ def readable_by_others(pid: int) -> set[str]:
     return {"some"} if result.stdout else set()
 
 
-def unexpected(leaks: set[Leak], homes: set[str]) -> set[Leak]:
+def unexpected_leaks(leaks: set[Leak], homes: set[str]) -> set[Leak]:
     """Those in files that others can read, or that are not where such a secret belongs.
 
     Args:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-WHO = 'job="etcd", cluster="prod-a", instance="etcd-01"'
+FIRST_MEMBER_LABELS = 'job="etcd", cluster="prod-a", instance="etcd-01"'
 _OTHERS = (
     'job="etcd", cluster="prod-a", instance="etcd-02"',
     'job="etcd", cluster="prod-a", instance="etcd-03"',
@@ -22,29 +22,29 @@ def histogram(name: str, labels: str, fast: float, slow: float, boundary: str) -
     }
 
 
-def handled(method: str, code: str, each_minute: float) -> dict[str, str]:
+def handled_requests(method: str, code: str, each_minute: float) -> dict[str, str]:
     """Answers of one kind."""
-    labels = f'{WHO}, grpc_service="etcdserverpb.KV", grpc_method="{method}", grpc_type="unary", grpc_code="{code}"'
+    labels = f'{FIRST_MEMBER_LABELS}, grpc_service="etcdserverpb.KV", grpc_method="{method}", grpc_type="unary", grpc_code="{code}"'
     return {f"grpc_server_handled_total{{{labels}}}": f"0+{each_minute:g}x400"}
 
 
-OWN = 'job="flows", cluster="prod-a", instance="127.0.0.1:9100"'
-_STORES = tuple(f'{OWN}, store="{name}"' for name in ("local", "offsite"))
-_MEMBERS = tuple(f'{OWN}, member="etcd-0{number}"' for number in (1, 2, 3))
+FLOW_LABELS = 'job="flows", cluster="prod-a", instance="127.0.0.1:9100"'
+_STORES = tuple(f'{FLOW_LABELS}, store="{name}"' for name in ("local", "offsite"))
+_MEMBERS = tuple(f'{FLOW_LABELS}, member="etcd-0{number}"' for number in (1, 2, 3))
 DAY = 86400
 #: A value that is the present time, one a minute.
 NOW = "0+60x400"
 
 
-def _told() -> dict[str, str]:
+def _flow_metrics() -> dict[str, str]:
     """What the flows tell, when all is well: backups, drills and checks go on."""
     series = {
-        f"up{{{OWN}}}": "1x400",
-        f"etcd_flows_written_timestamp_seconds{{{OWN}}}": NOW,
-        f"etcd_flows_backup_success{{{OWN}}}": "1x400",
-        f"etcd_flows_drill_success{{{OWN}}}": "1x400",
-        f"etcd_flows_drill_succeeded_timestamp_seconds{{{OWN}}}": NOW,
-        f"etcd_flows_drill_duration_seconds{{{OWN}}}": "12x400",
+        f"up{{{FLOW_LABELS}}}": "1x400",
+        f"etcd_flows_written_timestamp_seconds{{{FLOW_LABELS}}}": NOW,
+        f"etcd_flows_backup_success{{{FLOW_LABELS}}}": "1x400",
+        f"etcd_flows_drill_success{{{FLOW_LABELS}}}": "1x400",
+        f"etcd_flows_drill_succeeded_timestamp_seconds{{{FLOW_LABELS}}}": NOW,
+        f"etcd_flows_drill_duration_seconds{{{FLOW_LABELS}}}": "12x400",
     }
     for labels in _STORES:
         series |= {
@@ -60,13 +60,13 @@ def _told() -> dict[str, str]:
             f"etcd_flows_clock_offset_seconds{{{labels}}}": f"{offset}x400",
             f"etcd_flows_clock_error_seconds{{{labels}}}": "0.05x400",
             f"etcd_flows_data_disk_free_bytes{{{labels}}}": f"{40 * GIB}x400",
-            _ends(labels, "server"): f"{200 * DAY}x400",
-            _ends(labels, "ca"): f"{3000 * DAY}x400",
+            _expiry_series(labels, "server"): f"{200 * DAY}x400",
+            _expiry_series(labels, "ca"): f"{3000 * DAY}x400",
         }
     return series
 
 
-def _ends(labels: str, certificate: str) -> str:
+def _expiry_series(labels: str, certificate: str) -> str:
     return f'etcd_flows_certificate_not_after_timestamp_seconds{{{labels}, certificate="{certificate}"}}'
 
 
@@ -74,10 +74,10 @@ def _ends(labels: str, certificate: str) -> str:
 _ROUNDS = "etcd_network_peer_round_trip_time_seconds_count"
 
 
-def healthy() -> dict[str, str]:
+def healthy_series() -> dict[str, str]:
     """Six hours of three members at which nothing is wrong, one value a minute."""
-    series = {f"up{{{labels}}}": "1x400" for labels in (WHO, *_OTHERS)}
-    for labels in (WHO, *_OTHERS):
+    series = {f"up{{{labels}}}": "1x400" for labels in (FIRST_MEMBER_LABELS, *_OTHERS)}
+    for labels in (FIRST_MEMBER_LABELS, *_OTHERS):
         series |= {
             f"etcd_server_has_leader{{{labels}}}": "1x400",
             f"etcd_server_leader_changes_seen_total{{{labels}}}": "1x400",
@@ -98,13 +98,13 @@ def healthy() -> dict[str, str]:
         series |= histogram("etcd_disk_wal_fsync_duration_seconds", labels, 1000, 1, "0.004")
         series |= histogram("etcd_disk_backend_commit_duration_seconds", labels, 1000, 1, "0.016")
         series |= histogram("etcd_network_peer_round_trip_time_seconds", labels + ', To="9f3"', 1000, 1, "0.0128")
-    series |= _told()
-    calls = f'{WHO}, grpc_service="etcdserverpb.KV", grpc_method="Range", grpc_type="unary"'
+    series |= _flow_metrics()
+    calls = f'{FIRST_MEMBER_LABELS}, grpc_service="etcdserverpb.KV", grpc_method="Range", grpc_type="unary"'
     series |= histogram("grpc_server_handling_seconds", calls, 1000, 1, "0.02")
     # A watch whose client went away ends as Unavailable.
-    watch = f'{WHO}, grpc_service="etcdserverpb.Watch", grpc_method="Watch", grpc_type="bidi_stream"'
+    watch = f'{FIRST_MEMBER_LABELS}, grpc_service="etcdserverpb.Watch", grpc_method="Watch", grpc_type="bidi_stream"'
     series[f'grpc_server_handled_total{{{watch}, grpc_code="Unavailable"}}'] = "0+50x400"
-    return series | handled("Range", "OK", 1000) | handled("Put", "OK", 1000)
+    return series | handled_requests("Range", "OK", 1000) | handled_requests("Put", "OK", 1000)
 
 
 @dataclass(frozen=True)
@@ -126,7 +126,7 @@ class AlertCase:
     without: str = "nothing"
 
 
-def _of(name: str, values: str, labels: str = WHO) -> dict[str, str]:
+def _series(name: str, values: str, labels: str = FIRST_MEMBER_LABELS) -> dict[str, str]:
     return {f"{name}{{{labels}}}": values}
 
 
@@ -140,59 +140,71 @@ def _leaderless(member: str) -> dict[str, str]:
 
 
 def _database(values: str) -> dict[str, str]:
-    used = _of("etcd_mvcc_db_total_size_in_use_in_bytes", values)
-    return _of("etcd_mvcc_db_total_size_in_bytes", values) | used
+    used = _series("etcd_mvcc_db_total_size_in_use_in_bytes", values)
+    return _series("etcd_mvcc_db_total_size_in_bytes", values) | used
 
 
 def _revisions(values: str) -> dict[str, str]:
-    return {f"etcd_debugging_mvcc_current_revision{{{labels}}}": values for labels in (WHO, *_OTHERS)}
+    return {f"etcd_debugging_mvcc_current_revision{{{labels}}}": values for labels in (FIRST_MEMBER_LABELS, *_OTHERS)}
 
 
-_CALLS = f'{WHO}, grpc_service="etcdserverpb.KV", grpc_method="Range", grpc_type="unary"'
+_CALLS = f'{FIRST_MEMBER_LABELS}, grpc_service="etcdserverpb.KV", grpc_method="Range", grpc_type="unary"'
 
 CASES = (
     AlertCase("EtcdWatchdog", "none", at=0),
-    AlertCase("EtcdQuorumLost", "critical", _down(WHO, _OTHERS[0]) | _leaderless(_OTHERS[1]), at=11, not_at=10),
-    AlertCase("EtcdQuorumLost", "critical", _down(WHO, _OTHERS[0]), count=0),  # only out of Prometheus's reach
-    AlertCase("EtcdQuorumLost", "critical", _down(WHO, *_OTHERS), count=0),
-    AlertCase("EtcdUnreachable", "critical", _down(WHO, *_OTHERS), at=11, not_at=10),
-    AlertCase("EtcdNoLeader", "critical", _of("etcd_server_has_leader", "1x9 0x400"), at=11, not_at=10),
-    AlertCase("EtcdMemberDown", "warning", _down(WHO), at=12, not_at=11),
+    AlertCase(
+        "EtcdQuorumLost", "critical", _down(FIRST_MEMBER_LABELS, _OTHERS[0]) | _leaderless(_OTHERS[1]), at=11, not_at=10
+    ),
+    AlertCase(
+        "EtcdQuorumLost", "critical", _down(FIRST_MEMBER_LABELS, _OTHERS[0]), count=0
+    ),  # only out of Prometheus's reach
+    AlertCase("EtcdQuorumLost", "critical", _down(FIRST_MEMBER_LABELS, *_OTHERS), count=0),
+    AlertCase("EtcdUnreachable", "critical", _down(FIRST_MEMBER_LABELS, *_OTHERS), at=11, not_at=10),
+    AlertCase("EtcdNoLeader", "critical", _series("etcd_server_has_leader", "1x9 0x400"), at=11, not_at=10),
+    AlertCase("EtcdMemberDown", "warning", _down(FIRST_MEMBER_LABELS), at=12, not_at=11),
     AlertCase("EtcdNotWatched", "critical", at=5, not_at=4, without="up"),
     AlertCase(
         "EtcdLeaderChangesOften",
         "warning",
-        _of("etcd_server_leader_changes_seen_total", "1x20 2 3 4 5 6 6x300"),
+        _series("etcd_server_leader_changes_seen_total", "1x20 2 3 4 5 6 6x300"),
         at=28,
         not_at=20,
     ),
     AlertCase(
-        "EtcdRestartsOften", "warning", _of("process_start_time_seconds", "1x20 2x5 3x5 4x300"), at=40, not_at=30
+        "EtcdRestartsOften", "warning", _series("process_start_time_seconds", "1x20 2x5 3x5 4x300"), at=40, not_at=30
     ),
-    AlertCase("EtcdFewFileDescriptors", "warning", _of("process_open_fds", "60000x400"), at=11, not_at=9),
-    AlertCase("EtcdRequestsFail", "warning", handled("Range", "Unavailable", 20), at=20, not_at=9),
-    AlertCase("EtcdRequestsFail", "critical", handled("Range", "DeadlineExceeded", 80), at=20, not_at=4),
+    AlertCase("EtcdFewFileDescriptors", "warning", _series("process_open_fds", "60000x400"), at=11, not_at=9),
+    AlertCase("EtcdRequestsFail", "warning", handled_requests("Range", "Unavailable", 20), at=20, not_at=9),
+    AlertCase("EtcdRequestsFail", "critical", handled_requests("Range", "DeadlineExceeded", 80), at=20, not_at=4),
     AlertCase(
         "EtcdRequestsSlow", "warning", histogram("grpc_server_handling_seconds", _CALLS, 500, 500, "0.02"), at=20
     ),
-    AlertCase("EtcdProposalsFail", "warning", _of("etcd_server_proposals_failed_total", "0+1x400"), at=30, not_at=5),
-    AlertCase("EtcdProposalsPending", "warning", _of("etcd_server_proposals_pending", "9x400"), at=6, not_at=4),
+    AlertCase(
+        "EtcdProposalsFail", "warning", _series("etcd_server_proposals_failed_total", "0+1x400"), at=30, not_at=5
+    ),
+    AlertCase("EtcdProposalsPending", "warning", _series("etcd_server_proposals_pending", "9x400"), at=6, not_at=4),
     AlertCase(
         "EtcdPeersSlow",
         "warning",
-        histogram("etcd_network_peer_round_trip_time_seconds", WHO + ', To="9f3"', 900, 100, "0.0128"),
+        histogram("etcd_network_peer_round_trip_time_seconds", FIRST_MEMBER_LABELS + ', To="9f3"', 900, 100, "0.0128"),
         at=20,
     ),
     AlertCase(
-        "EtcdSyncSlow", "warning", histogram("etcd_disk_wal_fsync_duration_seconds", WHO, 900, 9.2, "0.004"), at=20
+        "EtcdSyncSlow",
+        "warning",
+        histogram("etcd_disk_wal_fsync_duration_seconds", FIRST_MEMBER_LABELS, 900, 9.2, "0.004"),
+        at=20,
     ),
     AlertCase(
-        "EtcdSyncSlow", "critical", histogram("etcd_disk_wal_fsync_duration_seconds", WHO, 500, 500, "0.004"), at=20
+        "EtcdSyncSlow",
+        "critical",
+        histogram("etcd_disk_wal_fsync_duration_seconds", FIRST_MEMBER_LABELS, 500, 500, "0.004"),
+        at=20,
     ),
     AlertCase(
         "EtcdCommitSlow",
         "warning",
-        histogram("etcd_disk_backend_commit_duration_seconds", WHO, 500, 500, "0.016"),
+        histogram("etcd_disk_backend_commit_duration_seconds", FIRST_MEMBER_LABELS, 500, 500, "0.016"),
         at=20,
     ),
     AlertCase("EtcdQuotaNearlyUsed", "info", _database(f"{0.76 * QUOTA:.0f}x400"), at=6, not_at=4),
@@ -201,50 +213,63 @@ CASES = (
     AlertCase("EtcdQuotaUsedSoon", "warning", _database(f"{0.51 * QUOTA:.0f}+{QUOTA // 2000}x400"), at=300, not_at=10),
     AlertCase("EtcdDatabaseGrowsFast", "warning", _database(f"{GIB}x60 {GIB}+{QUOTA // 300}x60 {3 * GIB}x270"), at=110),
     AlertCase(
-        "EtcdFragmented", "info", _of("etcd_mvcc_db_total_size_in_use_in_bytes", f"{GIB // 4}x400"), at=61, not_at=59
+        "EtcdFragmented",
+        "info",
+        _series("etcd_mvcc_db_total_size_in_use_in_bytes", f"{GIB // 4}x400"),
+        at=61,
+        not_at=59,
     ),
     AlertCase(
         "EtcdNoSpace",
         "critical",
-        handled("Put", "ResourceExhausted", 5) | handled("Put", "OK", 0) | _database(f"{QUOTA}x400"),
+        handled_requests("Put", "ResourceExhausted", 5) | handled_requests("Put", "OK", 0) | _database(f"{QUOTA}x400"),
         at=6,
     ),
     AlertCase(
         "EtcdNoSpace",  # defragmented, but the alarm is still set
         "critical",
-        handled("Put", "ResourceExhausted", 5) | handled("Put", "OK", 0) | _database(f"{QUOTA}x30 {GIB}x370"),
+        handled_requests("Put", "ResourceExhausted", 5)
+        | handled_requests("Put", "OK", 0)
+        | _database(f"{QUOTA}x30 {GIB}x370"),
         at=120,
     ),
     AlertCase(
         "EtcdPeerDisconnected",
         "warning",
-        _of(_ROUNDS, "0+4x9 50+14x390", WHO + ', To="e03"'),
+        _series(_ROUNDS, "0+4x9 50+14x390", FIRST_MEMBER_LABELS + ', To="e03"'),
         at=14,
         not_at=10,
     ),
-    AlertCase("EtcdCorrupt", "critical", handled("Put", "DataLoss", 5), at=6),
+    AlertCase("EtcdCorrupt", "critical", handled_requests("Put", "DataLoss", 5), at=6),
     AlertCase("EtcdDataLost", "critical", _revisions("900+10x29 _x5 700+10x360"), at=36, not_at=34),
     AlertCase(
-        "EtcdDataLost", "critical", _of("etcd_debugging_mvcc_current_revision", "900+10x29 _x5 0+90x360"), count=0
+        "EtcdDataLost", "critical", _series("etcd_debugging_mvcc_current_revision", "900+10x29 _x5 0+90x360"), count=0
     ),
     # backup_age is an hour in these tests, drill_age five hours, rto a minute
     AlertCase(
-        "EtcdBackupTooOld", "warning", _of("etcd_flows_snapshot_taken_timestamp_seconds", "0x400", _STORES[1]), 61, 59
+        "EtcdBackupTooOld",
+        "warning",
+        _series("etcd_flows_snapshot_taken_timestamp_seconds", "0x400", _STORES[1]),
+        61,
+        59,
     ),
     AlertCase(
         "EtcdBackupTooOld",
         "critical",
-        _of("etcd_flows_snapshot_taken_timestamp_seconds", "0x400", _STORES[1]),
+        _series("etcd_flows_snapshot_taken_timestamp_seconds", "0x400", _STORES[1]),
         181,
         179,
     ),
     AlertCase(
-        "EtcdBackupOfFuture", "warning", _of("etcd_flows_snapshot_taken_timestamp_seconds", "7200x400", _STORES[1]), 1
+        "EtcdBackupOfFuture",
+        "warning",
+        _series("etcd_flows_snapshot_taken_timestamp_seconds", "7200x400", _STORES[1]),
+        1,
     ),
     AlertCase(
         "EtcdChangesNotStored",
         "warning",
-        _of("etcd_flows_changes_stored_timestamp_seconds", "0x400", _STORES[1]),
+        _series("etcd_flows_changes_stored_timestamp_seconds", "0x400", _STORES[1]),
         at=16,
         not_at=15,
     ),
@@ -256,43 +281,47 @@ CASES = (
         count=2,
         without="etcd_flows_changes_stored_timestamp_seconds",
     ),
-    AlertCase("EtcdBackupMissing", "critical", _of("etcd_flows_snapshots", "0x400", _STORES[1]), 60, 59),
-    AlertCase("EtcdBackupFailed", "warning", _of("etcd_flows_backup_success", "1x9 0x400", OWN), 10, 9),
-    AlertCase("EtcdStoreUnreadable", "warning", _of("etcd_flows_store_readable", "0x400", _STORES[1]), 90, 89),
-    AlertCase("EtcdDrillFailed", "warning", _of("etcd_flows_drill_success", "1x9 0x400", OWN), 10, 9),
+    AlertCase("EtcdBackupMissing", "critical", _series("etcd_flows_snapshots", "0x400", _STORES[1]), 60, 59),
+    AlertCase("EtcdBackupFailed", "warning", _series("etcd_flows_backup_success", "1x9 0x400", FLOW_LABELS), 10, 9),
+    AlertCase("EtcdStoreUnreadable", "warning", _series("etcd_flows_store_readable", "0x400", _STORES[1]), 90, 89),
+    AlertCase("EtcdDrillFailed", "warning", _series("etcd_flows_drill_success", "1x9 0x400", FLOW_LABELS), 10, 9),
     AlertCase(
-        "EtcdDrillTooOld", "warning", _of("etcd_flows_drill_succeeded_timestamp_seconds", "0x400", OWN), 301, 299
+        "EtcdDrillTooOld",
+        "warning",
+        _series("etcd_flows_drill_succeeded_timestamp_seconds", "0x400", FLOW_LABELS),
+        301,
+        299,
     ),
     AlertCase("EtcdNeverDrilled", "info", at=360, not_at=359, without="etcd_flows_drill_succeeded_timestamp_seconds"),
-    AlertCase("EtcdDrillSlow", "warning", _of("etcd_flows_drill_duration_seconds", "61x400", OWN), 1),
-    AlertCase("EtcdCertificateEnds", "warning", {_ends(_MEMBERS[1], "server"): f"{29 * DAY}x400"}, 6, 4),
-    AlertCase("EtcdCertificateEnds", "critical", {_ends(_MEMBERS[1], "server"): f"{6 * DAY}x400"}, 6, 4),
-    AlertCase("EtcdCaEnds", "warning", {_ends(labels, "ca"): f"{170 * DAY}x400" for labels in _MEMBERS}, 6, 4),
-    AlertCase("EtcdCaEnds", "critical", {_ends(_MEMBERS[2], "ca"): f"{29 * DAY}x400"}, 6, 4),
+    AlertCase("EtcdDrillSlow", "warning", _series("etcd_flows_drill_duration_seconds", "61x400", FLOW_LABELS), 1),
+    AlertCase("EtcdCertificateEnds", "warning", {_expiry_series(_MEMBERS[1], "server"): f"{29 * DAY}x400"}, 6, 4),
+    AlertCase("EtcdCertificateEnds", "critical", {_expiry_series(_MEMBERS[1], "server"): f"{6 * DAY}x400"}, 6, 4),
+    AlertCase("EtcdCaEnds", "warning", {_expiry_series(labels, "ca"): f"{170 * DAY}x400" for labels in _MEMBERS}, 6, 4),
+    AlertCase("EtcdCaEnds", "critical", {_expiry_series(_MEMBERS[2], "ca"): f"{29 * DAY}x400"}, 6, 4),
     AlertCase(
-        "EtcdClockDrift", "warning", _of("etcd_flows_clock_offset_seconds", "30.1x9 30.9x400", _MEMBERS[2]), 10, 9
+        "EtcdClockDrift", "warning", _series("etcd_flows_clock_offset_seconds", "30.1x9 30.9x400", _MEMBERS[2]), 10, 9
     ),
-    AlertCase("EtcdDiskFull", "critical", _of("etcd_flows_data_disk_free_bytes", f"{GIB - 1}x400", _MEMBERS[1]), 1),
+    AlertCase("EtcdDiskFull", "critical", _series("etcd_flows_data_disk_free_bytes", f"{GIB - 1}x400", _MEMBERS[1]), 1),
     AlertCase(
         "EtcdDiskFull",
         "warning",
-        _of("etcd_flows_data_disk_free_bytes", f"{40 * GIB}-{GIB // 30}x400", _MEMBERS[1]),
+        _series("etcd_flows_data_disk_free_bytes", f"{40 * GIB}-{GIB // 30}x400", _MEMBERS[1]),
         at=120,
         not_at=30,
     ),
     AlertCase(  # until space was freed
         "EtcdDiskFull",
         "warning",
-        _of("etcd_flows_data_disk_free_bytes", f"{40 * GIB}-{GIB // 10}x300 {20 * GIB}x90", _MEMBERS[1]),
+        _series("etcd_flows_data_disk_free_bytes", f"{40 * GIB}-{GIB // 10}x300 {20 * GIB}x90", _MEMBERS[1]),
         at=345,
         not_at=30,
         count=0,
     ),
     AlertCase("EtcdFlowsSilent", "warning", at=120, not_at=119, without="etcd_flows_member_seen_timestamp_seconds"),
     AlertCase(
-        "EtcdFlowsStale", "warning", _of("etcd_flows_member_seen_timestamp_seconds", "0x400", _MEMBERS[1]), 186, 180
+        "EtcdFlowsStale", "warning", _series("etcd_flows_member_seen_timestamp_seconds", "0x400", _MEMBERS[1]), 186, 180
     ),
     AlertCase(
-        "EtcdFlowsStale", "warning", _of("etcd_flows_store_read_timestamp_seconds", "0x400", _STORES[0]), 186, 180
+        "EtcdFlowsStale", "warning", _series("etcd_flows_store_read_timestamp_seconds", "0x400", _STORES[0]), 186, 180
     ),
 )

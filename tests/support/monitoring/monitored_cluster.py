@@ -29,10 +29,10 @@ from tests.support.cli.fixtures import MakeProduct
 from tests.support.monitoring.mirror import mirror, templates
 from tests.support.monitoring.sinks import SLACK, Mailbox, WebhookSink, mailbox
 
-PATIENCE = 120.0
+TIMEOUT_SECONDS = 120.0
 PROMETHEUS = "http://127.0.0.1:9090"
 ALERTMANAGER = "http://127.0.0.1:9093"
-HERE = "198.18.0.1"
+LAB_GATEWAY = "198.18.0.1"
 TOKEN, SLACK_KEY = "t0p-secret", "sl4ck-secret"
 PAGING_KEY = "5f0c2d9e5f0c2d9e5f0c2d9e5f0c2d9e"
 OWN_RULES = """\
@@ -77,14 +77,14 @@ class MonitoredCluster:
         )
         return series
 
-    def known(self, alert: str) -> dict[str, str]:
+    def alert_states(self, alert: str) -> dict[str, str]:
         """An alert's states in Alertmanager, by member: ``active``, or ``suppressed`` where it is inhibited."""
         tool = "$(echo /opt/etcd-flows/alertmanager-*/amtool)"
         words = f"alert query --alertmanager.url {ALERTMANAGER} --inhibited --active -o json alertname={alert}"
         alerts = json.loads(self.watcher.exec(f"{tool} {words}"))
         return {entry["labels"].get("member", ""): entry["status"]["state"] for entry in alerts}
 
-    def told(self, alert: str, status: str, **labels: str) -> bool:
+    def was_notified(self, alert: str, status: str, **labels: str) -> bool:
         """Whether all three receivers have been told that it fires, or is resolved."""
         came = [entry for entry in self.hook.alerts(alert, status) if labels.items() <= entry["labels"].items()]
         head = f"[{status.upper()}"
@@ -99,7 +99,7 @@ class MonitoredCluster:
         return [self.watcher.exec(f"{command} {unit}") for unit in ("prometheus", "alertmanager", "node_exporter")]
 
 
-def certificate(product: ClusterCli, name: str, address: str) -> tuple[Path, Path]:
+def issue_server_certificate(product: ClusterCli, name: str, address: str) -> tuple[Path, Path]:
     """Issued for one address."""
     authority = load_ca(load_cluster(str(product.file)).cluster.pki)
     assert authority is not None
@@ -113,7 +113,7 @@ def certificate(product: ClusterCli, name: str, address: str) -> tuple[Path, Pat
     return cert, key
 
 
-def expired(product: ClusterCli) -> dict[str, str]:
+def issue_expired_certificate(product: ClusterCli) -> dict[str, str]:
     """A client certificate of the cluster's CA that ended yesterday, and its key, by file name."""
     authority = load_ca(load_cluster(str(product.file)).cluster.pki)
     assert authority is not None
@@ -135,13 +135,13 @@ def expired(product: ClusterCli) -> dict[str, str]:
 
 def eventually(what: Callable[[], object], words: str) -> None:
     """Wait until something is so."""
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + TIMEOUT_SECONDS
     while not what():
-        assert time.monotonic() < end, f"not within {PATIENCE:g} s: {words}"
+        assert time.monotonic() < end, f"not within {TIMEOUT_SECONDS:g} s: {words}"
         time.sleep(0.5)
 
 
-def releases() -> dict[str, Any]:
+def release_settings() -> dict[str, Any]:
     """Keys of the monitoring section: the programs from a mirror."""
     try:
         top, versions = outside(mirror)
@@ -150,9 +150,9 @@ def releases() -> dict[str, Any]:
     return {name: {"version": version, "release": {"source": str(top)}} for name, version in versions.items()}
 
 
-def receivers(hook: WebhookSink) -> list[dict[str, Any]]:
+def receiver_settings(hook: WebhookSink) -> list[dict[str, Any]]:
     """All ways; every secret by reference."""
-    mail = {"to": "oncall@example.com", "sender": "etcd@example.com", "server": f"{HERE}:1587"}
+    mail = {"to": "oncall@example.com", "sender": "etcd@example.com", "server": f"{LAB_GATEWAY}:1587"}
     return [
         {"name": "oncall", "webhook": {"url": f"{hook.url}/oncall", "token": "env:ALERT_TOKEN"}},
         {"name": "chat", "slack": {"url": "env:SLACK_URL", "channel": "#etcd"}},
@@ -164,12 +164,12 @@ def receivers(hook: WebhookSink) -> list[dict[str, Any]]:
 
 
 @contextmanager
-def site(lab: Lab, make_product: MakeProduct, hook: WebhookSink) -> Iterator[MonitoredCluster]:
+def monitored_lab_cluster(lab: Lab, make_product: MakeProduct, hook: WebhookSink) -> Iterator[MonitoredCluster]:
     """The members run and show their metrics over https; enable-monitoring has not been run yet.
 
     Alerts wait a thirtieth of what they do by default, for the tests' sake.
     """
-    keys = releases()
+    keys = release_settings()
     product, (*hosts, watcher) = make_product(), lab.fresh(4)
     watcher.exec("mkdir -p /usr/share/prometheus/alertmanager")
     for path, text in templates().items():
@@ -180,17 +180,17 @@ def site(lab: Lab, make_product: MakeProduct, hook: WebhookSink) -> Iterator[Mon
     monitoring = {
         "metrics": {"scheme": "https"},
         "host": {"machine": watcher.address, "ssh": dict(watcher.ssh_spec()["ssh"])},
-        "receivers": receivers(hook),
+        "receivers": receiver_settings(hook),
         "rules": ["./team.rules.yml"],
         "alerts": {"patience": 0.03, "backup_age": "0.5m"},
         **keys,
     }
     content = product.describe(hosts, etcd={"quota": "16MiB"}, snapshots=product.snapshots, monitoring=monitoring)
     product.bootstrap()
-    cert, key = certificate(product, "mail", HERE)
+    cert, key = issue_server_certificate(product, "mail", LAB_GATEWAY)
     watcher.exec("mkdir -p /etc/ssl/certs")  # trusted there as a company's own CA is
     watcher.write("/etc/ssl/certs/company.pem", (product.state / "ca.crt").read_text())
-    with mailbox(HERE, 1587, str(cert), str(key)) as mail:
+    with mailbox(LAB_GATEWAY, 1587, str(cert), str(key)) as mail:
         product.environ |= {
             "ALERT_TOKEN": TOKEN,
             "PAGING_KEY": PAGING_KEY,

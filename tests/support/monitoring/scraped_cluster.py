@@ -18,11 +18,11 @@ from tests.support.ports import free_ports
 from tests.support.prefect.server import PrefectServer
 
 #: Seconds that the newest backup may be old.
-AGE = 30
+MAX_BACKUP_AGE_SECONDS = 30
 
 
 @dataclass
-class Told:
+class ScrapedCluster:
     """A cluster whose flows tell Prometheus what they know."""
 
     members: LoopbackCluster
@@ -37,7 +37,7 @@ class Told:
 
 
 @contextmanager
-def telling(
+def scraped_loopback_cluster(
     server: PrefectServer,
     release: Path,
     folder: Path,
@@ -45,7 +45,7 @@ def telling(
     first: Mapping[str, str] | None = None,
     settings: Mapping[str, str] | None = None,
     limits: Mapping[str, str] | None = None,
-) -> Iterator[Told]:
+) -> Iterator[ScrapedCluster]:
     """Likewise, with other settings.
 
     Args:
@@ -55,10 +55,12 @@ def telling(
     """
     environ = {"PREFECT_API_URL": server.url, "PREFECT_HOME": str(server.home / "client")}
     (port,) = free_ports(1)
-    with loopback(release, VERSIONS[0], environ, more.format(port=port, age=AGE / 60), first, settings) as members:
+    with loopback(
+        release, VERSIONS[0], environ, more.format(port=port, age=MAX_BACKUP_AGE_SECONDS / 60), first, settings
+    ) as members:
         textfiles = members.root / "textfiles"
         textfiles.mkdir()
-        write_changed_files(folder / "etcd", render_prometheus_files(members.spec))
+        write_changed_files(folder / "etcd", render_prometheus_files(members.cluster))
         for rules in (folder / "etcd").glob("*.rules.yml"):
             text = rules.read_text()
             for shipped, short in (limits or {}).items():
@@ -71,15 +73,15 @@ def telling(
             "scrape_config_files": ["etcd/*.scrape.yml"],
         }
         with node_exporter(folder, textfiles, port), prometheus(folder, yaml.safe_dump(config)) as running:
-            yield Told(members, running, folder, server)
+            yield ScrapedCluster(members, running, folder, server)
 
 
-def fires(scraped: Told, *alerts: str) -> None:
+def wait_until_firing(scraped: ScrapedCluster, *alerts: str) -> None:
     """Each of them, within a minute."""
     scraped.prometheus.eventually(lambda: {(alert, "firing") for alert in alerts} <= scraped.prometheus.alerts(), 60)
 
 
-def ended(scraped: Told, *alerts: str) -> None:
+def wait_until_resolved(scraped: ScrapedCluster, *alerts: str) -> None:
     """None of them fires any more, and Prometheus still has data."""
     scraped.prometheus.eventually(lambda: not {*alerts} & {name for name, _ in scraped.prometheus.alerts()}, 60)
     assert scraped.prometheus.query("up")

@@ -29,14 +29,14 @@ class WebhookSink:
     """
 
     url: str
-    got: list[dict[str, Any]] = field(default_factory=list)
+    received: list[dict[str, Any]] = field(default_factory=list)
     tokens: set[str | None] = field(default_factory=set)
     slack: list[dict[str, Any]] = field(default_factory=list)
     pages: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
 
     def alerts(self, name: str, status: str) -> list[dict[str, Any]]:
         """What has come of one alert."""
-        every = [alert for post in list(self.got) for alert in post["alerts"]]
+        every = [alert for post in list(self.received) for alert in post["alerts"]]
         return [alert for alert in every if alert["labels"]["alertname"] == name and alert["status"] == status]
 
     def titles(self) -> list[str]:
@@ -45,7 +45,7 @@ class WebhookSink:
 
 
 @contextmanager
-def hook(address: str) -> Iterator[WebhookSink]:
+def webhook_sink(address: str) -> Iterator[WebhookSink]:
     """A server on any free port of an address."""
     sink = WebhookSink("")
 
@@ -59,7 +59,7 @@ def hook(address: str) -> Iterator[WebhookSink]:
                 sink.pages.setdefault(self.path, []).append(body)
             elif not refused:
                 sink.tokens.add(self.headers.get("authorization"))
-                sink.got.append(body)
+                sink.received.append(body)
             self.send_response(403 if refused else 200)
             self.end_headers()
             self.wfile.write(b"ok")  # by which Slack says that it took it
@@ -96,12 +96,12 @@ class Mailbox:
     server: str
     user: str
     password: str
-    got: list[Mail] = field(default_factory=list)
+    received: list[Mail] = field(default_factory=list)
     refused: int = 0
 
     def subjects(self) -> list[str]:
         """Of all messages."""
-        return [mail.subject for mail in list(self.got)]
+        return [mail.subject for mail in list(self.received)]
 
     def login(self, _server: object, _session: object, _envelope: object, _how: str, data: LoginPassword) -> AuthResult:
         """Whether that is the user."""
@@ -117,7 +117,7 @@ class Mailbox:
         body = message.get_body(("plain", "html"))
         text = body.get_content() if body else ""
         subject, sender = str(message["subject"]), str(envelope.mail_from)
-        self.got.append(Mail(list(envelope.rcpt_tos), sender, subject, text, session.ssl is not None))
+        self.received.append(Mail(list(envelope.rcpt_tos), sender, subject, text, session.ssl is not None))
         return "250 taken"
 
 

@@ -29,7 +29,7 @@ _BASE = Path(sys.base_prefix)
 _MIRROR = "/srv/etcd"
 
 
-def commands(mark: str) -> list[str]:
+def documented_commands(mark: str) -> list[str]:
     """What the page has root type, in the block after ``<!-- on a host: MARK -->``; without the making of Python's
     environment."""
     block = re.search(rf"<!-- on a host: {mark} -->\n```console\n(.*?)```", OPERATIONS, re.DOTALL)
@@ -84,7 +84,7 @@ class OperatorHost:
 
     def follow(self, mark: str, *members: LabHost, checkout: str = "etcd-flows", typed: str = "") -> None:
         """Type what the page says; with these hosts in the place of the page's, and ``typed`` at prompts."""
-        for line in commands(mark):
+        for line in documented_commands(mark):
             command = line.replace("10.0.0.11 10.0.0.12 10.0.0.13", " ".join(member.address for member in members))
             self.host.exec(f"cd /root/{checkout} && {command}", stdin=typed, timeout=400)
 

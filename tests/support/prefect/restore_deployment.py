@@ -20,16 +20,16 @@ from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.etcd.loopback import CLI, NAMES, ROOT, LoopbackCluster
 from tests.support.prefect.server import PrefectServer
-from tests.support.processes import family
+from tests.support.processes import process_tree
 
 #: Run by each Python of the worker: stops a run at an event, or before it runs ("start"), if a file names that event.
-CUSTOMIZED = """
+SITECUSTOMIZE = """
 import os, sys, time
 from pathlib import Path
 point = Path(os.environ["ETCD_FLOWS_TEST_POINT"])
-def stop_at(here):
-    if point.exists() and point.read_text() == here:
-        point.with_name("there").touch()
+def stop_at(event):
+    if point.exists() and point.read_text() == event:
+        point.with_name("reached").touch()
         while point.exists():
             time.sleep(0.02)
 if "prefect" in " ".join(sys.orig_argv):
@@ -41,10 +41,10 @@ if "prefect" in " ".join(sys.orig_argv):
 """
 
 
-def customize(directory: Path) -> str:
+def write_sitecustomize(directory: Path) -> str:
     """Write it there; returns the directory, for PYTHONPATH."""
     directory.mkdir()
-    (directory / "sitecustomize.py").write_text(CUSTOMIZED)
+    (directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
     return str(directory)
 
 
@@ -57,7 +57,7 @@ class RestoreDeployment:
         self.worker: subprocess.Popen[bytes] | None = None
         self.point = members.root / "point" / "event"
         self.point.parent.mkdir()
-        self.customized = customize(members.root / "customized")
+        self.customized = write_sitecustomize(members.root / "customized")
         self.command("deploy")
 
     def environment(self) -> dict[str, str]:
@@ -101,7 +101,7 @@ class RestoreDeployment:
     def kill_worker(self) -> None:
         """With all that it runs, as if its machine had lost its power."""
         assert self.worker
-        for pid in family(self.worker.pid):
+        for pid in process_tree(self.worker.pid):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self.worker.wait(30)
@@ -110,7 +110,7 @@ class RestoreDeployment:
         """The environments of the worker's processes: each names the run that the process works on."""
         assert self.worker
         environments = ""
-        for pid in family(self.worker.pid):
+        for pid in process_tree(self.worker.pid):
             with contextlib.suppress(OSError):
                 environments += Path(f"/proc/{pid}/environ").read_text(errors="replace")
         return environments
@@ -122,14 +122,14 @@ class RestoreDeployment:
 
     def stop_at(self, event: str) -> None:
         """Runs that come to this event stop there until the file is removed, as do those stopped elsewhere."""
-        self.there.unlink(missing_ok=True)
+        self.reached.unlink(missing_ok=True)
         self.point.with_name("new").write_text(event)
         self.point.with_name("new").rename(self.point)
 
     @property
-    def there(self) -> Path:
+    def reached(self) -> Path:
         """Is made when a run has come to that event."""
-        return self.point.with_name("there")
+        return self.point.with_name("reached")
 
     def ask(self, path: str, body: dict[str, Any] | None = None) -> Any:
         """GET, or POST with a body."""
@@ -147,14 +147,14 @@ class RestoreDeployment:
                     raise
                 time.sleep(0.5)
 
-    def heard(self, event: str, word: str) -> None:
+    def wait_for_event(self, event: str, word: str) -> None:
         """An event has come in whose payload has the word in it."""
 
-        def there() -> bool:
+        def has_arrived() -> bool:
             events = self.ask("/events/filter", {"filter": {"event": {"name": [event]}}})["events"]
             return any(word in json.dumps(entry["payload"]) for entry in events)
 
-        wait_until(f"{event} with {word}", there, 60)
+        wait_until(f"{event} with {word}", has_arrived, 60)
 
     def begin(self, flow: str = "disaster-restore", **parameters: Any) -> str:
         """Have it run; returns the run's id."""
@@ -213,17 +213,17 @@ class RestoreDeployment:
 
 def data_dir(members: LoopbackCluster, name: str) -> Path:
     """Where the member's data is now."""
-    state = parse_state_file(Path(members.spec.host(name).paths.state_file).read_text())
+    state = parse_state_file(Path(members.cluster.host(name).paths.state_file).read_text())
     assert state
     return Path(state.data_dir)
 
 
-def values(members: LoopbackCluster) -> set[str]:
+def kept_values(members: LoopbackCluster) -> set[str]:
     """What members hold for the key that the restores of these tests bring back."""
     return {members.ctl(name, "get kept --print-value-only").strip() for name in NAMES}
 
 
-def locked(members: LoopbackCluster) -> bool:
+def is_locked(members: LoopbackCluster) -> bool:
     """Whether any host is."""
     # A walk leaves out what vanishes while it looks.
     return any(dirs for name in NAMES for _, dirs, _ in os.walk(members.records(name, "lock")))

@@ -107,7 +107,7 @@ class PrefectServer:
             self._process.wait()
 
 
-def ask(server: PrefectServer, path: str, body: dict[str, Any]) -> list[dict[str, Any]]:
+def query_api(server: PrefectServer, path: str, body: dict[str, Any]) -> list[dict[str, Any]]:
     """Read from Prefect's API."""
     request = urllib.request.Request(  # noqa: S310 - our own server
         f"{server.url}{path}", json.dumps(body).encode(), {"content-type": "application/json"}

@@ -12,7 +12,7 @@ from tasks.ssh.shell import Shell, close_all_connections
 from tests.support.config import etcd_specs as specs
 
 
-def run(command: str, timeout: float = 30.0, secrets: tuple[tuple[str, SecretRef], ...] = ()) -> list[str]:
+def run_local_hook(command: str, timeout: float = 30.0, secrets: tuple[tuple[str, SecretRef], ...] = ()) -> list[str]:
     """Run a hook; what it showed."""
     host = replace(specs.host("local"), ssh=specs.LOCAL.replace(sudo="none"))
     events: list[ProgressEvent] = []

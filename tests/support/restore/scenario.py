@@ -58,7 +58,7 @@ def revision(host: LabHost) -> int:
     return int(status["Status"]["header"]["revision"])
 
 
-def content(host: LabHost) -> dict[str, str]:
+def read_all_keys(host: LabHost) -> dict[str, str]:
     """All keys and values, as this member has them; without what tests write to see whether it can be written to."""
     lines = iter(etcdctl(host, "get '' --prefix").splitlines())
     return {key: value for key, value in zip(lines, lines, strict=True) if key != "probe"}
@@ -79,32 +79,32 @@ def fetch_snapshot(host: LabHost, directory: Path) -> Path:
     return file
 
 
-def prepare(product: ClusterCli, hosts: list[LabHost], **keys: object) -> RestoreScenario:
+def prepare_scenario(product: ClusterCli, hosts: list[LabHost], **keys: object) -> RestoreScenario:
     """Bootstrap, write, take a snapshot with etcdctl, write on."""
     product.describe(hosts, snapshots=product.snapshots, **keys)  # type: ignore[arg-type]
     product.bootstrap()
     hosts[0].exec(
         "etcdctl put kept before; etcdctl put doomed 1; for i in $(seq 0 19); do etcdctl put filler/$i $i; done"
     )
-    scene = RestoreScenario(product, hosts, fetch_snapshot(hosts[0], product.directory))
-    scene.write_more()
-    return scene
+    scenario = RestoreScenario(product, hosts, fetch_snapshot(hosts[0], product.directory))
+    scenario.write_more()
+    return scenario
 
 
 def assert_one_cluster(hosts: list[LabHost], expected_data: dict[str, str]) -> None:
     """One healthy cluster of these hosts, with exactly this data on each; nothing half-done is left."""
     assert_healthy(hosts)
     for host in hosts:
-        assert content(host) == expected_data, host.name
+        assert read_all_keys(host) == expected_data, host.name
         assert_settled(host)
     assert len(hashes(hosts)) == 1
     assert len({cluster_id(host) for host in hosts}) == 1
     assert len({timeline(host)["number"] for host in hosts}) == 1
 
 
-def assert_restored(scene: RestoreScenario) -> None:
+def assert_restored(scenario: RestoreScenario) -> None:
     """The cluster has the snapshot's data, and clients see that."""
-    assert_one_cluster(scene.hosts, BEFORE)
-    assert all(revision(host) > 1_000_000_000 for host in scene.hosts)
-    again = scene.product.bootstrap().json
+    assert_one_cluster(scenario.hosts, BEFORE)
+    assert all(revision(host) > 1_000_000_000 for host in scenario.hosts)
+    again = scenario.product.bootstrap().json
     assert again["plan"]["empty"], again["plan"]

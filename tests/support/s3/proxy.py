@@ -1,7 +1,7 @@
 """A proxy in front of an S3 server that spoils chosen requests: for faults that a real server can't be made to show.
 
 It speaks plain HTTP on loopback and passes on what it does not spoil, byte for byte; signatures stay good because the
-Host header is the one that the client signed. What it saw is in :attr:`FaultProxy.seen`.
+Host header is the one that the client signed. What it saw is in :attr:`FaultProxy.requests`.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class FaultProxy:
     """
 
     def __init__(self, upstream: str, user: User) -> None:
-        self.seen: list[Request] = []
+        self.requests: list[Request] = []
         self._user = user
         self._faults: list[Fault] = []
         self._lock = threading.Lock()
@@ -134,11 +134,11 @@ class FaultProxy:
         """Spoil nothing any more, and forget what was seen."""
         with self._lock:
             self._faults.clear()
-            self.seen.clear()
+            self.requests.clear()
 
     def asked(self, method: str, contains: str = "") -> list[Request]:
         """The requests seen so far that fit."""
-        return [request for request in self.seen if request.method == method and contains in request.target]
+        return [request for request in self.requests if request.method == method and contains in request.target]
 
     def stop(self) -> None:
         """Close it."""
@@ -151,7 +151,7 @@ class FaultProxy:
         headers = {name.lower(): value for name, value in handler.headers.items()}
         request = Request(handler.command, handler.path, headers, body)
         with self._lock:
-            self.seen.append(request)
+            self.requests.append(request)
             fault = next((candidate for candidate in self._faults if candidate.fits(request)), None)
             if fault is not None:
                 fault.times -= 1

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from tasks.etcd.watch import KeyChange
 
 
-class Member:
+class ScriptedMember:
     """Client and watch of a member with one change a revision.
 
     Args:
@@ -24,7 +24,7 @@ class Member:
     def newest_revision(self) -> int:
         return self.newest
 
-    def changes(self, start: int) -> Member:
+    def changes(self, start: int) -> ScriptedMember:
         self.sent = start - 1
         return self
 

@@ -37,7 +37,7 @@ class State(NamedTuple):
     store: tuple[rules.DataVersion, ...] = ()
     store_up: bool = True
     clock: int = 2  # the next timeline's number: the time, so that it is new even if nobody knows the last one
-    made: tuple[Any, ...] = ()  # the source of the newest timeline, as its directories say
+    last_restore: tuple[Any, ...] = ()  # the source of the newest timeline, as its directories say
     keep: int = 1  # acknowledged writes that no operator has agreed to lose
     served: int = 1  # the newest timeline that has accepted a write
     forked: bool = False  # a machine was reset to an old image: etcd itself may now lose writes
@@ -54,16 +54,16 @@ def with_writes(host: HostTimelineState, timeline: int, new: int) -> HostTimelin
     return host._replace(data=tuple((t, new if t == timeline else written) for t, written in host.data))
 
 
-def following(state: State) -> TimelineStep | None:
+def next_step_of(state: State) -> TimelineStep | None:
     """The next step of the command in progress."""
     if state.run[0] == "restore":
         return rules.next_restore_step(state, state.run[1])
     return {"start": rules.next_start_step, "replace": rules.next_replace_step}[state.run[0]](state)
 
 
-def begin(state: State, source: rules.DataVersion, named: bool, again: bool = True) -> State:
+def begin_restore(state: State, source: rules.DataVersion, named: bool, again: bool = True) -> State:
     """Begin a restore on all hosts that respond; the operator has said that the others are lost (--dead)."""
-    if not again and state.made == (rules.find_current_timeline(state), source):
+    if not again and state.last_restore == (rules.find_current_timeline(state), source):
         return state._replace(run=("start",))  # without --again: it was interrupted after its commit, or has ended
     off = rules.has_split_brain_risk(state)
     if off:
@@ -92,7 +92,7 @@ def settle(state: State, before: State | None = None) -> State:
             if state.keep & ~full and not state.forked:
                 raise InvariantViolation(f"timeline {timeline} serves clients without acknowledged writes")
             newer = timeline < state.served and any(
-                version[0] >= state.served for version in everywhere(state, "on", "cut", "off")
+                version[0] >= state.served for version in data_versions_on(state, "on", "cut", "off")
             )
             if before and newer and not rules.has_timeline_quorum(before, timeline):
                 raise InvariantViolation(
@@ -107,7 +107,7 @@ def settle(state: State, before: State | None = None) -> State:
     return state._replace(hosts=tuple(sorted(hosts)))
 
 
-def everywhere(state: State, *reach: str) -> list[rules.DataVersion]:
+def data_versions_on(state: State, *reach: str) -> list[rules.DataVersion]:
     """All data, also on hosts that do not respond."""
     hosts = tuple(host._replace(reach="on") for host in state.hosts if host.reach in reach)
     return rules.reachable_data_versions(state._replace(hosts=hosts))
@@ -126,7 +126,7 @@ def switched_off(state: State) -> State:
 # --- everything that can happen ---------------------------------------------------------------------------------------
 
 
-def put(state: State, old: HostTimelineState, new: HostTimelineState, **more: Any) -> State:
+def with_host(state: State, old: HostTimelineState, new: HostTimelineState, **more: Any) -> State:
     at = state.hosts.index(old)
     return state._replace(hosts=(new, *state.hosts[:at], *state.hosts[at + 1 :]), **more)
 
@@ -140,20 +140,20 @@ def committed(state: State, run: RestoreAttempt, *, late: bool = False) -> State
     )
     if better and not run.named and not late and not state.forked:
         raise InvariantViolation("a restore discards writes although there is a newer copy")
-    return state._replace(keep=state.keep & kept, made=(run.number, run.source))
+    return state._replace(keep=state.keep & kept, last_restore=(run.number, run.source))
 
 
 def step(state: State) -> tuple[str, State]:
     """The next step of the command in progress; it ends if there is none."""
-    next_step = following(state)
+    next_step = next_step_of(state)
     if next_step is None:
         return f"{state.run[0]} ends", settle(state._replace(run=()))
-    then = put(state, next_step.host, next_step.then)
+    then = with_host(state, next_step.host, next_step.then)
     named = state.run[0] == "restore" and state.run[1].named
     if next_step.what == "commit":
         then = committed(then, state.run[1])
     elif not named and not state.forked and len(state.hosts) > 1:
-        left = {written for _, written in everywhere(then, "on", "cut")}
+        left = {written for _, written in data_versions_on(then, "on", "cut")}
         if any(
             all(written & state.keep & ~writes for writes in left)
             for _, written in rules.reachable_data_versions(state)
@@ -173,12 +173,12 @@ def command(state: State, name: str) -> list[State]:
         for timeline, _ in rules.reachable_data_versions(state)
     }
     sources = every if asks else {0: rules.newest_data_version(state)}
-    return [settle(begin(state, source, asks)) for source in sources.values()]
+    return [settle(begin_restore(state, source, asks)) for source in sources.values()]
 
 
 def interrupted(state: State) -> State:
     """The run ends. Its next step may already be on its way to a host, where it is carried out at any later time."""
-    next_step = following(state)
+    next_step = next_step_of(state)
     if not next_step or next_step.host.votes != next_step.then.votes:
         return state._replace(run=())
     old, new = next_step.host, next_step.then
@@ -193,7 +193,7 @@ def unanswered(state: State) -> State | None:
 
     Nobody knows whether the first one was switched: it may be at any later time.
     """
-    next_step = following(state)
+    next_step = next_step_of(state)
     others = [
         host for host in state.hosts if next_step and host is not next_step.host and host.restore == state.run[1].number
     ]
@@ -204,12 +204,12 @@ def unanswered(state: State) -> State | None:
     ):
         return None
     late = interrupted(state).late
-    then = put(state, next_step.host, next_step.host._replace(reach="off"), late=late)
-    then = put(then, others[0], others[0]._replace(runs=state.run[1].number, held=False))
+    then = with_host(state, next_step.host, next_step.host._replace(reach="off"), late=late)
+    then = with_host(then, others[0], others[0]._replace(runs=state.run[1].number, held=False))
     return settle(committed(then, state.run[1]), state)
 
 
-def arrives(state: State) -> Iterator[tuple[str, Callable[[], State]]]:
+def late_step_events(state: State) -> Iterator[tuple[str, Callable[[], State]]]:
     """The late step is carried out on its host, if the state file there is still the one that the run has read."""
     target, changes, commit = state.late
     for host in dict.fromkeys(state.hosts):
@@ -221,12 +221,12 @@ def arrives(state: State) -> Iterator[tuple[str, Callable[[], State]]]:
                     if new.etcd
                     else host._replace(etcd=0, unsaved=0)
                 )
-            then = put(state, host, new, late=())
+            then = with_host(state, host, new, late=())
             then = committed(then, commit[0], late=True) if commit else then
             yield "LATE STEP", lambda then=then: settle(then)  # type: ignore[misc]
 
 
-def moves(state: State, faults: frozenset[str]) -> Iterator[tuple[str, Callable[[], State]]]:
+def possible_events(state: State, faults: frozenset[str]) -> Iterator[tuple[str, Callable[[], State]]]:
     """All that can happen next, each with a function that returns the state after it."""
     fault, stop, choice, write, backup = state.left
     less = [tuple(n - (at == kind) for at, n in enumerate(state.left)) for kind in range(5)]
@@ -238,7 +238,7 @@ def moves(state: State, faults: frozenset[str]) -> Iterator[tuple[str, Callable[
         if fault and "late" in faults and state.run[0] == "restore" and (other := unanswered(state)):
             yield "FAULT: the first host does not answer", lambda: other._replace(left=less[0])
     else:
-        yield from by_operator(state, less[2] if choice else None)
+        yield from operator_events(state, less[2] if choice else None)
     serving = next(
         (
             timeline
@@ -269,13 +269,13 @@ def moves(state: State, faults: frozenset[str]) -> Iterator[tuple[str, Callable[
         if version[1] and version not in state.store:
             yield "backup", lambda: state._replace(store=(*state.store, version), left=less[4])
     if state.late:
-        yield from arrives(state)
+        yield from late_step_events(state)
     if not state.store_up:
         yield "the store is back", lambda: state._replace(store_up=True)
-    yield from accidents(state, faults, less[0] if fault else None)
+    yield from fault_events(state, faults, less[0] if fault else None)
 
 
-def by_operator(state: State, after_choice: tuple[int, ...] | None) -> Iterator[tuple[str, Callable[[], State]]]:
+def operator_events(state: State, after_choice: tuple[int, ...] | None) -> Iterator[tuple[str, Callable[[], State]]]:
     """The operator follows the advice, or restores an old snapshot by choice."""
     advice: str = rules.advise_recovery(state)
     advice = "restore" if advice == "bring hosts back" and rules.can_skip_unreachable_hosts(state) else advice
@@ -283,10 +283,13 @@ def by_operator(state: State, after_choice: tuple[int, ...] | None) -> Iterator[
         yield f"operator: {advice}", lambda then=then: then  # type: ignore[misc]
     if after_choice and state.store_up and any(host.reach == "on" for host in state.hosts):
         now = command(state._replace(left=after_choice), "start")[0]  # any command takes the lock
-        yield "operator: restore the first backup", lambda: settle(begin(now, state.store[0], True, again=False))
+        yield (
+            "operator: restore the first backup",
+            lambda: settle(begin_restore(now, state.store[0], True, again=False)),
+        )
 
 
-def accidents(
+def fault_events(
     state: State, faults: frozenset[str], less: tuple[int, ...] | None
 ) -> Iterator[tuple[str, Callable[[], State]]]:
     """Faults, and hosts that come back."""
@@ -299,7 +302,7 @@ def accidents(
         if host.reach != "on":
             yield (
                 f"host is back from {host.reach}",
-                lambda host=host: settle(put(state, host, rules.state_after_start(host._replace(reach="on")))),  # type: ignore[misc]
+                lambda host=host: settle(with_host(state, host, rules.state_after_start(host._replace(reach="on")))),  # type: ignore[misc]
             )
             continue
         if less and "old-disk" in faults:
@@ -307,12 +310,14 @@ def accidents(
             old = HostTimelineState(
                 runs=state.clock, etcd=state.clock, data=((state.clock, 1),), votes=host.votes, restore=host.restore
             )
-            hosts = tuple(other._replace(votes=(*other.votes, state.clock)) for other in put(state, host, old).hosts)
+            hosts = tuple(
+                other._replace(votes=(*other.votes, state.clock)) for other in with_host(state, host, old).hosts
+            )
             after = state._replace(hosts=hosts, clock=state.clock + 1, left=less)
             yield "FAULT: old-disk", lambda after=after: settle(after)  # type: ignore[misc]
         for kind in faults & set(FAULTS) if less else ():
-            if (new := FAULTS[kind](host, state.made)) != host:
-                then = put(state, host, new, left=less, forked=state.forked or "reset" in kind)
+            if (new := FAULTS[kind](host, state.last_restore)) != host:
+                then = with_host(state, host, new, left=less, forked=state.forked or "reset" in kind)
                 yield f"FAULT: {kind}", lambda then=then: settle(then)  # type: ignore[misc]
 
 
@@ -349,7 +354,7 @@ COMMANDS = ("start", "replace", "restore")
 # --- exploring --------------------------------------------------------------------------------------------------------
 
 
-def settles(state: State, known: dict[State, bool]) -> None:
+def check_advice_converges(state: State, known: dict[State, bool]) -> None:
     """Check that without further faults, the operator reaches a healthy cluster by following the advice."""
     todo: list[State | None] = [state._replace(left=(0,) * 5, late=(), keep=0, served=0, forked=True)]
     path: list[State] = []
@@ -360,12 +365,12 @@ def settles(state: State, known: dict[State, bool]) -> None:
         elif now not in known:
             known[now] = False
             path.append(now)
-            todo += [None, *continued(now)]
+            todo += [None, *states_after_advice(now)]
         elif not known[now]:
             raise InvariantViolation("following the advice leads back to the same state")
 
 
-def continued(state: State) -> list[State]:
+def states_after_advice(state: State) -> list[State]:
     """The states to which the operator gets by the next step, or by each way that the advice offers."""
     if state.run:
         return [step(state)[1]]
@@ -389,7 +394,7 @@ def continued(state: State) -> list[State]:
     return command(state, advice)
 
 
-def show(state: State) -> str:
+def format_state(state: State) -> str:
     """The hosts in one line; ``1:101`` is timeline 1 with the writes 101."""
     text = []
     for host in state.hosts:
@@ -418,13 +423,13 @@ def explore(first: State, faults: frozenset[str], seconds: float) -> str:
                 if time.process_time() - began > seconds:
                     return f"time is up: {len(came)} states explored, depth {depth}: no hole"
                 what = "(following the advice from here)"
-                settles(now, ends)
+                check_advice_converges(now, ends)
                 run = now.run[1] if now.run and now.run[0] == "restore" else None
                 source = run.source if run and run.named else rules.newest_data_version(now)
                 if run and source != (0, 0) and any(host.reach == "on" for host in now.hosts):
                     what = "(the same command again from here)"
-                    settles(settle(begin(now, source, run.named, again=False)), ends)
-                for what, result in moves(now, faults):
+                    check_advice_converges(settle(begin_restore(now, source, run.named, again=False)), ends)
+                for what, result in possible_events(now, faults):
                     if (then := result()) not in came:
                         came[then] = (now, what)
                         later.append(then)
@@ -441,7 +446,7 @@ def history(at: State, came: dict[State, tuple[State | None, str]]) -> str:
         before, event = came[at]
         if before and event == (before.run and before.run[0]):
             event = step(before)[0]
-        lines.append(f"  {event}\n      {show(at)}")
+        lines.append(f"  {event}\n      {format_state(at)}")
         if before is None:
             return "\n".join(reversed(lines))
         at = before

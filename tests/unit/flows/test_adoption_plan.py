@@ -36,7 +36,7 @@ from tests.support.hosts.simulation import FIRST, SimulatedHosts
 VERSION = "3.5.35"
 Files = dict[str, dict[str, tuple[bytes, int]]]
 Differ = Callable[[SimulatedHosts, Host], None]
-authority = cache(etcdadm.Authority)
+authority = cache(etcdadm.EtcdadmAuthority)
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,7 @@ def material() -> Files:
     """etcdadm's files on each host; the keys are made once."""
     ca, hosts = authority(), specs.cluster().hosts
     there = [(member.name, member.address) for member in hosts]
-    return {host.name: etcdadm.files(ca, host.name, host.address, there, "token") for host in hosts}
+    return {host.name: etcdadm.etcdadm_files(ca, host.name, host.address, there, "token") for host in hosts}
 
 
 @pytest.fixture
@@ -135,7 +135,7 @@ def with_other_names(hosts: SimulatedHosts, host: Host) -> None:
 
 def with_another_ca(name: str) -> Differ:
     return lambda hosts, host: hosts.put(
-        host, f"{etcdadm.PKI}/{name}.crt", etcdadm.Authority().leaf(name, host.name, host.address)[0], 0o644
+        host, f"{etcdadm.PKI}/{name}.crt", etcdadm.EtcdadmAuthority().leaf(name, host.name, host.address)[0], 0o644
     )
 
 

@@ -19,7 +19,7 @@ from tasks.snapshots.backup.continuous import ChangeWatcher, RestoredExternally,
 from tasks.snapshots.catalog import segments
 from tasks.snapshots.catalog.segments import encode_segment
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.support.snapshots.scripted_member import Member
+from tests.support.snapshots.scripted_member import ScriptedMember
 from tests.support.snapshots.segments import LINEAGE, changes, snapshot
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_snapshot, catalog_of
 
@@ -70,9 +70,11 @@ def test_a_run_that_can_not_read_changes_at_its_end_says_why(monkeypatch: pytest
         assert "last error: no member responds (what to do: open the client ports)" in result.as_text()
 
 
-def prepare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, store: DirectoryStore, member: Member, **more: Any) -> Any:
+def prepare(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, store: DirectoryStore, member: ScriptedMember, **more: Any
+) -> Any:
     """Let the flow use a store and a member; returns the cluster."""
-    monkeypatch.setattr(Member, "status", lambda _: SimpleNamespace(cluster_id=LINEAGE), raising=False)
+    monkeypatch.setattr(ScriptedMember, "status", lambda _: SimpleNamespace(cluster_id=LINEAGE), raising=False)
     members = SimpleNamespace(cluster_id=LINEAGE, call=lambda request: request(member))
     for function, value in {
         "live": nullcontext(members),
@@ -106,7 +108,7 @@ def test_what_waited_for_a_store_is_stored_before_the_run_resumes(
         name, data = encode_segment(changes(after, after + 10, NOW), None, KEY)
         (waits / name.replace("/", "+")).write_bytes(data)
     monkeypatch.setattr(flow, "PATIENCE", 0.0)
-    resumed, spec = list[Any](), prepare(monkeypatch, tmp_path, store, Member(60))
+    resumed, spec = list[Any](), prepare(monkeypatch, tmp_path, store, ScriptedMember(60))
 
     def resume(*args: Any, **more: Any) -> None:
         resumed.append(find_resume_point(*args, **more))
@@ -123,7 +125,12 @@ def test_what_waited_for_a_store_is_stored_before_the_run_resumes(
 
 def test_the_stored_times_are_published_every_few_minutes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Also in a quiet cluster, and with a long interval. Otherwise, an alert says that nothing was stored."""
-    store, member, clock, published = DirectoryStore("local", tmp_path, "prod-a"), Member(10), [0.0], list[float]()
+    store, member, clock, published = (
+        DirectoryStore("local", tmp_path, "prod-a"),
+        ScriptedMember(10),
+        [0.0],
+        list[float](),
+    )
     snapshot(store, NOW, 10)
     spec = prepare(monkeypatch, tmp_path, store, member, interval=timedelta(minutes=15))
     times = SimpleNamespace(monotonic=lambda: clock[0], time=lambda: clock[0])
@@ -135,7 +142,7 @@ def test_the_stored_times_are_published_every_few_minutes(monkeypatch: pytest.Mo
         clock[0] += seconds
 
     monkeypatch.setattr(ChangeWatcher, "wait", wait)
-    monkeypatch.setattr(Member, "now", lambda _: NOW.timestamp() + clock[0])
+    monkeypatch.setattr(ScriptedMember, "now", lambda _: NOW.timestamp() + clock[0])
     flow._follow(spec, flow.ContinuousResult("prod-a"), None, 3600.0)
     assert published == [300.0 * number for number in range(13)]
 
@@ -144,7 +151,7 @@ def test_a_backlog_is_stored_without_a_pause(monkeypatch: pytest.MonkeyPatch, tm
     """Until then, the newest changes are only on this machine; also in a quiet cluster."""
     store, clock, pauses = DirectoryStore("local", tmp_path / "store", "prod-a"), [0.0], list[float]()
     snapshot(store, NOW, 10)
-    spec = prepare(monkeypatch, tmp_path, store, Member(10))
+    spec = prepare(monkeypatch, tmp_path, store, ScriptedMember(10))
     waits = segments.prepare_segment_backlog_dir(spec) / "local"
     waits.mkdir(parents=True)
     for minutes in range(9):
@@ -177,7 +184,7 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
 
     Behind a backlog, they wait on this machine.
     """
-    store, member = DirectoryStore("local", tmp_path / "store", "prod-a"), Member(100)
+    store, member = DirectoryStore("local", tmp_path / "store", "prod-a"), ScriptedMember(100)
     spec = prepare(monkeypatch, tmp_path, store, member)
     monkeypatch.setattr(flow, "INTERVAL", 0.01)
 
@@ -214,7 +221,7 @@ def test_a_run_that_stored_many_changes_ends_with_a_snapshot(monkeypatch: pytest
     monkeypatch.setattr(flow, "_take_snapshot", lambda _spec, _result, why: taken.append(why))
     for name in ("prune_stores", "publish", "publish_metrics"):
         monkeypatch.setattr(flow, name, Mock())
-    spec, result = prepare(monkeypatch, tmp_path, store, Member(30)), flow.ContinuousResult("prod-a")
+    spec, result = prepare(monkeypatch, tmp_path, store, ScriptedMember(30)), flow.ContinuousResult("prod-a")
     flow._shorten(spec, result, "")
     assert not taken
     follower = SimpleNamespace(segment=lambda **_: changes(20, 20, NOW))

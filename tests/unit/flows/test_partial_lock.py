@@ -60,7 +60,7 @@ def test_a_majority_is_needed_to_change_keys(
 
 
 @pytest.mark.parametrize("error", [LockHeld("a restore is running", host="etcd-01"), InputError("no key")])
-def test_other_reasons_are_not_passed_over(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+def test_other_reasons_are_not_skipped_commands(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     def acquire(*_: Any, **_more: Any) -> Any:
         raise error
 

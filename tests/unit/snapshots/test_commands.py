@@ -195,7 +195,7 @@ def test_fetch_refuses_what_is_not_signed(house: House, tmp_path: Path) -> None:
     assert "can't be used: not signed, or damaged" in done.stderr
 
 
-def test_fetch_says_what_latest_passed_over(house: House, tmp_path: Path) -> None:
+def test_fetch_says_what_latest_skipped_commands(house: House, tmp_path: Path) -> None:
     add_stored_snapshot(house.local, TODAY - HOUR)
     forged = add_stored_snapshot(house.local, TODAY, key=None)
     done = house.run("fetch", "latest", str(tmp_path / "x.db"))

@@ -10,17 +10,17 @@ import pytest
 from tasks.etcd.client import EtcdClient
 from tasks.snapshots.backup.continuous import ChangeWatcher, HistoryReplaced
 from tasks.snapshots.catalog.segments import SegmentContents
-from tests.support.snapshots.scripted_member import Member
+from tests.support.snapshots.scripted_member import ScriptedMember
 
 
-def follow(member: Member, after: int, since: float, **more: Any) -> ChangeWatcher:
+def follow(member: ScriptedMember, after: int, since: float, **more: Any) -> ChangeWatcher:
     return ChangeWatcher(cast(EtcdClient, member), "1", after, since, **more)
 
 
 def test_a_clock_that_was_ahead_is_believed_no_longer() -> None:
     """Otherwise all changes until then would get times in the future, and restores would find older states."""
     begin = time.time()
-    found = follow(Member(20), 10, begin + 7200).next_segment()
+    found = follow(ScriptedMember(20), 10, begin + 7200).next_segment()
     assert found
     assert begin <= found.began <= found.ended <= time.time()
     assert (found.after, found.until) == (10, 20)
@@ -32,12 +32,12 @@ def test_a_clock_that_was_ahead_is_believed_no_longer() -> None:
 )
 def test_a_cluster_that_was_restored_by_other_means_is_noticed(newest: int, is_last: Any, why: str) -> None:
     with pytest.raises(HistoryReplaced, match=why):
-        follow(Member(newest), 1000, time.time(), is_last=is_last).next_segment()
+        follow(ScriptedMember(newest), 1000, time.time(), is_last=is_last).next_segment()
 
 
 def test_the_last_stored_change_may_have_been_compacted() -> None:
     """A deleted key is gone then, and nothing comes until there is a new change."""
-    member = Member(1000)
+    member = ScriptedMember(1000)
     follower = follow(member, 1000, time.time(), is_last=lambda record: record == b"1000")
     member.sent = 1000
     quiet = follower.next_segment()
@@ -51,7 +51,7 @@ def test_the_last_stored_change_may_have_been_compacted() -> None:
 
 def test_changes_after_a_full_buffer_have_no_exact_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """It interrupts the watch, however fast each part is stored, until all changes are read (design rule 50)."""
-    member, found = Member(100), list[SegmentContents]()
+    member, found = ScriptedMember(100), list[SegmentContents]()
     follower = follow(member, 100, time.time())
     for fits, newest in ((110, 200), (250, 400), (400, 400)):
         member.newest = fits

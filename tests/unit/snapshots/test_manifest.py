@@ -38,7 +38,7 @@ def test_a_manifest_comes_back_as_it_was(manifest: Manifest) -> None:
     assert manifest_from_json(json.loads(json.dumps(manifest_to_json(manifest)))) == manifest
 
 
-def test_keys_of_a_newer_version_are_passed_over() -> None:
+def test_keys_of_a_newer_version_are_skipped_commands() -> None:
     data = {**manifest_to_json(sample_manifest()), "colour": "green"}
     data["members"][0]["zone"] = "b"
     assert manifest_from_json(data) == sample_manifest()

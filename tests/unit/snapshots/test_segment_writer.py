@@ -168,7 +168,7 @@ def test_a_run_that_is_killed_leaves_no_gap(tmp_path: Path, names: tuple[str, ..
         ("shutil.disk_usage", lambda _: SimpleNamespace(total=50 << 30, free=9 << 20), "only 9.0 MiB is free"),
     ],
 )
-def test_changes_that_nothing_keeps_are_not_passed_over(
+def test_changes_that_nothing_keeps_are_not_skipped_commands(
     stores: list[Shaky], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changed: str, value: Any, why: str
 ) -> None:
     """The cluster still has them."""

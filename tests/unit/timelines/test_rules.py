@@ -95,7 +95,7 @@ RULES = [
     ),
     Rule(
         "if half of the voters or fewer respond, the others have to be off",
-        model.begin,
+        model.begin_restore,
         "s = switched_off(s)",
         "pass",
         "cut",
