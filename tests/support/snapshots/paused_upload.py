@@ -48,8 +48,8 @@ def store_of(target: dict[str, Any]) -> SnapshotStore:
         # Every step of the kernel that matters is a stage.
         os.fsync = around("fsync", os.fsync)
         os.replace = around("rename", os.replace)
-        directory.DirectoryUpload._check = around(  # type: ignore[method-assign]
-            "reading back", directory.DirectoryUpload._check
+        directory.DirectoryUpload._verify_by_reading_back = around(  # type: ignore[method-assign]
+            "reading back", directory.DirectoryUpload._verify_by_reading_back
         )
         return DirectoryStore("local", Path(target["directory"]), "prod-a")
     call = s3_bucket.S3Bucket.call

@@ -1,4 +1,4 @@
-"""What a cluster file becomes."""
+"""Loading a valid cluster file: defaults, paths, environment variables and YAML features."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_examples_load_without_a_warning(name: str) -> None:
     assert load_cluster(EXAMPLES / name).warnings == ()
 
 
-def test_the_full_example_says_what_it_means() -> None:
+def test_the_full_example_resolves_to_the_settings_it_describes() -> None:
     loaded = load_cluster(EXAMPLES / "full.yaml", {"HOME": "/home/ops"}).cluster
     first, second, third = loaded.hosts
     assert first.ssh.address == "192.0.2.11"
@@ -69,12 +69,12 @@ def test_the_full_example_says_what_it_means() -> None:
     ],
 )
 def test_listen_addresses_follow_from_the_others(host: str, listen: str, peer_listen: str) -> None:
-    built = cluster(with_hosts(host)).hosts[0]
-    assert (built.listen_address, built.peer_listen_address) == (listen, peer_listen)
+    resolved_host = cluster(with_hosts(host)).hosts[0]
+    assert (resolved_host.listen_address, resolved_host.peer_listen_address) == (listen, peer_listen)
 
 
 @pytest.mark.parametrize("name", ["a", "Etcd_01", "etcd-01.ams.example.com", "_x", "0-1", "A.b-C_d.9"])
-def test_odd_but_legal_member_names(name: str) -> None:
+def test_unusual_but_legal_member_names_are_accepted(name: str) -> None:
     assert cluster(with_hosts(f"name: '{name}', address: 10.0.0.1")).hosts[0].name == name
 
 
@@ -94,12 +94,12 @@ def test_paths_are_absolute_and_secrets_stay_references() -> None:
         "ssh: {password: 'file:../pw', sudo_password: env:SUDO, known_hosts: ~/kh}\n"
         "pki: {passphrase: block:secret/ca}\netcd: {release: {source: ./mirror}}\n"
     )
-    built = cluster(text)
-    assert built.hosts[0].ssh.password == SecretRef("file", "/srv/pw")
-    assert built.hosts[0].ssh.sudo_password == SecretRef("env", "SUDO")
-    assert built.hosts[0].ssh.known_hosts == Path("/home/ops/kh")
-    assert built.pki.passphrase == SecretRef("block", "secret/ca")
-    assert built.release.source == "/srv/clusters/mirror"
+    resolved = cluster(text)
+    assert resolved.hosts[0].ssh.password == SecretRef("file", "/srv/pw")
+    assert resolved.hosts[0].ssh.sudo_password == SecretRef("env", "SUDO")
+    assert resolved.hosts[0].ssh.known_hosts == Path("/home/ops/kh")
+    assert resolved.pki.passphrase == SecretRef("block", "secret/ca")
+    assert resolved.release.source == "/srv/clusters/mirror"
 
 
 def test_xdg_state_home_counts_if_absolute() -> None:
@@ -107,7 +107,7 @@ def test_xdg_state_home_counts_if_absolute() -> None:
     assert cluster(MINIMAL, {"XDG_STATE_HOME": "s"}).pki.state_dir == Path("/home/ops/.local/state/etcd-flows/prod-a")
 
 
-def test_environment_fits_text_numbers_and_booleans_quoted_or_not() -> None:
+def test_environment_variables_become_text_numbers_and_booleans_quoted_or_not() -> None:
     text = with_hosts(
         'name: "${N}", address: "10.0.0.${LAST:-11}", client_port: "${PORT}", labels: {rack: "$${x}"}',
         rest="ssh:\n  port: ${PORT}\n  agent: ${AGENT:-no}\n  user: ${EMPTY:-ops}\n  key: id\n",
@@ -123,13 +123,13 @@ def test_labels_and_settings_are_taken_as_written() -> None:
         "name: a, address: 10.0.0.1, labels: {rack: 012, site: no, rev: 1.10}",
         rest="etcd: {version: v3.5.33, extra: {ETCD_ENABLE_PPROF: true, ETCD_MAX_SNAPSHOTS: 5}}\n",
     )
-    built = cluster(text)
-    assert built.hosts[0].labels == (("rack", "012"), ("rev", "1.10"), ("site", "no"))
-    assert built.etcd.extra == {"ETCD_ENABLE_PPROF": "true", "ETCD_MAX_SNAPSHOTS": "5"}
-    assert built.release.version == "3.5.33"
+    resolved = cluster(text)
+    assert resolved.hosts[0].labels == (("rack", "012"), ("rev", "1.10"), ("site", "no"))
+    assert resolved.etcd.extra == {"ETCD_ENABLE_PPROF": "true", "ETCD_MAX_SNAPSHOTS": "5"}
+    assert resolved.release.version == "3.5.33"
 
 
-def test_anchors_and_merge_keys() -> None:
+def test_anchors_and_merge_keys_share_settings_between_hosts() -> None:
     text = with_hosts(
         "name: a, address: 10.0.0.1, ssh: &own {port: 2222, user: ops}",
         "name: b, address: 10.0.0.2, ssh: {<<: *own, user: root}",
@@ -142,18 +142,18 @@ def test_anchors_and_merge_keys() -> None:
     ]
 
 
-def test_what_yaml_allows_but_pyyaml_does_not() -> None:
+def test_string_tags_and_redefined_anchors_are_accepted() -> None:
     text = with_hosts(
         "name: !!str 012, address: 10.0.0.1, ssh: &own {user: ops}",
         "name: ! 12, address: 10.0.0.2, ssh: *own",
         "name: c, address: 10.0.0.3, ssh: &own {user: root}",
         "name: d, address: 10.0.0.4, ssh: *own",
     )
-    found = [(host.name, host.ssh.user) for host in cluster(text).hosts]
-    assert found == [("012", "ops"), ("12", "ops"), ("c", "root"), ("d", "root")]
+    logins = [(host.name, host.ssh.user) for host in cluster(text).hosts]
+    assert logins == [("012", "ops"), ("12", "ops"), ("c", "root"), ("d", "root")]
 
 
-def test_members_on_one_machine() -> None:
+def test_members_with_their_own_prefix_may_share_one_machine() -> None:
     text = with_hosts(
         *(
             f"name: m{i}, address: 127.0.0.{i}, connection: local, service: supervisor, prefix: /srv/m{i}"
@@ -168,42 +168,42 @@ def test_members_on_one_machine() -> None:
 @pytest.mark.parametrize(
     ("text", "size"), [("1GiB", 1024**3), ("512 MiB", 512 * 1024**2), ("10GB", 10**10), ("2147483648", 2**31)]
 )
-def test_sizes(text: str, size: int) -> None:
+def test_sizes_with_units_are_parsed_into_bytes(text: str, size: int) -> None:
     assert cluster(f"{MINIMAL}etcd: {{quota: {text}}}\n").etcd.quota == size
 
 
 @pytest.mark.parametrize(("count", "text"), [(2**34, "16GiB"), (2**34 + 1, "17GiB"), (1.5 * 2**20, "2MiB")])
-def test_sizes_in_remedies_can_be_set(count: float, text: str) -> None:
+def test_sizes_in_remedies_are_rounded_up_and_accepted_by_the_loader(count: float, text: str) -> None:
     assert format_size_setting(count) == text
     assert cluster(f"{MINIMAL}etcd: {{quota: {text}}}\n").etcd.quota >= count
 
 
-def test_names_are_looked_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_name_finds_its_file_unless_it_is_ambiguous(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    here, there = tmp_path / "deployments" / "clusters", tmp_path / "there"
-    here.mkdir(parents=True)
-    there.mkdir()
-    (here / "prod-a.yaml").write_text(MINIMAL)
-    (there / "prod-b.yml").write_text(MINIMAL)
-    environ = {"ETCD_FLOWS_CLUSTERS": str(there), "HOME": "/home/ops"}
+    default_dir, extra_dir = tmp_path / "deployments" / "clusters", tmp_path / "there"
+    default_dir.mkdir(parents=True)
+    extra_dir.mkdir()
+    (default_dir / "prod-a.yaml").write_text(MINIMAL)
+    (extra_dir / "prod-b.yml").write_text(MINIMAL)
+    environ = {"ETCD_FLOWS_CLUSTERS": str(extra_dir), "HOME": "/home/ops"}
     (tmp_path / "prod-c.yaml").write_text(MINIMAL)
     assert find_cluster_file("prod-c", environ) == Path("prod-c.yaml")
     assert find_cluster_file("prod-a", environ) == Path("deployments/clusters/prod-a.yaml")
-    assert load_cluster("prod-b", environ).cluster.source == there / "prod-b.yml"
-    for wrong, meant in (("prod-bb", "prod-b"), ("prod-cc", "prod-c")):
-        with pytest.raises(ClusterFileError, match=f"did you mean {meant}"):
-            load_cluster(wrong, environ)
-    (there / "prod-a.yml").symlink_to("/gone/prod-a.yml")
+    assert load_cluster("prod-b", environ).cluster.source == extra_dir / "prod-b.yml"
+    for misspelled, suggestion in (("prod-bb", "prod-b"), ("prod-cc", "prod-c")):
+        with pytest.raises(ClusterFileError, match=f"did you mean {suggestion}"):
+            load_cluster(misspelled, environ)
+    (extra_dir / "prod-a.yml").symlink_to("/gone/prod-a.yml")
     assert find_cluster_file("prod-a", environ) == Path("deployments/clusters/prod-a.yaml")
-    (there / "prod-a.yml").unlink()
-    (there / "prod-a.yml").write_text(MINIMAL)
+    (extra_dir / "prod-a.yml").unlink()
+    (extra_dir / "prod-a.yml").write_text(MINIMAL)
     with pytest.raises(ClusterFileError, match="several files"):
         load_cluster("prod-a", environ)
     with pytest.raises(ClusterFileError, match="no cluster file of that name"):
         load_cluster("", environ)
 
 
-def test_what_is_no_file_is_refused(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_readable_text_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "dir.yaml").mkdir()
     (tmp_path / "big.yaml").write_bytes(b"#" * (1 << 20) + b"\n")
     (tmp_path / "latin.yaml").write_bytes(MINIMAL.encode() + b"# \xe9\n")
@@ -235,8 +235,8 @@ def test_the_error_is_an_input_error_and_survives_pickling() -> None:
 def test_a_byte_order_mark_and_windows_line_ends_do_no_harm() -> None:
     text = "\ufeff" + MINIMAL.replace("\n", "\r\n")
     assert len(parse(text).cluster.hosts) == 3
-    found = problems(text + "nonsense: 1\r\n")
-    assert [(problem.line, problem.column) for problem in found] == [(6, 1)]
+    reported = problems(text + "nonsense: 1\r\n")
+    assert [(problem.line, problem.column) for problem in reported] == [(6, 1)]
 
 
 def test_loading_imports_nothing_heavy() -> None:
@@ -244,5 +244,5 @@ def test_loading_imports_nothing_heavy() -> None:
         "import sys, tasks.config.load; "
         "print([m for m in ('prefect', 'fabric', 'paramiko', 'cryptography', 'etcd3') if m in sys.modules])"
     )
-    out = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout
-    assert out.strip() == "[]"
+    output = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout
+    assert output.strip() == "[]"

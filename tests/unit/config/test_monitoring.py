@@ -25,16 +25,16 @@ def test_without_the_section_metrics_stay_on_loopback() -> None:
         ("address: 'fd00::1'", "http://[fd00::1]:2381"),
     ],
 )
-def test_the_address_is_one_that_is_the_host_s(host: str, url: str) -> None:
+def test_metrics_are_scraped_at_an_ip_address_of_the_host(host: str, url: str) -> None:
     (member,) = cluster(with_hosts(f"name: a, {host}", rest=MONITORED)).hosts
     assert member.scrape_url == url
 
 
-def test_https_and_detail_by_choice() -> None:
-    found = cluster(MINIMAL + "monitoring: {metrics: {scheme: https, detail: extensive}}\n")
-    assert found.hosts[0].scrape_url == "https://10.0.0.11:2381"
-    assert found.hosts[0].metrics_url == "http://127.0.0.1:2381"
-    assert found.metrics_detail == "extensive"
+def test_https_and_extensive_metrics_can_be_selected() -> None:
+    resolved = cluster(MINIMAL + "monitoring: {metrics: {scheme: https, detail: extensive}}\n")
+    assert resolved.hosts[0].scrape_url == "https://10.0.0.11:2381"
+    assert resolved.hosts[0].metrics_url == "http://127.0.0.1:2381"
+    assert resolved.metrics_detail == "extensive"
 
 
 @pytest.mark.parametrize(
@@ -46,17 +46,17 @@ def test_https_and_detail_by_choice() -> None:
         ("address: 10.0.0.1, metrics_port: 2379", MONITORED, "used twice"),
     ],
 )
-def test_what_can_t_be_listened_on_is_refused(host: str, rest: str, words: str) -> None:
-    found = problems(with_hosts(f"name: a, {host}", rest=rest))
-    assert any(words in str(problem) and problem.key.startswith("hosts[0].metrics_") for problem in found), found
+def test_an_unusable_metrics_address_or_port_is_refused(host: str, rest: str, words: str) -> None:
+    reported = problems(with_hosts(f"name: a, {host}", rest=rest))
+    assert any(words in str(problem) and problem.key.startswith("hosts[0].metrics_") for problem in reported), reported
 
 
-def test_an_address_without_the_section_is_told() -> None:
+def test_a_metrics_address_without_the_section_causes_a_warning() -> None:
     (warning,) = parse(with_hosts("name: a, address: 10.0.0.1, metrics_address: 10.9.0.1")).warnings
     assert warning.key == "hosts[0].metrics_address"
     assert "monitoring" in warning.message
 
 
 def test_a_broken_address_is_reported_once() -> None:
-    found = problems(with_hosts("name: a, address: 10.0.0.300", rest=MONITORED))
-    assert [problem.key for problem in found] == ["hosts[0].address"]
+    reported = problems(with_hosts("name: a, address: 10.0.0.300", rest=MONITORED))
+    assert [problem.key for problem in reported] == ["hosts[0].address"]

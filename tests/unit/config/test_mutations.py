@@ -44,68 +44,77 @@ ODD_VALUES = [
 ]  # fmt: skip
 
 
-def drop(text: str, rng: random.Random) -> str:
+def drop_line(text: str, rng: random.Random) -> str:
     lines = text.splitlines(keepends=True)
     del lines[rng.randrange(len(lines))]
     return "".join(lines)
 
 
-def duplicate(text: str, rng: random.Random) -> str:
+def duplicate_line(text: str, rng: random.Random) -> str:
     lines = text.splitlines(keepends=True)
     line = rng.choice(lines)
     lines.insert(rng.randrange(len(lines) + 1), line)
     return "".join(lines)
 
 
-def swap(text: str, rng: random.Random) -> str:
+def swap_lines(text: str, rng: random.Random) -> str:
     lines = text.splitlines(keepends=True)
     first, second = rng.randrange(len(lines)), rng.randrange(len(lines))
     lines[first], lines[second] = lines[second], lines[first]
     return "".join(lines)
 
 
-def rename(text: str, rng: random.Random) -> str:
+def rename_key(text: str, rng: random.Random) -> str:
     keys = list(re.finditer(r"[A-Za-z_]+(?=:)", text))
     if not keys:
         return text
-    one, other = rng.choice(keys), rng.choice(keys)
-    word = rng.choice([one[0][:-1], one[0] + "s", one[0].upper(), other[0], "<<", ""])
-    return text[: one.start()] + word + text[one.end() :]
+    key, other_key = rng.choice(keys), rng.choice(keys)
+    word = rng.choice([key[0][:-1], key[0] + "s", key[0].upper(), other_key[0], "<<", ""])
+    return text[: key.start()] + word + text[key.end() :]
 
 
-def retype(text: str, rng: random.Random) -> str:
+def replace_value(text: str, rng: random.Random) -> str:
     values = list(re.finditer(r"(?<=: )[^\s,{}]+", text))
     if not values:
         return text
-    one = rng.choice(values)
-    return text[: one.start()] + rng.choice(ODD_VALUES) + text[one.end() :]
+    value = rng.choice(values)
+    return text[: value.start()] + rng.choice(ODD_VALUES) + text[value.end() :]
 
 
-def indent(text: str, rng: random.Random) -> str:
+def indent_line(text: str, rng: random.Random) -> str:
     lines = text.splitlines(keepends=True)
     index = rng.randrange(len(lines))
     lines[index] = rng.choice([" ", "   ", "\t", "- "]) + lines[index]
     return "".join(lines)
 
 
-def garble(text: str, rng: random.Random) -> str:
+def garble_character(text: str, rng: random.Random) -> str:
     index = rng.randrange(len(text))
     return text[:index] + rng.choice(":{}[],&*#?|-<>=!%@\\\"'`\t\n\x00\x85 é$") + text[index + rng.randrange(2) :]
 
 
-def cut(text: str, rng: random.Random) -> str:
+def cut_text(text: str, rng: random.Random) -> str:
     first, second = sorted(rng.randrange(len(text)) for _ in range(2))
     return text[:first] if rng.random() < 0.3 else text[:first] + text[second:]
 
 
-KINDS: list[Callable[[str, random.Random], str]] = [drop, duplicate, swap, rename, retype, indent, garble, cut]
+MUTATORS: list[Callable[[str, random.Random], str]] = [
+    drop_line,
+    duplicate_line,
+    swap_lines,
+    rename_key,
+    replace_value,
+    indent_line,
+    garble_character,
+    cut_text,
+]
 
 
-def mutated(seed: int) -> bytes:
+def mutated_file(seed: int) -> bytes:
     rng = random.Random(seed)
     text = BASES[seed % len(BASES)]
     for _ in range(rng.randint(1, 3)):
-        text = rng.choice(KINDS)(text, rng) or "\n"
+        text = rng.choice(MUTATORS)(text, rng) or "\n"
     data = bytearray(text.encode())
     if rng.random() < 0.15:
         for _ in range(rng.randint(1, 4)):
@@ -113,7 +122,7 @@ def mutated(seed: int) -> bytes:
     return bytes(data)
 
 
-def refusal(data: bytes) -> ClusterFileError | None:
+def parse_error(data: bytes) -> ClusterFileError | None:
     """None if the file is a cluster; any other exception is a bug and passes through."""
     try:
         loaded = parse(data)
@@ -124,9 +133,9 @@ def refusal(data: bytes) -> ClusterFileError | None:
     return None
 
 
-def outcome(data: bytes, secrets: tuple[str, ...] = ()) -> bool:
+def assert_loads_or_is_refused(data: bytes, secrets: tuple[str, ...] = ()) -> bool:
     """Whether the file is a cluster; fails on anything but a cluster or a good refusal."""
-    refused = refusal(data)
+    refused = parse_error(data)
     problems = refused.problems if refused else parse(data).warnings
     for problem in problems:
         assert problem.line is not None
@@ -144,20 +153,20 @@ def outcome(data: bytes, secrets: tuple[str, ...] = ()) -> bool:
 @pytest.mark.parametrize(
     "first", [0, 100, 200, *(pytest.param(first, marks=pytest.mark.extended) for first in range(300, MUTATIONS, 100))]
 )
-def test_mutated_files(first: int) -> None:
+def test_mutated_files_load_or_are_refused_without_showing_secrets(first: int) -> None:
     for seed in range(first, first + 100):
-        data = mutated(seed)
+        data = mutated_file(seed)
         try:
-            outcome(data, (SECRET, OTHER_SECRET))
+            assert_loads_or_is_refused(data, (SECRET, OTHER_SECRET))
         except Exception as error:
             raise AssertionError(f"seed {seed}: {error!r}") from error
 
 
-def test_the_mutations_are_worth_it() -> None:
+def test_mutations_give_both_valid_files_and_many_different_errors() -> None:
     """They must hit both sides: mostly refused, some still fine, with many different complaints."""
-    fine = sum(outcome(mutated(seed)) for seed in range(200))
-    assert 5 < fine < 150
-    refusals = [refusal(mutated(seed)) for seed in range(200)]
+    valid_count = sum(assert_loads_or_is_refused(mutated_file(seed)) for seed in range(200))
+    assert 5 < valid_count < 150
+    refusals = [parse_error(mutated_file(seed)) for seed in range(200)]
     messages = {problem.message for refused in refusals if refused for problem in refused.problems}
     assert len(messages) > 30
 
@@ -167,14 +176,14 @@ QUICK = settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 
 @QUICK
 @given(st.binary(max_size=300))
-def test_any_bytes(data: bytes) -> None:
-    outcome(data)
+def test_arbitrary_bytes_never_cause_a_traceback(data: bytes) -> None:
+    assert_loads_or_is_refused(data)
 
 
 @QUICK
 @given(st.text(max_size=300))
-def test_any_text(text: str) -> None:
-    outcome(text.encode("utf-8", "surrogatepass"))
+def test_arbitrary_text_never_causes_a_traceback(text: str) -> None:
+    assert_loads_or_is_refused(text.encode("utf-8", "surrogatepass"))
 
 
 TREES = st.recursive(
@@ -205,10 +214,10 @@ KEYS = [
         st.sampled_from(KEYS), TREES | st.dictionaries(st.sampled_from(KEYS), TREES, max_size=4), max_size=5
     )
 )
-def test_any_values_under_known_keys(data: dict[str, object]) -> None:
-    outcome(yaml.safe_dump(data, allow_unicode=True).encode("utf-8", "surrogatepass"))
+def test_arbitrary_values_under_known_keys_never_cause_a_traceback(data: dict[str, object]) -> None:
+    assert_loads_or_is_refused(yaml.safe_dump(data, allow_unicode=True).encode("utf-8", "surrogatepass"))
     whole = {**yaml.safe_load(MINIMAL), **data}
-    outcome(yaml.safe_dump(whole, allow_unicode=True).encode("utf-8", "surrogatepass"))
+    assert_loads_or_is_refused(yaml.safe_dump(whole, allow_unicode=True).encode("utf-8", "surrogatepass"))
 
 
 @QUICK
@@ -228,5 +237,5 @@ def test_every_legal_name_makes_a_cluster(names: list[str]) -> None:
 @given(st.ip_addresses())
 def test_ip_addresses_keep_their_meaning(address: object) -> None:
     data = yaml.safe_dump({"name": "p", "hosts": [{"name": "a", "address": str(address)}]}, default_style='"').encode()
-    if outcome(data):
+    if assert_loads_or_is_refused(data):
         assert parse(data).cluster.hosts[0].listen_address == str(address)

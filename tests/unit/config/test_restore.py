@@ -23,21 +23,26 @@ restore:
 """
 
 
-def test_where_hooks_run() -> None:
-    found = cluster(MINIMAL + HOOKS)
-    here, member, other = found.restore.before_stop
-    assert (here.host.name, here.host.connection, here.host.ssh.sudo, here.timeout) == ("local", "local", "none", 180.0)
+def test_hooks_run_locally_on_a_member_or_on_another_machine() -> None:
+    resolved = cluster(MINIMAL + HOOKS)
+    local, member, remote = resolved.restore.before_stop
+    assert (local.host.name, local.host.connection, local.host.ssh.sudo, local.timeout) == (
+        "local",
+        "local",
+        "none",
+        180.0,
+    )
     assert (member.host.name, member.host.ssh.address, member.host.ssh.user) == ("etcd-02", "10.0.0.12", "root")
-    assert (other.host.ssh.address, other.host.ssh.user, other.host.ssh.port) == ("fd00::21", "ops", 22)
-    assert (other.host.connection, other.timeout) == ("ssh", 300)
-    assert other.command == "set -x\nsystemctl stop kube-apiserver"
-    assert [(name, str(ref)) for name, ref in other.secrets] == [("TOKEN", "env:DEPLOY_TOKEN")]
-    assert found.restore.after_verification == ()
-    assert found.host("etcd-02").ssh.user == "ops", "the member's own login stays as it is"
+    assert (remote.host.ssh.address, remote.host.ssh.user, remote.host.ssh.port) == ("fd00::21", "ops", 22)
+    assert (remote.host.connection, remote.timeout) == ("ssh", 300)
+    assert remote.command == "set -x\nsystemctl stop kube-apiserver"
+    assert [(name, str(ref)) for name, ref in remote.secrets] == [("TOKEN", "env:DEPLOY_TOKEN")]
+    assert resolved.restore.after_verification == ()
+    assert resolved.host("etcd-02").ssh.user == "ops", "the member's own login stays as it is"
 
 
 @pytest.mark.parametrize(
-    ("hook", "said"),
+    ("hook", "expected_message"),
     [
         ("{name: a, command: 'true'}, {name: a, command: 'true'}", "another hook has the name a"),
         ("{name: a, command: 'true', ssh: {user: x}}", "no login on `local`"),
@@ -49,24 +54,30 @@ def test_where_hooks_run() -> None:
         ("{name: a}", "command"),
     ],
 )
-def test_what_is_refused(hook: str, said: str) -> None:
-    found = problems(MINIMAL + f"restore: {{after_verification: [{hook}]}}\n")
-    assert any(said in f"{problem.key} {problem.message}" for problem in found), found
+def test_invalid_hooks_are_refused(hook: str, expected_message: str) -> None:
+    reported = problems(MINIMAL + f"restore: {{after_verification: [{hook}]}}\n")
+    assert any(expected_message in f"{problem.key} {problem.message}" for problem in reported), reported
 
 
-def test_where_drills_restore() -> None:
-    top = "ssh: {user: ops, port: 2222}\n"
-    assert cluster(MINIMAL + top).drill_host is None
-    found = cluster(MINIMAL + top + "drill: {machine: 10.0.0.31, ssh: {user: drill}, directory: /srv/drills}\n")
-    place = found.drill_host
-    assert place is not None
-    assert (place.host.name, place.host.ssh.address, place.directory) == ("10.0.0.31", "10.0.0.31", "/srv/drills")
-    assert (place.host.ssh.user, place.host.ssh.port, place.host.ssh.sudo) == ("drill", 2222, "none")
-    assert found.hosts[0].ssh.sudo == "auto"
+def test_drills_run_locally_unless_a_machine_is_set() -> None:
+    shared_ssh = "ssh: {user: ops, port: 2222}\n"
+    assert cluster(MINIMAL + shared_ssh).drill_host is None
+    resolved = cluster(
+        MINIMAL + shared_ssh + "drill: {machine: 10.0.0.31, ssh: {user: drill}, directory: /srv/drills}\n"
+    )
+    drill_host = resolved.drill_host
+    assert drill_host is not None
+    assert (drill_host.host.name, drill_host.host.ssh.address, drill_host.directory) == (
+        "10.0.0.31",
+        "10.0.0.31",
+        "/srv/drills",
+    )
+    assert (drill_host.host.ssh.user, drill_host.host.ssh.port, drill_host.host.ssh.sudo) == ("drill", 2222, "none")
+    assert resolved.hosts[0].ssh.sudo == "auto"
 
 
 @pytest.mark.parametrize(
-    ("drill", "said"),
+    ("drill", "expected_message"),
     [
         ("{machine: etcd-02}", "that is etcd-02, a member's machine"),
         ("{machine: 10.0.0.12}", "that is etcd-02, a member's machine"),
@@ -75,6 +86,6 @@ def test_where_drills_restore() -> None:
         ("{machine: 10.0.0.31, directory: srv/drills}", "directory"),
     ],
 )
-def test_places_for_drills_that_are_refused(drill: str, said: str) -> None:
-    found = problems(MINIMAL + f"drill: {drill}\n")
-    assert any(said in f"{problem.key} {problem.message}" for problem in found), found
+def test_a_drill_on_a_member_or_with_invalid_settings_is_refused(drill: str, expected_message: str) -> None:
+    reported = problems(MINIMAL + f"drill: {drill}\n")
+    assert any(expected_message in f"{problem.key} {problem.message}" for problem in reported), reported

@@ -1,4 +1,4 @@
-"""The schema tells editors the truth."""
+"""The JSON schema of the cluster file agrees with the loader."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def properties() -> Iterator[tuple[str, str, dict[str, Any], bool]]:
             yield group_name, name, value, name in group.get("required", ())
 
 
-def test_it_is_a_schema_itself() -> None:
+def test_the_schema_is_valid_json_schema() -> None:
     jsonschema.Draft202012Validator.check_schema(SCHEMA)
     assert SCHEMA["$schema"].endswith("2020-12/schema")
     assert SCHEMA["title"]
@@ -51,23 +51,23 @@ def _all_groups_are_closed() -> Iterator[bool]:
         yield group["additionalProperties"] is False
 
 
-def test_unknown_keys_are_marked() -> None:
+def test_the_schema_forbids_unknown_keys() -> None:
     assert all(_all_groups_are_closed())
 
 
 @pytest.mark.parametrize("name", ["example.yaml", "full.yaml"])
-def test_examples_fit(name: str) -> None:
+def test_the_examples_match_the_schema(name: str) -> None:
     VALIDATOR.validate(yaml.safe_load((EXAMPLES / name).read_text()))
 
 
-def _given(value: Any, path: list[str]) -> Iterator[dict[str, Any]]:
+def _sections_at(value: Any, path: list[str]) -> Iterator[dict[str, Any]]:
     """What the data has at a path of keys; of lists all entries."""
     if isinstance(value, list):
         for item in value:
-            yield from _given(item, path)
+            yield from _sections_at(item, path)
     elif isinstance(value, dict):
         if path:
-            yield from _given(value.get(path[0]), path[1:])
+            yield from _sections_at(value.get(path[0]), path[1:])
         else:
             yield value
 
@@ -75,13 +75,13 @@ def _given(value: Any, path: list[str]) -> Iterator[dict[str, Any]]:
 def test_the_full_example_has_every_key() -> None:
     data = yaml.safe_load((EXAMPLES / "full.yaml").read_text())
     missing = {(section, name) for section in config_sections_by_path().values() for name in section.model_fields}
-    for place, section in config_sections_by_path().items():
-        for given in _given(data, place.split(".") if place else []):
-            missing -= {(section, name) for name in given}
+    for section_path, section in config_sections_by_path().items():
+        for section_data in _sections_at(data, section_path.split(".") if section_path else []):
+            missing -= {(section, name) for name in section_data}
     instead_of_hosts = {(ClusterFile, "endpoints"), (ClusterFile, "client_certificate")}
     login = {(ClientCertificate, name) for name in ClientCertificate.model_fields}
-    others = {(EtcdSettings, "existing")}
-    assert missing == {*others, *instead_of_hosts, *login}, "each file has one or the other"
+    for_existing_etcd = {(EtcdSettings, "existing")}
+    assert missing == {*for_existing_etcd, *instead_of_hosts, *login}, "each file has one or the other"
 
 
 @pytest.mark.parametrize(
@@ -97,12 +97,12 @@ def test_the_full_example_has_every_key() -> None:
         "hosts: []",
     ],
 )
-def test_it_refuses_what_the_loader_refuses(rest: str) -> None:
+def test_the_schema_refuses_what_the_loader_refuses(rest: str) -> None:
     data = {**yaml.safe_load(MINIMAL), **yaml.safe_load(rest)}
     assert not VALIDATOR.is_valid(data)
 
 
-def test_it_accepts_values_from_the_environment() -> None:
+def test_the_schema_accepts_values_from_the_environment() -> None:
     text = MINIMAL + 'ssh: {port: "${PORT:-22}", agent: "${AGENT:-true}", sudo: "${SUDO:-auto}"}\n'
     parse(text)
     VALIDATOR.validate(yaml.safe_load(text))

@@ -1,4 +1,4 @@
-"""Secrets are found where they are said to be, and show themselves nowhere."""
+"""Secrets are read from their references, and never appear in text or errors."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def _no_block_reader() -> Iterator[None]:
     set_secret_block_reader(None)
 
 
-def write(path: Path, data: bytes, mode: int = 0o600) -> SecretRef:
+def write_secret_file(path: Path, data: bytes, mode: int = 0o600) -> SecretRef:
     path.write_bytes(data)
     path.chmod(mode)
     return SecretRef("file", str(path))
 
 
-def test_it_shows_itself_only_when_asked() -> None:
+def test_a_secret_is_hidden_in_text_and_cannot_be_serialized() -> None:
     secret = Secret(VALUE)
     assert secret.reveal() == VALUE
     for text in (
@@ -51,7 +51,7 @@ def test_it_shows_itself_only_when_asked() -> None:
         assert VALUE not in str(caught.value)
 
 
-def test_from_the_environment() -> None:
+def test_an_environment_variable_is_read_unchanged() -> None:
     assert resolve_secret(SecretRef("env", "PW"), {"PW": VALUE}).reveal() == VALUE
     assert resolve_secret(SecretRef("env", "PW"), {"PW": VALUE + "\n"}).reveal() == VALUE + "\n"
 
@@ -67,11 +67,11 @@ def test_from_the_environment() -> None:
         ("pässword\n".encode(), "pässword"),
     ],
 )
-def test_from_a_file_without_its_last_newline(tmp_path: Path, data: bytes, value: str) -> None:
-    assert resolve_secret(write(tmp_path / "pw", data)).reveal() == value
+def test_a_file_is_read_without_its_last_newline(tmp_path: Path, data: bytes, value: str) -> None:
+    assert resolve_secret(write_secret_file(tmp_path / "pw", data)).reveal() == value
 
 
-def test_from_a_block() -> None:
+def test_a_block_is_read_in_the_context_of_the_run() -> None:
     """In any thread, with the settings of Prefect that the run has."""
     context = ContextVar[dict[str, str]]("settings")
     context.set({"secret/pw": VALUE})
@@ -89,10 +89,12 @@ def test_refusals_name_the_reference_and_never_the_value(tmp_path: Path) -> None
     refused = {
         SecretRef("env", "PW_UNSET"): "not set",
         SecretRef("env", "PW_EMPTY"): "empty",
-        write(tmp_path / "open", VALUE.encode(), 0o644): r"every user on this machine can read(.|\n)*defaultMode",
-        write(tmp_path / "bytes", VALUE.encode() + b"\xff"): "not UTF-8",
-        write(tmp_path / "big", VALUE.encode() * 10_000): "64 KiB",
-        write(tmp_path / "newline", b"\n"): "empty",
+        write_secret_file(
+            tmp_path / "open", VALUE.encode(), 0o644
+        ): r"every user on this machine can read(.|\n)*defaultMode",
+        write_secret_file(tmp_path / "bytes", VALUE.encode() + b"\xff"): "not UTF-8",
+        write_secret_file(tmp_path / "big", VALUE.encode() * 10_000): "64 KiB",
+        write_secret_file(tmp_path / "newline", b"\n"): "empty",
         SecretRef("file", str(tmp_path)): "directory|regular file",
         SecretRef("file", str(tmp_path / "pipe")): "not a regular file",
         SecretRef("file", str(tmp_path / "none")): "No such file",

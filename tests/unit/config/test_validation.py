@@ -1,4 +1,4 @@
-"""What is refused or warned about, and how it is said."""
+"""Which cluster files are refused or cause warnings, and with which messages."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import pytest
 
 from tests.support.config.cluster_files import MINIMAL, parse, problems, with_hosts
 
-ONE = "name: a, address: 10.0.0.1"
+FIRST_HOST = "name: a, address: 10.0.0.1"
 
 
-def test_everything_is_reported_at_once_with_its_place() -> None:
+def test_all_problems_are_reported_together_with_their_lines() -> None:
     text = """\
 nam: prod-a
 hosts:
@@ -22,8 +22,8 @@ ssh: {user: ubuntu, jump: {port: 99999}}
 etcd:
   election_ms: 300
 """
-    found = {(problem.line, problem.key, problem.message.split(":")[0]) for problem in problems(text)}
-    assert found == {
+    reported = {(problem.line, problem.key, problem.message.split(":")[0]) for problem in problems(text)}
+    assert reported == {
         (1, "name", "is missing"),
         (1, "nam", "unknown key"),
         (3, "hosts[0].adress", "unknown key"),
@@ -36,7 +36,7 @@ etcd:
     }
 
 
-def test_a_problem_reads_like_a_compiler_s() -> None:
+def test_a_problem_is_printed_with_file_line_column_and_hint() -> None:
     (problem,) = problems(MINIMAL + "sssh: {user: x}\n")
     where, hint = str(problem).splitlines()
     assert where.startswith("/srv/clusters/prod-a.yaml:6:1: error: sssh: unknown key")
@@ -144,8 +144,8 @@ def test_an_unknown_key_may_be_one_of_a_newer_version(key: str) -> None:
             "the same place as the store a",
         ),
         (MINIMAL + "pki: {extra_sans: [a_b]}\n", "pki.extra_sans[0]", "neither"),
-        (with_hosts(ONE, ONE.replace("a,", "b,")), "hosts[1].address", "the same address"),
-        (with_hosts(ONE, "name: b, address: 010.0.0.1"), "hosts[1].address", "neither"),
+        (with_hosts(FIRST_HOST, FIRST_HOST.replace("a,", "b,")), "hosts[1].address", "the same address"),
+        (with_hosts(FIRST_HOST, "name: b, address: 010.0.0.1"), "hosts[1].address", "neither"),
         (with_hosts("name: -a, address: 10.0.0.1"), "hosts[0].name", "starts with"),
         (with_hosts("name: no, address: 10.0.0.1"), "hosts[0].name", "text was expected"),
         (with_hosts("name: 010, address: 10.0.0.1"), "hosts[0].name", "text was expected"),
@@ -153,12 +153,12 @@ def test_an_unknown_key_may_be_one_of_a_newer_version(key: str) -> None:
         (with_hosts("name: a, address: 1:2:3:4:5:6:7:8"), "hosts[0].address", "text was expected"),
         (with_hosts("name: a, address: 'fe80::1'"), "hosts[0].address", "link-local"),
         (with_hosts("name: a, address: 0.0.0.0"), "hosts[0].address", "cannot connect|others can connect"),
-        (with_hosts(ONE + ", listen_address: localhost"), "hosts[0].listen_address", "not an IP address"),
-        (with_hosts(ONE + ", peer_port: 2379"), "hosts[0].peer_port", "used twice"),
-        (with_hosts(ONE + ", prefix: /srv/x"), "hosts[0].prefix", "below a prefix"),
-        (with_hosts(ONE, "name: b, address: 127.0.0.1"), "hosts[1].address", "loopback"),
+        (with_hosts(FIRST_HOST + ", listen_address: localhost"), "hosts[0].listen_address", "not an IP address"),
+        (with_hosts(FIRST_HOST + ", peer_port: 2379"), "hosts[0].peer_port", "used twice"),
+        (with_hosts(FIRST_HOST + ", prefix: /srv/x"), "hosts[0].prefix", "below a prefix"),
+        (with_hosts(FIRST_HOST, "name: b, address: 127.0.0.1"), "hosts[1].address", "loopback"),
         (
-            with_hosts(ONE, "name: b, address: 10.0.0.2, peer_address: 10.0.0.1"),
+            with_hosts(FIRST_HOST, "name: b, address: 10.0.0.2, peer_address: 10.0.0.1"),
             "hosts[1].peer_address",
             "the same peer",
         ),
@@ -170,7 +170,7 @@ def test_an_unknown_key_may_be_one_of_a_newer_version(key: str) -> None:
             "the same machine",
         ),
         (
-            with_hosts(ONE, "name: b, address: 10.0.0.2, ssh: {address: 10.0.0.1}"),
+            with_hosts(FIRST_HOST, "name: b, address: 10.0.0.2, ssh: {address: 10.0.0.1}"),
             "hosts[1]",
             "the same ssh address",
         ),
@@ -184,9 +184,9 @@ def test_an_unknown_key_may_be_one_of_a_newer_version(key: str) -> None:
         ),
     ],
 )
-def test_refused(text: str, key: str, words: str) -> None:
-    found = problems(text)
-    assert any(problem.key.startswith(key) and re.search(words, problem.message) for problem in found), found
+def test_an_invalid_file_is_refused_with_key_and_reason(text: str, key: str, words: str) -> None:
+    reported = problems(text)
+    assert any(problem.key.startswith(key) and re.search(words, problem.message) for problem in reported), reported
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,7 @@ def test_refused(text: str, key: str, words: str) -> None:
         "bücher.example",
     ],
 )
-def test_the_hint_for_addresses(address: str) -> None:
+def test_an_invalid_address_gets_a_hint_on_the_format(address: str) -> None:
     (problem,) = problems(with_hosts(f"name: a, address: {address}"))
     assert "without http://, port, brackets or /24" in str(problem.hint)
 
@@ -210,8 +210,8 @@ def test_the_hint_for_addresses(address: str) -> None:
     ("key", "hint"),
     [("adress", "did you mean `address`?"), ("user", "`user` belongs under"), ("zzz", "known here: name, address")],
 )
-def test_hints_for_unknown_keys(key: str, hint: str) -> None:
-    (problem,) = problems(with_hosts(f"{ONE}, {key}: 1"))
+def test_an_unknown_key_gets_a_hint(key: str, hint: str) -> None:
+    (problem,) = problems(with_hosts(f"{FIRST_HOST}, {key}: 1"))
     assert hint in str(problem.hint)
 
 
@@ -226,9 +226,9 @@ def test_hints_for_unknown_keys(key: str, hint: str) -> None:
         ("monitoring: {prometheus: {machine: a}}", "monitoring.prometheus.machine", "`machine` belongs under"),
     ],
 )
-def test_hints_at_every_depth(text: str, key: str, hint: str) -> None:
-    found = {problem.key: problem for problem in problems(f"{MINIMAL}{text}\n")}
-    assert hint in str(found[key].hint)
+def test_an_unknown_key_in_a_nested_section_gets_a_hint(text: str, key: str, hint: str) -> None:
+    problem_by_key = {problem.key: problem for problem in problems(f"{MINIMAL}{text}\n")}
+    assert hint in str(problem_by_key[key].hint)
 
 
 @pytest.mark.parametrize(
@@ -240,7 +240,7 @@ def test_hints_at_every_depth(text: str, key: str, hint: str) -> None:
         (9, "every write waits for 5"),
     ],
 )
-def test_sizes_that_cost_something_are_warned_about(members: int, words: str) -> None:
+def test_even_and_large_member_counts_cause_a_warning(members: int, words: str) -> None:
     loaded = parse(with_hosts(*(f"name: m{i}, address: 10.0.0.{i}" for i in range(1, members + 1))))
     (warning,) = loaded.warnings
     assert words in warning.message
@@ -248,7 +248,7 @@ def test_sizes_that_cost_something_are_warned_about(members: int, words: str) ->
 
 
 @pytest.mark.parametrize("members", [1, 3, 5, 7])
-def test_odd_sizes_are_not(members: int) -> None:
+def test_odd_member_counts_up_to_seven_cause_no_warning(members: int) -> None:
     assert not parse(with_hosts(*(f"name: m{i}, address: 10.0.0.{i}" for i in range(1, members + 1)))).warnings
 
 
@@ -320,9 +320,9 @@ def test_a_plain_secret_comes_with_advice() -> None:
     assert "looked up only when it is needed" in str(problem.hint)
 
 
-def test_aliases_cannot_blow_up() -> None:
+def test_aliases_that_expand_to_too_many_values_are_refused() -> None:
     levels = "".join(f"x{i}: &x{i} [{', '.join([f'*x{i - 1}'] * 9)}]\n" for i in range(1, 9))
-    found = problems(f"{MINIMAL}x0: &x0 [1, 2]\n{levels}")
-    assert any("counting what aliases repeat" in problem.message for problem in found)
+    reported = problems(f"{MINIMAL}x0: &x0 [1, 2]\n{levels}")
+    assert any("counting what aliases repeat" in problem.message for problem in reported)
     merges = "a: &a {" + ", ".join(f"k{i}: 1" for i in range(2000)) + "}\nb: {<<: [" + ", ".join(["*a"] * 2000) + "]}\n"
     assert any("counting what aliases repeat" in problem.message for problem in problems(MINIMAL + merges))

@@ -34,30 +34,34 @@ def sample() -> bytes:
 
 @given(st.integers(0, 3 * CHUNK), st.integers(1, 3 * CHUNK), st.integers(1, 3 * CHUNK))
 @settings(max_examples=40)
-def test_pieces_of_any_size_will_do(size: int, cut: int, other: int) -> None:
-    cut, other = max(cut, size // 50 + 1), max(other, size // 50 + 1)
-    assert decrypted(encrypted(plain(size), piece=cut), piece=other) == plain(size)
+def test_data_survives_encryption_in_chunks_of_any_size(size: int, write_size: int, read_size: int) -> None:
+    write_size, read_size = max(write_size, size // 50 + 1), max(read_size, size // 50 + 1)
+    assert decrypted(encrypted(plain(size), piece=write_size), piece=read_size) == plain(size)
 
 
-def test_each_of_several_recipients_opens_it() -> None:
+def test_each_of_several_recipients_can_decrypt() -> None:
     data = encrypted(b"data", EncryptionKeys((RECIPIENT, str(OTHER.to_public()))))
     assert decrypted(data) == decrypted(data, DecryptionKeys(Secret(str(OTHER)))) == b"data"
-    both = DecryptionKeys(Secret(f"# created: today\n# public key: x\n{OTHER}\n\n{IDENTITY}\n"))
-    assert decrypted(encrypted(b"old"), both) == b"old"
-    assert both.public_keys == (str(OTHER.to_public()), RECIPIENT)
+    two_keys = DecryptionKeys(Secret(f"# created: today\n# public key: x\n{OTHER}\n\n{IDENTITY}\n"))
+    assert decrypted(encrypted(b"old"), two_keys) == b"old"
+    assert two_keys.public_keys == (str(OTHER.to_public()), RECIPIENT)
 
 
-def refused(data: bytes, keys: DecryptionKeys | None = KEYS) -> str:
+def decryption_error_message(data: bytes, keys: DecryptionKeys | None = KEYS) -> str:
     with pytest.raises(DecryptionError) as caught:
         decrypted(data, keys)
     assert caught.value.remedy
     return caught.value.message
 
 
-def test_a_wrong_key_is_told_as_such() -> None:
-    assert f"can't be decrypted with {OTHER.to_public()}" in refused(sample(), DecryptionKeys(Secret(str(OTHER))))
-    assert "is encrypted, and no key was given" in refused(sample(), None)
-    assert f"can't be decrypted with {RECIPIENT}" in refused(pyrage.passphrase.encrypt(b"data", "words"))
+def test_a_wrong_or_missing_key_is_named_in_the_error() -> None:
+    assert f"can't be decrypted with {OTHER.to_public()}" in decryption_error_message(
+        sample(), DecryptionKeys(Secret(str(OTHER)))
+    )
+    assert "is encrypted, and no key was given" in decryption_error_message(sample(), None)
+    assert f"can't be decrypted with {RECIPIENT}" in decryption_error_message(
+        pyrage.passphrase.encrypt(b"data", "words")
+    )
 
 
 @given(st.data(), st.integers(1, 255))
@@ -66,8 +70,8 @@ def test_any_changed_removed_or_added_byte_is_refused(data: st.DataObject, mask:
     position = data.draw(st.integers(0, len(sample()) - 1))
     changed = bytearray(sample())
     changed[position] ^= mask
-    for bad in (bytes(changed), sample()[:position], sample() + bytes([mask])):
-        refused(bad)
+    for damaged in (bytes(changed), sample()[:position], sample() + bytes([mask])):
+        decryption_error_message(damaged)
 
 
 def test_errors_of_the_source_and_of_the_target_keep_their_types() -> None:
@@ -91,23 +95,23 @@ def test_errors_of_the_source_and_of_the_target_keep_their_types() -> None:
         age_encrypt([plain(3 * CHUNK)], LOCKS, full)
 
 
-def test_keys_do_not_show_themselves() -> None:
-    for thing in (KEYS, vars(KEYS)):
-        assert IDENTITY not in repr(thing)
+def test_secret_keys_are_hidden_in_repr_and_cannot_be_pickled() -> None:
+    for container in (KEYS, vars(KEYS)):
+        assert IDENTITY not in repr(container)
     with pytest.raises(TypeError, match="never stored"):
         pickle.dumps(KEYS)
 
 
 @pytest.mark.parametrize("text", ["hunter2", IDENTITY[:-1], f"{IDENTITY}\nhunter2", "# only a comment", RECIPIENT])
-def test_an_identity_that_is_none_is_refused_without_being_shown(text: str) -> None:
+def test_an_invalid_identity_is_refused_without_being_shown(text: str) -> None:
     with pytest.raises(InputError, match="the identity is not a secret age key") as caught:
         _ = DecryptionKeys(Secret(text)).public_keys
-    shown = f"{caught.value} {caught.value.__cause__} {caught.value.__context__}"
-    assert "hunter2" not in shown
-    assert IDENTITY[:-1] not in shown
+    error_text = f"{caught.value} {caught.value.__cause__} {caught.value.__context__}"
+    assert "hunter2" not in error_text
+    assert IDENTITY[:-1] not in error_text
 
 
-def test_settings_become_locks_and_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encryption_and_decryption_keys_are_loaded_from_the_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AGE_KEY", IDENTITY)
     assert load_encryption_keys(sample_settings()) is None
     assert load_decryption_keys(sample_settings()) is None
@@ -116,9 +120,9 @@ def test_settings_become_locks_and_keys(monkeypatch: pytest.MonkeyPatch) -> None
     assert load_decryption_keys(public) is None
     with pytest.raises(InputError, match="mistyped"):
         EncryptionKeys((RECIPIENT[:-1] + "q",))
-    both = load_decryption_keys(sample_settings(encryption={"recipients": (RECIPIENT,), "identity": "env:AGE_KEY"}))
-    assert both is not None
-    assert both.public_keys == (RECIPIENT,)
+    keys = load_decryption_keys(sample_settings(encryption={"recipients": (RECIPIENT,), "identity": "env:AGE_KEY"}))
+    assert keys is not None
+    assert keys.public_keys == (RECIPIENT,)
     monkeypatch.setenv("AGE_KEY", "hunter2")
     with pytest.raises(InputError, match="the identity is not a secret age key"):
         load_decryption_keys(sample_settings(encryption={"identity": "env:AGE_KEY"}))

@@ -19,13 +19,17 @@ from tests.support.snapshots.etcd_tools import empty
 PAGE = 4096
 
 
-def branches(file: BoltFile, page: int) -> list[int]:
+def branch_child_counts(file: BoltFile, page: int) -> list[int]:
     """Number of children of each branch below a page."""
     children = file.child_pages(page)
-    return [] if children is None else [len(children), *(n for _, child in children for n in branches(file, child))]
+    return (
+        []
+        if children is None
+        else [len(children), *(n for _, child in children for n in branch_child_counts(file, child))]
+    )
 
 
-def fill(path: Path, sizes: list[list[tuple[int, int]]]) -> list[tuple[bytes, bytes]]:
+def append_batches(path: Path, sizes: list[list[tuple[int, int]]]) -> list[tuple[bytes, bytes]]:
     """Append items in several edits; keys are long enough for trees of several levels."""
     expected: list[tuple[bytes, bytes]] = []
     for batch in sizes:
@@ -47,10 +51,10 @@ ITEM = st.tuples(st.sampled_from((0, 30, 1200, 5000)), st.sampled_from((0, 10, 9
 
 @given(st.lists(st.lists(ITEM, max_size=40), min_size=1, max_size=6))
 @settings(max_examples=60, deadline=None)
-def test_what_is_appended_is_there_in_order(sizes: list[list[tuple[int, int]]]) -> None:
+def test_appended_items_are_read_back_in_order(sizes: list[list[tuple[int, int]]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = empty(Path(directory) / "db")
-        expected = fill(path, sizes)
+        expected = append_batches(path, sizes)
         with BoltFile(path) as file:
             assert list(file.items(b"key")) == expected
             assert len(list(file.items(b"other"))) == 1
@@ -59,46 +63,48 @@ def test_what_is_appended_is_there_in_order(sizes: list[list[tuple[int, int]]]) 
                 later = [item[0] for item in expected if item[0] >= start]
                 assert read[-len(later) :] == later, "no page is left out that has a later key"
             (root, _) = struct.unpack("<QQ", file.buckets()[b"key"])
-            assert all(count > 1 for count in branches(file, root)), "bbolt fails when it deletes from an only child"
+            assert all(count > 1 for count in branch_child_counts(file, root)), (
+                "bbolt fails when it deletes from an only child"
+            )
             assert path.stat().st_size == file.meta.pages * PAGE
 
 
 @given(st.lists(ITEM, min_size=1, max_size=150), st.integers(0, 150))
 @settings(max_examples=60, deadline=None)
-def test_what_is_cut_off_is_gone(sizes: list[tuple[int, int]], kept: int) -> None:
+def test_truncated_items_are_removed(sizes: list[tuple[int, int]], kept_count: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = empty(Path(directory) / "db")
-        expected = fill(path, [sizes])
+        expected = append_batches(path, [sizes])
         with BoltEditor(path) as editor:
-            editor.truncate(b"key", b"%09d" % kept)
+            editor.truncate(b"key", b"%09d" % kept_count)
             editor.commit()
         with BoltFile(path) as file:
-            assert list(file.items(b"key")) == expected[:kept]
-            assert file.last_key(b"key") == (expected[:kept] or [(b"", b"")])[-1][0]
+            assert list(file.items(b"key")) == expected[:kept_count]
+            assert file.last_key(b"key") == (expected[:kept_count] or [(b"", b"")])[-1][0]
             (root, _) = struct.unpack("<QQ", file.buckets()[b"key"])
-            assert all(count > 1 for count in branches(file, root))
+            assert all(count > 1 for count in branch_child_counts(file, root))
 
 
 def test_an_edit_that_is_not_committed_changes_nothing(tmp_path: Path) -> None:
     path = empty(tmp_path / "db")
-    expected = fill(path, [[(30, 900)] * 50])
+    expected = append_batches(path, [[(30, 900)] * 50])
     with BoltEditor(path) as editor:
         editor.replace(b"key", [])
     with BoltFile(path) as file:
         assert list(file.items(b"key")) == expected
 
 
-def test_damage_is_said_to_be_damage(tmp_path: Path) -> None:
+def test_a_damaged_file_raises_snapshot_damaged_and_nothing_else(tmp_path: Path) -> None:
     path = empty(tmp_path / "db")
-    fill(path, [[(1200, 900)] * 50])
-    whole = path.read_bytes()
-    chance = random.Random(3)
+    append_batches(path, [[(1200, 900)] * 50])
+    intact = path.read_bytes()
+    rng = random.Random(3)
     refused = 0
     for _ in range(300):
-        content = bytearray(whole)
+        content = bytearray(intact)
         for _ in range(20):
-            content[chance.randrange(len(content))] ^= 1 << chance.randrange(8)
-        path.write_bytes(content[: chance.choice((len(content), chance.randrange(len(content))))])
+            content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
+        path.write_bytes(content[: rng.choice((len(content), rng.randrange(len(content))))])
         try:
             read_database_contents(path)
         except SnapshotDamaged:
@@ -120,9 +126,9 @@ def test_a_copy_without_history_is_the_same_in_every_process(tmp_path: Path) -> 
         "import sys, pathlib, tasks.snapshots.download.rebuild as r; r.write_compacted_copy(*map(pathlib.Path, "
         "sys.argv[1:]))"
     )
-    made = set()
+    contents = set()
     for seed in "123":
         target = tmp_path / seed
         subprocess.run([sys.executable, "-c", code, source, target], env={"PYTHONHASHSEED": seed}, check=True)
-        made.add(target.read_bytes())
-    assert len(made) == 1
+        contents.add(target.read_bytes())
+    assert len(contents) == 1

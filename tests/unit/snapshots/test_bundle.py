@@ -22,16 +22,16 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     return cluster_with_ca(tmp_path_factory.mktemp("bundle"))
 
 
-def open_it(data: bytes, keys: DecryptionKeys = KEYS) -> RecoveryBundle:
+def open_bundle(data: bytes, keys: DecryptionKeys = KEYS) -> RecoveryBundle:
     return open_recovery_bundle(data, sha256(data).hexdigest(), keys)
 
 
 @pytest.fixture(scope="module")
 def opened(cluster: Cluster) -> RecoveryBundle:
-    return open_it(bundle(cluster))
+    return open_bundle(bundle(cluster))
 
 
-def test_it_holds_what_is_needed_to_begin_anew(cluster: Cluster, opened: RecoveryBundle) -> None:
+def test_a_bundle_contains_the_cluster_file_the_ca_and_facts(cluster: Cluster, opened: RecoveryBundle) -> None:
     state = cluster.pki.state_dir
     assert opened.files.keys() == {"README.txt", "cluster.yaml", "ca.crt", "ca.key"}
     assert opened.files["cluster.yaml"] == FILE
@@ -51,24 +51,26 @@ def test_it_holds_what_is_needed_to_begin_anew(cluster: Cluster, opened: Recover
     }
 
 
-def test_its_text_says_what_it_cannot_hold(opened: RecoveryBundle) -> None:
+def test_the_readme_lists_what_the_bundle_does_not_contain(opened: RecoveryBundle) -> None:
     text = opened.files["README.txt"].decode()
     for words in ("EncryptionConfiguration", "file:/run/secrets/age-key", "ca.key (0600)", ID, "3.6.16", TRUSTED):
         assert words in text
     assert "hunter2" not in text
 
 
-def test_the_key_of_the_ca_shows_in_no_place(cluster: Cluster, opened: RecoveryBundle) -> None:
+def test_the_ca_key_is_never_in_plain_text_and_the_signing_key_is_not_included(
+    cluster: Cluster, opened: RecoveryBundle
+) -> None:
     line = opened.files["ca.key"].splitlines()[1]
     assert line not in bundle(cluster)
     assert line.decode() not in repr(opened)
     assert KEY.private.private_bytes_raw() not in b"".join(opened.files.values())
 
 
-def test_another_tool_restores_a_cluster_that_it_manages(cluster: Cluster) -> None:
+def test_the_readme_for_an_external_cluster_refers_to_the_other_tool(cluster: Cluster) -> None:
     url = "https://10.0.0.11:2379"
     text = (
-        open_it(bundle(replace(cluster, hosts=(), endpoints=(MemberEndpoint(url, None, url),))))
+        open_bundle(bundle(replace(cluster, hosts=(), endpoints=(MemberEndpoint(url, None, url),))))
         .files["README.txt"]
         .decode()
     )
@@ -76,18 +78,18 @@ def test_another_tool_restores_a_cluster_that_it_manages(cluster: Cluster) -> No
     assert "bootstrap-cluster" not in text
 
 
-def test_without_encryption_there_is_none(cluster: Cluster) -> None:
+def test_no_bundle_is_created_without_encryption(cluster: Cluster) -> None:
     with pytest.raises(Refused, match="only if snapshots are encrypted"):
         bundle(cluster, None)
 
 
-def test_a_machine_without_ca_and_file_makes_a_smaller_one(tmp_path: Path) -> None:
-    found = open_it(bundle(sample_cluster(tmp_path / "none")))
-    assert found.files.keys() == {"README.txt"}
-    assert "The CA's key was not on the" in found.files["README.txt"].decode()
+def test_without_ca_and_cluster_file_a_bundle_has_only_the_readme(tmp_path: Path) -> None:
+    minimal_bundle = open_bundle(bundle(sample_cluster(tmp_path / "none")))
+    assert minimal_bundle.files.keys() == {"README.txt"}
+    assert "The CA's key was not on the" in minimal_bundle.files["README.txt"].decode()
 
 
-def test_what_cannot_be_read_is_told(cluster: Cluster, tmp_path: Path) -> None:
+def test_an_unreadable_cluster_file_or_ca_key_is_reported(cluster: Cluster, tmp_path: Path) -> None:
     with pytest.raises(SnapshotError, match=r"gone\.yaml can no longer be read"):
         bundle(replace(cluster, source=tmp_path / "gone.yaml"))
     (tmp_path / "ca.key").write_text("key")
@@ -105,4 +107,4 @@ def test_another_bundle_is_refused_before_it_is_decrypted(cluster: Cluster) -> N
 
 def test_the_wrong_key_is_refused(cluster: Cluster) -> None:
     with pytest.raises(DecryptionError, match="be decrypted with"):
-        open_it(bundle(cluster), DecryptionKeys(Secret(str(OTHER))))
+        open_bundle(bundle(cluster), DecryptionKeys(Secret(str(OTHER))))

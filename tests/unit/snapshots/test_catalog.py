@@ -1,4 +1,4 @@
-"""The catalog and its marks: what counts, what is only listed, and how a person says which snapshot is meant."""
+"""The catalog and its sidecars: which snapshots are valid, and how a selector finds one."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_an_empty_store_has_an_empty_catalog(store: DirectoryStore) -> None:
     assert (catalog.entries, catalog.ignored, catalog.newest_backup) == ((), (), None)
 
 
-def test_the_newest_comes_first_and_all_is_known_of_it(store: DirectoryStore) -> None:
+def test_entries_are_sorted_newest_first_with_their_verification_and_pins(store: DirectoryStore) -> None:
     old = add_stored_snapshot(store, NOW - HOUR)
     new = add_stored_snapshot(store, NOW, level="opened", pinned=True)
     catalog = catalog_of(store)
@@ -61,7 +61,7 @@ def test_the_newest_comes_first_and_all_is_known_of_it(store: DirectoryStore) ->
 
 
 @pytest.mark.parametrize(
-    ("changes", "why"),
+    ("changes", "reason"),
     [
         ({"key": None}, "not signed, or damaged"),
         ({"key": STRANGER}, f"signed by {format_public_key(STRANGER)}, which is not trusted here"),
@@ -69,24 +69,24 @@ def test_the_newest_comes_first_and_all_is_known_of_it(store: DirectoryStore) ->
     ],
 )
 def test_only_what_a_trusted_key_signed_for_this_cluster_is_a_snapshot(
-    store: DirectoryStore, changes: dict[str, Any], why: str
+    store: DirectoryStore, changes: dict[str, Any], reason: str
 ) -> None:
-    good, bad = add_stored_snapshot(store, NOW - HOUR), add_stored_snapshot(store, NOW, **changes)
+    valid, invalid = add_stored_snapshot(store, NOW - HOUR), add_stored_snapshot(store, NOW, **changes)
     catalog = catalog_of(store)
-    assert [entry.id for entry in catalog.entries] == [good.id]
-    assert [(one.id, one.why) for one in catalog.ignored] == [(bad.id, why)]
+    assert [entry.id for entry in catalog.entries] == [valid.id]
+    assert [(ignored.id, ignored.why) for ignored in catalog.ignored] == [(invalid.id, reason)]
     assert not catalog.orphans, "its data is still of a snapshot"
     with pytest.raises(InputError, match=r"can't be used"):
-        find_snapshot([catalog], bad.id)
+        find_snapshot([catalog], invalid.id)
 
 
 def test_a_manifest_under_another_name_is_no_snapshot(store: DirectoryStore) -> None:
-    one = add_stored_snapshot(store, NOW)
-    store.put(manifest_key("20270101T000000Z-00000000"), store.get(manifest_key(one.id)))
+    manifest = add_stored_snapshot(store, NOW)
+    store.put(manifest_key("20270101T000000Z-00000000"), store.get(manifest_key(manifest.id)))
     store.put("manifests/README.json", b"hello")
     catalog = catalog_of(store)
-    assert [entry.id for entry in catalog.entries] == [one.id]
-    assert {one.id for one in catalog.ignored} == {"20270101T000000Z-00000000", ""}
+    assert [entry.id for entry in catalog.entries] == [manifest.id]
+    assert {ignored.id for ignored in catalog.ignored} == {"20270101T000000Z-00000000", ""}
 
 
 def test_a_damaged_snapshot_is_listed_with_the_reason(store: DirectoryStore) -> None:
@@ -95,13 +95,13 @@ def test_a_damaged_snapshot_is_listed_with_the_reason(store: DirectoryStore) -> 
     assert catalog_of(store).newest_backup is None
 
 
-def test_without_a_trusted_key_nothing_is_ours(store: DirectoryStore) -> None:
+def test_without_a_trusted_key_all_manifests_are_ignored(store: DirectoryStore) -> None:
     add_stored_snapshot(store, NOW, level="opened")
     catalog = catalog_of(store, trusted=None)
     assert (catalog.entries, len(catalog.ignored)) == ((), 1)
 
 
-def test_missing_and_cut_data_is_seen(store: DirectoryStore) -> None:
+def test_missing_and_truncated_data_is_detected(store: DirectoryStore) -> None:
     missing, cut = add_stored_snapshot(store, NOW), add_stored_snapshot(store, NOW, 1)
     store.delete(missing.object)
     store.put(cut.object, b"short")
@@ -136,35 +136,39 @@ def test_a_pin_is_ended_by_the_unpin_that_names_it_whatever_the_clocks_say(store
     assert not only(store).pinned
 
 
-def test_a_strangers_marks_verify_and_unpin_nothing_but_their_pin_keeps(store: DirectoryStore) -> None:
+def test_untrusted_sidecars_can_pin_but_not_verify_or_unpin(store: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store, NOW, pinned=True)
     write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW), STRANGER)
     write_sidecar(store, make_verification_sidecar(manifest, "opened", NOW, bad="forged alarm"), STRANGER)
     write_sidecar(store, make_unpin_sidecar(manifest, NOW, only(store).verification.pins, "ha"), STRANGER)
     entry = only(store)
     assert (entry.level, entry.pinned, entry.unsound) == ("stored", True, "")
-    assert len([seen for seen in entry.sidecars if "is not trusted here" in seen.ignored]) == 3
-    other = add_stored_snapshot(store, NOW + HOUR)
-    write_sidecar(store, make_pin_sidecar(other, NOW, "keep"), STRANGER)
+    assert len([sidecar for sidecar in entry.sidecars if "is not trusted here" in sidecar.ignored]) == 3
+    other_snapshot = add_stored_snapshot(store, NOW + HOUR)
+    write_sidecar(store, make_pin_sidecar(other_snapshot, NOW, "keep"), STRANGER)
     assert catalog_of(store).entries[0].pinned
 
 
-def test_a_mark_moved_to_another_snapshot_does_not_count(store: DirectoryStore) -> None:
-    good, other = add_stored_snapshot(store, NOW, level="opened"), add_stored_snapshot(store, NOW + HOUR)
-    (listed,) = store.list(f"marks/{good.id}/")
-    store.put(listed.key.replace(good.id, other.id), store.get(listed.key))
+def test_a_sidecar_moved_to_another_snapshot_is_ignored(store: DirectoryStore) -> None:
+    valid, other_snapshot = add_stored_snapshot(store, NOW, level="opened"), add_stored_snapshot(store, NOW + HOUR)
+    (listed,) = store.list(f"marks/{valid.id}/")
+    store.put(listed.key.replace(valid.id, other_snapshot.id), store.get(listed.key))
     entries = {entry.id: entry for entry in catalog_of(store).entries}
-    assert entries[good.id].verified
-    assert not entries[other.id].verified
-    assert [seen.ignored for seen in entries[other.id].sidecars] == ["modified after the trusted key signed it"]
+    assert entries[valid.id].verified
+    assert not entries[other_snapshot.id].verified
+    assert [sidecar.ignored for sidecar in entries[other_snapshot.id].sidecars] == [
+        "modified after the trusted key signed it"
+    ]
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b'{"mark": {"format": "etcd-flows-mark/1"}}'])
-def test_an_unreadable_mark_is_shown_and_if_it_was_a_pin_it_keeps(store: DirectoryStore, content: bytes) -> None:
+def test_an_unreadable_sidecar_is_listed_and_an_unreadable_pin_still_counts(
+    store: DirectoryStore, content: bytes
+) -> None:
     manifest = add_stored_snapshot(store, NOW)
     store.put(f"marks/{manifest.id}/verification-x.json", content)
     assert not only(store).pinned
-    assert [bool(seen.ignored) for seen in only(store).sidecars] == [True]
+    assert [bool(sidecar.ignored) for sidecar in only(store).sidecars] == [True]
     store.put(f"marks/{manifest.id}/pin-x.json", content)
     assert only(store).pinned
 
@@ -183,52 +187,52 @@ def test_an_unreadable_mark_is_shown_and_if_it_was_a_pin_it_keeps(store: Directo
         ([("restored", "cut"), ("opened", "")], "opened", ""),
     ],
 )
-def test_the_latest_look_that_goes_as_deep_decides(
+def test_a_failed_verification_is_cleared_only_by_one_at_least_as_thorough(
     store: DirectoryStore, steps: list[tuple[Any, str]], level: str, bad: str
 ) -> None:
     manifest = add_stored_snapshot(store, NOW)
-    for number, (reached, found) in enumerate(steps):
+    for number, (reached, failure) in enumerate(steps):
         contents = VerifiedContents(5, 1, 77, 3) if reached != "stored" else None
-        made = make_verification_sidecar(
-            manifest, reached, NOW + number * HOUR, bad=found, contents=contents, seconds=1.5
+        sidecar = make_verification_sidecar(
+            manifest, reached, NOW + number * HOUR, bad=failure, contents=contents, seconds=1.5
         )
-        write_sidecar(store, made, KEY)
+        write_sidecar(store, sidecar, KEY)
     assert (only(store).level, only(store).verification.bad) == (level, bad)
 
 
 # Which one is meant
 
 
-def test_latest_passes_over_what_is_not_sound_and_says_so(store: DirectoryStore) -> None:
-    good = add_stored_snapshot(store, NOW - 5 * HOUR)
+def test_latest_skips_invalid_safety_and_imported_snapshots_with_a_reason(store: DirectoryStore) -> None:
+    valid = add_stored_snapshot(store, NOW - 5 * HOUR)
     safety = add_stored_snapshot(store, NOW - 4 * HOUR, kind="safety")
     imported = add_stored_snapshot(store, NOW - 3 * HOUR, kind="imported")
-    bad = add_stored_snapshot(store, NOW - HOUR, bad="cut")
+    damaged = add_stored_snapshot(store, NOW - HOUR, bad="cut")
     catalogs = [catalog_of(store)]
     chosen = find_snapshot(catalogs, "latest")
-    assert chosen.manifest == good
-    assert [(entry.id, why) for entry, why in find_skipped_newer_snapshots(catalogs, chosen)] == [
-        (bad.id, "failed verification: cut"),
+    assert chosen.manifest == valid
+    assert [(entry.id, reason) for entry, reason in find_skipped_newer_snapshots(catalogs, chosen)] == [
+        (damaged.id, "failed verification: cut"),
         (imported.id, "imported; restore it by its id if you need its data"),
         (safety.id, "taken before data was replaced or discarded; restore it by its id if you need its data"),
     ]
 
 
-def test_latest_is_from_before_an_alarm_corrupt(store: DirectoryStore) -> None:
+def test_latest_skips_a_snapshot_taken_during_a_corrupt_alarm(store: DirectoryStore) -> None:
     """etcd 3.5 does not say which member has damaged data: it may be the one that was backed up."""
-    good, data = add_stored_snapshot(store, NOW - 5 * HOUR), database("x")
+    valid, data = add_stored_snapshot(store, NOW - 5 * HOUR), database("x")
     alarmed = member("etcd-02", errors=("alarm:CORRUPT ",))
     facts = build_source_facts("stream", alarmed, alarmed, None, (), ())
-    order = BackupRequest(specs.cluster(), None, "scheduled", "run")
-    into = UploadTarget({"store": store}, None, KEY, lambda _: None)
+    request = BackupRequest(specs.cluster(), None, "scheduled", "run")
+    target = UploadTarget({"store": store}, None, KEY, lambda _: None)
     late = store_snapshot(
-        order, into, SnapshotCapture(iter([data]), len(data), lambda: facts), new_snapshot_id(NOW), NOW
+        request, target, SnapshotCapture(iter([data]), len(data), lambda: facts), new_snapshot_id(NOW), NOW
     ).manifest
     catalogs = [catalog_of(store)]
     chosen = find_snapshot(catalogs, "latest")
-    assert chosen.manifest == good
-    ((skipped, why),) = find_skipped_newer_snapshots(catalogs, chosen)
-    assert (skipped.id, why.partition(",")[0]) == (late.id, "taken during a CORRUPT alarm")
+    assert chosen.manifest == valid
+    ((skipped, reason),) = find_skipped_newer_snapshots(catalogs, chosen)
+    assert (skipped.id, reason.partition(",")[0]) == (late.id, "taken during a CORRUPT alarm")
     assert find_snapshot(catalogs, late.id).manifest == late
 
 
@@ -237,10 +241,10 @@ def test_a_snapshot_may_be_copied_while_a_backup_uploads_it(store: DirectoryStor
     snapshot, data = new_snapshot_id(NOW), database("x")
     facts = build_source_facts("stream", member("etcd-02"), member("etcd-02"), None, (), ())
     store.put(manifest_key(snapshot), b"the copy's")
-    into = UploadTarget({"store": store}, None, KEY, lambda _: None)
-    order = BackupRequest(specs.cluster(), None, "scheduled", "run")
-    done = store_snapshot(order, into, SnapshotCapture(iter([data]), len(data), lambda: facts), snapshot, NOW)
-    assert (list(done.manifests), done.failed) == (["store"], {})
+    target = UploadTarget({"store": store}, None, KEY, lambda _: None)
+    request = BackupRequest(specs.cluster(), None, "scheduled", "run")
+    result = store_snapshot(request, target, SnapshotCapture(iter([data]), len(data), lambda: facts), snapshot, NOW)
+    assert (list(result.manifests), result.failed) == (["store"], {})
     assert store.get(manifest_key(snapshot)) == b"the copy's"
 
 
@@ -266,16 +270,16 @@ def test_a_time_that_could_be_misread_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["2026-11-24T14:30", "2026-11-24 14:30:00Z", "2026-11-24T15:30+01:00", "2026-11-24 14:30 Z"]
 )
-def test_times_that_are_understood(text: str) -> None:
+def test_times_in_iso_format_are_parsed_as_utc(text: str) -> None:
     assert parse_utc_time(text) == NOW
 
 
-def test_an_id_may_be_cut_as_long_as_it_is_the_only_one(store: DirectoryStore) -> None:
-    one, two = add_stored_snapshot(store, NOW), add_stored_snapshot(store, NOW, 1)
+def test_a_unique_prefix_of_an_id_finds_the_snapshot(store: DirectoryStore) -> None:
+    first, twin = add_stored_snapshot(store, NOW), add_stored_snapshot(store, NOW, 1)
     add_stored_snapshot(store, NOW - HOUR)
     catalogs = [catalog_of(store)]
-    assert find_snapshot(catalogs, one.id).id == one.id
-    assert find_snapshot(catalogs, two.id[:-1] + "1").id == two.id
+    assert find_snapshot(catalogs, first.id).id == first.id
+    assert find_snapshot(catalogs, twin.id[:-1] + "1").id == twin.id
     with pytest.raises(InputError, match="matches 2 snapshots"):
         find_snapshot(catalogs, "20261124T1430")
     assert find_snapshot(catalogs, "20261124T1330").taken_at == NOW - HOUR
@@ -294,7 +298,7 @@ def test_a_damaged_snapshot_is_only_found_to_be_shown_or_verified(store: Directo
     assert find_snapshot(catalogs, broken.id, damaged=True).id == broken.id
 
 
-def test_of_two_stores_the_better_proven_copy_is_taken(store: DirectoryStore, second: DirectoryStore) -> None:
+def test_of_two_copies_the_better_verified_one_is_chosen(store: DirectoryStore, second: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store, NOW)
     add_stored_snapshot(second, NOW)
     catalogs = [catalog_of(store), catalog_of(second)]
@@ -306,7 +310,7 @@ def test_of_two_stores_the_better_proven_copy_is_taken(store: DirectoryStore, se
     assert find_snapshot([catalog_of(store), catalog_of(second)], manifest.id).store == "offsite"
 
 
-def test_no_snapshot_at_all(store: DirectoryStore) -> None:
+def test_an_empty_store_gives_a_hint_on_the_cluster_name(store: DirectoryStore) -> None:
     with pytest.raises(InputError, match="no valid snapshot in local") as caught:
         find_snapshot([catalog_of(store)], "latest")
     assert "cluster's name" in str(caught.value)
@@ -315,7 +319,7 @@ def test_no_snapshot_at_all(store: DirectoryStore) -> None:
 # What is read
 
 
-class Counting(DirectoryStore):
+class ReadCountingStore(DirectoryStore):
     """Counts what is really read."""
 
     reads = 0
@@ -325,12 +329,12 @@ class Counting(DirectoryStore):
         return super().get(key, limit)
 
 
-def test_what_is_far_too_large_is_listed_but_not_read(tmp_path: Path) -> None:
-    store = Counting("local", tmp_path, "prod-a")
-    good = add_stored_snapshot(store, NOW)
+def test_oversized_manifests_and_sidecars_are_listed_but_not_read(tmp_path: Path) -> None:
+    store = ReadCountingStore("local", tmp_path, "prod-a")
+    valid = add_stored_snapshot(store, NOW)
     store.put(manifest_key("20270101T000000Z-00000000"), b" " * (MAX_SMALL_OBJECT_BYTES + 1))
-    store.put(f"marks/{good.id}/pin-x.json", b" " * (MAX_SMALL_OBJECT_BYTES + 1))
+    store.put(f"marks/{valid.id}/pin-x.json", b" " * (MAX_SMALL_OBJECT_BYTES + 1))
     catalog = catalog_of(store)
     assert store.reads == 1
-    assert [one.id for one in catalog.ignored] == ["20270101T000000Z-00000000"]
+    assert [ignored.id for ignored in catalog.ignored] == ["20270101T000000Z-00000000"]
     assert catalog.entries[0].pinned

@@ -36,7 +36,7 @@ def test_latest_goes_by_revision_while_one_is_from_the_future(store: DirectorySt
     assert find_snapshot(catalogs, "latest", now=NOW + 5 * HOUR).manifest == ahead, "in the past, times are believed"
 
 
-def test_latest_is_refused_where_revisions_do_not_tell_either(store: DirectoryStore) -> None:
+def test_latest_is_refused_if_revisions_are_of_different_clusters(store: DirectoryStore) -> None:
     ahead = add_stored_snapshot(store, NOW + 5 * HOUR, revision_min=1000, revision_max=1000)
     restored = add_stored_snapshot(store, NOW, etcd_cluster_id="0123456789abcdef", revision_min=2000, revision_max=2000)
     with pytest.raises(Refused, match=f"{ahead.id} is dated in the future") as caught:
@@ -45,7 +45,7 @@ def test_latest_is_refused_where_revisions_do_not_tell_either(store: DirectorySt
     assert find_snapshot([catalog_of(store)], restored.id, now=NOW).manifest == restored
 
 
-def test_one_of_the_future_may_be_removed(store: DirectoryStore) -> None:
+def test_a_removed_future_dated_snapshot_is_not_reported_as_deleted(store: DirectoryStore) -> None:
     """It does not count as deleted by an attacker, unless nothing newer is there."""
     now = datetime.now(UTC)
     ahead, newest = add_stored_snapshot(store, now + 60 * 24 * HOUR), add_stored_snapshot(store, now + HOUR)

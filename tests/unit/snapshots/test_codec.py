@@ -24,8 +24,8 @@ from tests.support.snapshots.encryption import KEYS, LOCKS
 from tests.support.snapshots.streams import CODECS, objects
 
 
-def pieces(data: bytes, size: int) -> Iterator[bytes]:
-    return (data[at : at + size] for at in range(0, len(data), size))
+def split_into_chunks(data: bytes, size: int) -> Iterator[bytes]:
+    return (data[offset : offset + size] for offset in range(0, len(data), size))
 
 
 def decoded(data: bytes, codec: SnapshotCodec, size: int = 65_536) -> bytes:
@@ -35,25 +35,25 @@ def decoded(data: bytes, codec: SnapshotCodec, size: int = 65_536) -> bytes:
 def parts(data: bytes, codec: SnapshotCodec, size: int) -> list[bytes]:
     """What is written when a snapshot is decoded."""
     written = list[bytes]()
-    decode_snapshot_stream(pieces(data, size), codec.compression, codec.encryption, KEYS, written.append)
+    decode_snapshot_stream(split_into_chunks(data, size), codec.compression, codec.encryption, KEYS, written.append)
     return written
 
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("data", [b"", b"x", objects(3 * MIB + 11), bytes(70 * MIB)], ids=["none", "one", "json", "0"])
-def test_what_was_encoded_comes_back_in_small_pieces(codec: SnapshotCodec, data: bytes) -> None:
-    back = parts(compress_and_encrypt(data, codec), codec, 50_000)
-    assert b"".join(back) == data
-    assert max(map(len, back), default=0) <= MIB
+def test_encoded_data_is_decoded_in_chunks_of_at_most_one_mib(codec: SnapshotCodec, data: bytes) -> None:
+    chunks = parts(compress_and_encrypt(data, codec), codec, 50_000)
+    assert b"".join(chunks) == data
+    assert max(map(len, chunks), default=0) <= MIB
 
 
 @given(st.binary(max_size=5000), st.integers(1, 500), st.sampled_from(CODECS))
 @settings(max_examples=60)
-def test_pieces_of_any_size_will_do(data: bytes, size: int, codec: SnapshotCodec) -> None:
+def test_data_is_decoded_from_chunks_of_any_size(data: bytes, size: int, codec: SnapshotCodec) -> None:
     assert decoded(compress_and_encrypt(data, codec), codec, size) == data
 
 
-def test_stock_formats_both_ways() -> None:
+def test_the_format_is_compatible_with_stock_zstd_in_both_directions() -> None:
     data = objects(2 * MIB)
     assert zstd.decompress(compress_and_encrypt(data, SnapshotCodec("zstd"))) == data
     for level, checksum, known_size in itertools.product((1, 9), (True, False), (True, False)):
@@ -79,16 +79,16 @@ def test_any_changed_byte_of_a_compressed_snapshot_is_noticed(data: st.DataObjec
 
 @given(st.data())
 @settings(max_examples=60)
-def test_a_compressed_snapshot_that_was_cut_off_or_added_to_is_noticed(data: st.DataObject) -> None:
+def test_a_truncated_or_extended_compressed_snapshot_is_refused(data: st.DataObject) -> None:
     stored = compress_and_encrypt(objects(400_000), SnapshotCodec("zstd"))
     with pytest.raises(SnapshotError, match=r"is truncated|does not begin"):
         decoded(stored[: data.draw(st.integers(0, len(stored) - 1))], SnapshotCodec("zstd"))
-    for more in (b"x", stored, stored[:7]):
+    for suffix in (b"x", stored, stored[:7]):
         with pytest.raises(SnapshotError, match="there are additional bytes after its end"):
-            decoded(stored + more, SnapshotCodec("zstd"))
+            decoded(stored + suffix, SnapshotCodec("zstd"))
 
 
-def test_damage_below_encryption_is_told_as_such() -> None:
+def test_damaged_encrypted_data_is_reported_as_damaged() -> None:
     stored = bytearray(compress_and_encrypt(objects(MIB), SnapshotCodec("zstd", LOCKS)))
     stored[-5000] ^= 1
     with pytest.raises(DecryptionError, match="is damaged, truncated or extended"):
@@ -111,27 +111,25 @@ def test_a_window_too_large_for_this_machine_is_refused() -> None:
     ],
     ids=["random", "json", "empty", "small"],
 )
-def test_auto_looks_at_the_first_bytes(sample: bytes, choice: str) -> None:
-    chosen, again = choose_compression(pieces(sample, 30_000), "auto")
+def test_auto_compresses_only_if_the_sample_shrinks(sample: bytes, choice: str) -> None:
+    chosen, all_chunks = choose_compression(split_into_chunks(sample, 30_000), "auto")
     assert chosen == choice
-    assert b"".join(again) == sample
+    assert b"".join(all_chunks) == sample
 
 
 @pytest.mark.parametrize("setting", ["zstd", "none"])
-def test_who_has_chosen_is_obeyed(setting: Literal["zstd", "none"]) -> None:
+def test_an_explicit_compression_setting_is_used_without_sampling(setting: Literal["zstd", "none"]) -> None:
     data = iter([os.urandom(1000)])
     assert choose_compression(data, setting) == (setting, data)
 
 
 @given(st.lists(st.binary(max_size=50)), st.integers(1, 300))
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_looking_at_the_first_bytes_loses_nothing(
-    monkeypatch: pytest.MonkeyPatch, parts: list[bytes], size: int
-) -> None:
+def test_sampling_loses_no_data(monkeypatch: pytest.MonkeyPatch, parts: list[bytes], size: int) -> None:
     monkeypatch.setattr(codec, "COMPRESSION_SAMPLE_BYTES", size)
     taken = iter(parts)
-    _, again = choose_compression(taken, "auto")
+    _, all_chunks = choose_compression(taken, "auto")
     left = len(b"".join(list(taken)))
     assert left == 0 or len(b"".join(parts)) - left >= size
-    _, again = choose_compression(iter(parts), "auto")
-    assert b"".join(again) == b"".join(parts)
+    _, all_chunks = choose_compression(iter(parts), "auto")
+    assert b"".join(all_chunks) == b"".join(parts)

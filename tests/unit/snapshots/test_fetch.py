@@ -1,4 +1,4 @@
-"""A stored snapshot comes back whole, or not at all."""
+"""A stored snapshot is fetched completely, or no file is written."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.encryption import CODECS, KEYS, RECIPIENT, encoder
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, database, only
 
-BIG = 4000  # pages: 2 MB, several pieces
+LARGE_PAGE_COUNT = 4000  # pages: 2 MB, several pieces
 
 
 @pytest.fixture
@@ -44,24 +44,26 @@ def _base(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
 
 
-def stored(store: DirectoryStore, codec: SnapshotCodec = CODECS["clear"], **changes: Any) -> bytes:
-    """Put one snapshot there; tells the database."""
+def store_database(store: DirectoryStore, codec: SnapshotCodec = CODECS["clear"], **changes: Any) -> bytes:
+    """Store one snapshot, and return its database."""
     settings = {"compression": codec.compression, "encryption": codec.encryption, "recipients": codec.recipients}
-    add_stored_snapshot(store, encode=encoder(codec), pages=BIG, **settings, **changes)  # type: ignore[arg-type]
-    return database(f"{NOW}0", BIG)
+    add_stored_snapshot(store, encode=encoder(codec), pages=LARGE_PAGE_COUNT, **settings, **changes)  # type: ignore[arg-type]
+    return database(f"{NOW}0", LARGE_PAGE_COUNT)
 
 
 @pytest.mark.parametrize("codec", CODECS.values(), ids=CODECS)
-def test_what_was_stored_comes_back(store: DirectoryStore, tmp_path: Path, codec: SnapshotCodec) -> None:
-    data = stored(store, codec)
-    seen: list[tuple[int, int]] = []
+def test_a_fetched_file_equals_the_stored_database(store: DirectoryStore, tmp_path: Path, codec: SnapshotCodec) -> None:
+    data = store_database(store, codec)
+    progress: list[tuple[int, int]] = []
     target = tmp_path / "back.db"
-    fetched = download_snapshot(only(store), store, KEYS, target, lambda done, total: seen.append((done, total)))
+    fetched = download_snapshot(
+        only(store), store, KEYS, target, lambda read_bytes, total: progress.append((read_bytes, total))
+    )
     assert target.read_bytes() == data
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
     assert (fetched.path, fetched.bytes, fetched.has_trailer) == (target, len(data), True)
     assert fetched.sha256 == hashlib.sha256(data).hexdigest()
-    assert seen[-1] == (only(store).manifest.object_bytes,) * 2
+    assert progress[-1] == (only(store).manifest.object_bytes,) * 2
     assert sorted(path.name for path in tmp_path.iterdir()) == ["back.db", "store"]
 
 
@@ -83,7 +85,7 @@ CHANGES: dict[str, Callable[[bytes], bytes]] = {
 def test_changed_bytes_are_refused_and_leave_no_file(
     store: DirectoryStore, tmp_path: Path, codec: SnapshotCodec, change: Callable[[bytes], bytes]
 ) -> None:
-    stored(store, codec)
+    store_database(store, codec)
     entry = only(store)
     store.put(entry.manifest.object, change(b"".join(store.read(entry.manifest.object))))
     with pytest.raises(StoreCorrupt) as caught:
@@ -92,11 +94,11 @@ def test_changed_bytes_are_refused_and_leave_no_file(
     assert [path.name for path in tmp_path.iterdir()] == ["store"]
 
 
-def test_a_wrong_key_is_told_from_changed_bytes(store: DirectoryStore, tmp_path: Path) -> None:
-    stored(store, CODECS["zstd and age"])
-    wrong = DecryptionKeys(identity=Secret(str(pyrage.x25519.Identity.generate())))
+def test_a_wrong_key_is_distinguished_from_changed_bytes(store: DirectoryStore, tmp_path: Path) -> None:
+    store_database(store, CODECS["zstd and age"])
+    wrong_keys = DecryptionKeys(identity=Secret(str(pyrage.x25519.Identity.generate())))
     with pytest.raises(DecryptionError) as caught:
-        download_snapshot(only(store), store, wrong, tmp_path / "back.db")
+        download_snapshot(only(store), store, wrong_keys, tmp_path / "back.db")
     assert "the bytes in local are unchanged" in str(caught.value)
     assert f"add the secret key of {RECIPIENT}" in str(caught.value)
     with pytest.raises(EtcdFlowsError):
@@ -105,36 +107,36 @@ def test_a_wrong_key_is_told_from_changed_bytes(store: DirectoryStore, tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("changes", "what"),
+    ("changes", "message"),
     [
         ({"db_sha256": "0" * 64}, "differs from the database that was captured"),
         ({"db_bytes": 2048}, "decompresses to more than the"),
         ({"db_bytes": 9_000_000}, "differs from the database that was captured"),
     ],
 )
-def test_what_comes_out_has_to_be_what_was_captured(
-    store: DirectoryStore, tmp_path: Path, changes: dict[str, Any], what: str
+def test_a_database_that_differs_from_the_manifest_is_refused(
+    store: DirectoryStore, tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
-    stored(store, CODECS["zstd"], **changes)
-    with pytest.raises(SnapshotDamaged, match=what):
+    store_database(store, CODECS["zstd"], **changes)
+    with pytest.raises(SnapshotDamaged, match=message):
         download_snapshot(only(store), store, None, tmp_path / "back.db")
 
 
-def test_etcds_own_trailer_has_to_fit_unless_there_is_none(store: DirectoryStore, tmp_path: Path) -> None:
+def test_the_checksum_trailer_is_required_except_for_raw_copies(store: DirectoryStore, tmp_path: Path) -> None:
     raw = database("x")[:-32]
     sha = hashlib.sha256(raw).hexdigest()
     add_stored_snapshot(store, encode=lambda _: raw, db_sha256=sha, db_bytes=len(raw), via="stream")
     with pytest.raises(SnapshotError, match="lacks the SHA-256 that etcd appends"):
         download_snapshot(only(store), store, None, tmp_path / "back.db")
-    other = DirectoryStore("other", tmp_path / "store", "prod-b")
-    add_stored_snapshot(other, encode=lambda _: raw, db_sha256=sha, db_bytes=len(raw), via="raw")
-    assert not download_snapshot(only(other), other, None, tmp_path / "back.db").has_trailer
+    raw_store = DirectoryStore("other", tmp_path / "store", "prod-b")
+    add_stored_snapshot(raw_store, encode=lambda _: raw, db_sha256=sha, db_bytes=len(raw), via="raw")
+    assert not download_snapshot(only(raw_store), raw_store, None, tmp_path / "back.db").has_trailer
 
 
-def test_a_file_that_is_there_is_kept_and_taken_only_if_it_is_the_very_database(
+def test_an_existing_file_is_kept_and_accepted_only_if_it_is_this_database(
     store: DirectoryStore, tmp_path: Path
 ) -> None:
-    data = stored(store)
+    data = store_database(store)
     target = tmp_path / "back.db"
     target.write_bytes(data[:-1] + b"!")
     with pytest.raises(InputError, match="already exists"):
@@ -146,10 +148,10 @@ def test_a_file_that_is_there_is_kept_and_taken_only_if_it_is_the_very_database(
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
 
 
-def test_a_fetch_that_was_killed_is_begun_anew(store: DirectoryStore, tmp_path: Path) -> None:
-    data = stored(store)
+def test_a_killed_fetch_starts_again_from_scratch(store: DirectoryStore, tmp_path: Path) -> None:
+    data = store_database(store)
     target = tmp_path / "back.db"
-    left = tmp_path / ".back.db.part"
+    partial = tmp_path / ".back.db.part"
     script = f"""
 import os, signal
 from pathlib import Path
@@ -164,18 +166,18 @@ fetch(only(store), store, None, Path({str(target)!r}), die)
 """
     killed = subprocess.run([sys.executable, "-c", script], cwd=Path(__file__).parents[3], check=False, timeout=60)
     assert killed.returncode == -9
-    assert left.exists()
+    assert partial.exists()
     assert not target.exists()
     download_snapshot(only(store), store, None, target)
     assert target.read_bytes() == data
-    assert not left.exists()
+    assert not partial.exists()
 
 
 def test_two_fetches_do_not_write_one_file(store: DirectoryStore, tmp_path: Path) -> None:
-    stored(store)
+    store_database(store)
     target = tmp_path / "back.db"
 
-    def meanwhile(_done: int, _total: int) -> None:
+    def meanwhile(_read_bytes: int, _total: int) -> None:
         with pytest.raises(InputError, match="another process"):
             download_snapshot(only(store), store, None, target)
 
@@ -183,18 +185,18 @@ def test_two_fetches_do_not_write_one_file(store: DirectoryStore, tmp_path: Path
     assert target.exists()
 
 
-def test_a_link_in_the_way_is_not_followed(store: DirectoryStore, tmp_path: Path) -> None:
-    stored(store)
+def test_a_symbolic_link_as_partial_file_is_not_followed(store: DirectoryStore, tmp_path: Path) -> None:
+    store_database(store)
     (tmp_path / ".back.db.part").symlink_to(tmp_path / "victim")
     with pytest.raises(InputError, match="could not write"):
         download_snapshot(only(store), store, None, tmp_path / "back.db")
     assert not (tmp_path / "victim").exists()
 
 
-def test_no_room_and_no_directory_are_told_before_anything_is_read(
+def test_a_full_disk_or_missing_directory_is_reported_before_the_download(
     store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stored(store)
+    store_database(store)
     with pytest.raises(InputError, match=r"can't be used"):
         download_snapshot(only(store), store, None, tmp_path / "nowhere" / "back.db")
     usage = os.statvfs(tmp_path)
@@ -203,7 +205,7 @@ def test_no_room_and_no_directory_are_told_before_anything_is_read(
         download_snapshot(only(store), store, None, tmp_path / "back.db")
 
 
-class Failing(DirectoryStore):
+class FailingStore(DirectoryStore):
     """A store that dies while it is read."""
 
     def read(self, key: str, start: int = 0) -> Iterator[bytes]:
@@ -212,7 +214,7 @@ class Failing(DirectoryStore):
 
 
 def test_a_store_that_dies_leaves_no_file(store: DirectoryStore, tmp_path: Path) -> None:
-    stored(store)
+    store_database(store)
     with pytest.raises(StoreUnavailable):
-        download_snapshot(only(store), Failing("local", tmp_path / "store", "prod-a"), None, tmp_path / "back.db")
+        download_snapshot(only(store), FailingStore("local", tmp_path / "store", "prod-a"), None, tmp_path / "back.db")
     assert [path.name for path in tmp_path.iterdir()] == ["store"]

@@ -34,18 +34,18 @@ IMPORTED = sample_manifest(
 
 
 @pytest.mark.parametrize("manifest", [sample_manifest(), IMPORTED])
-def test_a_manifest_comes_back_as_it_was(manifest: Manifest) -> None:
+def test_a_manifest_survives_a_round_trip_through_json(manifest: Manifest) -> None:
     assert manifest_from_json(json.loads(json.dumps(manifest_to_json(manifest)))) == manifest
 
 
-def test_keys_of_a_newer_version_are_skipped_commands() -> None:
+def test_keys_of_a_newer_version_are_ignored() -> None:
     data = {**manifest_to_json(sample_manifest()), "colour": "green"}
     data["members"][0]["zone"] = "b"
     assert manifest_from_json(data) == sample_manifest()
 
 
 @pytest.mark.parametrize(
-    ("changes", "what"),
+    ("changes", "message"),
     [
         ({"format": "etcd-flows-snapshot/2"}, "not of the format"),
         ({"id": "../../etc/passwd"}, "is not a snapshot id"),
@@ -62,8 +62,8 @@ def test_keys_of_a_newer_version_are_skipped_commands() -> None:
         ({"notes": "text"}, "notes"),
     ],
 )
-def test_what_is_wrong_is_refused_by_name(changes: dict[str, Any], what: str) -> None:
-    with pytest.raises(ManifestError, match=what):
+def test_an_invalid_field_is_named_in_the_error(changes: dict[str, Any], message: str) -> None:
+    with pytest.raises(ManifestError, match=message):
         manifest_from_json({**manifest_to_json(sample_manifest()), **changes})
 
 
@@ -76,7 +76,7 @@ def test_every_key_is_needed_but_those_with_a_default() -> None:
 
 
 @pytest.mark.parametrize("data", [None, [], "text", {}, 5])
-def test_rubbish_is_no_manifest(data: Any) -> None:
+def test_arbitrary_json_is_not_a_manifest(data: Any) -> None:
     with pytest.raises(ManifestError):
         manifest_from_json(data)
 

@@ -1,4 +1,4 @@
-"""What is made of a bundle when everything else is gone."""
+"""Recovering the cluster file and the CA from a bundle, after the loss of everything else."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.snapshots.bundles import bundle, cluster_with_ca
 from tests.support.snapshots.encryption import KEYS
 from tests.support.snapshots.store_builder import KEY, NOW, STRANGER, TRUSTED, add_stored_snapshot, catalog_of
 
-WAS = b"""# ours
+OLD_CLUSTER_FILE = b"""# ours
 name: prod-a
 hosts:
   - {name: etcd-01, address: 10.0.0.11}
@@ -42,9 +42,9 @@ snapshots:
 
 @pytest.fixture
 def lost(tmp_path: Path) -> Cluster:
-    made = cluster_with_ca(tmp_path)
-    (tmp_path / "prod-a.yaml").write_bytes(WAS)
-    return made
+    cluster = cluster_with_ca(tmp_path)
+    (tmp_path / "prod-a.yaml").write_bytes(OLD_CLUSTER_FILE)
+    return cluster
 
 
 @pytest.fixture
@@ -52,85 +52,87 @@ def store(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore("offsite", tmp_path / "backups", "prod-a")
 
 
-def library(lost: Cluster, store: DirectoryStore, trusted: str | None = TRUSTED) -> SnapshotRepository:
+def repository_of(lost: Cluster, store: DirectoryStore, trusted: str | None = TRUSTED) -> SnapshotRepository:
     return SnapshotRepository(lost, {"offsite": store}, (catalog_of(store, trusted),), {})
 
 
-def shelve_with_bundle(
+def add_snapshot_with_bundle(
     lost: Cluster, store: DirectoryStore, taken: datetime = NOW, number: int = 0, key: SigningKey = KEY
 ) -> Manifest:
     data = bundle(lost)
-    made = add_stored_snapshot(store, taken, number, key=key, bundle_sha256=sha256(data).hexdigest())
-    store.put(recovery_bundle_key(made.id), data)
-    return made
+    manifest = add_stored_snapshot(store, taken, number, key=key, bundle_sha256=sha256(data).hexdigest())
+    store.put(recovery_bundle_key(manifest.id), data)
+    return manifest
 
 
-def test_of_the_newest_that_has_one(lost: Cluster, store: DirectoryStore) -> None:
+def test_the_bundle_of_the_newest_snapshot_that_has_one_is_used(lost: Cluster, store: DirectoryStore) -> None:
     add_stored_snapshot(store, NOW + timedelta(hours=2), 2)
     with pytest.raises(InputError, match="has a recovery bundle"):
-        find_recovery_bundle(library(lost, store), KEYS, "latest")
-    old, middle = (shelve_with_bundle(lost, store, NOW + timedelta(hours=hours), hours) for hours in (0, 1))
-    assert find_recovery_bundle(library(lost, store), KEYS, "latest")[0].id == middle.id
-    assert find_recovery_bundle(library(lost, store), KEYS, old.id)[0].id == old.id
+        find_recovery_bundle(repository_of(lost, store), KEYS, "latest")
+    old, middle = (add_snapshot_with_bundle(lost, store, NOW + timedelta(hours=hours), hours) for hours in (0, 1))
+    assert find_recovery_bundle(repository_of(lost, store), KEYS, "latest")[0].id == middle.id
+    assert find_recovery_bundle(repository_of(lost, store), KEYS, old.id)[0].id == old.id
 
 
-def test_an_exchanged_one_is_refused(lost: Cluster, store: DirectoryStore) -> None:
+def test_an_exchanged_bundle_is_refused(lost: Cluster, store: DirectoryStore) -> None:
     """An older one has an older CA, whose key may have leaked since."""
-    old, new = (shelve_with_bundle(lost, store, NOW + timedelta(hours=hours), hours) for hours in (0, 1))
+    old, new = (add_snapshot_with_bundle(lost, store, NOW + timedelta(hours=hours), hours) for hours in (0, 1))
     store.put(recovery_bundle_key(new.id), store.get(recovery_bundle_key(old.id)))
     with pytest.raises(ManifestError, match="the recovery bundle was exchanged or modified"):
-        find_recovery_bundle(library(lost, store), KEYS, "latest")
+        find_recovery_bundle(repository_of(lost, store), KEYS, "latest")
 
 
-def test_a_newer_one_that_another_key_has_signed(lost: Cluster, store: DirectoryStore) -> None:
+def test_latest_is_refused_if_a_newer_snapshot_has_an_untrusted_signer(lost: Cluster, store: DirectoryStore) -> None:
     """The signing key was replaced after its public key was printed, and perhaps the CA, too. Or it is a forgery."""
-    old = shelve_with_bundle(lost, store)
-    newer = shelve_with_bundle(lost, store, NOW + timedelta(days=300), 1, key=STRANGER)
+    old = add_snapshot_with_bundle(lost, store)
+    newer = add_snapshot_with_bundle(lost, store, NOW + timedelta(days=300), 1, key=STRANGER)
     with pytest.raises(Refused, match=f"{newer.id} in offsite is newer than {old.id}") as refused:
-        find_recovery_bundle(library(lost, store), KEYS, "latest")
+        find_recovery_bundle(repository_of(lost, store), KEYS, "latest")
     signer = format_public_key(STRANGER)
     assert signer in refused.value.message
     assert f"to recover the older files: --snapshot {old.id}" in str(refused.value.remedy)
-    assert find_recovery_bundle(library(lost, store, signer), KEYS, newer.id)[0].id == newer.id
-    assert find_recovery_bundle(library(lost, store), KEYS, old.id)[0].id == old.id
+    assert find_recovery_bundle(repository_of(lost, store, signer), KEYS, newer.id)[0].id == newer.id
+    assert find_recovery_bundle(repository_of(lost, store), KEYS, old.id)[0].id == old.id
 
 
-def test_the_new_cluster_file(tmp_path: Path) -> None:
-    place = BackupLocation({"name": "recovered", "directory": "/mnt/b"}, TRUSTED, "file:/run/age-key")
-    text = render_recovered_cluster_file(WAS, place, [("etcd-11", "10.1.0.11")], "Of prod-a\nLook.")
+def test_the_new_cluster_file_has_the_new_hosts_store_and_keys(tmp_path: Path) -> None:
+    location = BackupLocation({"name": "recovered", "directory": "/mnt/b"}, TRUSTED, "file:/run/age-key")
+    text = render_recovered_cluster_file(OLD_CLUSTER_FILE, location, [("etcd-11", "10.1.0.11")], "Of prod-a\nLook.")
     (tmp_path / "cluster.yaml").write_bytes(text)
-    made = load_cluster(tmp_path / "cluster.yaml").cluster
+    cluster = load_cluster(tmp_path / "cluster.yaml").cluster
     assert text.startswith(b"# Of prod-a\n# Look.\n")
-    assert [(host.name, host.address) for host in made.hosts] == [("etcd-11", "10.1.0.11")]
-    assert made.pki.state_dir == tmp_path / "state"
-    assert made.pki.extra_sans == ("etcd.example.com",)
-    assert [one.name for one in made.snapshots.stores] == ["recovered", "offsite"]
-    assert made.snapshots.signing.public_key == TRUSTED
-    assert made.snapshots.encryption.recipients
-    same = BackupLocation(
+    assert [(host.name, host.address) for host in cluster.hosts] == [("etcd-11", "10.1.0.11")]
+    assert cluster.pki.state_dir == tmp_path / "state"
+    assert cluster.pki.extra_sans == ("etcd.example.com",)
+    assert [store_settings.name for store_settings in cluster.snapshots.stores] == ["recovered", "offsite"]
+    assert cluster.snapshots.signing.public_key == TRUSTED
+    assert cluster.snapshots.encryption.recipients
+    same_store = BackupLocation(
         {"name": "x", "s3": {"bucket": "etcd", "prefix": "clusters", "endpoint": "https://s3.example.com"}}
     )
-    with_anchors = b"x: [&a 1, &a 2]\n" + WAS  # as YAML allows, but PyYAML does not
+    with_anchors = b"x: [&a 1, &a 2]\n" + OLD_CLUSTER_FILE  # as YAML allows, but PyYAML does not
     assert [
-        one["name"]
-        for one in yaml.safe_load(render_recovered_cluster_file(with_anchors, same, [], ""))["snapshots"]["stores"]
+        store_settings["name"]
+        for store_settings in yaml.safe_load(render_recovered_cluster_file(with_anchors, same_store, [], ""))[
+            "snapshots"
+        ]["stores"]
     ] == ["offsite"]
 
 
-def test_by_the_command_line_with_nothing_but_store_key_and_pin(
+def test_the_command_needs_only_the_store_the_age_key_and_the_signer(
     lost: Cluster, store: DirectoryStore, tmp_path: Path
 ) -> None:
-    shelve_with_bundle(lost, store)
+    add_snapshot_with_bundle(lost, store)
     assert KEYS.identity is not None
     (tmp_path / "age.key").write_text(KEYS.identity.reveal())
     (tmp_path / "age.key").chmod(0o600)
     words = ["snapshots", "bundle", "prod-a", str(tmp_path / "new"), "--from", str(tmp_path / "backups")]
     words += ["--signer", TRUSTED, "--identity", str(tmp_path / "age.key"), "--host", "etcd-11=10.1.0.11"]
-    done = invoke(words)
-    assert done.exit_code == 0, done.output
+    result = invoke(words)
+    assert result.exit_code == 0, result.output
     new = tmp_path / "new"
     assert (new / "state/ca.key").read_bytes() == (lost.pki.state_dir / "ca.key").read_bytes()
-    assert (new / "cluster.yaml.was").read_bytes() == WAS
+    assert (new / "cluster.yaml.was").read_bytes() == OLD_CLUSTER_FILE
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in (new, new / "state", new / "state/ca.key")}
     assert modes == {"new": 0o700, "state": 0o700, "ca.key": 0o600}
     assert load_cluster(new / "cluster.yaml").cluster.snapshots.encryption.identity is not None

@@ -1,4 +1,4 @@
-"""Which snapshot and which stored changes lead to a moment; segments that are not what they should be."""
+"""Which snapshot and which segments lead to a recovery target; damaged, missing and merged segments."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ def store(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore("local", tmp_path / "store", "prod-a")
 
 
-def at(store: DirectoryStore, text: str) -> CatalogEntry:
+def select(store: DirectoryStore, text: str) -> CatalogEntry:
     return find_snapshot([catalog_of(store)], text, now=NOW)
 
 
-def when(moment: datetime) -> str:
+def at_time(moment: datetime) -> str:
     return f"at {moment:%Y-%m-%d %H:%M:%S}"
 
 
@@ -63,42 +63,42 @@ def test_many_changes_need_a_new_snapshot(
     store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only one, also if one store accepts no snapshots, and the other has no space for changes."""
-    day, other = 24 * 60 * MINUTE, DirectoryStore("other", tmp_path / "other", "prod-a")
+    day, other_store = 24 * 60 * MINUTE, DirectoryStore("other", tmp_path / "other", "prod-a")
     early, old = snapshot(store, NOW - 1.2 * day, 100), snapshot(store, NOW - 2 * day, 900)
     add(store, changes(100, 150, NOW - 1.2 * day), changes(150, 300, NOW - 10 * MINUTE))
     add(store, changes(900, 950, NOW - 2 * day, lineage=f"{LINEAGE}.{old}", ended=(NOW + day).timestamp()))
 
-    def found() -> str:
-        return find_outdated_base_snapshot([catalog_of(store), catalog_of(other)], FIRST)
+    def outdated_base() -> str:
+        return find_outdated_base_snapshot([catalog_of(store), catalog_of(other_store)], FIRST)
 
-    assert found() == early
-    new = snapshot(other, NOW - 8.5 * MINUTE, 310, pages=1)
+    assert outdated_base() == early
+    new = snapshot(other_store, NOW - 8.5 * MINUTE, 310, pages=1)
     add(store, changes(300, 340, NOW - 9 * MINUTE))
-    assert found() == ""
+    assert outdated_base() == ""
     monkeypatch.setattr(continuous, "MIN_BYTES_FOR_NEW_BASE", 0)
-    assert found() == new
+    assert outdated_base() == new
 
 
 def test_a_quiet_cluster_needs_a_snapshot_each_day(store: DirectoryStore, tmp_path: Path) -> None:
     """Otherwise, the empty files that show that nothing has changed would never be removed."""
-    day, other = 24 * 60 * MINUTE, DirectoryStore("other", tmp_path / "other", "prod-a")
+    day, other_store = 24 * 60 * MINUTE, DirectoryStore("other", tmp_path / "other", "prod-a")
     first = snapshot(store, NOW - 1.2 * day, 100)
     add(store, changes(100, 100, NOW - 1.2 * day), changes(100, 100, NOW - MINUTE))
-    assert find_outdated_base_snapshot([catalog_of(store), catalog_of(other)], FIRST) == first
-    snapshot(other, NOW, 100)
+    assert find_outdated_base_snapshot([catalog_of(store), catalog_of(other_store)], FIRST) == first
+    snapshot(other_store, NOW, 100)
     add(store, changes(100, 100, NOW + MINUTE))
-    assert find_outdated_base_snapshot([catalog_of(store), catalog_of(other)], FIRST) == ""
+    assert find_outdated_base_snapshot([catalog_of(store), catalog_of(other_store)], FIRST) == ""
 
 
-def test_changes_lead_from_the_last_snapshot_before_it(store: DirectoryStore) -> None:
+def test_changes_are_replayed_from_the_last_snapshot_before_the_target(store: DirectoryStore) -> None:
     snapshot(store, NOW - 60 * MINUTE, 50)
     early = snapshot(store, NOW - 20 * MINUTE, 100)
     snapshot(store, NOW, 400)
     add(store, changes(40, 90, NOW - 30 * MINUTE), changes(90, 150, NOW - 20 * MINUTE))
     add(store, changes(150, 150, NOW - 19 * MINUTE), changes(150, 300, NOW - 5 * MINUTE))
-    for text in (when(NOW - 4.5 * MINUTE), "at revision 200", f"{early}@200"):
-        entry = at(store, text)
-        assert (entry.id, [one.until for one in entry.segments]) == (early, [150, 300]), text
+    for text in (at_time(NOW - 4.5 * MINUTE), "at revision 200", f"{early}@200"):
+        entry = select(store, text)
+        assert (entry.id, [segment.until for segment in entry.segments]) == (early, [150, 300]), text
 
 
 def test_a_snapshot_of_a_corrupt_cluster_is_the_last_choice(store: DirectoryStore) -> None:
@@ -106,18 +106,18 @@ def test_a_snapshot_of_a_corrupt_cluster_is_the_last_choice(store: DirectoryStor
     alarm: dict[str, Any] = {"kind": "safety", "alarm": True}
     damaged = snapshot(store, NOW - 60 * MINUTE, 100, **alarm)
     add(store, changes(100, 400, NOW - 60 * MINUTE), changes(400, 500, NOW - 10 * MINUTE))
-    texts = (when(NOW - 9.5 * MINUTE), "at revision 450")
-    assert {at(store, text).id for text in texts} == {damaged}, "better than nothing"
+    texts = (at_time(NOW - 9.5 * MINUTE), "at revision 450")
+    assert {select(store, text).id for text in texts} == {damaged}, "better than nothing"
     sound = snapshot(store, NOW - 59.5 * MINUTE, 250)
     snapshot(store, NOW - 59.2 * MINUTE, 300, **alarm)
-    assert {at(store, text).id for text in texts} == {sound}
+    assert {select(store, text).id for text in texts} == {sound}
     assert find_base_snapshot_ids(catalog_of(store)) == {sound}
     snapshot(store, NOW, 600, compacted=500, **alarm)
     later = snapshot(store, NOW + MINUTE, 700, compacted=500)
-    assert at(store, "at revision 550").id == later
+    assert select(store, "at revision 550").id == later
 
 
-def test_the_times_that_can_be_restored_are_known(store: DirectoryStore) -> None:
+def test_recovery_windows_start_at_base_snapshots_that_retention_keeps(store: DirectoryStore) -> None:
     first = snapshot(store, NOW - 60 * MINUTE, 50)
     snapshot(store, NOW - 59.5 * MINUTE, 80)
     second = snapshot(store, NOW - 20 * MINUTE, 130)
@@ -134,22 +134,22 @@ def test_the_times_that_can_be_restored_are_known(store: DirectoryStore) -> None
     )
 
 
-def ahead(store: DirectoryStore) -> datetime:
+def add_changes_from_a_fast_clock(store: DirectoryStore) -> datetime:
     """Changes stored while a clock was two hours ahead, and after it was corrected; when that was."""
     corrected = NOW - 20 * MINUTE
-    wrong = (corrected + 121 * MINUTE).timestamp()
-    add(store, changes(100, 110, NOW - 25 * MINUTE, ended=wrong, marks=((wrong, 110),)))
+    wrong_time = (corrected + 121 * MINUTE).timestamp()
+    add(store, changes(100, 110, NOW - 25 * MINUTE, ended=wrong_time, marks=((wrong_time, 110),)))
     add(store, changes(110, 110, corrected + 121 * MINUTE))
     add(store, *(changes(110 + 10 * n, 120 + 10 * n, corrected + n * MINUTE) for n in range(5)))
     return corrected
 
 
-def test_a_clock_that_was_ahead_once(store: DirectoryStore, tmp_path: Path) -> None:
+def test_changes_are_found_by_time_after_a_clock_was_ahead(store: DirectoryStore, tmp_path: Path) -> None:
     """Later changes are found by their time, and those before them are complete."""
     first = snapshot(store, NOW - 25 * MINUTE, 100)
-    corrected = ahead(store)
+    corrected = add_changes_from_a_fast_clock(store)
     for until in (140, 160):  # as stored, then merged
-        entry = at(store, when(corrected + 2.5 * MINUTE))
+        entry = select(store, at_time(corrected + 2.5 * MINUTE))
         assert (entry.id, entry.segments[-1].until) == (first, until)
         assert entry.recovery_target
         *earlier, last = [read_segment(segment, store, None) for segment in entry.segments]
@@ -163,7 +163,7 @@ def test_a_clock_that_was_ahead_once(store: DirectoryStore, tmp_path: Path) -> N
         path.unlink()
         merge_and_verify_segments(store, catalog_of(store), NOW + timedelta(hours=3), (None, KEY), None)
     with pytest.raises(InputError, match="after the newest"):
-        at(store, when(corrected + 6 * MINUTE))
+        select(store, at_time(corrected + 6 * MINUTE))
     catalog = catalog_of(store)
     assert [end for _, end in find_recovery_windows(catalog)] == [(corrected + 5 * MINUTE).timestamp()], (
         "the alert depends on it"
@@ -201,8 +201,8 @@ def test_a_restore_by_other_means_begins_a_new_lineage(store: DirectoryStore) ->
         point = find_resume_point([catalog_of(store)], LINEAGE, NOW, snapshot=snapshot)
         assert point
         assert point.after == after
-        made = changes(after, until, began, lineage=point.lineage)
-        add(store, replace(made, records=tuple((key, b"\n\1k\x18%c" % value) for key, _ in made.records)))
+        contents = changes(after, until, began, lineage=point.lineage)
+        add(store, replace(contents, records=tuple((key, b"\n\1k\x18%c" % value) for key, _ in contents.records)))
         return point
 
     before = snapshot(store, NOW - 29 * MINUTE, 900)
@@ -213,21 +213,21 @@ def test_a_restore_by_other_means_begins_a_new_lineage(store: DirectoryStore) ->
     store_next(906, 930, 2, NOW - 20 * MINUTE, snapshot=after)
     store_next(930, 950, 2, NOW - 19 * MINUTE)
 
-    def found(text: str) -> tuple[str, int, set[bytes]]:
-        entry = at(store, text)
+    def replayed_state(text: str) -> tuple[str, int, set[bytes]]:
+        entry = select(store, text)
         parts = [read_segment(segment, store, None) for segment in entry.segments]
         return entry.id, parts[-1].until, {record for part in parts for _, record in part.records}
 
     for _ in range(2):
-        assert found(when(NOW - 27.5 * MINUTE)) == (before, 1000, {b"\n\1k\x18\1"})
-        assert found(when(NOW - 18.5 * MINUTE)) == (after, 950, {b"\n\1k\x18\2"})
+        assert replayed_state(at_time(NOW - 27.5 * MINUTE)) == (before, 1000, {b"\n\1k\x18\1"})
+        assert replayed_state(at_time(NOW - 18.5 * MINUTE)) == (after, 950, {b"\n\1k\x18\2"})
         assert find_base_snapshot_ids(catalog_of(store)) == {before, after}
         for revision in (906, 940):
             with pytest.raises(Refused, match="more than once"):
-                at(store, f"at revision {revision}")
-        assert found("at revision 990")[0] == before
-        tidied = merge_and_verify_segments(store, catalog_of(store), NOW + 60 * MINUTE, (None, KEY), None)
-    assert tidied.merged == 0, "all was merged the first time"
+                select(store, f"at revision {revision}")
+        assert replayed_state("at revision 990")[0] == before
+        merge_result = merge_and_verify_segments(store, catalog_of(store), NOW + 60 * MINUTE, (None, KEY), None)
+    assert merge_result.merged == 0, "all was merged the first time"
     history = [(segment.until, end) for segment, end in iter_current_segments(catalog_of(store).segments)]
     assert history == [(950, sys.maxsize), (1000, 906)]
 
@@ -237,35 +237,35 @@ def test_a_lineage_may_start_where_the_previous_one_ended(store: DirectoryStore)
     for after, began in ((100, NOW), (200, NOW + 2 * MINUTE)):
         new = snapshot(store, began, after)
         add(store, changes(after, after + 100, began, lineage=f"{LINEAGE}.{new}"))
-    assert at(store, "at revision 200").id == new
+    assert select(store, "at revision 200").id == new
 
 
-def test_a_later_snapshot_is_cut_back_where_changes_are_missing(store: DirectoryStore) -> None:
+def test_a_later_snapshot_is_truncated_where_changes_are_missing(store: DirectoryStore) -> None:
     first = snapshot(store, NOW - 60 * MINUTE, 50)
     late = snapshot(store, NOW, 400, compacted=120)
     add(store, changes(80, 150, NOW - 30 * MINUTE))
-    entry = at(store, "at revision 130")
+    entry = select(store, "at revision 130")
     assert (entry.id, entry.segments) == (late, ())
     with pytest.raises(InputError, match="were not stored"):
-        at(store, when(NOW - 29.5 * MINUTE))
+        select(store, at_time(NOW - 29.5 * MINUTE))
     add(store, changes(50, 70, NOW - 60 * MINUTE))
     with pytest.raises(InputError, match="compacted it") as caught:
-        at(store, "at revision 75")
+        select(store, "at revision 75")
     assert f"(2026-11-24 13:31:00 UTC), specify {first}@70" in (caught.value.remedy or "")
 
 
 def test_after_the_last_change_the_newest_state_is_named(store: DirectoryStore) -> None:
     base = snapshot(store, NOW - 60 * MINUTE, 50)
-    for text in (when(NOW - MINUTE), "at revision 60"):
+    for text in (at_time(NOW - MINUTE), "at revision 60"):
         with pytest.raises(
             InputError, match=r"after the newest stored state \(revision 50, 2026-11-24 13:30:00"
         ) as caught:
-            at(store, text)
+            select(store, text)
         assert f"to use that state, specify {base};" in (caught.value.remedy or "")
         assert "snapshot-backup prod-a" in (caught.value.remedy or "")
     add(store, changes(50, 55, NOW - 5 * MINUTE))
     with pytest.raises(InputError, match=r"\(revision 55, 2026-11-24 14:26:00") as caught:
-        at(store, when(NOW))
+        select(store, at_time(NOW))
     assert f"to use that state, specify {base}@55;" in (caught.value.remedy or "")
 
 
@@ -273,33 +273,33 @@ def test_a_revision_of_two_timelines_needs_a_snapshot(store: DirectoryStore) -> 
     first = snapshot(store, NOW - 60 * MINUTE, 200, kind="safety")
     second = snapshot(store, NOW, 300, etcd_cluster_id="1")
     with pytest.raises(Refused, match="more than once") as caught:
-        at(store, "at revision 150")
+        select(store, "at revision 150")
     assert f"{first}@150" in (caught.value.remedy or "")
-    assert at(store, f"{second}@150").id == second
+    assert select(store, f"{second}@150").id == second
 
 
 @pytest.mark.parametrize("text", ["now", "revision", "revision 0", "2026-11-24", "revision -1", "yesterday 14:00"])
-def test_what_is_no_moment(text: str) -> None:
+def test_an_invalid_recovery_target_is_refused(text: str) -> None:
     with pytest.raises(InputError):
         parse_recovery_target(text)
 
 
 @pytest.mark.parametrize(
-    ("damage", "why"),
+    ("damage", "message"),
     [
-        (lambda one: replace(one, records=one.records[:-1]), "lacks changes after revision 19"),
-        (lambda one: replace(one, records=one.records[1:]), "lacks changes after revision 10"),
-        (lambda one: replace(one, records=one.records[:3] + one.records[4:]), "after revision 13"),
+        (lambda segment: replace(segment, records=segment.records[:-1]), "lacks changes after revision 19"),
+        (lambda segment: replace(segment, records=segment.records[1:]), "lacks changes after revision 10"),
+        (lambda segment: replace(segment, records=segment.records[:3] + segment.records[4:]), "after revision 13"),
     ],
 )
-def test_a_segment_that_is_not_whole_is_refused(store: DirectoryStore, damage: Any, why: str) -> None:
+def test_an_incomplete_segment_is_refused(store: DirectoryStore, damage: Any, message: str) -> None:
     add(store, damage(changes(10, 20, NOW)))
     (segment,) = catalog_of(store).segments
-    with pytest.raises(SnapshotDamaged, match=why):
+    with pytest.raises(SnapshotDamaged, match=message):
         read_segment(segment, store, None)
 
 
-def test_an_encrypted_segment_comes_back(store: DirectoryStore) -> None:
+def test_an_encrypted_segment_is_readable_only_with_the_key(store: DirectoryStore) -> None:
     store.put(*encode_segment(changes(10, 20, NOW), LOCKS, KEY))
     (segment,) = catalog_of(store).segments
     assert list(read_segment(segment, store, KEYS).records) == list(changes(10, 20, NOW).records)
@@ -328,8 +328,8 @@ def test_past_hours_are_merged(store: DirectoryStore) -> None:
         return merge_and_verify_segments(store, catalog_of(store), NOW, (None, KEY), None).merged
 
     assert run() == 5
-    found = [(one.after, one.until) for one in catalog_of(store).segments]
-    assert found == [(5, 25), (40, 50), (50, 60), (60, 70)]
+    ranges = [(segment.after, segment.until) for segment in catalog_of(store).segments]
+    assert ranges == [(5, 25), (40, 50), (50, 60), (60, 70)]
     whole = read_segment(catalog_of(store).segments[0], store, None)
     assert list(whole.records) == [record for part in parts for record in part.records]
     assert run() == 0
@@ -340,8 +340,8 @@ def test_an_unreadable_segment_stops_only_its_own_hour(store: DirectoryStore) ->
     snapshot(store, NOW - 180 * MINUTE, 1)
     damage(store, changes(1, 5, NOW - 180 * MINUTE))
     add(store, changes(5, 9, NOW - 179 * MINUTE), *(changes(9 + n, 10 + n, NOW - (100 - n) * MINUTE) for n in range(3)))
-    tidied = merge_and_verify_segments(store, catalog_of(store), NOW, (None, KEY), None)
-    assert (tidied.merged, len(tidied.problems)) == (3, 1)
+    merge_result = merge_and_verify_segments(store, catalog_of(store), NOW, (None, KEY), None)
+    assert (merge_result.merged, len(merge_result.problems)) == (3, 1)
     point = find_resume_point([catalog_of(store)], LINEAGE, NOW)
     assert point
     assert point.after == 12, "nothing has to be read to go on"
@@ -351,7 +351,7 @@ def test_damaged_changes_are_noticed_while_a_snapshot_can_replace_them(store: Di
     """A file that is alone in its hour has nothing to be merged with."""
     snapshot(store, NOW - 180 * MINUTE, 1)
     add(store, changes(1, 5, NOW - 170 * MINUTE), changes(5, 9, NOW - 90 * MINUTE))
-    (key, _) = (one.key for one in catalog_of(store).segments)
+    (key, _) = (segment.key for segment in catalog_of(store).segments)
     store.put(key, store.get(key)[:-9])
 
     def run() -> SegmentMergeResult:
@@ -366,10 +366,10 @@ def test_what_is_merged_fits_into_memory(store: DirectoryStore) -> None:
     snapshot(store, NOW - 100 * MINUTE, 1)
     add(store, *(changes(1 + 4000 * n, 4001 + 4000 * n, NOW - (90 - n) * MINUTE) for n in range(5)))
     merge_and_verify_segments(store, catalog_of(store), NOW, (None, KEY), None)
-    assert [one.until for one in catalog_of(store).segments] == [8001, 16001, 20001]
+    assert [segment.until for segment in catalog_of(store).segments] == [8001, 16001, 20001]
 
 
-def test_changes_wait_for_a_store_that_is_away(store: DirectoryStore, tmp_path: Path) -> None:
+def test_changes_wait_for_an_unavailable_store(store: DirectoryStore, tmp_path: Path) -> None:
     snapshot(store, NOW, 10)
     writer = SegmentWriter({"local": store}, None, KEY, tmp_path / "waiting")
     assert not writer.write(changes(10, 20, NOW))
@@ -380,9 +380,9 @@ def test_changes_wait_for_a_store_that_is_away(store: DirectoryStore, tmp_path: 
     assert set(writer.write(changes(20, 30, NOW + MINUTE))) == {"local"}
     folder.unlink()
     (tmp_path / "away").rename(folder)
-    assert [one.until for one in catalog_of(store).segments] == [20]
+    assert [segment.until for segment in catalog_of(store).segments] == [20]
     assert not writer.write(changes(30, 40, NOW + 2 * MINUTE))
-    assert [one.until for one in catalog_of(store).segments] == [20, 30, 40]
+    assert [segment.until for segment in catalog_of(store).segments] == [20, 30, 40]
     assert not list((tmp_path / "waiting" / "local").iterdir())
     point = find_resume_point([catalog_of(store)], LINEAGE, NOW)
     assert point is not None
@@ -398,7 +398,7 @@ def test_names_without_a_path_are_not_shown(store: DirectoryStore, tmp_path: Pat
         editor.replace(b"key", changes(1, 9, NOW).records)
         editor.commit()
     assert (
-        describe_rebuilt_state(at(store, "at revision 5"), truncate_to_revision(path, 5))[-1]
+        describe_rebuilt_state(select(store, "at revision 5"), truncate_to_revision(path, 5))[-1]
         == "1 key changed after that"
     )
 
@@ -406,7 +406,7 @@ def test_names_without_a_path_are_not_shown(store: DirectoryStore, tmp_path: Pat
 @pytest.mark.parametrize(
     ("revision", "unwatched", "second"), [(130, [], 17), (130, [(-5.0, 50.0)], -5), (190, [(-5.0, 50.0)], 53)]
 )
-def test_everything_since_a_revision_is_lost(
+def test_a_rebuilt_state_has_the_time_of_its_revision(
     tmp_path: Path, revision: int, unwatched: list[tuple[float, float]], second: float
 ) -> None:
     """Its own time counts, not the end of the stored changes, which may be an hour later."""
@@ -423,4 +423,4 @@ def test_everything_since_a_revision_is_lost(
 def test_a_revision_without_a_time_is_newer_than_the_last_state_before_it(store: DirectoryStore) -> None:
     early, late = snapshot(store, NOW - 60 * MINUTE, 50), snapshot(store, NOW, 400)
     for text in ("at revision 130", f"{late}@130"):
-        assert at(store, text).as_of == at(store, early).as_of
+        assert select(store, text).as_of == select(store, early).as_of

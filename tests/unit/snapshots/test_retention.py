@@ -23,17 +23,17 @@ from tasks.snapshots.catalog.retention import (
 from tasks.snapshots.format.manifest import SnapshotKind
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
-calm = hypothesis_settings(deadline=None)  # the machine may be busy
+no_deadline = hypothesis_settings(deadline=None)  # the machine may be busy
 RULES = ("last", "hourly", "daily", "weekly", "monthly", "min_verified")
 
 
-def keeping(**changes: Any) -> RetentionSettings:
+def minimal_settings(**changes: Any) -> RetentionSettings:
     """Settings that keep as little as can be."""
     least = {"last": 1, "hourly": 0, "daily": 0, "weekly": 0, "monthly": 0, "min_verified": 1}
     return RetentionSettings(**{**least, **changes})
 
 
-def at(text: str, **changes: object) -> RetentionCandidate:
+def candidate_at(text: str, **changes: object) -> RetentionCandidate:
     taken = datetime.fromisoformat(text).replace(tzinfo=UTC)
     return replace(RetentionCandidate(f"{taken:%Y%m%dT%H%M%SZ}-00000000", taken, "scheduled"), **changes)  # type: ignore[arg-type]
 
@@ -68,7 +68,7 @@ def stores(draw: st.DrawFn) -> list[RetentionCandidate]:
     ]
 
 
-settings_ = st.builds(
+retention_settings = st.builds(
     RetentionSettings,
     last=st.integers(1, 6),
     hourly=st.none() | st.integers(0, 6),
@@ -80,27 +80,27 @@ settings_ = st.builds(
 )
 
 
-def left(store: list[RetentionCandidate], decisions: RetentionDecisions) -> list[RetentionCandidate]:
+def remaining(store: list[RetentionCandidate], decisions: RetentionDecisions) -> list[RetentionCandidate]:
     return [candidate for candidate in store if candidate.id not in decisions.ids_to_remove]
 
 
-def from_ahead(candidate: RetentionCandidate) -> bool:
+def is_in_the_future(candidate: RetentionCandidate) -> bool:
     return is_future_dated(candidate.taken_at, NOW)
 
 
 def newest_first(store: list[RetentionCandidate]) -> list[RetentionCandidate]:
-    return sorted(store, key=lambda c: (c.taken_at, c.id), reverse=True)
+    return sorted(store, key=lambda candidate: (candidate.taken_at, candidate.id), reverse=True)
 
 
-@calm
-@given(stores(), settings_, st.booleans())
+@no_deadline
+@given(stores(), retention_settings, st.booleans())
 def test_the_newest_the_verified_and_the_pinned_are_never_removed(
     store: list[RetentionCandidate], settings: RetentionSettings, all_named: bool
 ) -> None:
     named = [candidate.id for candidate in store] if all_named else []
     decisions = decide_retention(store, settings, NOW, named)
     gone = {decision.id for decision in decisions.with_verdict("remove", "later")}
-    sound = sorted((c for c in newest_first(store) if not c.unsound), key=from_ahead)
+    sound = sorted((candidate for candidate in newest_first(store) if not candidate.unsound), key=is_in_the_future)
     regular = [candidate for candidate in sound if candidate.kind in ("scheduled", "manual")]
     verified = [candidate for candidate in regular if candidate.verified]
     assert not gone & {candidate.id for candidate in sound[:1]}
@@ -111,9 +111,9 @@ def test_the_newest_the_verified_and_the_pinned_are_never_removed(
         assert not gone & {candidate.id for candidate in store if candidate.unsound}
 
 
-@calm
-@given(stores(), settings_)
-def test_each_snapshot_is_judged_once_and_for_a_reason(
+@no_deadline
+@given(stores(), retention_settings)
+def test_each_snapshot_gets_one_decision_with_a_reason(
     store: list[RetentionCandidate], settings: RetentionSettings
 ) -> None:
     decisions = decide_retention(store, settings, NOW)
@@ -122,55 +122,59 @@ def test_each_snapshot_is_judged_once_and_for_a_reason(
     assert all((decision.until is not None) == (decision.verdict == "later") for decision in decisions.all)
 
 
-@calm
-@given(stores(), settings_)
+@no_deadline
+@given(stores(), retention_settings)
 def test_pruning_twice_removes_nothing_more(store: list[RetentionCandidate], settings: RetentionSettings) -> None:
     first = decide_retention(store, settings, NOW)
-    again = decide_retention(left(store, first), settings, NOW)
+    again = decide_retention(remaining(store, first), settings, NOW)
     assert again.ids_to_remove == ()
     assert again.ids_to_keep == first.ids_to_keep
 
 
-@calm
-@given(stores(), settings_, st.data())
-def test_removals_cut_off_anywhere_come_to_the_same_end(
+@no_deadline
+@given(stores(), retention_settings, st.data())
+def test_an_interrupted_prune_ends_with_the_same_snapshots_when_repeated(
     store: list[RetentionCandidate], settings: RetentionSettings, data: st.DataObject
 ) -> None:
     first = decide_retention(store, settings, NOW)
-    done = data.draw(st.sets(st.sampled_from(first.ids_to_remove))) if first.ids_to_remove else set()
-    rest = [candidate for candidate in store if candidate.id not in done]
-    assert set(decide_retention(rest, settings, NOW).ids_to_remove) == set(first.ids_to_remove) - done
+    removed_ids = data.draw(st.sets(st.sampled_from(first.ids_to_remove))) if first.ids_to_remove else set()
+    rest = [candidate for candidate in store if candidate.id not in removed_ids]
+    assert set(decide_retention(rest, settings, NOW).ids_to_remove) == set(first.ids_to_remove) - removed_ids
 
 
-@calm
-@given(stores(), settings_, st.sampled_from(RULES), st.integers(1, 3))
+@no_deadline
+@given(stores(), retention_settings, st.sampled_from(RULES), st.integers(1, 3))
 def test_a_more_generous_rule_keeps_all_that_was_kept(
-    store: list[RetentionCandidate], settings: RetentionSettings, rule: str, more: int
+    store: list[RetentionCandidate], settings: RetentionSettings, rule: str, extra: int
 ) -> None:
     number = getattr(settings, rule)
     assume(number is not None)
-    generous = settings.replace(**{rule: number + more})
+    generous = settings.replace(**{rule: number + extra})
     assert set(decide_retention(store, generous, NOW).ids_to_remove) <= set(
         decide_retention(store, settings, NOW).ids_to_remove
     )
 
 
-@calm
-@given(stores(), settings_, st.timedeltas(timedelta(0), timedelta(days=500)))
-def test_what_goes_today_would_go_later_too(
+@no_deadline
+@given(stores(), retention_settings, st.timedeltas(timedelta(0), timedelta(days=500)))
+def test_a_snapshot_that_is_removed_today_would_be_removed_later_too(
     store: list[RetentionCandidate], settings: RetentionSettings, wait: timedelta
 ) -> None:
     today, later = decide_retention(store, settings, NOW), decide_retention(store, settings, NOW + wait)
     assert set(today.ids_to_remove) <= set(later.ids_to_remove)
 
 
-@calm
-@given(stores(), settings_, st.timedeltas(timedelta(0), timedelta(days=5000)))
+@no_deadline
+@given(stores(), retention_settings, st.timedeltas(timedelta(0), timedelta(days=5000)))
 def test_time_alone_removes_no_backup_when_there_is_no_max_age(
     store: list[RetentionCandidate], settings: RetentionSettings, wait: timedelta
 ) -> None:
     same = {"locked_until": None, "lineage": "", "revision": 0}
-    free = [replace(c, **same) for c in store if c.kind != "safety" and not from_ahead(c)]  # type: ignore[arg-type]
+    free = [
+        replace(candidate, **same)
+        for candidate in store
+        if candidate.kind != "safety" and not is_in_the_future(candidate)
+    ]  # type: ignore[arg-type]
     settings = settings.replace(max_age=None)
     assert (
         decide_retention(free, settings, NOW + wait).ids_to_remove
@@ -178,46 +182,56 @@ def test_time_alone_removes_no_backup_when_there_is_no_max_age(
     )
 
 
-@calm
-@given(stores(), settings_, st.booleans(), st.booleans())
-@example([at("2026-11-24 01:00"), at("2026-11-24 02:00")], keeping(daily=1), True, False)
-@example([at("2026-11-23 14:35"), at("2026-11-23 14:50"), at("2026-11-24 14:30")], keeping(hourly=1), True, False)
-def test_a_new_snapshot_saves_none_that_was_to_go(
+@no_deadline
+@given(stores(), retention_settings, st.booleans(), st.booleans())
+@example([candidate_at("2026-11-24 01:00"), candidate_at("2026-11-24 02:00")], minimal_settings(daily=1), True, False)
+@example(
+    [candidate_at("2026-11-23 14:35"), candidate_at("2026-11-23 14:50"), candidate_at("2026-11-24 14:30")],
+    minimal_settings(hourly=1),
+    True,
+    False,
+)
+def test_a_new_snapshot_does_not_save_one_that_was_due_for_removal(
     store: list[RetentionCandidate], settings: RetentionSettings, verified: bool, pinned: bool
 ) -> None:
-    store = [candidate for candidate in store if not from_ahead(candidate)]
+    store = [candidate for candidate in store if not is_in_the_future(candidate)]
     later = NOW + timedelta(minutes=10)
     new = RetentionCandidate(f"{later:%Y%m%dT%H%M%SZ}-ffffffff", later, "scheduled", verified=verified, pinned=pinned)
     gone = decide_retention(store, settings, NOW).with_verdict("remove")
-    newest = max((one.taken_at for one in store if one.is_regular_backup), default=NOW)
+    newest = max((candidate.taken_at for candidate in store if candidate.is_regular_backup), default=NOW)
     # Others may become the newest of the day before.
-    settled = {one.id for one in gone if newest - one.candidate.taken_at >= RETENTION_GRACE_PERIOD}
+    settled = {decision.id for decision in gone if newest - decision.candidate.taken_at >= RETENTION_GRACE_PERIOD}
     assert settled <= set(decide_retention([*store, new], settings, NOW).ids_to_remove)
 
 
-@calm
-@given(stores(), settings_)
-def test_what_is_not_sound_pushes_nothing_out(store: list[RetentionCandidate], settings: RetentionSettings) -> None:
+@no_deadline
+@given(stores(), retention_settings)
+def test_invalid_snapshots_displace_no_valid_one(store: list[RetentionCandidate], settings: RetentionSettings) -> None:
     """A forger who floods the store with newer "snapshots" removes no real one."""
     forged = [
-        replace(c, id=f"{c.id[:-8]}f{c.id[-7:]}", taken_at=c.taken_at + timedelta(days=1), unsound="forged")
-        for c in store
+        replace(
+            candidate,
+            id=f"{candidate.id[:-8]}f{candidate.id[-7:]}",
+            taken_at=candidate.taken_at + timedelta(days=1),
+            unsound="forged",
+        )
+        for candidate in store
     ]
     assert set(decide_retention([*store, *forged], settings, NOW).ids_to_remove) == set(
         decide_retention(store, settings, NOW).ids_to_remove
     )
 
 
-def kept(store: list[RetentionCandidate], settings: RetentionSettings, **more: object) -> list[str]:
-    decisions = decide_retention(store, settings, NOW, **more)  # type: ignore[arg-type]
-    return [f"{d.candidate.taken_at:%m-%d %H:%M}" for d in decisions.with_verdict("keep")]
+def kept_times(store: list[RetentionCandidate], settings: RetentionSettings, **extra: object) -> list[str]:
+    decisions = decide_retention(store, settings, NOW, **extra)  # type: ignore[arg-type]
+    return [f"{decision.candidate.taken_at:%m-%d %H:%M}" for decision in decisions.with_verdict("keep")]
 
 
-HOURLY_FOR_A_DAY = [at(f"2026-11-23 {hour:02}:00") for hour in range(24)]
+HOURLY_FOR_A_DAY = [candidate_at(f"2026-11-23 {hour:02}:00") for hour in range(24)]
 
 
-def test_the_last() -> None:
-    assert kept(HOURLY_FOR_A_DAY, keeping(last=3)) == ["11-23 23:00", "11-23 22:00", "11-23 21:00"]
+def test_the_rule_last_keeps_the_newest_snapshots() -> None:
+    assert kept_times(HOURLY_FOR_A_DAY, minimal_settings(last=3)) == ["11-23 23:00", "11-23 22:00", "11-23 21:00"]
 
 
 @pytest.mark.parametrize("minutes", [10, 30, 60, 360])
@@ -226,8 +240,8 @@ def test_frequent_backups_do_not_shorten_the_recent_history(minutes: int) -> Non
     store = list[RetentionCandidate]()
     for number in range(5 * 24 * 60 // minutes):
         now = NOW + timedelta(minutes=number * minutes)
-        store.append(at(f"{now:%Y-%m-%d %H:%M}"))
-        store = left(store, decide_retention(store, RetentionSettings(), now))
+        store.append(candidate_at(f"{now:%Y-%m-%d %H:%M}"))
+        store = remaining(store, decide_retention(store, RetentionSettings(), now))
     times = sorted(candidate.taken_at for candidate in store if now - candidate.taken_at < timedelta(days=3))
     assert max(later - earlier for earlier, later in pairwise(times)) <= timedelta(minutes=max(minutes, 60))
     assert len(times) <= 12 + 72
@@ -235,30 +249,42 @@ def test_frequent_backups_do_not_shorten_the_recent_history(minutes: int) -> Non
         assert len(times) == 12, "with the usual schedule, these are the last ones anyway"
 
 
-def test_what_a_planned_restore_names_stays_another_day() -> None:
+def test_a_snapshot_that_a_restore_plan_may_name_is_kept_another_day() -> None:
     """Else `before TIME` means an older snapshot once the next backup was taken."""
-    store = [at(f"2026-11-{day} {hour:02}:00") for day in range(14, 24) for hour in (0, 6, 12, 18)]
-    store += [at("2026-11-24 06:00"), at("2026-11-24 12:00")]
-    times = kept(store, RetentionSettings())
+    store = [candidate_at(f"2026-11-{day} {hour:02}:00") for day in range(14, 24) for hour in (0, 6, 12, 18)]
+    store += [candidate_at("2026-11-24 06:00"), candidate_at("2026-11-24 12:00")]
+    times = kept_times(store, RetentionSettings())
     assert "11-20 18:00" in times
     assert "11-20 12:00" not in times
 
 
 def test_the_oldest_of_a_day_stays_and_today_does_not_replace_it() -> None:
-    assert kept(HOURLY_FOR_A_DAY, keeping(daily=2)) == ["11-23 23:00", "11-23 00:00"]
-    assert kept([*HOURLY_FOR_A_DAY, at("2026-11-24 05:00")], keeping(daily=2)) == ["11-24 05:00", "11-23 00:00"]
+    assert kept_times(HOURLY_FOR_A_DAY, minimal_settings(daily=2)) == ["11-23 23:00", "11-23 00:00"]
+    assert kept_times([*HOURLY_FOR_A_DAY, candidate_at("2026-11-24 05:00")], minimal_settings(daily=2)) == [
+        "11-24 05:00",
+        "11-23 00:00",
+    ]
 
 
 def test_a_verified_one_stays_instead_of_the_oldest() -> None:
-    day = [at("2026-11-23 02:00"), at("2026-11-23 06:00", verified=True), at("2026-11-23 12:00", verified=True)]
-    store = [*day, at("2026-11-24 01:00", verified=True)]
-    assert kept(store, keeping(daily=2)) == ["11-24 01:00", "11-23 06:00"]
+    day = [
+        candidate_at("2026-11-23 02:00"),
+        candidate_at("2026-11-23 06:00", verified=True),
+        candidate_at("2026-11-23 12:00", verified=True),
+    ]
+    store = [*day, candidate_at("2026-11-24 01:00", verified=True)]
+    assert kept_times(store, minimal_settings(daily=2)) == ["11-24 01:00", "11-23 06:00"]
 
 
 def test_weeks_begin_on_monday_and_belong_to_their_iso_year() -> None:
-    store = [at("2026-12-28 00:00"), at("2027-01-03 23:59"), at("2027-01-04 00:00"), at("2027-01-05 00:00")]
-    decisions = decide_retention(store, keeping(weekly=9), datetime(2027, 1, 5, tzinfo=UTC))
-    assert {d.id[:8]: d.reasons for d in decisions.with_verdict("keep")} == {
+    store = [
+        candidate_at("2026-12-28 00:00"),
+        candidate_at("2027-01-03 23:59"),
+        candidate_at("2027-01-04 00:00"),
+        candidate_at("2027-01-05 00:00"),
+    ]
+    decisions = decide_retention(store, minimal_settings(weekly=9), datetime(2027, 1, 5, tzinfo=UTC))
+    assert {decision.id[:8]: decision.reasons for decision in decisions.with_verdict("keep")} == {
         "20270105": ("the newest", "one of the last 1"),
         "20270104": ("week 2027-W01",),
         "20261228": ("week 2026-W53",),
@@ -266,24 +292,37 @@ def test_weeks_begin_on_monday_and_belong_to_their_iso_year() -> None:
 
 
 def test_days_without_a_snapshot_are_not_counted() -> None:
-    store = [at("2026-11-24 00:00"), at("2026-10-01 00:00"), at("2026-03-01 00:00"), at("2025-01-01 00:00")]
-    assert kept(store, keeping(daily=2)) == ["11-24 00:00", "10-01 00:00", "03-01 00:00"]
+    store = [
+        candidate_at("2026-11-24 00:00"),
+        candidate_at("2026-10-01 00:00"),
+        candidate_at("2026-03-01 00:00"),
+        candidate_at("2025-01-01 00:00"),
+    ]
+    assert kept_times(store, minimal_settings(daily=2)) == ["11-24 00:00", "10-01 00:00", "03-01 00:00"]
 
 
 def test_max_age_is_stronger_than_the_rules_but_not_than_the_newest_and_the_verified() -> None:
-    store = [at("2026-01-03 00:00"), at("2026-01-02 00:00", verified=True), at("2026-01-01 00:00")]
-    decisions = decide_retention(store, keeping(last=9, max_age="30d"), NOW)
-    assert [d.reasons for d in decisions.with_verdict("keep")] == [
+    store = [
+        candidate_at("2026-01-03 00:00"),
+        candidate_at("2026-01-02 00:00", verified=True),
+        candidate_at("2026-01-01 00:00"),
+    ]
+    decisions = decide_retention(store, minimal_settings(last=9, max_age="30d"), NOW)
+    assert [decision.reasons for decision in decisions.with_verdict("keep")] == [
         ("the newest", "one of the last 9"),
         ("the newest verified", "one of the last 9"),
     ]
-    assert [d.reasons for d in decisions.with_verdict("remove")] == [("older than max_age (30 d)",)]
+    assert [decision.reasons for decision in decisions.with_verdict("remove")] == [("older than max_age (30 d)",)]
 
 
 def test_a_snapshot_that_failed_a_verification_is_neither_counted_nor_removed() -> None:
-    store = [at("2026-11-24 00:00", unsound="it failed verification"), at("2026-11-23 00:00"), at("2026-11-22 00:00")]
-    decisions = decide_retention(store, keeping(), NOW)
-    assert [(d.verdict, d.reasons) for d in decisions.all] == [
+    store = [
+        candidate_at("2026-11-24 00:00", unsound="it failed verification"),
+        candidate_at("2026-11-23 00:00"),
+        candidate_at("2026-11-22 00:00"),
+    ]
+    decisions = decide_retention(store, minimal_settings(), NOW)
+    assert [(decision.verdict, decision.reasons) for decision in decisions.all] == [
         ("keep", ("it failed verification: only `--remove` removes it",)),
         ("keep", ("the newest", "one of the last 1")),
         ("remove", ("no rule keeps it",)),
@@ -291,11 +330,14 @@ def test_a_snapshot_that_failed_a_verification_is_neither_counted_nor_removed() 
 
 
 @pytest.mark.parametrize(("kind", "days", "verdict"), [("safety", 29, "keep"), ("safety", 31, "remove")])
-def test_a_safety_snapshot_stays_a_month_and_counts_for_nothing(kind: str, days: int, verdict: str) -> None:
-    safety = replace(at("2026-11-24 00:00"), id="s", taken_at=NOW - timedelta(days=days), kind=kind)  # type: ignore[arg-type]
-    store = [at("2026-11-24 01:00"), safety]
-    found = {d.id: d.verdict for d in decide_retention(store, keeping(last=5, daily=5, monthly=5), NOW).all}
-    assert found["s"] == verdict
+def test_a_safety_snapshot_is_kept_for_a_month_regardless_of_other_rules(kind: str, days: int, verdict: str) -> None:
+    safety = replace(candidate_at("2026-11-24 00:00"), id="s", taken_at=NOW - timedelta(days=days), kind=kind)  # type: ignore[arg-type]
+    store = [candidate_at("2026-11-24 01:00"), safety]
+    verdicts = {
+        decision.id: decision.verdict
+        for decision in decide_retention(store, minimal_settings(last=5, daily=5, monthly=5), NOW).all
+    }
+    assert verdicts["s"] == verdict
 
 
 @pytest.mark.parametrize("lineage", ["a", "b"], ids=["same-cluster-id", "other-cluster-id"])
@@ -303,62 +345,86 @@ def test_a_safety_snapshot_stays_a_month_and_counts_for_nothing(kind: str, days:
 def test_backups_of_an_empty_cluster_do_not_push_out_the_last_one_with_data(lineage: str, days: int) -> None:
     """All data was lost on Friday evening; the cluster was started empty, and its keys are restored days later."""
     lost = NOW - timedelta(days=days)
-    old = [at(f"{lost - timedelta(hours=n):%Y-%m-%d %H:%M}", lineage="a", revision=900 - n) for n in (2, 8, 14)]
-    new = [at(f"{lost + timedelta(hours=n):%Y-%m-%d %H:%M}", lineage=lineage, revision=n) for n in range(1, 20)]
-    decisions = decide_retention([*old, *new], keeping(last=12, daily=14), NOW)
+    old = [
+        candidate_at(f"{lost - timedelta(hours=n):%Y-%m-%d %H:%M}", lineage="a", revision=900 - n) for n in (2, 8, 14)
+    ]
+    new = [
+        candidate_at(f"{lost + timedelta(hours=n):%Y-%m-%d %H:%M}", lineage=lineage, revision=n) for n in range(1, 20)
+    ]
+    decisions = decide_retention([*old, *new], minimal_settings(last=12, daily=14), NOW)
     assert old[0].id in decisions.ids_to_keep
-    again = decide_retention(left([*old, *new], decisions), keeping(last=12, daily=14), NOW + timedelta(days=20))
+    again = decide_retention(
+        remaining([*old, *new], decisions), minimal_settings(last=12, daily=14), NOW + timedelta(days=20)
+    )
     assert old[0].id in again.ids_to_keep
-    restored = [at("2026-11-24 13:00", lineage="c", revision=1), at("2026-11-24 14:00", lineage="d", revision=1)]
-    for wait, kept in ((0, True), (29, True), (31, False)):
-        later = decide_retention([*old, *new, *restored], keeping(last=2), NOW + timedelta(days=wait))
-        assert (old[0].id in later.ids_to_keep) == kept, "it stays for a month after the first attempt to recover"
+    restored = [
+        candidate_at("2026-11-24 13:00", lineage="c", revision=1),
+        candidate_at("2026-11-24 14:00", lineage="d", revision=1),
+    ]
+    for wait, is_kept in ((0, True), (29, True), (31, False)):
+        later = decide_retention([*old, *new, *restored], minimal_settings(last=2), NOW + timedelta(days=wait))
+        assert (old[0].id in later.ids_to_keep) == is_kept, "it stays for a month after the first attempt to recover"
 
 
-def test_an_imported_one_goes_only_by_age_or_name() -> None:
-    old = at("2020-01-01 00:00", kind="imported", verified=True)
-    store = [at("2026-11-24 01:00"), old]
-    assert decide_retention(store, keeping(), NOW).ids_to_remove == ()
-    assert decide_retention(store, keeping(max_age="365d"), NOW).ids_to_remove == (old.id,)
-    assert decide_retention(store, keeping(), NOW, [old.id]).ids_to_remove == (old.id,)
+def test_an_imported_snapshot_is_removed_only_by_max_age_or_id() -> None:
+    old = candidate_at("2020-01-01 00:00", kind="imported", verified=True)
+    store = [candidate_at("2026-11-24 01:00"), old]
+    assert decide_retention(store, minimal_settings(), NOW).ids_to_remove == ()
+    assert decide_retention(store, minimal_settings(max_age="365d"), NOW).ids_to_remove == (old.id,)
+    assert decide_retention(store, minimal_settings(), NOW, [old.id]).ids_to_remove == (old.id,)
 
 
-def test_a_locked_one_goes_later() -> None:
+def test_the_removal_of_a_locked_snapshot_is_postponed() -> None:
     until = NOW + timedelta(days=3)
-    store = [at("2026-11-24 01:00"), at("2026-11-20 01:00", locked_until=until)]
-    decisions = decide_retention(store, keeping(), NOW)
+    store = [candidate_at("2026-11-24 01:00"), candidate_at("2026-11-20 01:00", locked_until=until)]
+    decisions = decide_retention(store, minimal_settings(), NOW)
     assert decisions.ids_to_remove == ()
-    assert [(d.until, d.reasons) for d in decisions.with_verdict("later")] == [(until, ("no rule keeps it",))]
-    assert decide_retention(store, keeping(), until).ids_to_remove == (store[1].id,)
+    assert [(decision.until, decision.reasons) for decision in decisions.with_verdict("later")] == [
+        (until, ("no rule keeps it",))
+    ]
+    assert decide_retention(store, minimal_settings(), until).ids_to_remove == (store[1].id,)
 
 
 def test_the_newest_regular_one_stays_also_when_a_safety_snapshot_is_newer() -> None:
-    store = [at("2026-11-24 02:00", kind="safety"), at("2026-11-24 01:00"), at("2026-11-23 01:00")]
-    decisions = decide_retention(store, keeping(max_age="15m"), NOW, [candidate.id for candidate in store])
-    assert [d.verdict for d in decisions.all] == ["keep", "keep", "remove"]
+    store = [
+        candidate_at("2026-11-24 02:00", kind="safety"),
+        candidate_at("2026-11-24 01:00"),
+        candidate_at("2026-11-23 01:00"),
+    ]
+    decisions = decide_retention(store, minimal_settings(max_age="15m"), NOW, [candidate.id for candidate in store])
+    assert [decision.verdict for decision in decisions.all] == ["keep", "keep", "remove"]
 
 
-def test_max_age_to_the_second() -> None:
-    store = [at("2026-11-24 01:00"), replace(at("2026-11-23 01:00"), taken_at=NOW - timedelta(days=1))]
-    settings = keeping(last=9, max_age="1d")
+def test_max_age_is_exact_to_the_second() -> None:
+    store = [
+        candidate_at("2026-11-24 01:00"),
+        replace(candidate_at("2026-11-23 01:00"), taken_at=NOW - timedelta(days=1)),
+    ]
+    settings = minimal_settings(last=9, max_age="1d")
     assert decide_retention(store, settings, NOW).ids_to_remove == ()
     assert decide_retention(store, settings, NOW + timedelta(seconds=1)).ids_to_remove == (store[1].id,)
 
 
-def test_while_one_is_from_the_future_nothing_goes_but_by_name() -> None:
+def test_a_future_dated_snapshot_stops_all_automatic_removals() -> None:
     """A clock was five hours ahead: what is made since it is right would look older, and go at once."""
-    first = at("2026-11-24 14:00", revision=7)
-    ahead, newest = at("2026-11-24 19:00", revision=8), at("2026-11-24 14:20", revision=9)
+    first = candidate_at("2026-11-24 14:00", revision=7)
+    ahead, newest = candidate_at("2026-11-24 19:00", revision=8), candidate_at("2026-11-24 14:20", revision=9)
     store = [first, ahead, newest]
-    assert decide_retention(store, keeping(max_age="1m"), NOW).ids_to_remove == ()
-    decisions = decide_retention(store, keeping(), NOW, [candidate.id for candidate in store])
+    assert decide_retention(store, minimal_settings(max_age="1m"), NOW).ids_to_remove == ()
+    decisions = decide_retention(store, minimal_settings(), NOW, [candidate.id for candidate in store])
     assert set(decisions.ids_to_remove) == {first.id, ahead.id}
-    (reasons,) = (d.reasons for d in decide_retention(store, keeping(), NOW).all if d.id == first.id)
+    (reasons,) = (
+        decision.reasons for decision in decide_retention(store, minimal_settings(), NOW).all if decision.id == first.id
+    )
     assert reasons[0].startswith(f"{ahead.id} is dated in the future")
 
 
-def test_where_it_is_our_clock_that_is_behind_the_highest_revision_stays() -> None:
-    store = [at("2026-11-24 10:00", revision=1), at("2026-11-25 10:00", revision=2), at("2026-11-26 10:00", revision=3)]
-    assert decide_retention(store, keeping(), NOW, [candidate.id for candidate in store]).ids_to_remove == (
+def test_the_highest_revision_is_kept_if_the_local_clock_is_behind() -> None:
+    store = [
+        candidate_at("2026-11-24 10:00", revision=1),
+        candidate_at("2026-11-25 10:00", revision=2),
+        candidate_at("2026-11-26 10:00", revision=3),
+    ]
+    assert decide_retention(store, minimal_settings(), NOW, [candidate.id for candidate in store]).ids_to_remove == (
         store[1].id,
     )

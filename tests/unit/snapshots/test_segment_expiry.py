@@ -23,20 +23,25 @@ from tests.support.snapshots.store_builder import manifest_of
 
 HOUR, DAY = 3600, 86400
 KEEP = timedelta(days=7)
-FOLLOWED = ContinuousBackupSettings(interval=timedelta(seconds=10), keep=KEEP)
+CONTINUOUS = ContinuousBackupSettings(interval=timedelta(seconds=10), keep=KEEP)
 
 
-def follow(catalog: Catalog, begin: int, end: int, pace: int = 1) -> Catalog:
+def with_hourly_segments(catalog: Catalog, begin: int, end: int, pace: int = 1) -> Catalog:
     """With a segment for each hour between two Unix times, of this many changes."""
-    ends = [(at, at // HOUR * pace + 1) for at in range(begin, end, HOUR)]
-    made = [ChangeSegment("local", f"{at}", "cdf818194e3a8c32", last, last + pace, at, at + HOUR) for at, last in ends]
-    return replace(catalog, segments=(*catalog.segments, *made))
+    ends = [(timestamp, timestamp // HOUR * pace + 1) for timestamp in range(begin, end, HOUR)]
+    segments = [
+        ChangeSegment("local", f"{timestamp}", "cdf818194e3a8c32", last, last + pace, timestamp, timestamp + HOUR)
+        for timestamp, last in ends
+    ]
+    return replace(catalog, segments=(*catalog.segments, *segments))
 
 
-def back_up(catalog: Catalog, at: int, pace: int = 1, clock: int = 0) -> Catalog:
+def with_snapshot(catalog: Catalog, timestamp: int, pace: int = 1, clock: int = 0) -> Catalog:
     """With a snapshot, by a clock that is ahead by this many seconds."""
-    revision = at // HOUR * pace + 1
-    manifest = manifest_of(datetime.fromtimestamp(at + clock, UTC), b"", revision_min=revision, revision_max=revision)
+    revision = timestamp // HOUR * pace + 1
+    manifest = manifest_of(
+        datetime.fromtimestamp(timestamp + clock, UTC), b"", revision_min=revision, revision_max=revision
+    )
     entry = CatalogEntry("local", manifest, (), derive_verification_status(manifest, ()))
     return replace(catalog, entries=(entry, *catalog.entries))
 
@@ -45,12 +50,12 @@ def test_the_time_that_can_be_restored_does_not_shrink(tmp_path: Path) -> None:
     """Over 40 days, in which retention keeps the snapshots of the last three only."""
     store, catalog = DirectoryStore("local", tmp_path, "prod-a"), Catalog("local", "", "prod-a", None, ())
     settings, lengths = RetentionSettings(last=12, hourly=0, daily=0, weekly=0, monthly=0), list[float]()
-    for at in range(1000 * DAY, 1040 * DAY, 6 * HOUR):
-        catalog = follow(back_up(catalog, at), at, at + 6 * HOUR)
-        now = datetime.fromtimestamp(at + 6 * HOUR, UTC)
-        gone = find_segments_before_base(catalog, KEEP.total_seconds(), now.timestamp())
-        assert find_expired_segments(catalog, FOLLOWED, now) == gone
-        catalog = replace(catalog, segments=tuple(one for one in catalog.segments if one not in gone))
+    for timestamp in range(1000 * DAY, 1040 * DAY, 6 * HOUR):
+        catalog = with_hourly_segments(with_snapshot(catalog, timestamp), timestamp, timestamp + 6 * HOUR)
+        now = datetime.fromtimestamp(timestamp + 6 * HOUR, UTC)
+        expired = find_segments_before_base(catalog, KEEP.total_seconds(), now.timestamp())
+        assert find_expired_segments(catalog, CONTINUOUS, now) == expired
+        catalog = replace(catalog, segments=tuple(segment for segment in catalog.segments if segment not in expired))
         catalog = catalog.without_snapshots(review_retention(store, catalog, settings, now).decisions.ids_to_remove)
         ((begin, end),) = find_recovery_windows(catalog)
         lengths.append((end - begin) / DAY)
@@ -60,43 +65,45 @@ def test_the_time_that_can_be_restored_does_not_shrink(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("pace", "max_age"), [(0, None), (1, timedelta(days=1))], ids=["quiet", "short-lived"])
-def test_they_do_not_pile_up(tmp_path: Path, pace: int, max_age: timedelta | None) -> None:
+def test_old_segments_and_base_snapshots_do_not_pile_up(tmp_path: Path, pace: int, max_age: timedelta | None) -> None:
     """Where nothing changes for weeks, or where snapshots have to go earlier than changes would."""
     store, catalog = DirectoryStore("local", tmp_path, "prod-a"), Catalog("local", "", "prod-a", None, ())
     settings = RetentionSettings(last=12, hourly=0, daily=0, weekly=0, monthly=0, max_age=max_age)
-    for at in range(1000 * DAY, 1030 * DAY, 6 * HOUR):
-        catalog = follow(back_up(catalog, at, pace), at, at + 6 * HOUR, pace)
-        now = datetime.fromtimestamp(at + 6 * HOUR, UTC)
-        gone = find_segments_before_base(catalog, KEEP.total_seconds(), now.timestamp())
-        catalog = replace(catalog, segments=tuple(one for one in catalog.segments if one not in gone))
+    for timestamp in range(1000 * DAY, 1030 * DAY, 6 * HOUR):
+        catalog = with_hourly_segments(with_snapshot(catalog, timestamp, pace), timestamp, timestamp + 6 * HOUR, pace)
+        now = datetime.fromtimestamp(timestamp + 6 * HOUR, UTC)
+        expired = find_segments_before_base(catalog, KEEP.total_seconds(), now.timestamp())
+        catalog = replace(catalog, segments=tuple(segment for segment in catalog.segments if segment not in expired))
         catalog = catalog.without_snapshots(review_retention(store, catalog, settings, now).decisions.ids_to_remove)
-        assert find_recovery_windows(catalog)[-1][1] == at + 6 * HOUR
+        assert find_recovery_windows(catalog)[-1][1] == timestamp + 6 * HOUR
     assert len(catalog.segments) <= 8.5 * 24
     assert len(catalog.entries) <= 12 + 8
 
 
 def test_the_first_snapshot_is_kept_although_later_ones_have_earlier_times() -> None:
     begin = 1000 * DAY
-    catalog = follow(back_up(Catalog("local", "", "prod-a", None, ()), begin), begin, begin + DAY)
+    catalog = with_hourly_segments(with_snapshot(Catalog("local", "", "prod-a", None, ()), begin), begin, begin + DAY)
     first = catalog.entries[0].id
     for hours in (5, 6):
-        catalog = back_up(catalog, begin + hours * HOUR, clock=-DAY)
+        catalog = with_snapshot(catalog, begin + hours * HOUR, clock=-DAY)
     assert first in find_base_snapshot_ids(catalog)
 
 
 def test_neither_a_wrong_clock_nor_an_outage_makes_changes_old() -> None:
     catalog, begin, keep = Catalog("local", "", "prod-a", None, ()), 1000 * DAY, KEEP.total_seconds()
-    for at in range(begin, begin + 4 * DAY, 6 * HOUR):
-        catalog = follow(back_up(catalog, at), at, at + 6 * HOUR)
+    for timestamp in range(begin, begin + 4 * DAY, 6 * HOUR):
+        catalog = with_hourly_segments(with_snapshot(catalog, timestamp), timestamp, timestamp + 6 * HOUR)
     later = begin + 34 * DAY
     after = catalog.segments[-1].until
     last = ChangeSegment("local", "last", "cdf818194e3a8c32", after, after + 9, begin + 4 * DAY, later)
     assert not find_segments_before_base(replace(catalog, segments=(*catalog.segments, last)), keep, later)
 
 
-def test_changes_go_by_their_age_once_no_more_are_stored() -> None:
+def test_changes_expire_by_age_once_continuous_backup_is_off() -> None:
     begin = 1000 * DAY
-    catalog = follow(back_up(Catalog("local", "", "prod-a", None, ()), begin), begin, begin + 2 * DAY)
+    catalog = with_hourly_segments(
+        with_snapshot(Catalog("local", "", "prod-a", None, ()), begin), begin, begin + 2 * DAY
+    )
     now = datetime.fromtimestamp(begin + 8 * DAY, UTC)
-    assert find_expired_segments(catalog, FOLLOWED, now) == []
+    assert find_expired_segments(catalog, CONTINUOUS, now) == []
     assert len(find_expired_segments(catalog, ContinuousBackupSettings(), now)) == 23
