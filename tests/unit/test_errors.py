@@ -13,9 +13,9 @@ from deployments.cli.output import print_command_failure
 from tasks.errors import EtcdFlowsError, Refused
 
 ROOT = Path(__file__).parents[2]
-CLASSES = {name for name, found in vars(tasks.errors).items() if isinstance(found, type)} | {"ApiError"}
+CLASSES = {name for name, value in vars(tasks.errors).items() if isinstance(value, type)} | {"ApiError"}
 #: Answers of stores and readers that the caller always deals with; errors that carry others.
-DEALT_WITH = {
+HANDLED_BY_CALLERS = {
     "ChangesUnreadable",
     "StoreMissing",
     "StoreConflict",
@@ -24,7 +24,7 @@ DEALT_WITH = {
     "ClusterFileError",
 }
 #: Where an error means that the program itself is wrong: names and settings were checked before.
-OF_THE_PROGRAM = {
+FILES_WITH_INTERNAL_ERRORS = {
     "tasks/etcd/client.py",
     "tasks/hosts/env_file.py",
     "tasks/ssh/scripts.py",
@@ -36,27 +36,31 @@ OF_THE_PROGRAM = {
 }
 
 
-def without_next_step(path: Path) -> Iterator[str]:
+def errors_without_remedy(path: Path) -> Iterator[str]:
     for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in CLASSES - DEALT_WITH:
-            given = {keyword.arg for keyword in node.keywords}
-            if not given & {"remedy", None}:
+        if (
+            isinstance(node, ast.Call)
+            and isinstance(node.func, ast.Name)
+            and node.func.id in CLASSES - HANDLED_BY_CALLERS
+        ):
+            keywords = {keyword.arg for keyword in node.keywords}
+            if not keywords & {"remedy", None}:
                 yield f"{path.relative_to(ROOT)}:{node.lineno}"
 
 
-def test_they_tell_the_next_step() -> None:
+def test_every_error_for_an_operator_has_a_remedy() -> None:
     assert issubclass(tasks.errors.Refused, EtcdFlowsError)
     files = [path for top in ("flows", "tasks", "deployments") for path in (ROOT / top).rglob("*.py")]
-    found = [place for path in files for place in without_next_step(path)]
-    assert found, "it finds those that are known"
-    assert [place for place in found if place.partition(":")[0] not in OF_THE_PROGRAM] == []
+    locations = [location for path in files for location in errors_without_remedy(path)]
+    assert locations, "it finds those that are known"
+    assert [location for location in locations if location.partition(":")[0] not in FILES_WITH_INTERNAL_ERRORS] == []
 
 
-def test_a_server_that_goes_away_is_no_bug_of_ours(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_lost_prefect_server_is_not_reported_as_a_bug(capsys: pytest.CaptureFixture[str]) -> None:
     assert print_command_failure(RuntimeError("Failed to reach API at http://127.0.0.1:4200/api/"), as_json=False) == 1
-    said = capsys.readouterr().err
-    assert "the Prefect server became unavailable during this run" in said
-    assert "report it" not in said
+    stderr = capsys.readouterr().err
+    assert "the Prefect server became unavailable during this run" in stderr
+    assert "report it" not in stderr
 
 
 def test_names_from_elsewhere_do_not_control_the_terminal() -> None:

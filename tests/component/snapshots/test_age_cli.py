@@ -1,4 +1,4 @@
-"""What people have at three in the morning: stock age, zstd and tar. They open ours, and we open theirs."""
+"""Stock age, zstd and tar open our files, and we open theirs."""
 
 from __future__ import annotations
 
@@ -45,12 +45,14 @@ def keys(key_file: Path) -> DecryptionKeys:
     return DecryptionKeys(Secret(key_file.read_text()))
 
 
-def test_keys_are_read_alike(key_file: Path, keys: DecryptionKeys) -> None:
+def test_public_keys_match_those_of_age_keygen(key_file: Path, keys: DecryptionKeys) -> None:
     assert (run("age-keygen", "-y", key_file).decode().strip(),) == keys.public_keys
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_files_for_a_key_both_ways(size: int, key_file: Path, keys: DecryptionKeys) -> None:
+def test_encryption_is_compatible_with_stock_age_in_both_directions(
+    size: int, key_file: Path, keys: DecryptionKeys
+) -> None:
     recipient = keys.public_keys[0]
     assert run("age", "-d", "-i", key_file, stdin=encrypted(plain(size), EncryptionKeys((recipient,)))) == plain(size)
     assert decrypted(run("age", "-r", recipient, stdin=plain(size)), keys) == plain(size)

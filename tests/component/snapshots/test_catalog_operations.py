@@ -47,7 +47,7 @@ DAY = timedelta(days=1)
 TODAY = datetime.now(UTC).replace(microsecond=0)
 
 
-def captured(member: Member) -> tuple[bytes, HashKV]:
+def capture_snapshot(member: Member) -> tuple[bytes, HashKV]:
     """The member's database as a snapshot, and its hash at that time."""
     with member.client() as client:
         for number in range(30):
@@ -61,77 +61,81 @@ def opener_of(version: str) -> Callable[[Path, Path, Manifest], SnapshotInspecti
     folder = binaries(version)
     tools = LocalEtcdBinaries(version, folder)
 
-    def opener(db: Path, place: Path, manifest: Manifest) -> SnapshotInspection:
-        at = manifest.hashkv.revision if manifest.hashkv else 0
-        return inspect_snapshot_file(db, tools, place, at=at, skip_hash_check=manifest.via == "raw")
+    def opener(db: Path, directory: Path, manifest: Manifest) -> SnapshotInspection:
+        revision = manifest.hashkv.revision if manifest.hashkv else 0
+        return inspect_snapshot_file(db, tools, directory, at=revision, skip_hash_check=manifest.via == "raw")
 
     return opener
 
 
-def shelve_real(store: SnapshotStore, data: bytes, hashed: HashKV, taken: datetime = TODAY, **more: Any) -> Manifest:
+def store_real_snapshot(
+    store: SnapshotStore, data: bytes, hashed: HashKV, taken: datetime = TODAY, **fields: Any
+) -> Manifest:
     """What a backup would have left of those bytes."""
     codec = CODECS["zstd and age"]
     settings = {"compression": "zstd", "encryption": "age", "recipients": codec.recipients, "hashkv": hashed}
     revisions = {"revision_min": hashed.revision, "revision_max": hashed.revision}
-    return add_stored_snapshot(store, taken, data=data, encode=encoder(codec), **{**settings, **revisions, **more})
+    return add_stored_snapshot(store, taken, data=data, encode=encoder(codec), **{**settings, **revisions, **fields})
 
 
-def judged(entry: CatalogEntry, store: SnapshotStore, version: str, where: Path) -> str:
-    found = verify_snapshot_copy(entry, store, KEYS, opener=opener_of(version), where=where)
-    record_verification(entry, store, found, KEY, datetime.now(UTC))
-    return found.bad
+def verify_and_record(entry: CatalogEntry, store: SnapshotStore, version: str, where: Path) -> str:
+    verification = verify_snapshot_copy(entry, store, KEYS, opener=opener_of(version), where=where)
+    record_verification(entry, store, verification, KEY, datetime.now(UTC))
+    return verification.bad
 
 
-def test_a_real_snapshot_is_opened_and_what_it_says_is_compared(
+def test_a_real_snapshot_is_opened_and_compared_with_its_manifest(
     make_members: Callable[..., list[Member]], directory_store: DirectoryStore, tmp_path: Path
 ) -> None:
     version = next(iter(NEWEST_ETCD_VERSIONS.values()))
     (member,) = make_members(version)
     member.start()
-    data, hashed = captured(member)
+    data, hashed = capture_snapshot(member)
     member.stop()
-    good = shelve_real(directory_store, data, hashed)
+    valid = store_real_snapshot(directory_store, data, hashed)
     other_hash = replace(hashed, hash=hashed.hash ^ 1)
-    shelve_real(directory_store, data, other_hash, TODAY - DAY)
-    shelve_real(directory_store, data, hashed, TODAY - 2 * DAY, revision_min=1, revision_max=5)
+    store_real_snapshot(directory_store, data, other_hash, TODAY - DAY)
+    store_real_snapshot(directory_store, data, hashed, TODAY - 2 * DAY, revision_min=1, revision_max=5)
     broken = bytearray(data[:-32])
     for page in range(2, len(broken) // 4096):
         broken[page * 4096 : page * 4096 + 16] = bytes(16)  # their headers; the two meta pages stay
-    shelve_real(directory_store, bytes(broken), hashed, TODAY - 3 * DAY, via="raw")
+    store_real_snapshot(directory_store, bytes(broken), hashed, TODAY - 3 * DAY, via="raw")
     newest, hash_differs, revision_differs, page_broken = catalog_of(directory_store).entries
-    assert judged(newest, directory_store, version, tmp_path) == ""
-    assert f"hash {hashed.hash}, but the member reported {other_hash.hash}" in judged(
+    assert verify_and_record(newest, directory_store, version, tmp_path) == ""
+    assert f"hash {hashed.hash}, but the member reported {other_hash.hash}" in verify_and_record(
         hash_differs, directory_store, version, tmp_path
     )
-    assert "but the manifest has 1 to 5" in judged(revision_differs, directory_store, version, tmp_path)
-    assert "not a complete database" in judged(page_broken, directory_store, version, tmp_path)
+    assert "but the manifest has 1 to 5" in verify_and_record(revision_differs, directory_store, version, tmp_path)
+    assert "not a complete database" in verify_and_record(page_broken, directory_store, version, tmp_path)
     entries = catalog_of(directory_store).entries
     assert [entry.verified for entry in entries] == [True, False, False, False]
-    (seen,) = entries[0].sidecars
-    assert seen.mark
-    assert seen.mark.contents
-    assert (seen.mark.contents.revision, seen.mark.contents.keys) == (good.revision_max, 9)
+    (sidecar,) = entries[0].sidecars
+    assert sidecar.mark
+    assert sidecar.mark.contents
+    assert (sidecar.mark.contents.revision, sidecar.mark.contents.keys) == (valid.revision_max, 9)
     assert [path for path in tmp_path.iterdir() if path.name.startswith("etcd-flows-scratch")] == []
 
 
-def test_copy_fetch_and_prune_on_s3(s3_store: S3Store, directory_store: DirectoryStore, tmp_path: Path) -> None:
+def test_snapshots_can_be_copied_to_fetched_from_and_pruned_in_s3(
+    s3_store: S3Store, directory_store: DirectoryStore, tmp_path: Path
+) -> None:
     codec = CODECS["zstd and age"]
     settings: dict[str, Any] = {"compression": "zstd", "encryption": "age", "recipients": codec.recipients}
-    made = [
+    manifests = [
         add_stored_snapshot(
             directory_store, TODAY - age * DAY, pages=20_000, encode=encoder(codec), level="opened", **settings
         )
         for age in (3, 2, 1)
     ]
     for entry in catalog_of(directory_store).entries:
-        done = copy_snapshot(entry, directory_store, s3_store, catalog_of(s3_store), KEY, lambda: datetime.now(UTC))
-        assert done.proof == "checksum"
+        result = copy_snapshot(entry, directory_store, s3_store, catalog_of(s3_store), KEY, lambda: datetime.now(UTC))
+        assert result.proof == "checksum"
     catalog = catalog_of(s3_store)
     assert [(entry.manifest, entry.level, entry.unsound) for entry in catalog.entries] == [
-        (manifest, "opened", "") for manifest in reversed(made)
+        (manifest, "opened", "") for manifest in reversed(manifests)
     ]
     fetched = download_snapshot(catalog.entries[0], s3_store, KEYS, tmp_path / "back.db")
-    assert fetched.sha256 == made[-1].db_sha256
+    assert fetched.sha256 == manifests[-1].db_sha256
     plan = plan_prune(
         "prod-a",
         [
@@ -143,10 +147,10 @@ def test_copy_fetch_and_prune_on_s3(s3_store: S3Store, directory_store: Director
             )
         ],
     )
-    assert [step.name for step in plan.steps] == [made[0].id, made[1].id]
+    assert [step.name for step in plan.steps] == [manifests[0].id, manifests[1].id]
     assert all([apply_prune_step(s3_store, step) for step in plan.steps])
-    assert only(s3_store).manifest == made[-1]
-    assert not [entry for entry in s3_store.list("") if made[-1].id not in entry.key]
+    assert only(s3_store).manifest == manifests[-1]
+    assert not [entry for entry in s3_store.list("") if manifests[-1].id not in entry.key]
 
 
 def test_in_a_locked_bucket_a_prune_waits_and_then_only_hides(
@@ -156,25 +160,27 @@ def test_in_a_locked_bucket_a_prune_waits_and_then_only_hides(
     settings = RetentionSettings(last=1, hourly=0, daily=0, weekly=0, monthly=0, min_verified=1)
     seconds = 4
     store = make_s3_store(bucket, lock="governance", lock_for=timedelta(seconds=seconds))
-    made = [add_stored_snapshot(store, TODAY - age * DAY, level="opened") for age in (2, 1)]
+    manifests = [add_stored_snapshot(store, TODAY - age * DAY, level="opened") for age in (2, 1)]
     end = datetime.now(UTC) + timedelta(seconds=seconds + 1)
     locked = [review_retention(store, catalog_of(store), settings, datetime.now(UTC))]
     plan = plan_prune("prod-a", locked)
     assert plan.empty, "what is locked is not planned to go"
     (decision,) = locked[0].decisions.with_verdict("later")
-    assert decision.id == made[0].id
+    assert decision.id == manifests[0].id
     assert decision.until is not None
     assert decision.until <= end
     assert f"the first until {decision.until:%Y-%m-%d %H:%M} UTC" in " ".join(plan.notes)
     assert "1 locked, to be removed later" in PruneResult(plan, tuple(locked), applied=True).as_text()
     time.sleep(max(0.0, (end - datetime.now(UTC)).total_seconds()))
     plan = plan_prune("prod-a", [review_retention(store, catalog_of(store), settings, datetime.now(UTC))])
-    assert [step.name for step in plan.steps] == [made[0].id]
+    assert [step.name for step in plan.steps] == [manifests[0].id]
     assert all([apply_prune_step(store, step) for step in plan.steps])
-    assert only(store).id == made[1].id
-    assert store.head(made[0].object) is None
-    versions = raw.list_object_versions(Bucket=bucket, Prefix=f"prod-a/{made[0].object}")
-    assert [found["Size"] for found in versions["Versions"]] == [made[0].object_bytes], "hidden, not gone: see README"
+    assert only(store).id == manifests[1].id
+    assert store.head(manifests[0].object) is None
+    versions = raw.list_object_versions(Bucket=bucket, Prefix=f"prod-a/{manifests[0].object}")
+    assert [version["Size"] for version in versions["Versions"]] == [manifests[0].object_bytes], (
+        "hidden, not gone: see README"
+    )
     assert len(versions["DeleteMarkers"]) == 1
 
 
@@ -194,7 +200,10 @@ def test_prune_snapshots_as_a_flow_shows_and_then_removes_the_same(tmp_path: Pat
     from tasks.snapshots.format.signing import format_public_key
 
     store = DirectoryStore("local", tmp_path, "prod-a")
-    kept = [add_stored_snapshot(store, TODAY - 2 * DAY, level="opened"), add_stored_snapshot(store, TODAY - DAY)]
+    kept_manifests = [
+        add_stored_snapshot(store, TODAY - 2 * DAY, level="opened"),
+        add_stored_snapshot(store, TODAY - DAY),
+    ]
     gone = add_stored_snapshot(store, TODAY - 3 * DAY)
     unsigned = add_stored_snapshot(store, TODAY - 4 * DAY, key=None)
     file = tmp_path / "prod-a.yaml"
@@ -210,15 +219,20 @@ for words in (["--plan"], ["--remove", {unsigned.id!r}]):
         assert end.code == 0, end.code
     print("=====")
 """
-    done = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, timeout=240)
-    assert done.returncode == 0, done.stderr[-2000:]
-    shown, pruned = (assert_as_published("prune-snapshots", part) for part in done.stdout.split("=====\n")[:2])
-    assert not shown["applied"]
-    assert shown["stores"][0]["removed"] == []
-    verdicts = {found["id"]: found["verdict"] for found in shown["stores"][0]["snapshots"]}
-    assert verdicts == {kept[0].id: "keep", kept[1].id: "keep", gone.id: "remove", unsigned.id: "keep"}
+    result = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, timeout=240)
+    assert result.returncode == 0, result.stderr[-2000:]
+    planned, pruned = (assert_as_published("prune-snapshots", part) for part in result.stdout.split("=====\n")[:2])
+    assert not planned["applied"]
+    assert planned["stores"][0]["removed"] == []
+    verdicts = {snapshot["id"]: snapshot["verdict"] for snapshot in planned["stores"][0]["snapshots"]}
+    assert verdicts == {
+        kept_manifests[0].id: "keep",
+        kept_manifests[1].id: "keep",
+        gone.id: "remove",
+        unsigned.id: "keep",
+    }
     assert pruned["stores"][0]["removed"] == [unsigned.id, gone.id]
-    assert {entry.id for entry in catalog_of(store).entries} == {manifest.id for manifest in kept}
+    assert {entry.id for entry in catalog_of(store).entries} == {manifest.id for manifest in kept_manifests}
 
 
 @pytest.mark.parametrize("via", ["file", "raw"])
@@ -231,25 +245,25 @@ def test_a_file_from_elsewhere_is_opened_stored_and_marked(
     version = next(iter(NEWEST_ETCD_VERSIONS.values()))
     (member,) = make_members(version)
     member.start()
-    data, hashed = captured(member)
+    data, hashed = capture_snapshot(member)
     member.stop()
     file = tmp_path / "old.db"
     file.write_bytes(data if via == "file" else data[:-32])
-    into = UploadTarget({"local": directory_store}, LOCKS, KEY, lambda _progress: None)
-    order = BackupRequest(
+    target = UploadTarget({"local": directory_store}, LOCKS, KEY, lambda _progress: None)
+    request = BackupRequest(
         replace(member.cluster, name="prod-a"), None, "imported", "run-1", "ops@bastion", "from the old site"
     )
 
     def opener(plain: ImportableDatabase) -> SnapshotInspection:
-        with local_scratch_directory(tmp_path) as place:
+        with local_scratch_directory(tmp_path) as directory:
             folder = binaries(version)
             tools = LocalEtcdBinaries(version, folder)
-            return inspect_snapshot_file(plain.path, tools, place, skip_hash_check=plain.via == "raw")
+            return inspect_snapshot_file(plain.path, tools, directory, skip_hash_check=plain.via == "raw")
 
     plain = ImportableDatabase(file, "old.db", via, ("by etcdctl",))
-    done = import_database(order, into, plain, opener(plain))
+    result = import_database(request, target, plain, opener(plain))
     entry = only(directory_store)
-    assert entry.manifest == done.manifest
+    assert entry.manifest == result.manifest
     assert (entry.kind, entry.level, entry.unsound, entry.manifest.via) == ("imported", "opened", "", via)
     assert entry.manifest.revision_min == entry.manifest.revision_max == hashed.revision
     with pytest.raises(InputError):
@@ -257,11 +271,11 @@ def test_a_file_from_elsewhere_is_opened_stored_and_marked(
     fetched = download_snapshot(entry, directory_store, KEYS, tmp_path / "back.db")
     assert fetched.path.read_bytes() == file.read_bytes()
     assert fetched.has_trailer == (via == "file")
-    assert judged(entry, directory_store, version, tmp_path) == ""
+    assert verify_and_record(entry, directory_store, version, tmp_path) == ""
 
     file.write_bytes(data[: len(data) // 2])
     with pytest.raises(SnapshotError):
-        import_database(order, into, plain, opener(plain))
+        import_database(request, target, plain, opener(plain))
     assert only(directory_store).manifest == entry.manifest
 
 
@@ -274,25 +288,25 @@ snapshots: {stores: [{name: local, directory: .}]}
 """
 
 
-def test_import_on_the_command_line(
+def test_the_import_command_stores_a_valid_file_and_refuses_a_damaged_one(
     make_members: Callable[..., list[Member]], etcd_release_dir: Path, tmp_path: Path
 ) -> None:
     version = next(iter(NEWEST_ETCD_VERSIONS.values()))
     (member,) = make_members(version)
     member.start()
-    data, hashed = captured(member)
+    data, hashed = capture_snapshot(member)
     member.stop()
     file = tmp_path / "snapshot.db"
     file.write_bytes(data)
     cluster = tmp_path / "prod-a.yaml"
     cluster.write_text(IMPORTING % (version, etcd_release_dir))
-    done = invoke(["snapshots", "import", str(cluster), str(file), "--reason", "the old site", "--json"])
-    assert done.exit_code == 0, done.output
-    answer = assert_as_published("snapshots-import", done.stdout)
-    assert (answer["revision"], answer["stores"]) == (hashed.revision, ["local"])
-    shown = invoke(["snapshots", "show", str(cluster), answer["snapshot"]]).stdout
+    result = invoke(["snapshots", "import", str(cluster), str(file), "--reason", "the old site", "--json"])
+    assert result.exit_code == 0, result.output
+    document = assert_as_published("snapshots-import", result.stdout)
+    assert (document["revision"], document["stores"]) == (hashed.revision, ["local"])
+    details = invoke(["snapshots", "show", str(cluster), document["snapshot"]]).stdout
     for text in (file.name, "the old site", "opened: passed", "imported: saved by etcdctl"):
-        assert text in shown
+        assert text in details
     file.write_bytes(data[:9000] + b"!" + data[9001:])
     refused = invoke(["snapshots", "import", str(cluster), str(file)])
     assert refused.exit_code == 1

@@ -32,7 +32,9 @@ pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
 
 
-def raised_by_a_restore(db: Path, tools: LocalEtcdBinaries, place: Path, expected: DatabaseContents) -> None:
+def assert_counts_after_revision_bump(
+    db: Path, tools: LocalEtcdBinaries, directory: Path, expected: DatabaseContents
+) -> None:
     """A record without a key, and a compaction that may be unfinished, do not disturb the count."""
     argv: list[str | Path] = [
         tools.etcdutl,
@@ -40,28 +42,28 @@ def raised_by_a_restore(db: Path, tools: LocalEtcdBinaries, place: Path, expecte
         "restore",
         db,
         "--data-dir",
-        place / "raised",
+        directory / "raised",
         *TEMP_MEMBER_RESTORE_FLAGS,
     ]
     subprocess.run([*argv, "--bump-revision=1000", "--mark-compacted"], check=True, capture_output=True)
-    with run_temporary_member(place / "raised", tools) as client:
-        early = read_database_contents(save(client, place / "early.db"))
+    with run_temporary_member(directory / "raised", tools) as client:
+        early = read_database_contents(save(client, directory / "early.db"))
         assert (early.last_record, early.keys) == (expected.last_record + 1000, expected.keys)
         client.put(b"/more", b"x")
         raw(client).delete(b"/service/none")
-        late = read_database_contents(save(client, place / "late.db"))
+        late = read_database_contents(save(client, directory / "late.db"))
         assert (late.revision, late.keys) == (client.status().revision, client.count_keys())
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_etcd_agrees_before_and_after(version: str, make_members: Make, tmp_path: Path) -> None:
+def test_etcd_agrees_with_the_database_as_read_and_as_edited(version: str, make_members: Make, tmp_path: Path) -> None:
     """A revoked lease gives the very database that etcd makes of it: equal hashes."""
     (member,) = make_members(version)
     member.start()
-    chance = random.Random(17)
+    rng = random.Random(17)
     with member.client() as client:
         short, long = (raw(client).lease(ttl) for ttl in (600, 90_000))
-        write(client, chance, 200)
+        write(client, rng, 200)
         for number in range(150):
             client.put(f"/service/{'leader' * 30}/{number}".encode(), b"x")
         raw(client).compact(150, physical=True)
@@ -70,40 +72,40 @@ def test_etcd_agrees_before_and_after(version: str, make_members: Make, tmp_path
         raw(client).put("/long/1", "x", lease=long)
         client.put(b"/short/7", b"without its lease")
         raw(client).delete(b"/short/8")
-        write(client, chance, 100)
+        write(client, rng, 100)
         whole = save(client, tmp_path / "whole.db")
         revision, keys = client.status().revision, client.count_keys()
-        found = read_database_contents(whole)
-        assert (found.revision, found.keys, found.compact_revision) == (revision, keys, 150)
-        leases = [(lease.id, lease.ttl, len(lease.keys)) for lease in found.leases]
+        contents = read_database_contents(whole)
+        assert (contents.revision, contents.keys, contents.compact_revision) == (revision, keys, 150)
+        leases = [(lease.id, lease.ttl, len(lease.keys)) for lease in contents.leases]
         assert leases == [(f"{long.id:x}", 90_000, 1), (f"{short.id:x}", 600, 28)]
-        assert (found.alarms, found.auth_enabled, found.users, len(found.members)) == ((), False, (), 2)
-        assert found.storage_version == ("" if version.startswith("3.5") else version[:3])
+        assert (contents.alarms, contents.auth_enabled, contents.users, len(contents.members)) == ((), False, (), 2)
+        assert contents.storage_version == ("" if version.startswith("3.5") else version[:3])
 
-        changes = DatabaseEdits(revoke=found.leases[1:], revision=revision + 1, clear_alarms=True, disable_auth=True)
+        changes = DatabaseEdits(revoke=contents.leases[1:], revision=revision + 1, clear_alarms=True, disable_auth=True)
         prepared = Path(shutil.copy(whole, tmp_path / "prepared.db"))
         edit_database(prepared, changes)
-        sealed = append_checksum(prepared)
-        assert sealed.bytes == prepared.stat().st_size
+        digest = append_checksum(prepared)
+        assert digest.bytes == prepared.stat().st_size
         after = revision + 1
-        expected = replace(found, revision=after, last_record=after, keys=keys - 28, leases=found.leases[:1])
+        expected = replace(contents, revision=after, last_record=after, keys=keys - 28, leases=contents.leases[:1])
         assert read_database_contents(prepared) == expected
         assert check_database_pages(prepared, tools_of(version)).revision == revision + 1
         short.revoke()
         live = client.hash_kv()
     member.stop()
-    raised_by_a_restore(prepared, tools_of(version), tmp_path, expected)
+    assert_counts_after_revision_bump(prepared, tools_of(version), tmp_path, expected)
     with (
-        local_scratch_directory(tmp_path) as place,
-        serve_snapshot_temporarily(prepared, tools_of(version), place) as restored,
+        local_scratch_directory(tmp_path) as directory,
+        serve_snapshot_temporarily(prepared, tools_of(version), directory) as restored,
     ):
         assert vars(restored.hash_kv()) == vars(live)
         assert (restored.count_keys(), restored.status().revision) == (expected.keys, expected.revision)
         # etcd goes on with the pages that were written here: deletes from them, merges and splits them.
-        write(restored, chance, 100)
+        write(restored, rng, 100)
         raw(restored).delete_prefix(b"/")
         raw(restored).compact(restored.status().revision, physical=True)
-        write(restored, chance, 50)
+        write(restored, rng, 50)
         after, count = restored.status().revision, restored.count_keys()
         again = read_database_contents(save(restored, tmp_path / "again.db"))
         assert (again.revision, again.keys) == (after, count)

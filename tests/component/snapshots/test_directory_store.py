@@ -1,4 +1,4 @@
-"""What a directory store promises beyond the contract: durable, private, honest about a disk that is full or broken."""
+"""What a directory store adds to the interface: durability, private files, and errors for a full or broken disk."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def write(store: DirectoryStore, key: str, mebibytes: int) -> None:
     store_builder.upload(store, key, os.urandom(mebibytes * MIB))
 
 
-def everything(folder: Path) -> set[str]:
+def all_paths(folder: Path) -> set[str]:
     return {str(path.relative_to(folder)) for path in folder.rglob("*")}
 
 
-def test_private_whatever_the_umask(directory_store: DirectoryStore, tmp_path: Path) -> None:
+def test_files_are_private_whatever_the_umask(directory_store: DirectoryStore, tmp_path: Path) -> None:
     old = os.umask(0)
     try:
         directory_store.put("manifests/a.json", b"{}")
@@ -46,19 +46,19 @@ def test_private_whatever_the_umask(directory_store: DirectoryStore, tmp_path: P
         assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o600), path
 
 
-def test_order_of_what_reaches_the_disk(
+def test_content_is_synced_before_the_rename_and_the_directory_after_it(
     directory_store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The bytes before their name, the name before the promise: what a power cut can't take apart."""
-    done: list[str] = []
+    calls: list[str] = []
     real_sync, real_rename = os.fsync, os.replace
 
     def sync(descriptor: int) -> None:
-        done.append(f"fsync {file_of(descriptor).name.partition('.')[0] or 'part'}")
+        calls.append(f"fsync {file_of(descriptor).name.partition('.')[0] or 'part'}")
         real_sync(descriptor)
 
     def rename(*names: Any, **folders: Any) -> None:
-        done.append("rename")
+        calls.append("rename")
         real_rename(*names, **folders)
 
     directory_store.put("data/1/y", b"makes the directories")
@@ -66,7 +66,7 @@ def test_order_of_what_reaches_the_disk(
     monkeypatch.setattr(os, "replace", rename)
     store_builder.upload(directory_store, "data/1/x", b"x")
     directory_store.put("data/1/z", b"z")
-    assert done == ["fsync part", "rename", "fsync 1"] * 2
+    assert calls == ["fsync part", "rename", "fsync 1"] * 2
 
 
 @pytest.fixture
@@ -79,10 +79,10 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("_", [pytest.param(0, marks=needs_root)])
-def test_a_full_disk(_: int, small_disk: Path) -> None:
+def test_a_full_disk_is_reported_and_no_partial_file_stays(_: int, small_disk: Path) -> None:
     store = DirectoryStore("local", small_disk / "backups", "prod-a")
     write(store, "data/1/x", 15)
-    before = everything(small_disk)
+    before = all_paths(small_disk)
     with pytest.raises(StoreError) as caught:
         write(store, "data/2/x", 20)
     text = str(caught.value)
@@ -93,26 +93,26 @@ def test_a_full_disk(_: int, small_disk: Path) -> None:
     assert "complete snapshots are unchanged" in text
     with pytest.raises(StoreError, match="No space left"):
         store.put("manifests/a.json", os.urandom(6 * MIB))
-    assert everything(small_disk) == before
+    assert all_paths(small_disk) == before
     store.delete("data/1/x")
     write(store, "data/2/x", 15)
 
 
 @pytest.mark.parametrize("_", [pytest.param(0, marks=needs_root)])
-def test_a_disk_without_inodes(_: int, small_disk: Path) -> None:
+def test_a_disk_without_inodes_is_reported(_: int, small_disk: Path) -> None:
     store = DirectoryStore("local", small_disk / "backups", "prod-a")
     store.put("manifests/a.json", b"{}")
     with suppress(OSError):
         for number in range(40):
             (small_disk / f"{number}").touch()
-    before = everything(small_disk)
+    before = all_paths(small_disk)
     with pytest.raises(StoreError, match=r"No space left on device.*no inodes"):
         store.put("marks/1/a.json", b"")
-    assert everything(small_disk) == before
+    assert all_paths(small_disk) == before
 
 
 @pytest.mark.parametrize("_", [pytest.param(0, marks=needs_root)])
-def test_a_disk_that_became_read_only(_: int, small_disk: Path) -> None:
+def test_a_read_only_disk_refuses_writes_and_stays_readable(_: int, small_disk: Path) -> None:
     store = DirectoryStore("local", small_disk / "backups", "prod-a")
     store.put("manifests/a.json", b"{}")
     subprocess.run(["mount", "-o", "remount,ro", str(small_disk)], check=True)
@@ -122,7 +122,7 @@ def test_a_disk_that_became_read_only(_: int, small_disk: Path) -> None:
     assert store.get("manifests/a.json") == b"{}"
 
 
-def test_a_place_that_is_not_there(tmp_path: Path) -> None:
+def test_a_missing_parent_directory_is_reported_and_not_created(tmp_path: Path) -> None:
     store = DirectoryStore("local", tmp_path / "not/mounted", "prod-a")
     for call in (lambda: store.put("a", b""), lambda: store.upload("a"), lambda: list(store.list(""))):
         with pytest.raises(StoreMissing, match=r"mount its file system"):
@@ -134,15 +134,15 @@ def test_a_place_that_is_not_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("_", [pytest.param(0, marks=needs_root)])
-def test_a_disk_that_is_not_mounted_is_no_store_without_snapshots(_: int, tmp_path: Path) -> None:
-    place, state = tmp_path / "backups", tmp_path / "state"
-    place.mkdir()
+def test_an_unmounted_disk_is_not_mistaken_for_an_empty_store(_: int, tmp_path: Path) -> None:
+    mount_point, state = tmp_path / "backups", tmp_path / "state"
+    mount_point.mkdir()
     state.mkdir(mode=0o700)
 
     def opened() -> DirectoryStore:
-        return DirectoryStore("local", place, "prod-a", state / "stores" / "local")
+        return DirectoryStore("local", mount_point, "prod-a", state / "stores" / "local")
 
-    mount = ["mount", "-t", "tmpfs", "-o", "size=20m", "tmpfs", str(place)]
+    mount = ["mount", "-t", "tmpfs", "-o", "size=20m", "tmpfs", str(mount_point)]
     subprocess.run(mount, check=True)
     try:
         assert list(opened().list("")) == [], "before its first backup it is empty"
@@ -152,18 +152,18 @@ def test_a_disk_that_is_not_mounted_is_no_store_without_snapshots(_: int, tmp_pa
         opened().put("manifests/20261124T143000Z-00000000.json", b"{}")
         opened().record.remember("20261124T143000Z-00000000")
     finally:
-        subprocess.run(["umount", str(place)], check=True)
+        subprocess.run(["umount", str(mount_point)], check=True)
     for call in (lambda: opened().put("a", b""), lambda: opened().upload("a"), lambda: list(opened().list("data/"))):
         with pytest.raises(StoreMissing, match=r"earlier snapshots are missing from .*prod-a") as caught:
             call()
         assert f"delete this machine's record of them: rm {state}/stores/local" in str(caught.value)
-    assert list(place.iterdir()) == [], "nothing went to the disk below"
+    assert list(mount_point.iterdir()) == [], "nothing went to the disk below"
     (tmp_path / "elsewhere").mkdir()
     moved = DirectoryStore("local", tmp_path / "elsewhere", "prod-a", state / "stores" / "local")
     assert list(moved.list("")) == [], "another place is another store"
 
 
-def test_a_disk_that_gives_back_something_else(
+def test_a_file_that_is_read_back_changed_is_removed(
     directory_store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = os.fsync
@@ -174,27 +174,29 @@ def test_a_disk_that_gives_back_something_else(
         if name.suffix == ".part":
             with name.open("r+b") as file:
                 file.seek(500)
-                was = file.read(1)
+                original = file.read(1)
                 file.seek(500)
-                file.write(b"?" if was == b"!" else b"!")
+                file.write(b"?" if original == b"!" else b"!")
 
     monkeypatch.setattr(os, "fsync", rot)
     with pytest.raises(StoreCorrupt, match="was read back with changed content"):
         write(directory_store, "data/1/x", 1)
     assert list(directory_store.list("")) == []
-    assert everything(tmp_path / "backups") == set()
+    assert all_paths(tmp_path / "backups") == set()
 
 
-def test_a_file_that_shrinks_while_it_is_read(directory_store: DirectoryStore, tmp_path: Path) -> None:
+def test_a_file_that_shrinks_while_it_is_read_is_reported_as_corrupt(
+    directory_store: DirectoryStore, tmp_path: Path
+) -> None:
     directory_store.put("data/x", bytes(3 * MIB))
-    pieces = directory_store.read("data/x")
-    next(pieces)
+    chunks = directory_store.read("data/x")
+    next(chunks)
     os.truncate(tmp_path / "backups/prod-a/data/x", 100)
     with pytest.raises(StoreCorrupt, match="shorter while it was read"):
-        list(pieces)
+        list(chunks)
 
 
-def test_names_that_no_store_gives_do_not_hide_what_is_there(directory_store: DirectoryStore, tmp_path: Path) -> None:
+def test_files_with_invalid_names_are_skipped_in_listings(directory_store: DirectoryStore, tmp_path: Path) -> None:
     """One file that someone copied there must not keep a cluster from being restored."""
     directory_store.put("manifests/a.json", b"x")
     folder = tmp_path / "backups/prod-a/manifests"
@@ -216,4 +218,4 @@ def test_other_files_in_the_directory_are_left_alone(directory_store: DirectoryS
     os.utime(home / "empty", (0, 0))
     assert [entry.key for entry in directory_store.list("")] == ["data/1/x"]
     assert directory_store.sweep(datetime.now(UTC) - timedelta(hours=1)) == ("data/1/.x.0123456789ab.part",)
-    assert everything(home) == {".hidden", "data", "data/1", "data/1/.nfs0001", "data/1/x"}
+    assert all_paths(home) == {".hidden", "data", "data/1", "data/1/.nfs0001", "data/1/x"}

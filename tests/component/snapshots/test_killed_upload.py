@@ -18,7 +18,7 @@ from tests.support.s3.server import S3Server
 from tests.support.snapshots import paused_upload
 from tests.support.snapshots.paused_upload import DATA, MANIFEST, PART
 
-WHOLE = b"".join(bytes([number]) * PART for number in range(3)) + b"end"
+COMPLETE_DATA = b"".join(bytes([number]) * PART for number in range(3)) + b"end"
 
 
 _fork = multiprocessing.get_context("forkserver")
@@ -26,46 +26,46 @@ _fork.set_forkserver_preload([paused_upload.__name__])
 
 
 @contextmanager
-def writer(told: dict[str, Any]) -> Iterator[tuple[Connection, Any]]:
-    ours, theirs = _fork.Pipe()
-    process = _fork.Process(target=paused_upload.write, args=(theirs, told))
+def writer(store_settings: dict[str, Any]) -> Iterator[tuple[Connection, Any]]:
+    test_end, child_end = _fork.Pipe()
+    process = _fork.Process(target=paused_upload.write, args=(child_end, store_settings))
     process.start()
-    theirs.close()
+    child_end.close()
     try:
-        yield ours, process
+        yield test_end, process
     finally:
         process.kill()
         process.join()
 
 
-def stages_of(told: dict[str, Any]) -> list[str]:
+def stages_of(store_settings: dict[str, Any]) -> list[str]:
     """All stages, in order; runs to the end."""
-    found = []
-    with writer(told) as (connection, process):
+    stages = []
+    with writer(store_settings) as (connection, process):
         with suppress(EOFError):
             while True:
-                found.append(connection.recv())
+                stages.append(connection.recv())
                 connection.send("go on")
         process.join()
         assert process.exitcode == 0
-    return found
+    return stages
 
 
-def killed_at(told: dict[str, Any], number: int) -> str:
+def killed_at(store_settings: dict[str, Any], number: int) -> str:
     """The stage with that number, at which the writer was killed (SIGKILL)."""
-    with writer(told) as (connection, _):
+    with writer(store_settings) as (connection, _):
         for _ in range(number):
             connection.recv()
             connection.send("go on")
         return str(connection.recv())
 
 
-def judge(store: SnapshotStore, stage: str) -> None:
+def assert_only_complete_objects(store: SnapshotStore, stage: str) -> None:
     """What the next run finds after a kill: whole objects only, in the order of writing."""
     listed = {entry.key: entry.bytes for entry in store.list("")}
     assert set(listed) <= {DATA, MANIFEST}, stage
     if DATA in listed:
-        assert b"".join(store.read(DATA)) == WHOLE, stage
+        assert b"".join(store.read(DATA)) == COMPLETE_DATA, stage
     if MANIFEST in listed:
         assert store.get(MANIFEST) == b"{}", stage
         assert DATA in listed, stage
@@ -75,36 +75,38 @@ def judge(store: SnapshotStore, stage: str) -> None:
     assert {entry.key: entry.bytes for entry in store.list("")} == listed, stage
 
 
-def test_directory(tmp_path: Path) -> None:
-    def told(name: str) -> dict[str, Any]:
+def test_a_killed_upload_to_a_directory_leaves_only_complete_objects(tmp_path: Path) -> None:
+    def store_settings(name: str) -> dict[str, Any]:
         return {"directory": str(tmp_path / name)}
 
-    wanted = stages_of(told("whole"))
-    assert {"before rename", "after rename", "before fsync", "after reading back"} <= set(wanted)
-    seen = []
-    for number in range(len(wanted)):
-        seen.append(killed_at(told(f"killed-{number}"), number))
-        judge(DirectoryStore("local", tmp_path / f"killed-{number}", "prod-a"), f"{number}: {seen[-1]}")
+    stages = stages_of(store_settings("whole"))
+    assert {"before rename", "after rename", "before fsync", "after reading back"} <= set(stages)
+    killed_stages = []
+    for number in range(len(stages)):
+        killed_stages.append(killed_at(store_settings(f"killed-{number}"), number))
+        assert_only_complete_objects(
+            DirectoryStore("local", tmp_path / f"killed-{number}", "prod-a"), f"{number}: {killed_stages[-1]}"
+        )
         left = [path for path in (tmp_path / f"killed-{number}").rglob("*") if path.is_file()]
-        assert all(path.name in ("snapshot.db", "1.json") for path in left), (seen[-1], left)
-    assert seen == wanted
+        assert all(path.name in ("snapshot.db", "1.json") for path in left), (killed_stages[-1], left)
+    assert killed_stages == stages
 
 
-@pytest.mark.extended  # test_directory
-def test_s3(s3_server: S3Server) -> None:
-    def told(bucket: str) -> dict[str, Any]:
+@pytest.mark.extended  # the test with a directory is the quick one
+def test_a_killed_upload_to_s3_leaves_only_complete_objects(s3_server: S3Server) -> None:
+    def store_settings(bucket: str) -> dict[str, Any]:
         s3 = {"bucket": bucket, "endpoint": s3_server.tls_endpoint, "ca": s3_server.ca}
         return {"s3": s3, "keys": (s3_server.owner.access_key, s3_server.owner.secret_key)}
 
-    wanted = stages_of(told(s3_server.make_bucket()))
-    assert {"after create_multipart_upload", "before complete_multipart_upload", "after put_object"} <= set(wanted)
-    seen = []
-    for number in range(len(wanted)):
+    stages = stages_of(store_settings(s3_server.make_bucket()))
+    assert {"after create_multipart_upload", "before complete_multipart_upload", "after put_object"} <= set(stages)
+    killed_stages = []
+    for number in range(len(stages)):
         bucket = s3_server.make_bucket()
-        seen.append(killed_at(told(bucket), number))
-        judge(s3_server.store(bucket), f"{number}: {seen[-1]}")
+        killed_stages.append(killed_at(store_settings(bucket), number))
+        assert_only_complete_objects(s3_server.store(bucket), f"{number}: {killed_stages[-1]}")
         raw = s3_server.client()
-        assert "Uploads" not in raw.list_multipart_uploads(Bucket=bucket), seen[-1]
-        names = {found["Key"] for found in raw.list_objects_v2(Bucket=bucket).get("Contents", ())}
-        assert names <= {f"prod-a/{DATA}", f"prod-a/{MANIFEST}"}, seen[-1]
-    assert seen == wanted
+        assert "Uploads" not in raw.list_multipart_uploads(Bucket=bucket), killed_stages[-1]
+        names = {item["Key"] for item in raw.list_objects_v2(Bucket=bucket).get("Contents", ())}
+        assert names <= {f"prod-a/{DATA}", f"prod-a/{MANIFEST}"}, killed_stages[-1]
+    assert killed_stages == stages

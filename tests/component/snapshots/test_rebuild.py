@@ -21,14 +21,14 @@ pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
 
 
-def change(client: EtcdClient, chance: random.Random) -> None:
+def make_changes(client: EtcdClient, rng: random.Random) -> None:
     """Puts, overwrites, deletes of ranges, leases, and several keys in one revision."""
-    write(client, chance, 60)
-    with_lease = raw(client).lease(chance.choice((600, 90_000)))
-    raw(client).put(f"/leased/{chance.random()}", "x", lease=with_lease)
+    write(client, rng, 60)
+    with_lease = raw(client).lease(rng.choice((600, 90_000)))
+    raw(client).put(f"/leased/{rng.random()}", "x", lease=with_lease)
     raw(client).transaction(
         compare=[],
-        success=[raw(client).transactions.put(f"/many/{number}", chance.randbytes(40)) for number in range(20)],
+        success=[raw(client).transactions.put(f"/many/{number}", rng.randbytes(40)) for number in range(20)],
         failure=[],
     )
     raw(client).delete_prefix(b"/many/1")
@@ -47,35 +47,38 @@ versions = pytest.mark.parametrize(
 def test_a_live_member_agrees_at_any_revision(version: str, make_members: Make, tmp_path: Path) -> None:
     (member,) = make_members(version)
     member.start()
-    tools, chance = tools_of(version), random.Random(7)
+    tools, rng = tools_of(version), random.Random(7)
     with member.client() as client:
         for _ in range(4):
-            change(client, chance)
+            make_changes(client, rng)
         raw(client).compact(client.newest_revision() - 100)
         early = save(client, tmp_path / "early.db")
         begin = client.newest_revision()
         segments = []
         with ChangeWatcher(client, "1", begin, 0.0) as follower:
             for _ in range(5):
-                change(client, chance)
-                found = follower.next_segment()
-                assert found
-                segments.append(found)
+                make_changes(client, rng)
+                segment = follower.next_segment()
+                assert segment
+                segments.append(segment)
         late = save(client, tmp_path / "late.db")
         newest = client.newest_revision()
-        moments = [begin - 99, begin, begin + 1, newest, *(chance.randrange(begin - 99, newest) for _ in range(12))]
-        for revision in moments:
+        revisions = [begin - 99, begin, begin + 1, newest, *(rng.randrange(begin - 99, newest) for _ in range(12))]
+        for revision in revisions:
             path = tmp_path / f"{revision}.db"
             shutil.copyfile(early if revision > begin else late, path)
-            moment = RecoveryTarget(revision)
+            target = RecoveryTarget(revision)
             rebuilt = (
-                replay_changes_to_target(path, moment, segments[:-1], segments[-1])
+                replay_changes_to_target(path, target, segments[:-1], segments[-1])
                 if revision > begin
                 else truncate_to_revision(path, revision)
             )
             assert rebuilt.revision == revision
             append_checksum(path)
-            with local_scratch_directory(tmp_path) as place, serve_snapshot_temporarily(path, tools, place) as copy:
+            with (
+                local_scratch_directory(tmp_path) as directory,
+                serve_snapshot_temporarily(path, tools, directory) as copy,
+            ):
                 assert copy.hash_kv(revision) == client.hash_kv(revision), revision
             path.unlink()
         # A manifest may put a snapshot before a revision that it has.
@@ -86,12 +89,14 @@ def test_a_live_member_agrees_at_any_revision(version: str, make_members: Make, 
 
 @versions
 @pytest.mark.parametrize("last", ["put", "delete"])
-def test_without_history_it_is_as_etcd_compacts_it(version: str, last: str, make_members: Make, tmp_path: Path) -> None:
+def test_a_copy_without_history_equals_etcds_own_compaction(
+    version: str, last: str, make_members: Make, tmp_path: Path
+) -> None:
     (member,) = make_members(version)
     member.start()
     with member.client() as client:
         for seed in range(4):
-            change(client, random.Random(seed))
+            make_changes(client, random.Random(seed))
         key = b"/many/0"
         raw(client).delete(b"/many/2") if last == "delete" else client.put(key, b"x")
         path, newest = save(client, tmp_path / "db"), client.newest_revision()
@@ -101,8 +106,8 @@ def test_without_history_it_is_as_etcd_compacts_it(version: str, last: str, make
         raw(client).compact(newest, physical=True)
         assert path.stat().st_size < large
         with (
-            local_scratch_directory(tmp_path) as place,
-            serve_snapshot_temporarily(path, tools_of(version), place) as copy,
+            local_scratch_directory(tmp_path) as directory,
+            serve_snapshot_temporarily(path, tools_of(version), directory) as copy,
         ):
             assert copy.put(key, b"y") == client.put(key, b"y") == newest + 1
             assert copy.get(key) == client.get(key), "with the same version"

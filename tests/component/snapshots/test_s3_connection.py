@@ -21,14 +21,14 @@ def find_subdomains_of_localhost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Names of buckets become host names; RFC 6761 puts them all on this machine, not every resolver does."""
     real = socket.getaddrinfo
 
-    def find(host: Any, *args: Any, **more: Any) -> Any:
-        return real("127.0.0.1" if str(host).endswith("localhost") else host, *args, **more)
+    def find(host: Any, *args: Any, **options: Any) -> Any:
+        return real("127.0.0.1" if str(host).endswith("localhost") else host, *args, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", find)
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_ways_to_the_bucket(
+def test_the_store_works_over_plain_http_with_virtual_hosts_and_with_a_prefix(
     way: str, s3_server: S3Server, make_s3_store: Callable[..., S3Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     find_subdomains_of_localhost(monkeypatch)
@@ -45,11 +45,11 @@ def test_ways_to_the_bucket(
     assert store_builder.upload(store, "data/x", data) == "checksum"
     assert b"".join(store.read("data/x", 17)) == data[17:]
     assert [entry.key for entry in store.list("")] == ["data/x", "manifests/a+b.json"]
-    left = store.upload("data/y")
-    left.write(data)
+    unfinished = store.upload("data/y")
+    unfinished.write(data)
     assert store.sweep(datetime.now(UTC) + timedelta(minutes=1)) == ("upload of data/y",)
-    left.abort()
+    unfinished.abort()
     start = "clusters/etcd/prod-a/" if way == "prefix" else "prod-a/"
-    seen = [found["Key"] for found in s3_server.client().list_objects_v2(Bucket=bucket)["Contents"]]
-    assert seen == [f"{start}data/x", f"{start}manifests/a+b.json"]
+    object_keys = [item["Key"] for item in s3_server.client().list_objects_v2(Bucket=bucket)["Contents"]]
+    assert object_keys == [f"{start}data/x", f"{start}manifests/a+b.json"]
     assert store.where == f"s3://{bucket}/{start.rstrip('/')}"

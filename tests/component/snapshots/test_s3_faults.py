@@ -1,4 +1,4 @@
-"""A server, and a way to it, that fail: what passes is repeated, what is wrong is noticed, nothing is left behind."""
+"""A failing server or network: temporary faults are retried, wrong data is detected, nothing is left behind."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def upload(store: S3Store, key: str = "data/x", data: bytes = DATA) -> str:
     return proof
 
 
-def nothing_is_left(store: S3Store) -> None:
+def assert_nothing_is_left(store: S3Store) -> None:
     assert list(store.list("")) == []
     assert store.sweep(datetime.now(UTC) + timedelta(hours=1)) == ()
 
@@ -47,9 +47,7 @@ def nothing_is_left(store: S3Store) -> None:
     ("method", "contains"),
     [("POST", "uploads"), ("PUT", "partNumber=2"), ("PUT", "partNumber="), ("POST", "uploadId="), ("HEAD", "data/x")],
 )
-def test_a_throttled_upload_gets_there(
-    method: str, contains: str, spoiled_store: S3Store, s3_proxy: FaultProxy
-) -> None:
+def test_a_throttled_upload_succeeds(method: str, contains: str, spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     s3_proxy.add(method=method, contains=contains, status=503, times=4)
     assert upload(spoiled_store) == "checksum"
     assert len(s3_proxy.asked(method, contains)) >= 5
@@ -66,7 +64,7 @@ def test_small_requests_survive_throttling_and_resets(
     assert spoiled_store.head("manifests/a.json") is not None
     assert [entry.key for entry in spoiled_store.list("")] == ["manifests/a.json"]
     spoiled_store.delete("manifests/a.json")
-    nothing_is_left(spoiled_store)
+    assert_nothing_is_left(spoiled_store)
 
 
 def test_a_new_object_whose_answer_is_lost_is_no_conflict(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
@@ -85,28 +83,28 @@ def test_a_new_object_whose_answer_is_lost_is_no_conflict(spoiled_store: S3Store
     assert [entry.key for entry in spoiled_store.list("")] == ["notes/a", "notes/b"]
 
 
-def test_parts_cut_off_or_damaged_on_the_way_are_sent_again(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
+def test_interrupted_or_damaged_parts_are_sent_again(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     s3_proxy.add(method="PUT", contains="partNumber=1", reset=0, times=2)
     s3_proxy.add(method="PUT", contains="partNumber=2", corrupt_request=True, times=2)
     s3_proxy.add(method="PUT", contains="partNumber=3", lose=True, times=2)
     assert upload(spoiled_store) == "checksum"
 
 
-def test_a_completion_whose_answer_is_lost_counts(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
+def test_a_completion_whose_response_is_lost_succeeds(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     s3_proxy.add(method="POST", contains="uploadId=", lose=True, times=1)
     s3_proxy.add(method="POST", contains="uploadId=", status=404, code="NoSuchUpload", times=1)
     assert upload(spoiled_store) == "checksum"
 
 
-def test_reading_goes_on_where_the_connection_broke(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
+def test_a_read_resumes_where_the_connection_broke(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     upload(spoiled_store)
     s3_proxy.clear()
     s3_proxy.add(method="GET", contains="data/x", reset=5 * MIB + 1, times=3)
     assert b"".join(spoiled_store.read("data/x", 7)) == DATA[7:]
-    asked = s3_proxy.asked("GET", "data/x")
-    assert len(asked) >= 4
-    assert all("if-match" in request.headers for request in asked[1:])
-    starts = [int(request.headers["range"].partition("=")[2].partition("-")[0]) for request in asked]
+    requests = s3_proxy.asked("GET", "data/x")
+    assert len(requests) >= 4
+    assert all("if-match" in request.headers for request in requests[1:])
+    starts = [int(request.headers["range"].partition("=")[2].partition("-")[0]) for request in requests]
     assert starts == sorted(set(starts))
 
 
@@ -125,7 +123,7 @@ def test_an_upload_that_stays_throttled_fails_and_leaves_nothing(
         upload(spoiled_store)
     assert caught.value.transient
     s3_proxy.clear()
-    nothing_is_left(spoiled_store)
+    assert_nothing_is_left(spoiled_store)
 
 
 def test_bytes_that_are_always_damaged_on_the_way_are_refused(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
@@ -133,26 +131,26 @@ def test_bytes_that_are_always_damaged_on_the_way_are_refused(spoiled_store: S3S
     with pytest.raises(StoreCorrupt, match="modified in transfer"):
         upload(spoiled_store)
     s3_proxy.clear()
-    nothing_is_left(spoiled_store)
+    assert_nothing_is_left(spoiled_store)
 
 
-def test_an_upload_that_was_swept_says_so(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
-    made = spoiled_store.upload("data/x")
-    made.write(DATA)
+def test_committing_an_upload_that_was_swept_fails(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
+    pending_upload = spoiled_store.upload("data/x")
+    pending_upload.write(DATA)
     assert spoiled_store.sweep(datetime.now(UTC) + timedelta(hours=1)) == ("upload of data/x",)
     with pytest.raises(StoreError, match=r"was removed while it ran|not there|no such object"):
-        made.commit(hashlib.sha256(DATA).hexdigest())
-    nothing_is_left(spoiled_store)
+        pending_upload.commit(hashlib.sha256(DATA).hexdigest())
+    assert_nothing_is_left(spoiled_store)
 
 
 def test_an_abort_that_fails_is_left_to_the_sweep(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     fault = s3_proxy.add(method="DELETE", contains="uploadId=", status=503)
-    with spoiled_store.upload("data/x") as made:
-        made.write(DATA)
+    with spoiled_store.upload("data/x") as pending_upload:
+        pending_upload.write(DATA)
     fault.times = 0
     assert spoiled_store.sweep(datetime.now(UTC) - timedelta(hours=1)) == ()
     assert spoiled_store.sweep(datetime.now(UTC) + timedelta(hours=1)) == ("upload of data/x",)
-    nothing_is_left(spoiled_store)
+    assert_nothing_is_left(spoiled_store)
 
 
 def test_only_what_the_server_has_counts_as_sent(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
@@ -168,17 +166,17 @@ def test_only_what_the_server_has_counts_as_sent(spoiled_store: S3Store, s3_prox
     assert whole.sent == len(DATA)
 
 
-def test_an_object_replaced_while_it_is_read(
+def test_an_object_replaced_while_it_is_read_is_reported_as_corrupt(
     spoiled_store: S3Store, s3_proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     upload(spoiled_store)
     s3_proxy.add(method="GET", contains="data/x", reset=5 * MIB, times=1)
-    pieces = spoiled_store.read("data/x")
-    first = next(pieces)
+    chunks = spoiled_store.read("data/x")
+    first = next(chunks)
     assert DATA.startswith(first)
     store_builder.upload(spoiled_store, "data/x", os.urandom(len(DATA)))
     with pytest.raises(StoreCorrupt, match="replaced"):
-        b"".join(pieces)
+        b"".join(chunks)
 
 
 def test_a_damaged_answer_is_noticed(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
@@ -199,14 +197,14 @@ def other_checksum_and_bytes(proxy: FaultProxy) -> None:
 
 
 @pytest.mark.parametrize("lie", [wrong_size, other_checksum_and_bytes])
-def test_a_server_that_holds_something_else(
+def test_an_object_that_was_stored_wrongly_is_removed(
     lie: Callable[[FaultProxy], None], spoiled_store: S3Store, s3_proxy: FaultProxy
 ) -> None:
     lie(s3_proxy)
     with pytest.raises(StoreCorrupt, match="has a damaged copy of data/x"):
         upload(spoiled_store)
     s3_proxy.clear()
-    nothing_is_left(spoiled_store)
+    assert_nothing_is_left(spoiled_store)
 
 
 # --- servers that know less -----------------------------------------------------------------------------------------
@@ -218,7 +216,7 @@ def has_checksum(request: Request) -> bool:
 
 @pytest.mark.parametrize("data", [b"small", DATA])
 @pytest.mark.parametrize(("status", "code"), [(501, "NotImplemented"), (400, "InvalidArgument")])
-def test_a_server_that_refuses_checksums(
+def test_crc32_is_not_sent_again_to_a_server_that_refuses_it(
     status: int, code: str, data: bytes, spoiled_store: S3Store, s3_proxy: FaultProxy
 ) -> None:
     s3_proxy.add(when=has_checksum, status=status, code=code)
@@ -230,7 +228,7 @@ def test_a_server_that_refuses_checksums(
     assert len([request for request in s3_proxy.requests if has_checksum(request)]) == first
 
 
-def test_a_server_that_tells_no_checksums_at_all_is_read_back(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
+def test_an_object_is_read_back_if_the_server_reports_no_checksum(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     s3_proxy.add(
         method="HEAD", contains="data/x", headers={"x-amz-checksum-crc32": None, "etag": '"made-by-a-key-server"'}
     )
@@ -240,7 +238,7 @@ def test_a_server_that_tells_no_checksums_at_all_is_read_back(spoiled_store: S3S
 
 
 @pytest.mark.parametrize("data", [b"small", DATA])
-def test_a_server_that_passes_checksums_over_in_silence(
+def test_md5_is_used_with_a_server_that_ignores_checksums(
     data: bytes, spoiled_store: S3Store, s3_proxy: FaultProxy
 ) -> None:
     """Its ETag tells, already of the first upload."""
@@ -252,7 +250,7 @@ def test_a_server_that_passes_checksums_over_in_silence(
     assert not [request for request in s3_proxy.asked("PUT", "data/y") if "content-md5" not in request.headers]
 
 
-def test_a_server_without_conditional_writes(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
+def test_only_new_works_without_conditional_writes(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     s3_proxy.add(when=lambda request: "if-none-match" in request.headers, status=501, code="NotImplemented")
     spoiled_store.put("manifests/a.json", b"first", only_new=True)
     with pytest.raises(StoreConflict, match="exists already"):
@@ -260,4 +258,4 @@ def test_a_server_without_conditional_writes(spoiled_store: S3Store, s3_proxy: F
     assert spoiled_store.get("manifests/a.json") == b"first"
     assert [entry.key for entry in spoiled_store.list("")] == ["manifests/a.json"]
     spoiled_store.delete("manifests/a.json")
-    nothing_is_left(spoiled_store)
+    assert_nothing_is_left(spoiled_store)

@@ -46,6 +46,6 @@ def test_memory_is_bounded(s3_server: S3Server, s3_proxy: FaultProxy) -> None:
         owner.access_key,
         owner.secret_key,
     ]
-    done = subprocess.run([*argv, "96"], capture_output=True, text=True, check=False, timeout=120)
-    assert done.returncode == 0, done.stderr
-    assert int(done.stdout) < BOUND
+    process = subprocess.run([*argv, "96"], capture_output=True, text=True, check=False, timeout=120)
+    assert process.returncode == 0, process.stderr
+    assert int(process.stdout) < BOUND

@@ -1,4 +1,4 @@
-"""What the cluster file can ask of a bucket, looked at on the server itself."""
+"""The S3 settings of the cluster file, verified on the server itself."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ BIG = os.urandom(9 << 20)
 
 
 def upload(store: S3Store, data: bytes, key: str = "data/x") -> None:
-    with store.upload(key, size_hint=len(data)) as made:
-        made.write(data)
-        made.commit(sha256(data).hexdigest())
+    with store.upload(key, size_hint=len(data)) as pending_upload:
+        pending_upload.write(data)
+        pending_upload.commit(sha256(data).hexdigest())
 
 
 @pytest.mark.parametrize("data", [b"small", BIG])
-def test_tags_and_storage_class_are_for_the_data(
+def test_tags_and_storage_class_apply_only_to_the_data(
     data: bytes, s3_server: S3Server, make_s3_store: Callable[..., S3Store]
 ) -> None:
     bucket, raw = s3_server.make_bucket(), s3_server.client()
@@ -42,22 +42,24 @@ def test_tags_and_storage_class_are_for_the_data(
 
 
 @pytest.mark.parametrize("data", [b"small", BIG])
-def test_a_lock_ends_as_told_and_holds(data: bytes, s3_server: S3Server, make_s3_store: Callable[..., S3Store]) -> None:
+def test_locked_versions_cannot_be_deleted_for_the_configured_time(
+    data: bytes, s3_server: S3Server, make_s3_store: Callable[..., S3Store]
+) -> None:
     bucket, raw = s3_server.make_bucket(lock=True), s3_server.client()
     store = make_s3_store(bucket, lock="compliance", lock_for="14d")
     upload(store, data)
     store.put("manifests/a.json", b"{}", only_new=True)
     for key in ("data/x", "manifests/a.json"):
-        found = store.head(key)
-        assert found is not None
-        assert found.locked_until is not None
-        assert abs(found.locked_until - datetime.now(UTC) - timedelta(days=14)) < timedelta(minutes=1)
+        info = store.head(key)
+        assert info is not None
+        assert info.locked_until is not None
+        assert abs(info.locked_until - datetime.now(UTC) - timedelta(days=14)) < timedelta(minutes=1)
         versions = raw.list_object_versions(Bucket=bucket, Prefix=f"prod-a/{key}")["Versions"]
         with pytest.raises(raw.exceptions.ClientError, match="AccessDenied"):
             raw.delete_object(Bucket=bucket, Key=f"prod-a/{key}", VersionId=versions[0]["VersionId"])
     store.delete("data/x")
     assert store.head("data/x") is None
-    assert [found.key for found in store.list("")] == ["manifests/a.json"]
+    assert [info.key for info in store.list("")] == ["manifests/a.json"]
 
 
 def test_a_legal_hold_never_ends(s3_server: S3Server, make_s3_store: Callable[..., S3Store]) -> None:
@@ -65,10 +67,10 @@ def test_a_legal_hold_never_ends(s3_server: S3Server, make_s3_store: Callable[..
     store = make_s3_store(bucket)
     upload(store, b"small")
     s3_server.client().put_object_legal_hold(Bucket=bucket, Key="prod-a/data/x", LegalHold={"Status": "ON"})
-    found = store.head("data/x")
-    assert found is not None
-    assert found.locked_until is not None
-    assert found.locked_until.year == 9999
+    info = store.head("data/x")
+    assert info is not None
+    assert info.locked_until is not None
+    assert info.locked_until.year == 9999
 
 
 @pytest.mark.parametrize("data", [b"small", BIG])
@@ -80,12 +82,12 @@ def test_server_side_encryption_is_asked_for(
     store = make_s3_store(endpoint=s3_proxy.endpoint, ca=None, server_side_encryption="AES256")
     upload(store, data)
     store.put("manifests/a.json", b"{}")
-    asked = {
+    encrypted_keys = {
         request.target.partition("?")[0].rpartition("prod-a/")[2]
         for request in s3_proxy.requests
         if request.headers.get("x-amz-server-side-encryption") == "AES256"
     }
-    assert asked == {"data/x", "manifests/a.json"}
+    assert encrypted_keys == {"data/x", "manifests/a.json"}
 
 
 # --- credentials, each by the way that a cluster file offers ---
@@ -101,7 +103,7 @@ def clean(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPatch
     return monkeypatch
 
 
-def works(settings: Any) -> None:
+def assert_store_works(settings: Any) -> None:
     store = create_store_client(StoreSettings(name="offsite", s3=settings), "prod-a")
     try:
         store.put("a", b"1")
@@ -110,35 +112,39 @@ def works(settings: Any) -> None:
         store.close()
 
 
-def test_credentials_by_reference(s3_server: S3Server, clean: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_credentials_are_read_from_secret_references(
+    s3_server: S3Server, clean: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     refs = {"access_key": SecretRef("env", "MY_KEY"), "secret_key": SecretRef("file", str(tmp_path / "secret"))}
     settings = s3_server.settings(s3_server.make_bucket(), **refs)
     with pytest.raises(StoreError, match="env:MY_KEY"):
-        works(settings)
+        assert_store_works(settings)
     clean.setenv("MY_KEY", s3_server.owner.access_key)
     (tmp_path / "secret").write_text(s3_server.owner.secret_key + "\n")
     (tmp_path / "secret").chmod(0o600)
-    works(settings)
+    assert_store_works(settings)
 
 
-def test_credentials_by_environment(s3_server: S3Server, clean: pytest.MonkeyPatch) -> None:
+def test_credentials_are_read_from_the_environment(s3_server: S3Server, clean: pytest.MonkeyPatch) -> None:
     settings = s3_server.settings(s3_server.make_bucket())
     with pytest.raises(StoreError, match="no credentials"):
-        works(settings)
+        assert_store_works(settings)
     clean.setenv("AWS_ACCESS_KEY_ID", s3_server.owner.access_key)
     clean.setenv("AWS_SECRET_ACCESS_KEY", s3_server.owner.secret_key)
-    works(settings)
+    assert_store_works(settings)
 
 
-def test_credentials_by_profile(s3_server: S3Server, clean: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_credentials_are_read_from_a_profile(s3_server: S3Server, clean: pytest.MonkeyPatch, tmp_path: Path) -> None:
     owner = s3_server.owner
     (tmp_path / "credentials").write_text(
         f"[default]\naws_access_key_id = x\naws_secret_access_key = y\n"
         f"[backup]\naws_access_key_id = {owner.access_key}\naws_secret_access_key = {owner.secret_key}\n"
     )
-    works(s3_server.settings(s3_server.make_bucket(), profile="backup"))
+    assert_store_works(s3_server.settings(s3_server.make_bucket(), profile="backup"))
 
 
-def test_a_ca_by_environment(s3_server: S3Server, make_s3_store: Callable[..., S3Store], clean: Any) -> None:
+def test_the_ca_is_read_from_ssl_cert_file(
+    s3_server: S3Server, make_s3_store: Callable[..., S3Store], clean: Any
+) -> None:
     clean.setenv("SSL_CERT_FILE", str(s3_server.ca))
     make_s3_store(ca=None).put("a", b"1")

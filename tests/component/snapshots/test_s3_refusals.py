@@ -1,4 +1,4 @@
-"""Every way to be refused by a real server, and what the person on call is told."""
+"""Every way in which a real server refuses a request, and the message for the operator."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def put(store: S3Store) -> None:
     store.put("manifests/a.json", b"{}")
 
 
-def listed(store: S3Store) -> None:
+def list_objects(store: S3Store) -> None:
     list(store.list(""))
 
 
@@ -62,10 +62,10 @@ def upload(store: S3Store) -> None:
     store_builder.upload(store, "data/x", b"x" * (17 << 20))
 
 
-def refused(store: S3Store, by: Callable[[S3Store], None], *, kind: type[StoreError] = StoreError) -> str:
-    """What is said, all of it; never a secret."""
+def error_text_of(store: S3Store, operation: Callable[[S3Store], None], *, kind: type[StoreError] = StoreError) -> str:
+    """Return the whole error message of an operation; it must have a remedy and no secret."""
     with pytest.raises(kind) as caught:
-        by(store)
+        operation(store)
     assert type(caught.value) is kind
     text = str(caught.value)
     assert SECRET not in text
@@ -73,69 +73,72 @@ def refused(store: S3Store, by: Callable[[S3Store], None], *, kind: type[StoreEr
     return text
 
 
-@pytest.mark.parametrize("by", [put, listed, upload])
-def test_no_such_bucket(by: Callable[[S3Store], None], make_s3_store: Callable[..., S3Store]) -> None:
-    text = refused(make_s3_store("not-there-at-all"), by, kind=StoreMissing)
+@pytest.mark.parametrize("operation", [put, list_objects, upload])
+def test_a_missing_bucket_is_named(operation: Callable[[S3Store], None], make_s3_store: Callable[..., S3Store]) -> None:
+    text = error_text_of(make_s3_store("not-there-at-all"), operation, kind=StoreMissing)
     assert "there is no bucket not-there-at-all at https://127.0.0.1" in text
     assert "check bucket, endpoint and region" in text
 
 
-@pytest.mark.parametrize("by", [put, listed, head, upload])
-def test_unknown_key_id(by: Callable[[S3Store], None], make_s3_store: Callable[..., S3Store]) -> None:
-    assert "unknown access key id" in refused(make_s3_store(user=User("AKNOBODY", SECRET)), by)
+@pytest.mark.parametrize("operation", [put, list_objects, head, upload])
+def test_an_unknown_access_key_id_is_reported(
+    operation: Callable[[S3Store], None], make_s3_store: Callable[..., S3Store]
+) -> None:
+    assert "unknown access key id" in error_text_of(make_s3_store(user=User("AKNOBODY", SECRET)), operation)
 
 
-@pytest.mark.parametrize("by", [put, listed, head, upload])
-def test_credentials_that_are_renewed_during_a_run(
-    by: Callable[[S3Store], None],
+@pytest.mark.parametrize("operation", [put, list_objects, head, upload])
+def test_credentials_that_are_renewed_during_a_run_are_used(
+    operation: Callable[[S3Store], None],
     make_s3_store: Callable[..., S3Store],
     s3_server: S3Server,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     expired = User("AKEXPIRED", SECRET)
     store = make_s3_store(user=expired)
-    refused(store, put)
+    error_text_of(store, put)
     for name, reference in expired.settings.items():
         monkeypatch.setenv(reference.name, getattr(s3_server.owner, name))
-    by(store)
+    operation(store)
 
 
-@pytest.mark.parametrize("by", [put, listed, head, upload])
-def test_wrong_secret(
-    by: Callable[[S3Store], None], make_s3_store: Callable[..., S3Store], s3_server: S3Server
+@pytest.mark.parametrize("operation", [put, list_objects, head, upload])
+def test_a_wrong_secret_key_is_reported(
+    operation: Callable[[S3Store], None], make_s3_store: Callable[..., S3Store], s3_server: S3Server
 ) -> None:
     store = make_s3_store(user=User(s3_server.owner.access_key, SECRET))
-    assert "the secret key does not belong to the access key id" in refused(store, by)
+    assert "the secret key does not belong to the access key id" in error_text_of(store, operation)
 
 
 @pytest.mark.parametrize("minutes", [-40, 40])
-@pytest.mark.parametrize("by", [put, head])
-def test_a_wrong_clock(
-    minutes: int, by: Callable[[S3Store], None], s3_store: S3Store, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("operation", [put, head])
+def test_a_wrong_clock_is_reported(
+    minutes: int, operation: Callable[[S3Store], None], s3_store: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    off = datetime.now(UTC).replace(tzinfo=None) + timedelta(minutes=minutes)
-    monkeypatch.setattr("botocore.auth.get_current_datetime", lambda *_, **__: off)
-    text = refused(s3_store, by)
+    wrong_time = datetime.now(UTC).replace(tzinfo=None) + timedelta(minutes=minutes)
+    monkeypatch.setattr("botocore.auth.get_current_datetime", lambda *_, **__: wrong_time)
+    text = error_text_of(s3_store, operation)
     assert "this machine's clock" in text
     assert "timedatectl" in text
 
 
 def test_a_wrong_clock_is_measured(s3_proxy: FaultProxy, make_s3_store: Callable[..., S3Store]) -> None:
-    theirs = datetime.now(UTC) - timedelta(minutes=22)
-    s3_proxy.add(status=403, code="RequestTimeTooSkewed", headers={"date": f"{theirs:%a, %d %b %Y %H:%M:%S} GMT"})
+    server_time = datetime.now(UTC) - timedelta(minutes=22)
+    s3_proxy.add(status=403, code="RequestTimeTooSkewed", headers={"date": f"{server_time:%a, %d %b %Y %H:%M:%S} GMT"})
     store = make_s3_store(endpoint=s3_proxy.endpoint, ca=None)
-    assert "this machine's clock is 22 minutes ahead of the server's" in refused(store, put)
+    assert "this machine's clock is 22 minutes ahead of the server's" in error_text_of(store, put)
 
 
 @pytest.mark.parametrize(
-    ("by", "right"), [(put, "s3:PutObject"), (listed, "s3:ListBucket"), (upload, "s3:PutObject"), (head, "s3:")]
+    ("operation", "permission"),
+    [(put, "s3:PutObject"), (list_objects, "s3:ListBucket"), (upload, "s3:PutObject"), (head, "s3:")],
 )
-def test_missing_rights(
-    by: Callable[[S3Store], None], right: str, make_s3_store: Callable[..., S3Store], s3_server: S3Server
+def test_a_missing_permission_is_named(
+    operation: Callable[[S3Store], None], permission: str, make_s3_store: Callable[..., S3Store], s3_server: S3Server
 ) -> None:
-    text = refused(make_s3_store(user=s3_server.make_user()), by)
+    text = error_text_of(make_s3_store(user=s3_server.make_user()), operation)
     assert "these credentials have no permission for that in bucket test-" in text
-    assert right in text
+    assert permission in text
     assert "bucket's policy" in text
 
 
@@ -152,7 +155,7 @@ def test_credentials_that_may_only_write_are_enough_for_a_backup(
     for size in (5, 17 << 20):
         assert store_builder.upload(store, f"data/{size}", b"x" * size) == "checksum"
     store.put("manifests/a.json", b"{}", only_new=True)
-    assert "s3:GetObject is refused" in refused(store, lambda store: b"".join(store.read("data/5")))  # type: ignore[arg-type]
+    assert "s3:GetObject is refused" in error_text_of(store, lambda store: b"".join(store.read("data/5")))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -162,17 +165,17 @@ def test_credentials_that_may_only_write_are_enough_for_a_backup(
         ("PermanentRedirect", "", {"x-amz-bucket-region": "eu-central-1"}),
     ],
 )
-def test_another_region(
+def test_the_right_region_is_named(
     code: str, extra: str, headers: dict[str, str | None], s3_proxy: FaultProxy, make_s3_store: Callable[..., S3Store]
 ) -> None:
     s3_proxy.add(status=400 if extra else 301, code=code, extra=extra, headers=headers)
-    text = refused(make_s3_store(endpoint=s3_proxy.endpoint, ca=None), put)
+    text = error_text_of(make_s3_store(endpoint=s3_proxy.endpoint, ca=None), put)
     assert "is not in the region us-east-1; it is in eu-central-1" in text
     assert "region to eu-central-1" in text
 
 
 @pytest.mark.skipif(shutil.which("nginx") is None, reason=f"{NOT_RUN}nginx is not installed")
-def test_a_proxy_that_limits_requests(
+def test_the_size_limit_of_a_proxy_is_reported(
     s3_server: S3Server, make_s3_store: Callable[..., S3Store], tmp_path: Path
 ) -> None:
     port, user = free_port(), "user root;" if os.geteuid() == 0 else ""
@@ -182,7 +185,7 @@ def test_a_proxy_that_limits_requests(
         try:
             store = make_s3_store(endpoint=f"http://127.0.0.1:{port}", ca=None)
             put(store)
-            text = refused(store, upload)
+            text = error_text_of(store, upload)
         finally:
             nginx.terminate()
     assert f"a proxy in front of http://127.0.0.1:{port} limits the size of requests (HTTP 413)" in text
@@ -192,32 +195,32 @@ def test_a_proxy_that_limits_requests(
 # --- TLS ---
 
 
-def test_a_ca_that_is_not_trusted(s3_server: S3Server, make_s3_store: Callable[..., S3Store], tmp_path: Path) -> None:
+def test_an_untrusted_ca_is_reported(
+    s3_server: S3Server, make_s3_store: Callable[..., S3Store], tmp_path: Path
+) -> None:
     for ca in (None, pki.make(tmp_path) / "ca.crt"):
-        text = refused(make_s3_store(s3_server.make_bucket(), ca=ca), put)
+        text = error_text_of(make_s3_store(s3_server.make_bucket(), ca=ca), put)
         assert "comes from a CA that is not trusted here" in text
         assert "`ca: FILE`" in text
 
 
-def test_a_certificate_for_another_name(s3_server: S3Server, make_s3_store: Callable[..., S3Store]) -> None:
+def test_a_certificate_for_another_name_is_reported(s3_server: S3Server, make_s3_store: Callable[..., S3Store]) -> None:
     endpoint = s3_server.tls_endpoint.replace("127.0.0.1", "localhost")
-    assert "its certificate has a different name" in refused(make_s3_store(endpoint=endpoint), put)
+    assert "its certificate has a different name" in error_text_of(make_s3_store(endpoint=endpoint), put)
 
 
-def test_a_ca_file_that_is_not_there(make_s3_store: Callable[..., S3Store], tmp_path: Path) -> None:
+def test_a_missing_or_invalid_ca_file_is_named(make_s3_store: Callable[..., S3Store], tmp_path: Path) -> None:
     (tmp_path / "empty.crt").write_text("not a certificate")
     for name in ("missing.crt", "empty.crt"):
-        text = refused(make_s3_store("any", ca=tmp_path / name), put)
+        text = error_text_of(make_s3_store("any", ca=tmp_path / name), put)
         assert name in text
 
 
-def test_tls_where_there_is_none_and_none_where_there_is(
-    s3_server: S3Server, make_s3_store: Callable[..., S3Store]
-) -> None:
+def test_a_wrong_url_scheme_is_reported(s3_server: S3Server, make_s3_store: Callable[..., S3Store]) -> None:
     plain = s3_server.endpoint.replace("http:", "https:")
-    assert "does not speak TLS" in refused(make_s3_store("any", endpoint=plain), put)
+    assert "does not speak TLS" in error_text_of(make_s3_store("any", endpoint=plain), put)
     secure = s3_server.tls_endpoint.replace("https:", "http:")
-    text = refused(make_s3_store("any", endpoint=secure, ca=None), put, kind=StoreUnavailable)
+    text = error_text_of(make_s3_store("any", endpoint=secure, ca=None), put, kind=StoreUnavailable)
     assert "and whether the endpoint needs https" in text
 
 
@@ -228,24 +231,24 @@ def store_at(endpoint: str) -> S3Store:
     return S3Store("offsite", nowhere().replace(endpoint=endpoint, **User("AK", SECRET).settings), "prod-a")
 
 
-def test_nobody_listens() -> None:
-    text = refused(store_at("http://127.0.0.1:1"), put, kind=StoreUnavailable)
+def test_a_refused_connection_is_reported() -> None:
+    text = error_text_of(store_at("http://127.0.0.1:1"), put, kind=StoreUnavailable)
     assert "http://127.0.0.1:1 is unreachable: the connection was refused" in text
 
 
-def test_a_name_that_is_not_known() -> None:
-    text = refused(store_at("http://no-such-host.invalid"), put, kind=StoreUnavailable)
+def test_an_unresolvable_name_is_reported() -> None:
+    text = error_text_of(store_at("http://no-such-host.invalid"), put, kind=StoreUnavailable)
     assert "its name can't be resolved" in text
 
 
-def test_nobody_answers(s3_proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_timeout_is_reported(s3_proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(s3_bucket, "_READ_TIMEOUT", 0.2)
     s3_proxy.add(delay=1.0, times=6)
-    assert "the request timed out" in refused(store_at(s3_proxy.endpoint), put, kind=StoreUnavailable)
+    assert "the request timed out" in error_text_of(store_at(s3_proxy.endpoint), put, kind=StoreUnavailable)
 
 
 @pytest.mark.parametrize(("status", "kind"), [(200, "text/html"), (404, "text/html"), (405, "text/plain")])
-def test_something_else_answers(status: int, kind: str) -> None:
+def test_a_web_server_is_reported_as_not_an_s3_server(status: int, kind: str) -> None:
     class Handler(BaseHTTPRequestHandler):
         def log_message(self, format: str, *args: object) -> None:
             """Say nothing."""
@@ -259,7 +262,9 @@ def test_something_else_answers(status: int, kind: str) -> None:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     Thread(target=server.serve_forever, daemon=True).start()
     try:
-        assert "is not an S3 server" in refused(store_at(f"http://127.0.0.1:{server.server_address[1]}"), listed)
+        assert "is not an S3 server" in error_text_of(
+            store_at(f"http://127.0.0.1:{server.server_address[1]}"), list_objects
+        )
     finally:
         server.shutdown()
         server.server_close()
@@ -268,20 +273,20 @@ def test_something_else_answers(status: int, kind: str) -> None:
 # --- settings ---
 
 
-def test_no_credentials(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_credentials_and_profiles_are_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_PROFILE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "none"))
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "none"))
     store = S3Store("offsite", nowhere(), "prod-a")
-    text = refused(store, put)
+    text = error_text_of(store, put)
     assert "no credentials found" in text
     assert "set access_key and secret_key of this store by reference" in text
 
     store = S3Store("offsite", nowhere().replace(profile="backup"), "prod-a")
-    assert "backup" in refused(store, put)
+    assert "backup" in error_text_of(store, put)
 
 
-def test_what_the_server_lacks(make_s3_store: Callable[..., S3Store]) -> None:
-    assert "storage class" in refused(make_s3_store(storage_class="GLACIER_OF_MARS"), upload)
-    assert "check whether it supports the storage class" in refused(make_s3_store(lock="governance"), put)
+def test_an_unsupported_storage_class_or_lock_is_reported(make_s3_store: Callable[..., S3Store]) -> None:
+    assert "storage class" in error_text_of(make_s3_store(storage_class="GLACIER_OF_MARS"), upload)
+    assert "check whether it supports the storage class" in error_text_of(make_s3_store(lock="governance"), put)

@@ -21,7 +21,7 @@ from tests.support.s3.server import nowhere
 from tests.support.snapshots import store_builder
 
 MIB = 1 << 20
-ODD = (
+UNUSUAL_KEYS = (
     "plus+space and=more&less",
     "percent%20/%2e%2e/x",
     "ümläut/日本.db",
@@ -31,20 +31,20 @@ ODD = (
     "n" * 200,
     "question?hash#star*/brackets[1]{2}",
 )
-UNFIT = ("", "/a", "a/", "a//b", "../a", "a/../b", ".hidden", "a/.b", "a\nb", "a\\b", "\ud800", "y" * 201)
+INVALID_KEYS = ("", "/a", "a/", "a//b", "../a", "a/../b", ".hidden", "a/.b", "a\nb", "a\\b", "\ud800", "y" * 201)
 
 
 @pytest.fixture(params=["directory", "s3"])
 def store(request: pytest.FixtureRequest) -> SnapshotStore:
-    found: SnapshotStore = request.getfixturevalue(f"{request.param}_store")
-    return found
+    selected_store: SnapshotStore = request.getfixturevalue(f"{request.param}_store")
+    return selected_store
 
 
 def keys(store: SnapshotStore, prefix: str = "") -> list[str]:
     return [entry.key for entry in store.list(prefix)]
 
 
-def test_small_objects_come_and_go(store: SnapshotStore) -> None:
+def test_small_objects_can_be_written_replaced_read_and_deleted(store: SnapshotStore) -> None:
     assert keys(store) == []
     assert store.head("manifests/a.json") is None
     with pytest.raises(StoreMissing):
@@ -57,18 +57,18 @@ def test_small_objects_come_and_go(store: SnapshotStore) -> None:
     store.put("empty", b"")
     assert store.get("manifests/a.json") == b"another"
     assert store.get("empty") == b""
-    found = store.head("manifests/a.json")
-    assert found is not None
-    assert (found.key, found.bytes, found.locked_until) == ("manifests/a.json", 7, None)
-    assert before <= found.modified <= datetime.now(UTC) + timedelta(seconds=2)
-    assert found.modified.tzinfo is UTC
+    info = store.head("manifests/a.json")
+    assert info is not None
+    assert (info.key, info.bytes, info.locked_until) == ("manifests/a.json", 7, None)
+    assert before <= info.modified <= datetime.now(UTC) + timedelta(seconds=2)
+    assert info.modified.tzinfo is UTC
     assert store.head("manifests") is None
     for _ in range(2):
         store.delete("manifests/a.json")
     assert keys(store) == ["empty"]
 
 
-def test_only_new(store: SnapshotStore) -> None:
+def test_only_new_refuses_to_overwrite_an_object(store: SnapshotStore) -> None:
     store.put("marks/1/a.json", b"first", only_new=True)
     with pytest.raises(StoreConflict, match="already"):
         store.put("marks/1/a.json", b"second", only_new=True)
@@ -80,29 +80,29 @@ def test_only_new(store: SnapshotStore) -> None:
 
 
 def test_listing_is_by_prefix_and_ordered_by_bytes(store: SnapshotStore) -> None:
-    made = ["a-b/c", "a/b", "a/b-c", "a/bc/d", "b", "manifests/2.json", "manifests/10.json", "é", "Z"]
-    for key in made:
+    written_keys = ["a-b/c", "a/b", "a/b-c", "a/bc/d", "b", "manifests/2.json", "manifests/10.json", "é", "Z"]
+    for key in written_keys:
         store.put(key, key.encode())
-    assert keys(store) == sorted(made, key=str.encode)
+    assert keys(store) == sorted(written_keys, key=str.encode)
     assert keys(store, "a/b") == ["a/b", "a/b-c", "a/bc/d"]
     assert keys(store, "manifests/") == ["manifests/10.json", "manifests/2.json"]
     assert keys(store, "nothing/here") == keys(store, "../") == []
 
 
-def test_odd_keys(store: SnapshotStore) -> None:
-    for key in ODD:
+def test_unusual_keys_are_stored_unchanged(store: SnapshotStore) -> None:
+    for key in UNUSUAL_KEYS:
         store.put(key, key.encode())
-    assert keys(store) == sorted(ODD, key=str.encode)
-    for key in ODD:
+    assert keys(store) == sorted(UNUSUAL_KEYS, key=str.encode)
+    for key in UNUSUAL_KEYS:
         assert store.get(key) == key.encode()
         assert keys(store, key) == [key]
-    for key in ODD:
+    for key in UNUSUAL_KEYS:
         store.delete(key)
     assert keys(store) == []
 
 
-@pytest.mark.parametrize("key", UNFIT)
-def test_keys_that_no_store_takes(key: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("key", INVALID_KEYS)
+def test_invalid_keys_are_refused_by_every_operation(key: str, tmp_path: Path) -> None:
     for store in (DirectoryStore("local", tmp_path, "prod-a"), S3Store("offsite", nowhere(), "prod-a")):
         for call in (store.get, store.head, store.delete, store.upload, store.read):
             with pytest.raises(StoreError, match="can't be the key"):
@@ -111,7 +111,7 @@ def test_keys_that_no_store_takes(key: str, tmp_path: Path) -> None:
             store.put(key, b"")
 
 
-def test_uploads_of_all_sizes(store: SnapshotStore) -> None:
+def test_uploads_of_all_sizes_are_read_back_from_any_offset(store: SnapshotStore) -> None:
     for size in (0, 1, MIN_PART_BYTES, MIN_PART_BYTES + 1, 13 * MIB + 5):
         key = f"data/{size}/snapshot.db"
         data = os.urandom(size)
@@ -123,7 +123,7 @@ def test_uploads_of_all_sizes(store: SnapshotStore) -> None:
             assert upload.commit(sha256) == ("read back" if isinstance(store, DirectoryStore) else "checksum")
         for start in {0, 1, size // 2, max(size - 1, 0), size, size + 10}:
             assert b"".join(store.read(key, start)) == data[start:]
-        assert max((len(piece) for piece in store.read(key)), default=0) <= MIB
+        assert max((len(chunk) for chunk in store.read(key)), default=0) <= MIB
         upload.abort()
         with pytest.raises(StoreError, match="ended"):
             upload.write(b"x")
@@ -153,12 +153,12 @@ def left_by_a_failure(store: SnapshotStore) -> None:
         upload.write(b"x" * (1 // 0))
 
 
-def never_begun(store: SnapshotStore) -> None:
+def never_written(store: SnapshotStore) -> None:
     with store.upload("data/1/snapshot.db"):
         pass
 
 
-@pytest.mark.parametrize("end", [aborted, left_by_a_failure, never_begun])
+@pytest.mark.parametrize("end", [aborted, left_by_a_failure, never_written])
 def test_what_is_not_committed_leaves_nothing(store: SnapshotStore, end: Callable[[SnapshotStore], None]) -> None:
     store.put("data/0", b"kept")
     end(store)
@@ -176,14 +176,14 @@ def test_an_upload_replaces_only_at_its_end(store: SnapshotStore) -> None:
     assert store.get("data/x", 10 * MIB) == new
 
 
-def test_uploads_at_once_do_not_meet(store: SnapshotStore) -> None:
+def test_parallel_uploads_do_not_interfere(store: SnapshotStore) -> None:
     contents = {f"data/{number}": os.urandom(11 * MIB + number) for number in range(3)}
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(lambda key: store_builder.upload(store, key, contents[key]), contents))
     assert {key: b"".join(store.read(key)) for key in keys(store)} == contents
 
 
-def test_the_sweep_takes_only_what_is_old(store: SnapshotStore) -> None:
+def test_the_sweep_removes_only_old_uploads(store: SnapshotStore) -> None:
     store.put("data/0", b"kept")
     data = b"x" * (9 * MIB)
     upload = store.upload("data/1")
@@ -200,7 +200,7 @@ def test_the_sweep_takes_only_what_is_old(store: SnapshotStore) -> None:
 def test_reading_can_stop_early(store: SnapshotStore) -> None:
     store_builder.upload(store, "data/x", os.urandom(20 * MIB))
     for _ in range(20):
-        pieces = store.read("data/x")
-        next(pieces)
-        pieces.close()  # type: ignore[attr-defined]
+        chunks = store.read("data/x")
+        next(chunks)
+        chunks.close()  # type: ignore[attr-defined]
     assert len(b"".join(store.read("data/x"))) == 20 * MIB

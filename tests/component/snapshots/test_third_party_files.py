@@ -1,4 +1,4 @@
-"""Files that others have made: recognised, compared, opened; and what is none of them."""
+"""Database files from etcdctl or cp are recognized and opened; other files are refused."""
 
 import json
 import subprocess
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.component
 
 
 @dataclass(frozen=True)
-class Made:
+class ThirdPartyFiles:
     """What plain etcdctl and cp made of a cluster with two keys at revision 5."""
 
     version: str
@@ -34,7 +34,7 @@ class Made:
 
 
 @pytest.fixture(scope="module", params=[VERSION, NEWEST_ETCD_VERSIONS["3.5"], NEWEST_ETCD_VERSIONS["3.6"]])
-def made(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Made:
+def files(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> ThirdPartyFiles:
     version: str = request.param
     work = tmp_path_factory.mktemp("foreign")
     folder = binaries_34() if version == VERSION else binaries(version)
@@ -52,9 +52,9 @@ def made(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     environ = {"PATH": "/usr/bin:/bin", "HOME": str(work)} | ({"ETCDCTL_API": "3"} if version == VERSION else {})
 
     def run(*words: str) -> str:
-        done = subprocess.run([*ctl, *words], env=environ, capture_output=True, text=True, check=False, timeout=20)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        process = subprocess.run([*ctl, *words], env=environ, capture_output=True, text=True, check=False, timeout=20)
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
     with (work / "log").open("w") as log:
         etcd = subprocess.Popen(argv, stdout=log, stderr=log)
@@ -72,31 +72,31 @@ def made(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     finally:
         etcd.terminate()
         etcd.wait()
-    return Made(version, work / "my snapshot.db", work / "data/member/snap/db", hashed)
+    return ThirdPartyFiles(version, work / "my snapshot.db", work / "data/member/snap/db", hashed)
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Path]:
-    with local_scratch_directory(tmp_path) as made:
-        yield made
+def scratch(tmp_path: Path) -> Iterator[Path]:
+    with local_scratch_directory(tmp_path) as directory:
+        yield directory
 
 
-def test_what_etcdctl_saved(made: Made, place: Path) -> None:
-    plain = identify_database_file(made.saved)
-    assert (plain.path, plain.source, plain.via) == (made.saved, "my snapshot.db", "file")
+def test_a_file_saved_by_etcdctl_opens_with_every_supported_version(files: ThirdPartyFiles, scratch: Path) -> None:
+    plain = identify_database_file(files.saved)
+    assert (plain.path, plain.source, plain.via) == (files.saved, "my snapshot.db", "file")
     assert "its cluster is unknown" in plain.notes[0]
-    for line in NEWEST_ETCD_VERSIONS.values():  # whoever restores it may have moved on
-        with local_scratch_directory(place) as other:
-            found = inspect_snapshot_file(plain.path, tools_of(line), other)
-        assert (found.revision, found.keys, found.hashkv.hash) == (5, 2, made.hash)
+    for version in NEWEST_ETCD_VERSIONS.values():  # whoever restores it may have moved on
+        with local_scratch_directory(scratch) as directory:
+            inspection = inspect_snapshot_file(plain.path, tools_of(version), directory)
+        assert (inspection.revision, inspection.keys, inspection.hashkv.hash) == (5, 2, files.hash)
 
 
-def test_a_raw_copy(made: Made, place: Path) -> None:
-    plain = identify_database_file(made.raw)
+def test_a_raw_copy_is_recognized_and_opened(files: ThirdPartyFiles, scratch: Path) -> None:
+    plain = identify_database_file(files.raw)
     assert plain.via == "raw"
     assert "write-ahead log" in plain.notes[0]
-    found = inspect_snapshot_file(plain.path, tools_of(NEWEST_ETCD_VERSIONS["3.6"]), place, skip_hash_check=True)
-    assert (found.revision, found.keys) == (5, 2)
+    inspection = inspect_snapshot_file(plain.path, tools_of(NEWEST_ETCD_VERSIONS["3.6"]), scratch, skip_hash_check=True)
+    assert (inspection.revision, inspection.keys) == (5, 2)
 
 
 @pytest.fixture
@@ -108,15 +108,15 @@ def content(tmp_path: Path) -> bytes:
     return path.read_bytes()
 
 
-def test_damage(content: bytes, tmp_path: Path) -> None:
+def test_a_damaged_file_is_refused(content: bytes, tmp_path: Path) -> None:
     flipped = bytearray(content)
     flipped[5000] ^= 1
-    bad = {
+    damaged = {
         "flipped": bytes(flipped),
         "cut": content[:-7],
         "longer": content + b"x",
     }
-    for name, data in bad.items():
+    for name, data in damaged.items():
         (tmp_path / name).write_bytes(data)
         with pytest.raises(SnapshotDamaged) as caught:
             identify_database_file(tmp_path / name)
@@ -130,14 +130,14 @@ def test_what_an_interrupted_etcdctl_leaves_is_truncated(content: bytes, tmp_pat
         check_database_file(tmp_path / "my.db.part")
 
 
-def test_a_database_whose_first_page_is_lost(content: bytes, tmp_path: Path) -> None:
+def test_a_database_whose_first_meta_page_is_lost_is_accepted(content: bytes, tmp_path: Path) -> None:
     """etcd and we use the second one."""
     (tmp_path / "db").write_bytes(bytes(4096) + content[4096:-32])
     assert not check_database_file(tmp_path / "db").has_trailer
 
 
 @pytest.mark.parametrize(
-    ("name", "data", "said"),
+    ("name", "data", "message"),
     [
         ("a.gz", b"\x1f\x8bxx", "not an etcd database"),
         ("a.age", b"age-encryption.org/v1\n", "not an etcd database"),
@@ -148,13 +148,13 @@ def test_a_database_whose_first_page_is_lost(content: bytes, tmp_path: Path) -> 
         ("text", b"hello" * 1000, "not an etcd database"),
     ],
 )
-def test_what_is_no_snapshot(name: str, data: bytes, said: str, tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_database_is_refused(name: str, data: bytes, message: str, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(data)
-    with pytest.raises(InputError, match=said) as caught:
+    with pytest.raises(InputError, match=message) as caught:
         identify_database_file(tmp_path / name)
     assert caught.value.remedy
 
 
-def test_no_file(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(EtcdFlowsError, match="can't be read"):
         identify_database_file(tmp_path / "none")

@@ -81,15 +81,15 @@ def facts(catalog: Catalog) -> list[tuple[Any, ...]]:
     return [(entry.manifest, entry.level, entry.pinned, entry.unsound) for entry in catalog.entries]
 
 
-def test_all_deleted_by_the_writer(writer_store: Callable[..., S3Store]) -> None:
+def test_snapshots_deleted_by_a_writer_are_reported_and_recovered(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
-    made = [add_stored_snapshot(store, TODAY - age * DAY, level="opened", pinned=age == 2) for age in (3, 2, 1)]
+    manifests = [add_stored_snapshot(store, TODAY - age * DAY, level="opened", pinned=age == 2) for age in (3, 2, 1)]
     before = catalog_of(store)
     assert before.state == "present"
     delete_all(store)
     gone = catalog_of(store)
     assert (gone.state, gone.entries) == ("deleted", ())
-    assert [entry.id for entry in gone.deleted] == [manifest.id for manifest in reversed(made)]
+    assert [entry.id for entry in gone.deleted] == [manifest.id for manifest in reversed(manifests)]
     finding = store_catalog_finding("prod-a", gone, TODAY)
     assert finding.level == "error"
     assert "3 deleted or damaged snapshots can be recovered" in finding.text
@@ -98,20 +98,20 @@ def test_all_deleted_by_the_writer(writer_store: Callable[..., S3Store]) -> None
         find_snapshot([gone], "latest")
     assert "snapshots undelete prod-a" in str(error.value.remedy)
 
-    assert undelete(store) == [made[2].id, made[1].id], "what retention keeps, the newest first"
+    assert undelete(store) == [manifests[2].id, manifests[1].id], "what retention keeps, the newest first"
     after = catalog_of(store)
     assert facts(after) == facts(before)[:2]
     assert after.state == "present"
-    locks = [store.head(key) for key in (made[2].object, manifest_key(made[2].id))]
+    locks = [store.head(key) for key in (manifests[2].object, manifest_key(manifests[2].id))]
     assert all(head and head.locked_until and head.locked_until > datetime.now(UTC) + DAY / 2 for head in locks)
     assert undelete(store) == [], "again: nothing to do"
-    assert undelete(store, made[0].id) == [made[0].id]
+    assert undelete(store, manifests[0].id) == [manifests[0].id]
     assert facts(catalog_of(store)) == facts(before)
 
 
-def test_deleted_changes(writer_store: Callable[..., S3Store]) -> None:
+def test_deleted_changes_are_reported_and_recovered(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
-    made = add_stored_snapshot(store, TODAY - DAY, revision_min=10, revision_max=10)
+    manifest = add_stored_snapshot(store, TODAY - DAY, revision_min=10, revision_max=10)
     parts = [changes(10 * n, 10 * n + 10, TODAY - DAY + n * MINUTE) for n in range(1, 5)]
     store.put(*encode_segment(merge_segments(parts[:2]), None, KEY))
     for part in parts:
@@ -120,7 +120,7 @@ def test_deleted_changes(writer_store: Callable[..., S3Store]) -> None:
         if (segment.after, segment.until) in ((10, 20), (20, 30)):
             store.delete(segment.key)  # merged
     before = catalog_of(store)
-    assert ([one.until for one in before.segments], before.state) == ([30, 40, 50], "present")
+    assert ([segment.until for segment in before.segments], before.state) == ([30, 40, 50], "present")
     for gone in ([50], [40], [30, 40, 50]):
         for segment in before.segments:
             if segment.until in gone:
@@ -130,16 +130,16 @@ def test_deleted_changes(writer_store: Callable[..., S3Store]) -> None:
         assert "the newest changes" in store_catalog_finding("prod-a", damaged, TODAY).text
         with pytest.raises(Refused, match=r"changes after .* were deleted"):
             find_snapshot([damaged], "latest")
-        assert find_snapshot([damaged], made.id).id == made.id
+        assert find_snapshot([damaged], manifest.id).id == manifest.id
         assert undelete(store) == ["changes"]
-        assert [one.key for one in catalog_of(store).segments] == [one.key for one in before.segments]
+        assert [segment.key for segment in catalog_of(store).segments] == [segment.key for segment in before.segments]
         assert undelete(store) == []
     delete_all(store)
-    assert undelete(store) == [made.id, "changes"]
+    assert undelete(store) == [manifest.id, "changes"]
     assert find_stored_state([catalog_of(store)], "latest").revision == 50
 
 
-def test_damaged_and_partly_deleted(writer_store: Callable[..., S3Store]) -> None:
+def test_damaged_and_partly_deleted_snapshots_are_recovered(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
     old, manifest_spoiled, data_gone, newest = (add_stored_snapshot(store, TODAY - age * DAY) for age in (4, 3, 2, 1))
     before = catalog_of(store)
@@ -158,7 +158,7 @@ def test_damaged_and_partly_deleted(writer_store: Callable[..., S3Store]) -> Non
     assert facts(catalog_of(store)) == facts(before)
 
 
-def test_pruned_is_not_called_deleted(writer_store: Callable[..., S3Store]) -> None:
+def test_a_pruned_snapshot_is_not_reported_as_deleted(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
     old, new = add_stored_snapshot(store, TODAY - 2 * DAY), add_stored_snapshot(store, TODAY - DAY)
     for key in (manifest_key(old.id), old.object):  # as a prune does once the lock has ended
@@ -167,20 +167,20 @@ def test_pruned_is_not_called_deleted(writer_store: Callable[..., S3Store]) -> N
     assert (catalog.state, catalog.deleted, catalog.entries[0].id) == ("present", (), new.id)
 
 
-def test_one_of_the_future_that_was_removed_stays_removed(writer_store: Callable[..., S3Store]) -> None:
+def test_a_removed_future_dated_snapshot_stays_removed(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*WRITER)
     pruned, ahead = add_stored_snapshot(store, TODAY - 9 * DAY), add_stored_snapshot(store, TODAY + 60 * DAY)
-    kept = [add_stored_snapshot(store, datetime.now(UTC) + timedelta(seconds=after)) for after in (1, 2)]
+    kept_manifests = [add_stored_snapshot(store, datetime.now(UTC) + timedelta(seconds=after)) for after in (1, 2)]
     for gone in (pruned, ahead):
         store.delete(manifest_key(gone.id))
     catalog = catalog_of(store)
     assert (catalog.state, len(catalog.entries)) == ("present", 2)
     assert undelete(store) == []
-    store.delete(manifest_key(kept[1].id))
-    assert undelete(store) == [kept[1].id]
+    store.delete(manifest_key(kept_manifests[1].id))
+    assert undelete(store) == [kept_manifests[1].id]
 
 
-def test_versions_that_may_not_be_listed(writer_store: Callable[..., S3Store]) -> None:
+def test_the_state_is_unknown_if_versions_may_not_be_listed(writer_store: Callable[..., S3Store]) -> None:
     store = writer_store(*(action for action in WRITER if action != "ListBucketVersions"))
     add_stored_snapshot(store)
     assert catalog_of(store).state == "present"
@@ -191,10 +191,12 @@ def test_versions_that_may_not_be_listed(writer_store: Callable[..., S3Store]) -
     assert "unknown" in store_catalog_finding("prod-a", catalog, TODAY).text
 
 
-def test_the_command(s3_server: S3Server, make_s3_store: Callable[..., S3Store], tmp_path: Path) -> None:
+def test_the_undelete_command_plans_and_recovers(
+    s3_server: S3Server, make_s3_store: Callable[..., S3Store], tmp_path: Path
+) -> None:
     bucket = s3_server.make_bucket(lock=True)
     store = make_s3_store(bucket, lock="governance", lock_for="1d")
-    made = add_stored_snapshot(store, TODAY - DAY, level="opened")
+    manifest = add_stored_snapshot(store, TODAY - DAY, level="opened")
     delete_all(store)
     for name, text in (("access", s3_server.owner.access_key), ("secret", s3_server.owner.secret_key)):
         (tmp_path / name).write_text(text)
@@ -216,15 +218,15 @@ def test_the_command(s3_server: S3Server, make_s3_store: Callable[..., S3Store],
     file.write_text(json.dumps(document))
 
     def run(*words: str) -> Any:
-        done = invoke(["snapshots", words[0], str(file), *words[1:], "--json"])
-        assert done.exit_code == 0, done.output
-        return assert_as_published(f"snapshots-{words[0]}", done.stdout)
+        result = invoke(["snapshots", words[0], str(file), *words[1:], "--json"])
+        assert result.exit_code == 0, result.output
+        return assert_as_published(f"snapshots-{words[0]}", result.stdout)
 
     listed = run("list")
-    assert (listed["state"], listed["deleted"]) == ({"offsite": "deleted"}, {"offsite": [made.id]})
+    assert (listed["state"], listed["deleted"]) == ({"offsite": "deleted"}, {"offsite": [manifest.id]})
     planned = run("undelete", "--plan")
-    assert planned["planned"] == [{"snapshot": made.id, "store": "offsite"}]
+    assert planned["planned"] == [{"snapshot": manifest.id, "store": "offsite"}]
     assert planned["recovered"] == {}
-    assert run("undelete")["recovered"] == {"offsite": [made.id]}
-    assert [found["id"] for found in run("list")["snapshots"]] == [made.id]
+    assert run("undelete")["recovered"] == {"offsite": [manifest.id]}
+    assert [snapshot["id"] for snapshot in run("list")["snapshots"]] == [manifest.id]
     assert run("undelete")["planned"] == []

@@ -30,7 +30,7 @@ from tests.support.snapshots.segments import LINEAGE, MINUTE, add, changes, snap
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, catalog_of
 
 
-class Shaky(DirectoryStore):
+class UnreliableStore(DirectoryStore):
     """A store that fails."""
 
     away = False
@@ -42,92 +42,92 @@ class Shaky(DirectoryStore):
 
 
 @pytest.fixture
-def stores(tmp_path: Path) -> list[Shaky]:
-    return [Shaky(name, tmp_path / name, "prod-a") for name in ("local", "offsite")]
+def stores(tmp_path: Path) -> list[UnreliableStore]:
+    return [UnreliableStore(name, tmp_path / name, "prod-a") for name in ("local", "offsite")]
 
 
-def writer(stores: list[Shaky], tmp_path: Path) -> SegmentWriter:
+def writer(stores: list[UnreliableStore], tmp_path: Path) -> SegmentWriter:
     return SegmentWriter({store.name: store for store in stores}, None, KEY, tmp_path / "waiting")
 
 
-def stored(store: DirectoryStore) -> list[int]:
+def stored_revisions(store: DirectoryStore) -> list[int]:
     return [segment.until for segment in catalog_of(store).segments]
 
 
 @pytest.mark.parametrize("single", [False, True])
 def test_a_store_that_returns_gets_its_backlog_in_parts(
-    stores: list[Shaky], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, single: bool
+    stores: list[UnreliableStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, single: bool
 ) -> None:
     """Else the cluster compacts changes that nobody has read."""
     clock, (first, second) = [0.0], stores
     monkeypatch.setattr("time.monotonic", lambda: clock[0])
 
-    def slow(*given: Any) -> None:
+    def slow(*arguments: Any) -> None:
         clock[0] += 2
-        DirectoryStore.put(second, *given)
+        DirectoryStore.put(second, *arguments)
 
-    second.away, run = True, writer(stores[single:], tmp_path)
+    second.away, segment_writer = True, writer(stores[single:], tmp_path)
     for number in range(20):
         if number == 10:
             monkeypatch.setattr(second, "put", slow)
         began, after = clock[0], 10 * number
-        late = run.write(changes(after, after + 10, NOW + after * MINUTE))
+        late = segment_writer.write(changes(after, after + 10, NOW + after * MINUTE))
         assert clock[0] - began <= segments.BACKLOG_UPLOAD_SECONDS + 2
-        assert single or stored(first)[-1] == after + 10
+        assert single or stored_revisions(first)[-1] == after + 10
         assert bool(late) == (number < 14), "three files each time, and one is new"
-        assert run.has_backlog == (10 <= number < 14)
-    assert stored(second) == list(range(10, 210, 10))
+        assert segment_writer.has_backlog == (10 <= number < 14)
+    assert stored_revisions(second) == list(range(10, 210, 10))
 
 
-def test_a_store_that_hangs_is_left_alone_for_a_while(
-    stores: list[Shaky], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_store_that_hangs_is_skipped_for_a_while(
+    stores: list[UnreliableStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock, asked = [0.0], list[float]()
+    clock, attempt_times = [0.0], list[float]()
 
-    def hang(*_: object, **_more: object) -> None:
-        asked.append(clock[0])
+    def hang(*_: object, **_options: object) -> None:
+        attempt_times.append(clock[0])
         clock[0] += 360
         raise StoreUnavailable("offsite does not respond")
 
     monkeypatch.setattr("time.monotonic", lambda: clock[0])
     first, second = stores
     monkeypatch.setattr(second, "put", hang)
-    run = writer(stores, tmp_path)
+    segment_writer = writer(stores, tmp_path)
     for after in range(10, 800, 10):
         clock[0] += 60
-        (problem,) = run.write(changes(after, after + 10, NOW + after * MINUTE)).values()
+        (problem,) = segment_writer.write(changes(after, after + 10, NOW + after * MINUTE)).values()
         assert "offsite does not respond; changes wait on this machine" in problem.message
-    assert stored(first)[-1] == 800
-    assert 3 < len(asked) < 9, "it takes 6 minutes each time"
-    before, first.away = len(asked), True
+    assert stored_revisions(first)[-1] == 800
+    assert 3 < len(attempt_times) < 9, "it takes 6 minutes each time"
+    before, first.away = len(attempt_times), True
     for after in (800, 810, 820):
-        run.write(changes(after, after + 10, NOW + after * MINUTE))
-    assert len(asked) == before + 3, "no other store needs protection"
+        segment_writer.write(changes(after, after + 10, NOW + after * MINUTE))
+    assert len(attempt_times) == before + 3, "no other store needs protection"
     first.away = False
     monkeypatch.undo()
     monkeypatch.setattr(segments, "BACKLOG_UPLOAD_SECONDS", 600.0)
     assert not writer(stores, tmp_path).write(changes(830, 840, NOW + 830 * MINUTE))
-    assert stored(second) == stored(first)
+    assert stored_revisions(second) == stored_revisions(first)
 
 
-def killed_at(step: int, run: Callable[[], None]) -> bool:
+def killed_at(step: int, work: Callable[[], None]) -> bool:
     """Run it in a process that gets SIGKILL before a step, by number, that changes the disk; whether there was one."""
     child = os.fork()
     if child == 0:
         steps = count()
 
         def dying(real: Callable[..., Any]) -> Callable[..., Any]:
-            def call(*args: Any, **more: Any) -> Any:
+            def call(*args: Any, **options: Any) -> Any:
                 if next(steps) == step:
                     os.kill(os.getpid(), signal.SIGKILL)
-                return real(*args, **more)
+                return real(*args, **options)
 
             return call
 
         for name in ("rename", "replace", "unlink"):
             setattr(Path, name, dying(getattr(Path, name)))
         try:
-            run()
+            work()
         finally:
             os._exit(0)
     return os.WIFSIGNALED(os.waitpid(child, 0)[1])
@@ -137,56 +137,61 @@ def killed_at(step: int, run: Callable[[], None]) -> bool:
 def test_a_run_that_is_killed_leaves_no_gap(tmp_path: Path, names: tuple[str, ...]) -> None:
     """At any step. The next run resumes after what any store has."""
     for step in count():
-        (place := tmp_path / str(step)).mkdir()
-        stores = {name: DirectoryStore(name, place / name, "prod-a") for name in names}
+        (directory := tmp_path / str(step)).mkdir()
+        stores = {name: DirectoryStore(name, directory / name, "prod-a") for name in names}
         settings = SimpleNamespace(stores=list(stores.values()))
-        spec: Any = SimpleNamespace(name="prod-a", snapshots=settings, pki=SimpleNamespace(state_dir=place))
+        cluster: Any = SimpleNamespace(name="prod-a", snapshots=settings, pki=SimpleNamespace(state_dir=directory))
         snapshot(stores["local"], NOW, 10)
 
-        def write(after: int, spec: Any = spec, to: Any = stores) -> None:
+        def write(after: int, cluster: Any = cluster, targets: Any = stores) -> None:
             segment = changes(after, after + 10, NOW + after * MINUTE)
-            SegmentWriter(to, None, KEY, prepare_segment_backlog_dir(spec)).write(segment)
+            SegmentWriter(targets, None, KEY, prepare_segment_backlog_dir(cluster)).write(segment)
 
         killed = killed_at(step, partial(write, 10))
         for store in stores.values():
-            upload_segment_backlog(store, prepare_segment_backlog_dir(spec))
+            upload_segment_backlog(store, prepare_segment_backlog_dir(cluster))
         point = find_resume_point([catalog_of(store) for store in stores.values()], LINEAGE, NOW)
         assert point
         write(point.after)
         last = list(range(20, point.after + 20, 10))
-        assert [stored(store) for store in stores.values()] == [last] * len(names), f"killed at step {step}"
-        assert not [*cluster_state_dir(spec).glob("changes/*/[!.]*")]
+        assert [stored_revisions(store) for store in stores.values()] == [last] * len(names), f"killed at step {step}"
+        assert not [*cluster_state_dir(cluster).glob("changes/*/[!.]*")]
         if not killed:
             assert step >= 1
             break
 
 
 @pytest.mark.parametrize(
-    ("changed", "value", "why"),
+    ("changed", "value", "reason"),
     [
         ("tasks.snapshots.catalog.segments.MAX_BACKLOG_BYTES", 0, "0 B is already waiting"),
         ("shutil.disk_usage", lambda _: SimpleNamespace(total=50 << 30, free=9 << 20), "only 9.0 MiB is free"),
     ],
 )
-def test_changes_that_nothing_keeps_are_not_skipped_commands(
-    stores: list[Shaky], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changed: str, value: Any, why: str
+def test_a_segment_that_can_be_neither_stored_nor_kept_raises_an_error(
+    stores: list[UnreliableStore],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    changed: str,
+    value: Any,
+    reason: str,
 ) -> None:
     """The cluster still has them."""
     monkeypatch.setattr(changed, value)
     first, second = stores
     first.away = True
     (problem,) = writer(stores, tmp_path).write(changes(10, 20, NOW)).values()
-    assert f"can't be kept on this machine: {why}" in problem.message
-    assert stored(second) == [20]
+    assert f"can't be kept on this machine: {reason}" in problem.message
+    assert stored_revisions(second) == [20]
     second.away = True
-    for several in (stores, [first]):
+    for selected_stores in (stores, [first]):
         with pytest.raises(StoreError, match="can't be kept"):
-            writer(several, tmp_path).write(changes(20, 30, NOW))
+            writer(selected_stores, tmp_path).write(changes(20, 30, NOW))
     first.away = False
     assert not writer([first], tmp_path).write(changes(20, 30, NOW)), "a store that responds again needs no room here"
 
 
-def test_a_run_resumes_after_what_no_store_has_yet(stores: list[Shaky], tmp_path: Path) -> None:
+def test_a_run_resumes_after_what_no_store_has_yet(stores: list[UnreliableStore], tmp_path: Path) -> None:
     """All stores are down, or accept nothing: without that, the run would start again after what they have."""
     lineage = f"{LINEAGE}.{snapshot(stores[0], NOW, 10)}"
     add(stores[0], changes(10, 20, NOW, lineage=lineage))
@@ -210,7 +215,7 @@ def test_a_run_resumes_after_what_no_store_has_yet(stores: list[Shaky], tmp_path
 
 
 def test_a_run_resumes_after_what_waits_for_the_only_store_with_the_snapshot(
-    stores: list[Shaky], tmp_path: Path
+    stores: list[UnreliableStore], tmp_path: Path
 ) -> None:
     """Otherwise each attempt would take a new full snapshot until the store has its whole backlog."""
     first, second = stores
@@ -225,7 +230,7 @@ def test_a_run_resumes_after_what_waits_for_the_only_store_with_the_snapshot(
     assert (point.lineage, point.after) == (new, 600)
 
 
-def test_a_single_store_needs_no_copy_on_this_machine(stores: list[Shaky], tmp_path: Path) -> None:
+def test_a_single_store_needs_no_copy_on_this_machine(stores: list[UnreliableStore], tmp_path: Path) -> None:
     """Each copy costs two synchronous writes, every few seconds."""
     assert not writer(stores[:1], tmp_path).write(changes(10, 20, NOW))
     assert not (tmp_path / "waiting").exists()

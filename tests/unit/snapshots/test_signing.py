@@ -32,7 +32,7 @@ from tasks.snapshots.format.signing import (
 from tests.support.snapshots.samples import sample_cluster, sample_manifest
 from tests.support.snapshots.store_builder import KEY, TRUSTED
 
-OTHER = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(32)))
+OTHER_KEY = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(32)))
 NAME = "manifests/20261124T143000Z-6f3a9c1e.json"
 SIGNED = sign_json(NAME, manifest_to_json(sample_manifest()), KEY)
 
@@ -46,11 +46,11 @@ def is_trusted(data: bytes, name: str = NAME, trusted: str | None = TRUSTED) -> 
 
 @given(st.binary(), st.text("abc/.-", min_size=1))
 @settings(max_examples=50)
-def test_what_was_signed_comes_back(content: bytes, name: str) -> None:
+def test_verification_returns_the_signed_content(content: bytes, name: str) -> None:
     assert verify_signed_object(name, sign_object(name, content, KEY), TRUSTED) == content
 
 
-def test_the_document_is_for_people_too() -> None:
+def test_a_signed_manifest_is_readable_json() -> None:
     text = SIGNED.decode()
     assert '"requested_by": "Jürgen"' in text
     assert json.loads(text.splitlines()[-1])["signer"] == TRUSTED
@@ -85,13 +85,13 @@ def test_another_name_is_refused() -> None:
 
 
 def test_a_forger_is_named_and_never_trusted() -> None:
-    forged = sign_json(NAME, manifest_to_json(sample_manifest(reason="forged")), OTHER)
+    forged = sign_json(NAME, manifest_to_json(sample_manifest(reason="forged")), OTHER_KEY)
     for trusted in (TRUSTED, None):
         with pytest.raises(
-            ManifestError, match=re.escape(f"signed by {format_public_key(OTHER)}, which is not trusted")
+            ManifestError, match=re.escape(f"signed by {format_public_key(OTHER_KEY)}, which is not trusted")
         ):
             verify_signed_object(NAME, forged, trusted)
-    assert not is_trusted(forged.replace(format_public_key(OTHER).encode(), TRUSTED.encode()))
+    assert not is_trusted(forged.replace(format_public_key(OTHER_KEY).encode(), TRUSTED.encode()))
     assert not is_trusted(SIGNED, trusted=None)
 
 
@@ -104,11 +104,11 @@ def test_what_is_not_signed_is_refused(data: bytes) -> None:
 def test_the_first_backup_makes_a_private_key_and_later_ones_use_it(tmp_path: Path) -> None:
     cluster = sample_cluster(tmp_path / "state")
     assert load_trusted_public_keys(cluster) is None
-    said = list[ProgressEvent]()
-    with subscribe_to_progress(said.append):
+    events = list[ProgressEvent]()
+    with subscribe_to_progress(events.append):
         key = ensure_signing_key(cluster)
         assert ensure_signing_key(cluster)
-    assert ["you need its public key" in event.text for event in said] == [True], "whoever makes it says so"
+    assert ["you need its public key" in event.text for event in events] == [True], "whoever makes it says so"
     path = tmp_path / "state" / SIGNING_KEY_FILE
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
@@ -146,7 +146,7 @@ def test_a_key_by_reference_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_a_key_other_than_the_pinned_one_is_refused_before_it_signs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("SIGNING", private_key_to_pem(OTHER.private, None).decode())
+    monkeypatch.setenv("SIGNING", private_key_to_pem(OTHER_KEY.private, None).decode())
     cluster = sample_cluster(tmp_path, signing={"private_key": "env:SIGNING", "public_key": TRUSTED})
     assert load_trusted_public_keys(cluster) == TRUSTED
     with pytest.raises(InputError, match="its signatures would not be trusted"):
@@ -154,14 +154,14 @@ def test_a_key_other_than_the_pinned_one_is_refused_before_it_signs(
 
 
 def test_what_an_earlier_key_signed_is_still_trusted(tmp_path: Path) -> None:
-    old = format_public_key(OTHER)
+    old = format_public_key(OTHER_KEY)
     cluster = sample_cluster(tmp_path / "state", signing={"previous_keys": (old,)})
     assert load_trusted_public_keys(cluster) == old
     with pytest.raises(InputError, match="the key that signs this cluster's snapshots is not in"):
         load_existing_signing_key(cluster)
     new = ensure_signing_key(cluster)
     trusted = load_trusted_public_keys(cluster)
-    assert [is_trusted(sign_object(NAME, b"data", key), trusted=trusted) for key in (OTHER, new, KEY)] == [
+    assert [is_trusted(sign_object(NAME, b"data", key), trusted=trusted) for key in (OTHER_KEY, new, KEY)] == [
         True,
         True,
         False,
@@ -175,10 +175,10 @@ def test_with_a_pin_no_new_key_is_made(tmp_path: Path) -> None:
 
 
 def test_keys_that_cannot_sign_are_refused_without_being_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    wrong = private_key_to_pem(ec.generate_private_key(ec.SECP256R1()), None).decode()
-    locked = private_key_to_pem(KEY.private, b"secret").decode()
+    wrong_type = private_key_to_pem(ec.generate_private_key(ec.SECP256R1()), None).decode()
+    encrypted = private_key_to_pem(KEY.private, b"secret").decode()
     cluster = sample_cluster(tmp_path, signing={"private_key": "env:SIGNING"})
-    for text in (wrong, locked, wrong[:60], "hunter2"):
+    for text in (wrong_type, encrypted, wrong_type[:60], "hunter2"):
         monkeypatch.setenv("SIGNING", text)
         with pytest.raises(InputError, match="env:SIGNING contains no unencrypted Ed25519 private key") as caught:
             ensure_signing_key(cluster)
@@ -186,7 +186,7 @@ def test_keys_that_cannot_sign_are_refused_without_being_shown(tmp_path: Path, m
         assert not any(line and line in str(caught.value) for line in text.splitlines())
 
 
-def test_a_signing_key_does_not_show_itself() -> None:
+def test_a_signing_key_is_hidden_in_repr_and_cannot_be_pickled() -> None:
     assert repr(KEY) == str(KEY) == "SigningKey()"
     with pytest.raises(TypeError):
         pickle.dumps(KEY)

@@ -1,4 +1,4 @@
-"""Sizes of parts, keys, and what it costs to have a store at hand."""
+"""Part sizes, object keys, lifecycle rules and permission errors of stores; none needs a server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TIB = 1 << 40
 
 
 @given(st.integers(0, 39 * TIB))
-def test_parts_suffice_for_more_than_was_hinted(hint: int) -> None:
+def test_parts_suffice_for_an_object_a_quarter_larger_than_the_hint(hint: int) -> None:
     size = choose_upload_part_size(hint)
     assert size * MAX_UPLOAD_PARTS >= hint * 1.25
     assert size == MIN_PART_BYTES or size * MAX_UPLOAD_PARTS <= hint * 1.25 + MAX_UPLOAD_PARTS
@@ -61,13 +61,15 @@ def test_a_key_is_taken_as_it_is_or_refused(key: str) -> None:
         ({"Transitions": [{"Days": 30, "StorageClass": "GLACIER"}]}, "archives snapshots"),
     ],
 )
-def test_lifecycle_rules_that_remove_what_retention_keeps(rule: dict[str, Any], harm: str) -> None:
-    found = find_lifecycle_problem([{"ID": "usual", "Status": "Enabled"} | rule], "etcd/prod-a/", {"team": "platform"})
-    assert harm in found
-    assert bool(harm) == bool(found)
+def test_lifecycle_rules_that_delete_or_archive_snapshots_are_reported(rule: dict[str, Any], harm: str) -> None:
+    problem = find_lifecycle_problem(
+        [{"ID": "usual", "Status": "Enabled"} | rule], "etcd/prod-a/", {"team": "platform"}
+    )
+    assert harm in problem
+    assert bool(harm) == bool(problem)
 
 
-def test_a_bucket_with_versions_keeps_what_was_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_versioned_bucket_without_an_expiry_rule_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = S3Settings.model_validate({"bucket": "backups", "lock": "governance"})
     store, bucket = S3Store("offsite", settings, "prod-a", None), S3Bucket("offsite", settings, "prod-a", None)
     with pytest.raises(StoreError, match="NoncurrentVersionExpiration"), bucket.translate_errors("write"):
@@ -82,7 +84,7 @@ def test_a_bucket_with_versions_keeps_what_was_deleted(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(
-    ("operation", "said", "wanted"),
+    ("operation", "server_message", "expected_remedy"),
     [
         ("PutObject", "x is not authorized to perform: s3:PutObjectTagging on y", "allow s3:PutObjectTagging on the"),
         ("PutObject", "Access Denied", "with `tags` also s3:PutObjectTagging, with `lock` s3:PutObjectRetention"),
@@ -91,11 +93,11 @@ def test_a_bucket_with_versions_keeps_what_was_deleted(monkeypatch: pytest.Monke
         ("ListObjectsV2", "Access Denied", "allow s3:ListBucket on the"),
     ],
 )
-def test_the_permission_that_is_missing_is_named(operation: str, said: str, wanted: str) -> None:
+def test_the_permission_that_is_missing_is_named(operation: str, server_message: str, expected_remedy: str) -> None:
     bucket = S3Bucket("offsite", S3Settings(bucket="backups"), "prod-a", None)
     with pytest.raises(StoreError) as caught, bucket.translate_errors("write"):
-        raise ClientError({"Error": {"Code": "AccessDenied", "Message": said}}, operation)
-    assert wanted in str(caught.value.remedy)
+        raise ClientError({"Error": {"Code": "AccessDenied", "Message": server_message}}, operation)
+    assert expected_remedy in str(caught.value.remedy)
 
 
 @pytest.mark.parametrize(
@@ -107,11 +109,13 @@ def test_the_permission_that_is_missing_is_named(operation: str, said: str, want
         ("https://minio.example.com", "read back"),
     ],
 )
-def test_objects_whose_etag_is_no_md5(monkeypatch: pytest.MonkeyPatch, endpoint: str | None, proof: str) -> None:
+def test_a_kms_encrypted_object_is_read_back_except_on_amazon(
+    monkeypatch: pytest.MonkeyPatch, endpoint: str | None, proof: str
+) -> None:
     """Credentials that may only write could not read them back."""
     settings = S3Settings.model_validate({"bucket": "backups", "region": "eu-central-1", "endpoint": endpoint})
-    found = {"ContentLength": 0, "ETag": '"of a key service"', "ServerSideEncryption": "aws:kms"}
-    monkeypatch.setattr(S3Bucket, "head", lambda *_: found)
+    metadata = {"ContentLength": 0, "ETag": '"of a key service"', "ServerSideEncryption": "aws:kms"}
+    monkeypatch.setattr(S3Bucket, "head", lambda *_: metadata)
     monkeypatch.setattr(s3_upload, "read_s3_object", lambda *_: iter([b""]))
     upload = s3_upload.S3Upload(S3Bucket("offsite", settings, "prod-a"), "data/x", None)
     assert upload._verify(sha256(b"").hexdigest(), "an MD5", {}) == proof
@@ -120,5 +124,5 @@ def test_objects_whose_etag_is_no_md5(monkeypatch: pytest.MonkeyPatch, endpoint:
 @pytest.mark.parametrize("module", ["tasks.snapshots.catalog.repository", "deployments.cli.main"])
 def test_boto3_is_not_imported_before_it_is_needed(module: str) -> None:
     code = f"import sys, {module}; assert not {{'boto3', 'botocore'}} & set(sys.modules)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr

@@ -62,41 +62,41 @@ def test_a_forged_name_of_the_cluster_is_not_in_any_command(store: DirectoryStor
 
 
 def test_a_manifest_whose_name_is_no_date_stops_nothing(store: DirectoryStore, attacker: DirectoryStore) -> None:
-    good = add_stored_snapshot(store, NOW)
+    valid = add_stored_snapshot(store, NOW)
     attacker.put("manifests/99999999T999999Z-00000000.json", b"{}")
     catalog = catalog_of(store)
-    assert [entry.id for entry in catalog.entries] == [good.id]
+    assert [entry.id for entry in catalog.entries] == [valid.id]
 
 
-def secret_in(place: Path) -> bool:
-    return any(b"PRIVATE" in path.read_bytes() for path in place.rglob("*") if path.is_file())
+def secret_in(directory: Path) -> bool:
+    return any(b"PRIVATE" in path.read_bytes() for path in directory.rglob("*") if path.is_file())
 
 
 def test_links_in_a_store_are_not_followed(store: DirectoryStore, tmp_path: Path) -> None:
     """`snapshots copy` put the CA's key and the signing key into the second store."""
-    made, home, secrets = add_stored_snapshot(store, NOW, pinned=True), Path(store.where), tmp_path / "secrets"
+    manifest, home, secrets = add_stored_snapshot(store, NOW, pinned=True), Path(store.where), tmp_path / "secrets"
     secrets.mkdir()
     (secrets / "ca.key").write_text("PRIVATE")
     (secrets / "x.json").write_text("PRIVATE")
     for link, target in {
         "manifests/20270101T000000Z-00000000.json": "ca.key",
         "changes/1.20270101T000000Z-00000000/1-2-3-4.01234567.zst": "ca.key",
-        f"bundles/{made.id}.age": "ca.key",
-        f"marks/{made.id}/pin-x.json": "ca.key",
+        f"bundles/{manifest.id}.age": "ca.key",
+        f"marks/{manifest.id}/pin-x.json": "ca.key",
         "restores": "",
         "data/20270101T000000Z-00000000": "",
     }.items():
         (home / link).parent.mkdir(parents=True, exist_ok=True)
         (home / link).symlink_to(secrets / target)
-    for key in ("restores/ca.key", f"bundles/{made.id}.age"):
+    for key in ("restores/ca.key", f"bundles/{manifest.id}.age"):
         with pytest.raises(StoreMissing):
             store.get(key)
         assert store.head(key) is None
         store.delete(key)
-    assert {one.key for one in store.list("")} == {
-        manifest_key(made.id),
-        made.object,
-        *(f"marks/{made.id}/{pin}.json" for pin in only(store).verification.pins),
+    assert {info.key for info in store.list("")} == {
+        manifest_key(manifest.id),
+        manifest.object,
+        *(f"marks/{manifest.id}/{pin}.json" for pin in only(store).verification.pins),
     }
     with pytest.raises(StoreError, match="symbolic links are not followed"):
         store.put("restores/new.json", b"{}")
@@ -106,19 +106,19 @@ def test_links_in_a_store_are_not_followed(store: DirectoryStore, tmp_path: Path
 
 def test_a_copy_has_only_what_is_signed(store: DirectoryStore, tmp_path: Path) -> None:
     """Whoever can write to the store can also put files there that are no links."""
-    made, offsite = add_stored_snapshot(store, NOW), DirectoryStore("offsite", tmp_path / "offsite", "prod-a")
+    manifest, offsite = add_stored_snapshot(store, NOW), DirectoryStore("offsite", tmp_path / "offsite", "prod-a")
     for key in (
         "changes/1.20270101T000000Z-00000000/1-2-3-4.01234567.zst",
         "restores/x/begun.json",
-        f"marks/{made.id}/pin-x.json",
+        f"marks/{manifest.id}/pin-x.json",
     ):
         store.put(key, b"PRIVATE")
     for folder in ("changes/", "restores/"):
         assert copy_signed_objects(store, offsite, folder, TRUSTED) == 0
     copy_snapshot(only(store), store, offsite, catalog_of(offsite), KEY, lambda: NOW)
     assert not secret_in(tmp_path / "offsite")
-    store.put(f"bundles/{made.id}.age", b"PRIVATE")
-    offsite.delete(made.object)
+    store.put(f"bundles/{manifest.id}.age", b"PRIVATE")
+    offsite.delete(manifest.object)
     with pytest.raises(ManifestError, match="exchanged or modified"):
         copy_snapshot(only(store), store, offsite, catalog_of(offsite), KEY, lambda: NOW)
     assert not secret_in(tmp_path / "offsite")
@@ -162,10 +162,10 @@ def test_a_forged_name_does_not_hide_that_no_changes_are_stored(store: Directory
     (end,) = (end for _, end in find_recovery_windows(catalog_of(store)))
     name, _ = encode_segment(changes(20, 30, NOW, lineage=f"{LINEAGE}.{base}"), None, KEY)
     store.put(name, b"forged")
-    assert [found for _, found in find_recovery_windows(catalog_of(store))] == [end]
+    assert [window_end for _, window_end in find_recovery_windows(catalog_of(store))] == [end]
 
 
-def test_a_small_object_that_decompresses_to_gigabytes(store: DirectoryStore) -> None:
+def test_a_decompression_bomb_is_refused_before_it_is_decompressed(store: DirectoryStore) -> None:
     """It was decompressed before its signature was checked: 32 KB took 3.2 GB."""
     base = snapshot(store, NOW - HOUR, 10)
     name, _ = encode_segment(changes(10, 20, NOW, lineage=f"{LINEAGE}.{base}"), None, KEY)
@@ -179,19 +179,19 @@ def test_a_small_object_that_decompresses_to_gigabytes(store: DirectoryStore) ->
     assert peak_of(read) < 4 << 20
 
 
-def test_many_names_of_one_large_manifest(store: DirectoryStore) -> None:
+def test_many_links_to_one_large_manifest_need_little_memory(store: DirectoryStore) -> None:
     """250 links took 1.2 GB."""
-    good, folder = add_stored_snapshot(store, NOW), Path(store.where) / "manifests"
+    valid, folder = add_stored_snapshot(store, NOW), Path(store.where) / "manifests"
     (folder / "large").write_bytes(
         json.dumps({"manifest": dict.fromkeys(map(str, range(70_000)))}).encode()[:MAX_SMALL_OBJECT_BYTES]
     )
     for number in range(250):
         (folder / f"20270101T000000Z-{number:08x}.json").hardlink_to(folder / "large")
     assert peak_of(lambda: catalog_of(store)) < 60 << 20
-    assert [entry.id for entry in catalog_of(store).entries] == [good.id]
+    assert [entry.id for entry in catalog_of(store).entries] == [valid.id]
 
 
-def test_a_listing_without_end(store: DirectoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_listing_with_too_many_objects_is_refused(store: DirectoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tasks.snapshots.stores.base.MAX_LISTED_OBJECTS", 5)
     add_stored_snapshot(store, NOW)
     for number in range(6):

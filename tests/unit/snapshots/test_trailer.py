@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from tasks.snapshots.database.contents import SnapshotHasher
 
 
-def _digest(data: bytes, cuts: list[int] | None = None) -> SnapshotHasher:
-    check, edges = SnapshotHasher(), sorted({0, len(data), *(min(cut, len(data)) for cut in cuts or [])})
+def _hash_in_chunks(data: bytes, cuts: list[int] | None = None) -> SnapshotHasher:
+    hasher, edges = SnapshotHasher(), sorted({0, len(data), *(min(cut, len(data)) for cut in cuts or [])})
     for start, end in pairwise(edges):
-        check.feed(data[start:end])
-    return check
+        hasher.feed(data[start:end])
+    return hasher
 
 
 def _snapshot(pages: int) -> bytes:
@@ -22,37 +22,37 @@ def _snapshot(pages: int) -> bytes:
 
 
 @given(st.integers(1, 6), st.lists(st.integers(0, 3200), max_size=30))
-def test_a_whole_snapshot_is_ok_however_it_is_cut_into_pieces(pages: int, cuts: list[int]) -> None:
+def test_a_complete_snapshot_is_valid_in_chunks_of_any_size(pages: int, cuts: list[int]) -> None:
     data = _snapshot(pages)
-    found = _digest(data, cuts).finish()
-    assert (found.bytes, found.sha256) == (len(data), hashlib.sha256(data).hexdigest())
-    assert found.has_trailer
-    assert found.trailer_matches
+    digest = _hash_in_chunks(data, cuts).finish()
+    assert (digest.bytes, digest.sha256) == (len(data), hashlib.sha256(data).hexdigest())
+    assert digest.has_trailer
+    assert digest.trailer_matches
 
 
 @given(st.integers(1, 4), st.integers(0, 10_000), st.integers(1, 255))
-def test_any_changed_byte_is_seen(pages: int, position: int, mask: int) -> None:
+def test_any_changed_byte_is_detected(pages: int, position: int, mask: int) -> None:
     data = bytearray(_snapshot(pages))
     data[position % len(data)] ^= mask
-    found = _digest(bytes(data), [100, 1000]).finish()
-    assert found.has_trailer
-    assert not found.trailer_matches
+    digest = _hash_in_chunks(bytes(data), [100, 1000]).finish()
+    assert digest.has_trailer
+    assert not digest.trailer_matches
 
 
 @given(st.integers(1, 4), st.integers(1, 5000))
-def test_what_was_cut_off_is_seen(pages: int, missing: int) -> None:
+def test_a_truncated_snapshot_is_detected(pages: int, missing: int) -> None:
     data = _snapshot(pages)
-    assert not _digest(data[: max(0, len(data) - missing)]).finish().trailer_matches
+    assert not _hash_in_chunks(data[: max(0, len(data) - missing)]).finish().trailer_matches
 
 
 def test_a_raw_database_has_no_trailer() -> None:
-    found = _digest(_snapshot(3)[:-32]).finish()
-    assert not found.has_trailer
-    assert not found.trailer_matches
+    digest = _hash_in_chunks(_snapshot(3)[:-32]).finish()
+    assert not digest.has_trailer
+    assert not digest.trailer_matches
 
 
 def test_the_hash_of_nothing_is_no_snapshot() -> None:
     empty = hashlib.sha256(b"").digest()
-    found = _digest(empty).finish()
-    assert not found.trailer_matches
-    assert _digest(b"").finish().sha256 == empty.hex()
+    digest = _hash_in_chunks(empty).finish()
+    assert not digest.trailer_matches
+    assert _hash_in_chunks(b"").finish().sha256 == empty.hex()
