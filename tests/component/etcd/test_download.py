@@ -81,15 +81,15 @@ def cut(request: BaseHTTPRequestHandler, body: bytes) -> None:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    one = Server()
+    web_server = Server()
     tarball = pack(tmp_path / "made" / NAME, release_files())
-    one.files[f"/v{VERSION}/{NAME}"] = tarball.read_bytes()
-    one.files[f"/v{VERSION}/SHA256SUMS"] = f"{sha(tarball)}  {NAME}\n".encode()
-    thread = threading.Thread(target=one.http.serve_forever, args=(0.05,), daemon=True)
+    web_server.files[f"/v{VERSION}/{NAME}"] = tarball.read_bytes()
+    web_server.files[f"/v{VERSION}/SHA256SUMS"] = f"{sha(tarball)}  {NAME}\n".encode()
+    thread = threading.Thread(target=web_server.http.serve_forever, args=(0.05,), daemon=True)
     thread.start()
-    yield one
-    one.http.shutdown()
-    one.http.server_close()
+    yield web_server
+    web_server.http.shutdown()
+    web_server.http.server_close()
 
 
 @pytest.fixture(autouse=True)
@@ -101,33 +101,37 @@ def release(url: str, tmp_path: Path, sha256: str | None = None) -> ReleaseSpec:
     return ReleaseSpec(VERSION, url, sha256, tmp_path / "cache")
 
 
-def test_a_mirror_and_then_nobody(server: Server, tmp_path: Path) -> None:
-    seen: list[tuple[int, int | None]] = []
-    got = fetch_etcd_release(release(server.url, tmp_path), "amd64", lambda done, total: seen.append((done, total)))
+def test_a_release_from_a_mirror_is_downloaded_only_once(server: Server, tmp_path: Path) -> None:
+    progress: list[tuple[int, int | None]] = []
+    fetched = fetch_etcd_release(
+        release(server.url, tmp_path),
+        "amd64",
+        lambda downloaded_bytes, total: progress.append((downloaded_bytes, total)),
+    )
     size = len(server.files[f"/v{VERSION}/{NAME}"])
-    assert seen[-1] == (size, size)
+    assert progress[-1] == (size, size)
     server.files.clear()
     server.asked.clear()
-    assert fetch_etcd_release(release(server.url, tmp_path), "amd64") == got
+    assert fetch_etcd_release(release(server.url, tmp_path), "amd64") == fetched
     assert server.asked == []
 
 
-def test_a_flat_mirror(server: Server, tmp_path: Path) -> None:
+def test_a_flat_mirror_is_supported(server: Server, tmp_path: Path) -> None:
     server.files = {f"/x/{path.rpartition('/')[2]}": body for path, body in server.files.items()}
     assert fetch_etcd_release(release(f"{server.url}/x/", tmp_path), "amd64").version == VERSION
     pinned = sha(tmp_path / "made" / NAME)
     server.files.pop("/x/SHA256SUMS")
-    other = ReleaseSpec(VERSION, f"{server.url}/x", pinned, tmp_path / "cache2")
-    assert fetch_etcd_release(other, "amd64").sha256 == pinned
+    pinned_release = ReleaseSpec(VERSION, f"{server.url}/x", pinned, tmp_path / "cache2")
+    assert fetch_etcd_release(pinned_release, "amd64").sha256 == pinned
 
 
-def test_it_tries_again_when_that_may_help(server: Server, tmp_path: Path) -> None:
+def test_temporary_errors_are_retried(server: Server, tmp_path: Path) -> None:
     server.faults = [status(503), cut, cut, status(429)]
     assert fetch_etcd_release(release(server.url, tmp_path), "amd64").binaries.keys() == {"etcd", "etcdctl", "etcdutl"}
     assert server.faults == []
 
 
-def test_it_gives_up_with_advice(server: Server, tmp_path: Path) -> None:
+def test_a_download_fails_with_advice_after_five_attempts(server: Server, tmp_path: Path) -> None:
     server.faults = [status(502)] * 9
     with pytest.raises(ReleaseError, match=r"HTTP status 502 \(5 attempts\)") as caught:
         fetch_etcd_release(release(server.url, tmp_path), "amd64")
@@ -135,7 +139,7 @@ def test_it_gives_up_with_advice(server: Server, tmp_path: Path) -> None:
     assert len(server.faults) == 4
 
 
-def test_it_does_not_try_again_when_that_can_not_help(server: Server, tmp_path: Path) -> None:
+def test_permanent_errors_are_not_retried(server: Server, tmp_path: Path) -> None:
     server.faults = [status(403), status(403)]
     with pytest.raises(ReleaseError, match="403"):
         fetch_etcd_release(release(server.url, tmp_path), "amd64")
@@ -162,13 +166,13 @@ def test_wrong_content_is_thrown_away(server: Server, tmp_path: Path) -> None:
     assert not list((tmp_path / "cache").rglob("*.gz"))
 
 
-def test_no_server(tmp_path: Path) -> None:
+def test_an_unreachable_server_is_reported(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     with pytest.raises(ReleaseError, match=f"127.0.0.1:{port}/v{VERSION}/SHA256SUMS can't be downloaded"):
         fetch_etcd_release(release(f"http://127.0.0.1:{port}", tmp_path), "amd64")
 
 
-def test_a_version_that_is_not_there(server: Server, tmp_path: Path) -> None:
+def test_a_missing_version_is_reported(server: Server, tmp_path: Path) -> None:
     server.files.pop(f"/v{VERSION}/{NAME}")
     with pytest.raises(ReleaseError, match="does not exist") as caught:
         fetch_etcd_release(release(server.url, tmp_path), "amd64")

@@ -31,18 +31,20 @@ def release(source: object, tmp_path: Path, sha256: str | None = None, version: 
     return ReleaseSpec(version, str(source), sha256, tmp_path / "cache")
 
 
-def test_from_a_directory(mirror: Path, tmp_path: Path) -> None:
-    seen: list[tuple[int, int | None]] = []
-    got = fetch_etcd_release(release(mirror, tmp_path), "amd64", lambda done, total: seen.append((done, total)))
+def test_a_release_is_fetched_from_a_directory(mirror: Path, tmp_path: Path) -> None:
+    progress: list[tuple[int, int | None]] = []
+    fetched = fetch_etcd_release(
+        release(mirror, tmp_path), "amd64", lambda downloaded_bytes, total: progress.append((downloaded_bytes, total))
+    )
     tarball = mirror / f"v{VERSION}" / NAME
-    assert got.tarball.read_bytes() == tarball.read_bytes()
-    assert got.sha256 == sha(tarball)
-    assert got.binaries["etcdutl"].sha256 == hashlib.sha256(elf("etcdutl")).hexdigest()
-    assert got.binaries["etcdutl"].size == len(elf("etcdutl"))
-    assert seen[-1] == (tarball.stat().st_size, tarball.stat().st_size)
+    assert fetched.tarball.read_bytes() == tarball.read_bytes()
+    assert fetched.sha256 == sha(tarball)
+    assert fetched.binaries["etcdutl"].sha256 == hashlib.sha256(elf("etcdutl")).hexdigest()
+    assert fetched.binaries["etcdutl"].size == len(elf("etcdutl"))
+    assert progress[-1] == (tarball.stat().st_size, tarball.stat().st_size)
 
 
-def test_from_a_flat_directory_and_a_tarball(mirror: Path, tmp_path: Path) -> None:
+def test_a_release_is_fetched_from_a_flat_directory_or_a_tarball(mirror: Path, tmp_path: Path) -> None:
     flat = mirror / f"v{VERSION}"
     assert fetch_etcd_release(release(flat, tmp_path), "amd64").sha256 == sha(flat / NAME)
     assert fetch_etcd_release(release(flat / NAME, tmp_path), "amd64").sha256 == sha(flat / NAME)
@@ -56,7 +58,7 @@ def test_a_pinned_sum_needs_no_sums_file(mirror: Path, tmp_path: Path) -> None:
     assert fetch_etcd_release(release(flat, tmp_path, pinned.upper()), "amd64").sha256 == pinned
 
 
-def test_a_pinned_sum_beats_the_sums_file(mirror: Path, tmp_path: Path) -> None:
+def test_a_pinned_sum_overrides_the_sums_file(mirror: Path, tmp_path: Path) -> None:
     with pytest.raises(ReleaseError, match=r"pinned etcd\.release\.sha256: " + "1" * 64):
         fetch_etcd_release(release(mirror, tmp_path, "1" * 64), "amd64")
 
@@ -69,14 +71,14 @@ def test_a_pinned_release_in_the_cache_needs_no_source(mirror: Path, tmp_path: P
     assert fetch_etcd_release(release(flat, tmp_path, pinned), "amd64") == first
 
 
-def test_without_any_sum_it_is_refused(mirror: Path, tmp_path: Path) -> None:
+def test_a_release_without_a_checksum_is_refused(mirror: Path, tmp_path: Path) -> None:
     (mirror / f"v{VERSION}" / "SHA256SUMS").unlink()
     with pytest.raises(ReleaseError, match="no checksum found") as caught:
         fetch_etcd_release(release(mirror, tmp_path), "amd64")
     assert "etcd.release.sha256" in str(caught.value)
 
 
-def test_without_a_line_in_the_sums_it_is_refused(mirror: Path, tmp_path: Path) -> None:
+def test_a_release_that_the_checksum_file_does_not_list_is_refused(mirror: Path, tmp_path: Path) -> None:
     (mirror / f"v{VERSION}" / "SHA256SUMS").write_text("0" * 64 + f"  {NAME}.asc\n")
     with pytest.raises(ReleaseError, match="has no line for"):
         fetch_etcd_release(release(mirror, tmp_path), "amd64")
@@ -87,18 +89,18 @@ def test_a_changed_tarball_is_refused_and_leaves_nothing_behind(mirror: Path, tm
         file.write(b"x")
     with pytest.raises(ReleaseError, match="has the wrong SHA-256"):
         fetch_etcd_release(release(mirror, tmp_path), "amd64")
-    assert [p for p in (tmp_path / "cache").rglob("*") if not p.name.startswith(".lock")] == []
+    assert [path for path in (tmp_path / "cache").rglob("*") if not path.name.startswith(".lock")] == []
 
 
-def test_a_decayed_cache_is_fetched_again(mirror: Path, tmp_path: Path) -> None:
-    got = fetch_etcd_release(release(mirror, tmp_path), "amd64")
-    got.tarball.write_bytes(b"rot")
+def test_a_corrupt_cached_tarball_is_fetched_again(mirror: Path, tmp_path: Path) -> None:
+    fetched = fetch_etcd_release(release(mirror, tmp_path), "amd64")
+    fetched.tarball.write_bytes(b"rot")
     again = fetch_etcd_release(release(mirror, tmp_path), "amd64")
-    assert again == got
-    assert sha(again.tarball) == got.sha256
+    assert again == fetched
+    assert sha(again.tarball) == fetched.sha256
 
 
-def test_a_directorys_new_sums_are_believed(mirror: Path, tmp_path: Path) -> None:
+def test_a_changed_checksum_file_in_a_directory_is_used(mirror: Path, tmp_path: Path) -> None:
     old = fetch_etcd_release(release(mirror, tmp_path), "amd64")
     directory = mirror / f"v{VERSION}"
     pack(directory / NAME, release_files(etcd=elf("another")))
@@ -122,7 +124,7 @@ def test_a_directorys_new_sums_are_believed(mirror: Path, tmp_path: Path) -> Non
         (release_files("etcd-v3.5.35-linux-amd64/"), "contains etcd-v3.5.35-linux-amd64"),
     ],
 )
-def test_contents_are_looked_at_before_any_host(files: dict[str, bytes], sentence: str, tmp_path: Path) -> None:
+def test_a_tarball_with_wrong_contents_is_refused(files: dict[str, bytes], sentence: str, tmp_path: Path) -> None:
     pack(tmp_path / NAME, files)
     with pytest.raises(ReleaseError, match=sentence):
         fetch_etcd_release(release(tmp_path, tmp_path, sha(tmp_path / NAME)), "amd64")
@@ -139,20 +141,20 @@ def test_links_are_no_programs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"<html>", b"\x1f\x8b\x08junk"])
-def test_what_is_no_tarball(content: bytes, tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_tarball_is_refused(content: bytes, tmp_path: Path) -> None:
     (tmp_path / NAME).write_bytes(content)
     with pytest.raises(ReleaseError):
         fetch_etcd_release(release(tmp_path, tmp_path, sha(tmp_path / NAME)), "amd64")
 
 
-def test_a_cut_tarball_with_the_right_sum(tmp_path: Path) -> None:
+def test_a_truncated_tarball_is_refused_even_with_the_right_checksum(tmp_path: Path) -> None:
     whole = pack(tmp_path / "whole", release_files()).read_bytes()
     (tmp_path / NAME).write_bytes(whole[: len(whole) // 2])
     with pytest.raises(ReleaseError, match="can't be read as"):
         fetch_etcd_release(release(tmp_path, tmp_path, sha(tmp_path / NAME)), "amd64")
 
 
-def test_packed_flat_is_fine(tmp_path: Path) -> None:
+def test_a_tarball_without_a_top_directory_is_accepted(tmp_path: Path) -> None:
     pack(tmp_path / NAME, release_files("./"))
     assert (
         fetch_etcd_release(release(tmp_path, tmp_path, sha(tmp_path / NAME)), "amd64").binaries["etcd"].member
@@ -165,20 +167,20 @@ def test_missing_source_names_the_path(tmp_path: Path) -> None:
         fetch_etcd_release(release("/nowhere", tmp_path), "amd64")
 
 
-def test_other_architectures_and_versions(tmp_path: Path) -> None:
+def test_unsupported_architectures_and_versions_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ReleaseError, match="not released for mips"):
         fetch_etcd_release(release(tmp_path, tmp_path), "mips")
     with pytest.raises(InputError):
         fetch_etcd_release(release(tmp_path, tmp_path, version="3.4.1"), "amd64")
 
 
-def test_a_cache_that_cannot_be_made(mirror: Path, tmp_path: Path) -> None:
+def test_an_unusable_cache_directory_is_reported(mirror: Path, tmp_path: Path) -> None:
     (tmp_path / "cache").write_text("a file")
     with pytest.raises(ReleaseError, match=r"the cache .* can't be used"):
         fetch_etcd_release(release(mirror, tmp_path), "amd64")
 
 
-def test_two_at_once_wait_for_each_other(mirror: Path, tmp_path: Path) -> None:
+def test_parallel_fetches_wait_for_each_other(mirror: Path, tmp_path: Path) -> None:
     (tmp_path / "cache").mkdir()
     with (tmp_path / "cache" / f".lock-{ETCD_PRODUCT.top_directory(VERSION, 'amd64')}").open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
@@ -191,7 +193,7 @@ def test_two_at_once_wait_for_each_other(mirror: Path, tmp_path: Path) -> None:
     assert len(results) == 1
 
 
-def test_where_it_is_looked_for() -> None:
+def test_sources_follow_the_layout_of_the_official_site() -> None:
     (official,) = list_release_sources(ETCD_PRODUCT, "official", VERSION, "arm64")
     assert official.tarball == (
         "https://github.com/etcd-io/etcd/releases/download/v3.6.16/etcd-v3.6.16-linux-arm64.tar.gz"

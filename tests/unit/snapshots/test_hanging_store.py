@@ -40,7 +40,7 @@ class Stores:
         self.responds.set()
         self.offsite, self.nfs = (DirectoryStore(name, where / name, "prod-a") for name in ("offsite", "nfs"))
         self.all = {"nfs": self.nfs, "offsite": self.offsite}
-        for of, method in ((self.nfs, "_begin"), (self.nfs, "_path"), (self.nfs._tree, "walk")):
+        for of, method in ((self.nfs, "_open_partial_file"), (self.nfs, "_object_path"), (self.nfs._tree, "walk")):
             monkeypatch.setattr(of, method, self._waiting(getattr(of, method)))
 
     def _waiting(self, real: Any) -> Any:
