@@ -1,22 +1,15 @@
-"""Finding and reading cluster files, and ``etcd-flows validate``."""
+"""Find and read cluster files."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated, Any, TypedDict
 
-import click
-
-from deployments.cli.output import print_json
 from tasks.config.cluster import Cluster
-from tasks.config.load import ClusterFileError, load_cluster
-from tasks.config.problems import ConfigProblem
+from tasks.config.load import load_cluster
 from tasks.config.secrets import set_secret_block_reader
 from tasks.errors import EtcdFlowsError, InputError, raise_if_errors
-from tasks.output.units import plural
 
 #: Examples that are shipped with the package; they are not real clusters.
 _SHIPPED = Path(__file__).resolve().parents[1] / "clusters"
@@ -132,31 +125,3 @@ def _read_block(name: str) -> str:
     from flows.runtime.prefect.blocks import read_secret_block  # imports Prefect, needed only for secrets in blocks
 
     return read_secret_block(name)
-
-
-class ValidatedJson(TypedDict):
-    """Output of ``validate``."""
-
-    problems: list[Annotated[dict[str, Any], ConfigProblem]]
-
-
-def run_validate(cluster: str, *, as_json: bool) -> int:
-    """Check a cluster file and print all problems; returns the exit code (0 or 2)."""
-    problems: tuple[ConfigProblem, ...] = ()
-    good = False
-    try:
-        loaded = load_cluster(cluster)
-        good, problems = True, loaded.warnings
-        verdict = f"{loaded.cluster.name}: valid ({plural(len(loaded.cluster.members), 'member')})"
-    except ClusterFileError as error:
-        problems = error.problems
-        verdict = f"{plural(sum(each.severity == 'error' for each in problems), 'problem')}; nothing was touched"
-    except InputError as error:
-        verdict = str(error)
-    if as_json:
-        print_json({"problems": [asdict(problem) for problem in problems]}, ok=good)
-    else:
-        for problem in problems:
-            click.echo(str(problem), err=True)
-        click.echo(verdict, err=not good)
-    return 0 if good else InputError.exit_code

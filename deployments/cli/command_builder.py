@@ -8,15 +8,13 @@ import inspect
 import os
 import pkgutil
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
 import click
 from click.shell_completion import CompletionItem
 
-from deployments.cli.wrapping import wrapping
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowOption, FlowOptions
 
@@ -90,11 +88,6 @@ class SectionedGroup(click.Group):
         super().__init__(*args, **kwargs)
         self.sections: dict[str, tuple[click.Command, ...]] = {}
 
-    def main(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the command line. All text fits the terminal, except for the answers to a shell's completion."""
-        with nullcontext() if "_ETCD_FLOWS_COMPLETE" in os.environ else wrapping(self.commands):
-            return super().main(*args, **kwargs)
-
     def add_section(self, title: str, *commands: click.Command) -> None:
         """Add commands and list them under a title in the help."""
         self.sections[title] = commands
@@ -111,11 +104,6 @@ class SectionedGroup(click.Group):
 
 def _rows(commands: Iterable[click.Command]) -> list[tuple[str, str]]:
     return [(each.name or "", each.get_short_help_str(400)) for each in commands if not each.hidden]
-
-
-def is_color_disabled(environ: Mapping[str, str]) -> bool:
-    """Whether to disable colors: NO_COLOR is set and not empty (no-color.org), or the terminal has none."""
-    return bool(environ.get("NO_COLOR")) or environ.get("TERM") == "dumb"
 
 
 def _complete_cluster(_context: click.Context, _parameter: click.Parameter, typed: str) -> list[CompletionItem]:
@@ -144,7 +132,7 @@ def make_completer(metavar: str | None) -> Callable[[click.Context, click.Parame
     return complete
 
 
-cluster_argument = click.argument("cluster", shell_complete=_complete_cluster)
+cluster_argument = click.argument("cluster_name", metavar="CLUSTER", shell_complete=_complete_cluster)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON on stdout.")
 
 
@@ -161,7 +149,7 @@ def build_flow_commands(section: str) -> Iterator[click.Command]:
 
 
 def _command(declared: type[FlowOptions]) -> click.Command:
-    def run(cluster: str, as_json: bool, verbose: bool, **given: Any) -> None:
+    def run(cluster_name: str, as_json: bool, verbose: bool, **given: Any) -> None:
         from deployments.cli.flow_runner import run_flow_command
 
         parameters = {key: list(value) if isinstance(value, tuple) else value for key, value in given.items()}
@@ -169,7 +157,7 @@ def _command(declared: type[FlowOptions]) -> click.Command:
         declared.from_parameters(parameters)  # report invalid parameters now, not seconds later in the run
         sys.exit(
             run_flow_command(
-                declared.flow.module_name, cluster, as_json=as_json, verbose=verbose, parameters=parameters
+                declared.flow.module_name, cluster_name, as_json=as_json, verbose=verbose, parameters=parameters
             )
         )
 
@@ -203,11 +191,10 @@ def delegate_to(function: str) -> Callable[[Callable[[], None]], Callable[..., N
     def decorate(described: Callable[[], None]) -> Callable[..., None]:
         @functools.wraps(described)
         def run(**options: Any) -> None:
-            from deployments.cli.flow_runner import TerminalProgress
-            from tasks.output.progress import subscribe_to_progress
+            from deployments.cli.output import show_progress
 
             work = pkgutil.resolve_name(f"deployments.{function}")
-            with subscribe_to_progress(TerminalProgress(verbose=False, quiet=options.get("as_json", False))):
+            with show_progress(quiet=options.get("as_json", False)):
                 sys.exit(work(**options))
 
         return run

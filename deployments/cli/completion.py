@@ -22,7 +22,7 @@ def complete_member_or_snapshot(context: click.Context, typed: str, what: str) -
     """
     try:
         # Before the value of an option, click has not assigned the arguments yet.
-        cluster = load_cluster_with_secrets(context.params["cluster"] or context.args[0])
+        cluster = load_cluster_with_secrets(context.params["cluster_name"] or context.args[0])
         items = [CompletionItem(one.name) for one in cluster.members] if what == "member" else _snapshots(cluster)
     except (EtcdFlowsError, KeyError, IndexError):
         return []

@@ -16,18 +16,13 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-import click
-
-from deployments.cli.output import print_error, print_json
+from deployments.cli.output import print_error, print_message, print_report, show_progress
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
 from tasks.config.command_line import format_cli_command
 from tasks.config.commands import format_command
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.output.blocks import Text
 from tasks.output.outputs import as_report
-from tasks.output.plain import format_plain
-from tasks.output.progress import ProgressEvent, format_progress_event, subscribe_to_progress
 
 if TYPE_CHECKING:
     from flows.runtime.cluster_flow import ClusterFlow
@@ -42,7 +37,7 @@ def run_flow_command(flow: str, cluster: str, *, as_json: bool, verbose: bool, p
     try:
         _interrupt_on_signals()
         load_cluster(cluster)  # report problems before any import that takes time
-        with subscribe_to_progress(TerminalProgress(verbose, quiet=as_json)):
+        with show_progress(verbose=verbose, quiet=as_json):
             api = _responding_api(verbose)
             found = getattr(importlib.import_module(f"flows.{flow}"), flow)
             if api:
@@ -59,13 +54,7 @@ def run_flow_command(flow: str, cluster: str, *, as_json: bool, verbose: bool, p
         )
         _print_stderr(f"interrupted: {again}")
         return 1
-    report = as_report(result)
-    if as_json:
-        print_json(report.to_json(), ok=report.exit_code == 0)
-    else:
-        details = [*report.render_details(), Text("")] if verbose else []
-        click.echo(format_plain([*details, *report.render()]))
-    return report.exit_code
+    return print_report(as_report(result), as_json=as_json, verbose=verbose)
 
 
 def _run_in_prefect(
@@ -143,29 +132,7 @@ def _interrupt(_number: int, _frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def _print_stderr(text: str, *, colours: bool | None = None) -> None:
+def _print_stderr(text: str) -> None:
     """Print on stderr. A closed terminal, or a log on a full disk, must not interrupt a run."""
     with suppress(OSError):
-        click.echo(text, err=True, color=colours)
-
-
-class TerminalProgress:
-    """Shows progress on stderr."""
-
-    def __init__(self, verbose: bool, *, quiet: bool) -> None:
-        self._verbose = verbose
-        self._quiet = quiet
-        # Events come from threads, where click has no context and so does not know that colors are disabled.
-        context = click.get_current_context(silent=True)
-        self._colours = context.color if context else None
-
-    def __call__(self, event: ProgressEvent) -> None:
-        """Print an event; a listener of :mod:`tasks.output.progress`."""
-        if self._quiet and event.kind not in ("warning", "failed"):
-            return
-        if event.kind == "progress":
-            return
-        if event.kind == "start" and not self._verbose:
-            return
-        colour = {"phase": "cyan", "done": "green", "failed": "red", "warning": "yellow"}.get(event.kind)
-        _print_stderr(click.style(format_progress_event(event), fg=colour), colours=self._colours)
+        print_message(text, stderr=True)

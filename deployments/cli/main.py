@@ -23,12 +23,10 @@ from deployments.cli.command_builder import (
     build_flow_commands,
     cluster_argument,
     delegate_to,
-    is_color_disabled,
     json_option,
     with_flow_options,
 )
 from deployments.cli.commands.snapshots import snapshots
-from deployments.cli.wrapping import print_data
 from flows.declarations.backups import RestoreKeys
 
 _EPILOG = (
@@ -60,28 +58,25 @@ def _check_packages_not_shadowed() -> None:
     epilog=_EPILOG,
 )
 @click.version_option(installed_version("etcd-flows"), prog_name="etcd-flows")
-@click.pass_context
-def main(context: click.Context) -> None:
+def main() -> None:
     """Build, monitor, back up and restore etcd clusters on plain Linux hosts.
 
     CLUSTER is the path of a cluster file, or the name of one in this directory, ./deployments/clusters or
     $ETCD_FLOWS_CLUSTERS.
     """
-    if is_color_disabled(os.environ):
-        context.color = False
     _check_packages_not_shadowed()
 
 
 @click.command(cls=CommandWithExamples, examples=("prod-a.yaml",))
 @cluster_argument
 @json_option
-@delegate_to("cli.cluster_files:run_validate")
+@delegate_to("cli.commands.validate:run_validate")
 def validate() -> None:
     """Check a cluster file and list all problems."""
 
 
 @click.command(cls=CommandWithExamples, examples=("", "prod-a.yaml"))
-@click.argument("cluster", required=False)
+@click.argument("cluster_name", metavar="[CLUSTER]", required=False)
 @json_option
 @delegate_to("cli.commands.doctor:run_doctor")
 def doctor() -> None:
@@ -187,7 +182,7 @@ def init() -> None:
 
 
 @click.command(cls=CommandWithExamples, examples=("", "prod-a prod-b --watch"))
-@click.argument("clusters", nargs=-1, metavar="[CLUSTER]...")
+@click.argument("cluster_names", nargs=-1, metavar="[CLUSTER]...")
 @click.option("--watch", is_flag=True, help="Look again every five seconds.")
 @json_option
 @delegate_to("cli.commands.status:run_status")
@@ -205,11 +200,11 @@ def status() -> None:
 )
 @cluster_argument
 @click.argument("words", nargs=-1, required=True, metavar="-- ARGUMENT...", type=click.UNPROCESSED)
-def etcdctl(cluster: str, words: tuple[str, ...]) -> None:
+def etcdctl(cluster_name: str, words: tuple[str, ...]) -> None:
     """Run etcdctl on this machine, logged in to the cluster."""
-    from deployments.cli.commands.members import run_etcdctl
+    from deployments.cli.commands.etcdctl import run_etcdctl
 
-    run_etcdctl(cluster, words)
+    run_etcdctl(cluster_name, words)
 
 
 @click.command(cls=CommandWithExamples, examples=("prod-a", "prod-a etcd-02 --since 2026-11-24T14:30 --level warn"))
@@ -306,7 +301,7 @@ def serve(**options: Any) -> None:
     "--git-token", "token", default="", metavar="BLOCK", help="Prefect Secret block with a token for that repository."
 )
 @json_option
-@delegate_to("server.specs:run_deploy")
+@delegate_to("cli.commands.deploy:run_deploy")
 def deploy() -> None:
     """Register deployments with a Prefect server.
 
@@ -415,9 +410,7 @@ def schema(of: str) -> None:
         raise click.UsageError(
             f"there is no schema {of!r}; available schemas: cluster-file, {', '.join(output_schema_names())}"
         )
-    print_data(
-        json.dumps(build_cluster_file_schema() if of == "cluster-file" else build_output_schema(of), indent=2) + "\n"
-    )
+    click.echo(json.dumps(build_cluster_file_schema() if of == "cluster-file" else build_output_schema(of), indent=2))
 
 
 @click.command(cls=CommandWithExamples)
@@ -437,7 +430,7 @@ def completion(shell: str) -> None:
     cls = get_completion_class(shell)
     if cls is None:
         raise click.UsageError(f"no completion for {shell}")
-    print_data(cls(main, {}, "etcd-flows", "_ETCD_FLOWS_COMPLETE").source() + "\n")
+    click.echo(cls(main, {}, "etcd-flows", "_ETCD_FLOWS_COMPLETE").source())
 
 
 @click.command(cls=CommandWithExamples)

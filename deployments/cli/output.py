@@ -1,4 +1,4 @@
-"""Print results, errors and progress."""
+"""Print reports, errors and progress: with ``rich`` on a terminal, as plain lines everywhere else."""
 
 from __future__ import annotations
 
@@ -6,181 +6,174 @@ import json
 import os
 import sys
 import tempfile
-import time
 import traceback
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Annotated, Any, TypedDict, TypeVar, cast
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
+from typing import TYPE_CHECKING, TextIO
 
 import click
 
-from deployments.cli.wrapping import print_data
-from tasks.errors import EtcdFlowsError, MultipleErrors
-from tasks.output.outputs import picked
-from tasks.output.units import format_duration, format_size, terminal_width
+from tasks.errors import EtcdFlowsError
+from tasks.output.blocks import Block, Headline, Text, Tone
+from tasks.output.errors import ErrorReport, render_error
+from tasks.output.plain import format_plain
+from tasks.output.progress import (
+    ProgressEvent,
+    ProgressKind,
+    format_progress_event,
+    subscribe_to_progress,
+    throttle_progress,
+)
+from tasks.output.report import Report
 
-OutputT = TypeVar("OutputT")
-
-
-class ErrorJson(TypedDict):
-    """An error for ``--json``."""
-
-    message: str
-    host: str | None
-    state: str | None
-    remedy: str | None
-    command: Annotated[str, "Continues the work once that is corrected; empty if it is the same command."]
-
-
-class RefusedJson(TypedDict):
-    """Output of any command that failed."""
-
-    error: Annotated[str, "Kind of the error, a class of tasks/errors.py."]
-    errors: list[ErrorJson]
+if TYPE_CHECKING:
+    from tasks.output.terminal import Terminal
 
 
-def build_json_output(kind: type[OutputT], source: object, **given: Any) -> OutputT:
-    """A part of an output, see :func:`tasks.output.outputs.picked`."""
-    return cast(OutputT, picked(kind, source, **given))
+@cache
+def _open_terminal(stream: TextIO) -> Terminal | None:
+    """Return the terminal behind a stream; None for a pipe, a file, or a terminal without any capabilities."""
+    if not stream.isatty() or os.environ.get("TERM") == "dumb":
+        return None
+    from tasks.output.terminal import Terminal  # a pipe does not wait for the import of rich
+
+    return Terminal(stream)
 
 
-def print_json(result: Mapping[str, Any], *, ok: bool = True) -> None:
-    """Print a command's ``--json`` output.
+def print_blocks(blocks: Iterable[Block], *, stderr: bool = False) -> None:
+    """Print blocks on stdout, or on stderr."""
+    if terminal := _open_terminal(sys.stderr if stderr else sys.stdout):
+        terminal.print_blocks(blocks)
+    elif text := format_plain(blocks):
+        click.echo(text, err=stderr)
 
-    Its keys never change their meaning; newer versions may add keys. :mod:`deployments.cli.commands.schema` generates
-    the JSON Schema from its type.
+
+def print_message(text: str, tone: Tone = "neutral", *, stderr: bool = False) -> None:
+    """Print a sentence that is not part of a report."""
+    print_blocks([Text(text, tone)], stderr=stderr)
+
+
+def print_data(text: str) -> None:
+    """Print text for other programs on stdout, exactly as it is."""
+    click.echo(text.encode(errors="surrogateescape"), nl=False)
+
+
+def print_report(report: Report, *, as_json: bool, verbose: bool = False, errors: Iterable[EtcdFlowsError] = ()) -> int:
+    """Print a report on stdout, and return its exit code.
+
+    Args:
+        verbose: Print its details first.
+        errors: Why parts of the report are missing. They follow on stderr; the JSON has them in its own fields.
     """
-    print_data(json.dumps({"ok": ok, **result}, indent=2) + "\n")
-
-
-def print_result(
-    result: Mapping[str, Any], text: str, *, as_json: bool, errors: Iterable[EtcdFlowsError] = (), ok: bool = True
-) -> int:
-    """Print a command's result as JSON, or as text followed by the errors; returns the exit code."""
-    failed = tuple(errors)
-    ok = ok and not failed
     if as_json:
-        print_json(result, ok=ok)
-    else:
-        if text:
-            click.echo(text)
-        for error in failed:
-            print_error(error, as_json=False)
-    return 0 if ok else 1
+        print_data(json.dumps(report.to_json(), indent=2) + "\n")
+        return report.exit_code
+    details = [*report.render_details(), Text("")] if verbose else []
+    print_blocks([*details, *report.render()])
+    for error in errors:
+        print_error(error, as_json=False)
+    return report.exit_code
 
 
-#: Maximum rows of a table in the terminal; --json contains all.
-_ROWS = 40
+#: Maximum rows of a table as text; --json contains all.
+_MAX_ROWS = 40
 
 
-def truncate_rows(rows: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-    """The first rows, and a row with the number of the others."""
-    if len(rows) <= _ROWS:
+def truncate_rows(rows: Sequence[Sequence[object]]) -> list[Sequence[object]]:
+    """Keep the first rows of a long table, and add a row with the number of the others."""
+    if len(rows) <= _MAX_ROWS:
         return list(rows)
-    more = (f"... and {len(rows) - _ROWS} more (--json shows all)", *("" for _ in rows[0][1:]))
-    return [*rows[:_ROWS], more]
-
-
-def error_to_json(error: EtcdFlowsError) -> ErrorJson:
-    """One error for ``--json``."""
-    return build_json_output(ErrorJson, error)
+    empty_cells = [""] * (len(rows[0]) - 1)
+    return [*rows[:_MAX_ROWS], (f"... and {len(rows) - _MAX_ROWS} more (--json shows all)", *empty_cells)]
 
 
 def print_warning(error: EtcdFlowsError) -> None:
     """Print a problem that does not stop the command, such as one of another cluster."""
-    click.echo(f"{click.style('warning', fg='red', bold=True)}: {error}", err=True)
+    print_blocks(render_error(error, "warning", "warning"), stderr=True)
 
 
 def print_error(error: EtcdFlowsError, *, as_json: bool) -> int:
-    """Print an error as text (stderr) or JSON (stdout); returns its exit code."""
+    """Print an error as text on stderr, or as JSON on stdout, and return its exit code."""
+    report = ErrorReport.from_error(error)
     if as_json:
-        parts = error.errors if isinstance(error, MultipleErrors) else ()
-        each = (*parts, error) if error.state or error.remedy or not parts else parts
-        refused: RefusedJson = {"error": type(error).__name__, "errors": [error_to_json(one) for one in each]}
-        print_json(refused, ok=False)
-    else:
-        click.echo(f"{click.style('failed', fg='red', bold=True)}: {error}", err=True)
-    return error.exit_code
+        return print_report(report, as_json=True)
+    print_blocks(report.render(), stderr=True)
+    return report.exit_code
 
 
 def print_command_failure(error: Exception, *, as_json: bool) -> int:
-    """Print why a command failed; returns the exit code.
+    """Print why a command failed, and return the exit code.
 
     For an unexpected error (a full disk, a broken installation, a bug of ours), the traceback is written to a file: in
     the terminal, it would hide the error message.
     """
     if isinstance(error, EtcdFlowsError):
         return print_error(error, as_json=as_json)
-    said = f"unexpected error, {type(error).__name__}: {error}"
+    message = f"unexpected error, {type(error).__name__}: {error}"
     hint = "fix the cause; if it is a bug, report it and attach the details"
     if str(error).startswith("Failed to reach API"):  # Prefect's client, a RuntimeError
-        said = "the Prefect server became unavailable during this run"
+        message = "the Prefect server became unavailable during this run"
         hint = "check that server (if it does not respond, the next run works without it)"
-    told = EtcdFlowsError(
-        said,
+    failure = EtcdFlowsError(
+        message,
         state=f"the run was interrupted; {_save_traceback(error)}",
         remedy=f"{hint}; then run the same command again to resume",
     )
     try:
-        return print_error(told, as_json=as_json)
+        return print_error(failure, as_json=as_json)
     except OSError:  # stdout itself is broken
-        return print_error(told, as_json=False)
+        return print_error(failure, as_json=False)
 
 
 def _save_traceback(error: Exception) -> str:
     """Write the traceback to a private file; returns a text that names the file, or why there is none."""
     text = "".join(traceback.format_exception(error))
     try:
-        number, path = tempfile.mkstemp(prefix="etcd-flows-error-", suffix=".txt")
-        with os.fdopen(number, "w", errors="backslashreplace") as file:
+        descriptor, path = tempfile.mkstemp(prefix="etcd-flows-error-", suffix=".txt")
+        with os.fdopen(descriptor, "w", errors="backslashreplace") as file:
             file.write(text)
     except OSError as problem:
         return f"no details were saved: {problem.strerror} (set TMPDIR to a writable directory)"
     return f"details are in {path}"
 
 
-_EVERY_TERMINAL, _EVERY_LOG = 0.2, 10.0
+_EVENT_TONES: dict[ProgressKind, Tone] = {"done": "ok", "failed": "error", "warning": "warning"}
 
 
-class ProgressMeter:
-    """Show progress, rate and remaining time on stderr. ``amount`` formats a number."""
+@contextmanager
+def show_progress(*, verbose: bool = False, quiet: bool = False) -> Iterator[None]:
+    """Show progress events on stderr while the block runs. Transfers are bars on a terminal, and lines elsewhere.
 
-    def __init__(self, what: str, *, quiet: bool = False, amount: Callable[[float], str] = format_size) -> None:
-        self._what = what
-        self._amount = amount
-        self._terminal = sys.stderr.isatty()
-        self._quiet = quiet
-        self._began = 0.0
-        self._shown = 0.0
-        self._width = 0
+    Args:
+        verbose: Also show steps when they start.
+        quiet: Show only warnings and failed steps.
+    """
+    terminal = _open_terminal(sys.stderr)
 
-    def __enter__(self) -> ProgressMeter:
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self.clear()
-
-    def __call__(self, done: int, total: int) -> None:
-        """Update the progress."""
-        now = time.monotonic()
-        if not self._began:
-            self._began = now
-            self._shown = 0.0 if self._terminal else now
-        if self._quiet or now - self._shown < (_EVERY_TERMINAL if self._terminal else _EVERY_LOG):
+    def show(event: ProgressEvent) -> None:
+        if quiet and event.kind not in ("warning", "failed"):
             return
-        self._shown = now
-        rate = done / max(now - self._began, 1e-6)
-        left = f", {format_duration((total - done) / rate)} left" if rate and done < total else ""
-        text = f"{self._what}: {self._amount(done)} of {self._amount(total)}, {self._amount(rate)}/s{left}"
-        if self._terminal:
-            text = text[: terminal_width() - 1]  # only one line can be overwritten
-            click.echo("\r" + text.ljust(self._width), err=True, nl=False)
-            self._width = len(text)
-        else:
-            click.echo(text, err=True)
+        if event.kind == "start" and not verbose:
+            return
+        with suppress(OSError):  # a closed terminal, or a log on a full disk, must not interrupt a run
+            if terminal and event.transfer:
+                terminal.update_bar(event.host, event.text, event.transfer)
+            else:
+                print_blocks(_render_event(event), stderr=True)
 
-    def clear(self) -> None:
-        """Clear the line for later output, and reset the progress."""
-        self._began = 0.0
-        if self._width:
-            click.echo("\r" + " " * self._width + "\r", err=True, nl=False)
-            self._width = 0
+    try:
+        with subscribe_to_progress(show if terminal else throttle_progress(show)):
+            yield
+    finally:
+        if terminal:
+            with suppress(OSError):
+                terminal.remove_bars()
+
+
+def _render_event(event: ProgressEvent) -> Sequence[Block]:
+    if event.blocks:
+        return event.blocks
+    if event.kind == "phase":
+        return [Headline(format_progress_event(event))]
+    return [Text(format_progress_event(event), _EVENT_TONES.get(event.kind, "neutral"))]

@@ -1,6 +1,6 @@
 """Prefect automations: notifications, and the end of runs whose worker was lost.
 
-They are triggered by the events of :mod:`tasks.output.artifacts`, and by Prefect's events about runs. "Backup missed"
+They are triggered by the events of :mod:`tasks.output.events`, and by Prefect's events about runs. "Backup missed"
 waits for the event of a complete backup, so it also alerts if no worker is running, if the schedule was paused, or if
 backups reach only some of the stores.
 """
@@ -21,7 +21,7 @@ from prefect.events.schemas.automations import AutomationCore, EventTrigger, Pos
 from prefect.events.schemas.events import ResourceSpecification
 from prefect.exceptions import ObjectNotFound
 
-from deployments.server.register import ItemProgressCallback, iter_all_pages, run_requests_in_parallel
+from deployments.server.register import iter_all_pages, run_requests_in_parallel
 from deployments.server.specs import RegistrationChange, diff_registrations
 from flows.declarations import FLOWS
 from flows.declarations.options import DEPLOYMENT_TAG
@@ -276,7 +276,6 @@ def register_automations(
     client: SyncPrefectClient,
     wanted: tuple[AutomationSpec, ...],
     notify: str,
-    tell: ItemProgressCallback | None = None,
     *,
     clusters: Collection[str] = (),
     plan_only: bool = False,
@@ -317,7 +316,7 @@ def register_automations(
             client.create_automation(by_name[name].to_prefect(block))
 
     if not plan_only:
-        run_requests_in_parallel([name for name, change in plan.items() if change != "keep"], work, tell)
+        run_requests_in_parallel([name for name, change in plan.items() if change != "keep"], work)
     return plan
 
 

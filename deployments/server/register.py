@@ -38,6 +38,8 @@ from deployments.server.specs import (
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.run import get_form_snapshot_choices, set_form_snapshot_choices, update_overview_page
 from tasks.config.command_line import format_cli_command
+from tasks.output.blocks import Block, Command, Text
+from tasks.output.progress import ProgressMeter
 from tasks.output.units import plural
 
 #: Maximum deployments per request.
@@ -76,38 +78,38 @@ class RegistrationPlan:
         """Whether there is nothing to do."""
         return all(change == "keep" for change in self.changes.values())
 
-    def as_text(self) -> str:
-        """The plan as text."""
-        lines = []
+    def render(self) -> Iterator[Block]:
+        """Yield one line per change, and what is left unchanged."""
         for name, change in self.changes.items():
             if change != "keep":
-                each = self.wanted.get(name)
-                paused = ", stays paused" if self.is_paused(name) else ""
-                # An old copy of a cluster file may make backups rarer. The UI also has schedules without cron.
-                crons = (
-                    one["schedule"].get("cron") for one in self.existing_schedules(name) if one["slug"] == SCHEDULE_SLUG
-                )
-                before = next((cron for cron in crons if cron), "")
-                was = f", instead of {before}" if each and before not in ("", each.cron) else ""
-                when = f"  ({each.cron} UTC{was}{paused})" if each is not None and each.cron else ""
-                lines.append(f"  {change:<7} {name}{when}")
-        kept = sum(change == "keep" for change in self.changes.values())
-        lines.append(f"  {plural(kept, 'deployment')} unchanged" if kept else "")
-        others = {
-            name.partition("/")[2] for name in self.changes.keys() - self.wanted.keys() if self.changes[name] == "keep"
-        } - self.left.keys()
+                yield Text(f"{change:<7} {name}{self._describe_schedule(name)}", indent=2)
+        unchanged = [name for name, change in self.changes.items() if change == "keep"]
+        if unchanged:
+            yield Text(f"{plural(len(unchanged), 'deployment')} unchanged", indent=2)
+        others = sorted({name.partition("/")[2] for name in unchanged if name not in self.wanted} - self.left.keys())
         if others:
-            lines.append(
-                f"  other registered clusters, unchanged: {', '.join(sorted(others))}\n  to unregister one that no "
-                f"longer exists, such as {min(others)}: {format_cli_command('deploy', '--remove', min(others))}"
+            yield Text(f"other registered clusters, unchanged: {', '.join(others)}", indent=2)
+            purpose = f"to unregister one that no longer exists, such as {others[0]}"
+            yield Command(format_cli_command("deploy", "--remove", others[0]), purpose, indent=2)
+        for cluster_name, schedules in self.left.items():
+            text = (
+                f"{cluster_name} is left as it is: registering it from here would remove the schedules of {schedules}"
             )
-        lines += [
-            f"  {cluster} is left as it is: registering it from here would remove the schedules of {ending}\n"
-            "  to remove them anyway, if the cluster file and state directory here are up to date: "
-            f"{format_cli_command('deploy', cluster)}"
-            for cluster, ending in self.left.items()
-        ]
-        return "\n".join(line for line in lines if line)
+            yield Text(text, "warning", indent=2)
+            purpose = "to remove them anyway, if the cluster file and state directory here are up to date"
+            yield Command(format_cli_command("deploy", cluster_name), purpose, indent=2)
+
+    def _describe_schedule(self, name: str) -> str:
+        """Describe a deployment's new schedule, and its previous one: an outdated file may make backups rarer."""
+        deployment = self.wanted.get(name)
+        if deployment is None or not deployment.cron:
+            return ""
+        text = f"{deployment.cron} UTC"
+        for schedule in self.existing_schedules(name):
+            previous_cron = schedule["schedule"].get("cron")  # the UI also has schedules without one
+            if schedule["slug"] == SCHEDULE_SLUG and previous_cron and previous_cron != deployment.cron:
+                text += f", instead of {previous_cron}"
+        return f"  ({text}, stays paused)" if self.is_paused(name) else f"  ({text})"
 
 
 def plan_registration(
@@ -193,7 +195,6 @@ def iter_all_pages(ask: Callable[..., Sequence[_Item]]) -> Iterator[_Item]:
 def register_deployments(
     client: SyncPrefectClient,
     registration: RegistrationPlan,
-    tell: ItemProgressCallback | None = None,
     scheduled_limit: int | None = None,
 ) -> None:
     """Apply the plan. If it was interrupted, run it again to complete it.
@@ -227,7 +228,7 @@ def register_deployments(
 
     # Schedules first: with hundreds of clusters, the rest takes minutes.
     scheduled = {name for name, each in registration.wanted.items() if each.cron}
-    run_requests_in_parallel(sorted(todo, key=lambda name: name not in scheduled), work, tell)
+    run_requests_in_parallel(sorted(todo, key=lambda name: name not in scheduled), work)
 
 
 def ensure_work_pool(client: SyncPrefectClient, pool: str) -> None:
@@ -317,24 +318,21 @@ def _create(
 #: Parallel requests: as many as Prefect's client keeps connections open.
 MAX_PARALLEL_API_REQUESTS = 8
 
-#: Called with the number of finished items and the total.
-ItemProgressCallback = Callable[[int, int], None]
 
-
-def run_requests_in_parallel(
-    items: Collection[_Item], work: Callable[[_Item], object], tell: ItemProgressCallback | None = None
-) -> None:
+def run_requests_in_parallel(items: Collection[_Item], work: Callable[[_Item], object]) -> None:
     """Call ``work`` for each item, several in parallel. After an error, start no other call and raise the error.
 
     The server handles requests one after another, so this saves only the time between them. A client must be
     thread-safe (httpx's is).
     """
-    with ThreadPoolExecutor(MAX_PARALLEL_API_REQUESTS, thread_name_prefix="ask") as pool:
+    with (
+        ProgressMeter("registering", unit="items") as meter,
+        ThreadPoolExecutor(MAX_PARALLEL_API_REQUESTS, thread_name_prefix="request") as pool,
+    ):
         try:
-            for done, ended in enumerate(as_completed([pool.submit(work, item) for item in items]), start=1):
-                ended.result()
-                if tell:
-                    tell(done, len(items))
+            for count, request in enumerate(as_completed([pool.submit(work, item) for item in items]), start=1):
+                request.result()
+                meter.update(count, len(items))
         except BaseException:
             pool.shutdown(cancel_futures=True)
             raise

@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Any, Literal
 
-import click
-
-from deployments.cli.cluster_files import (
-    cluster_file_directories,
-    duplicate_cluster_errors,
-    list_cluster_files,
-    load_all_clusters,
-)
-from deployments.cli.output import ProgressMeter, print_json, print_warning
-from deployments.server.api import REGISTRATION_INCOMPLETE, configure_prefect_client, translate_api_errors
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowInfo
 from tasks.config.cluster import Cluster
-from tasks.errors import InputError, raise_if_errors
 from tasks.plans.model import fingerprint
 
 #: Work queue of scheduled runs. It has a limit, and workers have none, so that a restore starts even while all clusters
@@ -165,109 +153,3 @@ def _field(name: str, value: Mapping[str, Any]) -> dict[str, Any]:
     if "description" in value:
         found["description"] = value["description"].replace("``", "'").replace("`", "'")
     return found
-
-
-class DeploymentJson(TypedDict):
-    """What happens to a deployment."""
-
-    name: str
-    change: RegistrationChange
-
-
-class DeployedJson(TypedDict):
-    """Output of ``deploy``."""
-
-    applied: Annotated[bool, "Whether the plan was applied."]
-    pool: str
-    deployments: list[DeploymentJson]
-    automations: dict[str, RegistrationChange]
-    left: Annotated[dict[str, str], "For each skipped cluster, the schedules that registering it would remove."]
-
-
-def run_deploy(
-    pool: str,
-    notify: str,
-    remove: Collection[str] = (),
-    named: Collection[str] = (),
-    *,
-    plan_only: bool,
-    as_json: bool,
-    git: str = "",
-    token: str = "",
-) -> int:
-    """Plan, show the plan, register; returns the exit code.
-
-    Args:
-        pool: Work pool; empty for the current one.
-        remove: Clusters without a file here whose deployments and alerts are removed.
-        named: Clusters to register. If empty, all are registered, but no schedule is removed.
-        git: Repository from which the workers get the cluster files; empty for no change, see
-            :func:`build_git_pull_steps`.
-        token: For this repository.
-    """
-    if token and not git:
-        raise InputError("--git-token is only used together with --git", remedy="add --git URL")
-    files = {file.stem: file for file in list_cluster_files(cluster_file_directories(os.environ))}
-    if there := sorted(files.keys() & {*remove}):
-        raise InputError(
-            f"{there[0]} can't be unregistered: it has a cluster file, {files[there[0]]}",
-            state="nothing was changed",
-            remedy="delete that file first",
-        )
-    # Problems in the files of others must not prevent changes to the named clusters.
-    warn = print_warning if named or remove else None
-    clusters = load_all_clusters(os.environ, warn, named) if files or not remove else {}
-    raise_if_errors(
-        duplicate_cluster_errors(clusters.values(), named),
-        "clusters share a name or state directory, nothing was registered",
-    )
-    if unknown := sorted(set(named) - clusters.keys()):
-        raise InputError(f"there is no cluster file {unknown[0]}.yaml", remedy=f"use one of {', '.join(clusters)}")
-    clusters = {name: cluster for name, cluster in clusters.items() if not named or name in named}
-    url = configure_prefect_client()
-    from prefect.client.orchestration import get_client
-
-    from deployments.server import automations
-    from deployments.server.register import plan_registration, register_deployments
-
-    meter = ProgressMeter("registering", quiet=as_json, amount="{:.0f}".format)
-    state = "nothing was changed" if plan_only else REGISTRATION_INCOMPLETE
-    with translate_api_errors(url, state), get_client(sync_client=True) as client:
-        plan = plan_registration(
-            client,
-            build_deployment_specs(clusters),
-            pool,
-            remove,
-            named,
-            build_git_pull_steps(git, token) if git else None,
-            files,
-        )
-        clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
-        if not as_json:
-            click.echo(f"deployments at {url}:\n{plan.as_text()}")
-        if not plan_only:
-            register_deployments(client, plan, meter)
-            meter.clear()
-        told = automations.build_automation_specs(clusters)
-        names = {*remove, *clusters, *(each.name for each in clusters.values())}
-        told_changes = automations.register_automations(
-            client, told, notify, meter, clusters=names, plan_only=plan_only
-        )
-        meter.clear()
-        if not as_json:
-            click.echo("".join(f"  {c:<7} {n}\n" for n, c in told_changes.items() if c != "keep"), nl=False)
-    if as_json:
-        deployed: DeployedJson = {
-            "applied": not plan_only,
-            "pool": plan.pool,
-            "deployments": [{"name": name, "change": change} for name, change in plan.changes.items()],
-            "automations": told_changes,
-            "left": dict(plan.left),
-        }
-        print_json(deployed)
-    elif plan_only:
-        click.echo("plan only: nothing was changed")
-    else:
-        done = "nothing to do" if plan.is_empty else "done"
-        click.echo(f"{done}; the deployments need a running worker: prefect worker start --pool {plan.pool}")
-    return 0

@@ -20,7 +20,7 @@ from rich.text import Text as RichText
 
 from tasks.output.blocks import Block, Command, Headline, Table, Tone, Verbatim, add_spacing
 from tasks.output.plain import COLUMN_GAP, format_lines
-from tasks.output.progress import ProgressEvent, format_amounts
+from tasks.output.progress import TransferProgress, format_amounts
 
 _COLOURS: dict[Tone, str] = {"neutral": "", "ok": "green", "warning": "yellow", "error": "red"}
 _COMMAND_STYLE = "cyan"
@@ -32,48 +32,97 @@ _HANGING_INDENT = 4
 _TABLE_BOX = box.Box("    \n    \n ─  \n    \n    \n    \n    \n    \n")
 
 
-def open_console(stream: TextIO) -> Console:
-    """Create the console of a terminal. It has no styles if NO_COLOR is set and not empty (no-color.org)."""
-    # Without `markup=False`, rich would take an address such as [fd00::1] for a style.
-    return Console(
-        file=stream,
-        force_terminal=True,
-        color_system=None if os.environ.get("NO_COLOR") else "standard",
-        markup=False,
-        emoji=False,
-        highlight=False,
+class Terminal:
+    """A terminal that shows blocks, and below them a bar for each transfer that is running.
+
+    It has no colours or other styles if NO_COLOR is set and not empty (no-color.org).
+    """
+
+    def __init__(self, stream: TextIO) -> None:
+        # Without `markup=False`, rich would take an address such as [fd00::1] for a style.
+        self._console = Console(
+            file=stream,
+            force_terminal=True,
+            color_system=None if os.environ.get("NO_COLOR") else "standard",
+            markup=False,
+            emoji=False,
+            highlight=False,
+        )
+        self._display: progress.Progress | None = None
+        self._bars: dict[str, progress.TaskID] = {}
+
+    def print_blocks(self, blocks: Iterable[Block]) -> None:
+        """Print blocks in colour, fitted to the width. No word is cut, and no command gets a line break."""
+        for block in add_spacing(blocks):
+            _print_block(self._console, block)
+
+    def update_bar(self, host: str | None, activity: str, transfer: TransferProgress) -> None:
+        """Add or move the bar of a transfer. That of a finished transfer leaves nothing behind."""
+        label = f"{host}: {activity}" if host else activity
+        if transfer.finished:
+            self._remove_bar(label)
+            return
+        if self._display is None:
+            self._display = _create_bar_display(self._console)
+            self._display.start()
+        amounts = format_amounts(transfer)
+        if label not in self._bars:
+            self._bars[label] = self._display.add_task(label, total=transfer.total, amounts=amounts)
+        self._display.update(self._bars[label], total=transfer.total, completed=transfer.done, amounts=amounts)
+
+    def remove_bars(self) -> None:
+        """Remove all bars, and show the cursor again."""
+        self._bars.clear()
+        if self._display:
+            self._display.stop()
+            self._display = None
+
+    def _remove_bar(self, label: str) -> None:
+        if self._display and label in self._bars:
+            self._display.remove_task(self._bars.pop(label))
+        if not self._bars:
+            self.remove_bars()
+
+
+def _create_bar_display(console: Console) -> progress.Progress:
+    label_column = Column(no_wrap=True, max_width=console.width * 2 // 5)
+    return progress.Progress(
+        progress.TextColumn("   {task.description}", markup=False, table_column=label_column),
+        progress.BarColumn(bar_width=30),
+        progress.TextColumn("{task.fields[amounts]}", markup=False),
+        console=console,
+        transient=True,
+        redirect_stdout=False,
+        redirect_stderr=False,
+        refresh_per_second=5,
     )
 
 
-def print_blocks(console: Console, blocks: Iterable[Block]) -> None:
-    """Print blocks in colour, fitted to the console's width. No word is cut, and no command gets a line break."""
-    for block in add_spacing(blocks):
-        match block:
-            case Table():
-                _print_table(console, block)
-            case Command():
-                _print_command(console, block)
-            case Verbatim():
-                console.out(block.text)
-            case _:
-                bold = "bold " if isinstance(block, Headline) else ""
-                for line in format_lines(block):
-                    print_sentence(console, line, bold + _COLOURS[block.tone])
+def _print_block(console: Console, block: Block) -> None:
+    match block:
+        case Table():
+            _print_table(console, block)
+        case Command():
+            _print_command(console, block)
+        case Verbatim():
+            console.out(block.text)
+        case _:
+            weight = "bold" if isinstance(block, Headline) else ""
+            for line in format_lines(block):
+                _print_sentence(console, line, f"{weight} {_COLOURS[block.tone]}")
 
 
-def print_sentence(console: Console, line: str, style: str = "") -> None:
+def _print_sentence(console: Console, line: str, style: str = "") -> None:
     """Print one line, so that the terminal wraps it between words."""
     width = console.width
     indent = len(line) - len(line.lstrip(" ")) + _HANGING_INDENT
     text = ""
-    for row in wrap_words(line, width, indent):
-        if text:
-            text += " " * (-cell_len(text) % width)
-        text += row
+    for row in _wrap_words(line, width, indent):
+        text += " " * (-cell_len(text) % width) + row
     console.out(text, style=style.strip() or None)
 
 
-def wrap_words(line: str, width: int, indent: int = 0) -> list[str]:
+def _wrap_words(line: str, width: int, indent: int = 0) -> list[str]:
     """Split a line into rows of at most ``width`` columns; only a row with a single word may be longer.
 
     Args:
@@ -93,18 +142,18 @@ def _print_command(console: Console, block: Command) -> None:
     margin = " " * block.indent
     prefix = f"{margin}{block.purpose}: " if block.purpose else margin
     if block.purpose and cell_len(prefix + block.command) > console.width:
-        print_sentence(console, prefix)
+        _print_sentence(console, prefix)
         prefix = f"{margin}  "
     console.print(RichText.assemble(prefix, (block.command, _COMMAND_STYLE)), soft_wrap=True)
 
 
 def _print_table(console: Console, table: Table) -> None:
     if table.title:
-        print_sentence(console, table.title, "bold")
+        _print_sentence(console, table.title, "bold")
     widths = _fit_columns(table, console.width)
     if widths is None:
         for line in _format_records(table):
-            print_sentence(console, line)
+            _print_sentence(console, line)
         return
     columns = [Column(heading, width=width) for heading, width in zip(table.headings, widths, strict=True)]
     grid = RichTable(*columns, box=_TABLE_BOX, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
@@ -117,7 +166,7 @@ def _print_table(console: Console, table: Table) -> None:
 
 
 def _wrap_cell(cell: str, width: int) -> str:
-    return "\n".join(row for line in cell.split("\n") for row in wrap_words(line, width))
+    return "\n".join(row for line in cell.split("\n") for row in _wrap_words(line, width))
 
 
 def _fit_columns(table: Table, total_width: int) -> list[int] | None:
@@ -147,53 +196,3 @@ def _format_records(table: Table) -> Iterator[str]:
         for heading, cell in zip(table.headings, row, strict=True):
             if cell:
                 yield f"{heading:{width}}  {cell}"
-
-
-class ProgressBars:
-    """One bar for each transfer that is running, below all other output. A finished one leaves nothing behind."""
-
-    def __init__(self, console: Console) -> None:
-        self._console = console
-        self._display: progress.Progress | None = None
-        self._bars: dict[tuple[str | None, str], progress.TaskID] = {}
-
-    def update(self, event: ProgressEvent) -> None:
-        """Add, move or remove the bar of a ``progress`` event."""
-        transfer, key = event.transfer, (event.host, event.text)
-        if transfer is None or transfer.finished:
-            self._remove(key)
-            return
-        display = self._display or self._start()
-        amounts = format_amounts(transfer)
-        if key not in self._bars:
-            label = f"{event.host}: {event.text}" if event.host else event.text
-            self._bars[key] = display.add_task(label, total=transfer.total, completed=transfer.done, amounts=amounts)
-        display.update(self._bars[key], total=transfer.total, completed=transfer.done, amounts=amounts)
-
-    def close(self) -> None:
-        """Remove all bars, and show the cursor again."""
-        self._bars.clear()
-        if self._display:
-            self._display.stop()
-            self._display = None
-
-    def _remove(self, key: tuple[str | None, str]) -> None:
-        if self._display and key in self._bars:
-            self._display.remove_task(self._bars.pop(key))
-        if not self._bars:
-            self.close()
-
-    def _start(self) -> progress.Progress:
-        label = Column(no_wrap=True, max_width=self._console.width // 3 + 2)
-        self._display = progress.Progress(
-            progress.TextColumn("   {task.description}", markup=False, table_column=label),
-            progress.BarColumn(bar_width=30),
-            progress.TextColumn("{task.fields[amounts]}", markup=False),
-            console=self._console,
-            transient=True,
-            redirect_stdout=False,
-            redirect_stderr=False,
-            refresh_per_second=5,
-        )
-        self._display.start()
-        return self._display

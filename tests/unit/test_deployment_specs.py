@@ -22,6 +22,7 @@ from prefect.exceptions import ObjectNotFound, PrefectHTTPStatusError
 
 from deployments.cli.cluster_files import duplicate_cluster_errors, load_all_clusters
 from deployments.cli.commands import pause, serve
+from deployments.cli.commands.deploy import run_deploy
 from deployments.cli.commands.trigger import parse_flow_parameters
 from deployments.server.api import REGISTRATION_INCOMPLETE, PrefectApiError, translate_api_errors
 from deployments.server.automations import build_automation_specs, missed_backup_automation, register_automations
@@ -33,7 +34,6 @@ from deployments.server.specs import (
     SNAPSHOTS_QUEUE,
     build_deployment_specs,
     diff_registrations,
-    run_deploy,
 )
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowOptions

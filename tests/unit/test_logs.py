@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from deployments.cli.commands.members import parse_member_log
+from deployments.cli.commands.logs import parse_member_log
 
 ETCD = '{"level":"warn","ts":"2026-11-24T16:30:01.5+0200","caller":"a.go:1","msg":"slow","took":"2 s","count":3}'
 

@@ -2,51 +2,92 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, TypedDict
 
-from deployments.cli.output import print_result
-from tasks.config.cluster import Cluster
+from deployments.cli.output import print_report
+from tasks.config.cluster import Cluster, Host
 from tasks.config.etcd import MAX_COMMON_NAME_LENGTH
 from tasks.config.load import load_cluster
 from tasks.errors import InputError
+from tasks.output.blocks import Block, Command, Headline, Text, Verbatim
+from tasks.output.report import RenderOnly, Report
 from tasks.pki import state_dir
 from tasks.pki.authority import load_ca
 from tasks.pki.certificates import CertificateSpec, format_utc_minute, parse_pem_certificates
 
 
-class CertificateJson(TypedDict):
+class ClientCertificateReport(Report):
     """Output of ``client-certificate``."""
 
-    certificate: str
-    key: str
-    ca: str
-    not_after: Annotated[str, "End of the certificate, ISO 8601."]
+    certificate: Path
+    key: Path
+    ca: Path
+    not_after: str
+    """End of the certificate, ISO 8601."""
+    user: RenderOnly[str]
+    application: RenderOnly[str]  # see --for
+    hosts: RenderOnly[Sequence[Host]]
+
+    def render(self) -> Iterator[Block]:
+        """Yield the files, the application's settings, and a warning about the key."""
+        files = f"{self.certificate}, {self.key.name} and {self.ca.name}"
+        end = format_utc_minute(datetime.fromisoformat(self.not_after))
+        yield Headline(f"{files}: valid until {end}. Copy them to the application's machine.")
+        yield Text("")
+        yield from self._render_settings()
+        yield Text("")
+        exception = "" if self.user == "root" else ", unless etcd's authentication is enabled"
+        yield Text(f"Whoever has this key can read and delete all data in the cluster{exception}.", "warning")
+
+    def _render_settings(self) -> Iterator[Block]:
+        ca, cert, key = self.ca, self.certificate, self.key
+        urls = ",".join(host.client_url for host in self.hosts)
+        match self.application:
+            case "etcdctl":
+                yield Command(f"export ETCDCTL_ENDPOINTS={urls}")
+                yield Command(f"export ETCDCTL_CACERT={ca} ETCDCTL_CERT={cert} ETCDCTL_KEY={key}")
+            case "kubernetes":
+                yield Text("Options of kube-apiserver:")
+                yield Verbatim(
+                    f"  --etcd-servers={urls}\n  --etcd-cafile={ca}\n  --etcd-certfile={cert}\n  --etcd-keyfile={key}"
+                )
+            case "patroni":
+                addresses = ",".join(host.client_url.removeprefix("https://") for host in self.hosts)
+                yield Text("In patroni.yml:")
+                yield Verbatim(
+                    f"  etcd3:\n    hosts: {addresses}\n    protocol: https\n"
+                    f"    cacert: {ca}\n    cert: {cert}\n    key: {key}"
+                )
+                yield Text("If the cluster has etcd users, Patroni also needs username and password there.")
+            case "python":
+                host = self.hosts[0]
+                yield Text("With the package etcd3:")
+                yield Verbatim(
+                    f"  etcd3.client(host={host.address!r}, port={host.client_port}, ca_cert={str(ca)!r},\n"
+                    f"               cert_cert={str(cert)!r}, cert_key={str(key)!r})"
+                )
 
 
-def run_client_certificate(cluster: str, name: str, target: str, days: int, directory: Path, *, as_json: bool) -> int:
+def run_client_certificate(
+    cluster_name: str, name: str, target: str, days: int, directory: Path, *, as_json: bool
+) -> int:
     """Issue the certificate, valid for ``days`` but no longer than the CA, and print how to use it."""
-    now = datetime.now(UTC)
-    spec = load_cluster(cluster).cluster
-    spec.check_supports("setup", "client-certificate")
-    files = _issue(spec, name, target, days, directory.resolve(), now)
-    ca, cert, key = files
+    cluster = load_cluster(cluster_name).cluster
+    cluster.check_supports("setup", "client-certificate")
+    ca, cert, key = _issue(cluster, name, target, days, directory.resolve(), datetime.now(UTC))
     end = parse_pem_certificates(cert.read_bytes())[0].not_valid_after_utc
-    written: CertificateJson = {
-        "certificate": str(cert),
-        "key": str(key),
-        "ca": str(ca),
-        "not_after": end.isoformat(timespec="seconds"),
-    }
-    unless = "" if name == "root" else ", unless etcd's authentication is enabled"
-    text = (
-        f"{cert}, {key.name} and {ca.name}: valid until {format_utc_minute(end)}. Copy them to the "
-        "application's machine.\n\n"
-        f"{_settings(spec, target, *files)}\n\n"
-        f"Whoever has this key can read and delete all data in the cluster{unless}."
+    report = ClientCertificateReport(
+        certificate=cert,
+        key=key,
+        ca=ca,
+        not_after=end.isoformat(timespec="seconds"),
+        user=name,
+        application=target,
+        hosts=cluster.hosts,
     )
-    return print_result(written, text, as_json=as_json)
+    return print_report(report, as_json=as_json)
 
 
 def _issue(spec: Cluster, name: str, target: str, days: int, directory: Path, now: datetime) -> tuple[Path, Path, Path]:
@@ -69,29 +110,3 @@ def _issue(spec: Cluster, name: str, target: str, days: int, directory: Path, no
     state_dir.write_file_atomically(cert, made.cert_pem, 0o644)
     state_dir.write_file_atomically(ca, authority.cert_pem, 0o644)
     return ca, cert, key
-
-
-def _settings(spec: Cluster, target: str, ca: Path, cert: Path, key: Path) -> str:
-    """The application's settings."""
-    urls = ",".join(host.client_url for host in spec.hosts)
-    places = ",".join(host.client_url.removeprefix("https://") for host in spec.hosts)
-    first = spec.hosts[0]
-    return {
-        "etcdctl": (
-            f"export ETCDCTL_ENDPOINTS={urls}\nexport ETCDCTL_CACERT={ca} ETCDCTL_CERT={cert} ETCDCTL_KEY={key}"
-        ),
-        "kubernetes": (
-            "Options of kube-apiserver:\n"
-            f"  --etcd-servers={urls}\n  --etcd-cafile={ca}\n  --etcd-certfile={cert}\n  --etcd-keyfile={key}"
-        ),
-        "patroni": (
-            "In patroni.yml:\n"
-            f"  etcd3:\n    hosts: {places}\n    protocol: https\n    cacert: {ca}\n    cert: {cert}\n    key: {key}\n"
-            "If the cluster has etcd users, Patroni also needs username and password there."
-        ),
-        "python": (
-            "With the package etcd3:\n"
-            f"  etcd3.client(host={first.address!r}, port={first.client_port}, ca_cert={str(ca)!r},\n"
-            f"               cert_cert={str(cert)!r}, cert_key={str(key)!r})"
-        ),
-    }[target]

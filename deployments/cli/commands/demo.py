@@ -26,12 +26,14 @@ from typing import Any
 
 import click
 
+from deployments.cli.output import print_blocks, print_message
 from tasks.config.command_line import format_cli_command
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError, ReleaseError
 from tasks.etcd.versions import ETCD_BINARIES
 from tasks.keys.plan import key_plans_dir
-from tasks.output.units import terminal_width
+from tasks.output.blocks import Command, Headline, Text, Verbatim
+from tasks.output.errors import render_error
 
 DEMO_CLUSTER_NAME = "demo"
 DEMO_MEMBERS = ("etcd-01", "etcd-02", "etcd-03")
@@ -81,7 +83,8 @@ class Demo:
             EtcdFlowsError: The command had an unexpected exit code.
         """
         words = [verb, self.file.name, *options]
-        click.secho(f"\n$ {format_cli_command(*words)}", fg="cyan")
+        click.echo()
+        print_blocks([Command(f"$ {format_cli_command(*words)}")])
         # -P: do not import Python modules from the demo's directory.
         program = [sys.executable, "-P", "-m", "deployments.cli.main"]
         # A separate process group: Ctrl-C in the terminal reaches the command only once, from here.
@@ -112,7 +115,7 @@ class Demo:
 
     def _build(self) -> None:
         _title("Build a cluster")
-        click.echo(f"The cluster file:\n\n{self.file.read_text()}")
+        print_blocks([Text("The cluster file:"), Text(""), Verbatim(self.file.read_text())])
         self.run_command("bootstrap-cluster")
 
     def _break(self) -> int:
@@ -122,11 +125,11 @@ class Demo:
         leads = next(one for one in status if one["Status"]["header"]["member_id"] == one["Status"]["leader"])
         leader = next(name for name, address in demo_member_addresses().items() if f"//{address}:" in leads["Endpoint"])
         kill_processes_under(self.root / leader)
-        click.secho(f"kill -9: {leader}, which was the leader", fg="red")
+        print_message(f"kill -9: {leader}, which was the leader", "error")
         other = next(name for name in DEMO_MEMBERS if name != leader)
         self._write(other, "invoice")
         self.run_command("check-cluster", code=1)
-        click.echo("\nThe command that built the cluster also repairs it:")
+        print_message("\nThe command that built the cluster also repairs it:")
         self.run_command("bootstrap-cluster")
         return self._count(leader)
 
@@ -137,7 +140,7 @@ class Demo:
     def _undo(self) -> None:
         _title("Undo a mistake")
         deleted = json.loads(self.etcdctl("etcd-01", "del order/ --prefix -w json"))["header"]["revision"]
-        click.secho("etcdctl del order/ --prefix: all orders are gone", fg="red")
+        print_message("etcdctl del order/ --prefix: all orders are gone", "error")
         self.run_command("history", "order/001")
         self.run_command("restore-keys", "--undo", str(deleted))
         plan = next(key_plans_dir(load_cluster(self.file).cluster.pki).glob("*.plan")).stem
@@ -148,16 +151,16 @@ class Demo:
         for name in DEMO_MEMBERS:
             kill_processes_under(self.root / name)
             shutil.rmtree(self.root / name / "var/lib/etcd")
-        click.secho("kill -9: all members; rm -r: all their data", fg="red")
+        print_message("kill -9: all members; rm -r: all their data", "error")
 
     def _restore(self, keys: int) -> None:
         _title("Restore")
-        click.echo("--accept no-bump is only needed because this etcd, older than 3.5.10, can't raise revisions.")
+        print_message("--accept no-bump is only needed because this etcd, older than 3.5.10, can't raise revisions.")
         self.run_command("disaster-restore", "--confirm", DEMO_CLUSTER_NAME, "--accept", "no-bump")
         for name in DEMO_MEMBERS:
             if self._count(name) != keys:
                 raise EtcdFlowsError(f"{name} does not have all {keys} keys", remedy=f"see the logs in {self.root}")
-        click.secho(f"\nAll {keys} keys are back on all members.", fg="green", bold=True)
+        print_message(f"\nAll {keys} keys are back on all members.", "ok")
 
     def _write(self, member: str, prefix: str) -> None:
         """Write keys in one transaction, as soon as there is a leader."""
@@ -166,7 +169,7 @@ class Demo:
         while not self.etcdctl(member, "txn", f"\n{puts}\n\n\n"):
             if time.monotonic() > until:
                 raise EtcdFlowsError(f"{member} accepts no writes", remedy=f"see the logs in {self.root}")
-        click.echo(f"A client writes {_KEYS} keys through {member}.")
+        print_message(f"A client writes {_KEYS} keys through {member}.")
 
     def _count(self, member: str) -> int:
         return len(self.etcdctl(member, "get / z --keys-only").split())
@@ -179,7 +182,7 @@ def run_demo(directory: Path | None, *, keep: bool) -> int:
         # SIGTERM and SIGHUP (the terminal was closed) end the demo like Ctrl-C.
         interrupted = _signals(signal.default_int_handler, signal.SIGTERM, signal.SIGHUP)
         with interrupted, _directory(directory, keep=keep) as root:
-            click.echo(
+            print_message(
                 f"This takes two minutes. Everything is in {root}"
                 + ("." if keep or directory else ", deleted at the end.")
             )
@@ -191,23 +194,24 @@ def run_demo(directory: Path | None, *, keep: bool) -> int:
             if not keep:
                 _title("Clean up")
                 demo.run_command("destroy-cluster", "--confirm", DEMO_CLUSTER_NAME, "--delete-data")
-        click.echo("\nNext: your own cluster, on three hosts that you can reach over SSH. See README.md.")
+        print_message("\nNext: your own cluster, on three hosts that you can reach over SSH. See README.md.")
         if keep:
             remove = format_cli_command(
                 "destroy-cluster", str(demo.file), "--confirm", DEMO_CLUSTER_NAME, "--delete-data"
             )
-            click.echo(f"To remove the demo: {remove}")
+            print_blocks([Command(remove, "To remove the demo")])
     except KeyboardInterrupt:
-        click.echo("interrupted" + ("" if keep else ": the demo's processes have been stopped"))
+        print_message("interrupted" + ("" if keep else ": the demo's processes have been stopped"))
         return 1
     except EtcdFlowsError as error:
-        click.secho(f"the demo failed: {error}", fg="red")
+        print_blocks(render_error(error, "the demo failed"))
         return error.exit_code
     return 0
 
 
 def _title(text: str) -> None:
-    click.secho(f"\n== {text} ".ljust(min(97, terminal_width()), "="), bold=True)
+    click.echo()
+    print_blocks([Headline(f"== {text} ".ljust(min(96, shutil.get_terminal_size().columns), "="))])
 
 
 @contextmanager

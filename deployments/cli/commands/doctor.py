@@ -11,69 +11,85 @@ import os
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import Context, copy_context
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
-from typing import Annotated, TypedDict
 
 from packaging.version import Version
 
 from deployments.cli.cluster_files import cluster_file_directories, discover_cluster_files, duplicate_cluster_errors
-from deployments.cli.output import print_result
+from deployments.cli.commands.doctor_access import (
+    PREFECT_API_CHECK,
+    endpoint_access_findings,
+    error_to_finding,
+    list_ssh_hosts,
+    operator_key_findings,
+    prefect_api_findings,
+    release_access_findings,
+    ssh_login_findings,
+    store_access_findings,
+)
+from deployments.cli.output import print_report
+from deployments.server.api import find_prefect_api
 from tasks.config.cluster import Cluster, find_secret_references
 from tasks.config.commands import set_current_cluster
 from tasks.config.load import ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
 from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.findings import Finding, FindingLevel, worst_finding_level
-from tasks.output import tables as shown
-from tasks.output.tables import format_text_table
+from tasks.output.blocks import Block, Headline, Notes
+from tasks.output.findings import findings_table, format_remedies
+from tasks.output.report import Report
 from tasks.output.units import plural
 
 
-class DoctorJson(TypedDict):
+class DoctorReport(Report):
     """Output of ``doctor``."""
 
-    cluster: Annotated[str | None, "As given on the command line; null for all cluster files."]
-    verdict: Annotated[FindingLevel, "The most severe level of all findings."]
+    cluster: str | None
+    """As given on the command line; null for all cluster files."""
+    verdict: FindingLevel
+    """The most severe level of all findings."""
     findings: list[Finding]
 
+    @property
+    def exit_code(self) -> int:
+        """See :func:`doctor_exit_code`."""
+        return doctor_exit_code(self.cluster, self.findings)
 
-def run_doctor(cluster: str | None, *, as_json: bool) -> int:
-    """Run all checks and print the findings; returns 1 for errors, 2 if the named cluster's file is invalid."""
-    findings = collect_doctor_findings(cluster, os.environ, Path.cwd())
-    code = doctor_exit_code(cluster, findings)
-    checked = {
-        "cluster": cluster,
-        "verdict": worst_finding_level(findings),
-        "findings": [asdict(each) for each in findings],
-    }
-    errors, warnings = (sum(each.level == level for each in findings) for level in ("error", "warning"))
-    good = not errors and not warnings
-    verdict = "ready to run flows" if good else f"{plural(errors, 'error')}, {plural(warnings, 'warning')}; what to do:"
-    lines = [format_text_table(shown.findings_table(findings, place="of")), "", f"this machine: {verdict}"]
-    print_result(
-        checked, "\n".join([*lines, *shown.format_remedies("this machine", findings)]), as_json=as_json, ok=code == 0
-    )
-    return code
+    def render(self) -> Iterator[Block]:
+        """Yield all findings, the verdict, and what to do."""
+        yield findings_table(self.findings, place="of")
+        levels = [finding.level for finding in self.findings]
+        errors, warnings = levels.count("error"), levels.count("warning")
+        if errors or warnings:
+            counts = f"{plural(errors, 'error')}, {plural(warnings, 'warning')}"
+            yield Headline(f"this machine: {counts}; what to do:", "error" if errors else "warning")
+        else:
+            yield Headline("this machine: ready to run flows", "ok")
+        yield Notes(format_remedies("this machine", self.findings))
 
 
-def doctor_exit_code(cluster: str | None, findings: list[Finding]) -> int:
-    """1 if there are errors, 2 if they are in the named cluster's file. Pure."""
-    errors = {each.check for each in findings if each.level == "error"}
-    if cluster is not None and "cluster file" in errors:
+def run_doctor(cluster_name: str | None, *, as_json: bool) -> int:
+    """Run all checks for one cluster file, or for all, and print the findings; returns the exit code."""
+    findings = collect_doctor_findings(cluster_name, os.environ, Path.cwd())
+    report = DoctorReport(cluster=cluster_name, verdict=worst_finding_level(findings), findings=findings)
+    return print_report(report, as_json=as_json)
+
+
+def doctor_exit_code(cluster_name: str | None, findings: list[Finding]) -> int:
+    """Return 2 if the named cluster's file is invalid, 1 if there are other errors, otherwise 0."""
+    failed_checks = {finding.check for finding in findings if finding.level == "error"}
+    if cluster_name is not None and CLUSTER_FILE_CHECK in failed_checks:
         return 2
-    return 1 if errors else 0
+    return 1 if failed_checks else 0
 
 
 def collect_doctor_findings(cluster: str | None, environ: Mapping[str, str], here: Path) -> list[Finding]:
     """Run all checks."""
-    from deployments.cli.commands.doctor_access import PREFECT_API_CHECK, prefect_api_findings
-    from deployments.server.api import find_prefect_api
-
     clusters, of_files = load_clusters_with_findings(cluster, environ)
     found = [*prefect_version_findings(metadata.version("prefect")), *local_clock_findings(), *of_files]
     for name, spec in clusters.items():
@@ -90,14 +106,6 @@ def collect_doctor_findings(cluster: str | None, environ: Mapping[str, str], her
 
 
 def _cluster_checks(name: str, spec: Cluster) -> list[DoctorCheck]:
-    from deployments.cli.commands.doctor_access import (
-        endpoint_access_findings,
-        list_ssh_hosts,
-        operator_key_findings,
-        release_access_findings,
-        ssh_login_findings,
-        store_access_findings,
-    )
 
     set_current_cluster(spec)
     return [
@@ -291,11 +299,6 @@ def run_doctor_check(question: DoctorCheck) -> Sequence[Finding]:
         return question.ask() or [Finding("ok", question.check, "nothing to check", question.where)]
     except EtcdFlowsError as error:
         return [error_to_finding(error, question.check, question.where, question.level)]
-
-
-def error_to_finding(error: EtcdFlowsError, check: str, where: str | None, level: FindingLevel = "error") -> Finding:
-    """Convert an error of ours to a finding; its text contains no secret (:mod:`tasks.errors`)."""
-    return Finding(level, check, error.message, where, error.remedy or "correct that, and run doctor again")
 
 
 def _timeout_finding(question: DoctorCheck) -> Finding:

@@ -18,7 +18,6 @@ from urllib.parse import quote
 
 from packaging.version import InvalidVersion, Version
 
-from deployments.cli.commands.doctor import error_to_finding
 from deployments.server.api import CREDENTIALS_REJECTED, LocalPrefectServer, PrefectApi
 from tasks.config.cluster import Cluster, Host, MemberEndpoint, find_secret_references
 from tasks.config.command_line import format_cli_command
@@ -374,3 +373,8 @@ def _version_finding(where: str, body: str, installed: str) -> Finding:
             "warning", PREFECT_API_CHECK, text, None, "upgrade the server: it may not support a newer client"
         )
     return Finding("ok", PREFECT_API_CHECK, text)
+
+
+def error_to_finding(error: EtcdFlowsError, check: str, where: str | None, level: FindingLevel = "error") -> Finding:
+    """Convert an error of ours to a finding; its text contains no secret (:mod:`tasks.errors`)."""
+    return Finding(level, check, error.message, where, error.remedy or "correct that, and run doctor again")

@@ -8,45 +8,87 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import dropwhile
 from pathlib import Path
-from typing import Annotated, TypedDict
-
-import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.output import print_result, truncate_rows
-from deployments.cli.wrapping import print_data
+from deployments.cli.output import print_data, print_message, print_report, truncate_rows
 from tasks.config.commands import format_command
 from tasks.errors import InputError
 from tasks.keys.apply import connect_to_members
-from tasks.keys.compare import KeyJson, format_key, key_to_json
 from tasks.keys.history import KeyEventKind, KeyHistory, KeyVersion, read_key_history
 from tasks.keys.selection import KeySelection, build_key_selection
 from tasks.keys.undo import suggest_undo_range
-from tasks.output.tables import format_text_table, make_table
+from tasks.output.blocks import Block, Command, Headline, Table, Text
+from tasks.output.keys import KeyName
+from tasks.output.report import RenderOnly, Report
 from tasks.output.units import format_size
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 
-class VersionJson(KeyJson):
+class KeyChange(KeyName):
     """A key after one change."""
 
     revision: int
     what: KeyEventKind
-    at: Annotated[str | None, "When, ISO 8601, UTC; null if nobody recorded it."]
-    bytes: Annotated[int, "Of the value."]
-    before_restore: Annotated[bool, "Whether the cluster was restored since, perhaps to a state without this change."]
+    at: str | None
+    """When it happened, ISO 8601, UTC; null if that was not recorded."""
+    bytes: int
+    """Size of the value."""
+    before_restore: bool
+    """Whether the cluster was restored since, perhaps to a state without this change."""
+
+    @classmethod
+    def from_version(cls, version: KeyVersion) -> KeyChange:
+        """Describe a version, without its value."""
+        return cls(
+            **KeyName.from_bytes(version.key).model_dump(),
+            revision=version.revision,
+            what=version.what,
+            at=None if version.at is None else datetime.fromtimestamp(version.at, UTC).isoformat(),
+            bytes=len(version.value),
+            before_restore=version.before_restore,
+        )
 
 
-class HistoryJson(TypedDict):
+class HistoryReport(Report):
     """Output of ``history``."""
 
     cluster: str
-    versions: Annotated[list[VersionJson], "The newest first."]
+    versions: list[KeyChange]
+    """Newest first."""
+    undo_commands: RenderOnly[list[Command]]
+
+    def render(self) -> Iterator[Block]:
+        """Yield one row per version, and how to undo the newest changes."""
+        if not self.versions:
+            yield Text(
+                "no change of these keys was found; for older ones that continuous-backup has stored, set --since"
+            )
+            return
+        headings = ["revision", "time (UTC)", "what", "value"]
+        rows = [_format_cells(version) for version in self.versions]
+        if len({(version.key, version.key_base64) for version in self.versions}) == 1:
+            yield Headline(f"{self.versions[0].printable}:")
+        else:
+            headings.append("key")
+            rows = [[*row, version.printable] for row, version in zip(rows, self.versions, strict=True)]
+        yield Table.of(headings, truncate_rows(rows))
+        for command in self.undo_commands:
+            yield Text("")
+            yield command
+
+
+def _format_cells(version: KeyChange) -> list[str]:
+    return [
+        str(version.revision),
+        f"{datetime.fromisoformat(version.at):%Y-%m-%d %H:%M:%S}" if version.at else "",
+        f"{version.what} (before a restore)" if version.before_restore else version.what,
+        "" if version.what == "deleted" else format_size(version.bytes),
+    ]
 
 
 def run_history(
-    cluster: str,
+    cluster_name: str,
     keys: tuple[str, ...],
     *,
     prefixes: tuple[str, ...],
@@ -61,67 +103,40 @@ def run_history(
     as_json: bool,
 ) -> int:
     """List the versions, newest first, or print one of them; returns the exit code."""
-    chosen = build_key_selection(keys, prefixes, resources, namespaces, names, kubernetes_prefix)
-    spec = load_cluster_with_secrets(cluster)
-    begin = parse_utc_time(since) if since else datetime.now(UTC) - timedelta(days=1)
-    with connect_to_members(spec) as members:
-        found = read_key_history(
-            spec,
+    selection = build_key_selection(keys, prefixes, resources, namespaces, names, kubernetes_prefix)
+    cluster = load_cluster_with_secrets(cluster_name)
+    start = parse_utc_time(since) if since else datetime.now(UTC) - timedelta(days=1)
+    with connect_to_members(cluster) as members:
+        history = read_key_history(
+            cluster,
             members,
-            chosen,
-            RecoveryTarget(time=begin.timestamp()),
-            lambda text: click.echo(f"versions may be missing: {text}", err=True),
+            selection,
+            RecoveryTarget(time=start.timestamp()),
+            lambda text: print_message(f"versions may be missing: {text}", "warning", stderr=True),
         )
-    versions = found.versions
     if show or diff:
-        print_data(_contents(versions, show or diff, out, compare=bool(diff)))
+        print_data(_contents(history.versions, show or diff, out, compare=bool(diff)))
         return 0
-    history: HistoryJson = {"cluster": spec.name, "versions": [_json(version) for version in versions]}
-    return print_result(history, _text(found, chosen), as_json=as_json)
+    report = HistoryReport(
+        cluster=cluster.name,
+        versions=[KeyChange.from_version(version) for version in history.versions],
+        undo_commands=list(suggest_undo_commands(history, selection)),
+    )
+    return print_report(report, as_json=as_json)
 
 
-def _text(history: KeyHistory, chosen: KeySelection) -> str:
-    versions = history.versions
-    if not versions:
-        return "no change of these keys was found; for older ones that continuous-backup has stored, set --since"
-    several = len({version.key for version in versions}) > 1
-    rows = [
-        (
-            version.revision,
-            datetime.fromtimestamp(version.at, UTC).strftime("%Y-%m-%d %H:%M:%S") if version.at else "",
-            f"{version.what} (before a restore)" if version.before_restore else version.what,
-            "" if version.what == "deleted" else format_size(len(version.value)),
-            *([format_key(version.key)] if several else []),
-        )
-        for version in versions
-    ]
-    headings = ("revision", "time (UTC)", "what", "value", *(["key"] if several else []))
-    key = [] if several else [f"{format_key(versions[0].key)}:", ""]
-    return "\n".join([*key, format_text_table(make_table(headings, truncate_rows(rows))), *_undo(history, chosen)])
-
-
-def _undo(history: KeyHistory, chosen: KeySelection) -> Iterator[str]:
-    """How to undo the newest changes, and how to find what a restore of the cluster has replaced."""
-    versions = [one for one in history.versions if not one.before_restore]
-    deletions = dropwhile(lambda version: version.what != "deleted", versions)
-    for found in dict.fromkeys(filter(None, map(suggest_undo_range, (versions, deletions)))):
-        revisions = [*map(str, dict.fromkeys(found))]
-        undo = format_command("restore-keys", "--undo", "..".join(revisions), *chosen.words)
-        yield f"\nTo undo what was changed in revision {' to '.join(revisions)}: {undo}"
+def suggest_undo_commands(history: KeyHistory, selection: KeySelection) -> Iterator[Command]:
+    """Yield how to undo the newest changes and deletions, and how to find what a restore has replaced."""
+    versions = [version for version in history.versions if not version.before_restore]
+    from_newest_deletion = dropwhile(lambda version: version.what != "deleted", versions)
+    for undo_range in dict.fromkeys([suggest_undo_range(versions), suggest_undo_range(from_newest_deletion)]):
+        if undo_range:
+            revisions = [str(revision) for revision in dict.fromkeys(undo_range)]
+            command = format_command("restore-keys", "--undo", "..".join(revisions), *selection.words)
+            yield Command(command, f"To undo what was changed in revision {' to '.join(revisions)}")
     if history.replaced:
-        lost = format_command("restore-keys", "--from", history.replaced, *chosen.words)
-        yield f"\nThe cluster was restored since. To find, and restore, what was lost then: {lost}"
-
-
-def _json(version: KeyVersion) -> VersionJson:
-    return {
-        **key_to_json(version.key),
-        "revision": version.revision,
-        "what": version.what,
-        "at": None if version.at is None else datetime.fromtimestamp(version.at, UTC).isoformat(),
-        "bytes": len(version.value),
-        "before_restore": version.before_restore,
-    }
+        command = format_command("restore-keys", "--from", history.replaced, *selection.words)
+        yield Command(command, "The cluster was restored since. To find, and restore, what was lost then")
 
 
 def _contents(versions: Sequence[KeyVersion], revision: int, out: Path | None, *, compare: bool) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,10 +16,13 @@ import click
 import yaml
 
 from deployments.cli.discover import DiscoveredEtcd, discover_etcd, fetch_existing_client_cert
+from deployments.cli.output import print_message, print_report
 from tasks.config.cluster import Host
 from tasks.config.command_line import format_cli_command
 from tasks.config.load import parse_cluster
 from tasks.errors import HostError, InputError
+from tasks.output.blocks import Block, Command, Headline
+from tasks.output.report import Report
 from tasks.pki.state_dir import write_file_atomically
 
 
@@ -72,6 +75,22 @@ class SshConfigEntry:
         return f"{{{', '.join(words)}}}"
 
 
+class InitReport(Report):
+    """Output of ``init``."""
+
+    file: Path
+    is_existing_cluster: bool
+
+    def render(self) -> Iterator[Block]:
+        """Yield the file, and the command to run next."""
+        if self.is_existing_cluster:
+            yield Headline(f"wrote {self.file} for the etcd that runs there. Its setup stays as it is. Next:")
+            yield Command(format_cli_command("check-cluster", str(self.file)), indent=2)
+        else:
+            yield Headline(f"wrote {self.file}. To see what will be done on the hosts:")
+            yield Command(format_cli_command("bootstrap-cluster", str(self.file), "--plan"), indent=2)
+
+
 def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
     """Write ``NAME.yaml``, and say what to run next.
 
@@ -95,9 +114,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
     running = {host: _discover_or_warn(one) for host, one in zip(logins, cluster.hosts, strict=True)}
     if not any(running.values()):
         file.write_text(render_cluster_file(name, logins, backups))
-        click.echo(f"wrote {file}. To see what will be done on the hosts:")
-        click.echo(f"  {format_cli_command('bootstrap-cluster', str(file), '--plan')}")
-        return 0
+        return print_report(InitReport(file=file, is_existing_cluster=False), as_json=False)
     existing = {host: found for host, found in running.items() if found}
     if lacking := [host for host in hosts if host not in existing]:
         message = f"etcd was found on {', '.join(existing)}, but not on {', '.join(lacking)}"
@@ -108,9 +125,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
     for part, pem in zip(_PARTS.values(), pems, strict=False):
         write_file_atomically(Path(f"{name}-{part}"), pem.encode(), 0o600)
     file.write_text(text)
-    click.echo(f"wrote {file} for the etcd that runs there. Its setup stays as it is. Next:")
-    click.echo(f"  {format_cli_command('check-cluster', str(file))}")
-    return 0
+    return print_report(InitReport(file=file, is_existing_cluster=True), as_json=False)
 
 
 #: Files of a client certificate: keys in the cluster file, and ends of their names.
@@ -122,7 +137,7 @@ def _discover_or_warn(host: Host) -> DiscoveredEtcd | None:
     try:
         return discover_etcd(host)
     except HostError as error:
-        click.echo(f"{host.name}: could not find out whether etcd runs there: {error.message}", err=True)
+        print_message(f"{host.name}: could not find out whether etcd runs there: {error.message}", stderr=True)
         return None
 
 
@@ -204,16 +219,17 @@ def _trust_host_key(login: SshConfigEntry) -> None:
     if known_hosts.exists() and _run("ssh-keygen", "-F", entry, "-f", str(known_hosts)).returncode == 0:
         return
     if login.jump:
-        click.echo(f"The key of {entry} is unknown. Log in once with ssh, which shows and stores it.", err=True)
+        print_message(f"The key of {entry} is unknown. Log in once with ssh, which shows and stores it.", stderr=True)
         return
     key = _run("ssh-keyscan", "-t", "ed25519", "-p", login.port, "--", login.address).stdout
     if not key:
         raise InputError(f"no SSH server with an Ed25519 key responds at {entry}", remedy="correct the address")
     shown = _run("ssh-keygen", "-lf", "-", given=key).stdout
-    click.echo(
-        f"\nThe SSH key of {entry} is unknown. Its fingerprint is:\n  {shown.strip()}\n"
+    click.echo(err=True)
+    print_message(
+        f"The SSH key of {entry} is unknown. Its fingerprint is:\n  {shown.strip()}\n"
         "Compare it with what this shows on the host's console:\n  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub",
-        err=True,
+        stderr=True,
     )
     click.confirm(f"Is that the key of {login.address}?", abort=True, err=True)
     known_hosts.parent.mkdir(mode=0o700, exist_ok=True)

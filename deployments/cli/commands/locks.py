@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypedDict
+from collections.abc import Iterator
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.output import ErrorJson, build_json_output, error_to_json, print_result
+from deployments.cli.output import print_report
 from tasks.hosts.lock import read_lock_owners
-from tasks.output.tables import format_text_table, make_table
+from tasks.output.blocks import Block, Headline, Table
+from tasks.output.errors import ErrorDetails
+from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.ssh.shell import close_all_connections
 
 
-class LockJson(TypedDict):
+class HostLock(ReportPart):
     """The lock on a host, and the run that holds it."""
 
     host: str
@@ -22,32 +24,53 @@ class LockJson(TypedDict):
     pid: int
     since: str
     url: str
+    """The run's page in Prefect's UI; empty if there is none."""
 
 
-class LocksJson(TypedDict):
+class LocksReport(Report):
     """Output of ``locks``."""
 
     cluster: str
-    locks: list[LockJson]
-    errors: Annotated[list[ErrorJson], "Of hosts that could not be checked."]
+    locks: list[HostLock]
+    errors: list[ErrorDetails]
+    """Why hosts could not be checked."""
+    checked_hosts: RenderOnly[list[str]]
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a host could not be checked."""
+        return 1 if self.errors else 0
+
+    def render(self) -> Iterator[Block]:
+        """Yield the locks, or that there is none."""
+        rows = [(lock.host, lock.flow, f"{lock.user}@{lock.machine} pid {lock.pid}", lock.since) for lock in self.locks]
+        yield Table.of(("host", "flow", "holder", "since"), rows)
+        if self.checked_hosts and not self.locks:
+            yield Headline(f"{self.cluster}: no lock on {', '.join(self.checked_hosts)}")
 
 
-def run_locks(cluster: str, *, as_json: bool) -> int:
-    """Show who holds the lock on which hosts; exit code 1 if a host could not be checked."""
+def run_locks(cluster_name: str, *, as_json: bool) -> int:
+    """Show who holds the lock on which hosts; returns the exit code."""
     try:
-        spec = load_cluster_with_secrets(cluster)
-        spec.check_supports("hosts", "locks")
-        seen, errors = read_lock_owners(spec.all_hosts)
+        cluster = load_cluster_with_secrets(cluster_name)
+        cluster.check_supports("hosts", "locks")
+        owners, errors = read_lock_owners(cluster.all_hosts)
     finally:
         close_all_connections()
-    held = {host: owner for host, owner in seen.items() if owner}
-    listed: LocksJson = {
-        "cluster": spec.name,
-        "locks": [build_json_output(LockJson, owner, host=host) for host, owner in held.items()],
-        "errors": [error_to_json(error) for error in errors],
-    }
-    text = f"{spec.name}: no lock on {', '.join(seen)}" if seen else ""
-    if held:
-        rows = [(host, one.flow, f"{one.user}@{one.machine} pid {one.pid}", one.since) for host, one in held.items()]
-        text = format_text_table(make_table(("host", "flow", "holder", "since"), rows))
-    return print_result(listed, text, as_json=as_json, errors=errors)
+    locks = [
+        HostLock(
+            host=host,
+            run=owner.run,
+            flow=owner.flow,
+            user=owner.user,
+            machine=owner.machine,
+            pid=owner.pid,
+            since=owner.since,
+            url=owner.url,
+        )
+        for host, owner in owners.items()
+        if owner
+    ]
+    details = [ErrorDetails.from_error(error) for error in errors]
+    report = LocksReport(cluster=cluster.name, locks=locks, errors=details, checked_hosts=list(owners))
+    return print_report(report, as_json=as_json, errors=errors)

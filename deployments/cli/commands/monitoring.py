@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import importlib.resources
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any, TypedDict
+from typing import Any
 
 import yaml
 
-from deployments.cli.output import print_result
+from deployments.cli.output import print_report
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.errors import InputError
@@ -37,6 +37,8 @@ from tasks.monitoring.prometheus import (
     scrape_tls_dir_name,
 )
 from tasks.monitoring.rules import ALERT_RUNBOOK_FILE, alert_runbook_url, build_alert_rule_groups
+from tasks.output.blocks import Block, Command, Text, Verbatim
+from tasks.output.report import RenderOnly, Report
 from tasks.pki import state_dir
 from tasks.pki.authority import load_ca
 from tasks.pki.certificates import format_utc_minute, parse_pem_certificates
@@ -48,12 +50,21 @@ _SECRET_FILE = "etcd-{}.secret.yaml"  # noqa: S105 - a file's name
 _PAIR = {"ca.crt": "ca.crt", "tls.crt": "client.crt", "tls.key": "client.key"}
 
 
-class FilesJson(TypedDict):
+class MonitoringExportReport(Report):
     """Output of ``monitoring``."""
 
-    directory: str
+    directory: Path
     files: list[str]
-    changed: Annotated[list[str], "Files that were new or different."]
+    changed: list[str]
+    """Files that were new or different."""
+    instructions: RenderOnly[list[Block]]
+
+    def render(self) -> Iterator[Block]:
+        """Yield the files, then how to use them."""
+        for name in self.files:
+            yield Text(f"{self.directory / name}: {'written' if name in self.changed else 'unchanged'}")
+        yield Text("")
+        yield from self.instructions
 
 
 @dataclass(frozen=True)
@@ -66,21 +77,25 @@ class MonitoringExportRequest:
     release: str
 
 
-def run_monitoring_export(cluster: str, *, as_json: bool, **options: Any) -> int:
-    """Write the files; returns the exit code."""
-    spec, request = load_cluster(cluster).cluster, MonitoringExportRequest(**options)
-    directory = request.directory or Path(f"etcd-{spec.name}")
-    client = _client(spec)
-    wanted = _export_files(spec, request, str(directory.resolve()), client)
-    changed = write_changed_files(directory, wanted)
-    written: FilesJson = {"directory": str(directory), "files": sorted(wanted), "changed": changed}
-    lines = [f"{directory / name}: {'written' if name in changed else 'unchanged'}" for name in sorted(wanted)]
-    lines += ["", *_advice(spec, request, directory.resolve())]
-    lines += _about_client(spec, request, directory.resolve(), client)
-    if "://" not in alert_runbook_url(spec):
+def run_monitoring_export(cluster_name: str, *, as_json: bool, **options: Any) -> int:
+    """Write the files, and print how to use them; ``options`` are the fields of :class:`MonitoringExportRequest`."""
+    cluster = load_cluster(cluster_name).cluster
+    request = MonitoringExportRequest(**options)
+    directory = request.directory or Path(f"etcd-{cluster.name}")
+    client_files = _client(cluster)
+    files = _export_files(cluster, request, str(directory.resolve()), client_files)
+    changed = write_changed_files(directory, files)
+    instructions = [
+        *_render_instructions(request, directory.resolve()),
+        *_render_client_instructions(cluster, request, directory.resolve(), client_files),
+    ]
+    if "://" not in alert_runbook_url(cluster):
         page = directory / "runbook" / ALERT_RUNBOOK_FILE
-        lines.append(f"Alerts have no runbook link yet: publish {page}, and set monitoring.runbooks.")
-    return print_result(written, "\n".join(lines), as_json=as_json)
+        instructions.append(Text(f"Alerts have no runbook link yet: publish {page}, and set monitoring.runbooks."))
+    report = MonitoringExportReport(
+        directory=directory, files=sorted(files), changed=changed, instructions=instructions
+    )
+    return print_report(report, as_json=as_json)
 
 
 def _export_files(
@@ -145,54 +160,51 @@ def write_changed_files(directory: Path, contents: Mapping[str, str]) -> list[st
     return changed
 
 
-def _advice(spec: Cluster, request: MonitoringExportRequest, where: Path) -> list[str]:
-    """Instructions for using the files."""
-    inhibited = f"For Alertmanager: add the rules in {where}/alertmanager/inhibit_rules.yml to its inhibit_rules."
+def _render_instructions(request: MonitoringExportRequest, directory: Path) -> Iterator[Block]:
+    """Yield how to use the files."""
     if request.target == "prometheus-operator":
-        return [
-            "Apply them in the namespace of kube-prometheus-stack:",
-            f"  kubectl apply -n monitoring -f {where}",
-            f"These files are for the Helm release {request.release}; if yours has another name, use --release NAME.",
-            inhibited.replace("its inhibit_rules", "alertmanager.config.inhibit_rules of the Helm values"),
-        ]
-    for_grafana = [
-        f"For Grafana {MIN_GRAFANA_VERSION} or newer: copy or link the files in {where / GRAFANA_PROVISIONING_DIR}",
-        "  into its provisioning directory, or import the dashboards manually.",
-        inhibited,
-    ]
-    return [
-        f"Add to the prometheus.yml of Prometheus {MIN_PROMETHEUS_VERSION} or newer:",
-        f"  rule_files: [{where}/*.rules.yml]",
-        f"  scrape_config_files: [{where}/*.scrape.yml]",
-        *for_grafana,
-    ]
+        yield Text("Apply them in the namespace of kube-prometheus-stack:")
+        yield Command(f"kubectl apply -n monitoring -f {directory}", indent=2)
+        yield Text(
+            f"These files are for the Helm release {request.release}; if yours has another name, use --release NAME."
+        )
+        inhibit_setting = "alertmanager.config.inhibit_rules of the Helm values"
+    else:
+        yield Text(f"Add to the prometheus.yml of Prometheus {MIN_PROMETHEUS_VERSION} or newer:")
+        yield Verbatim(f"  rule_files: [{directory}/*.rules.yml]\n  scrape_config_files: [{directory}/*.scrape.yml]")
+        yield Text(
+            f"For Grafana {MIN_GRAFANA_VERSION} or newer: copy or link the files in "
+            f"{directory / GRAFANA_PROVISIONING_DIR} into its provisioning directory, or import the "
+            "dashboards manually."
+        )
+        inhibit_setting = "its inhibit_rules"
+    yield Text(f"For Alertmanager: add the rules in {directory}/alertmanager/inhibit_rules.yml to {inhibit_setting}.")
 
 
-def _about_client(
-    spec: Cluster, request: MonitoringExportRequest, directory: Path, client: Mapping[str, str]
-) -> list[str]:
-    """Instructions for the client certificate for metrics over TLS."""
-    folder, on_kubernetes = scrape_tls_dir_name(spec), request.target == "prometheus-operator"
-    if folder is None:
-        return []
-    if client:
-        end = format_utc_minute(parse_pem_certificates(client["client.crt"].encode())[0].not_valid_after_utc)
-        where = _SECRET_FILE.format(spec.name) if on_kubernetes else f"{folder}/client.key"
-        lines = [
-            f"{directory / where} contains a private key: do not commit it.",
-            f"  Its certificate expires on {end}. Run this command weekly to renew it in time.",
-        ]
-        return lines if on_kubernetes else [*lines, "  Change the file's owner to the user of Prometheus."]
-    pair = "metrics-etcd-client.crt", "metrics-etcd-client.key"
-    how = f"save them as ca.crt, client.crt and client.key in {directory / folder}"
+def _render_client_instructions(
+    cluster: Cluster, request: MonitoringExportRequest, directory: Path, client_files: Mapping[str, str]
+) -> Iterator[Block]:
+    """Yield what to do about the client certificate; nothing if the members serve metrics without TLS."""
+    tls_dir = scrape_tls_dir_name(cluster)
+    if tls_dir is None:
+        return
+    on_kubernetes = request.target == "prometheus-operator"
+    if client_files:
+        end = format_utc_minute(parse_pem_certificates(client_files["client.crt"].encode())[0].not_valid_after_utc)
+        key_file = _SECRET_FILE.format(cluster.name) if on_kubernetes else f"{tls_dir}/client.key"
+        yield Text(f"{directory / key_file} contains a private key: do not commit it.", "warning")
+        yield Text(f"Its certificate expires on {end}. Run this command weekly to renew it in time.", indent=2)
+        if not on_kubernetes:
+            yield Text("Change the file's owner to the user of Prometheus.", indent=2)
+        return
+    cert, key = "metrics-etcd-client.crt", "metrics-etcd-client.key"
+    yield Text(f"The members require a client certificate, and the CA's key is not in {cluster.pki.state_dir}.")
+    yield Text(f"Take ca.crt, {cert} and {key} from {cluster.hosts[0].paths.pki_dir} on a member,", indent=2)
     if on_kubernetes:
-        how = f"run: kubectl -n monitoring create secret generic etcd-{spec.name}-client --from-file=ca.crt "
-        how += f"--from-file=tls.crt={pair[0]} --from-file=tls.key={pair[1]}"
-    return [
-        f"The members require a client certificate, and the CA's key is not in {spec.pki.state_dir}.",
-        f"  Take ca.crt, {pair[0]} and {pair[1]} from {spec.hosts[0].paths.pki_dir} on a member,",
-        f"  and {how}",
-    ]
+        sources = f"--from-file=ca.crt --from-file=tls.crt={cert} --from-file=tls.key={key}"
+        yield Command(f"kubectl -n monitoring create secret generic etcd-{cluster.name}-client {sources}", "and run", 2)
+    else:
+        yield Text(f"and save them as ca.crt, client.crt and client.key in {directory / tls_dir}", indent=2)
 
 
 def _manifest(

@@ -4,54 +4,68 @@ from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Annotated, TypedDict
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.output import print_result
+from deployments.cli.output import print_report
 from deployments.server.api import configure_prefect_client, translate_api_errors
 from tasks.config.cluster import Cluster
 from tasks.config.values import InvalidConfigValue, parse_duration_setting
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.monitoring.programs import ALERTMANAGER, ProgramCli, get_program_cli
+from tasks.output.blocks import Block, Headline, Text
+from tasks.output.report import RenderOnly, Report
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.ssh.shell import Shell, open_shell
 
 _MINE = "etcd-flows"
 
 
-class PausedJson(TypedDict):
+class PauseReport(Report):
     """Output of ``pause``."""
 
     cluster: str
-    until: Annotated[str | None, "ISO 8601; null if the cluster is not paused any more."]
-    alerts_silenced: Annotated[bool, "False if the cluster file names no monitoring host."]
+    until: str | None
+    """ISO 8601; null if the cluster is not paused any more."""
+    alerts_silenced: bool
+    """False if the cluster file names no monitoring host."""
+    has_monitoring_host: RenderOnly[bool]
+
+    def render(self) -> Iterator[Block]:
+        """Yield what is paused, and what the operator has to do about alerts."""
+        if self.until is None:
+            reminder = "" if self.has_monitoring_host else "; if you silenced its alerts yourself, end that silence"
+            yield Headline(f"{self.cluster}: no longer paused{reminder}")
+            return
+        paused = "no scheduled runs and no alerts" if self.alerts_silenced else "no scheduled runs"
+        end = datetime.fromisoformat(self.until)
+        yield Headline(f"{self.cluster}: {paused} until {end:%Y-%m-%d %H:%M} UTC; active runs continue")
+        if not self.alerts_silenced:
+            yield Text("silence its alerts yourself: the cluster file has no monitoring host")
 
 
-def run_pause(cluster: str, until: str, *, as_json: bool) -> int:
+def run_pause(cluster_name: str, until: str, *, as_json: bool) -> int:
     """Pause a cluster, or end its pause; returns the exit code."""
-    spec, end = load_cluster_with_secrets(cluster), _end(until, datetime.now(UTC))
-    _schedules(spec, end)
-    if spec.monitoring_host is not None:
+    cluster = load_cluster_with_secrets(cluster_name)
+    end = _end(until, datetime.now(UTC))
+    _schedules(cluster, end)
+    monitoring_host = cluster.monitoring_host
+    if monitoring_host is not None:
         try:
-            with open_shell(spec.monitoring_host.host) as shell:
-                _alerts(spec.name, get_program_cli(spec.monitoring_host, ALERTMANAGER), shell, end)
+            with open_shell(monitoring_host.host) as shell:
+                _alerts(cluster.name, get_program_cli(monitoring_host, ALERTMANAGER), shell, end)
         except EtcdFlowsError as error:
             runs = f"paused until {end:%Y-%m-%d %H:%M} UTC" if end else "active again"
             error.state = f"scheduled runs are {runs}, but alerts may not be"
             raise
-    paused: PausedJson = {
-        "cluster": spec.name,
-        "until": end.isoformat() if end else None,
-        "alerts_silenced": spec.monitoring_host is not None and end is not None,
-    }
-    mine = "" if spec.monitoring_host else "; if you silenced its alerts yourself, end that silence"
-    text = f"{spec.name}: no longer paused{mine}"
-    if end:
-        more = "" if spec.monitoring_host else "\nsilence its alerts yourself: the cluster file has no monitoring host"
-        what = "no scheduled runs" if more else "no scheduled runs and no alerts"
-        text = f"{spec.name}: {what} until {end:%Y-%m-%d %H:%M} UTC; active runs continue{more}"
-    return print_result(paused, text, as_json=as_json)
+    report = PauseReport(
+        cluster=cluster.name,
+        until=end.isoformat() if end else None,
+        alerts_silenced=monitoring_host is not None and end is not None,
+        has_monitoring_host=monitoring_host is not None,
+    )
+    return print_report(report, as_json=as_json)
 
 
 def _end(text: str, now: datetime) -> datetime | None:

@@ -2,68 +2,95 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypedDict
+from collections.abc import Iterator
+from datetime import datetime
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.output import ErrorJson, build_json_output, error_to_json, print_result
-from tasks.output.outputs import From
-from tasks.output.tables import format_text_table, make_table
+from deployments.cli.output import print_report
+from tasks.output.blocks import Block, Headline, Table
+from tasks.output.errors import ErrorDetails
+from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import replace_unprintable
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.timelines.record import Timeline
 
+#: What the table shows for timelines that are not restores.
+_OTHER_SOURCES = {"empty": "(a new cluster)", "adopted": "(the cluster as it was adopted)"}
 
-class RestoreJson(TypedDict):
+
+class RecordedRestore(ReportPart):
     """A timeline: a new cluster, or a restore."""
 
-    number: Annotated[int, "Time of the restore in UTC."]
-    kind: Annotated[str, "What it was made from: empty, adopted, snapshot, file or directory.", From("source.kind")]
-    source: Annotated[str, "Id of the snapshot, name of the file, or HOST:PATH.", From("source.name")]
-    revision: Annotated[int, "Newest revision of that data.", From("source.revision")]
-    first_revision: Annotated[int, "First revision that clients saw; 0 if revisions were not raised."]
+    number: int
+    """Time of the restore in UTC."""
+    kind: str
+    """What it was made from: empty, adopted, snapshot, file or directory."""
+    source: str
+    """Id of the snapshot, name of the file, or HOST:PATH."""
+    revision: int
+    """Newest revision of that data."""
+    first_revision: int
+    """First revision that clients saw; 0 if revisions were not raised."""
     requested_by: str
     reason: str
+    started: RenderOnly[datetime]
+
+    @classmethod
+    def from_timeline(cls, timeline: Timeline) -> RecordedRestore:
+        """Describe a timeline."""
+        return cls(
+            number=timeline.number,
+            kind=timeline.source.kind,
+            source=timeline.source.name,
+            revision=timeline.source.revision,
+            first_revision=timeline.first_revision,
+            requested_by=timeline.requested_by,
+            reason=timeline.reason,
+            started=timeline.started,
+        )
 
 
-class RestoresJson(TypedDict):
+class RestoreListReport(Report):
     """Output of ``restores list``."""
 
     cluster: str
-    restores: Annotated[list[RestoreJson], "Newest first."]
-    errors: Annotated[list[ErrorJson], "Of stores that could not be read."]
+    restores: list[RecordedRestore]
+    """Newest first."""
+    errors: list[ErrorDetails]
+    """Why stores could not be read."""
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a store could not be read."""
+        return 1 if self.errors else 0
+
+    def render(self) -> Iterator[Block]:
+        """Yield one row per timeline."""
+        if not self.restores:
+            yield Headline(f"{self.cluster}: no backup has a record")
+        rows = [
+            (
+                f"{restore.started:%Y-%m-%d %H:%M:%S}",
+                _OTHER_SOURCES.get(restore.kind) or replace_unprintable(restore.source),
+                restore.revision,
+                replace_unprintable(restore.requested_by),
+                replace_unprintable(restore.reason),
+            )
+            for restore in self.restores
+        ]
+        yield Table.of(("restored (UTC)", "from", "revision", "by", "reason"), rows)
 
 
-_HEADINGS = ("restored (UTC)", "from", "revision", "by", "reason")
-
-
-def run_restores_list(cluster: str, *, as_json: bool) -> int:
-    """Show all timelines; exit code 1 if a store could not be read."""
-    spec = load_cluster_with_secrets(cluster)
-    with open_repository(spec) as library:
-        entries = [entry for catalog in library.catalogs for entry in catalog.entries]
-        errors = list(library.failed.values())
-    known = {one.number: one for entry in entries if (one := entry.manifest.timeline)}
-    found = [known[number] for number in sorted(known, reverse=True)]
-    listed: RestoresJson = {
-        "cluster": spec.name,
-        "restores": [build_json_output(RestoreJson, one) for one in found],
-        "errors": [error_to_json(error) for error in errors],
-    }
-    text = (
-        format_text_table(make_table(_HEADINGS, [_row(one) for one in found]))
-        if found
-        else f"{spec.name}: no backup has a record"
+def run_restores_list(cluster_name: str, *, as_json: bool) -> int:
+    """Show all timelines; returns the exit code."""
+    cluster = load_cluster_with_secrets(cluster_name)
+    with open_repository(cluster) as repository:
+        manifests = [entry.manifest for catalog in repository.catalogs for entry in catalog.entries]
+        errors = list(repository.failed.values())
+    timelines = {manifest.timeline.number: manifest.timeline for manifest in manifests if manifest.timeline}
+    report = RestoreListReport(
+        cluster=cluster.name,
+        restores=[RecordedRestore.from_timeline(timelines[number]) for number in sorted(timelines, reverse=True)],
+        errors=[ErrorDetails.from_error(error) for error in errors],
     )
-    return print_result(listed, text, as_json=as_json, errors=errors)
-
-
-def _row(one: Timeline) -> tuple[str, ...]:
-    source = {"empty": "(a new cluster)", "adopted": "(the cluster as it was adopted)"}.get(one.source.kind, "")
-    when = f"{one.started:%Y-%m-%d %H:%M:%S}"
-    return (
-        when,
-        source or replace_unprintable(one.source.name),
-        str(one.source.revision),
-        replace_unprintable(one.requested_by),
-        replace_unprintable(one.reason),
-    )
+    return print_report(report, as_json=as_json, errors=errors)

@@ -7,6 +7,7 @@ versions may add keys. stdout contains only the document; progress and warnings 
 from __future__ import annotations
 
 import importlib
+import pkgutil
 from dataclasses import fields, is_dataclass
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Union, get_args, get_origin, get_type_hints, is_typeddict
@@ -14,6 +15,7 @@ from typing import Annotated, Any, Literal, NotRequired, Union, get_args, get_or
 from pydantic.json_schema import models_json_schema
 
 from flows.declarations import FLOWS
+from tasks.output.errors import ErrorReport
 from tasks.output.report import Report
 
 JsonSchema = dict[str, Any]
@@ -22,44 +24,42 @@ _DIALECT = "https://json-schema.org/draft/2020-12/schema"
 _FROM_ENVIRONMENT = {"type": "string", "pattern": "\\$\\{"}
 _PLAIN = {str: "string", bool: "boolean", int: "integer", float: "number", NoneType: "null"}
 
-#: Types of the output, by command. Those of flows are the return types of their functions.
-_COMMANDS = {
-    "client-certificate": "cli.commands.client_certificate.CertificateJson",
-    "deploy": "server.specs.DeployedJson",
-    "doctor": "cli.commands.doctor.DoctorJson",
-    "history": "cli.commands.history.HistoryJson",
-    "locks": "cli.commands.locks.LocksJson",
-    "logs": "cli.commands.members.LogsJson",
-    "monitoring": "cli.commands.monitoring.FilesJson",
-    "pause": "cli.commands.pause.PausedJson",
-    "restores-list": "cli.commands.restores.RestoresJson",
-    "snapshots-browse": "cli.commands.snapshots_browse.BrowsedJson",
-    "snapshots-bundle": "cli.commands.snapshots_bundle.BundleJson",
-    "snapshots-copy": "cli.commands.snapshots_copy.CopiesJson",
-    "snapshots-fetch": "cli.commands.snapshots_list.FetchedJson",
-    "snapshots-import": "cli.commands.snapshots_copy.ImportedJson",
-    "snapshots-key": "cli.commands.snapshots_list.SigningKeyJson",
-    "snapshots-list": "cli.commands.snapshots_list.ListedJson",
-    "snapshots-pin": "cli.commands.snapshots_list.MarkedJson",
-    "snapshots-show": "cli.commands.snapshots_list.ShownJson",
-    "snapshots-undelete": "cli.commands.snapshots_copy.UndeletedJson",
-    "snapshots-unpin": "cli.commands.snapshots_list.MarkedJson",
-    "status": "cli.commands.status.StatusJson",
-    "trigger": "cli.commands.trigger.RunJson",
-    "validate": "cli.cluster_files.ValidatedJson",
+#: The report of each command, in this package. That of a flow is the return type of its function.
+_REPORTS = {
+    "client-certificate": "client_certificate:ClientCertificateReport",
+    "deploy": "deploy:DeployReport",
+    "doctor": "doctor:DoctorReport",
+    "history": "history:HistoryReport",
+    "locks": "locks:LocksReport",
+    "logs": "logs:LogsReport",
+    "monitoring": "monitoring:MonitoringExportReport",
+    "pause": "pause:PauseReport",
+    "restores-list": "restores:RestoreListReport",
+    "snapshots-browse": "snapshots_browse:BrowseReport",
+    "snapshots-bundle": "snapshots_bundle:BundleReport",
+    "snapshots-copy": "snapshots_copy:CopyReport",
+    "snapshots-fetch": "snapshots_fetch:FetchReport",
+    "snapshots-import": "snapshots_import:ImportReport",
+    "snapshots-key": "snapshots_key:SigningKeyReport",
+    "snapshots-list": "snapshots_list:SnapshotListReport",
+    "snapshots-pin": "snapshots_pin:PinReport",
+    "snapshots-show": "snapshots_show:SnapshotDetailsReport",
+    "snapshots-undelete": "snapshots_undelete:UndeleteReport",
+    "snapshots-unpin": "snapshots_pin:UnpinReport",
+    "status": "status:StatusReport",
+    "trigger": "trigger:TriggerReport",
+    "validate": "validate:ValidationReport",
 }
 
 
 def output_schema_names() -> tuple[str, ...]:
     """Commands whose output has a schema."""
-    return (*_COMMANDS, *(each.flow.name for each in FLOWS))
+    return (*_REPORTS, *(each.flow.name for each in FLOWS))
 
 
 def build_output_schema(name: str) -> JsonSchema:
     """The schema of a command's ``--json`` output: its result, or an error."""
-    from deployments.cli.output import RefusedJson
-
-    models = [(kind, "serialization") for kind in _types(name) if issubclass(kind, Report)]
+    models = [(kind, "serialization") for kind in (*_types(name), ErrorReport) if issubclass(kind, Report)]
     definitions = models_json_schema(models)[1].get("$defs", {})  # type: ignore[arg-type]
     results = [
         definitions.pop(kind.__name__) if issubclass(kind, Report) else type_to_json_schema(kind)
@@ -67,7 +67,7 @@ def build_output_schema(name: str) -> JsonSchema:
     ]
     for result in results:
         _add_ok(result, {"type": "boolean", "description": "Whether the exit code is 0."})
-    refused = type_to_json_schema(RefusedJson)
+    refused = definitions.pop(ErrorReport.__name__)
     _add_ok(refused, {"const": False})
     return {
         "$schema": _DIALECT,
@@ -84,9 +84,8 @@ def _add_ok(result: JsonSchema, ok: JsonSchema) -> None:
 
 
 def _types(name: str) -> list[Any]:
-    if name in _COMMANDS:
-        module, _, found = f"deployments.{_COMMANDS[name]}".rpartition(".")
-        return _alternatives(getattr(importlib.import_module(module), found))
+    if name in _REPORTS:
+        return [pkgutil.resolve_name(f"{__package__}.{_REPORTS[name]}")]
     (module,) = (each.flow.module_name for each in FLOWS if each.flow.name == name)
     returned = get_type_hints(getattr(importlib.import_module(f"flows.{module}"), module).function)["return"]
     return [getattr(result, "shape", result) for result in _alternatives(returned)]

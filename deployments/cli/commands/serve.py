@@ -18,15 +18,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 
-import click
-
 from deployments.cli.cluster_files import (
     cluster_file_directories,
     duplicate_cluster_errors,
     list_cluster_files,
     load_all_clusters,
 )
-from deployments.cli.output import ProgressMeter, print_error, print_warning
+from deployments.cli.output import (
+    print_blocks,
+    print_error,
+    print_message,
+    print_warning,
+    show_progress,
+)
 from deployments.server.api import (
     REGISTRATION_INCOMPLETE,
     LocalPrefectServer,
@@ -44,6 +48,7 @@ from deployments.server.process import (
 from deployments.server.specs import build_deployment_specs
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.output.blocks import Command
 from tasks.output.units import plural
 
 #: Timeout in seconds for the first start, which migrates a new database: 20 s on two cores.
@@ -147,7 +152,8 @@ def run_serve(wanted: ServeOptions) -> int:
     os.umask(0o077)  # Prefect's database and logs, and files of runs, are only for their owner
     family = _ChildProcesses()
     try:
-        return _serve(wanted, family, stop)
+        with show_progress():
+            return _serve(wanted, family, stop)
     except EtcdFlowsError as error:
         return print_error(error, as_json=False)
     finally:
@@ -167,9 +173,9 @@ def _serve(wanted: ServeOptions, family: _ChildProcesses, stop: threading.Event)
         url = _start_server(wanted, served, auth, family)
         _wait_for_server(lambda: not PrefectApi(url, auth).probe_problem(5), family, served, stop)
         served.url_file.write_text(url + "\n")
-        click.echo(f"UI: {url.removesuffix('/api')}, with the user and password in {served.auth_file}")
+        print_message(f"UI: {url.removesuffix('/api')}, with the user and password in {served.auth_file}")
         settings = f"PREFECT_API_URL={url} PREFECT_API_AUTH_STRING=$(cat {served.auth_file})"
-        click.echo(f"for other programs: export {settings}")
+        print_blocks([Command(f"export {settings}", "for other programs")])
     if stop.is_set():
         return 0
     written = _cluster_file_stats()
@@ -179,12 +185,12 @@ def _serve(wanted: ServeOptions, family: _ChildProcesses, stop: threading.Event)
     words = ["worker", "start", "--pool", wanted.pool, "--type", "process"]
     family.start("worker", _WORKER, words, served.directory / "worker.log")
     parallel = f"parallel backups and checks: up to {wanted.limit}"
-    click.echo(f"serving {plural(len(clusters), 'cluster')}; {parallel}; {SERVE_READY_MESSAGE}")
+    print_message(f"serving {plural(len(clusters), 'cluster')}; {parallel}; {SERVE_READY_MESSAGE}")
     _notify_systemd("READY=1")
     while not stop.wait(1.0):
         family.shorten_logs()
         if (now := _cluster_file_stats()) != written:
-            click.echo("cluster files have changed:")
+            print_message("cluster files have changed:")
             try:
                 _register(load_all_clusters(os.environ, print_warning), url, wanted)
                 written = now
@@ -195,10 +201,10 @@ def _serve(wanted: ServeOptions, family: _ChildProcesses, stop: threading.Event)
                 print_warning(error)
                 written = now
         if gone := family.ended():
-            click.echo(f"the {gone} exited ({_last_line(served.directory / f'{gone}.log')}): restarting it")
+            print_message(f"the {gone} exited ({_last_line(served.directory / f'{gone}.log')}): restarting it")
             family.restart(gone)
             stop.wait(RESTART_DELAY_SECONDS)
-    click.echo("stopping: cancelling running flows")
+    print_message("stopping: cancelling running flows")
     if "server" in family.processes:
         served.url_file.unlink(missing_ok=True)  # or every later command would warn that it does not respond
     return 0
@@ -229,7 +235,7 @@ def _start_server(wanted: ServeOptions, served: LocalPrefectServer, auth: str, f
         "PREFECT_SERVER_UI_STATIC_DIRECTORY": str(served.directory / "ui"),
         "DO_NOT_TRACK": "1",
     }
-    click.echo(f"starting a Prefect server at {url} (its database is in {served.directory}) ...")
+    print_message(f"starting a Prefect server at {url} (its database is in {served.directory}) ...")
     descriptor = listener.detach()  # stays open until this process ends
     family.start("server", SERVER_LAUNCH_CODE, [str(descriptor)], served.directory / "server.log", descriptor)
     return url
@@ -258,14 +264,12 @@ def _register(clusters: dict[str, Cluster], url: str, wanted: ServeOptions) -> N
     from deployments.server.register import plan_registration, register_deployments
     from flows.runtime.prefect.run import update_overview_page
 
-    meter = ProgressMeter("registering", amount="{:.0f}".format)
     with translate_api_errors(url, REGISTRATION_INCOMPLETE), get_client(sync_client=True) as client:
         plan = plan_registration(client, build_deployment_specs(clusters), wanted.pool)
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
-        click.echo(plan.as_text())
-        register_deployments(client, plan, meter, wanted.limit)
-        meter.clear()
-        click.echo(
+        print_blocks(plan.render())
+        register_deployments(client, plan, wanted.limit)
+        print_message(
             f"all clusters on one page: {url.removesuffix('/api')}/artifacts/artifact/{update_overview_page(client)}"
         )
         specs = automations.build_automation_specs(clusters)

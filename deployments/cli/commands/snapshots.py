@@ -38,7 +38,7 @@ def list_() -> None:
 @_snapshot
 @_store
 @json_option
-@delegate_to("cli.commands.snapshots_list:run_snapshots_show")
+@delegate_to("cli.commands.snapshots_show:run_snapshots_show")
 def show() -> None:
     """Show everything that is known about a snapshot."""
 
@@ -49,7 +49,7 @@ def show() -> None:
 @click.argument("destination", type=click.Path(path_type=Path), required=False)
 @_store
 @json_option
-@delegate_to("cli.commands.snapshots_list:run_snapshots_fetch")
+@delegate_to("cli.commands.snapshots_fetch:run_snapshots_fetch")
 def fetch() -> None:
     """Fetch a snapshot as a plain database file, decrypted, decompressed and checked; by default ./ID.db."""
 
@@ -111,7 +111,7 @@ def copy() -> None:
 @click.option("--plan", "plan_only", is_flag=True, help="Show the plan and change nothing.")
 @_store
 @json_option
-@delegate_to("cli.commands.snapshots_copy:run_snapshots_undelete")
+@delegate_to("cli.commands.snapshots_undelete:run_snapshots_undelete")
 def undelete() -> None:
     """Recover snapshots that were deleted or overwritten in a versioned bucket.
 
@@ -126,7 +126,7 @@ def undelete() -> None:
 @click.option("--reason", required=True, help="Why the snapshot has to stay; `snapshots show` prints it.")
 @_store
 @json_option
-@delegate_to("cli.commands.snapshots_list:run_snapshots_pin")
+@delegate_to("cli.commands.snapshots_pin:run_snapshots_pin")
 def pin() -> None:
     """Pin a snapshot in all stores that have it, so that retention keeps it."""
 
@@ -137,7 +137,7 @@ def pin() -> None:
 @click.option("--reason", default="", help="Why the snapshot may be removed now.")
 @_store
 @json_option
-@delegate_to("cli.commands.snapshots_list:run_snapshots_unpin")
+@delegate_to("cli.commands.snapshots_pin:run_snapshots_unpin")
 def unpin() -> None:
     """Unpin a snapshot, so that retention may remove it."""
 
@@ -157,7 +157,7 @@ def unpin() -> None:
 @_scratch
 @_store
 @json_option
-@delegate_to("cli.commands.snapshots_copy:run_snapshots_import")
+@delegate_to("cli.commands.snapshots_import:run_snapshots_import")
 def import_() -> None:
     """Import a file written by `etcdctl snapshot save`, or a copy of member/snap/db."""
 
@@ -194,6 +194,6 @@ def bundle() -> None:
 @snapshots.command()
 @cluster_argument
 @json_option
-@delegate_to("cli.commands.snapshots_list:run_snapshots_key")
+@delegate_to("cli.commands.snapshots_key:run_snapshots_key")
 def key() -> None:
     """Print the public key that verifies snapshots, to be set as snapshots.signing.public_key on other machines."""

@@ -8,108 +8,102 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import click
-
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.commands.snapshots_list import resolve_snapshot_argument
-from deployments.cli.output import ProgressMeter, build_json_output, print_result, truncate_rows
+from deployments.cli.commands.snapshots_fetch import resolve_snapshot_argument
+from deployments.cli.output import print_blocks, print_report, truncate_rows
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries
-from tasks.keys.compare import KeyJson, WeightJson, format_key, key_to_json
+from tasks.keys.compare import format_key
 from tasks.keys.keyspace import Keyspace, PrefixStatistics, open_snapshot_keyspace, prefix_key_range
-from tasks.output.tables import format_text_table, make_table
+from tasks.output.blocks import Block, Headline, Notes, Table
+from tasks.output.keys import KeyName
+from tasks.output.report import Report, ReportPart
 from tasks.output.units import format_size, plural
 from tasks.snapshots.catalog.repository import open_repository
 
 
-class PrefixJson(WeightJson):
-    """What is below a prefix."""
+class PrefixUsage(ReportPart):
+    """The keys below a prefix."""
 
     prefix: str
+    keys: int
+    bytes: int
 
 
-class LargeKeyJson(KeyJson):
-    """A key."""
+class LargeKey(KeyName):
+    """One of the keys with the largest values."""
 
     bytes: int
     mod_revision: int
 
 
-class BrowsedJson(WeightJson):
+class BrowseReport(Report):
     """Output of ``snapshots browse``."""
 
     snapshot: str
     revision: int
-    tree: list[PrefixJson]
-    largest: list[LargeKeyJson]
+    keys: int
+    bytes: int
+    tree: list[PrefixUsage]
+    largest: list[LargeKey]
+
+    def render(self) -> Iterator[Block]:
+        """Yield the totals, the share of each prefix, and the largest keys."""
+        totals = f"{plural(self.keys, 'key')}, {format_size(self.bytes)}"
+        yield Headline(f"{self.snapshot}, revision {self.revision}: {totals}")
+        if not self.keys:
+            return
+        prefix_rows = [
+            (usage.prefix or "(all)", usage.keys, format_size(usage.bytes), f"{100 * usage.bytes / self.bytes:.0f} %")
+            for usage in self.tree
+        ]
+        yield Table.of(("prefix", "keys", "bytes", ""), truncate_rows(prefix_rows))
+        key_rows = [(key.printable, format_size(key.bytes), key.mod_revision) for key in self.largest]
+        yield Table.of(("largest keys", "value", "changed at revision"), key_rows)
 
 
 def run_snapshots_browse(
-    cluster: str, snapshot: str, prefix: str, *, depth: int, store: str, scratch: Path | None, as_json: bool
+    cluster_name: str, snapshot: str, prefix: str, *, depth: int, store: str, scratch: Path | None, as_json: bool
 ) -> int:
-    """Show the number and size of keys by prefix, and the largest keys."""
-    base = prefix.encode(errors="surrogateescape")
-    contents = PrefixStatistics(base, depth)
-    with _opened(cluster, snapshot, store, scratch, quiet=as_json) as keyspace:
-        for item in keyspace.items([prefix_key_range(base)]):
-            contents.add(item)
-    tree = contents.tree
-    browsed: BrowsedJson = {
-        "snapshot": keyspace.name,
-        "revision": keyspace.revision,
-        "keys": contents.total.keys,
-        "bytes": contents.total.bytes,
-        "tree": [build_json_output(PrefixJson, tree[each], prefix=format_key(each)) for each in sorted(tree)],
-        "largest": [
-            {**key_to_json(key), "bytes": length, "mod_revision": revision}
-            for length, key, revision in contents.largest
+    """Show the number and size of keys by prefix, ``depth`` levels below ``prefix``, and the largest keys."""
+    prefix_bytes = prefix.encode(errors="surrogateescape")
+    statistics = PrefixStatistics(prefix_bytes, depth)
+    with _open_keyspace(cluster_name, snapshot, store, scratch) as keyspace:
+        for item in keyspace.items([prefix_key_range(prefix_bytes)]):
+            statistics.add(item)
+    report = BrowseReport(
+        snapshot=keyspace.name,
+        revision=keyspace.revision,
+        keys=statistics.total.keys,
+        bytes=statistics.total.bytes,
+        tree=[
+            PrefixUsage(prefix=format_key(key_prefix), keys=usage.keys, bytes=usage.bytes)
+            for key_prefix, usage in sorted(statistics.tree.items())
         ],
-    }
-    return print_result(browsed, _text(browsed), as_json=as_json)
-
-
-def _text(found: BrowsedJson) -> str:
-    head = (
-        f"{found['snapshot']}, revision {found['revision']}: {plural(found['keys'], 'key')}, "
-        f"{format_size(found['bytes'])}"
+        largest=[
+            LargeKey(**KeyName.from_bytes(key).model_dump(), bytes=size, mod_revision=revision)
+            for size, key, revision in statistics.largest
+        ],
     )
-    if not found["keys"]:
-        return head
-    tree = [
-        (
-            one["prefix"] or "(all)",
-            one["keys"],
-            format_size(one["bytes"]),
-            f"{100 * one['bytes'] / found['bytes']:.0f} %",
-        )
-        for one in found["tree"]
-    ]
-    largest = [(one["key"], format_size(one["bytes"]), one["mod_revision"]) for one in found["largest"]]
-    tables = (
-        make_table(("prefix", "keys", "bytes", ""), truncate_rows(tree)),
-        make_table(("largest keys", "value", "changed at revision"), largest),
-    )
-    return "\n\n".join([head, *map(format_text_table, tables)])
+    return print_report(report, as_json=as_json)
 
 
 def run_snapshots_etcdctl(
-    cluster: str, snapshot: str, words: Sequence[str], *, store: str, scratch: Path | None, as_json: bool = False
+    cluster_name: str, snapshot: str, words: Sequence[str], *, store: str, scratch: Path | None
 ) -> int:
     """Run etcdctl on the keys of a snapshot; returns its exit code."""
-    program = ensure_local_etcd_binaries(load_cluster_with_secrets(cluster).release).etcdctl
+    program = ensure_local_etcd_binaries(load_cluster_with_secrets(cluster_name).release).etcdctl
     environ = {name: value for name, value in os.environ.items() if not name.startswith("ETCDCTL_")}
-    with _opened(cluster, snapshot, store, scratch, quiet=as_json) as keyspace:
+    with _open_keyspace(cluster_name, snapshot, store, scratch) as keyspace:
         command: list[str | Path] = [program, f"--endpoints={keyspace.endpoint}", *words]
         return subprocess.run(command, env=environ, check=False).returncode  # noqa: S603 - the release's own program
 
 
 @contextmanager
-def _opened(cluster: str, snapshot: str, store: str, scratch: Path | None, *, quiet: bool) -> Iterator[Keyspace]:
-    """The keys of a snapshot, served by a temporary member."""
-    spec = load_cluster_with_secrets(cluster)
-    with ProgressMeter("fetching", quiet=quiet) as meter, open_repository(spec, store) as library:
-        entry = resolve_snapshot_argument(library, snapshot)
-        with open_snapshot_keyspace(spec, entry, library.stores[entry.store], scratch, meter) as keyspace:
-            meter.clear()
-            for note in keyspace.notes:
-                click.echo(f"note: {note}", err=True)
+def _open_keyspace(cluster_name: str, snapshot: str, store: str, scratch: Path | None) -> Iterator[Keyspace]:
+    """Serve the keys of a snapshot by a temporary member."""
+    cluster = load_cluster_with_secrets(cluster_name)
+    with open_repository(cluster, store) as repository:
+        entry = resolve_snapshot_argument(repository, snapshot)
+        with open_snapshot_keyspace(cluster, entry, repository.stores[entry.store], scratch) as keyspace:
+            print_blocks([Notes(keyspace.notes, label="note")], stderr=True)
             yield keyspace

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any, TypedDict
+from typing import Any
 
 import yaml
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.output import print_result
+from deployments.cli.output import print_report
 from tasks.config.cluster import Cluster
 from tasks.config.command_line import format_cli_command
 from tasks.config.load import ClusterFileError, parse_cluster
 from tasks.config.values import PathContext
 from tasks.errors import InputError
-from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.output.blocks import Block, Headline, Notes, Text
+from tasks.output.report import RenderOnly, Report
 from tasks.snapshots.catalog.recovery_bundle import (
     BackupLocation,
     RecoveryBundle,
@@ -26,8 +28,13 @@ from tasks.snapshots.catalog.recovery_bundle import (
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.age_keys import load_decryption_keys
 
+_MISSING_CA_KEY = (
+    "the CA's key is NOT in the bundle: copy it next to ca.crt. If it is lost, delete ca.crt: a new CA is made, and "
+    "all clients need new certificates"
+)
 
-class BundleJson(TypedDict):
+
+class BundleReport(Report):
     """Output of ``snapshots bundle``."""
 
     cluster: str
@@ -39,13 +46,35 @@ class BundleJson(TypedDict):
     made: str
     tool_version: str
     signer: str
-    secrets: Annotated[list[str], "References in the cluster file; the secrets themselves are not in the bundle."]
+    secrets: list[str]
+    """References in the cluster file; the secrets themselves are not in the bundle."""
     files: list[str]
-    directory: str
+    directory: Path
+    has_ca_key: RenderOnly[bool]
+    has_new_hosts: RenderOnly[bool]
+
+    def render(self) -> Iterator[Block]:
+        """Yield the files, what the bundle lacks, and the steps to a new cluster."""
+        yield Headline(f"{self.cluster}: bundle of {self.snapshot}, made {self.made}, unpacked into {self.directory}")
+        yield Notes([f"  {name}" for name in self.files])
+        yield Text(f"etcd {self.etcd_version} from {self.etcd_source}; the cluster's UUID is {self.cluster_uuid}")
+        yield Text(f"secrets of the cluster file, which are not in the bundle: {', '.join(self.secrets) or 'none'}")
+        if not self.has_ca_key:
+            yield Text(_MISSING_CA_KEY, "warning")
+        file = str(self.directory / "cluster.yaml")
+        edit = "review" if self.has_new_hosts else "put the new hosts into"
+        options = ("--from-snapshot", "latest", "--accept", "old-members-off", "--plan")
+        steps = [
+            f"1. {edit} {file}; `{format_cli_command('validate', file)}`",
+            "2. make sure that the old hosts are switched off permanently",
+            f"3. {format_cli_command('bootstrap-cluster', file, *options)}",
+            "4. the same without --plan; README.txt lists what else is needed (Kubernetes' encryption keys)",
+        ]
+        yield Notes(steps, title="next steps:")
 
 
 def run_snapshots_bundle(
-    cluster: str,
+    cluster_name: str,
     destination: Path,
     *,
     place: str,
@@ -59,22 +88,26 @@ def run_snapshots_bundle(
     as_json: bool,
 ) -> int:
     """Read a bundle from a store and write its files; returns the exit code."""
-    known = BackupLocation(_store(place, endpoint, region, ca), signer, _file(identity)) if place else None
-    spec = _nameless(cluster, known) if known else load_cluster_with_secrets(cluster)
-    new = [_host(text) for text in hosts]
-    with open_repository(spec) as library:
-        library.check_any_store_readable()
-        entry, bundle = find_recovery_bundle(library, load_decryption_keys(spec.snapshots), snapshot)
-    _demand_name(bundle, spec.name)
-    was = bundle.files.get("cluster.yaml")
-    if was is None:
+    location = BackupLocation(_store(place, endpoint, region, ca), signer, _file(identity)) if place else None
+    cluster = _nameless(cluster_name, location) if location else load_cluster_with_secrets(cluster_name)
+    new_hosts = [_host(text) for text in hosts]
+    with open_repository(cluster) as repository:
+        repository.check_any_store_readable()
+        entry, bundle = find_recovery_bundle(repository, load_decryption_keys(cluster.snapshots), snapshot)
+    _demand_name(bundle, cluster.name)
+    original_file = bundle.files.get("cluster.yaml")
+    if original_file is None:
         raise InputError(f"the bundle of {entry.id} contains no cluster file", remedy="use another one: --snapshot")
-    written = extract_recovery_bundle(
-        bundle, destination, render_recovered_cluster_file(was, known, new, _head(bundle, told=bool(new)))
+    header = _head(bundle, has_new_hosts=bool(new_hosts))
+    cluster_file = render_recovered_cluster_file(original_file, location, new_hosts, header)
+    report = BundleReport(
+        **bundle.facts,
+        files=list(extract_recovery_bundle(bundle, destination, cluster_file)),
+        directory=destination,
+        has_ca_key="ca.key" in bundle.files,
+        has_new_hosts=bool(new_hosts),
     )
-    recovered = {**bundle.facts, "files": list(written), "directory": str(destination)}
-    text = _told(spec, entry, bundle, destination, written, hosts_told=bool(new))
-    return print_result(recovered, text, as_json=as_json)
+    return print_report(report, as_json=as_json)
 
 
 def _store(place: str, endpoint: str, region: str, ca: str) -> dict[str, Any]:
@@ -125,45 +158,10 @@ def _demand_name(bundle: RecoveryBundle, name: str) -> None:
         )
 
 
-def _head(bundle: RecoveryBundle, *, told: bool) -> str:
-    hosts = "`hosts` has the new hosts" if told else "REPLACE `hosts`: it still has the old hosts"
+def _head(bundle: RecoveryBundle, *, has_new_hosts: bool) -> str:
+    hosts = "`hosts` has the new hosts" if has_new_hosts else "REPLACE `hosts`: it still has the old hosts"
     return (
         f"Cluster {bundle.facts['cluster']}, as of {bundle.facts['made']}; cluster.yaml.was is the original.\nChanged: "
         f"pki.state_dir, and the store with its keys; {hosts}.\nReview the rest: its paths and secrets were on a "
         "machine that may be lost."
     )
-
-
-_NO_KEY = (
-    "the CA's key is NOT in the bundle: copy it next to ca.crt. If it is lost, delete ca.crt: a new CA is made, and "
-    "all clients need new certificates"
-)
-
-
-def _told(
-    spec: Cluster,
-    entry: CatalogEntry,
-    bundle: RecoveryBundle,
-    directory: Path,
-    written: tuple[str, ...],
-    *,
-    hosts_told: bool,
-) -> str:
-    facts = bundle.facts
-    secrets = ", ".join(facts["secrets"]) or "none"
-    file = directory / "cluster.yaml"
-    first = "review" if hosts_told else "put the new hosts into"
-    words = ("--from-snapshot", "latest", "--accept", "old-members-off", "--plan")
-    lines = [
-        f"{spec.name}: bundle of {entry.id}, made {facts['made']}, unpacked into {directory}",
-        *(f"  {name}" for name in written),
-        f"etcd {facts['etcd_version']} from {facts['etcd_source']}; the cluster's UUID is {facts['cluster_uuid']}",
-        f"secrets of the cluster file, which are not in the bundle: {secrets}",
-        *([] if "ca.key" in bundle.files else [_NO_KEY]),
-        "next steps:",
-        f"  1. {first} {file}; `{format_cli_command('validate', str(file))}`",
-        "  2. make sure that the old hosts are switched off permanently",
-        f"  3. {format_cli_command('bootstrap-cluster', str(file), *words)}",
-        "  4. the same without --plan; README.txt lists what else is needed (Kubernetes' encryption keys)",
-    ]
-    return "\n".join(lines)

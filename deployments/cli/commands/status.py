@@ -5,17 +5,16 @@ from __future__ import annotations
 import os
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Annotated, TypedDict
 
 import click
 
 from deployments.cli.cluster_files import discover_cluster_files, load_cluster_with_secrets
-from deployments.cli.output import build_json_output, print_result
+from deployments.cli.output import print_report
 from tasks.cluster.summary import ClusterHealth, ClusterOverview
 from tasks.config.cluster import Cluster, MemberEndpoint
 from tasks.config.command_line import format_cli_command
@@ -23,16 +22,17 @@ from tasks.config.hosts import ClientCertificate
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError
 from tasks.etcd.endpoints import connect_endpoint, read_endpoint_cert_expiries
 from tasks.etcd.members import MemberStatus
-from tasks.output.tables import format_text_table, make_table
+from tasks.output.blocks import Block, Command, Table, Text, Tone
+from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_host_names
 from tasks.snapshots.backup.source_member import get_operator_client_files
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 
-#: Seconds between two looks with ``--watch``.
+#: Seconds between two refreshes with ``--watch``.
 STATUS_REFRESH_SECONDS = 5.0
 
 
-class OverviewJson(TypedDict):
+class ClusterStatus(ReportPart):
     """A cluster; values are null if they are unknown."""
 
     cluster: str
@@ -42,38 +42,82 @@ class OverviewJson(TypedDict):
     version: str | None
     db_bytes: int | None
     quota_bytes: int | None
-    backup_seconds: Annotated[float | None, "Age of the newest backup."]
-    backup_level: Annotated[VerificationLevel | None, "How far it was verified."]
-    lost_seconds: Annotated[float | None, "Changes that would be lost if all members were lost now."]
-    drill_seconds_ago: Annotated[float | None, "Age of the last drill that succeeded."]
-    drill_seconds: Annotated[float | None, "Its duration."]
-    certificate_days: Annotated[float | None, "Until the first certificate expires."]
-    attention: Annotated[list[str], "What needs attention; `check-cluster` says what to do."]
+    backup_seconds: Seconds | None
+    """Age of the newest backup."""
+    backup_level: VerificationLevel | None
+    """How far that backup was verified."""
+    lost_seconds: Seconds | None
+    """Changes that would be lost if all members were lost now."""
+    drill_seconds_ago: Seconds | None
+    """Age of the last drill that succeeded."""
+    drill_seconds: Seconds | None
+    """Duration of that drill."""
+    certificate_days: float | None
+    """Days until the first certificate expires."""
+    attention: list[str]
+    """What needs attention; `check-cluster` says what to do."""
+    overview: RenderOnly[ClusterOverview]
+
+    @classmethod
+    def from_overview(cls, overview: ClusterOverview) -> ClusterStatus:
+        """Describe what was read from a cluster."""
+        return cls(
+            cluster=overview.cluster,
+            state=overview.state,
+            members=overview.members,
+            responding=overview.responding,
+            version=overview.version,
+            db_bytes=overview.db_bytes,
+            quota_bytes=overview.quota_bytes,
+            backup_seconds=overview.backup_seconds,
+            backup_level=overview.backup_level,
+            lost_seconds=overview.lost_seconds,
+            drill_seconds_ago=overview.drill_seconds_ago,
+            drill_seconds=overview.drill_seconds,
+            certificate_days=overview.certificate_days,
+            attention=overview.attention,
+            overview=overview,
+        )
 
 
-class StatusJson(TypedDict):
+class StatusReport(Report):
     """Output of ``status``."""
 
-    clusters: list[OverviewJson]
+    clusters: list[ClusterStatus]
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a cluster is not healthy."""
+        return 0 if all(status.state == "healthy" for status in self.clusters) else 1
+
+    def render(self) -> Iterator[Block]:
+        """Yield one row per cluster, then what needs attention."""
+        rows = [status.overview.cells for status in self.clusters]
+        tones: list[Tone] = ["ok" if status.state == "healthy" else "error" for status in self.clusters]
+        yield Table.of(rows[0].keys(), [row.values() for row in rows], row_tones=tones)
+        for status in self.clusters:
+            if status.attention:
+                yield Text("")
+                yield Text(f"{status.cluster}: {'; '.join(status.attention)}", "warning")
+                yield Command(format_cli_command("check-cluster", status.overview.argument), indent=2)
 
 
-def run_status(clusters: Sequence[str], *, watch: bool, as_json: bool) -> int:
-    """Show all clusters, or these; exit code 1 if one is not healthy."""
-    names = clusters or _all_clusters()
+def run_status(cluster_names: Sequence[str], *, watch: bool, as_json: bool) -> int:
+    """Show the named clusters, or all; returns the exit code. With ``watch``, repeat that until interrupted."""
+    cluster_names = cluster_names or _list_all_clusters()
     while True:
-        with ThreadPoolExecutor(max(1, min(32, len(names)))) as pool:
-            found = list(pool.map(read_cluster_overview, names))
+        with ThreadPoolExecutor(min(32, len(cluster_names))) as pool:
+            overviews = list(pool.map(read_cluster_overview, cluster_names))
         if watch:
             click.clear()
-        ok = all(one.state == "healthy" for one in found)
-        status: StatusJson = {"clusters": [build_json_output(OverviewJson, one) for one in found]}
-        code = print_result(status, _text(found), as_json=as_json, ok=ok)
+        report = StatusReport(clusters=[ClusterStatus.from_overview(overview) for overview in overviews])
+        exit_code = print_report(report, as_json=as_json)
         if not watch:
-            return code
+            return exit_code
         time.sleep(STATUS_REFRESH_SECONDS)
 
 
-def _all_clusters() -> list[str]:
+def _list_all_clusters() -> list[str]:
     if files := discover_cluster_files(os.environ):
         return [str(file) for file in files]
     remedy = f"give the path of one, or write one: {format_cli_command('init', '--help')}"
@@ -120,13 +164,3 @@ def _ask_members(spec: Cluster, found: ClusterOverview) -> None:
                 raise error
     found.attention += [f"{format_host_names(names)}: {problem}" for problem, names in problems.items()]
     found.add_members(spec, statuses, ends)
-
-
-def _text(found: Sequence[ClusterOverview]) -> str:
-    rows = [one.cells for one in found]
-    lines = [format_text_table(make_table(tuple(rows[0]), [tuple(row.values()) for row in rows]))]
-    for one in found:
-        if one.attention:
-            check = format_cli_command("check-cluster", one.argument)
-            lines += ["", f"{one.cluster}: {'; '.join(one.attention)}", f"  {check}"]
-    return "\n".join(lines)

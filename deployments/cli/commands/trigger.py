@@ -5,17 +5,18 @@ from __future__ import annotations
 import difflib
 import json
 import time
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any, TypedDict
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
-import click
 import httpx
 
-from deployments.cli.output import print_result
+from deployments.cli.output import print_message, print_report
 from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
 from deployments.server.specs import prefect_deployment_name
 from tasks.config.command_line import format_cli_command
 from tasks.errors import InputError, Refused
+from tasks.output.blocks import Block, Text, Verbatim
+from tasks.output.report import RenderOnly, Report
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -27,13 +28,33 @@ if TYPE_CHECKING:
 _LOOK_SECONDS = 1.0
 
 
-class RunJson(TypedDict):
+class TriggerReport(Report):
     """Output of ``trigger``."""
 
-    run: Annotated[str, "Id."]
+    run: str
+    """Id of the run."""
     name: str
-    state: Annotated[str, "Prefect's name; `Refused` and `BadInput` stand for exit codes 3 and 2."]
+    state: str
+    """Prefect's name; `Refused` and `BadInput` stand for exit codes 3 and 2."""
     message: str
+    is_detached: RenderOnly[bool]
+    is_completed: RenderOnly[bool]
+
+    @property
+    def exit_code(self) -> int:
+        """That of the run; 0 if it was only started."""
+        from flows.runtime.prefect.flow import STATE_NAMES_BY_EXIT_CODE
+
+        if self.is_detached or self.is_completed:
+            return 0
+        return next((code for code, name in STATE_NAMES_BY_EXIT_CODE.items() if name == self.state), 1)
+
+    def render(self) -> Iterator[Block]:
+        """Yield the run's final state, or its id if it was only started."""
+        if self.is_detached:
+            yield Verbatim(self.run)
+        else:
+            yield Text(f"{self.state.lower()}: {self.message}" if self.message else self.state.lower())
 
 
 def parse_flow_parameters(words: Sequence[str]) -> dict[str, Any]:
@@ -55,7 +76,14 @@ def parse_flow_parameters(words: Sequence[str]) -> dict[str, Any]:
 
 
 def run_trigger(
-    flow: str, cluster: str, words: Sequence[str], confirm: str | None, key: str | None, *, detach: bool, as_json: bool
+    flow: str,
+    cluster_name: str,
+    words: Sequence[str],
+    confirm: str | None,
+    key: str | None,
+    *,
+    detach: bool,
+    as_json: bool,
 ) -> int:
     """Start a run and, unless ``detach`` is set, follow it to its end; returns the exit code.
 
@@ -67,9 +95,9 @@ def run_trigger(
         from prefect.client.orchestration import get_client
 
         with translate_api_errors(url), get_client(sync_client=True) as client:
-            run = _start(client, flow, cluster, parameters, key)
+            run = _start(client, flow, cluster_name, parameters, key)
             if not as_json:
-                click.echo(f"{flow}/{cluster}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", err=True)
+                print_message(f"{flow}/{cluster_name}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", stderr=True)
             if not detach:
                 try:
                     run = _follow(client, run.id, quiet=as_json)
@@ -78,23 +106,34 @@ def run_trigger(
                         f"the Prefect API at {url} failed while run {run.id} was followed ({type(error).__name__})",
                         state="the run was started, and may still be running",
                         remedy="do not start it again; see the run in the UI once the API responds; until then, "
-                        f"`{format_cli_command('locks', cluster)}` shows whether it is changing hosts",
+                        f"`{format_cli_command('locks', cluster_name)}` shows whether it is changing hosts",
                     ) from error
     except KeyboardInterrupt:
-        click.echo("stopped waiting: the run continues; to cancel it, use the UI", err=True)
+        print_message("stopped waiting: the run continues; to cancel it, use the UI", stderr=True)
         return 1
-    return _print_run_result(run, follow=not detach, as_json=as_json)
+    state = run.state
+    report = TriggerReport(
+        run=str(run.id),
+        name=run.name,
+        state=(state.name if state else None) or "Unknown",
+        message=(state.message if state else None) or "",
+        is_detached=detach,
+        is_completed=state is not None and state.is_completed(),
+    )
+    return print_report(report, as_json=as_json)
 
 
-def _start(client: SyncPrefectClient, flow: str, cluster: str, parameters: dict[str, Any], key: str | None) -> FlowRun:
+def _start(
+    client: SyncPrefectClient, flow: str, cluster_name: str, parameters: dict[str, Any], key: str | None
+) -> FlowRun:
     from prefect.client.schemas.filters import FlowFilter, FlowFilterName
     from prefect.exceptions import ObjectNotFound
 
     from flows.declarations import FLOWS
 
-    name = f"{flow}/{cluster}"
+    name = f"{flow}/{cluster_name}"
     try:
-        deployment = client.read_deployment_by_name(f"{flow}/{prefect_deployment_name(flow, cluster)}")
+        deployment = client.read_deployment_by_name(f"{flow}/{prefect_deployment_name(flow, cluster_name)}")
     except ObjectNotFound as error:
         if flow not in (flows := [each.flow.name for each in FLOWS]):
             near = difflib.get_close_matches(flow, flows, 1)
@@ -102,7 +141,7 @@ def _start(client: SyncPrefectClient, flow: str, cluster: str, parameters: dict[
             raise InputError(f"no flow is called {flow!r}", remedy=remedy) from error
         mine = client.read_deployments(flow_filter=FlowFilter(name=FlowFilterName(any_=[flow])), limit=200)
         clusters = sorted(one.name.removesuffix(prefect_deployment_name(flow, "")) for one in mine)
-        near = difflib.get_close_matches(cluster, clusters, 1)
+        near = difflib.get_close_matches(cluster_name, clusters, 1)
         remedy = f"did you mean {near[0]}?" if near else f"after adding a cluster file: {format_cli_command('deploy')}"
         raise InputError(f"there is no deployment {name}", remedy=remedy) from error
     run = client.create_flow_run_from_deployment(deployment.id, parameters=parameters, idempotency_key=key)
@@ -132,14 +171,14 @@ def _follow(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> FlowRun:
             text = _without_worker(client, run) if run.state.name == "Late" else ""
             if (text := text or run.state.message or f"{str(run.state.name).lower()} ...") != waiting:
                 waiting = text
-                click.echo(f"   {text}", err=True)
+                print_message(f"   {text}", stderr=True)
         if ended:
             time.sleep(_LOOK_SECONDS)  # a run's last lines arrive after its end
         lines = client.read_logs(wanted, limit=200, offset=shown, sort=LogSort.TIMESTAMP_ASC)
         shown += len(lines)
         for each in lines:
             if each.name.endswith(f".{STEP_LOGGER_NAME}") and not quiet:
-                click.echo(each.message, err=True)
+                print_message(each.message, stderr=True)
         if ended and not lines:
             return client.read_flow_run(run_id)  # an automation may have changed its final state
         if not lines:
@@ -156,18 +195,3 @@ def _without_worker(client: SyncPrefectClient, run: FlowRun) -> str:
     if pool.is_paused:
         return f"the work pool {pool.name} is paused; to start this run: prefect work-pool resume {pool.name}"
     return f"no worker runs for the work pool {pool.name}; start one: prefect worker start --pool {pool.name}"
-
-
-def _print_run_result(run: FlowRun, *, follow: bool, as_json: bool) -> int:
-    from flows.runtime.prefect.flow import STATE_NAMES_BY_EXIT_CODE
-
-    state = run.state
-    name = (state.name if state else None) or "Unknown"
-    codes = {name: code for code, name in STATE_NAMES_BY_EXIT_CODE.items()}
-    good = bool(state and state.is_completed()) or not follow
-    code = 0 if good else codes.get(name, 1)
-    message = (state.message if state else None) or ""
-    ended: RunJson = {"run": str(run.id), "name": run.name, "state": name, "message": message}
-    text = (f"{name.lower()}: {message}" if message else name.lower()) if follow else str(run.id)
-    print_result(ended, text, as_json=as_json, ok=code == 0)
-    return code

@@ -1,0 +1,126 @@
+"""``etcd-flows deploy``: register the deployments and automations of all cluster files with a Prefect server."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterator
+
+from deployments.cli.cluster_files import (
+    cluster_file_directories,
+    duplicate_cluster_errors,
+    list_cluster_files,
+    load_all_clusters,
+)
+from deployments.cli.output import print_blocks, print_report, print_warning
+from deployments.server.api import REGISTRATION_INCOMPLETE, configure_prefect_client, translate_api_errors
+from deployments.server.specs import RegistrationChange, build_deployment_specs, build_git_pull_steps
+from tasks.errors import InputError, raise_if_errors
+from tasks.output.blocks import Block, Command, Headline, Notes
+from tasks.output.report import Report, ReportPart
+
+
+class DeploymentChange(ReportPart):
+    """What happens to a deployment."""
+
+    name: str
+    change: RegistrationChange
+
+
+class DeployReport(Report):
+    """Output of ``deploy``."""
+
+    applied: bool
+    """Whether the plan was applied."""
+    pool: str
+    deployments: list[DeploymentChange]
+    automations: dict[str, RegistrationChange]
+    left: dict[str, str]
+    """For each skipped cluster, the schedules that registering it would remove."""
+
+    def render(self) -> Iterator[Block]:
+        """Yield the changes to automations, and what comes next. The plan for the deployments was shown before."""
+        yield Notes([f"  {change:<7} {name}" for name, change in self.automations.items() if change != "keep"])
+        if not self.applied:
+            yield Headline("plan only: nothing was changed")
+            return
+        result = "done" if any(deployment.change != "keep" for deployment in self.deployments) else "nothing to do"
+        yield Command(f"prefect worker start --pool {self.pool}", f"{result}; the deployments need a running worker")
+
+
+def run_deploy(
+    pool: str,
+    notify: str,
+    remove: Collection[str] = (),
+    named: Collection[str] = (),
+    *,
+    plan_only: bool,
+    as_json: bool,
+    git: str = "",
+    token: str = "",
+) -> int:
+    """Plan, show the plan, register; returns the exit code.
+
+    Args:
+        pool: Work pool; empty for the current one.
+        remove: Clusters without a file here whose deployments and alerts are removed.
+        named: Clusters to register. If empty, all are registered, but no schedule is removed.
+        git: Repository from which the workers get the cluster files; empty for no change, see
+            :func:`build_git_pull_steps`.
+        token: For this repository.
+    """
+    if token and not git:
+        raise InputError("--git-token is only used together with --git", remedy="add --git URL")
+    files = {file.stem: file for file in list_cluster_files(cluster_file_directories(os.environ))}
+    if there := sorted(files.keys() & {*remove}):
+        raise InputError(
+            f"{there[0]} can't be unregistered: it has a cluster file, {files[there[0]]}",
+            state="nothing was changed",
+            remedy="delete that file first",
+        )
+    # Problems in the files of others must not prevent changes to the named clusters.
+    warn = print_warning if named or remove else None
+    clusters = load_all_clusters(os.environ, warn, named) if files or not remove else {}
+    raise_if_errors(
+        duplicate_cluster_errors(clusters.values(), named),
+        "clusters share a name or state directory, nothing was registered",
+    )
+    if unknown := sorted(set(named) - clusters.keys()):
+        raise InputError(f"there is no cluster file {unknown[0]}.yaml", remedy=f"use one of {', '.join(clusters)}")
+    clusters = {name: cluster for name, cluster in clusters.items() if not named or name in named}
+    url = configure_prefect_client()
+    from prefect.client.orchestration import get_client
+
+    from deployments.server import automations
+    from deployments.server.register import plan_registration, register_deployments
+
+    state = "nothing was changed" if plan_only else REGISTRATION_INCOMPLETE
+    with translate_api_errors(url, state), get_client(sync_client=True) as client:
+        plan = plan_registration(
+            client,
+            build_deployment_specs(clusters),
+            pool,
+            remove,
+            named,
+            build_git_pull_steps(git, token) if git else None,
+            files,
+        )
+        clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
+        if not as_json:
+            print_blocks([Headline(f"deployments at {url}:"), *plan.render()])
+        if not plan_only:
+            register_deployments(client, plan)
+        automation_changes = automations.register_automations(
+            client,
+            automations.build_automation_specs(clusters),
+            notify,
+            clusters={*remove, *clusters, *(cluster.name for cluster in clusters.values())},
+            plan_only=plan_only,
+        )
+    report = DeployReport(
+        applied=not plan_only,
+        pool=plan.pool,
+        deployments=[DeploymentChange(name=name, change=change) for name, change in plan.changes.items()],
+        automations=automation_changes,
+        left=dict(plan.left),
+    )
+    return print_report(report, as_json=as_json)

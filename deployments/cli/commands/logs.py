@@ -1,0 +1,143 @@
+"""``etcd-flows logs``: the logs of all members, merged by time."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+from deployments.cli.cluster_files import load_cluster_with_secrets
+from deployments.cli.output import print_report
+from tasks.config.cluster import Host
+from tasks.errors import replace_control_chars
+from tasks.members.checks import find_host
+from tasks.output.blocks import Block, Text, Tone
+from tasks.output.errors import ErrorDetails
+from tasks.output.report import Report, ReportPart
+from tasks.snapshots.catalog.recovery_target import parse_time_or_age
+from tasks.ssh.parallel import run_on_hosts
+from tasks.ssh.shell import close_all_connections, open_shell
+
+
+class LogLine(ReportPart):
+    """A line of a member's log."""
+
+    time: str
+    """ISO 8601, UTC."""
+    member: str
+    level: str
+    """As etcd writes it: debug, info, warn, error, panic or fatal; empty for other lines."""
+    text: str
+
+
+class LogsReport(Report):
+    """Output of ``logs``."""
+
+    cluster: str
+    lines: list[LogLine]
+    errors: list[ErrorDetails]
+    """Why logs could not be read."""
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a log could not be read."""
+        return 1 if self.errors else 0
+
+    def render(self) -> Iterator[Block]:
+        """Yield each entry as one line."""
+        if not self.lines:
+            yield Text("no lines")
+        width = max((len(line.member) for line in self.lines), default=0)
+        for line in self.lines:
+            time = f"{line.time[:10]} {line.time[11:23]}"
+            yield Text(
+                f"{time} {line.member:{width}} {line.level:5} {line.text}", _LEVEL_TONES.get(line.level, "neutral")
+            )
+
+
+#: Lines without a level, such as those of a crash, are as severe as any.
+_SEVERITIES = {"debug": 0, "info": 1, "warn": 2, "error": 3, "panic": 4, "fatal": 4}
+_LEVEL_TONES: dict[str, Tone] = {"warn": "warning", "error": "error", "panic": "error", "fatal": "error"}
+#: A line of `journalctl -o short-unix`: time, host, program, message.
+_JOURNAL_LINE = re.compile(r"(\d+\.\d+) \S+ [^:]+: (.*)")
+#: Fields of etcd's log entries that are not appended to the message.
+_STANDARD_FIELDS = ("ts", "level", "msg", "caller", "logger", "stacktrace")
+
+
+def run_logs(cluster_name: str, members: Sequence[str], since: str, level: str, lines: int, *, as_json: bool) -> int:
+    """Print the members' logs, merged by time; returns the exit code.
+
+    Args:
+        members: Names of members; empty for all.
+        since: A time in UTC, or a duration before now.
+        level: The least severe level to show.
+        lines: How many of the newest lines are read from each member.
+    """
+    cluster = load_cluster_with_secrets(cluster_name)
+    start = parse_time_or_age(since, datetime.now(UTC)).isoformat()
+    cluster.check_supports("hosts", "logs")
+    hosts = [find_host(cluster, name) for name in members] or cluster.hosts
+    try:
+        logs, errors = run_on_hosts(hosts, lambda host: _read_log(host, lines))
+    finally:
+        close_all_connections()
+    selected_lines = [
+        line
+        for member, log in logs.items()
+        for line in parse_member_log(member, log)
+        if line.time >= start and _SEVERITIES.get(line.level, _SEVERITIES["fatal"]) >= _SEVERITIES[level]
+    ]
+    report = LogsReport(
+        cluster=cluster.name,
+        lines=sorted(selected_lines, key=lambda line: line.time),
+        errors=[ErrorDetails.from_error(error) for error in errors],
+    )
+    return print_report(report, as_json=as_json, errors=errors)
+
+
+def _read_log(host: Host, lines: int) -> str:
+    if host.service == "systemd":
+        # With --since, journalctl of systemd 252 selects the oldest lines instead of the newest.
+        script = f"journalctl -u {host.unit} -n {lines} --no-pager -q -o short-unix\n"
+    elif host.service == "static-pod":
+        script = f"pod_log {lines}\n"
+    else:
+        script = f"tail -n {lines} -- {shlex.quote(f'{host.paths.prefix}/var/log/etcd.log')}\n"
+    with open_shell(host) as shell:
+        return shell.run(script, what="reading the log").text
+
+
+def parse_member_log(member: str, log: str) -> Iterator[LogLine]:
+    """Parse a member's log, from the journal or from a file. A line without a time has that of the line before."""
+    time = ""
+    for line in log.splitlines():
+        journal_match = _JOURNAL_LINE.fullmatch(line)
+        text = journal_match[2] if journal_match else line
+        entry = _parse_entry(text)
+        if journal_match:
+            time = datetime.fromtimestamp(float(journal_match[1]), UTC).isoformat(timespec="microseconds")
+        elif entry:
+            time = datetime.fromisoformat(str(entry["ts"])).astimezone(UTC).isoformat(timespec="microseconds")
+        if entry:
+            fields = [f"{name}={_format_value(value)}" for name, value in entry.items() if name not in _STANDARD_FIELDS]
+            text = " ".join([str(entry.get("msg", "")), *fields]).strip()
+        level = replace_control_chars(str(entry.get("level", "")))
+        yield LogLine(time=time, member=member, level=level, text=replace_control_chars(text))
+
+
+def _parse_entry(line: str) -> dict[str, Any]:
+    """Return the fields of a line that etcd has logged as JSON; empty for other lines."""
+    try:
+        entry = json.loads(line) if line.startswith("{") else {}
+        datetime.fromisoformat(str(entry["ts"]))
+    except (ValueError, KeyError):
+        return {}
+    return dict(entry)
+
+
+def _format_value(value: Any) -> str:
+    text = value if isinstance(value, str) else json.dumps(value)
+    return shlex.quote(text) if " " in text else text

@@ -1,0 +1,80 @@
+"""``etcd-flows snapshots fetch``: download a snapshot as a database file for etcd's own tools."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from deployments.cli.cluster_files import load_cluster_with_secrets
+from deployments.cli.output import print_blocks, print_report
+from tasks.output.blocks import Block, Headline, Notes, Text
+from tasks.output.report import RenderOnly, Report
+from tasks.output.units import format_size
+from tasks.snapshots.catalog.find import (
+    describe_rebuilt_state,
+    find_newer_ignored_manifest,
+    find_skipped_newer_snapshots,
+    find_snapshot,
+)
+from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.snapshots.download.fetch import download_snapshot
+from tasks.snapshots.format.age_keys import load_decryption_keys
+
+
+class FetchReport(Report):
+    """Output of ``snapshots fetch``."""
+
+    snapshot: str
+    store: str
+    path: Path
+    bytes: int
+    sha256: str
+    has_trailer: RenderOnly[bool]
+
+    def render(self) -> Iterator[Block]:
+        """Yield the file, and a warning about its contents."""
+        check = "checksums match" if self.has_trailer else "checksums match; the file has no SHA-256 from etcd"
+        yield Headline(f"{self.snapshot} from {self.store}: {self.path} ({format_size(self.bytes)}; {check})", "ok")
+        yield Text(
+            "It contains all secrets of the cluster, unencrypted: protect it like the members, and delete it "
+            "afterwards."
+        )
+
+
+def run_snapshots_fetch(
+    cluster_name: str, snapshot: str, destination: Path | None, *, store: str, as_json: bool
+) -> int:
+    """Download a snapshot to a file or into a directory, by default the current one; returns the exit code."""
+    cluster = load_cluster_with_secrets(cluster_name)
+    with open_repository(cluster, store) as repository:
+        entry = resolve_snapshot_argument(repository, snapshot)
+        path = destination or Path()
+        if path.is_dir():
+            target = f"-at-{str(entry.recovery_target).replace(' ', '-')}" if entry.recovery_target else ""
+            path /= f"{entry.id}{target}.db"
+        keys = load_decryption_keys(cluster.snapshots)
+        download = download_snapshot(entry, repository.stores[entry.store], keys, path)
+    print_blocks([Notes(list(describe_rebuilt_state(entry, download.rebuilt)), label="note")], stderr=True)
+    report = FetchReport(
+        snapshot=download.name,
+        store=entry.store,
+        path=download.path,
+        bytes=download.bytes,
+        sha256=download.sha256,
+        has_trailer=download.has_trailer,
+    )
+    return print_report(report, as_json=as_json)
+
+
+def resolve_snapshot_argument(repository: SnapshotRepository, snapshot: str) -> CatalogEntry:
+    """Find the snapshot that the command line names. For ``latest``, print the newer ones that are skipped."""
+    repository.check_any_store_readable()
+    entry = find_snapshot(repository.catalogs, snapshot)
+    if snapshot == "latest":
+        newer_snapshots = find_skipped_newer_snapshots(repository.catalogs, entry)
+        skipped = [f"{newer.id} in {newer.store}: {reason}" for newer, reason in newer_snapshots]
+        if ignored := find_newer_ignored_manifest(repository.catalogs, entry):
+            skipped.append(f"{ignored.id} in {ignored.store}: {ignored.why}")
+        print_blocks([Notes(skipped, label="skipped", tone="warning")], stderr=True)
+    return entry

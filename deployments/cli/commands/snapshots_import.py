@@ -1,0 +1,106 @@
+"""``etcd-flows snapshots import``: store a database file from elsewhere as a snapshot."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+
+from deployments.cli.cluster_files import load_cluster_with_secrets
+from deployments.cli.commands.snapshots_show import format_database_contents
+from deployments.cli.output import print_report
+from tasks.errors import InputError
+from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
+from tasks.output.blocks import Block, Headline, Text
+from tasks.output.progress import ProgressMeter
+from tasks.output.report import RenderOnly, Report
+from tasks.output.units import format_size
+from tasks.snapshots.backup.importing import identify_database_file, import_database
+from tasks.snapshots.backup.take_snapshot import BackupRequest, UploadTarget
+from tasks.snapshots.catalog.repository import (
+    open_cluster_stores,
+)
+from tasks.snapshots.catalog.sidecars import VerifiedContents, current_user_at_host
+from tasks.snapshots.verify.temporary_member import (
+    MEMBER_DISK_OVERHEAD_BYTES,
+    inspect_snapshot_file,
+    local_scratch_directory,
+)
+
+
+class ImportReport(Report):
+    """Output of ``snapshots import``."""
+
+    snapshot: str
+    stores: list[str]
+    """Stores that have it now."""
+    revision: int
+    db_bytes: int
+    notes: list[str]
+    failed: dict[str, str]
+    """The error of each store that failed."""
+    cluster_name: RenderOnly[str]
+    file_name: RenderOnly[str]
+    contents: RenderOnly[VerifiedContents]
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a store failed."""
+        return 1 if self.failed else 0
+
+    def render(self) -> Iterator[Block]:
+        """Yield what was stored, and how it differs from a backup."""
+        yield Headline(
+            f"{self.cluster_name}: {self.file_name} was imported as snapshot {self.snapshot} into "
+            f"{', '.join(self.stores)} ({format_size(self.db_bytes)}; opened, "
+            f"{format_database_contents(self.contents)})"
+        )
+        for note in self.notes:
+            yield Text(note, indent=2)
+        yield Text(
+            "select it by its id, as `latest` ignores imported snapshots; it is removed automatically only if "
+            "snapshots.retention.max_age is set",
+            indent=2,
+        )
+
+
+def run_snapshots_import(
+    cluster_name: str, file: Path, *, store: str, reason: str, etcd_version: str, scratch: Path | None, as_json: bool
+) -> int:
+    """Verify a database file, and import it into all stores or into one; returns the exit code."""
+    cluster = load_cluster_with_secrets(cluster_name)
+    with (
+        open_cluster_stores(cluster, store) as stores,
+        local_scratch_directory(scratch, needed=2 * _read_size(file) + MEMBER_DISK_OVERHEAD_BYTES) as scratch_dir,
+    ):
+        database = identify_database_file(file)
+        tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, etcd_version))
+        inspection = inspect_snapshot_file(database.path, tools, scratch_dir, skip_hash_check=database.via == "raw")
+        request = BackupRequest(cluster, None, "imported", str(uuid.uuid4()), current_user_at_host(), reason)
+        with ProgressMeter("uploading snapshot") as meter:
+            target = UploadTarget.from_cluster(
+                cluster, stores, lambda progress: meter.update(progress.captured, progress.expected)
+            )
+            backup = import_database(request, target, database, inspection)
+    manifest = backup.manifest
+    report = ImportReport(
+        snapshot=manifest.id,
+        stores=list(backup.manifests),
+        revision=manifest.revision_max,
+        db_bytes=manifest.db_bytes,
+        notes=list(manifest.notes),
+        failed={name: error.message for name, error in backup.failed.items()},
+        cluster_name=cluster.name,
+        file_name=manifest.source,
+        contents=inspection.contents,
+    )
+    return print_report(report, as_json=as_json, errors=backup.failed.values())
+
+
+def _read_size(file: Path) -> int:
+    try:
+        return file.stat().st_size
+    except OSError as error:
+        raise InputError(
+            f"{file} can't be read: {error.strerror}", remedy="correct the path or the file's permissions"
+        ) from error

@@ -1,0 +1,93 @@
+"""``etcd-flows snapshots pin`` and ``unpin``: exempt a snapshot from retention, or end that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+
+from deployments.cli.cluster_files import load_cluster_with_secrets
+from deployments.cli.output import print_report
+from tasks.config.commands import format_command
+from tasks.errors import Refused
+from tasks.output.blocks import Block, Headline
+from tasks.output.report import RenderOnly, Report
+from tasks.snapshots.catalog.find import (
+    find_snapshot,
+)
+from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key, open_repository
+from tasks.snapshots.catalog.sidecars import (
+    make_pin_sidecar,
+    make_unpin_sidecar,
+    write_sidecar,
+)
+
+
+class PinReport(Report):
+    """Output of ``snapshots pin``."""
+
+    snapshot: str
+    pinned: list[str]
+    """Stores."""
+    cluster_name: RenderOnly[str]
+
+    def render(self) -> Iterator[Block]:
+        """Yield where the snapshot is pinned."""
+        yield Headline(f"{self.cluster_name}: {self.snapshot} is pinned in {', '.join(self.pinned)}")
+
+
+class UnpinReport(Report):
+    """Output of ``snapshots unpin``."""
+
+    snapshot: str
+    unpinned: list[str]
+    """Stores."""
+    cluster_name: RenderOnly[str]
+
+    def render(self) -> Iterator[Block]:
+        """Yield where the snapshot is no longer pinned."""
+        yield Headline(f"{self.cluster_name}: {self.snapshot} is unpinned in {', '.join(self.unpinned)}")
+
+
+def run_snapshots_pin(cluster_name: str, snapshot: str, reason: str, *, store: str, as_json: bool) -> int:
+    """Pin a snapshot in all stores that have it, or in one; returns the exit code."""
+    cluster = load_cluster_with_secrets(cluster_name)
+    with open_repository(cluster, store) as repository:
+        key = load_existing_signing_key(cluster)
+        copies = _find_all_copies(repository, snapshot)
+        for copy in copies:
+            write_sidecar(
+                repository.stores[copy.store], make_pin_sidecar(copy.manifest, datetime.now(UTC), reason), key
+            )
+    report = PinReport(snapshot=copies[0].id, pinned=[copy.store for copy in copies], cluster_name=cluster.name)
+    return print_report(report, as_json=as_json)
+
+
+def run_snapshots_unpin(cluster_name: str, snapshot: str, reason: str, *, store: str, as_json: bool) -> int:
+    """Remove all pins of a snapshot in all stores that have it, or in one; returns the exit code.
+
+    Raises:
+        Refused: The snapshot is not pinned.
+    """
+    cluster = load_cluster_with_secrets(cluster_name)
+    with open_repository(cluster, store) as repository:
+        key = load_existing_signing_key(cluster)
+        copies = [copy for copy in _find_all_copies(repository, snapshot) if copy.pinned]
+        if not copies:
+            raise Refused(
+                f"snapshot {snapshot[:60]} is not pinned",
+                remedy=f"`{format_command('snapshots list', '--pinned')}` lists the pinned ones",
+            )
+        for copy in copies:
+            sidecar = make_unpin_sidecar(copy.manifest, datetime.now(UTC), copy.verification.pins, reason)
+            write_sidecar(repository.stores[copy.store], sidecar, key)
+    report = UnpinReport(snapshot=copies[0].id, unpinned=[copy.store for copy in copies], cluster_name=cluster.name)
+    return print_report(report, as_json=as_json)
+
+
+def _find_all_copies(repository: SnapshotRepository, snapshot: str) -> list[CatalogEntry]:
+    """Find all copies of a snapshot. Every store must have responded, so that no copy misses the new record."""
+    if repository.failed:
+        raise next(iter(repository.failed.values()))
+    snapshot_id = find_snapshot(repository.catalogs, snapshot, damaged=True).id
+    return [entry for catalog in repository.catalogs for entry in catalog.entries if entry.id == snapshot_id]

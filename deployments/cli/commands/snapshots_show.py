@@ -1,0 +1,162 @@
+"""``etcd-flows snapshots show``: everything that is known about one snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Any
+
+from deployments.cli.cluster_files import load_cluster_with_secrets
+from deployments.cli.commands.snapshots_list import ListedCopy
+from deployments.cli.output import print_report
+from tasks.output.blocks import Block, Text
+from tasks.output.report import RenderOnly, Report, ReportPart
+from tasks.output.units import format_duration, format_size, plural, replace_unprintable
+from tasks.snapshots.catalog.find import (
+    describe_verification,
+    find_snapshot,
+    format_revision_range,
+    format_time_ago,
+    group_snapshot_copies,
+)
+from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.catalog.sidecars import (
+    StoredSidecar,
+    VerifiedContents,
+)
+from tasks.snapshots.format.manifest import Manifest
+
+#: How a snapshot was read, by the manifest's ``via``.
+_CAPTURE_METHODS = {
+    "stream": "streamed to the worker",
+    "host": "saved on the member",
+    "file": "a file",
+    "raw": "a copy of a member's database",
+}
+
+
+class SidecarRecord(ReportPart):
+    """A record next to a snapshot, of a verification or a pin."""
+
+    key: str
+    ignored: str
+    """Why it does not count; empty if it does."""
+    mark: dict[str, Any] | None
+    """Its contents; null if it can't be read."""
+
+
+class CopyWithRecords(ListedCopy):
+    """A copy of a snapshot, with its records."""
+
+    marks: list[SidecarRecord]
+    entry: RenderOnly[CatalogEntry]
+
+
+class SnapshotDetailsReport(Report):
+    """Output of ``snapshots show``."""
+
+    snapshot: str
+    manifest: Manifest
+    stores: list[CopyWithRecords]
+    now: RenderOnly[datetime]
+
+    def render(self) -> Iterator[Block]:
+        """Yield one line per fact: those of the manifest, then those of each copy."""
+        facts = list(_describe_manifest(self.manifest, self.now))
+        for copy in self.stores:
+            facts += [("", ""), *_describe_copy(copy, self.now)]
+        width = max(len(name) for name, _ in facts)
+        for name, text in facts:
+            yield Text(f"{name:{width}}  {replace_unprintable(text)}".rstrip())
+
+
+def run_snapshots_show(cluster_name: str, snapshot: str, *, store: str, as_json: bool) -> int:
+    """Show one snapshot, in all stores that have it; returns the exit code."""
+    with open_repository(load_cluster_with_secrets(cluster_name), store) as repository:
+        repository.check_any_store_readable()
+        snapshot_id = find_snapshot(repository.catalogs, snapshot, damaged=True).id
+        copies = next(copies for copies in group_snapshot_copies(repository.catalogs) if copies[0].id == snapshot_id)
+    stores = [
+        CopyWithRecords(**ListedCopy.from_entry(copy, repository).model_dump(), marks=_list_records(copy), entry=copy)
+        for copy in copies
+    ]
+    report = SnapshotDetailsReport(
+        snapshot=snapshot_id, manifest=copies[0].manifest, stores=stores, now=datetime.now(UTC)
+    )
+    return print_report(report, as_json=as_json)
+
+
+def _list_records(copy: CatalogEntry) -> list[SidecarRecord]:
+    return [
+        SidecarRecord(key=sidecar.key, ignored=sidecar.ignored, mark=asdict(sidecar.mark) if sidecar.mark else None)
+        for sidecar in copy.sidecars
+    ]
+
+
+def _describe_manifest(manifest: Manifest, now: datetime) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each fact."""
+    unknown = "not known"
+    yield "snapshot", f"{manifest.id} ({manifest.kind})"
+    ids = f"uuid {manifest.cluster_uuid or unknown}, etcd's id {manifest.etcd_cluster_id or unknown}"
+    yield "cluster", f"{manifest.cluster}, {ids}"
+    started, finished = manifest.started_at, datetime.fromtimestamp(manifest.finished, UTC)
+    period = f"{started:%Y-%m-%d %H:%M:%S} to {finished:%H:%M:%S} UTC, {format_time_ago(now, started)}"
+    yield "imported" if manifest.kind == "imported" else "captured", period
+    source = f"{manifest.source} ({_CAPTURE_METHODS[manifest.via]}), etcd {manifest.etcd_version or unknown}"
+    yield "source", f"{source}, read for {format_duration(manifest.held_seconds)}"
+    raft = f", raft term {manifest.raft_term}, index {manifest.raft_index}" if manifest.raft_term else ""
+    yield "revision", format_revision_range(manifest) + raft
+    if hashkv := manifest.hashkv:
+        compaction = f"compacted to {hashkv.compact_revision}" if hashkv.compact_revision > 0 else "never compacted"
+        yield "hash-kv", f"{hashkv.hash} at revision {hashkv.revision}, {compaction}"
+    else:
+        yield "hash-kv", unknown
+    yield "database", _describe_file(manifest.db_bytes, manifest.db_sha256)
+    yield "stored as", _describe_file(manifest.object_bytes, manifest.object_sha256)
+    yield "codec", f"compression {manifest.compression}, encryption {manifest.encryption}"
+    for recipient in manifest.recipients:
+        yield "recipient", recipient
+    run = f"run {manifest.run_id or '-'}, for {manifest.requested_by or '-'}"
+    yield "made by", f"etcd-flows {manifest.tool_version}, {run}"
+    if manifest.reason:
+        yield "reason", manifest.reason
+    for note in manifest.notes:
+        yield "note", note
+    for member in manifest.members:
+        urls = f"peers {', '.join(member.peer_urls)}, clients {', '.join(member.client_urls)}"
+        yield "learner" if member.learner else "member", f"{member.name} {member.id}, {urls}"
+
+
+def _describe_file(size: int, sha256: str) -> str:
+    return f"{format_size(size)} ({size} bytes), SHA-256 {sha256}"
+
+
+def _describe_copy(copy: CopyWithRecords, now: datetime) -> Iterator[tuple[str, str]]:
+    yield "store", f"{copy.store}: {copy.where}"
+    yield "key", copy.object
+    yield "valid", f"NO: {copy.why_invalid}" if copy.why_invalid else "yes"
+    yield "verified", describe_verification(copy.entry, now)
+    yield "bundle", "yes" if copy.bundle else "no"
+    for sidecar in copy.entry.sidecars:
+        yield "mark", _describe_sidecar(sidecar)
+
+
+def _describe_sidecar(sidecar: StoredSidecar) -> str:
+    mark = sidecar.mark
+    if mark is None:
+        return f"{sidecar.key}: unreadable: {sidecar.ignored}"
+    result: str = mark.kind
+    if mark.kind == "verification":
+        contents = f", {format_database_contents(mark.contents)}" if mark.contents else ""
+        result = f"{mark.level}: passed{contents}" if mark.ok else f"{mark.level}: FAILED"
+    reason = f": {mark.reason}" if mark.reason else ""
+    ignored = f" [does not count: {sidecar.ignored}]" if sidecar.ignored else ""
+    return f"{datetime.fromtimestamp(mark.at, UTC):%Y-%m-%d %H:%M:%S} UTC by {mark.by}  {result}{reason}{ignored}"
+
+
+def format_database_contents(contents: VerifiedContents) -> str:
+    """Summarize what a database contains: ``revision 7, 3 keys, hash 2303943529``."""
+    keys = "keys not counted" if contents.keys is None else plural(contents.keys, "key")
+    return f"revision {contents.revision}, {keys}, hash {contents.hash}"

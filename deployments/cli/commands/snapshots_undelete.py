@@ -1,0 +1,105 @@
+"""``etcd-flows snapshots undelete``: recover deleted snapshots from the old versions that a store keeps."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from datetime import UTC, datetime
+
+from deployments.cli.cluster_files import load_cluster_with_secrets
+from deployments.cli.output import print_message, print_report
+from tasks.config.commands import format_command
+from tasks.errors import StoreError
+from tasks.output.blocks import Block, Command
+from tasks.output.report import RenderOnly, Report, ReportPart
+from tasks.plans.model import Plan
+from tasks.plans.render import as_text
+from tasks.snapshots.catalog.prune import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
+from tasks.snapshots.catalog.repository import (
+    SnapshotRepository,
+    open_repository,
+)
+
+
+class PlannedRecovery(ReportPart):
+    """Something to recover in a store."""
+
+    snapshot: str
+    """An id, or `changes` for the changes after the newest snapshot."""
+    store: str
+
+
+class UndeleteReport(Report):
+    """Output of ``snapshots undelete``."""
+
+    planned: list[PlannedRecovery]
+    recovered: dict[str, list[str]]
+    """Ids by store; none with --plan."""
+    notes: list[str]
+    failed: dict[str, str]
+    """The error of each store that failed."""
+    cluster_name: RenderOnly[str]
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a store could not be read or written."""
+        return 1 if self.failed else 0
+
+    def render(self) -> Iterator[Block]:
+        """Yield what to do next. The plan was shown before it was applied."""
+        if self.recovered:
+            yield Command(format_command("verify-snapshots"), f"{self.cluster_name}: backups recovered; to verify them")
+
+
+def run_snapshots_undelete(
+    cluster_name: str, snapshots: Collection[str], *, store: str, plan_only: bool, as_json: bool
+) -> int:
+    """Show the plan, then apply it; returns the exit code."""
+    recovered: dict[str, list[str]] = {}
+    with open_repository(load_cluster_with_secrets(cluster_name), store) as repository:
+        repository.check_any_store_readable()
+        errors = dict(repository.failed)
+        plan = _plan_recovery(repository, snapshots, errors)
+        if not as_json:
+            print_message(as_text(plan))
+        if not plan_only:
+            recovered = _recover(repository, plan, errors)
+    report = UndeleteReport(
+        planned=[PlannedRecovery(snapshot=step.name, store=step.host) for step in plan.steps],
+        recovered=recovered,
+        notes=list(plan.notes),
+        failed={name: error.message for name, error in errors.items()},
+        cluster_name=plan.cluster,
+    )
+    return print_report(report, as_json=as_json, errors=errors.values())
+
+
+def _plan_recovery(repository: SnapshotRepository, snapshots: Collection[str], errors: dict[str, StoreError]) -> Plan:
+    """Plan for all stores that can be read, and add the errors of the others to ``errors``."""
+    cluster = repository.cluster
+    retention = cluster.snapshots.retention
+    deletions = []
+    for catalog in repository.catalogs:
+        store = repository.stores[catalog.store]
+        try:
+            deletions.append(
+                find_snapshots_to_undelete(store, catalog, cluster.name, retention, datetime.now(UTC), snapshots)
+            )
+        except StoreError as error:
+            errors[catalog.store] = error
+    return plan_undelete(cluster.name, deletions, snapshots)
+
+
+def _recover(repository: SnapshotRepository, plan: Plan, errors: dict[str, StoreError]) -> dict[str, list[str]]:
+    """Recover snapshots, and return their ids by store.
+
+    The first error of a store is added to ``errors``; the rest of that store is left for the next run.
+    """
+    recovered: dict[str, list[str]] = {}
+    for step in plan.steps:
+        if step.host not in errors:
+            try:
+                apply_undelete_step(repository.stores[step.host], step)
+                recovered.setdefault(step.host, []).append(step.name)
+            except StoreError as error:
+                errors[step.host] = error
+    return recovered
