@@ -26,6 +26,7 @@ from tasks.output.outputs import as_report
 
 if TYPE_CHECKING:
     from flows.runtime.cluster_flow import ClusterFlow
+    from tasks.config.cluster import Cluster
     from tasks.output.report import Report
 
 #: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded.
@@ -67,7 +68,7 @@ def _run_in_prefect(
 
     ended: list[Report | EtcdFlowsError] = []
 
-    def function(cluster: str, options: Any) -> Any:
+    def function(cluster: Cluster, options: Any) -> Any:
         try:
             ended.append(result := flow.function(cluster, options))
         except EtcdFlowsError as error:

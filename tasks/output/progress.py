@@ -122,7 +122,11 @@ class ProgressMeter:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        if self._published:
+        self.close()
+
+    def close(self) -> None:
+        """Report that the transfer has ended, successfully or not."""
+        if self._published and not self._published.finished:
             self._publish(replace(self._published, finished=True))
 
     def update(self, done: int, total: int | None) -> None:
@@ -150,14 +154,15 @@ def format_amounts(transfer: TransferProgress) -> str:
 
 def throttle_progress(listener: ProgressListener) -> ProgressListener:
     """Adapt a listener that writes lines: it gets one ``progress`` event per :data:`PROGRESS_LINE_INTERVAL` at most."""
-    last_line_at = 0.0
+    next_line_at = 0.0
 
     def throttled(event: ProgressEvent) -> None:
-        nonlocal last_line_at
-        if event.transfer:
-            if event.transfer.finished or min(event.transfer.seconds, event.at - last_line_at) < PROGRESS_LINE_INTERVAL:
+        nonlocal next_line_at
+        if transfer := event.transfer:
+            now = time.monotonic()
+            if transfer.finished or transfer.seconds < PROGRESS_LINE_INTERVAL or now < next_line_at:
                 return
-            last_line_at = event.at
+            next_line_at = now + PROGRESS_LINE_INTERVAL
         listener(event)
 
     return throttled

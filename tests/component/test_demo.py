@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli.outputs import as_written
 from tests.support.skips import not_run
 
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -64,7 +63,6 @@ def _processes_of(root: Path) -> list[str]:
 def test_the_demo_shows_all_steps_in_order_and_cleans_up() -> None:
     run = subprocess.run(_COMMAND, cwd=_REPO, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=380)
     assert run.returncode == 0, run.stdout
-    run.stdout = as_written(run.stdout)
     position = 0
     for expected in _STORY:
         match = re.compile(expected).search(run.stdout, position)
@@ -109,5 +107,5 @@ def test_a_directory_in_use_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "mine").write_text("precious")
     run = subprocess.run([*_COMMAND, "--dir", str(tmp_path)], cwd=_REPO, capture_output=True, text=True, timeout=60)
     assert run.returncode == 2
-    assert "is not empty" in as_written(run.stdout)
+    assert "is not empty" in run.stdout
     assert [path.name for path in tmp_path.iterdir()] == ["mine"]

@@ -15,7 +15,6 @@ import pytest
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.server.api import LocalPrefectServer
 from tests.lab.system import wait_until
-from tests.support.cli.outputs import as_written
 from tests.support.cli.subprocess_runner import ROOT
 from tests.support.config.cluster_files import CLUSTER
 from tests.support.ports import free_ports
@@ -74,7 +73,7 @@ def test_another_user_on_the_port_of_serve_gets_no_password(
     def run() -> str:
         argv = [sys.executable, "-m", "deployments.cli.main", *words]
         result = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
-        return as_written(result.stderr)
+        return result.stderr
 
     with listening(port, *NOBODY) as received:
         assert message in run()

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli.outputs import as_written
 from tests.support.ports import free_port
 from tests.support.prefect.database import newer_database
 from tests.support.prefect.server import PrefectServer
@@ -114,8 +113,8 @@ def test_serve_names_the_remedy_if_a_newer_prefect_has_migrated_its_database(tmp
     environ = {**os.environ, "ETCD_FLOWS_CLUSTERS": str(tmp_path)}
     result = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=200, check=False)
     assert result.returncode == 1
-    assert "a newer version of Prefect has migrated the server's database" in as_written(result.stderr)
-    assert "start the newer version again, or restore the copy of the database" in as_written(result.stderr)
+    assert "a newer version of Prefect has migrated the server's database" in result.stderr
+    assert "start the newer version again, or restore the copy of the database" in result.stderr
 
 
 def test_the_doctor_reports_an_open_api_and_a_missing_block(environment: dict[str, str], tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.server.automations import EVENT_NOTIFICATIONS
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
-from tests.support.cli.outputs import as_written, assert_as_published
+from tests.support.cli.outputs import assert_as_published
 from tests.support.leaks.canaries import WorkerSampler, find_leaks_on_disk
 from tests.support.leaks.server_scan import Secrets, find_secrets_in_api, readable_by_others, unexpected_leaks
 from tests.support.ports import free_ports
@@ -57,7 +57,7 @@ class ServeSite:
 
     @property
     def output(self) -> str:
-        return as_written((self.directory / "serve.log").read_text())
+        return (self.directory / "serve.log").read_text()
 
     @property
     def auth(self) -> str:

@@ -17,7 +17,6 @@ import pytest
 from flows.runtime.prefect.blocks import read_secret_block
 from tasks.errors import InputError
 from tests.support.cli.fork_server import FORK_SERVER
-from tests.support.cli.outputs import as_written
 from tests.support.cli.subprocess_runner import ROOT
 from tests.support.config.cluster_files import CLUSTER
 from tests.support.prefect.server import PrefectServer
@@ -78,7 +77,7 @@ def test_a_run_warns_and_continues_when_the_server_is_down(tmp_path: Path) -> No
     """It may depend on the etcd that is to be restored."""
     result = run(tmp_path, "late", PREFECT_API_URL="http://127.0.0.1:9/api")
     assert result.stdout.splitlines()[-1] == "not imported"
-    assert "http://127.0.0.1:9/api does not respond: this run will not be visible there" in as_written(result.stderr)
+    assert "http://127.0.0.1:9/api does not respond: this run will not be visible there" in result.stderr
 
 
 def test_a_server_shows_the_run(server: PrefectServer, tmp_path: Path) -> None:
@@ -93,7 +92,7 @@ def test_a_server_shows_the_run(server: PrefectServer, tmp_path: Path) -> None:
 def test_a_failed_result_is_a_failed_run(server: PrefectServer, tmp_path: Path) -> None:
     result = run(tmp_path, "failed", "./gone", PREFECT_API_URL=server.url, PREFECT_HOME=str(tmp_path))
     assert result.returncode == 1
-    assert "gone does not exist" in as_written(result.stdout)
+    assert "gone does not exist" in result.stdout
     query = {"flow_runs": {"name": {"like_": "snapshots of failed"}}}
     (flow_run,) = httpx.post(f"{server.url}/flow_runs/filter", json=query).json()
     assert (flow_run["state_type"], "gone does not exist" in flow_run["state"]["message"]) == ("FAILED", True)

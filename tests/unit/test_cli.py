@@ -22,10 +22,10 @@ import pytest
 
 from deployments.cli.command_builder import CommandWithExamples
 from deployments.cli.commands import trigger
-from deployments.cli.flow_runner import TerminalProgress
 from deployments.cli.main import main
+from deployments.cli.output import show_progress
 from deployments.server.api import PrefectApiError
-from tasks.output.progress import ProgressEvent
+from tasks.output.progress import emit
 from tests.support.cli.subprocess_runner import CLI, GOOD, ROOT, run
 
 
@@ -194,7 +194,8 @@ def test_a_full_disk_behind_the_log_stops_no_run(monkeypatch: pytest.MonkeyPatch
         with pytest.raises(OSError, match="No space left"):
             full.write("a line\n")
         monkeypatch.setattr(sys, "stderr", full)
-        TerminalProgress(verbose=False, quiet=False)(ProgressEvent("warning", "a step was repeated"))
+        with show_progress():
+            emit("warning", "a step was repeated")
         monkeypatch.undo()
         with contextlib.suppress(OSError):
             full.close()

@@ -42,6 +42,7 @@ from tasks.config.load import load_cluster
 from tasks.config.schedule import expand_hashed_cron
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleErrors
+from tasks.output.plain import format_plain
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
 from tests.support.config import etcd_specs
 from tests.support.monitoring.plans import watched
@@ -236,10 +237,10 @@ def test_clusters_of_another_machine_stay() -> None:
     wanted, client = build_deployment_specs({"prod-a": continuous()}), server("prod-a", "prod-b")
     plan = plan_registration(client, wanted, "")
     assert (plan.changes["snapshot-backup/prod-b"], plan.pool) == ("keep", "own")
-    assert "etcd-flows deploy --remove" in plan.as_text()
+    assert "etcd-flows deploy --remove" in format_plain(plan.render())
     removed = plan_registration(client, wanted, "", ["prod-b"])
     assert removed.changes["snapshot-backup/prod-b"] == "remove"
-    assert "--remove" not in removed.as_text()
+    assert "--remove" not in format_plain(removed.render())
     assert (
         plan_registration(server("prod-a"), build_deployment_specs({}), "").changes["snapshot-backup/prod-a"] == "keep"
     )
@@ -274,10 +275,10 @@ def test_an_old_copy_of_a_cluster_file_does_not_end_backups() -> None:
     old = build_deployment_specs({"prod-a": etcd_specs.cluster()})
     plan = plan_registration(client, old, "")
     assert plan.changes["snapshot-backup/prod-a"] == "keep"
-    assert "prod-a is left as it is" in plan.as_text()
+    assert "prod-a is left as it is" in format_plain(plan.render())
     ending = ", ".join(f"{name} (now 0 */6 * * * UTC)" for name in flows)
-    assert f"the schedules of {ending}\n" in plan.as_text(), "the command that it names ends all of them"
-    assert "--remove" not in plan.as_text()
+    assert f"the schedules of {ending}\n" in format_plain(plan.render()), "the command that it names ends all of them"
+    assert "--remove" not in format_plain(plan.render())
     meant = plan_registration(client, old, "", named=["prod-a"])
     assert (meant.changes["snapshot-backup/prod-a"], dict(meant.left)) == ("change", {})
 
@@ -286,10 +287,10 @@ def test_a_plan_shows_if_an_old_copy_would_make_backups_rarer() -> None:
     client, wanted = server("prod-a"), build_deployment_specs({"prod-a": continuous()})
     schedule = {"slug": SCHEDULE_SLUG, "active": True, "schedule": {"cron": "*/15 * * * *"}}
     client.request.return_value.json.return_value[0]["schedules"] = [schedule]
-    text = plan_registration(client, wanted, "").as_text()
+    text = format_plain(plan_registration(client, wanted, "").render())
     assert "snapshot-backup/prod-a  (0 */6 * * * UTC, instead of */15 * * * *)" in text
     schedule["schedule"] = {"interval": 900.0}  # edited in the UI
-    assert "snapshot-backup/prod-a  (0 */6 * * * UTC)" in plan_registration(client, wanted, "").as_text()
+    assert "snapshot-backup/prod-a  (0 */6 * * * UTC)" in format_plain(plan_registration(client, wanted, "").render())
 
 
 def test_alerts_stay_unless_told_otherwise() -> None:
@@ -364,7 +365,7 @@ def test_files_of_others_do_not_prevent_a_registration(
         (tmp_path / f"{name}.yaml").write_text(f"name: {name.partition('-')[0]}\n{HOSTS}{text}")
     monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
     monkeypatch.setattr(
-        "deployments.server.specs.configure_prefect_client", Mock(side_effect=EtcdFlowsError("it went on"))
+        "deployments.cli.commands.deploy.configure_prefect_client", Mock(side_effect=EtcdFlowsError("it went on"))
     )
     with pytest.raises(EtcdFlowsError, match=refused or "it went on"):
         run_deploy("", "", remove.split(), named.split(), plan_only=True, as_json=False)

@@ -10,7 +10,7 @@ ETCD = '{"level":"warn","ts":"2026-11-24T16:30:01.5+0200","caller":"a.go:1","msg
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "lines"),
     [
         (ETCD, [("2026-11-24T14:30:01.500000+00:00", "warn", "slow took='2 s' count=3")]),
         (
@@ -31,5 +31,5 @@ ETCD = '{"level":"warn","ts":"2026-11-24T16:30:01.5+0200","caller":"a.go:1","msg
     ],
     ids=["file", "journal", "panic", "other JSON"],
 )
-def test_log_lines(text: str, found: list[tuple[str, str, str]]) -> None:
-    assert [(one["time"], one["level"], one["text"]) for one in parse_member_log("etcd-01", text)] == found
+def test_each_line_has_a_time_a_level_and_a_text(text: str, lines: list[tuple[str, str, str]]) -> None:
+    assert [(line.time, line.level, line.text) for line in parse_member_log("etcd-01", text)] == lines

@@ -18,8 +18,7 @@ from tasks.snapshots.catalog.find import (
     lost_snapshots_remedy,
     summarize_catalog,
 )
-from tasks.snapshots.catalog.listing import Catalog
-from tasks.snapshots.catalog.model import CatalogEntry, CatalogState, IgnoredManifest
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 from tasks.snapshots.catalog.sidecars import (
     VerificationLevel,

@@ -21,7 +21,6 @@ from pathlib import Path
 
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from tests.support.cli.fork_server import FORK_SERVER
-from tests.support.cli.outputs import unwrapped
 
 ROOT = Path(__file__).parents[3]
 _BLOCK = re.compile(
@@ -157,7 +156,6 @@ class DocsRunner:
             timeout=300,
             check=False,
         )
-        result.stdout = unwrapped(result.stdout)  # of any program
         return result
 
     def _serve(self, command: str) -> str:
@@ -177,7 +175,7 @@ class DocsRunner:
             assert self._serving.poll() is None, terminal.read_text()
             assert time.monotonic() < until, terminal.read_text()
             time.sleep(0.2)
-        return unwrapped(terminal.read_text())
+        return terminal.read_text()
 
     def leave(self) -> int:
         """Ctrl-C where it serves; its exit code, 0 if nothing serves."""

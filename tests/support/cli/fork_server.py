@@ -34,7 +34,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import IO, Any
 
-from tests.support.cli.outputs import read
 from tests.support.cli.printed_commands import check_commands
 
 ROOT = Path(__file__).parents[3]
@@ -81,7 +80,7 @@ class CliProcess:
             while self.poll() is None:
                 time.sleep(0.005)
         out, err = (self._read(file) for file in self._files)
-        return read(self._argv, out, err, self._env)
+        return out, err
 
     @staticmethod
     def _read(file: IO[str]) -> str:

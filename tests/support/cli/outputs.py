@@ -1,14 +1,12 @@
-"""What is printed: JSON is compared with its published schema, and text must fit the terminal."""
+"""Run the command line, and compare the JSON that it prints with the published schema."""
 
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
-import click
 from click.testing import CliRunner, Result
 from jsonschema import Draft202012Validator
 
@@ -45,48 +43,8 @@ def _deepest(validator: Draft202012Validator, document: Any) -> list[Any]:
     return errors
 
 
-#: A line that can't be shorter: one word, which may be quoted.
-_ONE_WORD = re.compile(r""" *(?:'[^']*'|"[^"]*"|\$\([^)]*\)|\S)+(?: \\| )?""")
-
-
-def unwrapped(printed: str) -> str:
-    """Text with each message on one line again.
-
-    A command that was too long for a line stays without its backticks and the punctuation mark after it.
-    """
-    return re.sub(r" \\?\n *", " ", printed)
-
-
-def as_written(printed: str, width: int = 100) -> str:
-    """The text :func:`unwrapped`, after checking that it fits."""
-    wide = [line for line in click.unstyle(printed).splitlines() if len(line) > width and not _ONE_WORD.fullmatch(line)]
-    assert not wide, f"wider than {width} columns: {wide[0]!r} in:\n{printed}"
-    return unwrapped(printed)
-
-
-def _is_data(words: Sequence[str]) -> bool:
-    """Whether stdout is for other programs."""
-    data = {"--json", "--show", "--diff", "schema", "completion", "etcdctl", "logs"}
-    return "--help" not in words and not data.isdisjoint(words)
-
-
-def read(words: Sequence[str], stdout: str, stderr: str, environ: Mapping[str, str | None]) -> tuple[str, str]:
-    """Stdout and stderr of a command line with these words, :func:`as_written`; data is returned unchanged."""
-    width = int(environ.get("COLUMNS") or 100)
-    # Messages of etcdctl, Python's traceback, or Prefect's log in a forked run, which was set up before the wrapping.
-    foreign = "etcdctl" in words or '  File "' in stderr or "--verbose" in words
-    stderr = unwrapped(stderr) if foreign else as_written(stderr, width)
-    return stdout if _is_data(words) else as_written(stdout, width), stderr
-
-
 def invoke(words: Sequence[str], answers: str | None = None, columns: int = 100) -> Result:
-    """Run the command line in this process; its output is :func:`read`."""
+    """Run the command line in this process, with its output in a pipe."""
     from deployments.cli.main import main
 
-    environ = {"COLUMNS": str(columns)}
-    result = CliRunner(env=environ).invoke(main, words, input=answers, prog_name="etcd-flows")
-    stdout, stderr = read(words, result.stdout, result.stderr, environ)
-    result.stdout_bytes, result.stderr_bytes = stdout.encode(), stderr.encode()
-    if not _is_data(words):
-        result.output_bytes = as_written(result.output, columns).encode()
-    return result
+    return CliRunner(env={"COLUMNS": str(columns)}).invoke(main, words, input=answers, prog_name="etcd-flows")

@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.cli.outputs import unwrapped
-
 CLI = [sys.executable, "-m", "deployments.cli.main"]
 
 
@@ -27,5 +25,4 @@ hosts:
 def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedProcess[str]:
     env = {**os.environ, "PYTHONPATH": str(ROOT), **environ}
     result = subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
-    result.stderr = unwrapped(result.stderr)  # where it is wrapped depends on the length of temporary paths
     return result

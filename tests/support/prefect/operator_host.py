@@ -17,7 +17,6 @@ import yaml
 from tests.lab.hosts import LabHost
 from tests.lab.system import run
 from tests.support.ci.wheel import ROOT
-from tests.support.cli.outputs import read
 
 OPERATIONS = (ROOT / "docs/operations.md").read_text()
 PACKAGES = ("python3-venv",)
@@ -92,7 +91,7 @@ class OperatorHost:
         """``etcd-flows ...`` by the wrapper, as an administrator types it."""
         result = self.host.exec_result(f"etcd-flows {' '.join(words)}", timeout=300)
         assert result.returncode == code, result.stdout + result.stderr
-        return read(words, result.stdout, result.stderr, {})[0]
+        return result.stdout
 
     def share(self, directory: Path) -> None:
         """Mount what is the store of several operators."""

@@ -7,69 +7,62 @@ from unittest.mock import Mock
 import pytest
 from prefect.exceptions import Pause
 
-from flows.reports.common import Result
+from flows.declarations.backups import RestoreKeys
+from flows.declarations.clusters import CheckCluster
 from flows.runtime.prefect import flow as prefect_flow
-from flows.runtime.prefect.flow import (
-    format_parameter_hint,
-    mark_continuation_lines,
-    move_tables_to_end,
-    summarize_for_state_message,
-)
+from flows.runtime.prefect.flow import render_parameter_names
 from tasks.config.load import load_cluster
 from tasks.errors import MultipleErrors, Refused
-from tasks.output.tables import format_text_table, make_table
+from tasks.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.output.errors import render_error
+from tasks.output.plain import format_plain, format_state_message
+from tasks.output.report import Report
 
-TABLE = format_text_table(make_table(("member", "role"), [("etcd-01", "leader")]))
+TABLE = Table.of(("member", "role"), [("etcd-01", "leader")])
 
 
 @pytest.mark.parametrize(
-    ("text", "short"),
+    ("blocks", "message"),
     [
-        (f"prod-a: done\nrevision 7\n\n{TABLE}", "prod-a: done\nrevision 7"),
-        (f"{TABLE}\n\nprod-a: healthy", "prod-a: healthy"),
-        ("prod-a: nothing to do", "prod-a: nothing to do"),
-        (TABLE, TABLE),
-        ("plan: 9 steps\n1. a\n2. b\n3. c\n4. d", "plan: 9 steps\nthe full result is in the run's artifacts"),
+        ([Headline("prod-a: done"), Text("revision 7"), TABLE, Text("more")], "prod-a: done\n  | revision 7"),
+        ([TABLE, Headline("prod-a: healthy")], "prod-a: healthy"),
+        ([TABLE], format_plain([TABLE])),
+        ([Headline("9 steps"), Notes(["a", "b", "c", "d"])], "9 steps\n  | the full report is in the run's artifacts"),
     ],
 )
-def test_tables_are_left_to_the_artifacts(text: str, short: str) -> None:
-    assert summarize_for_state_message(text) == short
+def test_a_success_is_summarized_without_its_tables(blocks: list[Block], message: str) -> None:
+    assert format_state_message(blocks, failed=False) == message
 
 
-def test_a_failure_says_first_what_can_be_read() -> None:
-    assert move_tables_to_end(f"{TABLE}\n\nprod-a: 1 error\n  etcd-01: ports: free them") == (
-        f"prod-a: 1 error\n  etcd-01: ports: free them\n\n{TABLE}"
-    )
+def test_a_failure_has_its_tables_last() -> None:
+    blocks: list[Block] = [TABLE, Headline("prod-a: 1 error"), Notes(["  etcd-01: ports: free them"])]
+    expected = f"prod-a: 1 error\n  | etcd-01: ports: free them\n\n{format_plain([TABLE])}"
+    assert format_state_message(blocks, failed=True) == expected
 
 
-def test_where_lines_begin_can_be_seen_when_they_are_run_together() -> None:
+def test_the_lines_of_an_error_stay_apart_when_they_are_joined() -> None:
     error = Refused("it is busy", state="nothing was changed", remedy="wait")
-    assert mark_continuation_lines(str(error)) == "it is busy\n  | state: nothing was changed\n  | what to do: wait"
-    several = MultipleErrors("2 failed", [error, error])
-    several.remedy = "run it"
-    assert mark_continuation_lines(str(several)).endswith("\n  | what to do: wait\n  | what to do: run it")
-    assert mark_continuation_lines(TABLE) == TABLE
+    message = format_state_message(render_error(error), failed=True)
+    assert message == "it is busy\n  | state: nothing was changed\n  | what to do: wait"
+    errors = MultipleErrors("2 failed", [error, error])
+    errors.remedy = "run it"
+    message = format_state_message(render_error(errors), failed=True)
+    assert message.endswith("\n  | what to do: wait\n  | what to do: run it")
 
 
-@pytest.mark.parametrize(
-    ("text", "said"),
-    [
-        ("look first (--plan), then --confirm prod-a", "--plan is plan_only, --confirm is confirm"),
-        ("--from latest; --on-conflict skip", "--from is snapshot, --on-conflict is on_conflict"),
-        ("the API server's --etcd-prefix", ""),
-        ("nothing to do", ""),
-    ],
-)
-def test_options_are_told_by_the_names_of_the_form(text: str, said: str) -> None:
-    flags = {"--plan": "plan_only", "--confirm": "confirm", "--from": "snapshot", "--on-conflict": "on_conflict"}
-    assert format_parameter_hint(text, flags) == (f"\n  parameter names: {said}" if said else "")
+def test_only_parameters_that_differ_from_their_option_are_named() -> None:
+    hint = format_plain(render_parameter_names(RestoreKeys.options()))
+    assert "--from is snapshot" in hint
+    assert "--plan is plan_only" in hint
+    assert "--confirm" not in hint
+    assert list(render_parameter_names(CheckCluster.options())) == []
 
 
 def test_a_run_that_is_paused_in_the_middle_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Prefect calls no hook for a pause, and fails the run minutes later, as if nobody had approved its plan."""
     monkeypatch.setattr(prefect_flow, "scheduled_run_skip_reason", str)
 
-    def function() -> Result:
+    def function() -> Report:
         raise Pause
 
     with pytest.raises(prefect_flow.RunPaused):
@@ -84,9 +77,9 @@ def test_an_invalid_cluster_file_is_reported_once_an_hour(
     events = Mock()
     replaced = {
         "flow_run": Mock(flow_name=flow, parameters={"cluster": "prod-a"}),
-        "skipped": lambda: load_cluster("prod-a", {}),
+        "scheduled_run_skip_reason": lambda: load_cluster("prod-a", {}),
         "publish_event": events,
-        "wait_for_api": Mock(),
+        "wait_for_prefect_api": Mock(),
     }
     for name, value in replaced.items():
         monkeypatch.setattr(prefect_flow, name, value)

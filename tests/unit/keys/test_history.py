@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from deployments.cli.commands.history import _contents, _undo
+from deployments.cli.commands.history import _contents, suggest_undo_commands
 from flows.restore_keys import snapshot_expiry_notes
 from tasks.errors import InputError, StoreError
 from tasks.etcd.watch import KeyChange
@@ -71,8 +71,8 @@ def test_undoing_the_newest_changes_is_suggested(
     changes: list[tuple[int, bytes, KeyEventKind]], undone: list[str]
 ) -> None:
     versions = [KeyVersion(number, key, what, None, b"") for number, key, what in reversed(changes)]
-    lines = _undo(KeyHistory(versions), build_key_selection(prefixes=[""]))
-    assert [line.partition("--undo ")[2] for line in lines] == [f"{found} --prefix ''" for found in undone]
+    commands = suggest_undo_commands(KeyHistory(versions), build_key_selection(prefixes=[""]))
+    assert [undo.command.partition("--undo ")[2] for undo in commands] == [f"{found} --prefix ''" for found in undone]
 
 
 TIMES = {50: 500.9, 45: 450.0, 40: 400.0, 30: None, 20: 200.0}
@@ -117,8 +117,8 @@ def test_the_printed_commands_have_the_prefix_of_the_api_server() -> None:
         KeyVersion(9, b"/b/pods/s/a", "changed", None, b""),
         KeyVersion(5, b"/b/pods/s/a", "deleted", None, b""),
     ]
-    lines = _undo(KeyHistory(versions), build_key_selection(resources=["pods"], registry="/b"))
-    assert ["--kubernetes-prefix /b" in line for line in lines] == [True, True]
+    commands = suggest_undo_commands(KeyHistory(versions), build_key_selection(resources=["pods"], registry="/b"))
+    assert ["--kubernetes-prefix /b" in undo.command for undo in commands] == [True, True]
 
 
 def test_objects_that_kubernetes_is_deleting_are_shown() -> None:

@@ -1,0 +1,80 @@
+"""A report is its JSON and its schema, and renders to plain text and Markdown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from markdown_it import MarkdownIt
+
+from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
+from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
+from tasks.output.errors import render_error
+from tasks.output.markdown import format_markdown
+from tasks.output.plain import format_plain
+from tasks.output.report import RenderOnly, Report, Seconds
+
+
+class SampleReport(Report):
+    seconds: Seconds
+    """How long it took."""
+    note: str | None = None
+    secret: RenderOnly[object]
+
+    def render(self) -> Iterator[Block]:
+        yield Headline("prod-a: done")
+        yield Notes([], title="nothing")
+        yield Table.of(("store", "size", "where"), [("a|b", "1 MiB", "/srv")], narrow_columns=("store", "size"))
+        yield Notes(["one", "  detail"], title="steps:")
+        yield Command("", "not shown")
+        yield Command("etcd-flows status", "next")
+
+
+REPORT = SampleReport(seconds=1.23456, secret=object())
+
+
+def test_json_and_schema_have_all_fields_but_those_for_rendering() -> None:
+    assert REPORT.to_json() == {"ok": True, "seconds": 1.235, "note": None}
+    schema = SampleReport.model_json_schema(mode="serialization")
+    assert schema["required"] == [*schema["properties"]] == ["seconds", "note"]
+    assert schema["properties"]["seconds"]["description"] == "How long it took."
+
+
+def test_text_leaves_out_empty_blocks() -> None:
+    assert str(REPORT).splitlines() == [
+        "prod-a: done",
+        "",
+        "store  size   where",
+        "-----  -----  -----",
+        "a|b    1 MiB  /srv",
+        "",
+        "steps:",
+        "  one",
+        "    detail",
+        "next: etcd-flows status",
+    ]
+
+
+def test_markdown_has_the_narrow_columns_nested_lists_and_commands_as_code() -> None:
+    html = MarkdownIt().enable("table").render(format_markdown(REPORT.render())).replace("\n", "")
+    assert "<tr><td>a|b</td><td>1\u00a0MiB</td></tr>" in html
+    assert "<li>one<ul><li>detail</li></ul></li>" in html
+    assert "<pre><code>etcd-flows status</code></pre>" in html
+
+
+def test_no_block_lets_a_key_name_become_a_link_or_a_tag() -> None:
+    key = "<img src=x> [a](http://b) ![c](http://d)"
+    fenced = f"```\n{key}"
+    blocks: list[Block] = [Headline(key), Text(key), Notes([key], key), Table.of([key], [[key]], title=key)]
+    html = MarkdownIt().enable("table").render(format_markdown([*blocks, Command(fenced, key), Verbatim(fenced)]))
+    assert "<img" not in html
+    assert "<a " not in html
+
+
+BUSY = Refused("it is busy", host="etcd-01", remedy="wait")
+BUSY.command = "etcd-flows status"
+
+
+@pytest.mark.parametrize("error", [EtcdFlowsError("it failed"), BUSY, MultipleErrors("2 failed", [BUSY, BUSY])])
+def test_the_blocks_of_an_error_say_the_same_as_its_text_in_a_log(error: EtcdFlowsError) -> None:
+    assert format_plain(render_error(error)) == str(error)

@@ -1,0 +1,191 @@
+"""A real terminal gets colours, fitted text and progress bars; a pipe gets plain lines. Commands can be pasted."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import pty
+import re
+import shlex
+import struct
+import subprocess
+import sys
+import termios
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr, redirect_stdout, suppress
+from pathlib import Path
+
+import click
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from deployments.cli.main import main
+from deployments.cli.output import print_blocks, show_progress
+from tasks.output.blocks import Block, Command, Headline, Table, Text, Verbatim
+from tasks.output.progress import ProgressMeter, emit
+from tests.support.cli.outputs import invoke
+
+RESTORE = [
+    *("etcd-flows", "disaster-restore", "/srv/my clusters/it's; prod-a.yaml", "--snapshot", "at 2026-12-17 14:32:07"),
+    *("--without", "etcd-01,etcd-02", "--reason", "$HOME (all of it) is gone, really.", "--confirm", "prod-a"),
+]
+SNAPSHOT_ID = "20261217T143207Z-4f2a9c1e"
+
+
+def open_pty(width: int) -> tuple[int, int]:
+    screen, program = pty.openpty()
+    fcntl.ioctl(program, termios.TIOCSWINSZ, struct.pack("4H", 24, width, 0, 0))
+    return screen, program
+
+
+def read_until_closed(screen: int) -> str:
+    output = b""
+    with suppress(OSError), os.fdopen(screen, "rb", buffering=0) as stream:
+        while chunk := stream.read(4096):
+            output += chunk
+    return output.decode().replace("\r\n", "\n")
+
+
+def run_on_terminal(action: Callable[[], object], width: int = 80, **environ: str) -> str:
+    """Return all that an action writes to a terminal, with its control sequences."""
+    screen, program = open_pty(width)
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
+        for name, value in {"TERM": "xterm", "NO_COLOR": "", "COLUMNS": str(width), **environ}.items():
+            patch.setenv(name, value)
+        output = pool.submit(read_until_closed, screen)
+        with os.fdopen(program, "w", encoding="utf-8") as stream, redirect_stdout(stream), redirect_stderr(stream):
+            action()
+        return output.result()
+
+
+def show(blocks: Iterable[Block], width: int = 80) -> str:
+    return click.unstyle(run_on_terminal(lambda: print_blocks(blocks), width))
+
+
+def split_into_rows(output: str, width: int) -> list[str]:
+    """Return the rows that a terminal shows."""
+    return [line[start : start + width] for line in output.splitlines() for start in range(0, len(line), width)]
+
+
+@pytest.mark.parametrize("width", [40, 60, 80, 100])
+@pytest.mark.parametrize(
+    "block",
+    [
+        Command(shlex.join(RESTORE), "to undo this"),
+        Text(f"what to do: stop the cluster's clients, then run: {shlex.join(RESTORE)}", indent=2),
+    ],
+    ids=["command", "sentence"],
+)
+def test_a_shell_gets_the_same_words_from_a_printed_command(block: Block, width: int) -> None:
+    (command,) = re.findall("etcd-flows .*", show([block], width))
+    words = subprocess.run(["sh"], input=f"printf '%s\\n' {command}", capture_output=True, text=True, check=True)
+    assert words.stdout.splitlines() == RESTORE
+
+
+@given(st.lists(st.text("ab.:-([", min_size=1, max_size=30), min_size=1, max_size=30), st.integers(40, 120))
+def test_a_sentence_is_one_line_that_the_terminal_wraps_between_words(words: list[str], width: int) -> None:
+    output = show([Text(" ".join(words), "error", indent=2)], width)
+    assert output.count("\n") == 1
+    assert [word for row in split_into_rows(output, width) for word in row.split()] == words
+
+
+def test_settings_and_addresses_are_unchanged() -> None:
+    settings = f"  etcd3:\n    hosts: {', '.join(['[fd00::1]:2379'] * 7)}\n    cert: /{'a' * 90}"
+    assert show([Verbatim(settings), Text("[fd00::1] [bold] :smile:")]) == f"{settings}\n[fd00::1] [bold] :smile:\n"
+
+
+@pytest.mark.parametrize("width", [30, 55, 80, 200])
+def test_a_table_fits_and_cuts_neither_ids_nor_commands(width: int) -> None:
+    result = "its unit is masked: see `systemctl cat etcd` there"
+    output = show([Table.of(("snapshot", "host", "result"), [(SNAPSHOT_ID, "[fd00::1]", result)])], width)
+    rows = split_into_rows(output, width)
+    for word in (SNAPSHOT_ID, "[fd00::1]", "`systemctl cat etcd`", "masked:", "there"):
+        assert any(word in row for row in rows), output
+    assert ("─" in output) is (width >= 80), "each row is a paragraph if the columns do not fit"
+
+
+@pytest.mark.parametrize(
+    ("environ", "is_coloured"), [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)]
+)
+def test_colours_can_be_turned_off(environ: dict[str, str], is_coloured: bool) -> None:
+    blocks: list[Block] = [Headline("done", "ok"), Table.of("ab", [("1", "2")]), Command("ls")]
+    assert ("\x1b[" in run_on_terminal(lambda: print_blocks(blocks), 80, **environ)) is is_coloured
+
+
+def test_a_pipe_gets_each_sentence_and_each_row_as_one_plain_line(capsys: pytest.CaptureFixture[str]) -> None:
+    sentence = "word " * 60 + "end"
+    print_blocks([Headline(sentence, "error"), Table.of(("id", "result"), [(7, sentence)]), Command("ls", "next")])
+    rule = f"--  {'-' * len(sentence)}"
+    assert capsys.readouterr().out == f"{sentence}\n\nid  result\n{rule}\n7   {sentence}\n\nnext: ls\n"
+
+
+@pytest.mark.parametrize("is_piped", [False, True])
+def test_errors_fit_a_real_terminal_also_if_stdout_is_piped(is_piped: bool, tmp_path: Path) -> None:
+    screen, program = open_pty(60)
+    subprocess.run(
+        [sys.executable, "-m", "deployments.cli.main", "check-cluster", "nowhere"],
+        cwd=tmp_path,
+        env={"PYTHONPATH": str(Path(__file__).parents[3]), "TERM": "xterm"},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL if is_piped else program,
+        stderr=program,
+        timeout=60,
+        check=False,
+    )
+    os.close(program)
+    output = click.unstyle(read_until_closed(screen))
+    rows = split_into_rows(output, 60)
+    assert len(rows) > len(output.splitlines())
+    assert [word for row in rows for word in row.split()] == output.split()
+
+
+@pytest.mark.parametrize("columns", [60, 80, 100])
+def test_help_fits_the_terminal_except_for_its_examples(columns: int) -> None:
+    command_lines: list[list[str]] = [[]]
+    for name, command in main.commands.items():
+        command_lines += [[name], *([name, subcommand] for subcommand in getattr(command, "commands", ()))]
+    for words in command_lines:
+        lines = invoke([*words, "--help"], columns=columns).output.splitlines()
+        assert lines[0].startswith("Usage: etcd-flows")
+        assert [line for line in lines if len(line) > columns and "etcd-flows" not in line] == []
+
+
+def copy_slowly(clock: list[float], seconds: int, hosts: Iterable[str]) -> None:
+    """Copy 1 MiB per second to each host, and publish a message halfway."""
+    with show_progress():
+        meters = [ProgressMeter("copying snapshot", host=host) for host in hosts]
+        for second in range(1, seconds + 1):
+            clock[0] += 1
+            for meter in meters:
+                meter.update(second << 20, seconds << 20)
+            if second == seconds // 2:
+                emit("info", "halfway")
+        for meter in meters:
+            meter.close()
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    now = [1000.0]
+    monkeypatch.setattr("time.monotonic", lambda: now[0])
+    return now
+
+
+def test_a_terminal_gets_a_bar_per_host_that_disappears_at_the_end(clock: list[float]) -> None:
+    output = run_on_terminal(lambda: copy_slowly(clock, 20, ["etcd-01", "etcd-02"]))
+    for host in ("etcd-01", "etcd-02"):
+        assert re.search(rf"{host}: copying snapshot +[━╸╺]+ +1.0 MiB of 20.0 MiB", click.unstyle(output))
+    assert "halfway" in output
+    assert "copying" not in output.rpartition("\x1b[2K")[2]
+    assert output.rindex("\x1b[?25h") > output.rindex("\x1b[?25l"), "the cursor is visible again"
+
+
+def test_a_pipe_gets_one_progress_line_in_five_seconds(clock: list[float], capsys: pytest.CaptureFixture[str]) -> None:
+    copy_slowly(clock, 12, ["etcd-01", "etcd-02"])
+    assert capsys.readouterr().err.splitlines() == [
+        "   etcd-01: copying snapshot: 5.0 MiB of 12.0 MiB, 1.0 MiB/s, 7.0 s left",
+        "   halfway",
+        "   etcd-01: copying snapshot: 10.0 MiB of 12.0 MiB, 1.0 MiB/s, 2.0 s left",
+    ]
