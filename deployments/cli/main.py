@@ -224,7 +224,7 @@ def etcdctl(cluster_name: str, words: tuple[str, ...]) -> None:
     "--lines", type=click.IntRange(1), default=1000, show_default=True, help="Newest lines to read per member."
 )
 @json_option
-@delegate_to("cli.commands.members:run_logs")
+@delegate_to("cli.commands.logs:run_logs")
 def logs() -> None:
     """Show the logs of all members, merged by time."""
 

@@ -145,7 +145,7 @@ class DocsRunner:
             return FORK_SERVER.run(
                 [sys.executable, "-m", "deployments.cli.main", *words], self._directory, self.environ
             )
-        result = subprocess.run(
+        return subprocess.run(
             ["bash", "-c", command],
             cwd=self._directory,
             env=self.environ,
@@ -156,7 +156,6 @@ class DocsRunner:
             timeout=300,
             check=False,
         )
-        return result
 
     def _serve(self, command: str) -> str:
         terminal = self._directory / "terminal"

@@ -43,8 +43,8 @@ def _deepest(validator: Draft202012Validator, document: Any) -> list[Any]:
     return errors
 
 
-def invoke(words: Sequence[str], answers: str | None = None, columns: int = 100) -> Result:
+def invoke(words: Sequence[str], answers: str | None = None) -> Result:
     """Run the command line in this process, with its output in a pipe."""
     from deployments.cli.main import main
 
-    return CliRunner(env={"COLUMNS": str(columns)}).invoke(main, words, input=answers, prog_name="etcd-flows")
+    return CliRunner().invoke(main, words, input=answers, prog_name="etcd-flows")

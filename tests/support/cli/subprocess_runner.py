@@ -24,5 +24,4 @@ hosts:
 
 def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedProcess[str]:
     env = {**os.environ, "PYTHONPATH": str(ROOT), **environ}
-    result = subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
-    return result
+    return subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)

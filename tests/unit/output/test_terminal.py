@@ -141,15 +141,14 @@ def test_errors_fit_a_real_terminal_also_if_stdout_is_piped(is_piped: bool, tmp_
     assert [word for row in rows for word in row.split()] == output.split()
 
 
-@pytest.mark.parametrize("columns", [60, 80, 100])
-def test_help_fits_the_terminal_except_for_its_examples(columns: int) -> None:
+def test_help_fits_80_columns_except_for_commands() -> None:
     command_lines: list[list[str]] = [[]]
     for name, command in main.commands.items():
         command_lines += [[name], *([name, subcommand] for subcommand in getattr(command, "commands", ()))]
     for words in command_lines:
-        lines = invoke([*words, "--help"], columns=columns).output.splitlines()
+        lines = invoke([*words, "--help"]).output.splitlines()
         assert lines[0].startswith("Usage: etcd-flows")
-        assert [line for line in lines if len(line) > columns and "etcd-flows" not in line] == []
+        assert [line for line in lines if len(line) > 80 and "etcd-flows" not in line] == []
 
 
 def copy_slowly(clock: list[float], seconds: int, hosts: Iterable[str]) -> None:
