@@ -28,7 +28,7 @@ def test_one_host(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("PATH", f"{program.parent}:/usr/bin:/bin")
 
     def init(answers: str) -> Result:
-        return invoke(["init", "prod-a", "node-1"], answers, columns=200)  # the answers are long paths
+        return invoke(["init", "prod-a", "node-1"], answers)
 
     refused = init(f"{tmp_path}/backups\nn\n")
     assert refused.exit_code == 1

@@ -38,7 +38,7 @@ class SnapshotsCli:
 
     def run(self, *words: str) -> Result:
         command = ["snapshots", words[0], str(self.file), *words[1:]]
-        result = invoke(command, columns=200)
+        result = invoke(command)
         assert result.exception is None or isinstance(result.exception, SystemExit), result.exc_info
         return result
 
