@@ -1,7 +1,7 @@
-"""The parts of docs/ that are made from the code: ``make docs`` writes them, a test compares.
+"""Generates the parts of docs/ that come from the code: ``make docs`` writes them, and a test compares them.
 
-What people write in a page of a flow stands above :data:`MARK` and is kept; below it stands what the flow's declaration
-says. ``cluster-file.md`` is made of the models alone.
+In a flow's page, the hand-written text above :data:`MARK` is kept; the text below it comes from the flow's declaration.
+``cluster-file.md`` is generated entirely from the models.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ UNLOCKED = frozenset({"preflight-cluster", "prune-snapshots", "check-cluster", "
 
 
 def pages() -> dict[Path, str]:
-    """All pages that are made, whole, by their place."""
+    """Return the full text of all generated pages, by path."""
     flows = {HERE / "flows" / f"{declaration.flow.name}.md": _flow_page(declaration) for declaration in FLOWS}
     generated = {HERE / "cluster-file.md": cluster_file_page(), HERE / "events.md": _events_page()}
     generated[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
@@ -237,7 +237,7 @@ def _join_lines(text: str) -> str:
 
 
 def as_markdown_rows(headings: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    """A table; what Python's docstrings mark as code is code."""
+    """Format a Markdown table; double backticks of docstrings become single ones."""
     return format_markdown_table(make_table(headings, [[cell.replace("``", "`") for cell in row] for row in rows]))
 
 

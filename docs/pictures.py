@@ -57,17 +57,17 @@ class DemoSite:
 
     @property
     def url(self) -> str:
-        """Of the UI."""
+        """The URL of the UI."""
         return f"http://127.0.0.1:{self.port}"
 
     @property
     def auth(self) -> str:
-        """What the UI asks for."""
+        """The UI's login, as ``user:password``."""
         return (self.directory / "state/etcd-flows.server/auth").read_text().strip()
 
     @property
     def environ(self) -> dict[str, str]:
-        """Of the command line."""
+        """The environment of the command line."""
         places = {"ETCD_FLOWS_CLUSTERS": str(self.directory / "clusters"), "HOME": str(self.directory)}
         return {**os.environ, **places, "XDG_STATE_HOME": str(self.directory / "state")}
 
@@ -140,7 +140,7 @@ def describe(directory: Path) -> None:
 
 
 class Pictures:
-    """A person at the UI, who takes pictures of what is seen."""
+    """A browser on Prefect's UI that takes screenshots."""
 
     def __init__(self, site: DemoSite, page: Page) -> None:
         self.site = site
@@ -148,7 +148,7 @@ class Pictures:
         page.set_default_timeout(TIMEOUT_MS)
 
     def log_in(self) -> None:
-        """With what `serve` has shown."""
+        """Log in with the password of `serve`."""
         self.page.goto(self.site.url)
         self.page.locator("input").fill(self.site.auth)
         self.page.keyboard.press("Enter")
@@ -173,12 +173,12 @@ class Pictures:
         click.echo(f"{name}: {(IMAGES / name).with_suffix('.png').stat().st_size // 1024} KiB")
 
     def form(self, flow: str) -> None:
-        """The form of a flow's deployment."""
+        """Open the run form of a flow's deployment."""
         self.go(f"deployments/deployment/{self.site.ask(f'/deployments/name/{flow}/{CLUSTER}-{flow}')['id']}/run")
         expect(self.page.get_by_role("button", name="Submit")).to_be_visible(timeout=TIMEOUT_MS)
 
     def artifact(self, key: str) -> None:
-        """The newest with this key."""
+        """Open the newest artifact with this key."""
         query = {"artifacts": {"key": {"any_": [key]}}, "sort": "CREATED_DESC", "limit": 1}
         self.go(f"artifacts/artifact/{self.site.ask('/artifacts/filter', query)[0]['id']}")
 
@@ -206,7 +206,7 @@ class Pictures:
 
 
 def restore(pictures: Pictures) -> None:
-    """By a person who has to type the name twice."""
+    """Start a restore in the UI, and approve it after first typing a wrong cluster name."""
     page = pictures.page
     pictures.form("disaster-restore")
     page.get_by_text("Stored", exact=True).click()

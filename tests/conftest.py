@@ -1,4 +1,4 @@
-"""Fixtures for all tests, and the honest report of those that could not be run."""
+"""Fixtures for all tests, and the summary of tests that could not run on this machine."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _worker() -> str:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep away from the Prefect of whoever runs the tests, its server, its database, its profile; heed Ctrl-C.
+    """Isolate the tests from the user's Prefect settings and database, and re-enable SIGINT and SIGHUP.
 
     A shell without job control has its background jobs ignore SIGINT, nohup has its command ignore SIGHUP, and whatever
     they start inherits that: then no test could interrupt a run.
@@ -58,11 +58,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
-    """Whatever a test calls without a cluster file is about this cluster."""
+    """Set the cluster that printed commands name in tests that load no cluster file."""
     set_current_cluster(replace(etcd_specs.cluster(), source=None))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark the tests that need the lab, and skip them if this machine can't run it."""
     needing = [item for item in items if "lab" in getattr(item, "fixturenames", ())]
     reason = lab_unavailable_reason() if needing else None
     for item in needing:
@@ -86,7 +87,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None, None, None]:
-    """Say it last, right above the counts: a skip is not a pass."""
+    """Print the interruption reports and the tests that did not run, right above the counts."""
     yield
     for line in write_report(terminalreporter):
         terminalreporter.write_line(line)
@@ -95,6 +96,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Genera
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fail the run on CI if a test could not run."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     on_ci = os.environ.get("CI", "").lower() in {"1", "true", "yes"}
     if on_ci and reporter is not None and _not_run(reporter) and session.exitstatus == pytest.ExitCode.OK:

@@ -38,7 +38,7 @@ YES_NO = {"0": ("no", RED), "1": ("yes", GREEN)}
 
 @dataclass(frozen=True)
 class Query:
-    """What Prometheus is asked.
+    """A PromQL query of a panel.
 
     Args:
         legend: Name of each series, with labels as ``{{instance}}``, a member's name.
@@ -61,12 +61,12 @@ def chosen_members(*matchers: str) -> str:
 
 
 def flow_metric(name: str, *matchers: str) -> str:
-    """What the flows tell of the chosen cluster; see :mod:`tasks.monitoring.flow_metrics`."""
+    """Select a metric of the flows for the chosen cluster; see :mod:`tasks.monitoring.flow_metrics`."""
     return f"etcd_flows_{name}{promql_selector(CLUSTER, *matchers, job=FLOWS_SCRAPE_JOB)}"
 
 
 def rate(counter: str, chooser: str) -> str:
-    """How fast a counter grows, a second."""
+    """Return the query for a counter's rate per second."""
     return f"rate({counter}{chooser}[{RATE}])"
 
 
@@ -94,7 +94,7 @@ def _mappings(texts: Mapping[str, tuple[str, str]]) -> list[models.ValueMapping]
 
 
 def _base_panel(kind: _Kind, title: str, description: str, unit: str, empty: str, width: int, height: int) -> _Kind:
-    """What every panel has."""
+    """Set the options that every panel has."""
     named = kind.title(title).description(description).datasource(SOURCE)
     return named.unit(unit).no_value(empty).span(width).height(height)
 
@@ -102,7 +102,7 @@ def _base_panel(kind: _Kind, title: str, description: str, unit: str, empty: str
 def lines(
     title: str, description: str, unit: str, *queries: Query, width: int = 8, empty: str = NOT_SCRAPED, least: float = 0
 ) -> Panel:
-    """Series over time; limits are dashed."""
+    """Return a time series panel; limits are dashed."""
     panel = (
         _base_panel(timeseries.Panel(), title, description, unit, empty, width, 8)
         .axis_soft_min(least)
@@ -139,7 +139,7 @@ def number(
     empty: str = NOT_SCRAPED,
     text_mode: common.BigValueTextMode = common.BigValueTextMode.AUTO,
 ) -> Panel:
-    """How something is now; several series side by side."""
+    """Return a panel with the current value of each series."""
     return (
         _base_panel(stat.Panel(), title, description, unit, empty, width, 4)
         .thresholds(_thresholds(steps))
@@ -152,14 +152,14 @@ def number(
 
 
 def yes_no(title: str, description: str, expr: str, legend: str = "{{instance}}") -> Panel:
-    """Whether something is as it should be: 1 is good."""
+    """Return a panel that shows 1 as a green "yes", and 0 as a red "no"."""
     return number(title, description, "none", Query(expr, legend), steps=((None, RED), (1, GREEN)), texts=YES_NO)
 
 
 def share(
     title: str, description: str, query: Query, *, width: int = 8, steps: Steps, empty: str = NOT_SCRAPED
 ) -> Panel:
-    """How much of what is allowed is used; 1 is all."""
+    """Return a gauge from 0 to 1."""
     return (
         _base_panel(gauge.Panel(), title, description, "percentunit", empty, width, 8)
         .min(0)
@@ -171,7 +171,7 @@ def share(
 
 
 def heatmap_panel(title: str, description: str, histogram: str, chooser: str, *, width: int = 12) -> Panel:
-    """How often each duration occurred, over time."""
+    """Return a heatmap of a histogram of durations."""
     query = Query(f"sum by (le) (increase({histogram}_bucket{chooser}[{RATE}]))", "{{le}}")
     return (
         _base_panel(heatmap.Panel(), title, description, "s", NOT_SCRAPED, width, 8)
@@ -207,7 +207,7 @@ def rows(
     width: int = 24,
     empty: str = NOT_SCRAPED,
 ) -> Panel:
-    """A table as things are now.
+    """Return a table of current values.
 
     Args:
         key: The label that rows have in common in all columns.

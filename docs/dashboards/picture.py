@@ -43,7 +43,7 @@ Series = Sequence[tuple[float, float]]
 
 @dataclass(frozen=True)
 class Chart:
-    """A panel and what is to be seen in it; series by legend."""
+    """A panel's title, unit and series by legend."""
 
     title: str
     unit: str
@@ -51,7 +51,7 @@ class Chart:
 
 
 def panel(board: str, title: str, cluster: str, ask: Callable[[str, str], Mapping[str, Series]]) -> Chart:
-    """A panel of a dashboard, its queries asked.
+    """Run the queries of a dashboard's panel, and return its chart.
 
     Args:
         ask: Takes a query and the legend of its series.
@@ -71,7 +71,7 @@ def panel(board: str, title: str, cluster: str, ask: Callable[[str, str], Mappin
 
 
 def make_range_query(url: str, begin: float, end: float) -> Callable[[str, str], Mapping[str, Series]]:
-    """Asks a Prometheus for a time."""
+    """Return a function that queries Prometheus from ``begin`` to ``end`` (Unix time)."""
 
     def ask(expr: str, legend: str) -> Mapping[str, Series]:
         words = {"query": expr, "start": f"{begin}", "end": f"{end}", "step": f"{(end - begin) / _POINTS}"}
@@ -89,7 +89,7 @@ def make_range_query(url: str, begin: float, end: float) -> Callable[[str, str],
 
 
 def draw(panels: Sequence[Chart], title: str, begin: float, end: float) -> str:
-    """The picture."""
+    """Return the charts as one SVG picture."""
     width, height = _ACROSS * _WIDTH, 34 + math.ceil(len(panels) / _ACROSS) * _HEIGHT
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}" '
@@ -129,7 +129,7 @@ def _panel(chart: Chart, begin: float, end: float) -> Iterator[str]:
 
 
 def _legend(names: Sequence[str], top: int) -> Iterator[str]:
-    """Two rows of names; of names that don't fit there one stands for all."""
+    """Yield up to two rows of names, or only their count and an example if they don't fit."""
     if len(names) > len(_COLOURS) or any(len(name) > _LONGEST for name in names):
         yield f'<text x="{_LEFT}" y="{top}">{len(names)} lines, such as {escape(names[0])}</text>'
         return
@@ -140,7 +140,7 @@ def _legend(names: Sequence[str], top: int) -> Iterator[str]:
 
 
 def _stretches(pairs: Series, gap: float) -> Iterator[Series]:
-    """Where values are missing the line is broken."""
+    """Split a series where values are missing for more than ``gap`` seconds."""
     stretch: list[tuple[float, float]] = []
     for pair in pairs:
         if stretch and pair[0] - stretch[-1][0] > gap:
@@ -165,7 +165,7 @@ def _format_value(value: float, unit: str) -> str:
 
 
 def main() -> None:
-    """See the module's text."""
+    """Write the picture for the command line's arguments."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("url")
     parser.add_argument("cluster")

@@ -40,7 +40,7 @@ async def main(config):
     async with engine.connect() as connection:
         print((await connection.execute(sqlalchemy.text("SELECT number FROM written"))).all())
 
-if sys.argv[2] == "at once":
+if sys.argv[2] == "immediate":
     use_immediate_transactions()
 asyncio.run(main(AioSqliteConfiguration(f"sqlite+aiosqlite:///{sys.argv[1]}")))
 """
@@ -83,8 +83,8 @@ def environment(server: PrefectServer) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("how", "expected_lines"),
     [
-        ("does not respond like Prefect", ["NoneType", "OperationalError", "[(0,)]"]),
-        ("at once", ["NoneType", "NoneType", "[(0,), (1,)]"]),
+        ("deferred", ["NoneType", "OperationalError", "[(0,)]"]),
+        ("immediate", ["NoneType", "NoneType", "[(0,), (1,)]"]),
     ],
 )
 def test_parallel_sqlite_writers_succeed_only_with_immediate_transactions(

@@ -1,5 +1,4 @@
-"""`etcd-flows serve` on a machine of its own: schedules, triggers, a restore by plain HTTP, stop, start, removal; and
-no secret where none belongs."""
+"""`etcd-flows serve` on one machine: schedules, triggers, a restore by plain HTTP, restarts, and no leaked secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real Prefect server for all end-to-end tests of a run, and the product as its users have it."""
+"""Fixtures of the end-to-end tests: the command line, with and without a Prefect server."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ __all__ = ["make_product", "prefect_server"]
 
 @pytest.fixture
 def product(make_product: MakeProduct) -> ClusterCli:
-    """An operator for one test."""
+    """The command line of a new operator."""
     return make_product()
 
 
 @pytest.fixture
 def visible_product(product: ClusterCli, prefect_server: PrefectServer) -> ClusterCli:
-    """The same, whose runs are recorded by the Prefect server."""
+    """Like ``product``, with runs recorded by the Prefect server."""
     product.environ["PREFECT_API_URL"] = prefect_server.url
     return product

@@ -64,13 +64,13 @@ def serve_prefect(machine: OperatorHost) -> None:
 
 
 def wait_for_server(server: LabHost) -> str:
-    """The version of Prefect's server, as soon as it responds."""
+    """Wait until Prefect's server responds, and return its version."""
     wait_until("Prefect answers", lambda: http_status(server, "http://127.0.0.1:4200/api/health") == "200", 300, 1)
     return str(json.loads(query_api(server, "admin/version")))
 
 
 def http_status(host: LabHost, url: str, *words: str, user: str = LOGIN) -> str:
-    """The status of an answer."""
+    """Return the HTTP status of a request; "000" if there is no response."""
     trust = f"--cacert /root/ca.crt --resolve {NAME}:443:127.0.0.1 --resolve {NAME}:4443:{host.address}"
     command = f"curl -s -o /dev/null -w '%{{http_code}}' {trust} -u {user} {' '.join(words)} {url}"
     return host.exec(command, check=False).strip()
@@ -88,7 +88,7 @@ def state(server: LabHost, run: str) -> str:
 
 
 def query_api(server: LabHost, path: str, body: str = "") -> str:
-    """What the API answers."""
+    """Return the body of the API's response."""
     data = "-H 'content-type: application/json' -d @-" if body else ""
     return server.exec(f"curl -s -u {LOGIN} http://127.0.0.1:4200/api/{path} {data}", stdin=body)
 

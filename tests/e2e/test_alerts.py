@@ -1,4 +1,4 @@
-"""Alerts about what members go through: caused on real hosts, and ended as docs/alerts.md says.
+"""Alerts about members are caused on real hosts, and resolved as docs/alerts.md describes.
 
 Others are in test_monitoring.py and tests/component/monitoring/test_remedies.py.
 """
@@ -62,19 +62,19 @@ def enable(site: MonitoredCluster) -> None:
 
 
 def firing_targets(site: MonitoredCluster, alert: str) -> set[str]:
-    """Members and targets for which it fires; an empty name stands for the cluster."""
+    """Return the members and targets for which the alert fires; an empty name stands for the cluster."""
     label_sets = [row["metric"] for row in site.query(f'ALERTS{{alertname="{alert}", alertstate="firing"}}')]
     return {labels.get(name, "") for labels in label_sets for name in ("instance", "member")}
 
 
 def wait_until_firing(site: MonitoredCluster, *alerts: str, member: str) -> None:
-    """Each of them, for this member."""
+    """Wait until each alert fires for this member."""
     for alert in alerts:
         eventually(lambda alert=alert: member in firing_targets(site, alert), f"{alert} fires")  # type: ignore[misc]
 
 
 def wait_until_resolved(site: MonitoredCluster, *alerts: str) -> None:
-    """None of them fires for anyone, and Prometheus has data of all members."""
+    """Wait until none of the alerts fires, and all members are scraped."""
     for alert in alerts:
         eventually(lambda alert=alert: not firing_targets(site, alert), f"{alert} is over")  # type: ignore[misc]
     eventually(lambda: len(site.query('up{job="etcd"} == 1')) == len(site.hosts), "that all members are scraped")
@@ -92,7 +92,7 @@ def writing(host: LabHost, clients: int) -> Iterator[None]:
 
 
 def etcd_pid(host: LabHost) -> int:
-    """Its process, as this machine counts."""
+    """Return the id of the host's etcd process in this machine's PID namespace."""
     (pid,) = (
         process.pid
         for process in processes_in(host.namespace)

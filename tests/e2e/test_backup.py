@@ -1,4 +1,4 @@
-"""snapshot-backup on real hosts: into a directory and an S3 server at once, under all that can get in its way."""
+"""snapshot-backup on real hosts, into a directory and an S3 server in parallel."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A secret in every place where one can be given, of every kind of reference; and none of them anywhere else.
+"""Every kind of secret is set by every kind of reference, and none of them leaks.
 
-Looked at: all output, logs at the most talkative level, Prefect's database and files, artifacts and parameters (they
-are in that database), processes on hosts and worker, journals, and every file that was written anywhere, with its mode.
+Searched: all output, debug logs, Prefect's database (with artifacts and parameters) and files, processes on hosts and
+worker, journals, and every file that was written, with its mode.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ leaky(sys.stdin.read())
 
 
 class Operator:
-    """Someone who keeps each secret elsewhere."""
+    """An operator whose secrets are in the environment, in files and in blocks."""
 
     def __init__(self, product: ClusterCli, canaries: Canaries) -> None:
         self.product = product
@@ -173,7 +173,7 @@ def test_no_secret_leaks_into_output_processes_journals_or_files(
 
 
 def assert_planted_leaks_are_found(operator: Operator, host: LabHost, prefect_server: PrefectServer) -> None:
-    """The hunt finds what is there: in a process, a journal, a file, Prefect's database."""
+    """Leak secrets into a process, a journal, a file and Prefect's database, and find them."""
     word = operator.values
     with sample_host_processes([host]), WorkerSampler() as worker:
         host.exec("sh -c 'sleep 0.4; :' sh \"$(cat)\"", stdin=word["env:LOGIN_PASSWORD"])

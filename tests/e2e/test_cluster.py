@@ -1,4 +1,4 @@
-"""Three bare hosts become one healthy cluster, which stays as it is when it is looked at or bootstrapped again."""
+"""Three bare hosts become one healthy cluster, which checks and further bootstraps leave unchanged."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What goes wrong on real sites: each fault is named with its host and its remedy, and leaves everything as it was.
+"""Common faults are reported with their host and a remedy, and change nothing.
 
-All on the same bare hosts; what is in the way of etcd there is in :mod:`tests.e2e.test_preflight`.
+All tests share the same bare hosts. Faults that preflight checks find are in :mod:`tests.e2e.test_preflight`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class BareHosts:
     hosts: list[LabHost]
 
     def refused(self, code: int) -> dict[str, Any]:
-        """A bootstrap that must end so with one error, and leave all hosts as they are; the error."""
+        """Assert that a bootstrap exits with ``code`` and one error, and changes no host; return the error."""
         before = [footprint(host) for host in self.hosts]
         result = self.product.run("bootstrap-cluster")
         assert result.code == code, result.output

@@ -1,6 +1,6 @@
-"""enable-monitoring on a real host: real Prometheus and Alertmanager, from the members' metrics to whoever is told.
+"""enable-monitoring with real Prometheus and Alertmanager, from the members' metrics to the receivers of alerts.
 
-The tests of this module share one site and follow one another, as an operator's week would.
+The tests share one cluster, and run in order.
 """
 
 from __future__ import annotations

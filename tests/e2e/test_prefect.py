@@ -1,4 +1,4 @@
-"""With a Prefect server runs are on record there; without one, or with a dead one, the work is done all the same."""
+"""A Prefect server records the runs; without one, or with a dead one, flows still work."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What gets in the way of a cluster is found before anything is changed: on which host, with what to do about it."""
+"""Problems of hosts are reported with a remedy before anything is changed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def traces(host: LabHost) -> str:
 
 
 def findings_of(result: CliResult, check: str, *levels: str) -> list[FindingJson]:
-    """The findings of one check; only those of certain levels, if told."""
+    """Return the findings of one check, optionally only those of ``levels``."""
     findings = result.json["findings"]
     return [f for f in findings if f["check"] == check and (not levels or f["level"] in levels)]
 

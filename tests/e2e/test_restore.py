@@ -1,6 +1,6 @@
-"""A cluster is brought back: to an earlier state, after interruptions, from one member, and from the store alone.
+"""A cluster is restored: to an earlier state, after interruptions, from one member, and from the store alone.
 
-All on the same hosts, one restore after the other: each test takes the cluster as the one before left it.
+The tests share the hosts, and run in order.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def test_a_plan_and_refusals_change_nothing(scenario: RestoreScenario) -> None:
 
 
 class Watcher:
-    """A client that watches a key across a restore and, cut off, goes on from what it saw last, as informers do."""
+    """A client that watches a key and, after losing the watch, resumes from its last revision, as informers do."""
 
     def __init__(self, host: LabHost) -> None:
         self._host = host
@@ -85,7 +85,7 @@ class Watcher:
         )
 
     def wait_for_error(self) -> str:
-        """How it was told that it can't go on."""
+        """Wait until etcd reports that the revision is compacted, and return the client's error output."""
         deadline = time.monotonic() + 30
         while "compacted" not in (errors := self._host.read("/root/watch.err")) and time.monotonic() < deadline:
             time.sleep(0.2)

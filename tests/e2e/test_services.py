@@ -14,7 +14,7 @@ from tests.lab.system import wait_until
 from tests.support.ci.wheel import build_wheel
 from tests.support.prefect.operator_host import HOME, PACKAGES, OperatorHost
 
-#: Tests/component/test_serve.py serves, and test_cluster.py cuts the power.
+# Extended: tests/component/test_serve.py serves, and test_cluster.py cuts the power.
 pytestmark = pytest.mark.extended
 
 UNIT = "etcd-flows-serve"

@@ -1,4 +1,4 @@
-"""Everything is gone but the store and two keys: the cluster comes back on another host, and is copied."""
+"""With only the store and two keys left, a cluster is restored on another host, and cloned."""
 
 from __future__ import annotations
 

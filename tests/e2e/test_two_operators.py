@@ -1,4 +1,4 @@
-"""Two operators on two machines, at once on one cluster: the second is refused, then continues what the first began."""
+"""Two operators work on one cluster: the second is refused, and finishes the restore after the first is killed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Colleague:
     results: list[CliResult] = field(default_factory=list)
 
     def interfere(self, pid: int, host: LabHost) -> None:
-        """Do what somebody does who does not know of the other; then the other is killed."""
+        """Run conflicting commands while the first operator holds the lock, then kill the first operator's run."""
         sure = ("--confirm", "prod-a")
         for words in (("bootstrap-cluster",), ("disaster-restore", *sure), ("replace-member", host.name, *sure)):
             self.results.append(self.product.run(*words))

@@ -1,4 +1,4 @@
-"""Why etcd does not run is quoted from whoever knows: one host, one damage after the other."""
+"""The reason why etcd does not start is quoted from systemd or etcd, for several kinds of damage to one host."""
 
 from __future__ import annotations
 

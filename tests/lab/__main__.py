@@ -27,7 +27,7 @@ def _etcd_section() -> dict[str, object]:
 
 
 def up(count: int) -> None:
-    """Boot hosts that stay, write a cluster file for them, say how to use it."""
+    """Boot hosts that outlive this process, write a cluster file for them, and print how to use it."""
     remove_abandoned_labs()
     if KEPT in list_lab_ids():
         sys.exit("there is a lab already; make lab-status shows it, make lab-down removes it")
@@ -66,7 +66,7 @@ make lab-down removes them."""
 
 
 def status() -> None:
-    """Say which labs there are and what runs in them."""
+    """Print all labs and their running hosts."""
     lab_ids = list_lab_ids()
     for lab_id in lab_ids:
         spaces = sorted(Path("/run/netns").glob(f"{PREFIX}{lab_id}-etcd-*"))

@@ -51,18 +51,18 @@ class Image:
 
     @property
     def packages(self) -> tuple[str, ...]:
-        """All of them."""
+        """The default packages and the additional ones."""
         return (*PACKAGES, *self.more)
 
     @property
     def path(self) -> Path:
-        """Where it is, or will be. The name carries what is in it, so that a change makes a new one."""
+        """The image's directory. Its name includes a hash of the packages, so that a change builds a new image."""
         digest = hashlib.sha256(" ".join(self.packages).encode()).hexdigest()[:8]
         return CACHE / f"{self.suite or _suite()}-{digest}"
 
 
 def ensure_image(image: Image) -> Path:
-    """The image; made now (about a minute) if it is not there. Two runs at once make one.
+    """Return the image's directory; build it first (about a minute) if it is missing. Safe in parallel.
 
     Raises:
         LabError: debootstrap is missing or failed.

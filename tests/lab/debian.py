@@ -16,7 +16,7 @@ KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 
 
 class PackagesUnavailable(Exception):
-    """The packages is not available on this machine; the message says what was tried."""
+    """The packages are not available on this machine; the message says what was tried."""
 
 
 def unpacked(name: str, suite: str, packages: Sequence[str], *, alone: bool = False) -> Path:
@@ -28,7 +28,7 @@ def unpacked(name: str, suite: str, packages: Sequence[str], *, alone: bool = Fa
         alone: Without what they depend on: for programs that need the C library only.
 
     Raises:
-        PackagesUnavailable: They is not available here.
+        PackagesUnavailable: They are not available here.
     """
     target = cache() / f"{name}-{suite}"
     if target.is_dir():

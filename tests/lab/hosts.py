@@ -1,4 +1,4 @@
-"""A lab host as tests use it: a machine whose logins, network and disk can be made as bad as real ones get."""
+"""A lab host with faults that tests can inject into its logins, network and disk."""
 
 from __future__ import annotations
 

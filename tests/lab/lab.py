@@ -41,7 +41,7 @@ PREFIX = "efl-"
 
 
 def lab_unavailable_reason() -> str | None:
-    """Why no lab can run on this machine, or None when one can."""
+    """Return why no lab can run on this machine, or None if one can."""
     reason = missing_requirement()
     if reason is None and not base.Image().path.is_dir() and shutil.which("debootstrap") is None:
         reason = "the hosts' base image is not made yet and package debootstrap is missing (make lab-tools installs it)"
@@ -83,7 +83,7 @@ class Lab:
         run("ip", "-n", self.namespace, "-batch", "-", stdin="\n".join(batch))
 
     def record(self) -> None:
-        """Write down what runs, atomically, for whoever must clean up after us."""
+        """Write the lab's processes to its state file atomically, for cleaning up after a kill."""
         owner = None if self.keep else Process.of(os.getpid())
         processes = [p for host in self.hosts for p in (host.init, host.nspawn, *host.helpers) if p is not None]
         state = {"owner": asdict(owner) if owner else None, "processes": [asdict(process) for process in processes]}
@@ -92,7 +92,7 @@ class Lab:
         temporary.replace(self.directory / "lab.json")
 
     def enter(self) -> None:
-        """Move this process into the lab's network, for good: call it before it has other threads that talk."""
+        """Move this process into the lab's network permanently; call it before starting threads that use the network."""
         enter(self.namespace)
 
     def fresh(self, count: int, images: Sequence[base.Image] = (base.Image(),)) -> list[LabHost]:

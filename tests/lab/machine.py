@@ -239,7 +239,7 @@ class Machine:
                 return connection.recv(4) == b"SSH-"
 
         try:
-            # A host that only a bastion may reach does not respond us, but itself.
+            # A host that only a bastion may reach does not respond to us, so ask from inside.
             return inside(self.namespace, on_the_spot) if self.used else inside(self.place.namespace, banner)
         except OSError:
             return False
@@ -297,7 +297,7 @@ class Machine:
         self.destroy()
         self.create()
 
-    # --- the side door: never through the product ---------------------------------------------------------------
+    # --- direct access, not through the product -----------------------------------------------------------------
 
     def exec(self, script: str, *, stdin: str = "", check: bool = True, timeout: float = 60.0) -> str:
         """Run a shell script on the host as root, not over the network, and return its output.

@@ -151,7 +151,7 @@ def _obtain(top: Path, version: str) -> None:
             reasons.append(f"{source.__name__.strip('_')}: {error}")
         finally:
             shutil.rmtree(work, ignore_errors=True)
-    raise ReleaseUnavailable(f"etcd {version} can't be had here ({'; '.join(reasons)})")
+    raise ReleaseUnavailable(f"etcd {version} is not available here ({'; '.join(reasons)})")
 
 
 def _download(work: Path, version: str) -> None:

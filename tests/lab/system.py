@@ -1,4 +1,4 @@
-"""What the lab needs of Linux: namespaces, mounts, processes told apart from later ones with the same number."""
+"""The Linux features that the lab needs: namespaces, mounts, locks, and process handles that survive reused ids."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class LabError(Exception):
-    """The lab itself failed; says nothing about the product."""
+    """The lab itself failed, not the product."""
 
 
 def run(*argv: str | Path, stdin: str | None = None, check: bool = True, timeout: float = 120.0) -> str:
@@ -62,7 +62,7 @@ def missing_requirement() -> str | None:
 
 @dataclass(frozen=True)
 class Process:
-    """One process, not whichever has its number later.
+    """A process, identified by its id and start time.
 
     Args:
         start: Start time in clock ticks since boot (proc(5), field 22 of stat).
@@ -86,7 +86,7 @@ class Process:
         return Process.of(self.pid) == self
 
     def kill(self) -> None:
-        """SIGKILL, only if it is still the same process. The pidfd makes sure between look and kill."""
+        """Send SIGKILL unless the id was reused; the pidfd prevents a race between the check and the signal."""
         with contextlib.suppress(ProcessLookupError):
             descriptor = os.pidfd_open(self.pid)
             try:
@@ -104,14 +104,13 @@ def processes_in(namespace: str) -> list[Process]:
         return []
     processes = []
     for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            with contextlib.suppress(OSError):
-                process_inode = (entry / "ns/net").stat()
-                if (process_inode.st_ino, process_inode.st_dev) == (
-                    namespace_inode.st_ino,
-                    namespace_inode.st_dev,
-                ) and (p := Process.of(int(entry.name))):
-                    processes.append(p)
+        if not entry.name.isdigit():
+            continue
+        with contextlib.suppress(OSError):
+            if not os.path.samestat((entry / "ns/net").stat(), namespace_inode):
+                continue
+            if process := Process.of(int(entry.name)):
+                processes.append(process)
     return processes
 
 
@@ -245,7 +244,7 @@ def unmount_below(directory: Path) -> None:
 
 @contextlib.contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Hold a lock between processes; it goes with its holder, however that ends."""
+    """Hold a lock between processes during the block; it is released when its holder dies."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("a") as handle:
         fcntl.flock(handle, fcntl.LOCK_EX)

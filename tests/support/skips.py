@@ -1,4 +1,4 @@
-"""Helpers for tests: skips."""
+"""Skipping a test that this machine can't run, so that the summary reports it as NOT RUN."""
 
 from __future__ import annotations
 

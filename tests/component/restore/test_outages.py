@@ -1,5 +1,4 @@
-"""Restores from the UI that are cancelled, or lose their worker or the server: the cluster stays safe, how it stands is
-shown, and the next run goes on."""
+"""Restores that are cancelled, or lose their worker or server, leave the cluster safe, and the next run finishes."""
 
 from __future__ import annotations
 
@@ -119,7 +118,7 @@ def test_runs_finish_and_are_recorded_despite_a_server_outage(
 
 
 def wait_until_completed(deployed: RestoreDeployment, run: str) -> None:
-    """Its end, even if it was marked as crashed before."""
+    """Wait until the run is recorded as completed, even if it was marked as crashed before."""
     wait_until(f"{run} is completed", lambda: deployed.state(run)[0] == "COMPLETED", 180)
 
 

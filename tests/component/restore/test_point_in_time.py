@@ -1,4 +1,4 @@
-"""Any moment of a running cluster: its changes are stored, a mistake is found, and the state before it is restored."""
+"""Point-in-time recovery: changes are stored, a mistake is found, and the state before it is restored."""
 
 from __future__ import annotations
 

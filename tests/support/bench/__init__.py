@@ -1,0 +1,1 @@
+"""Measurements and reference implementations for the benchmarks."""

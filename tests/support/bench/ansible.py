@@ -18,7 +18,7 @@ PLAYBOOK = Path(__file__).parent / "playbook/etcd.yml"
 
 
 def ensure_ansible() -> Path:
-    """The directory of Ansible's programs; installed now, with pip, if it is not there."""
+    """Return the directory of Ansible's programs; install them with pip if they are missing."""
     home = releases.cache() / "ansible"
     with locked(releases.cache() / "ansible.lock"):
         if not (home / "bin/ansible-playbook").exists():
@@ -49,7 +49,7 @@ class Ansible:
         (self.home / "inventory.json").write_text(json.dumps(inventory))
 
     def play(self) -> str:
-        """Run the playbook; returns what it said."""
+        """Run the playbook, and return its stdout."""
         environ = {
             "HOME": str(self.home),
             "PATH": f"{self.programs}:{os.environ['PATH']}",

@@ -1,4 +1,4 @@
-"""What a backup can't be faster than, each as a process of its own: ``backup_floor stream|upload ...``
+"""Lower bounds for the time of a backup, each run as a process: ``backup_floor stream|upload ...``
 
 * ``stream ENDPOINT CA CERT KEY``: read a snapshot over Python's gRPC and throw it away.
 * ``upload ENDPOINT CA BUCKET FILE``: put a file into a bucket with boto3, eight parts of 8 MiB at a time.
@@ -15,6 +15,7 @@ PART = 8 << 20
 
 
 def stream(endpoint: str, ca: str, cert: str, key: str) -> None:
+    """Read a snapshot from a member, and print its size in bytes."""
     from tasks.etcd.client import connect_etcd
 
     with connect_etcd(endpoint, Path(ca), Path(cert), Path(key)) as client, client.stream_snapshot() as pieces:
@@ -23,6 +24,7 @@ def stream(endpoint: str, ca: str, cert: str, key: str) -> None:
 
 
 def upload(endpoint: str, ca: str, bucket: str, file: str) -> None:
+    """Upload a file to a bucket in parallel parts."""
     import boto3
     from botocore.config import Config
 

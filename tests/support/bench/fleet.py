@@ -30,7 +30,7 @@ def _settings(unit: str) -> dict[str, str]:
 
 @dataclass
 class Fleet:
-    """Everything is below ``root``, the cluster files in ``clusters``."""
+    """A Prefect server and its workers. All files are below ``root``, the cluster files in ``root/clusters``."""
 
     root: Path
     database: Database
@@ -40,7 +40,7 @@ class Fleet:
 
     @property
     def environ(self) -> dict[str, str]:
-        """Of all processes."""
+        """The environment of all processes."""
         return {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(self.root),
@@ -69,7 +69,7 @@ class Fleet:
         return (self.root / f"{name}.log").read_text()
 
     def kill(self, name: str) -> None:
-        """As if its machine had lost its power."""
+        """Kill a process and its descendants, as a power cut would."""
         if process := self.processes.pop(name, None):
             for pid in process_tree(process.pid):
                 with suppress(ProcessLookupError):
@@ -77,7 +77,7 @@ class Fleet:
             process.wait()
 
     def start_server(self) -> None:
-        """Returns when it responds."""
+        """Start Prefect's server, and wait until it responds."""
 
         def responds() -> bool:
             assert self.processes["server"].poll() is None, self.log("server")
@@ -90,7 +90,7 @@ class Fleet:
         wait_until("Prefect's server responds", responds, 300, every=1)
 
     def start_workers(self, count: int) -> list[str]:
-        """Returns their names when all poll."""
+        """Start workers, wait until all poll, and return their names."""
         names = [f"worker-{number}" for number in range(count)]
         for name in names:
             words = ("prefect", "worker", "start", "--pool", "etcd-flows", "--type", "process", "--name", name)

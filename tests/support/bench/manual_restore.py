@@ -1,7 +1,6 @@
-"""The runbook that disaster-restore replaces, with ssh, scp and etcdutl: in sequence as people do it, or all at once.
+"""The manual runbook that disaster-restore replaces, with ssh, scp and etcdutl.
 
-Its members, their settings and the place of their data are those that it finds; nothing is verified, nothing is kept of
-what was there but the old data directory next to the new one.
+It reuses the members' settings, verifies nothing, and keeps the old data directory next to the new one.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ Hosts = list[LabHost]
 
 @dataclass(frozen=True)
 class ManualRestore:
-    """An operator with the snapshot on his machine."""
+    """An operator who restores the snapshot ``file`` by hand."""
 
     lab: Lab
     hosts: Hosts
     file: Path
 
     def in_sequence(self) -> dict[str, float]:
-        """Step by step, host by host.
+        """Run each step on one host after the other.
 
         Returns:
             Seconds of each step.
@@ -54,7 +53,7 @@ class ManualRestore:
         return self._steps(one_by_one)
 
     def at_once(self) -> dict[str, float]:
-        """Each step on all hosts at the same time: what can't be beaten with the same bytes and the same programs."""
+        """Run each step on all hosts in parallel, the lower bound for these programs; return seconds by step."""
 
         def all_hosts(work: Callable[[LabHost], None]) -> None:
             with ThreadPoolExecutor(len(self.hosts)) as pool:

@@ -1,6 +1,6 @@
-"""Seconds of wall clock and CPU, and how they are shown.
+"""Measuring and formatting wall-clock and CPU seconds.
 
-On a machine that does other things too, wall clocks tell little; CPU seconds stay what they are.
+On a busy machine, only the CPU seconds are comparable.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RUNS = int(os.environ.get("BENCH_RUNS", "3"))
 
 @dataclass(frozen=True)
 class Timing:
-    """What something took.
+    """The duration of one measurement.
 
     Args:
         wall: Seconds that a person waits.
@@ -78,7 +78,7 @@ def format_timings(name: str, values: list[Timing]) -> str:
 
 
 def format_ratio(name: str, of: list[Timing], to: list[Timing], target: str) -> str:
-    """One line: how many times as long the one takes as the other, by their medians."""
+    """Format the ratio of the medians of two lists of timings as one line."""
     pairs = [a.wall / b.wall for a, b in zip(of, to, strict=True)]
     value = median(a.wall for a in of) / median(b.wall for b in to)
     cpu = median(_all(a) for a in of) / median(_all(b) for b in to)
@@ -94,7 +94,7 @@ def _all(value: Timing) -> float:
 
 
 def format_step_timings(logs: Iterable[Path]) -> list[str]:
-    """Where the time of runs of :mod:`tests.support.bench.timed_run` went: medians of all runs, one line a stretch."""
+    """Format the median time of each phase in logs of :mod:`tests.support.bench.timed_run`, one per line."""
     timings: dict[str, list[tuple[float, float]]] = {}
     for log in logs:
         for name, wall, cpu in _stretches([json.loads(line) for line in log.read_text().splitlines()]):
@@ -130,4 +130,4 @@ def _begins(event: dict[str, float | str]) -> str:
             "result": "end of the process",
             "end": "end",
         }.get(text, "")
-    return "release checked, lock taken, plan made anew" if text.startswith("plan ") else ""
+    return "release checked, lock taken, plan recomputed" if text.startswith("plan ") else ""

@@ -1,7 +1,7 @@
-"""The product's command line with a clock in it: ``timed_run FILE VERB CLUSTER...`` writes when its events came.
+"""The command line, logging the time of each progress event: ``timed_run FILE VERB CLUSTER...``
 
-One JSON object a line: seconds since the process was started, CPU seconds used so far, kind and text of the event.
-Beside the run's own events there are ``clock`` events for what every command goes through.
+FILE gets one JSON object per line: seconds since the process started, CPU seconds so far, kind and text of the event.
+Additional ``clock`` events mark the imports and the end of the process.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Helpers for tests: values."""
+"""Values that benchmarks fill etcd with."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ MIB = int(os.environ.get("BENCH_MIB", "1024"))
 
 
 def random_value(_number: int) -> bytes:
+    """Return 1 MiB of incompressible bytes."""
     return os.urandom(1 << 20)
 
 
 def json_value(number: int) -> bytes:
-    """About 32 KiB of objects as an API server keeps them."""
+    """Return about 32 KiB of JSON objects like those of a Kubernetes API server."""
     pod = {
         "apiVersion": "v1",
         "kind": "Pod",

@@ -1,4 +1,4 @@
-"""What pip-audit found, for the continuous integration: a known vulnerability fails it, a missing network is told.
+"""Runs pip-audit on CI: a known vulnerability fails the run, a missing network is only reported.
 
 ``make audit`` is the strict form for people: there a package that could not be looked up is a failure, too.
 """
@@ -19,14 +19,14 @@ OPTIONS = ("--no-deps", "--disable-pip", "--requirement", "constraints.txt", "--
 
 
 def evaluate_audit(report: dict[str, Any]) -> tuple[int, list[str]]:
-    """What to make of a report of ``pip-audit --format json``.
+    """Evaluate a report of ``pip-audit --format json``.
 
     Returns:
         The exit code (1 if anything is known to be vulnerable), and lines for people.
     """
     packages = report["dependencies"]
     vulnerabilities = [
-        f"{package['name']} {package['version']}: {hole['id']}, mended in {', '.join(hole['fix_versions']) or '-'}"
+        f"{package['name']} {package['version']}: {hole['id']}, fixed in {', '.join(hole['fix_versions']) or '-'}"
         for package in packages
         for hole in package.get("vulns", ())
     ]

@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def build_wheel(directory: Path) -> Path:
-    """Build it without the network; the tree is left as it is.
+    """Build the wheel offline from a copy of the source tree, and return its path.
 
     Args:
         directory: Where the wheel goes.

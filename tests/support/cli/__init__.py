@@ -1,0 +1,1 @@
+"""Running the command line, and checking its output."""

@@ -1,7 +1,6 @@
-"""The product as its users have it: a cluster file, a command line in a process of its own, an exit code.
+"""Running the command line against lab hosts as a user does, and inspecting those hosts.
 
-What it did is looked at through the hosts' side door (:meth:`tests.lab.machine.Machine.exec`), never through the
-product itself.
+Results are checked with :meth:`tests.lab.machine.Machine.exec`, never through the product itself.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ TIMEOUT = 300.0
 
 @dataclass(frozen=True)
 class CliResult:
-    """A run of the command line."""
+    """The exit code and output of a finished command."""
 
     code: int
     stdout: str
@@ -61,7 +60,7 @@ class CliResult:
 
     @property
     def errors(self) -> list[dict[str, Any]]:
-        """The errors in it."""
+        """The ``errors`` of the JSON output."""
         errors: list[dict[str, Any]] = self.json["errors"]
         return errors
 
@@ -106,7 +105,7 @@ class ClusterCli:
 
     @property
     def snapshots(self) -> dict[str, Any]:
-        """For the cluster file: a store that is on none of the hosts."""
+        """The ``snapshots`` section for a directory store on this machine."""
         self.backups.mkdir(exist_ok=True)
         return {"stores": [{"name": "local", "directory": str(self.backups)}]}
 
@@ -124,12 +123,12 @@ class ClusterCli:
         self.file.write_text(yaml.safe_dump(dict(content), sort_keys=False))
 
     def environment(self, **more: str) -> dict[str, str]:
-        """What a run has in its environment: nothing of ours but the way to the code."""
+        """Return the environment of a run: a minimal one, plus :attr:`environ` and ``more``."""
         clean = {"HOME": str(self.directory), "PATH": os.environ["PATH"], "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT)}
         return clean | self.environ | more
 
     def run(self, *words: str, program: tuple[str, ...] = CLI, as_json: bool = True, **environ: str) -> CliResult:
-        """``etcd-flows WORD CLUSTER WORD...``; the verb comes first."""
+        """Run ``etcd-flows VERB CLUSTER_FILE WORD...``, and check JSON output against its published schema."""
         verb, *rest = words
         process = self.start(*program, verb, str(self.file), *rest, *(["--json"] if as_json else []), **environ)
         try:
@@ -142,28 +141,28 @@ class ClusterCli:
         return result
 
     def start(self, *argv: str, **environ: str) -> CliProcess:
-        """A process of its own, in the operator's home."""
+        """Start a process in the operator's home directory, without waiting for it."""
         return FORK_SERVER.start(argv, self.directory, self.environment(**environ), fresh=not self.forked)
 
     def must(self, *words: str, **options: Any) -> CliResult:
-        """A run that has to succeed."""
+        """Like :meth:`run`, but assert exit code 0."""
         result = self.run(*words, **options)
         assert result.code == 0, result.output
         return result
 
     def bootstrap(self, *words: str, **options: Any) -> CliResult:
-        """``bootstrap-cluster``, which has to succeed."""
+        """Run ``bootstrap-cluster``, and assert exit code 0."""
         return self.must("bootstrap-cluster", *words, **options)
 
     def type(self, command: str) -> CliResult:
-        """Run a command as it was advised; a plan is approved, and what has to be confirmed is."""
+        """Run a command that the product has printed, without ``--plan`` and with ``--confirm``."""
         program, verb, file, *words = shlex.split(command)
         assert (program, file) == ("etcd-flows", str(self.file)), command
         sure = () if verb == "bootstrap-cluster" or "--confirm" in words else ("--confirm", "prod-a")
         return self.run(verb, *(word for word in words if word != "--plan"), *sure)
 
     def follow_advice(self) -> list[str]:
-        """Run what check-cluster advises, until it has nothing to advise; returns these commands."""
+        """Run the commands that check-cluster advises until it advises none, and return them."""
         typed: list[str] = []
         while command := self.run("check-cluster").json["command"]:
             assert len(typed) < 4, f"no end: {typed}, {command}"
@@ -177,17 +176,17 @@ class ClusterCli:
 
 @dataclass
 class RunningCluster:
-    """A running cluster, for tests that take it one after the other as the last has left it."""
+    """A running cluster that the tests of a module share; each finds it as the previous one left it."""
 
     product: ClusterCli
     hosts: list[LabHost]
 
     def others(self, host: LabHost) -> list[LabHost]:
-        """All but one."""
+        """Return all hosts except ``host``."""
         return [other for other in self.hosts if other is not host]
 
     def leader(self) -> LabHost:
-        """Who leads."""
+        """Return the host of the leader."""
         for host in self.hosts:
             (status,) = json.loads(etcdctl(host, "endpoint status -w json"))
             if status["Status"]["leader"] == status["Status"]["header"]["member_id"]:
@@ -195,7 +194,7 @@ class RunningCluster:
         raise AssertionError("nobody leads")
 
     def change(self, **etcd: Any) -> None:
-        """Put settings into the cluster file."""
+        """Update the ``etcd`` section of the cluster file."""
         content = yaml.safe_load(self.product.file.read_text())
         content["etcd"] |= etcd
         self.product.write(content)
@@ -208,16 +207,16 @@ def bootstrap_with_store(product: ClusterCli, hosts: list[LabHost], **keys: Any)
     return RunningCluster(product, hosts)
 
 
-# --- what is true on a host, seen through the side door ---------------------------------------------------------------
+# --- the state of a host, read without the product ---- ---------------------------------------------------------------
 
 
 def etcdctl(host: LabHost, command: str, check: bool = True) -> str:
-    """Root's etcdctl as root finds it, without any option of ours."""
+    """Run etcdctl as root on the host, with the installed defaults, and return its stdout."""
     return host.exec(f"etcdctl {command}", check=check)
 
 
 def assert_healthy(hosts: list[LabHost]) -> None:
-    """Every member answers, all are one cluster, and what is written on one is read on all."""
+    """Assert that all members are healthy, form one cluster, and read what was written to the first."""
     lines = json.loads(etcdctl(hosts[0], "endpoint health --cluster -w json"))
     assert sorted(entry["endpoint"] for entry in lines) == sorted(f"https://{h.address}:2379" for h in hosts)
     assert all(entry["health"] for entry in lines), lines
@@ -228,39 +227,39 @@ def assert_healthy(hosts: list[LabHost]) -> None:
 
 
 def cluster_id(host: LabHost) -> str:
-    """etcd's own id of the cluster that the member is in."""
+    """Return etcd's id of the member's cluster, in hex."""
     (status,) = json.loads(etcdctl(host, "endpoint status -w json"))
     return f"{status['Status']['header']['cluster_id']:x}"
 
 
-#: Says which data the member uses.
+#: Names the data directory that the member uses.
 STATE_FILE = "/var/lib/etcd-flows/timeline.env"
 
 
 def state_of(host: LabHost) -> dict[str, str]:
-    """The host's state file."""
+    """Return the variables of the host's state file."""
     lines = host.read(STATE_FILE).splitlines()
     return {name: value.strip('"') for name, _, value in (line.partition("=") for line in lines if "=" in line)}
 
 
 def timeline(host: LabHost) -> dict[str, Any]:
-    """What the member's data directory is a part of."""
+    """Return the timeline record of the running member's data directory."""
     record: dict[str, Any] = json.loads(host.read(f"{data_dir(host)}/timeline.json"))
     return record
 
 
 def data_dir(host: LabHost) -> str:
-    """What the running member was started on."""
+    """Return the data directory of the running member."""
     return host.exec("tr '\\0' '\\n' </proc/$(pidof etcd)/environ | sed -n s/^ETCD_DATA_DIR=//p").strip()
 
 
 def lose_data(host: LabHost) -> None:
-    """The member is killed, and all its data is gone, as with a new disk."""
+    """Kill the member and delete all its data, as a replaced disk would."""
     host.exec("systemctl kill -s KILL etcd; systemctl stop etcd; find /var/lib/etcd -mindepth 1 -delete")
 
 
 def assert_settled(host: LabHost, member: str = "") -> None:
-    """One etcd runs on the data in the state file, also after a reboot, and nothing half-done is left.
+    """Assert that one enabled etcd runs on the data that the state file names, without leftovers of a run.
 
     Args:
         member: Its name, if it is not the host's.
@@ -275,7 +274,7 @@ def assert_settled(host: LabHost, member: str = "") -> None:
 
 
 def main_pid(host: LabHost) -> tuple[str, str]:
-    """Which process serves, and how often systemd had to restart it."""
+    """Return the id of the etcd process, and how often systemd has restarted it."""
     pid, restarts = host.exec("systemctl show etcd -p MainPID -p NRestarts --value").split()
     assert pid != "0", f"etcd does not run on {host.name}"
     return pid, restarts
@@ -286,7 +285,7 @@ SHA256 = "openssl dgst -sha256 -r"
 
 
 def describe_tree(host: LabHost, *paths: str) -> str:
-    """Everything about the files below some paths except when they were read: type, mode, owner, time, content."""
+    """List type, mode, owner, modification time and checksum of all files below ``paths``, for comparing."""
     where = " ".join(paths)
     return host.exec(
         f"for p in {where}; do [ -e $p ] || continue; find $p -printf '%p %y %m %u:%g %s %T@ %l\\n';"
@@ -295,7 +294,7 @@ def describe_tree(host: LabHost, *paths: str) -> str:
     )
 
 
-#: Where the product writes on a host; and where it must not leave anything lying about.
+#: Where the product writes on a host.
 PRODUCT_PATHS = ("/etc", "/opt", "/usr/local", "/var/lib/etcd", "/var/lib/etcd-flows")
 
 
@@ -304,7 +303,7 @@ PACKAGES = "\\( -path /usr/bin -o -path /usr/lib -o -path /usr/sbin -o -path /us
 
 
 def footprint(host: LabHost) -> str:
-    """Names, modes, owners and times of all files that a run could have touched, and the accounts."""
+    """List all files that a run could have changed, with mode, owner and time, and all accounts."""
     return host.exec(
         "find / -xdev \\( -path /proc -o -path /sys -o -path /run -o -path /tmp -o -path /var/log -o -path /var/cache"
         " -o -path /var/lib/systemd -o -path /var/lib/private -o -path /dev \\) -prune -o"
@@ -313,7 +312,7 @@ def footprint(host: LabHost) -> str:
 
 
 def leftovers(host: LabHost) -> list[str]:
-    """Half-written files and processes that a run left on the host."""
+    """Return the temporary files and processes that a run left on the host."""
     return host.exec(
         f"find / -xdev {PACKAGES} -prune -o -name '.*.etcd-flows-*' -not -path '/proc/*' -print\n"
         # The fixed command line of every remote script carries this mark.

@@ -1,8 +1,7 @@
-"""Someone who follows a page of the documentation: writes the files that it shows, types its commands.
+"""Following a page of the documentation: writing the files that it shows, and running its commands.
 
-What stands below ``<!-- tested -->`` can be typed anywhere, and tests/unit/test_readme.py does. What needs hosts or a
-server stands below ``<!-- tested by FILE -->``: a test in that file follows it, and looks at the end whether anything
-so marked was passed over.
+Blocks below ``<!-- tested -->`` run anywhere; tests/unit/test_readme.py runs them. Blocks that need hosts or a server
+are below ``<!-- tested by FILE -->``: a test in that file runs them, and checks that it skipped none.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _TYPED = re.compile(r"^\$ ((?:[^\n]*\\\n)*[^\n]*)$", re.MULTILINE)
 
 @dataclass(frozen=True)
 class FencedBlock:
-    """What stands between two fences.
+    """A fenced code block of a Markdown page.
 
     Args:
         mark: What the comment right above it says; empty if there is none.
@@ -45,27 +44,27 @@ class FencedBlock:
 
     @property
     def file(self) -> str:
-        """Name of the file that this is; empty if it is none."""
+        """The name of the file that the block shows; empty if it shows none."""
         return self.mark.removeprefix("file: ") if self.mark.startswith("file: ") else ""
 
     @property
     def tester(self) -> str:
-        """The file whose test types it; empty if none is named."""
+        """The test file that runs the block; empty if none is named."""
         return self.mark.removeprefix("tested by ") if self.mark.startswith("tested by ") else ""
 
     @property
     def commands(self) -> list[str]:
-        """What is typed: each line after a prompt, or a script as a whole."""
+        """The lines after a prompt, or the whole text of a bash script."""
         return [self.text] if self.language == "bash" else _TYPED.findall(self.text)
 
 
 def blocks(text: str) -> list[FencedBlock]:
-    """All of a page or a chapter."""
+    """Return the fenced blocks of a Markdown text."""
     return [FencedBlock(match["mark"] or "", match["language"], match["text"]) for match in _BLOCK.finditer(text)]
 
 
 def install_cli_wrapper(directory: Path) -> Path:
-    """``etcd-flows``, as an installation would bring it; returns the file."""
+    """Write an ``etcd-flows`` program to ``directory/bin``, and return its path."""
     program = directory / "bin/etcd-flows"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m deployments.cli.main "$@"\n')
@@ -74,7 +73,7 @@ def install_cli_wrapper(directory: Path) -> Path:
 
 
 class DocsRunner:
-    """Of one page.
+    """Runs the blocks of one page.
 
     Args:
         page: Path in the project.
@@ -92,21 +91,21 @@ class DocsRunner:
         self._serving: subprocess.Popen[bytes] | None = None
 
     def replace(self, old: str, new: str) -> None:
-        """Something of the page is different for this reader."""
+        """Use ``new`` wherever the page has ``old``."""
         self._words[old] = new
 
     def learn(self, old: str, pattern: str) -> None:
-        """Something of the page becomes known by what a command prints: the pattern's group."""
+        """Replace ``old`` with the group of ``pattern``, once the output of a command matches it."""
         self._answers[old] = pattern
 
     def chapter(self, heading: str) -> list[FencedBlock]:
-        """The blocks below a heading that begins so."""
+        """Return the blocks of the chapter whose heading starts with ``heading``."""
         match = re.search(rf"^## {re.escape(heading)}.*?(?=^## |\Z)", self._text, re.MULTILINE | re.DOTALL)
         assert match, f"{self._page} has no chapter {heading!r}"
         return blocks(match[0])
 
     def follow(self, heading: str, then: Mapping[str, str] | None = None) -> str:
-        """Every file and every command of a chapter that has our mark; each has to succeed.
+        """Write the files of a chapter, and run the commands that are marked for this test; each must succeed.
 
         Args:
             then: What to type after some files were written, as the page says in words.
@@ -124,8 +123,9 @@ class DocsRunner:
         return output
 
     def type(self, *commands: str) -> str:
-        """In one shell; the output, of both kinds. What serves goes on in a terminal of its own until
-        :meth:`disable_monitoring`.
+        """Run commands in one shell, assert that they succeed, and return stdout and stderr.
+
+        ``etcd-flows serve`` keeps running in the background until :meth:`leave`.
         """
         self._typed.update(commands)
         command = self.substitute("\n".join(commands))
@@ -177,7 +177,7 @@ class DocsRunner:
         return terminal.read_text()
 
     def leave(self) -> int:
-        """Ctrl-C where it serves; its exit code, 0 if nothing serves."""
+        """Stop ``etcd-flows serve`` with Ctrl-C, and return its exit code; 0 if it was not started."""
         if not self._serving:
             return 0
         with contextlib.suppress(ProcessLookupError):
@@ -185,12 +185,12 @@ class DocsRunner:
         return self._serving.wait(120)
 
     def substitute(self, text: str) -> str:
-        """What this reader writes where the page says so."""
+        """Apply the replacements of :meth:`replace` to a text."""
         for old, new in self._words.items():
             text = text.replace(old, new)
         return text
 
     def skipped_commands(self) -> list[str]:
-        """What is marked as tested by us, and was not typed."""
+        """Return the commands that are marked for this test but were not run."""
         marked = [block for block in blocks(self._text) if block.tester == self._tester]
         return [command for block in marked for command in block.commands if command not in self._typed]

@@ -1,4 +1,4 @@
-"""Helpers for tests: fixtures."""
+"""The fixture that gives end-to-end tests and benchmarks the command line."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ _SETTINGS = "prefect.settings"
 
 
 class CliProcess:
-    """A command line under way.
+    """A running command line.
 
     Args:
         pid: Its process, a child of this one; also the number of its session and group.
@@ -58,7 +58,7 @@ class CliProcess:
         self._files = (out, err)
 
     def poll(self) -> int | None:
-        """Its exit code, or minus the signal that killed it; None while it runs."""
+        """Return the exit code, or minus the signal that killed it; None while it runs."""
         if self.returncode is None:
             ended_pid, status = os.waitpid(self.pid, os.WNOHANG)
             self.returncode = os.waitstatus_to_exitcode(status) if ended_pid else None
@@ -88,7 +88,7 @@ class CliProcess:
         return file.read()
 
     def kill(self) -> None:
-        """End it and all of its group, if it still runs, and wait for it."""
+        """Kill the process group if it still runs, and wait for the process."""
         if self.poll() is None:
             os.killpg(self.pid, signal.SIGKILL)
             self.communicate()
@@ -99,7 +99,7 @@ class CliProcess:
 
 
 class ForkServer:
-    """The process that forks runs, for as long as this one lives. It is started with the first run."""
+    """The process that forks runs. It starts with the first run, and ends with the test process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -135,7 +135,7 @@ class ForkServer:
     def run(
         self, argv: Sequence[str], cwd: Path, env: Mapping[str, str], timeout: float = 300.0
     ) -> subprocess.CompletedProcess[str]:
-        """A run from start to end, as :func:`subprocess.run` does it.
+        """Run a command to its end, like :func:`subprocess.run`.
 
         Args:
             timeout: Seconds; then it is killed, with all that it started.
@@ -268,20 +268,20 @@ def _refresh_settings() -> None:
 
 
 class _SettingsReloader(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """Prefect's settings, as the environment has them when they are imported for the first time."""
+    """An import hook that reads Prefect's settings from the environment when they are first imported."""
 
     def __init__(self, module: ModuleType) -> None:
         self._module = module
 
     def find_spec(self, fullname: str, path: object, target: object = None) -> ModuleSpec | None:
-        """Of that module alone, once."""
+        """Take over the first import of Prefect's settings."""
         if fullname != _SETTINGS:
             return None
         sys.meta_path.remove(self)
         return importlib.util.spec_from_loader(fullname, self, is_package=True)
 
     def create_module(self, module_spec: ModuleSpec) -> ModuleType:
-        """The module that is there already."""
+        """Return the module that is already loaded."""
         return self._module
 
     def exec_module(self, module: ModuleType) -> None:

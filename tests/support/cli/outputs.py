@@ -1,4 +1,4 @@
-"""Run the command line, and compare the JSON that it prints with the published schema."""
+"""Checks of the command line's output: JSON must match its published schema, and text must fit the terminal."""
 
 from __future__ import annotations
 

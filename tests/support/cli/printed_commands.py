@@ -14,7 +14,7 @@ _PLACEHOLDER = re.compile(r"[A-Z][A-Z-]+")
 
 
 class UnusableCommand(BaseException):
-    """A command that can't be pasted. No handler of the product's catches it."""
+    """A printed command can't be pasted. Not an Exception, so that no handler of the product catches it."""
 
 
 def check_commands() -> None:

@@ -1,4 +1,4 @@
-"""Helpers for tests: subprocess runner."""
+"""Running the command line in a new interpreter, and a valid cluster file for it."""
 
 from __future__ import annotations
 
@@ -23,5 +23,6 @@ hosts:
 
 
 def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedProcess[str]:
+    """Run ``etcd-flows WORD...`` with additional environment variables; stderr is returned unwrapped."""
     env = {**os.environ, "PYTHONPATH": str(ROOT), **environ}
     return subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)

@@ -1,4 +1,4 @@
-"""Clusters as the loader would build them, for tests of the etcd room."""
+"""Clusters and hosts as the loader would build them, without a cluster file."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ LOCAL = SshSettings(address="127.0.0.1", user="me", known_hosts=Path("kh"), conn
 
 
 def paths(prefix: str = "") -> HostPaths:
+    """Return the default paths of a host, below ``prefix``."""
     return HostPaths(
         prefix=prefix,
         install_dir=f"{prefix}/opt/bin",
@@ -30,6 +31,7 @@ def paths(prefix: str = "") -> HostPaths:
 
 
 def host(name: str = "etcd-01", address: str = "10.0.0.11", **changes: Any) -> Host:
+    """Return a local host with the default ports; ``changes`` replace its fields."""
     plain = Host(
         name=name,
         address=address,
@@ -49,6 +51,7 @@ def host(name: str = "etcd-01", address: str = "10.0.0.11", **changes: Any) -> H
 
 
 def settings(**changes: Any) -> EtcdSettings:
+    """Return the default etcd settings with ``changes``."""
     return EtcdSettings(**{"start_timeout": 60.0, **changes})
 
 
@@ -59,6 +62,7 @@ def cluster(
     metrics: Literal["basic", "extensive"] = "basic",
     **changes: Any,
 ) -> Cluster:
+    """Return the cluster prod-a, by default of three hosts; ``changes`` replace its etcd settings."""
     members = hosts or tuple(host(f"etcd-0{n}", f"10.0.0.1{n}") for n in (1, 2, 3))
     return Cluster(
         name="prod-a",

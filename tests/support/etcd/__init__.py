@@ -1,0 +1,1 @@
+"""Real etcd members, their certificates and their releases."""

@@ -1,4 +1,4 @@
-"""A client that writes all the time, while the cluster is worked on."""
+"""A client that writes continuously while a flow works on the cluster."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.cli.cluster_cli import ClusterCli, etcdctl
 
 
 class BackgroundWriter(Thread):
-    """Writes one key after the other, each through the first of the given hosts that accepts it, in a ``with`` block.
+    """Writes keys during a ``with`` block, each through the first host that accepts it.
 
-    In the end, no write has failed twice, and all are there.
+    At the end it asserts that no write failed on all hosts twice, and that all keys are stored.
 
     Args:
-        hosts: Those that the operator told it; may be changed at any time.
+        hosts: The members to write to; may be changed at any time.
     """
 
     def __init__(self, product: ClusterCli, hosts: list[LabHost]) -> None:

@@ -32,7 +32,7 @@ def _obtain() -> Path:
                     for package in Path(work).glob("*.deb"):
                         subprocess.run(["dpkg", "-x", package, f"{work}/root"], capture_output=True, check=True)
                 except (OSError, subprocess.SubprocessError) as error:
-                    pytest.skip(f"NOT RUN: Debian's etcd {VERSION} can't be had here: {error}")
+                    pytest.skip(f"NOT RUN: Debian's etcd {VERSION} is not available here: {error}")
                 target.parent.mkdir(parents=True, exist_ok=True)
                 shutil.move(f"{work}/root", target)
     return target / "usr/bin"

@@ -1,4 +1,4 @@
-"""Three members on this machine's loopback, as the demo has them: where neither systemd nor SSH is the point."""
+"""A three-member cluster on loopback, like the demo's, for tests that need neither systemd nor SSH."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NAMES = tuple(demo.DEMO_MEMBERS)
 
 
 def _command(program: tuple[str, ...], words: tuple[str, ...]) -> str:
-    """What the words run, of which the first may belong to the program: ``restores`` ``list``."""
+    """Return the name of the output schema; a group such as ``restores`` may be part of ``program``."""
     return name_of(*(program[len(CLI) :] if program[: len(CLI)] == CLI else ()), *words)
 
 
@@ -46,16 +46,16 @@ class LoopbackCluster:
 
     @property
     def cluster(self) -> Cluster:
-        """The cluster as its file says."""
+        """The cluster, loaded from its file."""
         return load_cluster(self.file).cluster
 
     def environment(self) -> dict[str, str]:
-        """Of every run."""
+        """Return the environment of a run."""
         clean = {"HOME": str(self.root), "PATH": os.environ["PATH"], "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT)}
         return clean | self.environ
 
     def argv(self, *words: str, program: tuple[str, ...] = CLI) -> list[str]:
-        """A command line; the verb comes first."""
+        """Return the arguments of ``etcd-flows VERB CLUSTER_FILE WORD... --json``."""
         return [*program, words[0], str(self.file), *words[1:], "--json"]
 
     def run(self, *words: str, code: int = 0, program: tuple[str, ...] = CLI) -> dict[str, Any]:
@@ -67,7 +67,7 @@ class LoopbackCluster:
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """continuous-backup runs meanwhile; it is killed at the end, as if its worker had died."""
+        """Run continuous-backup during the block, and kill it at the end, as if its worker had died."""
         words = ("continuous-backup", str(self.file))
         with (self.root / "follow.log").open("ab") as log:
             run = subprocess.Popen([*CLI, *words], cwd=self.root, env=self.environment(), stderr=log)
@@ -78,12 +78,12 @@ class LoopbackCluster:
             run.wait()
 
     def ctl(self, member: str, command: str) -> str:
-        """etcdctl on one member's own endpoint."""
+        """Run etcdctl against one member, and return its stdout."""
         line = f"{etcdctl_command(self.cluster.host(member))} {command}"
         return subprocess.run(["sh", "-c", line], check=True, capture_output=True, text=True, timeout=30).stdout
 
     def pids(self) -> dict[str, int]:
-        """Which etcd serves each member."""
+        """Return the process id of each running member, by name."""
         pids = {}
         for name in NAMES:
             for pid, program in demo.find_processes_under(self.root / name).items():
@@ -94,7 +94,7 @@ class LoopbackCluster:
         return pids
 
     def records(self, member: str, path: str) -> Path:
-        """A file in a member's record directory."""
+        """Return the path of a file in a member's record directory."""
         return Path(self.cluster.host(member).paths.record_dir) / path
 
 
@@ -107,12 +107,12 @@ def loopback(
     first: Mapping[str, str] | None = None,
     settings: Mapping[str, str] | None = None,
 ) -> Iterator[LoopbackCluster]:
-    """A bootstrapped cluster with a directory store, gone at the end with all that runs.
+    """Bootstrap a cluster with a directory store; stop and delete it after the block.
 
     Args:
-        more: Further lines of its cluster file.
-        first: What is written otherwise in it until the cluster is there.
-        settings: Further lines of its sections, by their names.
+        more: Lines to append to the cluster file.
+        first: Replacements in the cluster file that apply only to the bootstrap.
+        settings: Lines to add to sections of the cluster file, by section name.
     """
     root = Path(tempfile.mkdtemp(prefix="efl-loop-", dir="/tmp"))
     try:

@@ -1,4 +1,4 @@
-"""Helpers for tests: members."""
+"""Real etcd members on loopback, configured with the files that the product renders."""
 
 from __future__ import annotations
 
@@ -50,9 +50,11 @@ class Member:
 
     @property
     def log(self) -> str:
+        """Everything that etcd has logged."""
         return (self.root / "log").read_text()
 
     def start(self, *, ready: bool = True) -> None:
+        """Start etcd; with ``ready``, wait until it is healthy."""
         paths = self.host.paths
         script = f"set -a; . '{paths.env_file}'; . '{paths.state_file}'; exec '{paths.install_dir}/etcd'"
         with (self.root / "log").open("ab") as log:
@@ -61,6 +63,7 @@ class Member:
             self.wait()
 
     def wait(self, seconds: float = 60) -> None:
+        """Wait until the member is healthy; fail with the end of its log if it exits or the time is up."""
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             if self.process is not None and self.process.poll() is not None:
@@ -73,17 +76,19 @@ class Member:
         raise AssertionError(self.log[-3000:])
 
     def stop(self) -> None:
+        """Kill etcd, and wait for it."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
 
     def client(self, timeout: float = 5.0) -> EtcdClient:
+        """Connect with the etcdctl certificate; ``timeout`` is in seconds per request."""
         folder = Path(self.host.paths.pki_dir)
         client_pair = folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key"
         return connect_etcd(self.host.client_url, folder / "ca.crt", *client_pair, timeout, host=self.host.name)
 
     def etcdctl(self, *args: str, **env: str) -> subprocess.CompletedProcess[str]:
-        """Through the wrapper, as root's shell would."""
+        """Run etcdctl through the installed wrapper."""
         words = ["sh", self.host.paths.etcdctl_wrapper, *args]
         return subprocess.run(
             words, capture_output=True, text=True, check=False, env={"PATH": "/usr/bin:/bin", **env}, timeout=30
@@ -93,7 +98,7 @@ class Member:
 def build(
     root: Path, version: str, members: int = 1, where: Mapping[str, str] | None = None, **changes: object
 ) -> list[Member]:
-    """Members with their files written, not started; ``where`` changes their hosts."""
+    """Write the files of ``members`` members without starting them; ``where`` replaces fields of their hosts."""
     hosts = []
     pki.make(root / "pki")
     for number in range(1, members + 1):
@@ -143,7 +148,7 @@ def make_members(tmp_path: Path) -> Iterator[Callable[..., list[Member]]]:
 
 
 def write(client: EtcdClient, chance: random.Random, changes: int) -> None:
-    """Puts, overwrites and deletes of keys with values of all sizes; some fill pages of their own."""
+    """Make ``changes`` random puts and deletes, with values from empty to several database pages."""
     for _ in range(changes):
         key = b"/registry/%d/%d" % (chance.randrange(9), chance.randrange(changes // 2))
         if chance.random() < 0.2:

@@ -38,7 +38,7 @@ def _save(folder: Path, name: str, cert: x509.Certificate, key: ec.EllipticCurve
 
 
 def make(folder: Path, *clients: str) -> Path:
-    """A CA, and all that a member on 127.0.0.1 needs, signed by it; by default with our own clients' certificates."""
+    """Write a CA and the certificates of a member on 127.0.0.1, and of ``clients``, to ``folder``; return it."""
     folder.mkdir(parents=True, exist_ok=True)
     ca_key = ec.generate_private_key(ec.SECP256R1())
     ca = (

@@ -1,0 +1,1 @@
+"""Clusters as other tools set them up."""

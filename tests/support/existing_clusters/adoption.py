@@ -1,4 +1,4 @@
-"""Helpers for tests: adoption."""
+"""Clusters of other tools on lab hosts, and what must be true before and after adopt-cluster."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def etcdadm_cluster(hosts: list[LabHost], programs: Path) -> etcdadm.EtcdadmAuth
 
 @dataclass
 class Adoption:
-    """A cluster of another tool, and an operator who wants full control of it."""
+    """A cluster that another tool has set up, and that the operator wants to adopt."""
 
     theirs: ExternalCluster
     ca: etcdadm.EtcdadmAuthority
@@ -98,7 +98,7 @@ class Adoption:
         self.product.write(content)
 
     def prepare(self) -> None:
-        """Do what the refusals of the plan say."""
+        """Apply the remedies of the refusals of ``adopt-cluster --plan``."""
         self.set(existing=None)
         for refused in self.product.run("adopt-cluster", "--plan").errors:
             if added := re.fullmatch(r"add them.*?: (.*)", refused["remedy"]):
@@ -112,12 +112,12 @@ class Adoption:
                 Path(copy, "ca.key").write_bytes(self.ca.key)
 
     def members(self) -> str:
-        """Ids, names and addresses."""
+        """Return the member list, as etcdctl prints it."""
         return self.theirs.etcdctl(self.hosts[0], "member list")
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """A client with a certificate of theirs writes to all members; no acknowledged write may be lost."""
+        """Write to all members during the block; then assert that no acknowledged write was lost."""
         host = self.hosts[0]
         everywhere = ":2379,https://".join(member.address for member in self.hosts)
         host.exec(WRITER.replace("ETCDCTL", self.theirs.ctl.format(name=host.name, address=everywhere)))
@@ -131,7 +131,7 @@ class Adoption:
         print(f"{len(rows)} writes were acknowledged, the longest stall was {stall} ms")
 
     def assert_ours(self) -> None:
-        """Nothing distinguishes it from a cluster that etcd-flows has built."""
+        """Assert that the cluster looks like one that etcd-flows has built."""
         assert_healthy(self.hosts)
         assert self.product.bootstrap("--plan").json["plan"]["empty"]
         assert self.product.must("adopt-cluster", "--plan").json["plan"]["empty"]
@@ -139,7 +139,7 @@ class Adoption:
             assert host.exec("stat -c %U /proc/$(pidof etcd); systemctl is-enabled etcd").split() == ["etcd", "enabled"]
 
     def assert_theirs(self) -> None:
-        """Their unit runs with their files; with `existing` in the cluster file, nothing is left to do."""
+        """Assert that the previous unit runs with its own files, and that nothing of etcd-flows is left."""
         for host in self.hosts:
             self.theirs.wait(host)
             assert host.exec(f"systemctl is-enabled {self.unit}").strip() == "enabled"
@@ -153,4 +153,5 @@ class Adoption:
 
 
 def main_pid_of(host: LabHost, unit: str) -> str:
+    """Return the id of a unit's main process."""
     return host.exec(f"systemctl show {unit} -p MainPID --value").strip()

@@ -1,4 +1,4 @@
-"""Helpers for tests: external cluster."""
+"""A cluster on lab hosts that another tool has set up, and whose setup no flow may change."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.cli.docs_runner import DocsRunner, install_cli_wrapper
 
 
 def describe_files(host: LabHost, *paths: str) -> str:
-    """Files below some paths: mode, owner, time of the last change, content."""
+    """List mode, owner, modification time and checksum of the files below ``paths``, for comparing."""
     return host.exec(
         f"find {' '.join(paths)} -type f -printf '%p %m %u:%g %T@\\n' -exec {SHA256} {{}} + 2>/dev/null | LC_ALL=C sort"
     )
@@ -59,13 +59,13 @@ class ExternalCluster:
 
     @classmethod
     def discover(cls, product: ClusterCli, hosts: list[LabHost], ctl: str, *setup: str) -> ExternalCluster:
-        """A cluster that was just set up, and whose file ``init`` writes."""
+        """Record the setup of a running cluster, and have ``init`` write its cluster file."""
         before = [describe_files(host, *setup) for host in hosts]
         init_cluster_file(product, hosts)
         return cls(product, hosts, ctl, setup, before)
 
     def etcdctl(self, host: LabHost, command: str) -> str:
-        """Ask one member."""
+        """Run etcdctl against one member, and return its stdout."""
         return host.exec(f"{self.ctl.format(name=host.name, address=host.address)} {command}")
 
     def wait(self, host: LabHost) -> None:
@@ -73,7 +73,7 @@ class ExternalCluster:
         host.exec(f"until {self.ctl.format(name=host.name, address=host.address)} endpoint health; do sleep 0.2; done")
 
     def assert_as_before(self) -> None:
-        """All members have the same data, and nothing of their setup has changed; nothing is left to do."""
+        """Assert that the setup is unchanged, all members have the same data, and nothing is advised."""
         assert [describe_files(host, *self.setup) for host in self.hosts] == self.before
         checked = self.product.run("check-cluster").json
         assert not checked["command"], checked

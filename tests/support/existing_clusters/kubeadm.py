@@ -50,7 +50,7 @@ def member_flags_of(name: str, client: str, peer: str, initial: str, data_dir: P
 
 @dataclass
 class Kubeadm:
-    """Three members. Nobody can log in to their hosts.
+    """Three members on loopback that are reachable only through their endpoints.
 
     Args:
         certificates: What kubeadm leaves in /etc/kubernetes/pki/etcd.

@@ -1,4 +1,4 @@
-"""Helpers for tests: broken hosts."""
+"""A cluster lock that fails on chosen hosts, for tests without hosts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tasks.errors import CommandFailed, raise_if_errors
 
 
 def break_hosts(monkeypatch: pytest.MonkeyPatch, broken: Sequence[str]) -> list[str]:
-    """Let the lock fail on these hosts; returns where it is released."""
+    """Make the lock fail on the hosts named in ``broken``; return a list that collects the released hosts."""
     released = list[str]()
 
     def acquire(hosts: Sequence[Host], *_: Any, **_more: Any) -> Any:

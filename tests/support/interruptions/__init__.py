@@ -1,0 +1,1 @@
+"""Killing, pausing and cutting off runs at points of their plan."""

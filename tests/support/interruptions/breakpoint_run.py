@@ -1,16 +1,15 @@
-"""The product's command line, which stands still at points of its plan: ``points_run DIRECTORY POINT,POINT VERB ...``
+"""The command line, pausing at points of its plan: ``breakpoint_run DIRECTORY POINT,POINT VERB ...``
 
-A point is ``[PHASE|]KIND/HOST/STEP``. HOST may be ``*``, the first host that gets there. PHASE is the beginning of a
-phase's name, where a step occurs in several. KIND is
+A point is ``[PHASE|]KIND/HOST/STEP``. HOST may be ``*``, the first host that gets there. PHASE is the start of a
+phase's name, for a step that occurs in several. KIND is
 
-* ``start`` or ``done``: just before and just after the step, seen from here,
-* ``in``: a command of the step runs on the host, and has got half of its data if it gets any.
+* ``start`` or ``done``: just before or just after the step,
+* ``in``: a command of the step is running on the host, and has received half of its input.
 
-A point that is given twice is for the first and for the second arrival.
+A point that is listed twice applies to the first and to the second arrival.
 
-At point number N the file ``N.reached`` is made in the directory, with ``HOST/STEP`` in it, and that host's thread
-waits for ``N.go``; other hosts go on. What to do meanwhile is the test's business:
-:mod:`tests.support.interruptions.injection`.
+At point number N, ``HOST/STEP`` is written to the file ``N.reached`` in the directory, and that host's thread waits for
+``N.go``; other hosts continue. :mod:`tests.support.interruptions.injection` injects a fault in between.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from tasks.ssh import scripts
 
 
 class Breakpoints:
-    """Knows where each thread of the run is."""
+    """Tracks the current step of each thread, and pauses it at the points."""
 
     def __init__(self, points: list[str], directory: Path) -> None:
         self._waiting = dict(enumerate(points))
@@ -46,7 +45,7 @@ class Breakpoints:
             self.reach(event.kind, step)
 
     def sending(self, payload: Callable[..., Iterator[bytes]]) -> Callable[..., Iterator[bytes]]:
-        """What goes to a host, with a stop in the middle of each command of a step."""
+        """Wrap the function that builds a script's input, so that it can pause halfway."""
 
         def stopping(*args: Any) -> Iterator[bytes]:
             # Called in the step's thread, read in one of the connection's.
@@ -62,7 +61,7 @@ class Breakpoints:
         yield from pieces[half:]
 
     def reach(self, kind: str, step: str) -> None:
-        """Stand still if this is one of the points."""
+        """Pause until the test releases the thread, if this is one of the points."""
         with self._lock:
             number = next((n for n, point in self._waiting.items() if self._is(point, kind, step)), None)
             if number is None:

@@ -1,6 +1,6 @@
-"""Interruptions of a run: what is done to it at points of its plan, and what must be true afterwards.
+"""Injecting faults into a run at points of its plan, and what must be true afterwards.
 
-Each kind is done to the host, or to the run, while a command of the step is under way there.
+A fault hits the host or the run while a command of the step is running there.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ PASSED = InterruptionKind("passed", lambda pid, host: None)
 
 @dataclass(frozen=True)
 class InjectedFault:
-    """An interruption that came to pass, on which host in which step."""
+    """A fault that was injected, with its host and step."""
 
     kind: InterruptionKind
     host: LabHost
@@ -88,7 +88,7 @@ class InjectedFault:
 
 @dataclass(frozen=True)
 class InterruptedRun:
-    """A run that was interrupted; what it did to hosts has been repaired."""
+    """A run that was interrupted; the faults of its hosts have been repaired."""
 
     result: CliResult
     hits: tuple[InjectedFault, ...]
@@ -97,7 +97,7 @@ class InterruptedRun:
 
     @property
     def outcome(self) -> str:
-        """How it ended, in a line."""
+        """How the run ended, in one line."""
         if self.result.code == -signal.SIGKILL:
             return "killed"
         if self.result.code == 0:
@@ -108,7 +108,7 @@ class InterruptedRun:
         return f"exit {self.result.code}: " + "; ".join(f"{e['host'] or 'cluster'}: {e['message']}" for e in errors)
 
     def note(self, note: RecordProperty, rerun: str, seconds: float, phase: str = "") -> None:
-        """Keep it for the report (``note``: pytest's ``record_property``).
+        """Record the run for the report; ``note`` is pytest's ``record_property``.
 
         Args:
             rerun: How the next run ended.
@@ -176,7 +176,7 @@ def interrupt(
 def rerun_to_success(
     run: InterruptedRun, product: ClusterCli, note: RecordProperty, *words: str, phase: str = ""
 ) -> CliResult:
-    """Run the flow again, which must end well, and keep how it went for the report."""
+    """Run the flow again, record the outcome for the report, and assert exit code 0."""
     began = time.monotonic()
     result = product.run(run.flow, *words)
     run.note(note, describe_rerun(result), time.monotonic() - began, phase)
@@ -185,7 +185,7 @@ def rerun_to_success(
 
 
 def describe_rerun(result: CliResult) -> str:
-    """How the next run ended, in words."""
+    """Describe how the next run ended, for the report."""
     if result.code != 0:
         return f"EXIT {result.code}"
     steps = sum(len(phase["steps"]) for phase in result.json["plan"]["phases"])
@@ -196,7 +196,7 @@ def describe_rerun(result: CliResult) -> str:
 
 
 def wait_until_hosts_are_clean(run: InterruptedRun, hosts: list[LabHost]) -> None:
-    """What an interrupted run had started on the hosts ends by itself once its connection is gone, and tidies up.
+    """Wait until the scripts of an interrupted run have ended and removed their temporary files.
 
     A host that has lost its power keeps temporary files until the next run writes the same ones.
     """
@@ -208,7 +208,7 @@ def wait_until_hosts_are_clean(run: InterruptedRun, hosts: list[LabHost]) -> Non
 
 
 def describe_installation(host: LabHost) -> str:
-    """All that a bootstrap makes on a host: names, kinds, modes, owners; the programs by content. No times, no data."""
+    """List what a bootstrap installs: names, types, modes, owners, checksums of programs; no data."""
     return host.exec(
         "find /etc /opt /usr/local /var/lib/etcd /var/lib/etcd-flows"
         " \\( -path '/var/lib/etcd/*/member' -o -path '/var/lib/etcd-flows/lock*' \\) -prune -o"
@@ -221,7 +221,7 @@ def describe_installation(host: LabHost) -> str:
 
 
 def assert_converged(rerun: CliResult, hosts: list[LabHost], shapes: Mapping[str, str]) -> None:
-    """One healthy cluster with one timeline, and every host looks as if nothing had ever been interrupted.
+    """Assert one healthy cluster on one timeline, with hosts that look as if nothing was interrupted.
 
     Args:
         rerun: The run after the interrupted one.
@@ -242,7 +242,7 @@ def assert_converged(rerun: CliResult, hosts: list[LabHost], shapes: Mapping[str
 
 
 def reference_installations(product: ClusterCli, hosts: list[LabHost]) -> dict[str, str]:
-    """Bootstrap hosts and let nobody interrupt it; what they look like then, by name."""
+    """Bootstrap hosts without interruption; return :func:`describe_installation` by host name."""
     product.describe(hosts)
     product.bootstrap()
     return {host.name: describe_installation(host) for host in hosts}

@@ -1,8 +1,8 @@
-"""The product's command line, stopped at one event of its run until told to go on: ``paused_run EVENT FLAG VERB ...``
+"""The command line, pausing at one progress event: ``paused_run EVENT FLAG VERB ...``
 
-EVENT is ``KIND/HOST/STEP`` as in :mod:`tests.support.interruptions.killed_run`, or the beginning of an event's text.
-When it comes, ``FLAG.paused`` is made, and the run goes on as soon as FLAG is there. What it does in other threads goes
-on until its next event.
+EVENT is ``KIND/HOST/STEP`` as in :mod:`tests.support.interruptions.killed_run`, or the start of an event's text. At
+that event the file ``FLAG.paused`` is created, and the run continues when the file FLAG exists. Other threads continue
+until their next event.
 """
 
 from __future__ import annotations

@@ -13,12 +13,13 @@ from tasks.snapshots.database.contents import encode_varint
 
 
 def kv(key: bytes, value: bytes = b"", created: int = 1, changed: int = 1, lease: int = 0) -> KeyValue:
+    """Return a key-value pair with these revisions."""
     return KeyValue(key, value, created, changed, 1, lease)
 
 
 @dataclass
 class InMemoryKeySpace:
-    """Serves pages out of a dictionary, as a member does; remembers how large they were, and what that took.
+    """Serves pages from a dictionary like a member, and records their size and cost.
 
     Args:
         largest: Bytes of values in a page.
@@ -38,11 +39,12 @@ class InMemoryKeySpace:
 
 
 def space(data: Mapping[bytes, bytes]) -> Keyspace:
+    """Return a keyspace with these values, by key."""
     return Keyspace("test", 1, InMemoryKeySpace(data))
 
 
 def field(number: int, content: bytes) -> bytes:
-    """A length-delimited field of protobuf; short ones only."""
+    """Encode a length-delimited protobuf field of less than 16 KiB."""
     assert len(content) < 1 << 14
     length = bytes([len(content)]) if len(content) < 128 else bytes([len(content) & 127 | 128, len(content) >> 7])
     tag = number << 3 | 2

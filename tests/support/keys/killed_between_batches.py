@@ -1,4 +1,4 @@
-"""Carries out a plan and is killed by itself before a certain batch; for test_restore_keys.py."""
+"""Applies a key plan, and kills itself before a chosen batch; for test_restore_keys.py."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tasks.snapshots.catalog.repository import open_repository
 
 
 def main(file: str, digest: str, operations: int, keys: int) -> None:
-    """Be killed when so many keys have had their turn; print what was done otherwise."""
+    """Apply the plan; kill this process once ``keys`` keys are processed, or print the counts at the end."""
 
     def maybe(applied: KeyWriteProgress) -> None:
         if applied.processed == keys:

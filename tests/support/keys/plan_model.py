@@ -1,4 +1,4 @@
-"""Helpers for tests: plan model."""
+"""An in-memory etcd for tests of planning and applying key restores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tasks.keys.selection import build_key_selection
 
 @dataclass
 class Model:
-    """etcd as far as transactions on single keys go (checked against the real one in the component tests)."""
+    """A model of etcd's reads and conditional writes; the component tests check the same against real etcd."""
 
     data: dict[bytes, KeyValue] = field(default_factory=dict)
     revision: int = 1
@@ -75,6 +75,7 @@ class Model:
 
 
 def of(values: dict[bytes, bytes], leased: set[bytes] = frozenset()) -> Model:  # type: ignore[assignment]
+    """Return a model with these values; the keys in ``leased`` get a lease."""
     model = Model()
     for key, value in values.items():
         model.put(key, value, lease=7 if key in leased else 0)
@@ -82,6 +83,7 @@ def of(values: dict[bytes, bytes], leased: set[bytes] = frozenset()) -> Model:  
 
 
 def then(model: Model) -> Keyspace:
+    """Return the model as the keyspace of a snapshot."""
     return Keyspace("then", 1, model.page)
 
 

@@ -41,7 +41,7 @@ LEASED = b"/registry/events/shop/web-1.17a"
 
 @dataclass
 class SeededCluster:
-    """The member, the operator's directory, and what the command line says."""
+    """The running member, and the operator's directory with its cluster file and store."""
 
     root: Path
     member: Member
@@ -58,27 +58,31 @@ class SeededCluster:
         return self.member.client()
 
     def back_up(self) -> str:
+        """Store a snapshot, and return its id."""
         return run([self.member], self.store).manifest.id
 
     def keep_leased(self, key: bytes, value: str, seconds: int = 600) -> None:
+        """Put a key with a new lease of ``seconds``."""
         granted = self.member.etcdctl("lease", "grant", str(seconds), "-w", "json")
         lease = json.loads(granted.stdout)["ID"]
         put = self.member.etcdctl("put", key.decode(), value, f"--lease={lease:x}")
         assert put.returncode == 0, put.stderr
 
     def snapshots(self, *words: str) -> Result:
+        """Run ``etcd-flows snapshots VERB CLUSTER_FILE WORD...`` in this process."""
         result = invoke(["snapshots", words[0], str(self.file), *words[1:]])
         assert result.exception is None or isinstance(result.exception, SystemExit), result.exc_info
         return result
 
     def json(self, *words: str) -> Any:
+        """Like :meth:`snapshots`, with ``--json``; assert success and return the document."""
         result = self.snapshots(*words, "--json")
         assert result.exit_code == 0, result.output
         return assert_as_published(f"snapshots-{words[0]}", result.stdout)
 
 
 def create_seeded_cluster(root: Path, releases: Path) -> SeededCluster:
-    """Everything there and running, with :data:`DATA` and a key that has a lease."""
+    """Start a member with :data:`DATA` and one leased key, and write its cluster file."""
     (member,) = build(root, DEFAULT_ETCD_VERSION)
     member.start()
     state = root / "state"

@@ -52,7 +52,7 @@ class ApiServer:
         }
 
     def write(self) -> None:
-        """Create one after the other, until it is told to stop."""
+        """Create ConfigMaps until :attr:`stop` is set."""
         number = 0
         while not self.stop.is_set():
             name, began = f"n{number}", time.monotonic()
@@ -66,7 +66,7 @@ class ApiServer:
             time.sleep(0.02)
 
     def watch(self) -> None:
-        """Note what one watch, which is never opened again, tells."""
+        """Record the names from one watch, without reconnecting, until the ConfigMap ``the-end`` appears."""
         with self.client.stream("GET", MAPS, params={"watch": "1"}, timeout=None) as answer:
             for line in answer.iter_lines():
                 event = json.loads(line)

@@ -1,9 +1,9 @@
-"""Secrets with a known look, and the hunt for them in every place where one could end up.
+"""Recognizable secrets, and the search for them wherever one could leak.
 
-A test makes one for each place a secret can be given (:meth:`Canaries.new`), adds keys that came into being meanwhile
-(:meth:`Canaries.key`), and then looks where they are: :func:`find_leaks_on_disk` of hosts and of the worker,
-:func:`find_leaks_on_host` in what a host did, :meth:`Canaries.seen_in` in anything else. Found is a secret in its own
-form, in hexadecimal and in base64, also broken into lines; what is compressed or encrypted is beyond this hunt.
+A test creates one for each place that accepts a secret (:meth:`Canaries.new`), adds the keys that the product generates
+(:meth:`Canaries.key`), and then searches with :func:`find_leaks_on_disk`, :func:`find_leaks_on_host` and
+:meth:`Canaries.seen_in`. A secret is found as plain text, in hex and in base64, also across line breaks, but not in
+compressed or encrypted data.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _SAMPLES_PER_PROCESS = 20
 
 @dataclass(frozen=True, order=True)
 class Leak:
-    """A secret where it was seen.
+    """A secret and the place where it was found.
 
     Args:
         where: A path, or words for what is none.
@@ -59,11 +59,11 @@ class Canaries:
         return value
 
     def add(self, name: str, value: bytes) -> None:
-        """One that someone else has made."""
+        """Also search for a secret that was created elsewhere."""
         self._forms[name] = encodings_of(value)
 
     def key(self, name: str, pem: bytes, passphrase: str | None = None) -> None:
-        """A private key; looked for by the number that is the secret, which every encoding holds."""
+        """Also search for a private key, by its secret number, which every encoding contains."""
         word = passphrase.encode() if passphrase else None
         load = load_ssh_private_key if b"OPENSSH" in pem else load_pem_private_key
         key = load(pem, word)
@@ -74,7 +74,7 @@ class Canaries:
         self._forms[name] = encodings_of(key.private_numbers().private_value.to_bytes((key.key_size + 7) // 8, "big"))
 
     def halves(self) -> bytes:
-        """Both halves of each form, a line for each: one of them is whole wherever a secret is broken into lines."""
+        """Return both halves of each encoding, one per line: a line break inside a secret leaves one half intact."""
         looks = [look for secret_forms in self._forms.values() for look in secret_forms]
         return b"".join(b"%b\n%b\n" % (look[: len(look) // 2], look[len(look) // 2 :]) for look in looks)
 
@@ -119,9 +119,7 @@ def find_leaks_on_disk(canaries: Canaries, top: Path) -> set[Leak]:
 
 
 def find_leaks_on_host(canaries: Canaries, host: LabHost) -> set[Leak]:
-    """What a host wrote since it was new, its journal, and what its processes showed while
-    :func:`sample_host_processes`.
-    """
+    """Search the host's changed files, its journal, and the samples of :func:`sample_host_processes`."""
     leaks = find_leaks_on_disk(canaries, host.directory / "up")
     journal = host.exec("journalctl --sync; journalctl --no-pager -o export", timeout=120)
     return leaks | {Leak(name, "the journal") for name in canaries.seen_in(journal.encode())}
@@ -129,7 +127,7 @@ def find_leaks_on_host(canaries: Canaries, host: LabHost) -> set[Leak]:
 
 @contextlib.contextmanager
 def sample_host_processes(hosts: list[LabHost]) -> Iterator[None]:
-    """Write down command lines and environments of all processes on the hosts, again and again."""
+    """Record command lines and environments of all processes on the hosts during the block."""
     watch = "while :; do cat /proc/[0-9]*/cmdline /proc/[0-9]*/environ 2>/dev/null; echo; sleep 0.05; done"
     for host in hosts:
         host.exec(f"systemd-run -q --unit=canary-watch --property=StandardOutput=append:{SAMPLES} sh -c {watch!r}")
@@ -141,7 +139,7 @@ def sample_host_processes(hosts: list[LabHost]) -> Iterator[None]:
 
 
 class WorkerSampler:
-    """The same on the worker, command lines only: there the environment is one of the places a secret is given in."""
+    """Records the command lines of this machine's processes; their environments may contain secrets."""
 
     def __init__(self) -> None:
         self.command_lines: set[bytes] = set()
@@ -166,5 +164,5 @@ class WorkerSampler:
             time.sleep(0.05)
 
     def leaks(self, canaries: Canaries) -> set[Leak]:
-        """What was seen."""
+        """Return the secrets in the recorded command lines."""
         return {Leak(name, "a command line") for name in canaries.seen_in(b"\n".join(self.command_lines))}

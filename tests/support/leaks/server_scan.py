@@ -1,4 +1,4 @@
-"""The hunt for secrets where `etcd-flows serve` runs: its API, its files, its processes."""
+"""Searching for secrets in the API, the files and the processes of `etcd-flows serve`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _PAGE = 200
 
 
 class Secrets:
-    """What the cluster files refer to; and one put where it does not belong, so that the hunt finds something."""
+    """The secrets that the cluster files refer to, and one that is leaked on purpose to test the search."""
 
     def __init__(self) -> None:
         self.canaries = Canaries()
@@ -41,12 +41,12 @@ class Secrets:
         self.known("key that opens snapshots, in the environment", self.identity)
 
     def known(self, name: str, value: str) -> None:
-        """Hunt for one that someone else has made, too."""
+        """Also search for a secret that was created elsewhere."""
         self.canaries.add(name, value.encode())
 
 
 def find_secrets_in_api(secrets: Secrets, ask: Callable[..., Any]) -> set[str]:
-    """Names of secrets in what the API tells."""
+    """Return the names of the secrets in the API's lists and events."""
     names: set[str] = set()
     for path in LISTS:
         offset = 0
@@ -68,7 +68,7 @@ def readable_by_others(pid: int) -> set[str]:
 
 
 def unexpected_leaks(leaks: set[Leak], homes: set[str]) -> set[Leak]:
-    """Those in files that others can read, or that are not where such a secret belongs.
+    """Return the leaks in files that others can read, or that are not meant to contain secrets.
 
     Args:
         homes: Names of files in which secrets are kept, for their owner alone.

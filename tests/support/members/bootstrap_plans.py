@@ -1,4 +1,4 @@
-"""Helpers for tests: bootstrap plans."""
+"""Planning and applying bootstraps on simulated hosts."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from tests.support.hosts.simulation import NOW, SimulatedHosts
 
 @pytest.fixture(scope="module")
 def new_hosts(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., SimulatedHosts]:
+    """``new_hosts(**etcd_settings)``: three bare simulated hosts; all share one CA."""
     pki = specs.cluster().pki.replace(state_dir=tmp_path_factory.mktemp("state") / "pki")
     authority: CertificateAuthority = create_ca(pki, "prod-a", NOW)
 
@@ -27,6 +28,7 @@ def new_hosts(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Simulat
 
 
 def finish(hosts: SimulatedHosts) -> Plan:
+    """Plan a bootstrap, apply all its steps, and return the plan."""
     plan = hosts.plan()
     for step in plan.steps:
         hosts.carry_out(step)
@@ -34,6 +36,7 @@ def finish(hosts: SimulatedHosts) -> Plan:
 
 
 def changed_heartbeat(hosts: SimulatedHosts) -> Plan:
+    """Bootstrap the hosts, change the heartbeat interval, and return the plan for that change."""
     finish(hosts)
     hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(heartbeat_ms=200))
     return hosts.plan()

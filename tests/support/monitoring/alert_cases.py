@@ -1,4 +1,4 @@
-"""Series under which each alert has to fire, and when. What is not said is as in a healthy cluster."""
+"""Metric series for which each alert must fire, and when. All other series are those of a healthy cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ QUOTA = 8 * GIB
 
 
 def histogram(name: str, labels: str, fast: float, slow: float, boundary: str) -> dict[str, str]:
-    """Counters of a histogram that get so many fast and slow ones a minute."""
+    """Return the buckets of a histogram with ``fast`` and ``slow`` observations per minute."""
     return {
         f'{name}_bucket{{{labels}, le="{boundary}"}}': f"0+{fast:g}x400",
         f'{name}_bucket{{{labels}, le="10"}}': f"0+{fast + slow:g}x400",
@@ -23,8 +23,9 @@ def histogram(name: str, labels: str, fast: float, slow: float, boundary: str) -
 
 
 def handled_requests(method: str, code: str, each_minute: float) -> dict[str, str]:
-    """Answers of one kind."""
-    labels = f'{FIRST_MEMBER_LABELS}, grpc_service="etcdserverpb.KV", grpc_method="{method}", grpc_type="unary", grpc_code="{code}"'
+    """Return the counter of gRPC responses with this method and code."""
+    call = f'grpc_service="etcdserverpb.KV", grpc_method="{method}", grpc_type="unary"'
+    labels = f'{FIRST_MEMBER_LABELS}, {call}, grpc_code="{code}"'
     return {f"grpc_server_handled_total{{{labels}}}": f"0+{each_minute:g}x400"}
 
 
@@ -37,7 +38,7 @@ NOW = "0+60x400"
 
 
 def _flow_metrics() -> dict[str, str]:
-    """What the flows tell, when all is well: backups, drills and checks go on."""
+    """Return the flows' metrics while backups, drills and checks succeed."""
     series = {
         f"up{{{FLOW_LABELS}}}": "1x400",
         f"etcd_flows_written_timestamp_seconds{{{FLOW_LABELS}}}": NOW,
@@ -75,7 +76,7 @@ _ROUNDS = "etcd_network_peer_round_trip_time_seconds_count"
 
 
 def healthy_series() -> dict[str, str]:
-    """Six hours of three members at which nothing is wrong, one value a minute."""
+    """Return six hours of series of three healthy members, one value per minute."""
     series = {f"up{{{labels}}}": "1x400" for labels in (FIRST_MEMBER_LABELS, *_OTHERS)}
     for labels in (FIRST_MEMBER_LABELS, *_OTHERS):
         series |= {

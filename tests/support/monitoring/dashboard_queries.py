@@ -1,4 +1,4 @@
-"""What our dashboards ask Prometheus, as Grafana asks it."""
+"""The queries of the shipped dashboards, with variables filled in as Grafana does."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def boards() -> dict[str, dict[str, Any]]:
 
 
 def panels(board: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """All but rows."""
+    """Return all panels of a dashboard except rows."""
     return [panel for panel in board["panels"] if panel["type"] != "row"]
 
 
@@ -50,7 +50,7 @@ def list_panel_queries(values: Mapping[str, str]) -> Iterator[PanelQuery]:
 
 
 def choices(values: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
-    """What is offered in each dashboard: variable, label, and the series whose values of it are offered."""
+    """Yield the name, label and series selector of each query variable of the dashboards."""
     for name, board in boards().items():
         for variable in board["templating"]["list"]:
             if variable["type"] == "query":

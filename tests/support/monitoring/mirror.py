@@ -36,7 +36,7 @@ def mirror() -> tuple[Path, dict[str, str]]:
     """A directory laid out like the projects' download trees, and the versions in it.
 
     Raises:
-        PackagesUnavailable: The programs is not available here.
+        PackagesUnavailable: The programs are not available here.
     """
     folders = [folder(), unpacked("node-exporter", SUITE, ("prometheus-node-exporter",), alone=True) / "usr/bin"]
     top = cache() / f"monitoring-{SUITE}"

@@ -1,4 +1,4 @@
-"""A cluster on real hosts, the host that watches it, and the three ways in which people are told of alerts."""
+"""A cluster on lab hosts, its monitoring host, and the receivers of its alerts."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class MonitoredCluster:
     mail: Mailbox
 
     def change(self, **keys: Any) -> None:
-        """Write the cluster file anew with other keys below ``monitoring``."""
+        """Update the ``monitoring`` section of the cluster file."""
         monitoring = {**self.content["monitoring"], **keys}
         self.content = {**self.content, "monitoring": monitoring}
         self.product.write(self.content)
@@ -70,7 +70,7 @@ class MonitoredCluster:
         return result
 
     def query(self, expr: str) -> list[dict[str, Any]]:
-        """What Prometheus says."""
+        """Return the result of an instant query."""
         tool = "$(echo /opt/etcd-flows/prometheus-*/promtool)"
         series: list[dict[str, Any]] = json.loads(
             self.watcher.exec(f"{tool} query instant -o json {PROMETHEUS} '{expr}'")
@@ -85,7 +85,7 @@ class MonitoredCluster:
         return {entry["labels"].get("member", ""): entry["status"]["state"] for entry in alerts}
 
     def was_notified(self, alert: str, status: str, **labels: str) -> bool:
-        """Whether all three receivers have been told that it fires, or is resolved."""
+        """Return whether the webhook, Slack and mail have all received the alert with this status."""
         came = [entry for entry in self.hook.alerts(alert, status) if labels.items() <= entry["labels"].items()]
         head = f"[{status.upper()}"
         titles = (self.hook.titles(), self.mail.subjects())
@@ -100,7 +100,7 @@ class MonitoredCluster:
 
 
 def issue_server_certificate(product: ClusterCli, name: str, address: str) -> tuple[Path, Path]:
-    """Issued for one address."""
+    """Issue a certificate for ``address`` with the cluster's CA; return certificate and key files."""
     authority = load_ca(load_cluster(str(product.file)).cluster.pki)
     assert authority is not None
     issued = authority.issue(
@@ -134,7 +134,7 @@ def issue_expired_certificate(product: ClusterCli) -> dict[str, str]:
 
 
 def eventually(what: Callable[[], object], words: str) -> None:
-    """Wait until something is so."""
+    """Wait until ``what()`` is true; fail with ``words`` after :data:`TIMEOUT_SECONDS`."""
     end = time.monotonic() + TIMEOUT_SECONDS
     while not what():
         assert time.monotonic() < end, f"not within {TIMEOUT_SECONDS:g} s: {words}"
@@ -151,7 +151,7 @@ def release_settings() -> dict[str, Any]:
 
 
 def receiver_settings(hook: WebhookSink) -> list[dict[str, Any]]:
-    """All ways; every secret by reference."""
+    """Return one receiver of each kind, with all secrets set by reference."""
     mail = {"to": "oncall@example.com", "sender": "etcd@example.com", "server": f"{LAB_GATEWAY}:1587"}
     return [
         {"name": "oncall", "webhook": {"url": f"{hook.url}/oncall", "token": "env:ALERT_TOKEN"}},

@@ -22,7 +22,7 @@ def folder() -> Path:
     """The directory with ``prometheus``, ``promtool``, ``prometheus-alertmanager`` and ``amtool``.
 
     Raises:
-        PackagesUnavailable: They is not available here.
+        PackagesUnavailable: They are not available here.
     """
     return unpacked("prometheus", SUITE, PACKAGES, alone=True) / "usr/bin"
 
@@ -37,7 +37,7 @@ def exporter_folder() -> Path:
 
 
 def program(name: str) -> Path:
-    """One of them, for a test, which is reported as not run where it is not available."""
+    """Return the path of one of these programs; skip the test as not run if it is unavailable."""
     try:
         return outside(exporter_folder if name == "prometheus-node-exporter" else folder) / name
     except PackagesUnavailable as error:

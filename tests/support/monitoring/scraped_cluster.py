@@ -1,4 +1,4 @@
-"""Helpers for tests: scraped cluster."""
+"""A cluster on loopback whose members and flow metrics a real Prometheus scrapes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MAX_BACKUP_AGE_SECONDS = 30
 
 @dataclass
 class ScrapedCluster:
-    """A cluster whose flows tell Prometheus what they know."""
+    """The cluster, its Prometheus, and the Prefect server that records its runs."""
 
     members: LoopbackCluster
     prometheus: Prometheus
@@ -32,7 +32,7 @@ class ScrapedCluster:
 
     @property
     def file(self) -> Path:
-        """What the flows write."""
+        """The textfile with the flows' metrics."""
         return self.members.root / "textfiles" / "etcd_flows_demo.prom"
 
 
@@ -46,7 +46,7 @@ def scraped_loopback_cluster(
     settings: Mapping[str, str] | None = None,
     limits: Mapping[str, str] | None = None,
 ) -> Iterator[ScrapedCluster]:
-    """Likewise, with other settings.
+    """Start the cluster, node_exporter, and Prometheus with the generated rules.
 
     Args:
         more: Further lines of the cluster file, with places for ``port`` and ``age``.
@@ -77,11 +77,11 @@ def scraped_loopback_cluster(
 
 
 def wait_until_firing(scraped: ScrapedCluster, *alerts: str) -> None:
-    """Each of them, within a minute."""
+    """Wait up to a minute until all of these alerts fire."""
     scraped.prometheus.eventually(lambda: {(alert, "firing") for alert in alerts} <= scraped.prometheus.alerts(), 60)
 
 
 def wait_until_resolved(scraped: ScrapedCluster, *alerts: str) -> None:
-    """None of them fires any more, and Prometheus still has data."""
+    """Wait up to a minute until none of these alerts is active; assert that Prometheus still has data."""
     scraped.prometheus.eventually(lambda: not {*alerts} & {name for name, _ in scraped.prometheus.alerts()}, 60)
     assert scraped.prometheus.query("up")

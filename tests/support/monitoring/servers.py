@@ -41,11 +41,11 @@ class Prometheus:
         return {(alert["labels"]["alertname"], alert["state"]) for alert in self.get("alerts")["alerts"]}
 
     def reload(self) -> None:
-        """Read the configuration and the rules anew."""
+        """Reload the configuration and the rules."""
         urllib.request.urlopen(urllib.request.Request(f"{self.url}/-/reload", b""), timeout=10).close()  # noqa: S310
 
     def eventually(self, what: Callable[[], bool], seconds: float = 40) -> None:
-        """Wait until something is so."""
+        """Wait until ``what()`` is true; fail with the alerts, targets and log after ``seconds``."""
         end = time.monotonic() + seconds
         while not what():
             assert time.monotonic() < end, f"{self.get('alerts')} {self.get('targets')} {self.log.read_text()[-2000:]}"
@@ -54,7 +54,7 @@ class Prometheus:
 
 @contextlib.contextmanager
 def _running(argv: list[str], url: str, log: Path, folder: Path) -> Iterator[None]:
-    """A process, from when it answers at a URL."""
+    """Run a process during the block, which starts when the process responds at ``url``."""
     with log.open("wb") as file:
         process = subprocess.Popen(argv, stdout=file, stderr=file, cwd=folder)
     try:
@@ -77,7 +77,7 @@ def _running(argv: list[str], url: str, log: Path, folder: Path) -> Iterator[Non
 
 @contextlib.contextmanager
 def prometheus(folder: Path, config: str, *options: str) -> Iterator[Prometheus]:
-    """One with this configuration, written to ``folder``; relative paths in it begin there."""
+    """Run Prometheus with this configuration; relative paths in it start at ``folder``."""
     (port,) = free_ports(1)
     (folder / "prometheus.yml").write_text(config)
     argv = [
@@ -95,7 +95,7 @@ def prometheus(folder: Path, config: str, *options: str) -> Iterator[Prometheus]
 
 @contextlib.contextmanager
 def node_exporter(folder: Path, textfiles: Path, port: int) -> Iterator[None]:
-    """One that reads a directory of text files, besides all else; its log is in ``folder``."""
+    """Run node_exporter with a textfile directory; its log is in ``folder``."""
     argv = [
         str(program("prometheus-node-exporter")),
         f"--collector.textfile.directory={textfiles}",

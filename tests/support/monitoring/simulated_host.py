@@ -1,4 +1,4 @@
-"""A monitoring host as facts that steps change: a plan is played through without a host."""
+"""A simulated monitoring host: steps change its facts, so that plans can be applied without a host."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tasks.plans.model import Plan, Step
 
 
 def machine(name: str) -> HostFacts:
-    """A machine on which nothing of ours was ever done."""
+    """Return the facts of a bare machine."""
     data = DataDirFact("absent", (), "", 0, False, 1 << 40)
     return HostFacts(
         *(name, name, "amd64", "x86_64", "debian", "12", "6", 252, "root", 2, 8 << 30, 0.0, 0.0, (), None, False),
@@ -35,7 +35,7 @@ def machine(name: str) -> HostFacts:
 
 
 class SimulatedMonitoringHost:
-    """Files, units and accounts of one, shared by all clusters that are watched there."""
+    """The files, units and accounts of a monitoring host, shared by all clusters that it monitors."""
 
     def __init__(self) -> None:
         self.files: dict[str, FileFact] = {}
@@ -90,10 +90,10 @@ class SimulatedMonitoringHost:
             case actions.RemoveMonitoringPrograms() as action:
                 self._remove(action)
             case _:
-                raise AssertionError(f"the scene does not know {step.action}")
+                raise AssertionError(f"the simulation does not know {step.action}")
 
     def leave(self, cluster: Cluster) -> list[Step]:
-        """Take a cluster off it; returns the steps."""
+        """Apply the plan that stops monitoring a cluster, and return its steps."""
         steps = [step for phase in plan_stop_monitoring_phases(cluster, self.facts(cluster)) for step in phase.steps]
         for step in steps:
             self.carry_out(step)

@@ -35,12 +35,12 @@ class WebhookSink:
     pages: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
 
     def alerts(self, name: str, status: str) -> list[dict[str, Any]]:
-        """What has come of one alert."""
+        """Return the received alerts with this name and status."""
         every = [alert for post in list(self.received) for alert in post["alerts"]]
         return [alert for alert in every if alert["labels"]["alertname"] == name and alert["status"] == status]
 
     def titles(self) -> list[str]:
-        """Of what came for Slack."""
+        """Return the titles of the Slack messages."""
         return [attachment["title"] for post in list(self.slack) for attachment in post["attachments"]]
 
 
@@ -91,7 +91,7 @@ class Mail:
 
 @dataclass
 class Mailbox:
-    """What a mail server took: nothing without TLS and the right login."""
+    """The messages that the mail server accepted; it requires TLS and this login."""
 
     server: str
     user: str
@@ -100,11 +100,11 @@ class Mailbox:
     refused: int = 0
 
     def subjects(self) -> list[str]:
-        """Of all messages."""
+        """Return the subjects of all messages."""
         return [mail.subject for mail in list(self.received)]
 
     def login(self, _server: object, _session: object, _envelope: object, _how: str, data: LoginPassword) -> AuthResult:
-        """Whether that is the user."""
+        """Check a login, and count the refused ones."""
         good = (data.login.decode(), data.password.decode()) == (self.user, self.password)
         self.refused += not good
         return AuthResult(success=good)

@@ -1,0 +1,1 @@
+"""Certificates on simulated hosts."""

@@ -1,4 +1,4 @@
-"""Clusters, and the files of a host kept in memory, for tests of the PKI room."""
+"""Clusters and in-memory host files for tests of certificates."""
 
 from __future__ import annotations
 
@@ -22,10 +22,12 @@ NOW = datetime(2026, 8, 1, 12, 0, tzinfo=UTC)
 
 
 def make_pki(state_dir: Path, **changes: Any) -> PkiSettings:
+    """Return PKI settings with this state directory."""
     return PkiSettings(**{"state_dir": state_dir, **changes})
 
 
 def make_host(name: str = "etcd-01", address: str = "10.0.0.11", **changes: Any) -> Host:
+    """Return an SSH host with the default paths; ``changes`` replace its fields."""
     ssh = SshSettings(address=address, known_hosts=Path("/k"))
     etc = "/etc/etcd"
     paths = HostPaths(
@@ -44,6 +46,7 @@ def make_host(name: str = "etcd-01", address: str = "10.0.0.11", **changes: Any)
 
 
 def make_cluster(state_dir: Path, hosts: Iterable[Host] | None = None, **pki: Any) -> Cluster:
+    """Return the cluster prod-a, by default of three hosts, with these PKI settings."""
     release = ReleaseSpec("3.6.16", "official", None, state_dir)
     chosen = tuple(hosts) if hosts is not None else tuple(make_host(f"etcd-0{i}", f"10.0.0.1{i}") for i in (1, 2, 3))
     return Cluster("prod-a", chosen, release, EtcdSettings(), make_pki(state_dir, **pki))

@@ -1,0 +1,1 @@
+"""Real Prefect servers and workers."""

@@ -31,7 +31,7 @@ def copy_database(home: Path) -> None:
 
 
 def newer_database(home: Path) -> None:
-    """The same, as if a newer version of Prefect had migrated it."""
+    """Like :func:`copy_database`, but marked as migrated by a newer version of Prefect."""
     copy_database(home)
     with closing(sqlite3.connect(home / _FILE)) as database, database:
         database.execute("UPDATE alembic_version SET version_num = 'of-a-newer-one'")

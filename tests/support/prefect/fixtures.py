@@ -1,4 +1,4 @@
-"""Helpers for tests: fixtures."""
+"""Fixtures that start a real Prefect server. A conftest imports those that its tests use."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.skips import NOT_RUN
 
 @pytest.fixture(scope="package")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrefectServer]:
-    """Its API is at ``server.url``; it ends with the last of these tests, since it costs even when it is idle."""
+    """A Prefect server for the tests of a package, with the settings of `etcd-flows serve`."""
     if find_spec("supervisor") is None:
         pytest.skip(f"{NOT_RUN}the extra [demo] is not installed")
     # Nobody here asks for task runs; recording them is 40% of the server's CPU time.

@@ -29,8 +29,7 @@ _MIRROR = "/srv/etcd"
 
 
 def documented_commands(mark: str) -> list[str]:
-    """What the page has root type, in the block after ``<!-- on a host: MARK -->``; without the making of Python's
-    environment."""
+    """Return root's commands in the block after ``<!-- on a host: MARK -->``, except ``pip install``."""
     block = re.search(rf"<!-- on a host: {mark} -->\n```console\n(.*?)```", OPERATIONS, re.DOTALL)
     assert block, f"docs/operations.md has no block {mark!r}"
     lines = [re.sub(r"\s+#\s.*", "", line[2:]) for line in block[1].splitlines() if line.startswith("# ")]
@@ -39,12 +38,12 @@ def documented_commands(mark: str) -> list[str]:
 
 @dataclass(frozen=True)
 class OperatorHost:
-    """One such machine."""
+    """A lab host on which etcd-flows is installed."""
 
     host: LabHost
 
     def install(self, wheel: Path, mirror: Path, packages: Path | None = None) -> None:
-        """Everything up to the documented commands: Python's environment with our package, and a source of releases.
+        """Install the wheel into a virtual environment, and mount the release mirror.
 
         Args:
             packages: Take precedence over the tests' own.
@@ -82,7 +81,7 @@ class OperatorHost:
         run("mount", "--bind", held, point)  # seen inside, since the host's root is mounted shared
 
     def follow(self, mark: str, *members: LabHost, checkout: str = "etcd-flows", typed: str = "") -> None:
-        """Type what the page says; with these hosts in the place of the page's, and ``typed`` at prompts."""
+        """Run the documented commands with the addresses of ``members``; ``typed`` is their standard input."""
         for line in documented_commands(mark):
             command = line.replace("10.0.0.11 10.0.0.12 10.0.0.13", " ".join(member.address for member in members))
             self.host.exec(f"cd /root/{checkout} && {command}", stdin=typed, timeout=400)

@@ -43,7 +43,7 @@ class Database:
 
     @property
     def url(self) -> str:
-        """Of the database, as Prefect wants it."""
+        """The connection URL in the format that Prefect expects."""
         return f"postgresql+asyncpg://prefect@127.0.0.1:{self.port}/postgres"
 
     def ask(self, query: str) -> str:

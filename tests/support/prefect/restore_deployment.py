@@ -1,4 +1,4 @@
-"""disaster-restore as people start it in the UI: registered by `deploy`, run by a worker; and the UI's API."""
+"""disaster-restore as it is started from Prefect's UI: registered by `deploy`, and run by a real worker."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ if "prefect" in " ".join(sys.orig_argv):
 
 
 def write_sitecustomize(directory: Path) -> str:
-    """Write it there; returns the directory, for PYTHONPATH."""
+    """Write :data:`SITECUSTOMIZE` to a new directory, and return that directory for PYTHONPATH."""
     directory.mkdir()
     (directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
     return str(directory)
@@ -61,7 +61,7 @@ class RestoreDeployment:
         self.command("deploy")
 
     def environment(self) -> dict[str, str]:
-        """Of the worker, and of commands that are about it."""
+        """Return the environment of the worker and of commands."""
         environ = self.members.environment() | {"ETCD_FLOWS_CLUSTERS": str(self.members.root)}
         environ |= {"PREFECT_WORKER_QUERY_SECONDS": "1", "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30"}
         return environ | {"ETCD_FLOWS_TEST_POINT": str(self.point)}
@@ -78,7 +78,7 @@ class RestoreDeployment:
         subprocess.run(argv, env=self.environment(), cwd=ROOT, timeout=120, check=True)
 
     def start_worker(self) -> None:
-        """One that takes runs at once."""
+        """Start a worker that polls every second."""
         environ = self.environment()
         environ["PYTHONPATH"] = f"{self.customized}{os.pathsep}{environ['PYTHONPATH']}"
         words = ["-m", "prefect", "worker", "start", "--pool", "etcd-flows", "--type", "process"]
@@ -95,11 +95,11 @@ class RestoreDeployment:
 
     @property
     def log(self) -> Path:
-        """What the worker and the runs say."""
+        """The file with the output of the worker and its runs."""
         return self.members.root / "worker.log"
 
     def kill_worker(self) -> None:
-        """With all that it runs, as if its machine had lost its power."""
+        """Kill the worker and all its runs, as a power cut would."""
         assert self.worker
         for pid in process_tree(self.worker.pid):
             with contextlib.suppress(ProcessLookupError):
@@ -116,19 +116,19 @@ class RestoreDeployment:
         return environments
 
     def stop(self) -> None:
-        """Without waiting for runs that still go on."""
+        """Kill the worker if it still runs."""
         if self.worker and self.worker.poll() is None:
             self.kill_worker()
 
     def stop_at(self, event: str) -> None:
-        """Runs that come to this event stop there until the file is removed, as do those stopped elsewhere."""
+        """Pause runs at this event until :attr:`point` is removed; runs paused at an earlier event stay paused too."""
         self.reached.unlink(missing_ok=True)
         self.point.with_name("new").write_text(event)
         self.point.with_name("new").rename(self.point)
 
     @property
     def reached(self) -> Path:
-        """Is made when a run has come to that event."""
+        """The file that a run creates when it reaches the event of :meth:`stop_at`."""
         return self.point.with_name("reached")
 
     def ask(self, path: str, body: dict[str, Any] | None = None) -> Any:
@@ -148,7 +148,7 @@ class RestoreDeployment:
                 time.sleep(0.5)
 
     def wait_for_event(self, event: str, word: str) -> None:
-        """An event has come in whose payload has the word in it."""
+        """Wait until the server has an event with this name whose payload contains ``word``."""
 
         def has_arrived() -> bool:
             events = self.ask("/events/filter", {"filter": {"event": {"name": [event]}}})["events"]
@@ -157,7 +157,7 @@ class RestoreDeployment:
         wait_until(f"{event} with {word}", has_arrived, 60)
 
     def begin(self, flow: str = "disaster-restore", **parameters: Any) -> str:
-        """Have it run; returns the run's id."""
+        """Create a run of the flow's deployment, and return its id."""
         deployment = self.ask(f"/deployments/name/{flow}/demo-{flow}")["id"]
         return str(self.ask(f"/deployments/{deployment}/create_flow_run", {"parameters": parameters})["id"])
 
@@ -190,15 +190,15 @@ class RestoreDeployment:
         return max(pauses(), key=lambda state: str(state["timestamp"]))
 
     def restore(self) -> str:
-        """Begin one that needs no approval."""
+        """Start a restore that needs no approval, and return its id."""
         return self.begin(confirm="demo", snapshot="latest", again=True, accept=["no-safety-snapshot"])
 
     def cancel(self, run: str) -> None:
-        """As the UI's button does."""
+        """Cancel a run as the UI does."""
         self.ask(f"/flow_runs/{run}/set_state", {"state": {"type": "CANCELLING"}})
 
     def pause(self, run: str) -> None:
-        """As the UI's menu does it."""
+        """Suspend a run as the UI does."""
         until = (datetime.now(UTC) + timedelta(minutes=5)).isoformat()
         details = {"pause_timeout": until, "pause_reschedule": True}
         state = {"type": "PAUSED", "name": "Suspended", "state_details": details}
@@ -219,11 +219,11 @@ def data_dir(members: LoopbackCluster, name: str) -> Path:
 
 
 def kept_values(members: LoopbackCluster) -> set[str]:
-    """What members hold for the key that the restores of these tests bring back."""
+    """Return the values that the members have for the key ``kept``."""
     return {members.ctl(name, "get kept --print-value-only").strip() for name in NAMES}
 
 
 def is_locked(members: LoopbackCluster) -> bool:
-    """Whether any host is."""
+    """Return whether any member's host is locked."""
     # A walk leaves out what vanishes while it looks.
     return any(dirs for name in NAMES for _, dirs, _ in os.walk(members.records(name, "lock")))

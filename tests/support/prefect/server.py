@@ -1,4 +1,4 @@
-"""Helpers for tests: server."""
+"""A real Prefect server on loopback, and queries of its API."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class PrefectServer:
         return self._process.pid
 
     def wait_ready(self) -> None:
-        """Return when it answers."""
+        """Wait until the server responds; fail the test with its log otherwise."""
         deadline = time.monotonic() + START_SECONDS
         while time.monotonic() < deadline:
             assert self._process.poll() is None, self.log.read_text()[-2000:]
@@ -92,7 +92,7 @@ class PrefectServer:
         pytest.fail(f"Prefect's server did not respond within {START_SECONDS} s: {self.log.read_text()[-2000:]}")
 
     def kill(self) -> None:
-        """As if its machine had lost its power."""
+        """Kill the server, as a power cut would."""
         os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait(30)
 

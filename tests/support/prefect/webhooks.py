@@ -1,4 +1,4 @@
-"""Helpers for tests: webhooks."""
+"""A webhook that receives Prefect's notifications, and the script that saves its block."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CustomWebhookNotificationBlock(name="on-call", url=sys.argv[1], json_data=told).
 
 
 class Webhook:
-    """Takes what is posted to it."""
+    """An HTTP server on loopback that records the JSON bodies posted to it."""
 
     def __init__(self) -> None:
         self.bodies: list[dict[str, str]] = []
@@ -37,7 +37,7 @@ class Webhook:
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def wait_for(self, subjects: set[str]) -> dict[str, str]:
-        """The bodies of these messages, as soon as all have come."""
+        """Wait until messages with all these subjects have arrived; return the bodies by subject."""
         until = time.monotonic() + 120
         while not subjects <= {message["subject"] for message in self.bodies}:
             assert time.monotonic() < until, self.bodies

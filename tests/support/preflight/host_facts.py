@@ -1,4 +1,4 @@
-"""A cluster of three good hosts, of which tests make some bad."""
+"""Facts of three hosts that pass all preflight checks, and a scenario in which tests break some."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ NAMES = {"etcd-01": ("10.0.0.11",), "etcd-02": ("10.0.0.12",), "etcd-03": ("10.0
 
 
 def good_facts(host: Host, **changes: Any) -> HostFacts:
+    """Return the facts of a suitable bare host, with ``changes``."""
     facts = HostFacts(
         host=host.name,
         hostname=host.name,
@@ -45,6 +46,7 @@ def good_facts(host: Host, **changes: Any) -> HostFacts:
 
 
 def good_probe(host: Host, **changes: Any) -> HostProbe:
+    """Return the probe result of a suitable bare host, with ``changes``."""
     probe = HostProbe(
         host=host.name,
         root=True,
@@ -62,7 +64,7 @@ def good_probe(host: Host, **changes: Any) -> HostProbe:
 
 
 class PreflightScenario:
-    """What was seen on all hosts."""
+    """The facts, probes and connection results of all hosts."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = replace(cluster, hosts=tuple(replace(host, connection="ssh") for host in cluster.hosts))

@@ -1,0 +1,1 @@
+"""Sources and scenarios of restores."""

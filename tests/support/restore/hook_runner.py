@@ -1,4 +1,4 @@
-"""Helpers for tests: hook runner."""
+"""Running a restore hook on this machine."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.config import etcd_specs as specs
 
 
 def run_local_hook(command: str, timeout: float = 30.0, secrets: tuple[tuple[str, SecretRef], ...] = ()) -> list[str]:
-    """Run a hook; what it showed."""
+    """Run ``command`` as a hook with a timeout in seconds, and return the lines of its progress events."""
     host = replace(specs.host("local"), ssh=specs.LOCAL.replace(sudo="none"))
     events: list[ProgressEvent] = []
     try:

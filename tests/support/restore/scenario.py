@@ -1,4 +1,4 @@
-"""A cluster with data to lose, and what has to be true when it has been brought back."""
+"""A cluster on lab hosts with a snapshot and later writes, and what must be true after a restore."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ class RestoreScenario:
         return ("--file", str(self.file), "--confirm", "prod-a", "--again")
 
     def restore(self, *words: str, code: int = 0, **options: object) -> CliResult:
-        """``disaster-restore --file``, which has to end so."""
+        """Run ``disaster-restore --file``, and assert the exit code."""
         result = self.product.run("disaster-restore", *self.words, *words, **options)  # type: ignore[arg-type]
         assert result.code == code, result.output
         return result
 
     def write_more(self) -> None:
-        """What a restore takes away again: another value, a new key, a key gone."""
+        """Make the changes that a restore undoes: change a value, add a key, delete a key."""
         etcdctl(self.hosts[0], "put kept after")
         etcdctl(self.hosts[0], "put later 1")
         etcdctl(self.hosts[0], "del doomed")
@@ -59,7 +59,7 @@ def revision(host: LabHost) -> int:
 
 
 def read_all_keys(host: LabHost) -> dict[str, str]:
-    """All keys and values, as this member has them; without what tests write to see whether it can be written to."""
+    """Return the member's keys and values, except the key ``probe`` that health checks write."""
     lines = iter(etcdctl(host, "get '' --prefix").splitlines())
     return {key: value for key, value in zip(lines, lines, strict=True) if key != "probe"}
 
@@ -80,7 +80,7 @@ def fetch_snapshot(host: LabHost, directory: Path) -> Path:
 
 
 def prepare_scenario(product: ClusterCli, hosts: list[LabHost], **keys: object) -> RestoreScenario:
-    """Bootstrap, write, take a snapshot with etcdctl, write on."""
+    """Bootstrap the hosts, write :data:`BEFORE`, take a snapshot with etcdctl, then write :data:`AFTER`."""
     product.describe(hosts, snapshots=product.snapshots, **keys)  # type: ignore[arg-type]
     product.bootstrap()
     hosts[0].exec(

@@ -1,7 +1,7 @@
-"""A proxy in front of an S3 server that spoils chosen requests: for faults that a real server can't be made to show.
+"""A proxy that injects faults into chosen S3 requests, for faults that a real server can't be made to show.
 
-It speaks plain HTTP on loopback and passes on what it does not spoil, byte for byte; signatures stay good because the
-Host header is the one that the client signed. What it saw is in :attr:`FaultProxy.requests`.
+It speaks plain HTTP on loopback, and forwards other requests byte for byte. Signatures stay valid because the Host
+header is the one that the client signed. :attr:`FaultProxy.requests` records all requests.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Request:
 
 @dataclass
 class Fault:
-    """What is done to requests that fit.
+    """A fault, and the requests that it applies to.
 
     Args:
         method: Of the requests.
@@ -77,7 +77,7 @@ class Fault:
     when: Callable[[Request], bool] | None = None
 
     def fits(self, request: Request) -> bool:
-        """Whether this request is one of them."""
+        """Return whether the fault applies to this request."""
         chosen = self.method in ("", request.method) and self.contains in request.target
         return self.times > 0 and chosen and (self.when is None or self.when(request))
 
@@ -87,7 +87,7 @@ class FaultProxy:
 
     Args:
         upstream: Endpoint of the server.
-        user: To sign requests anew with, once headers are dropped.
+        user: Signs requests again after headers were dropped.
     """
 
     def __init__(self, upstream: str, user: User) -> None:
@@ -120,24 +120,24 @@ class FaultProxy:
 
     @property
     def endpoint(self) -> str:
-        """For clients."""
+        """The URL for clients."""
         return f"http://127.0.0.1:{self._server.server_address[1]}"
 
     def add(self, **fault: Any) -> Fault:
-        """Spoil requests from now on; see :class:`Fault`. Of several that fit, the first in order of addition does."""
+        """Inject a :class:`Fault` from now on. If several apply to a request, the first one added is used."""
         new_fault = Fault(**fault)
         with self._lock:
             self._faults.append(new_fault)
         return new_fault
 
     def clear(self) -> None:
-        """Spoil nothing any more, and forget what was seen."""
+        """Remove all faults and recorded requests."""
         with self._lock:
             self._faults.clear()
             self.requests.clear()
 
     def asked(self, method: str, contains: str = "") -> list[Request]:
-        """The requests seen so far that fit."""
+        """Return the recorded requests with this method whose path or query contains ``contains``."""
         return [request for request in self.requests if request.method == method and contains in request.target]
 
     def stop(self) -> None:

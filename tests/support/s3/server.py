@@ -85,13 +85,13 @@ rgw_thread_pool_size = 64
 
 
 def nowhere() -> S3Settings:
-    """Settings of a server that is not there."""
+    """Return the settings of an endpoint where no server listens."""
     return S3Settings(bucket="nothing", endpoint="http://127.0.0.1:1", region=REGION)
 
 
 @dataclass(frozen=True)
 class User:
-    """Someone whom the server knows."""
+    """An account on the server."""
 
     access_key: str
     secret_key: str
@@ -99,7 +99,7 @@ class User:
 
     @property
     def settings(self) -> dict[str, SecretRef]:
-        """Of a store, to be used as this user."""
+        """The store settings that log in as this user."""
         return {"access_key": _in_environment(self.access_key), "secret_key": _in_environment(self.secret_key)}
 
 
@@ -110,7 +110,7 @@ def _in_environment(secret: str) -> SecretRef:
 
 
 class S3Server:
-    """Started with :meth:`next_start_step`; all in it is gone after :meth:`stop`."""
+    """The server. :meth:`start` starts it; :meth:`stop` deletes all its data."""
 
     def __init__(self) -> None:
         self._root = ceph()
@@ -138,32 +138,32 @@ class S3Server:
     # --- for tests ---
 
     def make_bucket(self, *, lock: bool = False) -> str:
-        """A new, empty bucket of the owner; tells its name."""
+        """Create an empty bucket of the owner, and return its name."""
         name = f"test-{secrets.token_hex(5)}"
         self.client().create_bucket(Bucket=name, ObjectLockEnabledForBucket=lock)
         return name
 
     def settings(self, bucket: str, **changes: Any) -> S3Settings:
-        """What a cluster file would say of it, over TLS."""
+        """Return the store settings for a bucket, over TLS."""
         ours: dict[str, Any] = {"bucket": bucket, "endpoint": self.tls_endpoint, "ca": self.ca}
         return nowhere().replace(**ours | changes)
 
     def store(
         self, bucket: str | None = None, cluster: str = "prod-a", user: User | None = None, **changes: Any
     ) -> S3Store:
-        """A store of ours in a bucket, a new one unless told."""
+        """Return a store in ``bucket``, or in a new bucket."""
         settings = self.settings(bucket or self.make_bucket(), **(user or self.owner).settings | changes)
         return S3Store("offsite", settings, cluster)
 
     def client(self) -> Any:
-        """A client of boto3, to look at things past our own code."""
+        """Return a boto3 client, to inspect buckets without the product's code."""
         if self._client is None:
             settings = self.settings("none", **self.owner.settings)
             self._client = make_s3_client(settings, read_s3_credentials(settings))
         return self._client
 
     def make_user(self) -> User:
-        """Someone who owns nothing there."""
+        """Create an account that owns no bucket."""
         name = secrets.token_hex(5)
         user = User(f"AK{name.upper()}", "SK" + secrets.token_hex(16), f"user-{name}")
         self._add(user)
@@ -195,7 +195,7 @@ class S3Server:
             raise
 
     def stop(self) -> None:
-        """Stop it at once: radosgw told to end nicely waits for the others, minutes if they are gone."""
+        """Kill all processes: after SIGTERM, radosgw waits minutes for the others."""
         for process in self._running.values():
             process.send_signal(signal.SIGKILL)
         for process in self._running.values():
@@ -205,7 +205,7 @@ class S3Server:
             shutil.rmtree(self._home, ignore_errors=True)
 
     def spare_memory(self) -> None:
-        """Start afresh if the osd holds a lot. Buckets are gone then, so only between tests."""
+        """Restart the server if the osd uses too much memory. This deletes all buckets: call it between tests."""
         status = Path(f"/proc/{self._running['osd'].pid}/status").read_text()
         resident = next(int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS"))
         if resident * 1024 > ENOUGH:

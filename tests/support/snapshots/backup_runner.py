@@ -1,4 +1,4 @@
-"""Helpers for tests: backup runner."""
+"""Running a backup of real members into stores, without a flow."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ TRUSTED = format_public_key(KEY)
 
 
 def files_of(member: Member) -> ClientCertPaths:
+    """Return the CA and the client certificate for a member."""
     folder = Path(member.host.paths.pki_dir)
     return ClientCertPaths(folder / "ca.crt", folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key")
 
@@ -37,6 +38,7 @@ def run(
     notes: list[str] | None = None,
     progress_events: list[UploadProgress] | None = None,
 ) -> CompletedBackup:
+    """Take a snapshot and store it; messages and upload progress are appended to the lists, if given."""
     cluster = members[0].cluster
     snapshots = cluster.snapshots.replace(compression=compression)
     request = BackupRequest(replace(cluster, snapshots=snapshots), None, "manual", RUN_ID, "ops", "a test")
@@ -53,4 +55,5 @@ def run(
 
 
 def entries(store: SnapshotStore) -> list[CatalogEntry]:
+    """Return the snapshots in a store's catalog."""
     return list(read_catalog(store, "prod-a", TRUSTED).entries)

@@ -1,4 +1,4 @@
-"""Helpers for tests: bundles."""
+"""A cluster with a CA, and its recovery bundle."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FILE = b"name: prod-a\n# every secret by reference\n"
 
 
 def cluster_with_ca(base: Path) -> Cluster:
-    """With a CA and a cluster file."""
+    """Return a cluster whose CA and cluster file are below ``base``."""
     (base / "prod-a.yaml").write_bytes(FILE)
     cluster = sample_cluster(base / "state", encryption={"identity": "file:/run/secrets/age-key"})
     create_ca(cluster.pki, cluster.name, NOW)
@@ -31,6 +31,7 @@ def cluster_with_ca(base: Path) -> Cluster:
 
 
 def bundle(cluster: Cluster, locks: EncryptionKeys | None = LOCKS) -> bytes:
+    """Return the cluster's recovery bundle, encrypted to ``locks``."""
     return make_recovery_bundle(
         cluster,
         locks,

@@ -1,4 +1,4 @@
-"""Helpers for tests: encryption."""
+"""Fixed age keys, the codecs that use them, and encrypting whole byte strings."""
 
 from __future__ import annotations
 
@@ -30,26 +30,31 @@ CHUNK = 64 * 1024
 
 
 def plain(size: int) -> bytes:
+    """Return ``size`` bytes of a repeating pattern."""
     return (bytes(range(251)) * (size // 251 + 1))[:size]
 
 
 def pieces(data: bytes, size: int) -> Iterator[bytes]:
+    """Split data into pieces of ``size`` bytes."""
     return (data[at : at + size] for at in range(0, len(data), size))
 
 
 def encrypted(data: bytes, locks: EncryptionKeys = LOCKS, piece: int = 100_000) -> bytes:
+    """Encrypt data with age, fed in pieces of ``piece`` bytes."""
     out = list[bytes]()
     age_encrypt(pieces(data, piece), locks, out.append)
     return b"".join(out)
 
 
 def decrypted(data: bytes, keys: DecryptionKeys | None = KEYS, piece: int = 70_000) -> bytes:
+    """Decrypt age data, fed in pieces of ``piece`` bytes."""
     out = list[bytes]()
     age_decrypt(pieces(data, piece), keys, out.append)
     return b"".join(out)
 
 
 def encoder(codec: SnapshotCodec) -> Callable[[bytes], bytes]:
+    """Return a function that compresses and encrypts bytes with ``codec``."""
     return lambda data: compress_and_encrypt(data, codec)
 
 

@@ -1,4 +1,4 @@
-"""Helpers for tests: etcd tools."""
+"""Creating and inspecting snapshot files with real etcd programs."""
 
 from __future__ import annotations
 
@@ -13,24 +13,26 @@ from tests.support.etcd.members import binaries
 
 
 def tools_of(version: str) -> LocalEtcdBinaries:
+    """Return the cached etcd programs of a version."""
     folder = binaries(version)
     return LocalEtcdBinaries(version, folder)
 
 
 def save(client: EtcdClient, path: Path) -> Path:
-    """A snapshot of what the member has now."""
+    """Save a snapshot of the member to ``path``, and return the path."""
     with client.stream_snapshot() as stream, path.open("wb") as file:
         file.writelines(stream)
     return path
 
 
 def revision_in(snapshot: bytes, version: str, path: Path) -> int:
-    """What etcd's own tool finds in it."""
+    """Write a snapshot to ``path``, and return the revision that etcdutl reports for it."""
     path.write_bytes(snapshot)
     argv = [str(binaries(version) / "etcdutl"), "snapshot", "status", str(path), "-w", "json"]
     return int(json.loads(subprocess.run(argv, capture_output=True, check=True).stdout)["revision"])
 
 
 def empty(path: Path) -> Path:
+    """Create an empty bbolt database, and return its path."""
     create_empty_bolt_file(path)
     return path

@@ -1,4 +1,4 @@
-"""Writes a snapshot into a store and stops at every stage until told to go on; for test_killed_upload.py."""
+"""Uploads a snapshot to a store, and pauses at every stage until the test continues it; for test_killed_upload.py."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ _test: Connection
 
 
 def stop_at(stage: str) -> None:
+    """Send the stage's name to the test, and wait for its reply."""
     _test.send(stage)
     _test.recv()
 
@@ -44,6 +45,7 @@ def around(name: str, inner: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def store_of(target: dict[str, Any]) -> SnapshotStore:
+    """Return the store that ``target`` describes, patched to pause around each call that changes it."""
     if "directory" in target:
         # Every step of the kernel that matters is a stage.
         os.fsync = around("fsync", os.fsync)
@@ -66,7 +68,7 @@ def store_of(target: dict[str, Any]) -> SnapshotStore:
 
 
 def write(test: Connection, target: dict[str, Any]) -> None:
-    """All of it, in a process of its own."""
+    """Upload the data and then the manifest; runs in a child process."""
     global _test
     _test = test
     store = store_of(target)

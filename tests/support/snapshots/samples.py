@@ -1,4 +1,4 @@
-"""Manifests and clusters for tests of snapshots."""
+"""Sample manifests, clusters, member statuses and inspection results for tests of snapshots."""
 
 from __future__ import annotations
 
@@ -84,6 +84,7 @@ LEADER = "a"
 
 
 def member(name: str, applied: int = 100, **changes: object) -> MemberStatus:
+    """Return the status of a voting member that has applied the raft index ``applied``; member "a" leads."""
     plain = MemberStatus(
         name=name,
         endpoint=f"https://{name}:2379",
@@ -108,7 +109,7 @@ INSIDE = SnapshotInspection(1005, HashKV(1005, 900, 77), HashKV(1005, 900, 77), 
 
 
 def opens(contents: SnapshotInspection = INSIDE) -> Callable[[Path, Path, Manifest], SnapshotInspection]:
-    """A database that opens; whether real ones do is tested with etcd."""
+    """Return an opener that reports ``contents`` for any database; real databases are tested with etcd."""
 
     def opener(file: Path, scratch: Path, _manifest: Manifest) -> SnapshotInspection:
         assert file.parent == scratch

@@ -1,4 +1,4 @@
-"""Helpers for tests: scripted member."""
+"""A member whose changes and clock a test controls, for tests of continuous backups."""
 
 from __future__ import annotations
 

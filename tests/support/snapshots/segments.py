@@ -1,4 +1,4 @@
-"""Helpers for tests: segments."""
+"""Change segments and base snapshots in a directory store."""
 
 from __future__ import annotations
 
@@ -44,6 +44,7 @@ def put(revision: int) -> bytes:
 
 
 def add(store: DirectoryStore, *segments: SegmentContents) -> None:
+    """Store signed, unencrypted segments."""
     for segment in segments:
         store.put(*encode_segment(segment, None, KEY))
 
@@ -56,6 +57,7 @@ def damage(store: DirectoryStore, segment: SegmentContents) -> str:
 
 
 def snapshot(store: DirectoryStore, taken: datetime, revision: int, **more: Any) -> str:
+    """Store a snapshot at ``revision``, and return its id."""
     compacted = HashKV(revision, more.pop("compacted", 0), 1)
     return add_stored_snapshot(store, taken, revision_min=revision, revision_max=revision, hashkv=compacted, **more).id
 

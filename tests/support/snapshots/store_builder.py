@@ -1,4 +1,4 @@
-"""Snapshots for tests: real bytes with a trailer, signed manifests, in a real store. Only etcd is missing."""
+"""Fake snapshots with valid trailers and signed manifests, in real stores."""
 
 from __future__ import annotations
 
@@ -30,12 +30,13 @@ TRUSTED = format_public_key(KEY)
 
 
 def database(text: str, pages: int = 4) -> bytes:
-    """Bytes that look like a snapshot as far as the trailer goes."""
+    """Return bytes derived from ``text`` that end with a valid SHA-256 trailer; a page is 512 bytes."""
     body = hashlib.shake_256(text.encode()).digest(pages * 512)
     return body + hashlib.sha256(body).digest()
 
 
 def manifest_of(taken: datetime, data: bytes, number: int = 0, **changes: Any) -> Manifest:
+    """Return the manifest of an uncompressed, unencrypted snapshot; ``number`` is the suffix of its id."""
     snapshot = f"{taken:%Y%m%dT%H%M%SZ}-{number:08x}"
     sha = hashlib.sha256(data).hexdigest()
     manifest = Manifest(
@@ -130,9 +131,11 @@ def sealed(manifest: Manifest, key: SigningKey | None) -> bytes:
 
 
 def catalog_of(store: SnapshotStore, trusted: str | None = TRUSTED) -> Catalog:
+    """Read the store's catalog of prod-a."""
     return read_catalog(store, "prod-a", trusted)
 
 
 def only(store: SnapshotStore, trusted: str | None = TRUSTED) -> CatalogEntry:
+    """Return the only snapshot in the store."""
     (entry,) = catalog_of(store, trusted).entries
     return entry

@@ -1,4 +1,4 @@
-"""Helpers for tests: streams."""
+"""Snapshot streams, the codecs to encode them with, and an in-memory upload."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ from tests.support.snapshots.encryption import LOCKS
 
 
 def snapshot(size: int = 5 * MIB) -> bytes:
-    """As etcd streams it: pages and their hash."""
+    """Return about ``size`` bytes, half JSON and half random, followed by their SHA-256 as etcd sends it."""
     half = size // 1024 * 512
     db = objects(half) + random.Random(7).randbytes(half)
     return db + hashlib.sha256(db).digest()
 
 
 def stream(data: bytes, piece: int = 32_768) -> Iterator[bytes]:
+    """Split data into pieces of ``piece`` bytes."""
     return (data[at : at + piece] for at in range(0, len(data), piece))
 
 
 class Memory(ObjectUpload):
-    """A store's upload for faults that no real store makes when asked: each write first does what it is told."""
+    """An upload to memory that calls ``before_write`` with the bytes received so far, to inject delays and errors."""
 
     def __init__(self, before_write: Callable[[int], None] = lambda sent: None) -> None:
         self.data = bytearray()
@@ -54,7 +55,7 @@ CODECS = [SnapshotCodec(), SnapshotCodec("zstd"), SnapshotCodec("none", LOCKS), 
 
 @cache
 def objects(size: int) -> bytes:
-    """Kubernetes-like JSON, as an etcd holds it."""
+    """Return ``size`` bytes of JSON like that of Kubernetes; the same for each call."""
     rng, out, total = random.Random(4), list[bytes](), 0
     for number in itertools.count():
         uid = "".join(rng.choices("0123456789abcdef", k=32))

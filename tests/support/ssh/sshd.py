@@ -25,12 +25,14 @@ BINARY = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin") or
 
 
 def keygen(path: Path, kind: str = "ed25519", passphrase: str = "") -> Path:
+    """Create an SSH key pair, and return the path of the private key."""
     subprocess.run(["ssh-keygen", "-q", "-t", kind, "-N", passphrase, "-f", str(path)], check=True)
     return path
 
 
 @functools.cache
 def rsa_keys() -> Path:
+    """Return a directory with an RSA host key, created once per process because that takes seconds."""
     directory = Path(tempfile.mkdtemp(prefix="etcd-flows-test-keys-"))
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     keygen(directory / "host_rsa", "rsa")
@@ -45,6 +47,8 @@ def _send_signal(pids: Iterable[int], number: int) -> None:
 
 @dataclass
 class Sshd:
+    """An sshd whose keys, configuration and log are in ``directory``; ``options`` are lines of sshd_config."""
+
     directory: Path
     address: str = "127.0.0.1"
     options: tuple[str, ...] = ()
@@ -66,17 +70,21 @@ class Sshd:
 
     @property
     def entry(self) -> str:
+        """The server's name in a known_hosts file."""
         return f"[{self.address}]:{self.port}"
 
     def public(self, kind: str = "ed25519") -> str:
+        """Return the public host key of this type."""
         return " ".join((self.directory / f"host_{kind}.pub").read_text().split()[:2])
 
     def trust(self, *kinds: str) -> Path:
+        """Write a known_hosts file with the host keys of these types, by default all, and return its path."""
         path = self.directory / "known_hosts"
         path.write_text("".join(f"{self.entry} {self.public(kind)}\n" for kind in kinds or self.key_types))
         return path
 
     def start(self) -> Sshd:
+        """Start the server, and wait until it listens."""
         if os.getuid() == 0:
             Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
         config = self.directory / "sshd_config"
@@ -95,6 +103,7 @@ class Sshd:
         raise RuntimeError((self.directory / "log").read_text())
 
     def listens(self) -> bool:
+        """Return whether the port accepts connections."""
         try:
             socket.create_connection((self.address, self.port), 1).close()
         except OSError:
@@ -102,6 +111,7 @@ class Sshd:
         return True
 
     def children(self) -> list[int]:
+        """Return the process ids of all descendants of the listener."""
         assert self.process
         pids: list[int] = []
         frontier = [self.process.pid]
@@ -116,7 +126,7 @@ class Sshd:
         return pids
 
     def sessions(self) -> list[int]:
-        """The server's side of all connections, not what runs in them."""
+        """Return the process ids of the server's side of all connections, without the commands that they run."""
         pids = []
         for pid in self.children():
             with contextlib.suppress(OSError):
@@ -152,6 +162,7 @@ class Sshd:
             time.sleep(0.02)
 
     def host(self, **ssh: object) -> Host:
+        """Return a host that is reached through this server; ``ssh`` replaces its SSH settings."""
         settings = SshSettings(
             address=self.address,
             port=self.port,
@@ -165,12 +176,14 @@ class Sshd:
         return make_host(settings.replace(**ssh))
 
     def jump(self, **changes: object) -> JumpHost:
+        """Return this server as a jump host."""
         login = self.directory / "login"
         jump = JumpHost(address=self.address, port=self.port, user=USER, key=login, host_key=self.public())
         return jump.replace(**changes)
 
 
 def make_host(ssh: SshSettings, name: str = "etcd-01", prefix: str = "") -> Host:
+    """Return a host with these SSH settings, and the default paths below ``prefix``."""
     paths = HostPaths(
         prefix,
         f"{prefix}/opt/bin",
@@ -200,9 +213,11 @@ def make_host(ssh: SshSettings, name: str = "etcd-01", prefix: str = "") -> Host
 
 
 def local_host(prefix: str = "", name: str = "etcd-01") -> Host:
+    """Return a host whose commands run on this machine, with its paths below ``prefix``."""
     ssh = SshSettings(address="127.0.0.1", user=USER, agent=False, sudo="none", known_hosts=Path("/dev/null"))
     return replace(make_host(ssh, name, prefix), connection="local", service="supervisor")
 
 
 def hosts_in(directory: Path, count: int = 3) -> list[Host]:
+    """Return local hosts h1, h2, ... whose files are in subdirectories of ``directory``."""
     return [local_host(str(directory / f"h{number}"), name=f"h{number}") for number in range(1, count + 1)]

@@ -28,7 +28,7 @@ from tasks.timelines.rules import HostTimelineState, RestoreAttempt, TimelineSte
 
 
 class State(NamedTuple):
-    """Everything. ``keep``, ``served`` and ``forked`` exist only for the checks."""
+    """The hosts, the store and the running command. ``keep``, ``served`` and ``forked`` exist only for the checks."""
 
     hosts: tuple[HostTimelineState, ...]
     left: tuple[int, ...]  # how many faults, interruptions, restores of an old snapshot, writes, backups may still come
@@ -44,7 +44,7 @@ class State(NamedTuple):
 
 
 class InvariantViolation(Exception):
-    """The rules do not keep a promise."""
+    """The rules violate one of the invariants in the module's docstring."""
 
 
 def with_writes(host: HostTimelineState, timeline: int, new: int) -> HostTimelineState:
@@ -127,6 +127,7 @@ def switched_off(state: State) -> State:
 
 
 def with_host(state: State, old: HostTimelineState, new: HostTimelineState, **more: Any) -> State:
+    """Return the state with the host ``old`` replaced by ``new``."""
     at = state.hosts.index(old)
     return state._replace(hosts=(new, *state.hosts[:at], *state.hosts[at + 1 :]), **more)
 
@@ -322,7 +323,7 @@ def fault_events(
 
 
 def _held_in_restore(host: HostTimelineState, last_restore: tuple[Any, ...]) -> HostTimelineState:
-    """The host, reset to an image from the middle of the last restore, whose number and source are in ``last_restore``."""
+    """Return the host as reset to an image from the middle of the last restore (its number and source)."""
     if not last_restore:
         return host
     ready = (last_restore[0], *last_restore[1][::-1])
@@ -404,13 +405,13 @@ def format_state(state: State) -> str:
 
 
 def explore(first: State, faults: frozenset[str], seconds: float) -> str:
-    """Breadth first, so that the first hole found has the shortest history.
+    """Check all reachable states breadth first, so that the first violation has the shortest history.
 
     Returns:
         How much was explored.
 
     Raises:
-        Hole: With the history that leads to it.
+        InvariantViolation: With the history that leads to it.
     """
     began, level, depth = time.process_time(), [first], 0
     ends: dict[State, bool] = {}
