@@ -92,7 +92,7 @@ class Lab:
         temporary.replace(self.directory / "lab.json")
 
     def enter(self) -> None:
-        """Move this process into the lab's network permanently; call it before starting threads that use the network."""
+        """Move this process into the lab's network permanently; call it before starting other threads."""
         enter(self.namespace)
 
     def fresh(self, count: int, images: Sequence[base.Image] = (base.Image(),)) -> list[LabHost]:

@@ -1,1 +1,1 @@
-"""Helpers and fixtures that tests share, by subject. Tests import from here and from ``tests.lab``, never each other."""
+"""Helpers and fixtures that tests share, by subject. No test imports another test."""

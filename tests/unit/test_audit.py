@@ -17,7 +17,7 @@ UNKNOWN = {"name": "etcd3", "skip_reason": "Dependency not found on PyPI and cou
 def test_a_known_vulnerability_fails() -> None:
     code, lines = evaluate_audit({"dependencies": [GOOD, BAD], "fixes": []})
     assert code == 1
-    assert lines == ["2 packages looked up, 1 known vulnerabilities", "jinja2 2.4.1: PYSEC-2014-8, mended in 2.7.2"]
+    assert lines == ["2 packages looked up, 1 known vulnerabilities", "jinja2 2.4.1: PYSEC-2014-8, fixed in 2.7.2"]
 
 
 def test_what_could_not_be_looked_up_is_told_and_is_no_pass() -> None:
