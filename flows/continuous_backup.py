@@ -18,7 +18,6 @@ from typing import Annotated, Any, TypedDict
 from flows.declarations.backups import ContinuousBackup
 from flows.reports.common import Result
 from flows.runtime.cluster_flow import cluster_flow
-from flows.steps.snapshots import apply_retention
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.locking import capture_lock
 from tasks.cluster.metrics import publish_metrics
@@ -43,6 +42,7 @@ from tasks.snapshots.backup.continuous import (
     find_resume_point,
     merge_and_verify_segments,
 )
+from tasks.snapshots.backup.pruning import apply_retention
 from tasks.snapshots.backup.run import take_snapshot
 from tasks.snapshots.catalog.repository import (
     ensure_backup_signing_key,
@@ -410,6 +410,6 @@ def _shorten(spec: Cluster, result: ContinuousResult, damaged: str) -> None:
             last = find_outdated_base_snapshot(library.catalogs, result.lineage)
             if damaged or last:
                 _take_snapshot(spec, result, damaged or f"the changes since {last} are large or cover more than a day")
-                apply_retention(spec, library.stores, manual=True)
+                apply_retention(spec, library.stores)
     except EtcdFlowsError as error:
         emit("warning", f"could not create a full snapshot, or remove old ones: {error.message}")

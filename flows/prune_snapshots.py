@@ -2,24 +2,34 @@
 
 snapshot-backup also does this at its end. Run this flow for stores that were unavailable then, to see what would be
 removed (``--plan``), or to remove single snapshots by id.
+
+By hand, this is: list each store, pick the snapshots to keep, and delete the others, each one's manifest first.
 """
 
 from __future__ import annotations
 
 from flows.declarations.backups import PruneSnapshots
+from flows.reports.prune import PruneReport
 from flows.runtime.cluster_flow import cluster_flow
-from flows.steps.snapshots import PruneResult, apply_retention
 from tasks.cluster.metrics import publish_metrics
 from tasks.config.cluster import Cluster
+from tasks.run import task
+from tasks.snapshots.backup.pruning import publish_snapshot_list, remove_old_snapshots, review_stores
 from tasks.snapshots.catalog.repository import open_cluster_stores, select_stores
+
+_publish_metrics = task("publish-metrics")(publish_metrics)
 
 
 @cluster_flow(PruneSnapshots)
-def prune_snapshots(cluster: Cluster, options: PruneSnapshots) -> PruneResult:
-    spec = cluster
-    with open_cluster_stores(spec) as stores:
-        chosen = select_stores(stores, options.store)
-        result = apply_retention(spec, chosen, named=options.remove, plan_only=options.plan_only)
-        if not options.plan_only:
-            publish_metrics(spec, stores=stores)
-        return result
+def prune_snapshots(cluster: Cluster, options: PruneSnapshots) -> PruneReport:
+    with open_cluster_stores(cluster) as all_stores:
+        stores = select_stores(all_stores, options.store)
+        review = review_stores(cluster, stores, options.remove)  # also computes and publishes the plan
+        if options.plan_only:
+            publish_snapshot_list(review, removed={})
+            return PruneReport.from_review(review)
+
+        outcome = remove_old_snapshots(cluster, stores, review)  # one task for each store
+        publish_snapshot_list(review, outcome.removed)
+        _publish_metrics(cluster, stores=all_stores)
+    return PruneReport.from_review(review, outcome)

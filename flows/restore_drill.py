@@ -1,222 +1,70 @@
 """restore-drill: restore a stored snapshot in a scratch directory, verify it, and report how long that took.
 
-Only the store and the keys are used, not the hosts of the cluster.
+Only the store and the keys are used, not the hosts of the cluster. By hand, this is: download and decrypt a snapshot,
+run ``etcdutl snapshot restore``, start ``etcd`` on the result, compare ``etcdctl endpoint hashkv`` with the manifest,
+read and write a key, and note the time that it took.
 """
 
 from __future__ import annotations
 
-import random
-from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any, TypedDict
 
 from flows.declarations.backups import RestoreDrill
-from flows.reports.common import Result
+from flows.reports.drill import DrillReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.metrics import publish_metrics
+from tasks.cluster.drill import publish_drill_errors, publish_drill_result
 from tasks.config.cluster import Cluster
-from tasks.errors import DecryptionError, EtcdFlowsError, InputError
-from tasks.monitoring.flow_metrics import run_result_metrics
-from tasks.output import tables
-from tasks.output.artifacts import publish_table
-from tasks.output.events import publish_event
-from tasks.output.outputs import From, picked
+from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
 from tasks.output.progress import emit
-from tasks.output.tables import Table, format_narrow_table, make_table
-from tasks.output.units import format_duration, format_size, plural
-from tasks.plans.render import TimelineJson
-from tasks.snapshots.catalog.latest import find_stored_state
+from tasks.run import TaskCall
 from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.recovery_target import find_recovery_windows
-from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key, open_repository
+from tasks.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores
 from tasks.snapshots.format.age_keys import load_decryption_keys
-from tasks.snapshots.verify.drill import DrillOutcome, run_local_drill
-from tasks.snapshots.verify.integrity import record_verification
+from tasks.snapshots.verify.drill import Drill, DrillOutcome, choose_drill_state, list_recorded_drills, record_drill
+from tasks.snapshots.verify.integrity import read_stores
 
 
 @cluster_flow(RestoreDrill)
-def restore_drill(cluster: Cluster, options: RestoreDrill) -> DrillResult:
-    spec = cluster
-    try:
-        with open_repository(spec, options.store) as library:
-            library.check_any_store_readable()
-            result = _drill(spec, library, options.snapshot, Path(options.scratch) if options.scratch else None)
-    except EtcdFlowsError as error:
-        publish_event("drill.failed", spec.name, {"why": error.message})
-        publish_metrics(spec, run_result_metrics("drill", datetime.now(UTC), None))
-        raise
-    outcome = run_result_metrics("drill", result.at, None if result.drilled.bad else result.drilled.seconds)
-    result = replace(result, metrics_error=publish_metrics(spec, outcome))
-    notes = [] if spec.drill.rto_seconds is None else [f"target: {format_duration(spec.drill.rto_seconds)}"]
-    publish_table("drills", spec.name, format_narrow_table(result.drills()), f"Restore drills of {spec.name}", notes)
-    payload = {"snapshot": result.drilled.snapshot, "seconds": round(result.drilled.seconds, 1)}
-    publish_event("drill.failed" if result.drilled.bad else "drill.completed", spec.name, payload)
-    return result
+def restore_drill(cluster: Cluster, options: RestoreDrill) -> DrillReport:
+    scratch_parent = Path(options.scratch) if options.scratch else None
+    with publish_drill_errors(cluster), open_cluster_stores(cluster, options.store) as stores:
+        repository = read_stores(cluster, stores)
+        entry, outcome = drill_selected_state(repository, options.snapshot, scratch_parent)
+        recorded = record_drill(repository, entry, outcome)
+    earlier_drills = list_recorded_drills(repository.catalogs)
+    metrics_error = publish_drill_result(cluster, entry, outcome, earlier_drills)
+    return DrillReport.from_outcome(cluster, outcome, earlier_drills, recorded=recorded, metrics_error=metrics_error)
 
 
-def _drill(spec: Cluster, library: SnapshotRepository, snapshot: str, where: Path | None) -> DrillResult:
-    wanted = _random(library) if snapshot == "random" else snapshot
-    entry = find_stored_state(library.catalogs, wanted)
-    what = f"{entry.id}, the state at {entry.recovery_target}," if entry.recovery_target else entry.id
-    emit("phase", f"restore {what} from {entry.store} ({format_size(entry.manifest.db_bytes)})")
-    store = library.stores[entry.store]
+def drill_selected_state(
+    repository: SnapshotRepository, selector: str, scratch_parent: Path | None = None
+) -> tuple[CatalogEntry, DrillOutcome]:
+    """Run a drill with the state that ``--snapshot`` selects; with the newest one if a random one needs an old key."""
+    cluster, entry = repository.cluster, choose_drill_state(repository, selector)
+    keys = load_decryption_keys(cluster.snapshots)
     try:
-        drilled = run_local_drill(
-            entry,
-            store,
-            load_decryption_keys(spec.snapshots),
-            spec.release,
-            where=where,
-            tell=lambda name, seconds: emit("done", name, seconds=seconds),
-        )
+        return entry, run_drill(Drill(entry, repository.stores[entry.store], keys, cluster.release, scratch_parent))
     except DecryptionError as error:
-        if snapshot != "random":
+        if selector != "random":
             raise
         emit("warning", f"{error.message}: perhaps the key was changed since; restoring the newest state instead")
-        return _drill(spec, library, "latest", where)
-    return DrillResult(
-        spec.name, entry, drilled, _write_down(spec, library, entry, drilled), _past(library), spec.drill.rto_seconds
-    )
+        return drill_selected_state(repository, "latest", scratch_parent)
 
 
-def _random(library: SnapshotRepository) -> str:
-    """A random point in time that can be restored; the newest snapshot if there is none."""
-    times = [
-        window for catalog in library.catalogs for window in find_recovery_windows(catalog) if window[1] - window[0] > 2
-    ]
-    if not times:
-        return "latest"
-    begin, end = random.choice(times)  # noqa: S311 - nothing depends on it
-    # In whole seconds, as in the option. Rounded down, the time must still be after the first snapshot.
-    at = datetime.fromtimestamp(random.uniform(begin + 1, end), UTC)  # noqa: S311
-    return f"at {at:%Y-%m-%d %H:%M:%S}"
+def run_drill(drill: Drill) -> DrillOutcome:
+    """Run the steps of a drill, each as a task. A damaged snapshot is a result of the drill, not an error.
 
-
-def _write_down(spec: Cluster, library: SnapshotRepository, entry: CatalogEntry, drilled: DrillOutcome) -> bool:
-    """Store the signed result of the drill, and return whether that was possible. Without the key, only warn."""
-    if entry.recovery_target and drilled.bad and drilled.level != "stored":
-        return False  # the snapshot itself may be valid
+    Raises:
+        DecryptionError, InputError: The key is wrong or missing, which says nothing about the snapshot.
+        StoreError: The store failed.
+        SnapshotError: There is not enough disk space or memory, or etcd does not start for another reason.
+    """
     try:
-        key = load_existing_signing_key(spec)
-    except InputError as error:
-        emit("warning", f"not recorded: {error.message}")
-        return False
-    # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
-    for level in dict.fromkeys(("restored", drilled.level)):
-        found = replace(drilled, level=level)
-        record_verification(entry, library.stores[entry.store], found, key, datetime.now(UTC))
-    return True
-
-
-DrillHistoryRow = tuple[str, ...]
-
-
-def _past(library: SnapshotRepository) -> list[DrillHistoryRow]:
-    """All recorded drills, newest first."""
-    found = {
-        seen.mark.id: (seen.mark, entry)
-        for catalog in library.catalogs
-        for entry in catalog.entries
-        for seen in entry.sidecars
-        if seen.mark and not seen.ignored and seen.mark.level == "restored"
-    }
-    newest = sorted(found.values(), key=lambda one: one[0].at, reverse=True)
-    rows = []
-    for mark, entry in newest:
-        bad = "" if mark.ok else mark.reason or "no reason was recorded"
-        rows.append(_row(datetime.fromtimestamp(mark.at, UTC), entry, entry.id, mark.seconds, bad))
-    return rows
-
-
-def _row(at: datetime, entry: CatalogEntry, snapshot: str, seconds: float, bad: str) -> DrillHistoryRow:
-    result = f"FAILED: {bad}" if bad else "passed"
-    return f"{at:%Y-%m-%d %H:%M}", snapshot, format_size(entry.manifest.db_bytes), format_duration(seconds), result
-
-
-_SHOWN = 10  # earlier drills in the result of a run
-_LISTED = 100  # and in the artifact
-_HEADINGS = ("when (UTC)", "snapshot", "size", "took", "result")
-
-
-class DrillJson(TypedDict):
-    """Output of restore-drill."""
-
-    cluster: str
-    snapshot: Annotated[str, From("drilled.snapshot")]
-    store: Annotated[str, From("drilled.store")]
-    passed: bool
-    why_failed: Annotated[str, "Empty if it passed.", From("drilled.bad")]
-    remedy: Annotated[str, From("drilled.remedy")]
-    revision: int | None
-    hash: int | None
-    keys: int | None
-    keys_read: Annotated[int | None, From("drilled.read")]
-    seconds: Annotated[float, From("drilled.seconds")]
-    phases: Annotated[list[TimelineJson], From("drilled.phases")]
-    recorded: Annotated[bool, "Whether the store has a record of the drill."]
-    rto_seconds: Annotated[float | None, "Maximum from the cluster file (drill.rto).", From("rto")]
-    metrics_error: Annotated[
-        str, "Why the result was not reported to Prometheus; empty if it was, or if none is configured."
-    ]
-
-
-@dataclass(frozen=True)
-class DrillResult(Result):
-    """Result of restore-drill."""
-
-    shape = DrillJson
-    cluster: str
-    entry: CatalogEntry
-    drilled: DrillOutcome
-    recorded: bool
-    past: Sequence[DrillHistoryRow] = ()
-    rto: float | None = None
-    at: datetime = field(default_factory=lambda: datetime.now(UTC))
-    metrics_error: str = ""
-
-    @property
-    def exit_code(self) -> int:
-        """1 if the snapshot failed verification."""
-        return 1 if self.drilled.bad else 0
-
-    def as_text(self) -> str:
-        """Human-readable text."""
-        drilled = self.drilled
-        took = make_table(("phase", "took"), [(name, format_duration(seconds)) for name, seconds in drilled.phases])
-        head = f"{self.cluster}: snapshot {drilled.snapshot} from store {drilled.store} "
-        if drilled.bad:
-            return f"{head}FAILED VERIFICATION: {drilled.bad}\n  what to do: {drilled.remedy}"
-        lines = [
-            f"{head}was restored successfully in {format_duration(drilled.seconds)}",
-            "",
-            tables.format_text_table(took),
-            "",
-        ]
-        if drilled.contents:
-            keys = f"{plural(drilled.contents.keys or 0, 'key')}, {drilled.read} of them read with their values"
-            lines.append(f"  revision {drilled.contents.revision}, hash {drilled.contents.hash}; {keys}")
-        if self.rto is not None:
-            kept = "within" if drilled.seconds <= self.rto else "LONGER THAN"
-            lines.append(f"  {kept} the {format_duration(self.rto)} that a restore may take")
-        if self.metrics_error:
-            lines.append(f"  warning: not reported to Prometheus: {self.metrics_error}")
-        if self.past:
-            lines += [
-                "",
-                "earlier drills:",
-                tables.format_text_table(make_table(_HEADINGS, self.past[:_SHOWN]), indent="  "),
-            ]
-        return "\n".join(lines)
-
-    def drills(self) -> Table:
-        """The current drill and up to 99 earlier ones, newest first."""
-        drilled = self.drilled
-        now = _row(self.at, self.entry, drilled.snapshot, drilled.seconds, drilled.bad)
-        return make_table(_HEADINGS, [now, *self.past[: _LISTED - 1]])
-
-    def as_json(self) -> dict[str, Any]:
-        """For ``--json``; keys are stable."""
-        found = {name: getattr(self.drilled.contents, name, None) for name in ("revision", "hash", "keys")}
-        return picked(DrillJson, self, passed=not self.drilled.bad, **found)
+        with drill:
+            TaskCall("download-snapshot", "download snapshot", drill.download).run()
+            TaskCall("restore-snapshot", "restore snapshot", drill.restore).run()
+            TaskCall("start-temporary-member", "start temporary member", drill.start_member).run()
+            TaskCall("verify-data", "verify data", drill.verify_data).run()
+    except (StoreCorrupt, SnapshotDamaged) as damage:
+        return drill.outcome(damage)
+    return drill.outcome()

@@ -17,7 +17,7 @@ from tasks.etcd.members import MemberStatus
 from tasks.monitoring.flow_metrics import last_drill_metrics, max_backup_age_seconds
 from tasks.output.units import format_age, format_duration, format_size, plural
 from tasks.run import current_run
-from tasks.snapshots.catalog.find import group_snapshot_copies
+from tasks.snapshots.backup.pruning import offer_snapshots_in_forms
 from tasks.snapshots.catalog.latest import find_latest_stored_state
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_repository
@@ -124,11 +124,6 @@ class ClusterOverview:
             "last drill, took": drill,
             "certificate": "-" if self.certificate_days is None else f"{self.certificate_days:.0f} d",
         }
-
-
-def offer_snapshots_in_forms(catalogs: Iterable[Catalog]) -> None:
-    """Offer the valid snapshots in the forms of Prefect's UI, if this is a run of a deployment."""
-    current_run().offer([copies[0].id for copies in group_snapshot_copies(catalogs) if not copies[0].unsound])
 
 
 def publish_overview(spec: Cluster, found: ClusterOverview) -> None:

@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
-from tasks.hosts.lock import ClusterLock
+from tasks.hosts.lock import ClusterLock, new_lock_owner
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
 
@@ -320,6 +320,16 @@ class Outcome:
         if not starts or not ends:
             return None
         return ends[0] - starts[0]
+
+
+class NoLock(ClusterLock):
+    """The lock of a plan that changes no host, such as a backup's. It has no hosts, and is never lost."""
+
+    def __init__(self, plan: Plan) -> None:
+        super().__init__((), new_lock_owner("", plan.flow, plan.cluster))
+
+    def check_held(self) -> None:
+        """Never raises."""
 
 
 @dataclass(frozen=True, repr=False)

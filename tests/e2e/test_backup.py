@@ -112,7 +112,7 @@ def test_both_stores_get_the_same_snapshot_of_the_current_revision(backed: Backe
     revision = newest_revision(backed.hosts[0])
     planned = backed.backup("--plan").json
     assert planned["applied"] is False
-    assert planned["plan"]["way"] == "stream"
+    assert planned["plan"]["method"] == "stream"
     assert list(backed.directory.iterdir()) == []
 
     result = backed.backup("--reason", "before the upgrade", "--requested-by", "alice").json

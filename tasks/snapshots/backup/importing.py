@@ -93,7 +93,7 @@ def import_database(
             mark = make_verification_sidecar(
                 manifest, "opened", datetime.now(UTC), contents=opened.contents, seconds=opened.seconds
             )
-            write_sidecar(into.stores[name], mark, into.key)
+            write_sidecar(into.stores[name], mark, into.signing_key)
         except StoreError as error:
             kept.failed[name] = error
     return kept

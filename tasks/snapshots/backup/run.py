@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 
 from tasks.config.cluster import Cluster
 from tasks.errors import StoreError
@@ -15,16 +16,23 @@ from tasks.output.artifacts import artifact_key
 from tasks.output.progress import emit
 from tasks.output.units import format_duration, format_size
 from tasks.pki.client import ClientCertPaths
-from tasks.run import current_run
+from tasks.run import current_run, task
 from tasks.snapshots.backup.pipeline import UploadProgress
-from tasks.snapshots.backup.source_member import SnapshotSources, get_operator_client_files
-from tasks.snapshots.backup.take_snapshot import BackupRequest, CompletedBackup, UploadTarget
+from tasks.snapshots.backup.source_member import SnapshotSources, find_snapshot_sources, get_operator_client_files
+from tasks.snapshots.backup.take_snapshot import (
+    BackupRequest,
+    CaptureOpener,
+    CompletedBackup,
+    StoredSnapshot,
+    UploadTarget,
+    open_snapshot_capture,
+    take_and_store_snapshot,
+)
 from tasks.snapshots.catalog.listing import find_vanished_snapshot
 from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.format.manifest import SnapshotKind
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.tasks import capture_snapshot, query_snapshot_sources
 from tasks.timelines.record import Timeline
 
 
@@ -35,6 +43,7 @@ def build_backup_request(
     return BackupRequest(cluster, timeline, kind, current_run().id, requested_by, reason)
 
 
+@task("take-snapshot")
 def take_snapshot(
     cluster: Cluster,
     timeline: Timeline | None,
@@ -44,55 +53,85 @@ def take_snapshot(
     *,
     for_changes: bool = False,
 ) -> CompletedBackup:
-    """Store the members' current data in all stores; within a flow run that holds the lock. See
-    :func:`capture_to_stores`.
-    """
-    files = get_operator_client_files(cluster)
-    with open_cluster_stores(cluster) as stores:
-        order = replace(build_backup_request(cluster, timeline, kind, reason), for_changes=for_changes)
-        return capture_to_stores(order, stores, files, query_snapshot_sources(cluster, files), lock)
-
-
-def capture_to_stores(
-    order: BackupRequest,
-    stores: Mapping[str, SnapshotStore],
-    files: ClientCertPaths,
-    sources: SnapshotSources,
-    lock: ClusterLock | None = None,
-) -> CompletedBackup:
-    """Take a snapshot and write it to all stores; within a flow run that holds the lock.
+    """Store the members' current data in all stores, as one task of a flow that holds the cluster's lock.
 
     Args:
         lock: Released as soon as one store has the snapshot, since others may take hours longer. Before that, a restore
             would use an older snapshot. None to keep the lock.
+        for_changes: Whether continuous-backup takes it, as the start of the changes that it stores.
+
+    Raises:
+        InputError: The cluster file has no store, or a key can't be used.
+        SnapshotError: No member could be read completely.
+        StoreError: No store has the snapshot.
     """
-    spec = order.cluster
-    emit("phase", f"take a snapshot and write it to {', '.join(stores)}")
-    progress = BackupProgressReporter(spec.name)
-    into = UploadTarget.from_cluster(spec, stores, progress)
-    if lock:
-        into.on_stored = lock.release
-    emptied = tuple(text for store in stores.values() if (text := _emptied(store, load_trusted_public_keys(spec))))
-    for text in emptied:
-        emit("warning", text)
-    backup = capture_snapshot(order, into, sources, files, lambda text: emit("warning", text))
+
+    def release_lock(_snapshot: StoredSnapshot) -> None:
+        if lock:
+            lock.release()
+
+    client_files = get_operator_client_files(cluster)
+    request = replace(build_backup_request(cluster, timeline, kind, reason), for_changes=for_changes)
+    with open_cluster_stores(cluster) as stores:
+        sources = find_snapshot_sources(cluster, client_files)
+        emit("phase", f"take a snapshot and write it to {', '.join(stores)}")
+        open_capture = partial(open_snapshot_capture, cluster, client_files, sources)
+        return capture_to_stores(request, stores, sources, open_capture, release_lock)
+
+
+@task("rank-members")
+def rank_members(cluster: Cluster, client_files: ClientCertPaths) -> SnapshotSources:
+    """Find the members that a snapshot can be read from, best first.
+
+    Raises:
+        SnapshotError: No member can be read.
+    """
+    emit("phase", "check the members")
+    return find_snapshot_sources(cluster, client_files)
+
+
+def capture_to_stores(
+    request: BackupRequest,
+    stores: Mapping[str, SnapshotStore],
+    sources: SnapshotSources,
+    open_capture: CaptureOpener,
+    on_stored: Callable[[StoredSnapshot], None],
+) -> CompletedBackup:
+    """Take a snapshot, write it to all stores, and report the progress.
+
+    Args:
+        on_stored: Called with the results so far when the first store has the snapshot, and again for further stores.
+
+    Raises:
+        SnapshotError: No member could be read completely.
+        StoreError: No store has the snapshot.
+    """
+    cluster = request.cluster
+    progress = BackupProgressReporter(cluster.name)
+    target = UploadTarget.from_cluster(cluster, stores, progress)
+    target.on_stored = on_stored
+    warnings = []
+    for store in stores.values():
+        if warning := describe_emptied_store(store, load_trusted_public_keys(cluster)):
+            emit("warning", warning)
+            warnings.append(warning)
+    backup = take_and_store_snapshot(request, target, sources, open_capture)
     progress.done()
-    stored = f"snapshot {backup.manifest.id} is in {', '.join(backup.manifests)}"
-    emit("done", stored, seconds=backup.transferred.seconds)
-    return replace(backup, emptied=emptied)
+    store_names = ", ".join(backup.manifests)
+    emit("done", f"snapshot {backup.manifest.id} is in {store_names}", seconds=backup.transferred.seconds)
+    return replace(backup, lost_snapshot_warnings=tuple(warnings))
 
 
-def _emptied(store: SnapshotStore, trusted: str | None) -> str:
-    """Warning that a store lacks snapshots that it had before; empty if it does not. A newer snapshot would hide that.
+def describe_emptied_store(store: SnapshotStore, trusted_keys: str | None) -> str:
+    """Warn that a store lacks snapshots that it had before; empty if it does not. A newer snapshot would hide that.
 
     Directories refuse instead, unless another disk is mounted there, which is usual if disks are swapped in rotation.
     """
     with suppress(StoreError):  # write-only credentials can't list objects
-        known = find_vanished_snapshot(store, trusted)
-        if known and known.where == store.where:
-            where = f"{store.name}: earlier snapshots are missing from {store.where}"
-            text = f"{where}; newest missing one: {known.id}"
-            if not known.mount:
+        vanished = find_vanished_snapshot(store, trusted_keys)
+        if vanished and vanished.where == store.where:
+            text = f"{store.name}: earlier snapshots are missing from {store.where}; newest missing one: {vanished.id}"
+            if not vanished.mount:
                 return text
             emit("info", f"{text} (on another disk?)")
     return ""

@@ -7,18 +7,20 @@ manifest is not a snapshot, and the sweep removes it.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from hashlib import sha256
 from importlib.metadata import version as installed_version
+from typing import NamedTuple
 
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreConflict, StoreError
 from tasks.etcd.actions import shell_for_running_member
 from tasks.etcd.members import is_auth_error
+from tasks.output.progress import emit
 from tasks.pki.client import ClientCertPaths
 from tasks.snapshots.backup.capture import (
     SnapshotCapture,
@@ -42,7 +44,7 @@ from tasks.snapshots.format.manifest import (
     snapshot_data_key,
 )
 from tasks.snapshots.format.signing import SigningKey, format_public_key, sign_json
-from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.base import ObjectUpload, SnapshotStore
 from tasks.ssh.shell import Shell
 from tasks.timelines.record import Timeline
 
@@ -65,38 +67,17 @@ class BackupRequest:
         return self.timeline.uuid if self.timeline else ""
 
 
-class UploadTarget:
-    """Stores, encryption and signing key of a backup. Not a dataclass: Prefect inspects those, and this has secrets."""
-
-    def __init__(
-        self,
-        stores: Mapping[str, SnapshotStore],
-        locks: EncryptionKeys | None,
-        key: SigningKey,
-        progress: Callable[[UploadProgress], None],
-    ) -> None:
-        self.stores = stores
-        self.locks = locks
-        self.key = key
-        self.progress = progress
-        #: Called when the first store has the complete snapshot, and again for further stores.
-        self.on_stored: Callable[[], object] = lambda: None
-
-    @classmethod
-    def from_cluster(
-        cls, cluster: Cluster, stores: Mapping[str, SnapshotStore], progress: Callable[[UploadProgress], None]
-    ) -> UploadTarget:
-        """With the encryption that the cluster file sets; creates the signing key if there is none."""
-        settings = cluster.snapshots
-        return cls(stores, load_encryption_keys(settings), ensure_backup_signing_key(cluster, stores), progress)
-
-
 @dataclass(frozen=True)
 class StoredSnapshot:
-    """A snapshot in one or more stores."""
+    """A snapshot in one or more stores.
+
+    Args:
+        manifests: By the name of each store that has it.
+        failed: The errors of the stores that did not get it, by name.
+    """
 
     manifests: dict[str, Manifest]
-    failed: dict[str, StoreError]  # the stores that do not have it, and why
+    failed: dict[str, StoreError]
     transferred: TransferStats
 
     @property
@@ -105,8 +86,86 @@ class StoredSnapshot:
         return next(iter(self.manifests.values()))
 
 
+@dataclass(frozen=True)
+class CompletedBackup(StoredSnapshot):
+    """A snapshot of a member that is in at least one store.
+
+    Args:
+        source: The member that it was read from, and why.
+        lost_snapshot_warnings: One for each store that has lost its earlier snapshots.
+    """
+
+    source: RankedSourceMember
+    lost_snapshot_warnings: tuple[str, ...] = ()
+
+
+class UploadTarget:
+    """The stores of a backup, and its keys. Not a dataclass: Prefect inspects those, and this has secrets.
+
+    Args:
+        stores: By name.
+        encryption_keys: None to store the snapshot without encryption.
+
+    Attributes:
+        on_stored: Called with the results so far when the first store has the snapshot, and again for further stores.
+    """
+
+    def __init__(
+        self,
+        stores: Mapping[str, SnapshotStore],
+        encryption_keys: EncryptionKeys | None,
+        signing_key: SigningKey,
+        on_progress: Callable[[UploadProgress], None],
+    ) -> None:
+        self.stores = stores
+        self.encryption_keys = encryption_keys
+        self.signing_key = signing_key
+        self.on_progress = on_progress
+        self.on_stored: Callable[[StoredSnapshot], object] = lambda _snapshot: None
+
+    @classmethod
+    def from_cluster(
+        cls, cluster: Cluster, stores: Mapping[str, SnapshotStore], on_progress: Callable[[UploadProgress], None]
+    ) -> UploadTarget:
+        """Use the encryption that the cluster file sets; create the signing key if there is none."""
+        encryption_keys = load_encryption_keys(cluster.snapshots)
+        return cls(stores, encryption_keys, ensure_backup_signing_key(cluster, stores), on_progress)
+
+
+#: Starts reading a snapshot, from the member's name and the snapshot's id; see :func:`open_snapshot_capture`.
+CaptureOpener = Callable[[str, str], AbstractContextManager[SnapshotCapture]]
+
+
+def take_and_store_snapshot(
+    request: BackupRequest, target: UploadTarget, sources: SnapshotSources, open_capture: CaptureOpener
+) -> CompletedBackup:
+    """Capture a snapshot from the best member, store it, verify it and sign its manifest.
+
+    If a member fails during the capture, its data is discarded, and the next member is read from the start, with a new
+    snapshot id and a new encryption key.
+
+    Raises:
+        SnapshotError: No member could be read completely.
+        StoreError: No store has the snapshot.
+    """
+    for member in sources.choices:
+        started_at = datetime.now(UTC)
+        snapshot_id = new_snapshot_id(started_at)
+        try:
+            with open_capture(member.name, snapshot_id) as capture:
+                stored = store_snapshot(request, target, capture, snapshot_id, started_at)
+            return CompletedBackup(stored.manifests, stored.failed, stored.transferred, member)
+        except StoreError:
+            raise
+        except EtcdFlowsError as error:
+            if member is sources.choices[-1]:
+                raise _all_members_failed_error(sources, error) from error
+            emit("warning", f"{member.name}: {error.message}; trying the next member")
+    raise SnapshotError("there is no member to read from", remedy=f"run: {format_command('check-cluster')}")
+
+
 def store_snapshot(
-    order: BackupRequest, into: UploadTarget, capture: SnapshotCapture, snapshot: str, began: datetime
+    request: BackupRequest, target: UploadTarget, capture: SnapshotCapture, snapshot_id: str, started_at: datetime
 ) -> StoredSnapshot:
     """Store a snapshot while it is captured.
 
@@ -117,201 +176,171 @@ def store_snapshot(
         SnapshotError: The capture ended early, or is incomplete.
         StoreError: No store has the snapshot.
     """
-    compression, pieces = choose_compression(iter(capture), order.cluster.snapshots.compression)
-    codec = SnapshotCodec(compression, into.locks)
-    key = snapshot_data_key(snapshot, codec.compression, codec.encryption)
-    manifests, unsigned = dict[str, Manifest](), dict[str, StoreError]()
-    bundle, no_bundle = b"", ""
-
-    def sign(transferred: TransferStats) -> None:
-        known = manifests.keys() | unsigned.keys()
-        new = {name: proof for name, proof in transferred.stored.items() if name not in known}
-        if not new:
-            return
-        nonlocal bundle, no_bundle
-        facts = capture.facts()
-        if into.locks is not None and order.kind != "imported" and not (bundle or no_bundle):
-            bundle, no_bundle = _bundle(order, into, snapshot, facts)
-        facts = replace(facts, notes=(*facts.notes, *([no_bundle] if no_bundle else [])))
-        for name, proof in new.items():
-            manifest = _manifest(order, snapshot, began, codec, facts, transferred, proof)
-            try:
-                if bundle:
-                    into.stores[name].put(recovery_bundle_key(snapshot), bundle)
-                    manifest = replace(manifest, bundle_sha256=sha256(bundle).hexdigest())
-                with suppress(StoreConflict):  # ids are unique, so this snapshot was copied there in the meantime
-                    document = sign_json(manifest_key(snapshot), manifest_to_json(manifest), into.key)
-                    into.stores[name].put(manifest_key(snapshot), document, only_new=True)
-                manifests[name] = manifest
-            except StoreError as error:
-                unsigned[name] = error
-        if manifests:
-            into.on_stored()
-
-    transferred, failed = _transfer(into, key, codec, pieces, capture, sign)
-    sign(transferred)
-    if not manifests:
-        raise all_stores_failed_error((failed | unsigned).values())
-    return StoredSnapshot(manifests, failed | unsigned, transferred)
-
-
-def _bundle(order: BackupRequest, into: UploadTarget, snapshot: str, facts: SnapshotSourceFacts) -> tuple[bytes, str]:
-    """The recovery bundle, or a note why there is none: that does not fail the backup."""
-    try:
-        made = make_recovery_bundle(
-            order.cluster,
-            into.locks,
-            signer=format_public_key(into.key),
-            cluster_uuid=order.cluster_uuid,
-            snapshot_id=snapshot,
-            etcd_version=facts.etcd_version,
-            tool_version=installed_version("etcd-flows"),
-            now=datetime.now(UTC),
-        )
-    except EtcdFlowsError as error:
-        return b"", f"there is no recovery bundle: {error.message}"
-    return made, ""
-
-
-def _transfer(
-    into: UploadTarget,
-    key: str,
-    codec: SnapshotCodec,
-    pieces: Iterator[bytes],
-    capture: SnapshotCapture,
-    stored: Callable[[TransferStats], None],
-) -> tuple[TransferStats, dict[str, StoreError]]:
-    """Upload to all stores that accept an upload; returns the errors of the others."""
-    size, failed = capture.expected_bytes, dict[str, StoreError]()
-    uploads = {}
-    for name, store in into.stores.items():
-        try:
-            uploads[name] = store.upload(key, size_hint=size)
-        except StoreError as error:
-            failed[name] = error
-    if not uploads:
-        raise all_stores_failed_error(failed.values())
+    compression, pieces = choose_compression(iter(capture), request.cluster.snapshots.compression)
+    codec = SnapshotCodec(compression, target.encryption_keys)
+    data_key = snapshot_data_key(snapshot_id, codec.compression, codec.encryption)
+    uploads, start_errors = _start_uploads(target, data_key, capture.expected_bytes)
+    writer = _ManifestWriter(request, target, capture, codec, snapshot_id, started_at, dict(start_errors))
     try:
         transferred = stream_snapshot_to_stores(  # aborts uploads in their own threads, since that may hang too
             pieces,
             codec,
             uploads,
-            progress=into.progress,
-            stored=stored,
-            expected=size,
+            progress=target.on_progress,
+            stored=writer.write_new_manifests,
+            expected=capture.expected_bytes,
             trailer=capture.trailer,
         )
-    except StoreError as error:
-        every = [*failed.values(), error]
-        error.message = "; ".join(one.message for one in every)
-        error.remedy = "; ".join(dict.fromkeys(one.remedy for one in every if one.remedy))
+    except StoreError as stream_error:
+        errors = [*start_errors.values(), stream_error]
+        stream_error.message = "; ".join(error.message for error in errors)
+        stream_error.remedy = "; ".join(dict.fromkeys(error.remedy for error in errors if error.remedy))
         raise
-    return transferred, failed | transferred.failed
+    writer.write_new_manifests(transferred)
+    stored = writer.result(transferred)
+    if not stored.manifests:
+        raise all_stores_failed_error(stored.failed.values())
+    return stored
 
 
-def _manifest(
-    order: BackupRequest,
-    snapshot: str,
-    began: datetime,
-    codec: SnapshotCodec,
-    facts: SnapshotSourceFacts,
-    transferred: TransferStats,
-    proof: str,
-) -> Manifest:
-    return Manifest(
-        **vars(facts),  # the fields have the same names in the manifest
-        id=snapshot,
-        kind="safety" if facts.alarm and order.kind != "imported" else order.kind,
-        cluster=order.cluster.name,
-        cluster_uuid=order.cluster_uuid,
-        timeline=order.timeline,
-        for_changes=order.for_changes,
-        compression=codec.compression,
-        encryption=codec.encryption,
-        recipients=codec.recipients,
-        db_bytes=transferred.db_bytes,
-        db_sha256=transferred.db_sha256,
-        object=snapshot_data_key(snapshot, codec.compression, codec.encryption),
-        object_bytes=transferred.object_bytes,
-        object_sha256=transferred.object_sha256,
-        proof=proof,
-        started=began.timestamp(),
-        finished=time.time(),
-        held_seconds=round(transferred.held_seconds, 3),
-        tool_version=installed_version("etcd-flows"),
-        run_id=order.run_id,
-        requested_by=order.requested_by,
-        reason=order.reason,
-    )
-
-
-@dataclass(frozen=True)
-class CompletedBackup(StoredSnapshot):
-    """A snapshot of a member that is in at least one store."""
-
-    source: RankedSourceMember  # the member that it was read from, and why
-    emptied: tuple[str, ...] = ()  # a warning for each store that has lost its snapshots
-
-
-def take_and_store_snapshot(
-    order: BackupRequest,
-    into: UploadTarget,
-    sources: SnapshotSources,
-    files: ClientCertPaths,
-    tell: Callable[[str], None],
-) -> CompletedBackup:
-    """Capture a snapshot, store it, verify it and sign its manifest.
-
-    If a member fails during the capture, its data is discarded, and the next member is read from the start, with a new
-    snapshot id and a new encryption key.
-
-    Raises:
-        SnapshotError: No member could be read completely.
-        StoreError: No store has the snapshot.
-    """
-    for place, choice in enumerate(sources.choices, 1):
-        began = datetime.now(UTC)
-        snapshot = new_snapshot_id(began)
+def _start_uploads(
+    target: UploadTarget, data_key: str, expected_bytes: int
+) -> tuple[dict[str, ObjectUpload], dict[str, StoreError]]:
+    """Start an upload in each store. Returns the uploads, and the errors of the other stores, by the store's name."""
+    uploads, errors = dict[str, ObjectUpload](), dict[str, StoreError]()
+    for name, store in target.stores.items():
         try:
-            with open_snapshot_capture(order.cluster, files, sources, choice.name, snapshot) as capture:
-                stored = store_snapshot(order, into, capture, snapshot, began)
-            return CompletedBackup(**vars(stored), source=choice)
-        except StoreError:
-            raise
-        except EtcdFlowsError as error:
-            if place == len(sources.choices):
-                raise _none_left(sources, error) from error
-            tell(f"{choice.name}: {error.message}; trying the next member")
-    raise SnapshotError("there is no member to read from", remedy=f"run: {format_command('check-cluster')}")
+            uploads[name] = store.upload(data_key, size_hint=expected_bytes)
+        except StoreError as error:
+            errors[name] = error
+    if not uploads:
+        raise all_stores_failed_error(errors.values())
+    return uploads, errors
+
+
+class _RecoveryBundle(NamedTuple):
+    """The encrypted bundle; if there is none, it is empty, and the notes for the manifest say why."""
+
+    content: bytes = b""
+    notes: tuple[str, ...] = ()
+
+
+@dataclass(repr=False)
+class _ManifestWriter:
+    """Completes a snapshot in each store that has its data: writes the recovery bundle, then the signed manifest."""
+
+    request: BackupRequest
+    target: UploadTarget
+    capture: SnapshotCapture
+    codec: SnapshotCodec
+    snapshot_id: str
+    started_at: datetime
+    errors: dict[str, StoreError]
+    manifests: dict[str, Manifest] = field(default_factory=dict)
+    bundle: _RecoveryBundle | None = None
+
+    def write_new_manifests(self, transferred: TransferStats) -> None:
+        new_names = [name for name in transferred.stored if name not in self.manifests and name not in self.errors]
+        if not new_names:
+            return
+        facts = self.capture.facts()
+        if self.bundle is None:
+            self.bundle = self._make_bundle(facts)
+        facts = replace(facts, notes=(*facts.notes, *self.bundle.notes))
+        for name in new_names:
+            manifest = self._make_manifest(facts, transferred, transferred.stored[name])
+            try:
+                self.manifests[name] = self._write(self.target.stores[name], manifest, self.bundle.content)
+            except StoreError as error:
+                self.errors[name] = error
+        if self.manifests:
+            self.target.on_stored(self.result(transferred))
+
+    def result(self, transferred: TransferStats) -> StoredSnapshot:
+        return StoredSnapshot(dict(self.manifests), self.errors | transferred.failed, transferred)
+
+    def _write(self, store: SnapshotStore, manifest: Manifest, bundle: bytes) -> Manifest:
+        if bundle:
+            store.put(recovery_bundle_key(self.snapshot_id), bundle)
+            manifest = replace(manifest, bundle_sha256=sha256(bundle).hexdigest())
+        key = manifest_key(self.snapshot_id)
+        with suppress(StoreConflict):  # ids are unique, so this snapshot was copied there in the meantime
+            store.put(key, sign_json(key, manifest_to_json(manifest), self.target.signing_key), only_new=True)
+        return manifest
+
+    def _make_bundle(self, facts: SnapshotSourceFacts) -> _RecoveryBundle:
+        if self.target.encryption_keys is None or self.request.kind == "imported":
+            return _RecoveryBundle()
+        try:
+            content = make_recovery_bundle(
+                self.request.cluster,
+                self.target.encryption_keys,
+                signer=format_public_key(self.target.signing_key),
+                cluster_uuid=self.request.cluster_uuid,
+                snapshot_id=self.snapshot_id,
+                etcd_version=facts.etcd_version,
+                tool_version=installed_version("etcd-flows"),
+                now=datetime.now(UTC),
+            )
+        except EtcdFlowsError as error:  # that does not fail the backup
+            return _RecoveryBundle(notes=(f"there is no recovery bundle: {error.message}",))
+        return _RecoveryBundle(content)
+
+    def _make_manifest(self, facts: SnapshotSourceFacts, transferred: TransferStats, proof: str) -> Manifest:
+        request, codec = self.request, self.codec
+        return Manifest(
+            **vars(facts),  # the fields have the same names in the manifest
+            id=self.snapshot_id,
+            kind="safety" if facts.alarm and request.kind != "imported" else request.kind,
+            cluster=request.cluster.name,
+            cluster_uuid=request.cluster_uuid,
+            timeline=request.timeline,
+            for_changes=request.for_changes,
+            compression=codec.compression,
+            encryption=codec.encryption,
+            recipients=codec.recipients,
+            db_bytes=transferred.db_bytes,
+            db_sha256=transferred.db_sha256,
+            object=snapshot_data_key(self.snapshot_id, codec.compression, codec.encryption),
+            object_bytes=transferred.object_bytes,
+            object_sha256=transferred.object_sha256,
+            proof=proof,
+            started=self.started_at.timestamp(),
+            finished=time.time(),
+            held_seconds=round(transferred.held_seconds, 3),
+            tool_version=installed_version("etcd-flows"),
+            run_id=request.run_id,
+            requested_by=request.requested_by,
+            reason=request.reason,
+        )
 
 
 def open_snapshot_capture(
-    cluster: Cluster, files: ClientCertPaths, sources: SnapshotSources, name: str, snapshot: str
+    cluster: Cluster, client_files: ClientCertPaths, sources: SnapshotSources, member_name: str, snapshot_id: str
 ) -> AbstractContextManager[SnapshotCapture]:
-    """Start reading a snapshot from a member, in the way that was found.
+    """Start reading a snapshot from a member: over gRPC or over SSH, as ``sources`` says.
 
     Args:
-        snapshot: Its id; a directory on the host may be named after it.
+        snapshot_id: A directory on the host may be named after it.
     """
     if sources.way == "stream":
-        return capture_snapshot_over_grpc(cluster.member(name), files)
-    (db_bytes,) = (status.db_bytes for status in sources.statuses if status.name == name)
-    return capture_snapshot_over_ssh(
-        cluster, shell_for_running_member(Shell(cluster.host(name))).host, snapshot, db_bytes
-    )
+        return capture_snapshot_over_grpc(cluster.member(member_name), client_files)
+    (db_bytes,) = (status.db_bytes for status in sources.statuses if status.name == member_name)
+    host = shell_for_running_member(Shell(cluster.host(member_name))).host
+    return capture_snapshot_over_ssh(cluster, host, snapshot_id, db_bytes)
 
 
-def _none_left(sources: SnapshotSources, last: EtcdFlowsError) -> SnapshotError:
-    remedy = last.remedy or f"run: {format_command('check-cluster')}"
-    if is_auth_error(last.message) and all(status.leader_id == "0" for status in sources.statuses):
+def _all_members_failed_error(sources: SnapshotSources, last_error: EtcdFlowsError) -> SnapshotError:
+    remedy = last_error.remedy or f"run: {format_command('check-cluster')}"
+    if is_auth_error(last_error.message) and all(status.leader_id == "0" for status in sources.statuses):
         remedy = (
             "etcd's authentication refuses snapshots, and without a quorum nobody can change that: "
             f"`{format_command('check-cluster')}` shows how to restore the members' data"
         )
     return SnapshotError(
         f"none of {', '.join(choice.name for choice in sources.choices)} could be read completely; last error: "
-        f"{last.message}",
-        host=last.host,
+        f"{last_error.message}",
+        host=last_error.host,
         state="no snapshot was made; the members were only read",
         remedy=remedy,
     )

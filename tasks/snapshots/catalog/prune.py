@@ -10,16 +10,16 @@ last, so an interrupted run leaves no incomplete snapshot. Running it again reco
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import MAXYEAR, datetime, timedelta
 
 from tasks.config.commands import format_command
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.errors import InputError, Refused, StoreError
+from tasks.output.progress import emit
 from tasks.output.units import format_age, format_size, plural
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
-from tasks.plans.phases import HostPhase
 from tasks.snapshots.catalog.find import (
     describe_lost_snapshots,
     format_store_copy_command,
@@ -41,6 +41,7 @@ from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.catalog.sidecars import sidecar_key_prefix
 from tasks.snapshots.format.manifest import manifest_key, parse_snapshot_id_time
 from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore
+from tasks.snapshots.stores.phase import StorePhase
 
 #: Maximum time of a capture, or a copy to a store, from the first byte to the manifest.
 MAX_CAPTURE_DURATION = timedelta(days=2)
@@ -141,15 +142,36 @@ def plan_prune(
         (review, find_expired_segments(review.catalog, changes, review.reviewed_at)) for review in reviews if changes
     ]
     phases = [
-        HostPhase("prune-store", "remove snapshots", tuple(removals)),
-        HostPhase("prune-store", "remove orphaned objects", tuple(leftovers)),
-        HostPhase(
-            "prune-store",
+        _removal_phase("remove snapshots", tuple(removals)),
+        _removal_phase("remove orphaned objects", tuple(leftovers)),
+        _removal_phase(
             "remove old changes",
             tuple(_changes_step(review, segments) for review, segments in old if segments),
         ),
     ]
     return make_plan(PRUNE_FLOW_NAME, cluster, phases, [note for review in reviews for note in _notes(review)])
+
+
+def _removal_phase(name: str, steps: tuple[Step, ...]) -> StorePhase:
+    return StorePhase("prune-store", name, steps, prune_store)
+
+
+def prune_store(store: SnapshotStore, steps: tuple[Step, ...]) -> Iterator[str]:
+    """Apply steps of :func:`plan_prune` to their store, and yield the name of each step that has removed its objects.
+
+    Raises:
+        StoreError: The store failed; the remaining steps were not applied.
+    """
+    removed_count = 0
+    for step in steps:
+        if apply_prune_step(store, step):
+            removed_count += 1
+            yield step.name
+    summary = f"{plural(removed_count, 'item')} removed"
+    if removed_count < len(steps):
+        summary += f"; {plural(len(steps) - removed_count, 'other')} kept (changed in the meantime)"
+    if steps:
+        emit("done", summary, host=store.name)
 
 
 def apply_prune_step(store: SnapshotStore, step: Step) -> bool:
@@ -388,8 +410,17 @@ def plan_undelete(cluster: str, found: Iterable[DeletedSnapshots], named: Collec
         if lost.older
     ]
     return make_plan(
-        "undelete", cluster, [HostPhase("recover-store", "recover snapshots", tuple(_steps(found)))], notes
+        "undelete",
+        cluster,
+        [StorePhase("recover-store", "recover snapshots", tuple(_steps(found)), _recover_in_store)],
+        notes,
     )
+
+
+def _recover_in_store(store: SnapshotStore, steps: tuple[Step, ...]) -> Iterator[str]:
+    for step in steps:
+        apply_undelete_step(store, step)
+        yield step.name
 
 
 def apply_undelete_step(store: SnapshotStore, step: Step) -> None:

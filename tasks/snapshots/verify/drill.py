@@ -6,6 +6,26 @@ snapshot.
 
 from __future__ import annotations
 
+import random
+from collections.abc import Iterable
+from contextlib import ExitStack
+from dataclasses import replace
+from datetime import UTC, datetime
+from types import TracebackType
+from typing import NamedTuple, Self
+from tasks.errors import InputError
+from tasks.etcd.worker_tools import LocalEtcdBinaries
+from tasks.output.blocks import Table
+from tasks.output.progress import emit
+from tasks.output.units import format_duration, format_size
+from tasks.run import task
+from tasks.snapshots.catalog.latest import find_stored_state
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.recovery_target import find_recovery_windows
+from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key
+from tasks.snapshots.catalog.sidecars import VerifiedContents
+from tasks.snapshots.verify.integrity import record_verification
+from tasks.snapshots.verify.temporary_member import EtcdutlSnapshotStatus
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -33,109 +53,221 @@ from tasks.snapshots.verify.temporary_member import (
     run_temporary_member,
 )
 
-#: Maximum number of keys to read with their values, starting with the first; and of bytes, approximately.
-DRILL_SAMPLE_KEYS, _SAMPLE_BYTES = 1000, 64 << 20
-_OWN = b"etcd-flows/drill"
-
-DrillPhaseCallback = Callable[[str, float], None]
+#: Maximum number of keys to read with their values, starting with the first.
+DRILL_SAMPLE_KEYS = 1000
+#: Maximum bytes of these keys and values, approximately.
+_SAMPLE_BYTES = 64 << 20
+_TEST_KEY = b"etcd-flows/drill"
 
 
 @dataclass(frozen=True)
 class DrillOutcome(VerificationResult):
-    """The result of a drill."""
+    """The result of a drill.
 
-    read: int | None  # number of keys that were read with their values; None if the member did not start
-    phases: tuple[tuple[str, float], ...]  # name and seconds of each phase, in order
+    Args:
+        keys_read: Number of keys that were read with their values; None if the member did not start.
+        phases: Name and seconds of each phase, in order.
+    """
 
-
-@dataclass
-class _Clock:
-    tell: DrillPhaseCallback
-    phases: list[tuple[str, float]] = field(default_factory=list)
-
-    @contextmanager
-    def phase(self, name: str) -> Iterator[None]:
-        began = time.monotonic()
-        yield
-        self.phases.append((name, time.monotonic() - began))
-        self.tell(*self.phases[-1])
+    keys_read: int | None
+    phases: tuple[tuple[str, float], ...]
 
 
-def run_local_drill(
-    entry: CatalogEntry,
-    store: SnapshotStore,
-    keys: DecryptionKeys | None,
-    release: ReleaseSpec,
-    *,
-    where: Path | None = None,
-    tell: DrillPhaseCallback = lambda name, seconds: None,
-) -> DrillOutcome:
-    """Restore one snapshot in a scratch directory, which is removed afterwards.
+class Drill:
+    """One restore of a stored snapshot in a scratch directory. Its methods are the steps, in order.
+
+    They run in a ``with`` block, at whose end the member is stopped and the directory is removed. A step raises
+    ``StoreCorrupt`` or ``SnapshotDamaged`` if the snapshot is damaged; other errors say nothing about the snapshot.
 
     Args:
         release: The source of etcd's programs; those of the snapshot's minor version are used.
-        where: Directory with space for two copies of the database, by default the system's temporary directory.
-
-    Raises:
-        DecryptionError, InputError: The key is wrong or missing, which says nothing about the snapshot.
-        StoreError: The store failed.
-        SnapshotError: There is not enough disk space or memory, or etcd does not start for another reason.
+        scratch_parent: Directory with space for two copies of the database; None for the system's temporary directory.
     """
-    clock = _Clock(tell)
-    bad, remedy, contents, read = "", "", None, None
-    level: VerificationLevel = "restored"
-    try:
-        with local_scratch_directory(where, needed=2 * entry.manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES) as place:
-            opened, read, expected = _restored(entry, store, keys, release, place, clock)
-        contents, bad = opened.contents, describe_manifest_mismatch(expected, opened)
-    except StoreCorrupt as error:
-        level, bad, remedy = "stored", error.message, error.remedy or ""
-    except SnapshotDamaged as error:
-        bad, remedy = error.message, error.remedy or ""
-    if bad:
-        remedy = f"take a new backup now and run a drill with it; for a restore, {remedy or 'use another snapshot'}"
-    took, phases = sum(seconds for _, seconds in clock.phases), tuple(clock.phases)
-    return DrillOutcome(entry.id, entry.store, level, bad, remedy, contents, took, read, phases)
+
+    _scratch_dir: Path
+    _binaries: LocalEtcdBinaries
+    _status: EtcdutlSnapshotStatus
+    _client: EtcdClient
+
+    def __init__(
+        self,
+        entry: CatalogEntry,
+        store: SnapshotStore,
+        keys: DecryptionKeys | None,
+        release: ReleaseSpec,
+        scratch_parent: Path | None = None,
+    ) -> None:
+        self._entry = entry
+        self._store = store
+        self._keys = keys
+        self._release = release
+        self._scratch_parent = scratch_parent
+        self._manifest = entry.manifest
+        self._resources = ExitStack()
+        self._timings: list[tuple[str, float]] = []
+        self._contents: VerifiedContents | None = None
+        self._keys_read: int | None = None
+
+    def __enter__(self) -> Self:
+        needed_bytes = 2 * self._manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
+        scratch = local_scratch_directory(self._scratch_parent, needed=needed_bytes)
+        self._scratch_dir = self._resources.enter_context(scratch)
+        return self
+
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._resources.__exit__(error_type, error, traceback)
+
+    def download(self) -> None:
+        """Fetch etcd's programs and the snapshot; for a point in time, also apply the stored changes to it."""
+        with self._timed("fetch etcd's programs"):
+            self._binaries = ensure_local_etcd_binaries(release_for_snapshot(self._release, self._manifest.etcd_version))
+        with self._timed("fetch and decrypt the snapshot"):
+            rebuilt = download_snapshot(self._entry, self._store, self._keys, self._scratch_dir / "snapshot.db").rebuilt
+        if rebuilt:
+            self._manifest = manifest_at_revision(self._manifest, rebuilt.revision)
+
+    def restore(self) -> None:
+        """Check all pages of the database, and create a data directory from it."""
+        database, data_dir = self._scratch_dir / "snapshot.db", self._scratch_dir / "member"
+        with self._timed("check all pages"):
+            self._status = check_database_pages(database, self._binaries)
+        with self._timed("restore"):
+            restore_temporary_data_dir(database, self._binaries, data_dir, skip_hash_check=self._manifest.via == "raw")
+
+    def start_member(self) -> None:
+        """Start a temporary member on the restored data."""
+        with self._timed("start"):
+            member = run_temporary_member(self._scratch_dir / "member", self._binaries)
+            self._client = self._resources.enter_context(member)
+
+    def verify_data(self) -> None:
+        """Compare the member's revision and hash with the manifest, read some keys, and write one."""
+        manifest = self._manifest
+        with self._timed("compare, read, write"):
+            hash_revision = manifest.hashkv.revision if manifest.hashkv else 0
+            inspection = inspect_temporary_member(self._client, self._status, hash_revision)
+            sample_size = min(DRILL_SAMPLE_KEYS, inspection.keys * _SAMPLE_BYTES // max(1, manifest.db_bytes))
+            self._keys_read = len(self._client.get_prefix(b"", limit=max(1, sample_size)))
+            _check_member_accepts_writes(self._client, str(inspection.revision).encode())
+        self._contents = inspection.contents
+        if mismatch := describe_manifest_mismatch(manifest, inspection):
+            raise SnapshotDamaged(mismatch, remedy="use another snapshot")
+
+    def outcome(self, damage: StoreCorrupt | SnapshotDamaged | None = None) -> DrillOutcome:
+        """The result of the drill; ``damage`` is the error that has ended it, if any."""
+        problem, remedy = "", ""
+        if damage:
+            problem = damage.message
+            remedy = "take a new backup now and run a drill with it; for a restore, "
+            remedy += damage.remedy or "use another snapshot"
+        return DrillOutcome(
+            snapshot=self._entry.id,
+            store=self._entry.store,
+            level="stored" if isinstance(damage, StoreCorrupt) else "restored",
+            bad=problem,
+            remedy=remedy,
+            contents=self._contents,
+            seconds=sum(seconds for _, seconds in self._timings),
+            keys_read=self._keys_read,
+            phases=tuple(self._timings),
+        )
+
+    @contextmanager
+    def _timed(self, phase_name: str) -> Iterator[None]:
+        started = time.monotonic()
+        yield
+        seconds = time.monotonic() - started
+        self._timings.append((phase_name, seconds))
+        emit("done", phase_name, seconds=seconds)
 
 
-def _restored(
-    entry: CatalogEntry,
-    store: SnapshotStore,
-    keys: DecryptionKeys | None,
-    release: ReleaseSpec,
-    place: Path,
-    clock: _Clock,
-) -> tuple[SnapshotInspection, int, Manifest]:
-    """Run all phases; returns the member's contents, the number of keys read, and the manifest to compare with."""
-    manifest, file, data_dir = entry.manifest, place / "snapshot.db", place / "member"
-    with clock.phase("fetch etcd's programs"):
-        tools = ensure_local_etcd_binaries(release_for_snapshot(release, manifest.etcd_version))
-    with clock.phase("fetch and decrypt the snapshot"):
-        rebuilt = download_snapshot(entry, store, keys, file).rebuilt
-    if rebuilt:
-        manifest = manifest_at_revision(manifest, rebuilt.revision)
-    with clock.phase("check all pages"):
-        status = check_database_pages(file, tools)
-    with clock.phase("restore"):
-        restore_temporary_data_dir(file, tools, data_dir, skip_hash_check=manifest.via == "raw")
-    began = time.monotonic()
-    with run_temporary_member(data_dir, tools) as client:
-        clock.phases.append(("start", time.monotonic() - began))
-        clock.tell(*clock.phases[-1])
-        with clock.phase("compare, read, write"):
-            opened = inspect_temporary_member(client, status, manifest.hashkv.revision if manifest.hashkv else 0)
-            limit = min(DRILL_SAMPLE_KEYS, opened.keys * _SAMPLE_BYTES // max(1, manifest.db_bytes))
-            return opened, _read(client, opened.revision, max(1, limit)), manifest
-
-
-def _read(client: EtcdClient, revision: int, limit: int) -> int:
-    """Read some keys with their values, then write one and read it back. Returns how many were read first."""
-    read = len(client.get_prefix(b"", limit=limit))
-    client.put(_OWN, str(revision).encode())
-    back = client.get(_OWN)
-    if back is None or back.value != str(revision).encode():
+def _check_member_accepts_writes(client: EtcdClient, value: bytes) -> None:
+    client.put(_TEST_KEY, value)
+    stored = client.get(_TEST_KEY)
+    if stored is None or stored.value != value:
         raise SnapshotDamaged(
             "a member restored from this snapshot does not return a key that was just written",
             remedy="use another snapshot",
         )
-    return read
+
+
+def choose_drill_state(repository: SnapshotRepository, selector: str) -> CatalogEntry:
+    """Find the snapshot or the point in time to restore, and announce it.
+
+    Args:
+        selector: As for ``--snapshot``. ``random`` is a random point in time; the newest snapshot if there is none.
+    """
+    if selector == "random":
+        selector = _random_selector(repository.catalogs)
+    entry = find_stored_state(repository.catalogs, selector)
+    name = f"{entry.id}, the state at {entry.recovery_target}," if entry.recovery_target else entry.id
+    emit("phase", f"restore {name} from {entry.store} ({format_size(entry.manifest.db_bytes)})")
+    return entry
+
+
+def _random_selector(catalogs: Iterable[Catalog]) -> str:
+    windows = [(start, end) for catalog in catalogs for start, end in find_recovery_windows(catalog) if end - start > 2]
+    if not windows:
+        return "latest"
+    start, end = random.choice(windows)  # noqa: S311 - nothing depends on it
+    # In whole seconds, as in the option. Rounded down, the time must still be after the first snapshot.
+    point_in_time = datetime.fromtimestamp(random.uniform(start + 1, end), UTC)  # noqa: S311
+    return f"at {point_in_time:%Y-%m-%d %H:%M:%S}"
+
+
+@task("record-result")
+def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> bool:
+    """Store the signed result of a drill, and return whether that was possible. Without the key, only warn."""
+    if entry.recovery_target and outcome.bad and outcome.level != "stored":
+        return False  # the snapshot itself may be valid
+    try:
+        signing_key = load_existing_signing_key(repository.cluster)
+    except InputError as error:
+        emit("warning", f"not recorded: {error.message}")
+        return False
+    # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
+    for level in dict.fromkeys(("restored", outcome.level)):
+        result = replace(outcome, level=level)
+        record_verification(entry, repository.stores[entry.store], result, signing_key, datetime.now(UTC))
+    return True
+
+
+class DrillRecord(NamedTuple):
+    """A drill in the history of a cluster; ``problem`` is empty if it has passed."""
+
+    ended_at: datetime
+    snapshot_id: str
+    db_bytes: int
+    seconds: float
+    problem: str
+
+
+def list_recorded_drills(catalogs: Iterable[Catalog]) -> list[DrillRecord]:
+    """All drills that the stores have recorded, newest first."""
+    records_by_id = dict[str, DrillRecord]()  # several stores may have the same record
+    for entry in (entry for catalog in catalogs for entry in catalog.entries):
+        for sidecar in entry.sidecars:
+            mark = sidecar.mark
+            if not mark or sidecar.ignored or mark.level != "restored":
+                continue
+            problem = "" if mark.ok else mark.reason or "no reason was recorded"
+            ended_at = datetime.fromtimestamp(mark.at, UTC)
+            records_by_id[mark.id] = DrillRecord(ended_at, entry.id, entry.manifest.db_bytes, mark.seconds, problem)
+    return sorted(records_by_id.values(), key=lambda record: record.ended_at, reverse=True)
+
+
+def build_drills_table(records: Iterable[DrillRecord], title: str = "") -> Table:
+    """One row per drill, in the given order."""
+    rows = [
+        (
+            f"{record.ended_at:%Y-%m-%d %H:%M}",
+            record.snapshot_id,
+            format_size(record.db_bytes),
+            format_duration(record.seconds),
+            f"FAILED: {record.problem}" if record.problem else "passed",
+        )
+        for record in records
+    ]
+    return Table.of(("when (UTC)", "snapshot", "size", "took", "result"), rows, title=title)

@@ -8,6 +8,11 @@ says nothing about the snapshot, so no mark is written then.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from tasks.config.cluster import Cluster
+from tasks.run import task
+from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
+from tasks.snapshots.format.signing import load_trusted_public_keys
 import fcntl
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -63,6 +68,18 @@ class VerificationQueue:
                 f"is {self.undecryptable[0].id}",
                 remedy="set snapshots.encryption.identity to the secret key, or verify them on the machine that has it",
             )
+
+
+@task("read-stores")
+def read_stores(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> SnapshotRepository:
+    """Read the catalogs of the stores in parallel, as one task.
+
+    Raises:
+        StoreError, MultipleErrors: No store can be read.
+    """
+    repository = read_repository(cluster, stores, load_trusted_public_keys(cluster))
+    repository.check_any_store_readable()
+    return repository
 
 
 def select_unverified_copies(catalogs: Iterable[Catalog], keys: DecryptionKeys | None) -> VerificationQueue:

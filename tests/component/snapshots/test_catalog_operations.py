@@ -15,7 +15,8 @@ from typing import Any, Literal
 
 import pytest
 
-from flows.steps.snapshots import PruneResult
+from flows.reports.prune import PruneReport
+from tasks.snapshots.backup.pruning import PruneReview
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import InputError, SnapshotError
 from tasks.etcd.members import HashKV
@@ -170,7 +171,7 @@ def test_in_a_locked_bucket_a_prune_waits_and_then_only_hides(
     assert decision.until is not None
     assert decision.until <= end
     assert f"the first until {decision.until:%Y-%m-%d %H:%M} UTC" in " ".join(plan.notes)
-    assert "1 locked, to be removed later" in PruneResult(plan, tuple(locked), applied=True).as_text()
+    assert "1 locked, to be removed later" in str(PruneReport.from_review(PruneReview(plan, tuple(locked), {}, TODAY)))
     time.sleep(max(0.0, (end - datetime.now(UTC)).total_seconds()))
     plan = plan_prune("prod-a", [review_retention(store, catalog_of(store), settings, datetime.now(UTC))])
     assert [step.name for step in plan.steps] == [manifests[0].id]

@@ -18,7 +18,9 @@ from tasks.etcd.versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.drill import DrillOutcome, run_local_drill
+from tasks.snapshots.verify.drill import Drill, DrillOutcome
+from flows.restore_drill import run_drill
+from tasks.output.progress import subscribe_to_progress
 from tasks.snapshots.verify.integrity import record_verification
 from tests.support.etcd.members import Member, raw
 from tests.support.snapshots.backup_runner import entries, run
@@ -47,11 +49,12 @@ def test_from_the_store_and_the_key_alone(
 
     def held(keys: DecryptionKeys) -> DrillOutcome:
         told.clear()
-        return run_local_drill(entry, store, keys, release, where=place, tell=lambda name, _seconds: told.append(name))
+        with subscribe_to_progress(lambda event: told.append(event.text) if event.kind == "done" else None):
+            return run_drill(Drill(entry, store, keys, release, place))
 
     keys = DecryptionKeys(identity=Secret(str(identity)))
     done = held(keys)
-    assert (done.bad, done.read) == ("", 41)
+    assert (done.bad, done.keys_read) == ("", 41)
     assert done.contents is not None
     assert (done.contents.revision, done.contents.keys) == (last, 41)
     assert entry.manifest.hashkv is not None
@@ -120,8 +123,8 @@ def test_users_and_a_full_quota_do_not_matter(make_members: Make, etcd_release_d
     member.stop()
     (entry,) = entries(store)
     release = ReleaseSpec(DEFAULT_ETCD_VERSION, str(etcd_release_dir), None, tmp_path / "cache")
-    done = run_local_drill(entry, store, None, release, where=tmp_path / "scratch")
+    done = run_drill(Drill(entry, store, None, release, tmp_path / "scratch"))
     assert done.bad == ""
     assert done.contents is not None
     assert done.contents.keys
-    assert done.read
+    assert done.keys_read

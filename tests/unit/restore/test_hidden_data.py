@@ -20,7 +20,7 @@ from tasks.pki.certificates import private_key_to_pem
 from tasks.pki.state_dir import cluster_state_dir
 from tasks.restore.fetch_source import SnapshotChoice, fetch_source
 from tasks.snapshots.backup.capture import SnapshotCapture
-from tasks.snapshots.backup.run import _emptied
+from tasks.snapshots.backup.run import describe_emptied_store
 from tasks.snapshots.backup.take_snapshot import BackupRequest, UploadTarget, store_snapshot
 from tasks.snapshots.catalog.latest import find_stored_state
 from tasks.snapshots.catalog.repository import open_cluster_stores, open_repository, read_repository
@@ -106,13 +106,13 @@ def test_an_emptied_bucket_is_reported_by_the_next_backup(
     with open_cluster_stores(spec) as opened:
         store = opened["local"]
         _, second = (add_stored_snapshot(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (2, 1))
-        assert (catalog_of(store).missing, _emptied(store, TRUSTED)) == (None, "")
+        assert (catalog_of(store).missing, describe_emptied_store(store, TRUSTED)) == (None, "")
         stores[0].delete(manifest_key(second.id))
         stores[0].put("manifests/20990101T000000Z-00000000.json", b"forged")
-        assert f"newest missing one: {second.id}" in _emptied(store, TRUSTED)
+        assert f"newest missing one: {second.id}" in describe_emptied_store(store, TRUSTED)
         stores[0].delete("manifests/20990101T000000Z-00000000.json")
         add_stored_snapshot(stores[0], datetime.now(UTC))
-        assert (catalog_of(store).missing, _emptied(store, TRUSTED)) == (None, "")
+        assert (catalog_of(store).missing, describe_emptied_store(store, TRUSTED)) == (None, "")
 
 
 def test_the_record_of_a_store(tmp_path: Path) -> None:

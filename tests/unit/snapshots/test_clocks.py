@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from flows.steps import snapshots as steps
+from tasks.snapshots.backup.pruning import choose_retention_time
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import Refused
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
@@ -56,14 +56,11 @@ def test_a_removed_future_dated_snapshot_is_not_reported_as_deleted(store: Direc
     assert [entry.id for entry in find_recoverable_snapshots(catalog_of(store), before)] == [ahead.id, newest.id]
 
 
-def test_no_snapshot_is_old_by_a_clock_that_is_ahead_of_all_hosts(
-    store: DirectoryStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_snapshot_is_old_by_a_clock_that_is_ahead_of_all_hosts(store: DirectoryStore) -> None:
     """The new snapshot has the same wrong time, so it does not show."""
     now, settings = datetime.now(UTC), RetentionSettings(last=1, max_age=30 * 24 * HOUR)
     for age in (60 * 24 * HOUR, 59 * 24 * HOUR, 0 * HOUR):
         add_stored_snapshot(store, now - age, kind="safety" if age else "scheduled")
     for behind, kept in ((60 * 24 * HOUR, 3), (HOUR / 4, 1)):
-        clocks = {"etcd-01": (now - behind).timestamp(), "etcd-02": 0.0}
-        monkeypatch.setattr(steps, "run_on_hosts", lambda *_, clocks=clocks: (clocks, []))
-        assert len(review_retention(store, catalog_of(store), settings, steps._now(())).decisions.ids_to_keep) == kept
+        retention_time = choose_retention_time(now, [now - behind, datetime.fromtimestamp(0, UTC)])
+        assert len(review_retention(store, catalog_of(store), settings, retention_time).decisions.ids_to_keep) == kept

@@ -71,7 +71,7 @@ def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypa
         assert upload._store is stores.offsite or unlocked.wait(60)
         return real(upload, sha256)
 
-    def unlock() -> None:
+    def unlock(_snapshot: object) -> None:
         latest.append(find_snapshot([catalog_of(store) for store in stores.all.values()], "latest").id)
         unlocked.set()
 

@@ -11,7 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from flows.steps import snapshots as steps
+from tasks.snapshots.backup.pruning import apply_retention, review_stores
+from tasks.config.cluster import Cluster
+from tasks.config.snapshots import SigningSettings
+from tests.support.snapshots.store_builder import TRUSTED
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.errors import InputError, Refused, StoreCorrupt, StoreMissing, StoreUnavailable
 from tasks.plans.model import Plan
@@ -215,30 +218,27 @@ def test_a_mark_that_cannot_be_read_removes_nothing(
     assert [(one.id, one.why) for one in found.catalog.ignored] == [(marked.id, "checksum mismatch")]
 
 
-def test_the_name_of_a_damaged_copy_does_not_remove_the_valid_one(
-    store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def cluster_without_hosts(retention: RetentionSettings) -> Cluster:
+    """A cluster that trusts the snapshots of these tests, and has no host to ask for the time."""
+    cluster = etcd_specs.cluster()
+    settings = cluster.snapshots.replace(retention=retention, signing=SigningSettings(public_key=TRUSTED))
+    return replace(cluster, hosts=(), snapshots=settings)
+
+
+def test_the_name_of_a_damaged_copy_does_not_remove_the_valid_one(store: DirectoryStore, tmp_path: Path) -> None:
     offsite = DirectoryStore("offsite", tmp_path / "offsite", "prod-a")
-    for place, bad in ((store, "bit rot"), (offsite, "")):
-        wanted = add_stored_snapshot(place, NOW - 3 * DAY, bad=bad)
+    for destination, damage in ((store, "bit rot"), (offsite, "")):
+        named = add_stored_snapshot(destination, NOW - 3 * DAY, bad=damage)
         for age in (2, 1):
-            add_stored_snapshot(place, NOW - age * DAY)
-    monkeypatch.setattr(steps, "load_trusted_public_keys", Mock())
-    monkeypatch.setattr(steps, "collect_task_results", lambda results: (results, {}))
-    monkeypatch.setattr(steps, "read_store_catalog", Mock(submit=lambda store, *_: catalog_of(store)))
-    monkeypatch.setattr(
-        steps,
-        "review_store_retention",
-        Mock(submit=lambda catalog, store, *more: review_retention(store, catalog, *more)),
-    )
-    cluster = etcd_specs.cluster()  # its rules keep all
+            add_stored_snapshot(destination, NOW - age * DAY)
+    cluster = cluster_without_hosts(RetentionSettings(last=10))
 
-    def removed(*stores: DirectoryStore) -> dict[str, tuple[str, ...]]:
-        reviews, _ = steps._look(cluster, {one.name: one for one in stores}, NOW, [wanted.id])
-        return {one.store: one.decisions.ids_to_remove for one in reviews}
+    def ids_to_remove(*stores: DirectoryStore) -> dict[str, tuple[str, ...]]:
+        reviews = review_stores(cluster, {store.name: store for store in stores}, [named.id]).store_reviews
+        return {review.store: review.decisions.ids_to_remove for review in reviews}
 
-    assert removed(store, offsite) == {"local": (wanted.id,), "offsite": ()}
-    assert removed(offsite) == {"offsite": (wanted.id,)}, "with --store"
+    assert ids_to_remove(store, offsite) == {"local": (named.id,), "offsite": ()}
+    assert ids_to_remove(offsite) == {"offsite": (named.id,)}, "with --store"
 
 
 @pytest.mark.parametrize(
@@ -246,21 +246,13 @@ def test_the_name_of_a_damaged_copy_does_not_remove_the_valid_one(
     [("scheduled", False, False), ("manual", False, True), ("scheduled", True, True)],
 )
 def test_a_manual_backup_leaves_removals_to_scheduled_ones(
-    store: DirectoryStore, monkeypatch: pytest.MonkeyPatch, kind: str, for_changes: bool, applied: bool
+    store: DirectoryStore, kind: str, for_changes: bool, applied: bool
 ) -> None:
     """Whoever runs it may have an old cluster file, and their clock may be wrong."""
     for age in (3, 2, 1):
-        add_stored_snapshot(store, NOW - age * DAY, kind=kind, for_changes=for_changes)
-    cluster, look_at = etcd_specs.cluster(), Mock(return_value=([look(store)], {}))
-    clocks = {host.name: NOW.timestamp() for host in cluster.hosts}
-    monkeypatch.setattr(steps, "run_on_hosts", lambda hosts, _: ({host.name: clocks[host.name] for host in hosts}, []))
-    monkeypatch.setattr(steps, "_look", look_at)
-    for name in ("publish_plan", "publish_table", "sweep_store", "gather"):
-        monkeypatch.setattr(steps, name, Mock(return_value=({}, {})))
-    removed = Mock(return_value={})
-    monkeypatch.setattr(steps, "_remove", removed)
-    assert steps.apply_retention(cluster, {"local": store}, manual=True).applied == removed.called == applied
-    assert look_at.call_args.args[2] == NOW, "the clocks of the hosts count"
+        add_stored_snapshot(store, datetime.now(NOW.tzinfo) - age * DAY, kind=kind, for_changes=for_changes)
+    apply_retention(cluster_without_hosts(TWO), {"local": store})
+    assert len(catalog_of(store).entries) == (2 if applied else 3)
 
 
 def test_no_name_removes_the_newest_the_last_verified_or_a_pinned_one(store: DirectoryStore) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from flows.verify_snapshots import _open_all
+from tasks.snapshots.verify.copies import verify_copies
 from tasks.config.secrets import Secret
 from tasks.errors import InputError, StoreError, StoreUnavailable
 from tasks.snapshots.catalog.model import CatalogEntry
@@ -86,8 +86,8 @@ def test_one_that_cannot_be_read_does_not_hide_the_others(
         return verify_snapshot_copy(entry, store, None, opener=opens())
 
     library = read_repository(specs.cluster(), {"local": stores[0]}, TRUSTED)
-    done = _open_all(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() + 60)
-    assert (done.exit_code, sum(look.ok for look in done.looks)) == (1, verified)
+    done = verify_copies(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() + 60)
+    assert (done.has_failed, sum(copy.passed for copy in done.copies)) == (True, verified)
     assert (
-        _open_all(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() - 1).left == 3
+        verify_copies(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() - 1).remaining_count == 3
     )

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pyrage
 import pytest
 
-from flows.restore_drill import _drill, _write_down
+from flows.restore_drill import drill_selected_state, run_drill
 from tasks.config.secrets import Secret
 from tasks.errors import (
     DecryptionError,
@@ -36,7 +36,7 @@ from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import Manifest, manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.stores.no_symlink_tree import NoSymlinkTree
-from tasks.snapshots.verify.drill import run_local_drill
+from tasks.snapshots.verify.drill import Drill, record_drill
 from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
 from tests.support.config import etcd_specs as specs
@@ -213,10 +213,10 @@ def test_a_copy_that_a_drill_found_damaged_is_mended(
     copied(store, offsite, at=NOW)
     flip(offsite)
     monkeypatch.setattr("tasks.snapshots.verify.drill.ensure_local_etcd_binaries", Mock())
-    monkeypatch.setattr("flows.restore_drill.load_existing_signing_key", lambda _: KEY)
+    monkeypatch.setattr("tasks.snapshots.verify.drill.load_existing_signing_key", lambda _: KEY)
     entry, spec = replace(only(offsite), recovery_target=RecoveryTarget(1005)), specs.cluster()
-    done = run_local_drill(entry, offsite, None, spec.release)
-    assert _write_down(spec, read_repository(spec, {"offsite": offsite}, TRUSTED), entry, done)
+    done = run_drill(Drill(entry, offsite, None, spec.release))
+    assert record_drill(read_repository(spec, {"offsite": offsite}, TRUSTED), entry, done)
     assert "modified" in only(offsite).unsound
     assert not copied(store, offsite, at=datetime.now(UTC)).there_before
     assert only(offsite).unsound == ""
@@ -279,12 +279,13 @@ def test_a_drill_of_a_point_in_time_that_needs_an_old_key_uses_the_newest_state(
     add(store, changes(100, 109, NOW - HOUR, lineage=f"{LINEAGE}.{old}"))
     new, tried = add_stored_snapshot(store, revision_min=500, revision_max=500).id, list[str]()
 
-    def drill(entry: CatalogEntry, *_: object, **__: object) -> None:
+    def download(entry: CatalogEntry, *_: object, **__: object) -> None:
         tried.append(entry.id)
         raise DecryptionError("wrong key")
 
-    monkeypatch.setattr("flows.restore_drill.run_local_drill", drill)
+    monkeypatch.setattr("tasks.snapshots.verify.drill.ensure_local_etcd_binaries", Mock())
+    monkeypatch.setattr("tasks.snapshots.verify.drill.download_snapshot", download)
     library = read_repository(specs.cluster(), {"local": store}, TRUSTED)
     with pytest.raises(DecryptionError):
-        _drill(library.cluster, library, "random", None)
+        drill_selected_state(library, "random")
     assert tried == [old, new]

@@ -1,0 +1,181 @@
+"""The reports of snapshot-backup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal
+
+from pydantic import SkipValidation
+
+from flows.reports.common import PlanModel
+from tasks.cluster.backup import PublishedBackup
+from tasks.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.output.units import format_duration, format_size, plural
+from tasks.plans.model import Plan
+from tasks.snapshots.backup.phases import Backup
+from tasks.snapshots.backup.source_member import CaptureMethod
+from tasks.snapshots.backup.take_snapshot import CompletedBackup
+from tasks.snapshots.catalog.sidecars import VerificationLevel
+from tasks.snapshots.format.manifest import Manifest
+
+
+class SourceMemberModel(ReportPart):
+    """A member that can be read."""
+
+    member: str
+    why: str
+    """The reason for its rank."""
+
+
+class BackupPlanModel(PlanModel):
+    """The phases of a backup, the members that it reads from, and the stores that it writes to."""
+
+    method: CaptureMethod
+    """`stream`: over gRPC. `host`: saved on the member's host, and copied over SSH."""
+    why: str
+    """Why that method is used."""
+    sources: list[SourceMemberModel]
+    """Best first."""
+    stores: dict[str, str]
+    """Location by the store's name."""
+
+
+def _describe_plan(plan: Plan, backup: Backup) -> BackupPlanModel:
+    return BackupPlanModel(
+        **dict(PlanModel.from_plan(plan, "store")),
+        method=backup.sources.way,
+        why=backup.sources.why,
+        sources=[SourceMemberModel(member=member.name, why=member.why) for member in backup.sources.choices],
+        stores={name: store.where for name, store in backup.stores.items()},
+    )
+
+
+class PlannedBackupReport(Report):
+    """Output of snapshot-backup with --plan."""
+
+    plan: BackupPlanModel
+    applied: Literal[False] = False
+
+    @classmethod
+    def from_plan(cls, plan: Plan, backup: Backup) -> PlannedBackupReport:
+        """Describe a backup that has not run."""
+        return cls(plan=_describe_plan(plan, backup))
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        yield from self.plan.render()
+
+
+class UploadFailure(ReportPart):
+    """Why a store did not get the snapshot."""
+
+    message: str
+    remedy: str | None
+
+
+class BackupReport(Report):
+    """Output of snapshot-backup."""
+
+    plan: BackupPlanModel
+    applied: Literal[True] = True
+    snapshot: str
+    level: VerificationLevel
+    """How far it was verified."""
+    partial: bool
+    """Whether a store has no copy; the exit code is then 1."""
+    stores: dict[str, SkipValidation[Manifest]]
+    """Manifests by the store's name."""
+    failed: dict[str, UploadFailure]
+    failed_afterwards: list[str]
+    """What failed after the snapshot was stored."""
+    removed: dict[str, list[str]]
+    """Ids that retention removed, by the store's name."""
+    held_seconds: Seconds
+    """Time to read from the member; it can't free pages meanwhile."""
+    seconds: Seconds
+    metrics_error: str
+    """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
+    completed: RenderOnly[CompletedBackup]
+
+    @classmethod
+    def from_backup(cls, plan: Plan, backup: Backup, published: PublishedBackup) -> BackupReport:
+        """Describe a backup that at least one store has."""
+        completed = backup.snapshot
+        return cls(
+            plan=_describe_plan(plan, backup),
+            snapshot=completed.manifest.id,
+            level=backup.level,
+            partial=bool(completed.failed),
+            stores=completed.manifests,
+            failed={
+                name: UploadFailure(message=error.message, remedy=error.remedy)
+                for name, error in completed.failed.items()
+            },
+            failed_afterwards=backup.later_failures,
+            removed=backup.store_results.changed,
+            held_seconds=completed.transferred.held_seconds,
+            seconds=published.seconds,
+            metrics_error=published.metrics_error,
+            completed=completed,
+        )
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a store does not have the snapshot, or if a later phase failed (rule 22)."""
+        return 1 if self.failed or self.failed_afterwards else 0
+
+    @property
+    def artifact_name(self) -> str:
+        """See :class:`~tasks.output.report.Report`."""
+        return "backup"
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        manifest = self.completed.manifest
+        headline = f"{manifest.cluster}: snapshot {self.snapshot} stored in {format_duration(self.seconds)}"
+        if self.partial:
+            headline += ", but NOT IN ALL STORES"
+        yield Headline(headline, "error" if self.exit_code else "ok")
+        yield self._render_copies()
+
+        revision = str(manifest.revision_min)
+        if manifest.revision_max != manifest.revision_min:
+            revision += f" to {manifest.revision_max}"
+        database_size, read_time = format_size(manifest.db_bytes), format_duration(self.held_seconds)
+        yield Text(f"revision {revision}, database {database_size}, etcd {manifest.etcd_version}", indent=2)
+        yield Text(f"read from {manifest.source} ({self.completed.source.why}), which took {read_time}", indent=2)
+        for name, removed_ids in self.removed.items():
+            yield Text(f"{name}: removed {plural(len(removed_ids), 'old item')}", indent=2)
+        yield Notes(manifest.notes, label="note")
+        if self.metrics_error:
+            yield Notes([f"not reported to Prometheus: {self.metrics_error}"], label="warning", tone="warning")
+        upload_failures = [f"{name}: {error}" for name, error in self.completed.failed.items()]
+        yield Notes([*upload_failures, *self.failed_afterwards], label="FAILED", tone="error")
+
+    def render_details(self) -> Iterator[Block]:
+        """Yield the locations of the stores, which the artifact's narrow table leaves out."""
+        yield Notes([f"{name}: {location}" for name, location in self.plan.stores.items()], "stores:")
+
+    def _render_copies(self) -> Table:
+        locations = self.plan.stores
+        rows = [
+            (
+                name,
+                "stored",
+                format_size(manifest.object_bytes),
+                _format_codec(manifest),
+                manifest.proof,
+                locations[name],
+            )
+            for name, manifest in self.stores.items()
+        ]
+        rows += [(name, "FAILED", "-", "-", "-", locations[name]) for name in self.failed]
+        headings = ("store", "state", "size", "codec", "check", "where")
+        return Table.of(headings, rows, narrow_columns=headings[:-1])
+
+
+def _format_codec(manifest: Manifest) -> str:
+    compression = "not compressed" if manifest.compression == "none" else manifest.compression
+    encryption = "not encrypted" if manifest.encryption == "none" else manifest.encryption
+    return f"{compression}, {encryption}"

@@ -1,0 +1,97 @@
+"""The report of restore-drill."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from flows.reports.common import PhaseTiming
+from tasks.config.cluster import Cluster
+from tasks.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.output.report import RenderOnly, Report, Seconds
+from tasks.output.units import format_duration, plural
+from tasks.snapshots.verify.drill import DrillOutcome, DrillRecord, build_drills_table
+
+#: Maximum number of earlier drills in the report; the artifact ``drills`` has more.
+_MAX_EARLIER_DRILLS = 10
+
+
+class DrillReport(Report):
+    """Output of restore-drill."""
+
+    cluster: str
+    snapshot: str
+    store: str
+    passed: bool
+    why_failed: str
+    """Empty if it passed."""
+    remedy: str
+    revision: int | None
+    hash: int | None
+    keys: int | None
+    keys_read: int | None
+    seconds: Seconds
+    phases: list[PhaseTiming]
+    recorded: bool
+    """Whether the store has a record of the drill."""
+    rto_seconds: float | None
+    """Maximum from the cluster file (drill.rto)."""
+    metrics_error: str
+    """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
+    earlier_drills: RenderOnly[Sequence[DrillRecord]]
+
+    @classmethod
+    def from_outcome(
+        cls,
+        cluster: Cluster,
+        outcome: DrillOutcome,
+        earlier_drills: Sequence[DrillRecord],
+        *,
+        recorded: bool,
+        metrics_error: str,
+    ) -> DrillReport:
+        """Describe a drill; ``earlier_drills`` are newest first."""
+        contents = outcome.contents
+        return cls(
+            cluster=cluster.name,
+            snapshot=outcome.snapshot,
+            store=outcome.store,
+            passed=not outcome.bad,
+            why_failed=outcome.bad,
+            remedy=outcome.remedy,
+            revision=contents.revision if contents else None,
+            hash=contents.hash if contents else None,
+            keys=contents.keys if contents else None,
+            keys_read=outcome.keys_read,
+            seconds=outcome.seconds,
+            phases=[PhaseTiming(phase=name, seconds=seconds) for name, seconds in outcome.phases],
+            recorded=recorded,
+            rto_seconds=cluster.drill.rto_seconds,
+            metrics_error=metrics_error,
+            earlier_drills=earlier_drills,
+        )
+
+    @property
+    def exit_code(self) -> int:
+        """1 if the snapshot failed verification."""
+        return 0 if self.passed else 1
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        subject = f"{self.cluster}: snapshot {self.snapshot} from store {self.store}"
+        if not self.passed:
+            yield Headline(f"{subject} FAILED VERIFICATION: {self.why_failed}", "error")
+            yield Text(f"what to do: {self.remedy}", indent=2)
+            return
+        yield Headline(f"{subject} was restored successfully in {format_duration(self.seconds)}", "ok")
+        yield Table.of(("phase", "took"), [(timing.phase, format_duration(timing.seconds)) for timing in self.phases])
+        keys = f"{plural(self.keys or 0, 'key')}, {self.keys_read} of them read with their values"
+        yield Text(f"revision {self.revision}, hash {self.hash}; {keys}", indent=2)
+        if self.rto_seconds is not None:
+            limit = f"the {format_duration(self.rto_seconds)} that a restore may take"
+            if self.seconds <= self.rto_seconds:
+                yield Text(f"within {limit}", indent=2)
+            else:
+                yield Text(f"LONGER THAN {limit}", "warning", indent=2)
+        if self.metrics_error:
+            yield Notes([f"not reported to Prometheus: {self.metrics_error}"], label="warning", tone="warning")
+        yield build_drills_table(self.earlier_drills[:_MAX_EARLIER_DRILLS], "earlier drills:")

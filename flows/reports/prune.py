@@ -1,0 +1,149 @@
+"""The report of prune-snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Literal
+
+from flows.reports.common import PlanModel, PlannedReport
+from tasks.errors import EtcdFlowsError
+from tasks.output.blocks import Block, Headline, Table, Text
+from tasks.output.report import RenderOnly, ReportPart
+from tasks.output.units import format_size, plural
+from tasks.snapshots.backup.pruning import (
+    MAX_TABLE_ROWS,
+    RETENTION_HEADINGS,
+    PruneOutcome,
+    PruneReview,
+    format_retention_rows,
+)
+from tasks.snapshots.catalog.prune import RetentionReview
+from tasks.snapshots.catalog.retention import RetentionDecision
+
+
+class RetentionDecisionModel(ReportPart):
+    """What happens to a snapshot."""
+
+    id: str
+    taken: str
+    """ISO 8601, UTC."""
+    verdict: Literal["keep", "remove", "later"]
+    """`later`: object lock still protects it."""
+    reasons: list[str]
+    locked_until: str | None
+    bytes: int
+
+    @classmethod
+    def from_decision(cls, decision: RetentionDecision, size_bytes: int) -> RetentionDecisionModel:
+        """Describe the decision about a snapshot that has this size in its store."""
+        return cls(
+            id=decision.id,
+            taken=decision.candidate.taken_at.isoformat(),
+            verdict=decision.verdict,
+            reasons=list(decision.reasons),
+            locked_until=decision.until.isoformat() if decision.until else None,
+            bytes=size_bytes,
+        )
+
+
+class PrunedStore(ReportPart):
+    """What happens in a store."""
+
+    store: str
+    where: str
+    snapshots: list[RetentionDecisionModel]
+    orphans: list[str]
+    """Objects left by interrupted uploads."""
+    removed: list[str]
+    """Ids."""
+    removed_uploads: list[str]
+    """Interrupted uploads that were removed."""
+    review: RenderOnly[RetentionReview]
+
+    @classmethod
+    def from_review(cls, review: RetentionReview, outcome: PruneOutcome) -> PrunedStore:
+        """Describe the decisions for one store, and what was removed from it."""
+        return cls(
+            store=review.store,
+            where=review.catalog.where,
+            snapshots=[
+                RetentionDecisionModel.from_decision(decision, review.snapshot_bytes(decision.id))
+                for decision in review.decisions.all
+            ],
+            orphans=sorted(review.orphans),
+            removed=list(outcome.removed.get(review.store, ())),
+            removed_uploads=list(outcome.swept.get(review.store, ())),
+            review=review,
+        )
+
+
+class PruneReport(PlannedReport):
+    """Output of prune-snapshots."""
+
+    stores: list[PrunedStore]
+    failed: dict[str, str]
+    """The error of each store that failed."""
+    store_errors: RenderOnly[Mapping[str, EtcdFlowsError]]
+
+    @classmethod
+    def from_review(cls, review: PruneReview, outcome: PruneOutcome | None = None) -> PruneReport:
+        """Describe a review and its outcome; that is None if the plan was only shown."""
+        applied = outcome is not None
+        outcome = outcome or PruneOutcome(removed={}, swept={}, errors=review.errors)
+        return cls(
+            plan=PlanModel.from_plan(review.plan, "store"),
+            applied=applied,
+            stores=[PrunedStore.from_review(store_review, outcome) for store_review in review.store_reviews],
+            failed={name: error.message for name, error in outcome.errors.items()},
+            store_errors=outcome.errors,
+        )
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a store failed; the others were still pruned."""
+        return 1 if self.failed else 0
+
+    def render(self) -> Iterator[Block]:
+        """Yield what is removed, what is kept, and why."""
+        yield self.plan.render_notes()
+        for store in self.stores:
+            yield Text("")
+            yield from self._render_store(store)
+        for name, error in self.store_errors.items():
+            yield Text("")
+            yield Text(f"{name}: {error}", "error")
+        yield Text("")
+        yield Headline(f"{self.plan.cluster}: {self._summarize()}", "error" if self.failed else "ok")
+
+    def _render_store(self, store: PrunedStore) -> Iterator[Block]:
+        yield Text(f"{store.store} ({store.where}): {self._count_decisions(store)}")
+        yield Table.of(RETENTION_HEADINGS, format_retention_rows(store.review, store.removed))
+        if len(store.snapshots) > MAX_TABLE_ROWS:
+            yield Text(f"... and {len(store.snapshots) - MAX_TABLE_ROWS} older; --json shows all", indent=2)
+        ids_in_table = store.review.decisions.ids_to_remove
+        for step in self.plan.steps:
+            if step.host == store.store and step.name not in ids_in_table:
+                yield Text(f"{step.summary} ({step.why})", indent=2)
+        for upload in store.removed_uploads:
+            yield Text(f"removed: {upload}", indent=2)
+
+    def _count_decisions(self, store: PrunedStore) -> str:
+        removals = [snapshot for snapshot in store.snapshots if snapshot.verdict == "remove"]
+        locked_count = sum(snapshot.verdict == "later" for snapshot in store.snapshots)
+        verb = "removed" if self.applied else "to remove"
+        parts = [plural(len(store.snapshots), "snapshot")]
+        if removals:
+            parts.append(f"{len(removals)} {verb} ({format_size(sum(snapshot.bytes for snapshot in removals))})")
+        else:
+            parts.append(f"none {verb}")
+        if locked_count:
+            parts.append(f"{locked_count} locked, to be removed later")
+        return ", ".join(parts)
+
+    def _summarize(self) -> str:
+        if self.applied:
+            summary = f"{plural(sum(len(store.removed) for store in self.stores), 'item')} removed"
+            return f"{summary}; {', '.join(self.failed)} failed" if self.failed else summary
+        if self.plan.empty:
+            return "nothing to do"
+        return f"{plural(len(self.plan.steps), 'item')} to remove (plan {self.plan.digest[:12]})"

@@ -1,0 +1,125 @@
+"""The report of verify-snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tasks.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.output.units import format_duration, format_size
+from tasks.snapshots.catalog.sidecars import VerifiedContents
+from tasks.snapshots.verify.copies import CopyVerification, VerificationRun
+
+
+class ChosenCopy(ReportPart):
+    """A copy of a snapshot."""
+
+    snapshot: str
+    store: str
+
+
+class VerifiedCopy(ChosenCopy):
+    """A copy that was verified."""
+
+    ok: bool
+    why_failed: str
+    """Empty if it passed."""
+    error: str
+    """Why it could not be opened; empty if it could."""
+    remedy: str
+    contents: VerifiedContents | None
+    seconds: Seconds
+
+    @classmethod
+    def from_verification(cls, copy: CopyVerification) -> VerifiedCopy:
+        """Describe the result for one copy."""
+        return cls(
+            snapshot=copy.entry.id,
+            store=copy.entry.store,
+            ok=copy.passed,
+            why_failed=copy.damage,
+            error=copy.error,
+            remedy=copy.remedy,
+            contents=copy.contents,
+            seconds=copy.seconds,
+        )
+
+
+class VerificationReport(Report):
+    """Output of verify-snapshots."""
+
+    cluster: str
+    applied: bool
+    """Whether the plan was applied."""
+    chosen: list[ChosenCopy]
+    verified: list[VerifiedCopy]
+    left: int
+    """Copies that a later run verifies."""
+    locked: int
+    """Copies that no available key decrypts."""
+    failed: dict[str, str]
+    """The error of each store that could not be read."""
+    seconds: Seconds
+    verification: RenderOnly[VerificationRun]
+
+    @classmethod
+    def from_run(cls, cluster_name: str, verification: VerificationRun, *, applied: bool) -> VerificationReport:
+        """Describe a run; ``applied`` is False if it has only selected the copies."""
+        return cls(
+            cluster=cluster_name,
+            applied=applied,
+            chosen=[ChosenCopy(snapshot=entry.id, store=entry.store) for entry in verification.queue.chosen],
+            verified=[VerifiedCopy.from_verification(copy) for copy in verification.copies],
+            left=verification.remaining_count,
+            locked=len(verification.queue.undecryptable),
+            failed={name: error.message for name, error in verification.store_errors.items()},
+            seconds=verification.seconds,
+            verification=verification,
+        )
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a copy failed verification or could not be opened, or if a store could not be read."""
+        return 1 if self.verification.has_failed else 0
+
+    @property
+    def artifact_name(self) -> str:
+        """See :class:`~tasks.output.report.Report`."""
+        return "verification"
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        yield self._render_copies()
+        for copy in self.verification.copies:
+            if copy.has_failed and copy.remedy:
+                yield Text(f"{copy.name}: {copy.summary}", "error")
+                yield Text(f"what to do: {copy.remedy}", indent=2)
+        store_errors = [f"{name}: {error}" for name, error in self.verification.store_errors.items()]
+        yield Notes(store_errors, label="FAILED", tone="error")
+        if self.locked:
+            yield Notes([f"no available key decrypts {_count_copies(self.locked)}"], label="note")
+        yield Headline(f"{self.cluster}: {self._summarize()}", "error" if self.exit_code else "ok")
+
+    def _render_copies(self) -> Table:
+        if self.applied:
+            results = [(copy.entry, copy.summary) for copy in self.verification.copies]
+        else:
+            results = [(entry, "to verify") for entry in self.verification.queue.chosen]
+        rows = [(entry.id, entry.store, format_size(entry.manifest.db_bytes), result) for entry, result in results]
+        return Table.of(("snapshot", "store", "database", "result"), rows)
+
+    def _summarize(self) -> str:
+        if not self.applied:
+            return f"{_count_copies(len(self.chosen))} to verify" if self.chosen else "nothing to do"
+        if not self.chosen:
+            return "nothing to do in the other stores" if self.failed else "nothing to do"
+        passed_count = sum(copy.passed for copy in self.verification.copies)
+        failed_count = sum(copy.has_failed for copy in self.verification.copies)
+        summary = f"{_count_copies(passed_count)} verified, {failed_count} failed, in {format_duration(self.seconds)}"
+        if self.left:
+            summary += f"; {_count_copies(self.left)} left for later runs"
+        return summary
+
+
+def _count_copies(count: int) -> str:
+    return "1 copy" if count == 1 else f"{count} copies"
