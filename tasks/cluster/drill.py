@@ -41,7 +41,10 @@ def publish_drill_result(
     now = datetime.now(UTC)
     metrics_error = publish_metrics(cluster, run_result_metrics("drill", now, None if outcome.bad else outcome.seconds))
 
-    history = [DrillRecord(now, outcome.snapshot, entry.manifest.db_bytes, outcome.seconds, outcome.bad), *earlier_drills]
+    history = [
+        DrillRecord(now, outcome.snapshot, entry.manifest.db_bytes, outcome.seconds, outcome.bad),
+        *earlier_drills,
+    ]
     rto_seconds = cluster.drill.rto_seconds
     notes = [] if rto_seconds is None else [f"target: {format_duration(rto_seconds)}"]
     blocks = (build_drills_table(history[:_MAX_HISTORY_ROWS]), Notes(notes))

@@ -19,7 +19,6 @@ from tasks.output.units import format_age, format_duration, format_size, plural
 from tasks.run import current_run
 from tasks.snapshots.backup.pruning import offer_snapshots_in_forms
 from tasks.snapshots.catalog.latest import find_latest_stored_state
-from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 

@@ -8,16 +8,17 @@ from datetime import UTC, datetime
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.output import print_message, print_report
 from tasks.config.commands import format_command
-from tasks.errors import StoreError
+from tasks.errors import EtcdFlowsError, StoreError
 from tasks.output.blocks import Block, Command
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.plans.model import Plan
 from tasks.plans.render import as_text
-from tasks.snapshots.catalog.prune import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
+from tasks.snapshots.catalog.prune import find_snapshots_to_undelete, plan_undelete
 from tasks.snapshots.catalog.repository import (
     SnapshotRepository,
     open_repository,
 )
+from tasks.snapshots.stores.phase import apply_store_plan
 
 
 class PlannedRecovery(ReportPart):
@@ -57,12 +58,14 @@ def run_snapshots_undelete(
     recovered: dict[str, list[str]] = {}
     with open_repository(load_cluster_with_secrets(cluster_name), store) as repository:
         repository.check_any_store_readable()
-        errors = dict(repository.failed)
+        errors = dict[str, EtcdFlowsError](repository.failed)
         plan = _plan_recovery(repository, snapshots, errors)
         if not as_json:
             print_message(as_text(plan))
         if not plan_only:
-            recovered = _recover(repository, plan, errors)
+            results = apply_store_plan(repository.cluster, plan, repository.stores)
+            recovered = results.changed
+            errors.update(results.errors)
     report = UndeleteReport(
         planned=[PlannedRecovery(snapshot=step.name, store=step.host) for step in plan.steps],
         recovered=recovered,
@@ -73,7 +76,9 @@ def run_snapshots_undelete(
     return print_report(report, as_json=as_json, errors=errors.values())
 
 
-def _plan_recovery(repository: SnapshotRepository, snapshots: Collection[str], errors: dict[str, StoreError]) -> Plan:
+def _plan_recovery(
+    repository: SnapshotRepository, snapshots: Collection[str], errors: dict[str, EtcdFlowsError]
+) -> Plan:
     """Plan for all stores that can be read, and add the errors of the others to ``errors``."""
     cluster = repository.cluster
     retention = cluster.snapshots.retention
@@ -87,19 +92,3 @@ def _plan_recovery(repository: SnapshotRepository, snapshots: Collection[str], e
         except StoreError as error:
             errors[catalog.store] = error
     return plan_undelete(cluster.name, deletions, snapshots)
-
-
-def _recover(repository: SnapshotRepository, plan: Plan, errors: dict[str, StoreError]) -> dict[str, list[str]]:
-    """Recover snapshots, and return their ids by store.
-
-    The first error of a store is added to ``errors``; the rest of that store is left for the next run.
-    """
-    recovered: dict[str, list[str]] = {}
-    for step in plan.steps:
-        if step.host not in errors:
-            try:
-                apply_undelete_step(repository.stores[step.host], step)
-                recovered.setdefault(step.host, []).append(step.name)
-            except StoreError as error:
-                errors[step.host] = error
-    return recovered

@@ -7,45 +7,40 @@ snapshot.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
-from contextlib import ExitStack
-from dataclasses import replace
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
-from tasks.errors import InputError
-from tasks.etcd.worker_tools import LocalEtcdBinaries
+
+from tasks.config.release import ReleaseSpec
+from tasks.errors import InputError, SnapshotDamaged, StoreCorrupt
+from tasks.etcd.client import EtcdClient
+from tasks.etcd.worker_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.output.blocks import Table
 from tasks.output.progress import emit
 from tasks.output.units import format_duration, format_size
 from tasks.run import task
 from tasks.snapshots.catalog.latest import find_stored_state
-from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key
 from tasks.snapshots.catalog.sidecars import VerifiedContents
-from tasks.snapshots.verify.integrity import record_verification
-from tasks.snapshots.verify.temporary_member import EtcdutlSnapshotStatus
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from pathlib import Path
-
-from tasks.config.release import ReleaseSpec
-from tasks.errors import SnapshotDamaged, StoreCorrupt
-from tasks.etcd.client import EtcdClient
-from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.sidecars import VerificationLevel
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import DecryptionKeys
-from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.verify.integrity import VerificationResult, describe_manifest_mismatch, manifest_at_revision
+from tasks.snapshots.verify.integrity import (
+    VerificationResult,
+    describe_manifest_mismatch,
+    manifest_at_revision,
+    record_verification,
+)
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
-    SnapshotInspection,
+    EtcdutlSnapshotStatus,
     check_database_pages,
     inspect_temporary_member,
     local_scratch_directory,
@@ -122,7 +117,9 @@ class Drill:
     def download(self) -> None:
         """Fetch etcd's programs and the snapshot; for a point in time, also apply the stored changes to it."""
         with self._timed("fetch etcd's programs"):
-            self._binaries = ensure_local_etcd_binaries(release_for_snapshot(self._release, self._manifest.etcd_version))
+            self._binaries = ensure_local_etcd_binaries(
+                release_for_snapshot(self._release, self._manifest.etcd_version)
+            )
         with self._timed("fetch and decrypt the snapshot"):
             rebuilt = download_snapshot(self._entry, self._store, self._keys, self._scratch_dir / "snapshot.db").rebuilt
         if rebuilt:

@@ -8,27 +8,25 @@ says nothing about the snapshot, so no mark is written then.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from tasks.config.cluster import Cluster
-from tasks.run import task
-from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
-from tasks.snapshots.format.signing import load_trusted_public_keys
 import fcntl
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import count
 from pathlib import Path
 
+from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
 from tasks.errors import InputError, LockHeld, SnapshotDamaged, StoreCorrupt
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.pki.state_dir import inherit_owner, make_private_dir
+from tasks.run import task
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
 from tasks.snapshots.catalog.sidecars import (
     VerificationLevel,
     VerifiedContents,
@@ -38,7 +36,7 @@ from tasks.snapshots.catalog.sidecars import (
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.format.signing import SigningKey
+from tasks.snapshots.format.signing import SigningKey, load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,

@@ -15,6 +15,7 @@ import pytest
 from tasks.config.secrets import Secret
 from tasks.errors import SnapshotError, StoreError
 from tasks.etcd.versions import DEFAULT_ETCD_VERSION
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.snapshots.backup.pipeline import UploadProgress
 from tasks.snapshots.backup.source_member import find_snapshot_sources
 from tasks.snapshots.catalog.recovery_bundle import open_recovery_bundle, recovery_bundle_key
@@ -125,17 +126,18 @@ def test_what_the_manifest_says_is_what_comes_back(make_members: Make, tmp_path:
 
 
 def test_a_member_that_dies_on_the_way_is_given_up_for_the_next(make_members: Make, tmp_path: Path) -> None:
-    told: list[str] = []
+    events: list[ProgressEvent] = []
     with three(make_members, mib=40) as members:
         by_name = {member.host.name: member for member in members}
         first = find_snapshot_sources(members[0].cluster, files_of(members[0])).choices[0].name
         plain = DirectoryStore("local", tmp_path / "backups", "prod-a")
         store = Disturbed(plain, 4 << 20, by_name[first].stop)
-        made = run(members, store, notes=told)
+        with subscribe_to_progress(events.append):
+            made = run(members, store)
         assert made.source.name != first
         assert made.manifest.source == made.source.name
-        assert len(told) == 1
-        assert told[0].startswith(f"{first}: the stream from the member ended after")
+        (warning,) = (event.text for event in events if event.kind == "warning")
+        assert warning.startswith(f"{first}: the stream from the member ended after")
     (entry,) = entries(plain)
     assert {o.key for o in objects(plain)} == {f"manifests/{entry.id}.json", entry.manifest.object}, "nothing spliced"
     assert download_snapshot(entry, plain, None, tmp_path / "db").has_trailer

@@ -16,13 +16,13 @@ from typing import Any, Literal
 import pytest
 
 from flows.reports.prune import PruneReport
-from tasks.snapshots.backup.pruning import PruneReview
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import InputError, SnapshotError
 from tasks.etcd.members import HashKV
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tasks.etcd.worker_tools import LocalEtcdBinaries
 from tasks.snapshots.backup.importing import ImportableDatabase, import_database
+from tasks.snapshots.backup.pruning import PruneReview
 from tasks.snapshots.backup.take_snapshot import BackupRequest, UploadTarget
 from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.model import CatalogEntry

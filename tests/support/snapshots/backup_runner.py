@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 from tasks.pki.client import ClientCertPaths
 from tasks.snapshots.backup.pipeline import UploadProgress
 from tasks.snapshots.backup.source_member import find_snapshot_sources
-from tasks.snapshots.backup.take_snapshot import BackupRequest, CompletedBackup, UploadTarget, take_and_store_snapshot
+from tasks.snapshots.backup.take_snapshot import (
+    BackupRequest,
+    CompletedBackup,
+    UploadTarget,
+    open_snapshot_capture,
+    take_and_store_snapshot,
+)
 from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.format.age_keys import EncryptionKeys
@@ -35,23 +42,21 @@ def run(
     *stores: Any,
     locks: EncryptionKeys | None = None,
     compression: Literal["auto", "none"] = "auto",
-    notes: list[str] | None = None,
     progress_events: list[UploadProgress] | None = None,
 ) -> CompletedBackup:
     """Take a snapshot and store it; messages and upload progress are appended to the lists, if given."""
     cluster = members[0].cluster
     snapshots = cluster.snapshots.replace(compression=compression)
     request = BackupRequest(replace(cluster, snapshots=snapshots), None, "manual", RUN_ID, "ops", "a test")
-    into = UploadTarget(
+    target = UploadTarget(
         stores={store.name: store for store in stores},
-        locks=locks,
-        key=KEY,
-        progress=(progress_events if progress_events is not None else []).append,
+        encryption_keys=locks,
+        signing_key=KEY,
+        on_progress=(progress_events if progress_events is not None else []).append,
     )
     files = files_of(members[0])
-    return take_and_store_snapshot(
-        request, into, find_snapshot_sources(cluster, files), files, (notes if notes is not None else []).append
-    )
+    sources = find_snapshot_sources(cluster, files)
+    return take_and_store_snapshot(request, target, sources, partial(open_snapshot_capture, cluster, files, sources))
 
 
 def entries(store: SnapshotStore) -> list[CatalogEntry]:

@@ -7,17 +7,14 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
-from tasks.snapshots.backup.pruning import apply_retention, review_stores
 from tasks.config.cluster import Cluster
-from tasks.config.snapshots import SigningSettings
-from tests.support.snapshots.store_builder import TRUSTED
-from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
+from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
 from tasks.errors import InputError, Refused, StoreCorrupt, StoreMissing, StoreUnavailable
 from tasks.plans.model import Plan
+from tasks.snapshots.backup.pruning import apply_retention, review_stores
 from tasks.snapshots.catalog.find import find_snapshot, summarize_catalog
 from tasks.snapshots.catalog.prune import (
     MAX_CAPTURE_DURATION,
@@ -33,7 +30,7 @@ from tasks.snapshots.stores.base import LastSeenRecord, ObjectInfo
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config import etcd_specs
 from tests.support.snapshots.segments import add, changes
-from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, catalog_of
+from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_snapshot, catalog_of
 
 DAY = timedelta(days=1)
 LATER = datetime.now(NOW.tzinfo) + MAX_CAPTURE_DURATION + DAY  # as seen from files that are written now

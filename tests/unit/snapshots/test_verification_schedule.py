@@ -9,7 +9,6 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from tasks.snapshots.verify.copies import verify_copies
 from tasks.config.secrets import Secret
 from tasks.errors import InputError, StoreError, StoreUnavailable
 from tasks.snapshots.catalog.model import CatalogEntry
@@ -18,6 +17,7 @@ from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.snapshots.verify.copies import verify_copies
 from tasks.snapshots.verify.integrity import VerificationResult, select_unverified_copies, verify_snapshot_copy
 from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.samples import opens
@@ -89,5 +89,8 @@ def test_one_that_cannot_be_read_does_not_hide_the_others(
     done = verify_copies(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() + 60)
     assert (done.has_failed, sum(copy.passed for copy in done.copies)) == (True, verified)
     assert (
-        verify_copies(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() - 1).remaining_count == 3
+        verify_copies(
+            library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() - 1
+        ).remaining_count
+        == 3
     )
