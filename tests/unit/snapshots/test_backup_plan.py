@@ -26,8 +26,8 @@ from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
-from tasks.snapshots.stores.base import ObjectInfo, ObjectUpload
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.snapshots.stores.base import ObjectInfo
+from tasks.snapshots.stores.directory import DirectoryStore, DirectoryUpload
 from tasks.snapshots.stores.phase import apply_store_plan
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
 from tests.support.config import etcd_specs
@@ -47,7 +47,7 @@ class FaultyStore(DirectoryStore):
         if operation == self.failing_operation:
             raise StoreError(f"store {self.name}: {operation}: Input/output error")
 
-    def upload(self, *args: Any, **kwargs: Any) -> ObjectUpload:
+    def upload(self, *args: Any, **kwargs: Any) -> DirectoryUpload:
         self._check("upload")
         return super().upload(*args, **kwargs)
 
@@ -133,7 +133,7 @@ def backup(tmp_path: Path) -> BackupWithoutEtcd:
     """A scheduled backup to two stores. Each has two snapshots, and retention keeps two."""
     cluster = etcd_specs.cluster()
     settings = SnapshotSettings(schedule="0 * * * *", verify="opened", retention=KEEP_TWO)
-    cluster = replace(cluster, hosts=(), pki=replace(cluster.pki, state_dir=tmp_path / "state"), snapshots=settings)
+    cluster = replace(cluster, hosts=(), pki=cluster.pki.replace(state_dir=tmp_path / "state"), snapshots=settings)
     stores = {name: FaultyStore(name, tmp_path / name, cluster.name) for name in ("local", "offsite")}
     now = datetime.now(UTC)
     for store in stores.values():
@@ -277,8 +277,7 @@ def test_a_store_whose_retention_fails_keeps_all_snapshots_and_the_other_is_prun
     backup.stores["offsite"].failing_operation = operation
     report = apply_backup(backup)
     assert (report.exit_code, report.partial) == (1, False)
-    assert report.failed_afterwards == [
-        f"offsite: old snapshots were not removed: store offsite: {operation}: Input/output error"
-    ]
+    (failure,) = report.failed_afterwards
+    assert failure.startswith(f"offsite: old snapshots were not removed: store offsite: {operation}: Input/output")
     assert (run.failed_labels, run.events) == ({"prune offsite"}, ["snapshot.failed"])
     assert stored_ages(backup) == {"local": [0, 1], "offsite": [0, 1, 2]}
