@@ -1,7 +1,8 @@
 """Databases that contain more free space than data, and those that have reached their quota.
 
 A member that defragments while it serves blocks its clients: 32% of the reads of a client that knew all three endpoints
-timed out (measured, etcd 3.6). So members defragment during a restart, when clients use the others: 0 of 6,146 reads.
+timed output (measured, etcd 3.6). So members defragment during a restart, when clients use the others: 0 of 6,146
+reads.
 
 At its quota, etcd raises a NOSPACE alarm and refuses all writes until it is cleared. The steps follow etcd's
 maintenance guide ("Space quota"): compact, defragment, disarm. Restarts that apply a larger quota come first. The alarm
@@ -110,18 +111,18 @@ class SnapshotBeforeCompaction(PlainAction):
 class CompactHistory(PlainAction):
     """Discard the history of all keys before the current revision."""
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Compact at the current revision."""
         shell = shell_for_running_member(shell)
         revision = get_status_via_etcdctl(shell).revision
-        out = shell.run(
+        output = shell.run(
             f"{etcdctl_command(shell.host, timeout=DEFRAGMENT_TIMEOUT_SECONDS)} compact {revision} --physical\n",
             timeout=DEFRAGMENT_TIMEOUT_SECONDS + 10,
             check=False,
             what="compacting",
         )
-        if out.code != 0 and "has been compacted" not in out.stderr:
-            raise _failed(shell, "the compaction", out.stderr)
+        if output.code != 0 and "has been compacted" not in output.stderr:
+            raise _nospace_command_error(shell, "the compaction", output.stderr)
 
 
 @dataclass(frozen=True)
@@ -140,41 +141,40 @@ class Defragment:
         """See :class:`tasks.plans.model.Action`."""
         return fingerprint("defragment", self.quota_bytes, self.data_dir)
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Defragment the member if the disk has space for the second copy that this writes."""
         shell = shell_for_running_member(shell)
         host, status = shell.host, get_status_via_etcdctl(shell)
         if status.is_leader:
             move_leadership(shell, status.member_id)
-        free = shell.run(
+        disk_space = shell.run(
             f"df -B1 --output=avail -- {shlex.quote(self.data_dir)} | tail -n 1\n", what="reading free space"
         )
-        if int(free.text) > status.db_in_use_bytes:
+        if int(disk_space.text) > status.db_in_use_bytes:
             command = f"{etcdctl_command(host, timeout=DEFRAGMENT_TIMEOUT_SECONDS)} defrag\n"
-            out = shell.run(command, timeout=DEFRAGMENT_TIMEOUT_SECONDS + 10, check=False, what="defragmenting")
-            if out.code != 0:
-                raise _failed(shell, "the defragmentation", out.stderr)
+            output = shell.run(command, timeout=DEFRAGMENT_TIMEOUT_SECONDS + 10, check=False, what="defragmenting")
+            if output.code != 0:
+                raise _nospace_command_error(shell, "the defragmentation", output.stderr)
         else:
             emit(
                 "warning",
                 f"not defragmented: that needs {format_size(status.db_in_use_bytes)} of disk space",
                 host=host.name,
             )
-        after = get_status_via_etcdctl(shell)
-        quota = after.quota_bytes or self.quota_bytes
+        new_status = get_status_via_etcdctl(shell)
+        quota = new_status.quota_bytes or self.quota_bytes
         emit(
             "info",
-            f"database: {format_size(status.db_bytes)} -> {format_size(after.db_bytes)} of {format_size(quota)}",
+            f"database: {format_size(status.db_bytes)} -> {format_size(new_status.db_bytes)} of {format_size(quota)}",
             host=host.name,
         )
-        if after.db_bytes > QUOTA_FULL_RATIO * quota:
+        if new_status.db_bytes > QUOTA_FULL_RATIO * quota:
             raise HealthCheckFailed(
-                f"the database is still full: {format_size(after.db_bytes)} of {format_size(quota)}",
+                f"the database is still full: {format_size(new_status.db_bytes)} of {format_size(quota)}",
                 host=host.name,
                 state="the NOSPACE alarm stays: clients can read and delete, but not write",
-                remedy=f"set etcd.quota to {format_size_setting(2 * after.db_bytes)} or more in the cluster file, "
-                "then run: "
-                f"{self.grow_command}",
+                remedy=f"set etcd.quota to {format_size_setting(2 * new_status.db_bytes)} or more in the cluster file, "
+                f"then run: {self.grow_command}",
             )
 
 
@@ -192,8 +192,8 @@ class DefragmentAtStart(PlainAction):
 
     setting: str
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
-        """Restart the member with the setting, for this start only. The gate waits until it is ready."""
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
+        """Restart the member with the setting, for this start only. The readiness check waits until it is ready."""
         service, paths = get_service_manager(host), host.paths
         functions = shell_function("status", service.status()) + shell_function("restart", service.restart())
         script = shell_assignments(setting=self.setting) + functions + _RESTART_WITH_SETTING_SCRIPT
@@ -209,39 +209,51 @@ class DefragmentAtStart(PlainAction):
 def plan_defragmentation(
     cluster: Cluster,
     facts: Mapping[str, HostFacts],
-    seen: Quorum,
+    quorum: Quorum,
     statuses: Mapping[str, MemberStatus],
     every: bool,
 ) -> tuple[list[Phase], list[str]]:
-    """Restart the members whose databases are mostly free space, one at a time; also returns notes for the plan."""
+    """Restart the members whose databases are mostly free space, one at a time, the leader last.
+
+    Args:
+        statuses: Of all members, by name.
+        every: Also defragment the members for which that frees little space.
+
+    Returns:
+        The phases, and notes for the plan, such as why a member is skipped.
+
+    Raises:
+        Refused: A member is not healthy.
+    """
     notes, steps = list[str](), dict[str, tuple[Step, ...]]()
     for name, status in statuses.items():
-        free = status.db_bytes - status.db_in_use_bytes
+        unused_bytes = status.db_bytes - status.db_in_use_bytes
         if not every and not is_fragmented(status):
-            notes.append(f"{name}: database {format_size(status.db_bytes)}, {format_size(free)} of it free")
+            notes.append(f"{name}: database {format_size(status.db_bytes)}, {format_size(unused_bytes)} of it free")
             continue
-        room = facts[name].data_dir.free_bytes
-        if room is not None and room < 1.1 * status.db_in_use_bytes:
+        free_disk_bytes = facts[name].data_dir.free_bytes
+        if free_disk_bytes is not None and free_disk_bytes < 1.1 * status.db_in_use_bytes:
             notes.append(
                 f"{name} is skipped: defragmentation writes a second copy, which needs "
-                f"{format_size(status.db_in_use_bytes)}; {format_size(room)} is free"
+                f"{format_size(status.db_in_use_bytes)}; {format_size(free_disk_bytes)} is free"
             )
             continue
-        why = f"{format_size(free)} of {format_size(status.db_bytes)} is free space"
+        reason = f"{format_size(unused_bytes)} of {format_size(status.db_bytes)} is free space"
         summary = "restart etcd, which defragments its database first"
         setting = version_features(status.version).defrag_threshold_setting
-        steps[name] = (Step(name, "defragment", summary, DefragmentAtStart(setting), why, destructive=True),)
-    notes += restart_downtime_notes(seen) if steps else ()
+        steps[name] = (Step(name, "defragment", summary, DefragmentAtStart(setting), reason, destructive=True),)
+    if steps:
+        notes += restart_downtime_notes(quorum)
     leader = next((name for name, status in statuses.items() if status.is_leader), "")
-    return plan_rolling_restart(cluster, facts, seen, leader, steps), notes
+    return plan_rolling_restart(cluster, facts, quorum, leader, steps), notes
 
 
-_FREED = "the database has space again; clients can read and delete, but not write"
+_STATE_BEFORE_DISARM = "the database has space again; clients can read and delete, but not write"
 
 
-def has_only_nospace_alarms(seen: Quorum | None) -> bool:
+def has_only_nospace_alarms(quorum: Quorum | None) -> bool:
     """Whether only NOSPACE alarms keep the cluster from accepting writes; corrupt data has to be repaired first."""
-    return seen is not None and {kind for kind, _ in seen.alarms} == {"NOSPACE"}
+    return quorum is not None and {kind for kind, _ in quorum.alarms} == {"NOSPACE"}
 
 
 def quota_too_low_errors(
@@ -249,7 +261,9 @@ def quota_too_low_errors(
 ) -> list[Refused]:
     """Refuse a lower quota that a member's database would soon reach: the cluster would refuse all writes."""
     quota = cluster.etcd.quota
-    now = {name: (facts[name].service.environ or {}).get("ETCD_QUOTA_BACKEND_BYTES", "0") for name in statuses}
+    running_quotas = {
+        name: (facts[name].service.environ or {}).get("ETCD_QUOTA_BACKEND_BYTES", "0") for name in statuses
+    }
     return [
         Refused(
             f"its database is {format_size(status.db_bytes)}: with a quota of {format_size(quota)}, writes "
@@ -259,7 +273,7 @@ def quota_too_low_errors(
             f"{cluster.command('maintain-cluster', '--all')}",
         )
         for name, status in statuses.items()
-        if quota < int(now[name]) and status.db_bytes > QUOTA_FULL_RATIO * quota
+        if quota < int(running_quotas[name]) and status.db_bytes > QUOTA_FULL_RATIO * quota
     ]
 
 
@@ -287,7 +301,7 @@ def plan_nospace_recovery(
     if largest_db_bytes > QUOTA_SAFE_RATIO * quota:
         is_needed = largest_db_bytes > QUOTA_FULL_RATIO * quota
         parts.append(_plan_freeing_space(cluster, hosts, facts, accept, is_needed=is_needed))
-    disarm = Step(hosts[0].name, "disarm", "accept writes again", DisarmAlarm("NOSPACE", _FREED))
+    disarm = Step(hosts[0].name, "disarm", "accept writes again", DisarmAlarm("NOSPACE", _STATE_BEFORE_DISARM))
     write_checks = [
         bootstrap.plan_readiness_check(cluster, host, facts[host.name] if unchanged else None, full_passes=False)
         for host in hosts
@@ -348,7 +362,7 @@ def _skip_compaction(context: RunContext, failure: PhaseFailure) -> None:
     emit("warning", f"nothing is compacted, since the history of all keys can't be stored: {failure.error.message}")
 
 
-def _failed(shell: Shell, what: str, stderr: str) -> CommandFailed:
+def _nospace_command_error(shell: Shell, what: str, stderr: str) -> CommandFailed:
     return CommandFailed(
         f"{what} failed: {last_error_line(stderr)}",
         host=shell.host.name,

@@ -18,7 +18,7 @@ from tasks.members.membership import MOVE_LEADERSHIP_SUMMARY, MoveLeadership
 from tasks.output.units import plural
 from tasks.pki.plan import VerifyServedCertificates
 from tasks.plans.model import Phase, PlainAction, RunContext, Step
-from tasks.plans.phases import HostPhase
+from tasks.plans.phases import HostPhase, host_phase
 from tasks.ssh.shell import Shell
 
 #: Timeout in seconds for a command in the cluster file; a kube-apiserver with open watches takes a minute or more to
@@ -37,16 +37,18 @@ class RunRestartHook(PlainAction):
     key: str
     command: str
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
-        """Run the command. A marker file shows a later run that the second command is still to be run."""
-        mark, command = shlex.quote(drained_marker_path(host)), f"sh -ec {shlex.quote(self.command)}"
-        script = f": >{mark}\n{command}\n" if self.key == "before_restart" else f"{command}\nrm -f -- {mark}\n"
-        out = shell.run(
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
+        """Run the command. Between the two hooks, a marker file tells later runs that ``after_restart`` is due."""
+        marker = shlex.quote(drained_marker_path(host))
+        command = f"sh -ec {shlex.quote(self.command)}"
+        script = f": >{marker}\n{command}\n" if self.key == "before_restart" else f"{command}\nrm -f -- {marker}\n"
+        output = shell.run(
             f"set -e\n{script}", timeout=RESTART_HOOK_TIMEOUT_SECONDS, check=False, what=f"maintenance.{self.key}"
         )
-        if out.code != 0:
+        if output.code != 0:
             raise CommandFailed(
-                f"maintenance.{self.key} failed with exit code {out.code}: {out.stderr.strip()[-500:] or 'no output'}",
+                f"maintenance.{self.key} failed with exit code {output.code}: "
+                f"{output.stderr.strip()[-500:] or 'no output'}",
                 host=host.name,
                 state="this member is running, but its clients on this host may be stopped; the remaining members were "
                 "not changed",
@@ -57,21 +59,24 @@ class RunRestartHook(PlainAction):
 def wrap_in_restart_hooks(
     cluster: Cluster, host: Host, steps: Sequence[Step], *, after: bool = False
 ) -> tuple[Step, ...]:
-    """Put the cluster file's commands for clients that only know this member around the steps that restart it.
+    """Surround the steps that restart a member with ``maintenance.before_restart`` and ``after_restart``, if set.
+
+    These commands are for clients that know only the member on their own host.
 
     Args:
-        after: The first command has already run.
+        after: Whether ``before_restart`` has already run, and is left output.
     """
-    before, then = cluster.maintenance.before_restart, cluster.maintenance.after_restart
+    hooks = cluster.maintenance
+    wrapped_steps = list(steps)
+    if hooks.before_restart and not after:
+        wrapped_steps.insert(0, _plan_restart_hook(host, "before_restart", hooks.before_restart))
+    if hooks.after_restart:
+        wrapped_steps.append(_plan_restart_hook(host, "after_restart", hooks.after_restart))
+    return tuple(wrapped_steps)
 
-    def command(key: str, text: str | None) -> tuple[Step, ...]:
-        return (
-            (Step(host.name, key, f"run maintenance.{key}", RunRestartHook(key, text), changes=(text,)),)
-            if text
-            else ()
-        )
 
-    return (*command("before_restart", None if after else before), *steps, *command("after_restart", then))
+def _plan_restart_hook(host: Host, key: str, command: str) -> Step:
+    return Step(host.name, key, f"run maintenance.{key}", RunRestartHook(key, command), changes=(command,))
 
 
 def plan_pending_restart_hooks(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Phase:
@@ -87,7 +92,7 @@ def plan_pending_restart_hooks(cluster: Cluster, facts: Mapping[str, HostFacts])
 def plan_rolling_restart(
     cluster: Cluster,
     facts: Mapping[str, HostFacts],
-    seen: Quorum,
+    quorum: Quorum,
     leader: str,
     steps: Mapping[str, Sequence[Step]],
     undo: Mapping[str, Sequence[Step]] | None = None,
@@ -97,40 +102,45 @@ def plan_rolling_restart(
     A member is only restarted once the previous one serves reads and writes again.
 
     Args:
+        leader: Name of the leader; empty if it is unknown.
         steps: By host name: the steps that restart the member, and those that belong to them.
-        undo: For an upgrade, by host name: the steps back to the previous version if the member does not get healthy.
+        undo: For an upgrade, by host name: the steps that roll the member back if it does not become healthy.
 
     Raises:
         Refused: A member is not healthy: the restart of another one might cost the quorum.
     """
-    left = plan_pending_restart_hooks(cluster, facts)
+    pending_hooks = plan_pending_restart_hooks(cluster, facts)
     if not steps:
-        return [left]
+        return [pending_hooks]
     raise_if_errors(
         (
-            *_unhealthy(cluster, seen),
-            *unlisted_quorum_risk_errors(cluster, seen),
-            *(() if undo else unintended_upgrade_errors(cluster, facts, seen, steps)),
+            *_unhealthy_member_errors(cluster, quorum),
+            *unlisted_quorum_risk_errors(cluster, quorum),
+            *(() if undo else unintended_upgrade_errors(cluster, facts, quorum, steps)),
         )
     )
     hosts = sorted((host for host in cluster.hosts if host.name in steps), key=lambda host: host.name == leader)
 
-    def gate(host: Host) -> Step:
+    def plan_readiness_check(host: Host) -> Step:
         return bootstrap.plan_readiness_check(cluster, host, facts[host.name])
 
     phases = [
-        left,
-        HostPhase("check-member", "verify that all members are healthy", tuple(gate(host) for host in cluster.hosts)),
+        pending_hooks,
+        HostPhase(
+            "check-member",
+            "verify that all members are healthy",
+            tuple(plan_readiness_check(host) for host in cluster.hosts),
+        ),
     ]
     for host in hosts:
-        lead = Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership())
-        restart = wrap_in_restart_hooks(cluster, host, (lead, *steps[host.name], gate(host)))
-        back = (*undo[host.name], *wrap_in_restart_hooks(cluster, host, (), after=True)) if undo else ()
-        phases.append(HostPhase("restart-member", f"restart {host.name}", restart, undo=back))
+        move_leadership = Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership())
+        restart = wrap_in_restart_hooks(cluster, host, (move_leadership, *steps[host.name], plan_readiness_check(host)))
+        undo_steps = (*undo[host.name], *wrap_in_restart_hooks(cluster, host, (), after=True)) if undo else ()
+        phases.append(HostPhase("restart-member", f"restart {host.name}", restart, undo=undo_steps))
     return phases
 
 
-def _unhealthy(cluster: Cluster, seen: Quorum) -> list[Refused]:
+def _unhealthy_member_errors(cluster: Cluster, quorum: Quorum) -> list[Refused]:
     return [
         Refused(
             f"{host.name} is not healthy, so no other member may be restarted",
@@ -138,7 +148,7 @@ def _unhealthy(cluster: Cluster, seen: Quorum) -> list[Refused]:
             remedy=f"run {cluster.command('check-cluster')}, which shows how to repair it",
         )
         for host in cluster.hosts
-        if host.name not in seen.healthy
+        if host.name not in quorum.healthy
     ]
 
 
@@ -154,8 +164,8 @@ def plan_certificate_rollout(
 
     Args:
         has_quorum: Whether the members have a quorum. Without one, certificates are issued on all hosts first: no
-            member completes a TLS handshake with clients (seen after a restart), and most members need new certificates
-            if the old ones have expired.
+            member completes a TLS handshake with clients (observed after a restart), and most members need new
+            certificates if the old ones have expired.
         restores_quorum: Whether the members will have a quorum after that.
 
     Raises:
@@ -163,64 +173,68 @@ def plan_certificate_rollout(
     """
     raise_if_errors(user_change_errors(cluster, facts))
 
-    def check(name: str) -> Step:
+    def plan_verification(name: str) -> Step:
         summary = "check that etcd serves the certificates on its disk"
         return Step(name, "verify", summary, VerifyServedCertificates(serves_clients=has_quorum))
 
-    running = [step.host for step in steps if facts[step.host].service.running]
+    running_members = [step.host for step in steps if facts[step.host].service.running]
     if not has_quorum:
-        gates = (
-            [bootstrap.plan_readiness_check(cluster, cluster.host(name), facts[name]) for name in running]
-            if restores_quorum
-            else []
-        )
-        ready = HostPhase("wait-for-member", "wait until the members are ready", tuple(gates or map(check, running)))
-        return [HostPhase("issue-certificates", "issue the certificates", tuple(steps)), ready]
+        if restores_quorum:
+            checks = [
+                bootstrap.plan_readiness_check(cluster, cluster.host(name), facts[name]) for name in running_members
+            ]
+        else:
+            checks = [plan_verification(name) for name in running_members]
+        return [
+            host_phase("issue-certificates", "issue the certificates", steps),
+            host_phase("wait-for-member", "wait until the members are ready", checks),
+        ]
     phases = list[Phase]()
     for step in steps:
-        checked = (step, check(step.host)) if step.host in running else (step,)
-        phases.append(HostPhase("issue-certificates", f"issue the certificates of {step.host}", checked))
+        verification = plan_verification(step.host) if step.host in running_members else None
+        phases.append(host_phase("issue-certificates", f"issue the certificates of {step.host}", [step, verification]))
     return phases
 
 
-def restart_downtime_notes(seen: Quorum) -> tuple[str, ...]:
+def restart_downtime_notes(quorum: Quorum) -> tuple[str, ...]:
     """A note on restarts during which the other members have no quorum."""
-    if seen.tolerates_failures(1):
+    if quorum.tolerates_failures(1):
         return ()
-    voters = plural(len(seen.voters), "voting member")
+    voters = plural(len(quorum.voters), "voting member")
     return (f"clients can't write while a member restarts: the cluster has only {voters}",)
 
 
 def unintended_upgrade_errors(
-    cluster: Cluster, facts: Mapping[str, HostFacts], seen: Quorum, names: Iterable[str]
+    cluster: Cluster, facts: Mapping[str, HostFacts], quorum: Quorum, names: Iterable[str]
 ) -> list[Refused]:
     """Refuse to restart members that would then run another version than now: only upgrade-cluster does that safely."""
     return [
         Refused(
-            f"a restart would start etcd {after}, but the members run {', '.join(seen.versions)}",
+            f"a restart would start etcd {installed_version}, but the members run {', '.join(quorum.versions)}",
             host=name,
             state="no member was restarted",
             remedy=cluster.command("upgrade-cluster"),
         )
         for name in names
-        if facts[name].service.exe_replaced and (after := facts[name].etcd_version) not in (None, *seen.versions)
+        if facts[name].service.exe_replaced
+        and (installed_version := facts[name].etcd_version) not in (None, *quorum.versions)
     ]
 
 
-def unlisted_quorum_risk_errors(cluster: Cluster, seen: Quorum) -> list[Refused]:
+def unlisted_quorum_risk_errors(cluster: Cluster, quorum: Quorum) -> list[Refused]:
     """Refuse if members that are not in the cluster file may be down, and one more restart would cost the quorum."""
-    if seen.tolerates_failures(len(seen.unlisted_voters) + 1):
+    if quorum.tolerates_failures(len(quorum.unlisted_voters) + 1):
         return []
-    return unlisted_member_errors(cluster, seen, "if it is down, clients can't write while another member restarts")
+    return unlisted_member_errors(cluster, quorum, "if it is down, clients can't write while another member restarts")
 
 
-def unlisted_member_errors(cluster: Cluster, seen: Quorum, why: str) -> list[Refused]:
-    """One refusal for each voting member that is not in the cluster file."""
+def unlisted_member_errors(cluster: Cluster, quorum: Quorum, why: str) -> list[Refused]:
+    """One refusal for each voting member that is not in the cluster file; ``why`` says what that would cause."""
     return [
         Refused(
             f"{member.name} is a member, but not in the cluster file: {why}",
             remedy=f"add {member.name} to the cluster file again. If its host is permanently lost, then "
-            f"{lost_member_remedy(cluster, member.name, len(seen.voters))}",
+            f"{lost_member_remedy(cluster, member.name, len(quorum.voters))}",
         )
-        for member in seen.unlisted_voters
+        for member in quorum.unlisted_voters
     ]

@@ -59,7 +59,7 @@ class IssuedCertificate:
 
 @dataclass(frozen=True)
 class CertificateAuthority:
-    """A CA."""
+    """A CA: its certificates, and its private key if that is loaded."""
 
     cert: x509.Certificate  # the signing certificate
     cert_pem: bytes  # content of ca.crt; a bundle while the CA is being replaced
@@ -84,7 +84,7 @@ class CertificateAuthority:
         Raises:
             PkiError: The key is not available.
         """
-        return private_key_to_pem(self._demand_key(), None)
+        return private_key_to_pem(self._require_key(), None)
 
     def issue(self, leaf: CertificateSpec, now: datetime) -> IssuedCertificate:
         """Sign a new certificate with a new key.
@@ -95,15 +95,15 @@ class CertificateAuthority:
         Raises:
             PkiError: The CA's key is not available, or see :meth:`check_validity_period`.
         """
-        signer = self._demand_key()
+        signer = self._require_key()
         now = now.replace(microsecond=0)
         self.check_validity_period(now)
-        begin = max(now - CERT_BACKDATE, self.cert.not_valid_before_utc)
-        end = min(now + timedelta(days=leaf.days), self.cert.not_valid_after_utc)
+        not_before = max(now - CERT_BACKDATE, self.cert.not_valid_before_utc)
+        not_after = min(now + timedelta(days=leaf.days), self.cert.not_valid_after_utc)
         key = KEY_GENERATORS[leaf.key_type]()
         unsigned = (
             new_certificate_builder(
-                build_x509_subject(leaf.common_name, leaf.organization), self.cert.subject, key, begin, end
+                build_x509_subject(leaf.common_name, leaf.organization), self.cert.subject, key, not_before, not_after
             )
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(build_key_usage(key_encipherment=is_rsa_key(key)), critical=True)
@@ -121,20 +121,20 @@ class CertificateAuthority:
         Raises:
             PkiError: The CA has expired, or is not valid yet.
         """
-        begin, end = self.cert.not_valid_before_utc, self.cert.not_valid_after_utc
-        if end <= now:
+        not_before, not_after = self.cert.not_valid_before_utc, self.cert.not_valid_after_utc
+        if not_after <= now:
             raise unusable_pki_file_error(
-                f"the CA expired on {format_utc_minute(end)}, so no certificate can be issued",
-                f"replace the CA first: {_replace_ca()}",
+                f"the CA expired on {format_utc_minute(not_after)}, so no certificate can be issued",
+                f"replace the CA first: {_format_rotate_ca_command()}",
             )
-        if begin > now:
+        if not_before > now:
             raise unusable_pki_file_error(
-                f"the CA is not valid before {format_utc_minute(begin)}, but the clock of this machine shows "
+                f"the CA is not valid before {format_utc_minute(not_before)}, but the clock of this machine shows "
                 f"{format_utc_minute(now)}",
                 "correct that clock (`timedatectl set-ntp true`), then run again",
             )
 
-    def _demand_key(self) -> PrivateKey:
+    def _require_key(self) -> PrivateKey:
         if self.key is None:
             raise unusable_pki_file_error(
                 "the private key of the CA is not in the state directory: certificates can be checked, not issued",
@@ -143,12 +143,13 @@ class CertificateAuthority:
         return self.key
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
-        make = x509.AuthorityKeyIdentifier
         try:
             identifier = self.cert.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         except x509.ExtensionNotFound:
-            return make.from_issuer_public_key(cast(CertificateIssuerPublicKeyTypes, self.cert.public_key()))
-        return make.from_issuer_subject_key_identifier(identifier)
+            return x509.AuthorityKeyIdentifier.from_issuer_public_key(
+                cast(CertificateIssuerPublicKeyTypes, self.cert.public_key())
+            )
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
 
 def load_ca(settings: PkiSettings, *, with_key: bool = True) -> CertificateAuthority | None:
@@ -168,28 +169,31 @@ def load_ca(settings: PkiSettings, *, with_key: bool = True) -> CertificateAutho
     state_dir.check_state_dir_private(directory)
     cert_path, key_path = directory / "ca.crt", directory / "ca.key"
     cert_pem = state_dir.read_local_file(cert_path, private=False)
-    private = state_dir.read_local_file(key_path, private=True)
+    key_pem = state_dir.read_local_file(key_path, private=True)
     if cert_pem is None:
-        if private is None or (directory / "ca.crt.new").exists():
+        if key_pem is None or (directory / "ca.crt.new").exists():
             return None
         raise unusable_pki_file_error(
             f"{key_path} has no certificate next to it",
             f"put the CA's certificate at {cert_path}, or move the key away to create a new CA",
         )
     authority = parse_ca(cert_pem, str(cert_path))
-    if private is None or not with_key:
-        return replace(authority, has_key_file=private is not None)
-    key = _load_key(private, key_path, settings)
+    if key_pem is None or not with_key:
+        return replace(authority, has_key_file=key_pem is not None)
+    key = _load_private_key(key_pem, key_path, settings)
     # While the CA is being replaced, the key may belong to the second certificate (tasks.pki.rotation).
-    signer = next((each for each in authority.trusted if each.public_key() == key.public_key()), authority.cert)
+    signer = next((cert for cert in authority.trusted if cert.public_key() == key.public_key()), authority.cert)
     authority = replace(authority, cert=signer)
-    remedy = f"put the key of ca.crt there; if it is lost, replace the CA: {_replace_ca()}"
-    _demand_pair(authority, key, key_path, cert_path, remedy)
+    remedy = f"put the key of ca.crt there; if it is lost, replace the CA: {_format_rotate_ca_command()}"
+    _check_key_matches(authority, key, key_path, cert_path, remedy)
     return replace(authority, key=key, has_key_file=True)
 
 
-def parse_ca(cert_pem: bytes, where: str) -> CertificateAuthority:
+def parse_ca(cert_pem: bytes, source: str) -> CertificateAuthority:
     """Parse a CA file without its key. The first certificate of a bundle is the signing one.
+
+    Args:
+        source: Where the file is from, for the error.
 
     Raises:
         PkiError: The file can't be read, or its certificate can't serve as a CA.
@@ -200,7 +204,7 @@ def parse_ca(cert_pem: bytes, where: str) -> CertificateAuthority:
     except ValueError as error:
         problem = str(error)
     if problem:
-        raise unusable_pki_file_error(f"{where} can't serve as the CA: {problem}", "put a valid CA certificate there")
+        raise unusable_pki_file_error(f"{source} can't serve as the CA: {problem}", "put a valid CA certificate there")
     return CertificateAuthority(trusted[0], cert_pem, None, trusted)
 
 
@@ -224,9 +228,9 @@ def create_ca(settings: PkiSettings, cluster_name: str, now: datetime) -> Certif
                 state_dir.write_file_atomically(key_path, private_key_to_pem(key, read_ca_passphrase(settings)), 0o600)
             else:
                 # Interrupted between the writes: nothing was signed yet, but check that key and certificate match.
-                made = parse_ca(staged.read_bytes(), str(staged))
-                key = _load_key(key_path.read_bytes(), key_path, settings)
-                _demand_pair(made, key, key_path, staged, "move both away, and run again to create a new CA")
+                staged_ca = parse_ca(staged.read_bytes(), str(staged))
+                key = _load_private_key(key_path.read_bytes(), key_path, settings)
+                _check_key_matches(staged_ca, key, key_path, staged, "move both away, and run again to create a new CA")
             staged.rename(directory / "ca.crt")
             state_dir.fsync_directory(directory)
         authority = load_ca(settings)
@@ -248,28 +252,28 @@ def import_ca_certificate(settings: PkiSettings, cert_pem: bytes) -> Certificate
     directory = settings.state_dir
     state_dir.ensure_state_dir(directory)
     with state_dir.lock_directory(directory):
-        present = load_ca(settings)
-        if present is None:
+        stored_ca = load_ca(settings)
+        if stored_ca is None:
             if (directory / "ca.key").exists():
                 raise unusable_pki_file_error(
                     f"{directory / 'ca.key'} was created for a new CA, but the hosts already have one",
                     "move it away (it has signed nothing) and run again",
                 )
             state_dir.write_file_atomically(directory / "ca.crt", cert_pem, 0o644)
-            present = load_ca(settings)
-    if present is None or present.cert_pem != cert_pem:
+            stored_ca = load_ca(settings)
+    if stored_ca is None or stored_ca.cert_pem != cert_pem:
         raise unusable_pki_file_error(
             f"{directory} contains a different CA than the hosts",
             "correct pki.state_dir or its content, then run again",
         )
-    return present
+    return stored_ca
 
 
-def _replace_ca() -> str:
+def _format_rotate_ca_command() -> str:
     return format_command("rotate-ca", "--stage", "trust", "--plan")
 
 
-def _demand_pair(
+def _check_key_matches(
     authority: CertificateAuthority, key: PrivateKey, key_path: Path, cert_path: Path, remedy: str
 ) -> None:
     if key.public_key() != authority.cert.public_key():
@@ -281,7 +285,7 @@ def read_ca_passphrase(settings: PkiSettings) -> bytes | None:
     return resolve_secret(settings.passphrase).reveal().encode() if settings.passphrase else None
 
 
-def _load_key(pem: bytes, path: Path, settings: PkiSettings) -> PrivateKey:
+def _load_private_key(pem: bytes, path: Path, settings: PkiSettings) -> PrivateKey:
     passphrase = read_ca_passphrase(settings)
     try:
         key = load_pem_private_key(pem, passphrase)

@@ -86,20 +86,20 @@ def certificate_sans(certificate: x509.Certificate) -> tuple[str, ...]:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (x509.ExtensionNotFound, ValueError):
         return ()
-    return tuple(canonical_san(str(n.value)) for n in names if isinstance(n, x509.DNSName | x509.IPAddress))
+    return tuple(canonical_san(str(name.value)) for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
 
 
 def certificate_usages(certificate: x509.Certificate) -> frozenset[str]:
     """The allowed uses, ``server`` and ``client``; both if the certificate has no restriction (RFC 5280, 4.2.1.12)."""
     try:
-        stated = set(certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
+        allowed_oids = set(certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
     except x509.ExtensionNotFound:
         return frozenset(EXTENDED_KEY_USAGES)
     except ValueError:
         return frozenset()
-    if ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in stated:
+    if ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in allowed_oids:
         return frozenset(EXTENDED_KEY_USAGES)
-    return frozenset(usage for usage, oid in EXTENDED_KEY_USAGES.items() if oid in stated)
+    return frozenset(usage for usage, oid in EXTENDED_KEY_USAGES.items() if oid in allowed_oids)
 
 
 def is_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certificate]) -> bool:
@@ -133,8 +133,8 @@ def ca_certificate_error(certificate: x509.Certificate) -> str | None:
 
 def is_expiring_soon(certificate: x509.Certificate, now: datetime, threshold: timedelta) -> bool:
     """Whether less than ``threshold`` of its lifetime is left, or less than a third for short-lived certificates."""
-    life = certificate.not_valid_after_utc - certificate.not_valid_before_utc
-    return certificate.not_valid_after_utc - now < min(threshold, life / 3)
+    lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+    return certificate.not_valid_after_utc - now < min(threshold, lifetime / 3)
 
 
 def is_rsa_key(key: object) -> bool:
@@ -232,7 +232,7 @@ EXTERNAL_CLIENT_CERT_NAMES = frozenset({"apiserver-etcd-client", "metrics-etcd-c
 ADMIN_ORGANIZATION = "system:masters"
 
 
-# The certificates that a host needs, and their content. Pure.
+# The certificates that a host needs, and their content.
 #
 # File names, common names and organizations are those of etcdadm, so that tools for its layout keep working. In
 # addition there is a metrics client (Prometheus needs its own client certificate to scrape over https), and SANs for
@@ -242,7 +242,7 @@ ADMIN_ORGANIZATION = "system:masters"
 
 @dataclass(frozen=True)
 class CertificateSpec:
-    """Specification of one certificate."""
+    """What a certificate must contain, and the mode and group of its key file."""
 
     name: str  # file name without ``.crt`` and ``.key``
     common_name: str
@@ -265,7 +265,7 @@ def host_cert_specs(host: Host, cluster: Cluster, previous: tuple[str, ...] = ()
     mode, group = (0o640, cluster.etcd.user) if host.service == "systemd" else (0o600, "root")
     sans = host_sans(host, (*pki.extra_sans, *previous))
 
-    def member(name: str, sans: tuple[str, ...]) -> CertificateSpec:
+    def member_spec(name: str, sans: tuple[str, ...]) -> CertificateSpec:
         return CertificateSpec(
             name,
             build_common_name(host.name),
@@ -278,17 +278,17 @@ def host_cert_specs(host: Host, cluster: Cluster, previous: tuple[str, ...] = ()
             group,
         )
 
-    def client(name: str, suffix: str, organization: str | None) -> CertificateSpec:
+    def client_spec(name: str, suffix: str, organization: str | None) -> CertificateSpec:
         return CertificateSpec(
             name, build_common_name(host.name, suffix), organization, ("client",), (), pki.key_type, pki.leaf_days
         )
 
     return (
-        member("server", sans),
-        member("peer", (*sans, *cluster.etcd.allowed_peer_names)),
-        client("etcdctl-etcd-client", ETCDCTL_CN_SUFFIX, ADMIN_ORGANIZATION),
-        client("apiserver-etcd-client", "-kube-apiserver-etcd-client", ADMIN_ORGANIZATION),
-        client("metrics-etcd-client", "-metrics", None),
+        member_spec("server", sans),
+        member_spec("peer", (*sans, *cluster.etcd.allowed_peer_names)),
+        client_spec("etcdctl-etcd-client", ETCDCTL_CN_SUFFIX, ADMIN_ORGANIZATION),
+        client_spec("apiserver-etcd-client", "-kube-apiserver-etcd-client", ADMIN_ORGANIZATION),
+        client_spec("metrics-etcd-client", "-metrics", None),
     )
 
 
@@ -303,11 +303,11 @@ def host_sans(host: Host, extra: tuple[str, ...]) -> tuple[str, ...]:
     Listening on 0.0.0.0 or :: adds no address. Server and peer certificates both get all of them: peers may dial either
     address while networks are changed, and etcd checks a peer's certificate against its SANs.
     """
-    bound = (host.listen_address, host.peer_listen_address, *_metrics_over_tls(host))
-    listening = (address for address in bound if not _unspecified(address))
+    bound = (host.listen_address, host.peer_listen_address, *_tls_metrics_addresses(host))
+    listening = (address for address in bound if not _is_unspecified(address))
     local = ("127.0.0.1", "::1", "localhost")
-    wanted = (host.name, host.address, host.peer_address, *listening, *local, *extra)
-    return tuple(dict.fromkeys(canonical_san(name) for name in wanted))
+    names = (host.name, host.address, host.peer_address, *listening, *local, *extra)
+    return tuple(dict.fromkeys(canonical_san(name) for name in names))
 
 
 def required_sans(host: Host, name: str, extra: tuple[str, ...]) -> tuple[str, ...]:
@@ -315,22 +315,22 @@ def required_sans(host: Host, name: str, extra: tuple[str, ...]) -> tuple[str, .
 
     An existing certificate that lacks only others (``::1``, ``localhost``, the member's name) is kept.
     """
-    wanted = {
-        "server": (host.address, host.listen_address, host.loopback_address, *_metrics_over_tls(host)),
+    dialed_addresses = {
+        "server": (host.address, host.listen_address, host.loopback_address, *_tls_metrics_addresses(host)),
         "peer": (host.peer_address, host.peer_listen_address),
     }.get(name)
-    if wanted is None:
+    if dialed_addresses is None:
         return ()
-    used = (*(address for address in wanted if not _unspecified(address)), *extra)
-    return tuple(dict.fromkeys(canonical_san(address) for address in used))
+    required = (*(address for address in dialed_addresses if not _is_unspecified(address)), *extra)
+    return tuple(dict.fromkeys(canonical_san(address) for address in required))
 
 
-def _metrics_over_tls(host: Host) -> tuple[str, ...]:
+def _tls_metrics_addresses(host: Host) -> tuple[str, ...]:
     """The address for which Prometheus verifies the server certificate; empty for plain http."""
     return (host.metrics_address,) if host.metrics_address and host.metrics_scheme == "https" else ()
 
 
-def _unspecified(address: str) -> bool:
+def _is_unspecified(address: str) -> bool:
     try:
         return ipaddress.ip_address(address).is_unspecified
     except ValueError:

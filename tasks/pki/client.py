@@ -63,14 +63,12 @@ def ensure_client_certificate(
     directory, files = settings.state_dir, client_cert_paths(settings, leaf.name)
     state_dir.ensure_state_dir(directory)
     with state_dir.lock_directory(directory):
-        cert, key = (
-            state_dir.read_local_file(files.cert, private=False),
-            state_dir.read_local_file(files.key, private=True),
-        )
+        cert = state_dir.read_local_file(files.cert, private=False)
+        key = state_dir.read_local_file(files.key, private=True)
         if needs_new_client_cert(files, cert, key, authority, now):
-            made = authority.issue(leaf, now)
-            state_dir.write_file_atomically(files.key, made.key_pem, 0o600)
-            state_dir.write_file_atomically(files.cert, made.cert_pem, 0o600)
+            issued = authority.issue(leaf, now)
+            state_dir.write_file_atomically(files.key, issued.key_pem, 0o600)
+            state_dir.write_file_atomically(files.cert, issued.cert_pem, 0o600)
     return files
 
 
@@ -79,30 +77,32 @@ def needs_new_client_cert(
 ) -> bool:
     """Whether the client certificate has to be issued. Pure.
 
+    Args:
+        files: Its paths, for the error.
+        cert: Content of the certificate file; None if it is missing.
+        key: Content of the key file; None if it is missing.
+
     Raises:
         Refused: Another CA signed the existing certificate, or it can't be read.
     """
     if cert is None:
         return True
+    remedy = f"move it and {files.key} away, then run again"
     try:
         certificate = parse_pem_certificates(cert)[0]
-        problem = (
-            None
-            if is_issued_by(certificate, authority.trusted or (authority.cert,))
-            else (f"{describe_certificate(certificate)} was not signed by {describe_certificate(authority.cert)}")
-        )
+        if not is_issued_by(certificate, authority.trusted or (authority.cert,)):
+            problem = f"{describe_certificate(certificate)} was not signed by {describe_certificate(authority.cert)}"
+            raise Refused(f"{files.cert}: {problem}", remedy=remedy)
     except ValueError as error:
-        problem = str(error)
-    if problem:
-        raise Refused(f"{files.cert}: {problem}", remedy=f"move it and {files.key} away, then run again")
+        raise Refused(f"{files.cert}: {error}", remedy=remedy) from error
     if key is None or not is_issued_by(certificate, (authority.cert,)):
         return True
     try:
-        fits = load_pem_private_key(key, None).public_key() == certificate.public_key()
+        key_matches = load_pem_private_key(key, None).public_key() == certificate.public_key()
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        fits = False
+        key_matches = False
     return (
-        not fits
+        not key_matches
         or certificate.not_valid_before_utc > now
         or is_expiring_soon(certificate, now, CLIENT_CERT_RENEW_BEFORE)
     )

@@ -79,6 +79,8 @@ def plan_certificates(
     Args:
         facts: Facts of all hosts, with the paths of :func:`tasks.pki.renewal.pki_fact_paths`.
         authority: From :func:`tasks.pki.authority.load_ca`; its key need not be loaded.
+        renew_at: Renew certificates with at most this share (0 to 1) of their lifetime left; 0: only those about to
+            expire.
 
     Raises:
         Refused: A file on a host is not ours to replace, or the CA's key is required but not available.
@@ -89,165 +91,184 @@ def plan_certificates(
     ca = decide_cluster_ca(cluster, facts, authority)
     conflicts = list(ca.conflicts)
     create = authority is None and ca.pem_to_import is None
-    key_here = create or (authority is not None and authority.can_issue)
+    has_ca_key = create or (authority is not None and authority.can_issue)
     steps = []
-    left_out: dict[str, list[str]] = {}
+    skipped_certs: dict[str, list[str]] = {}
     if not conflicts:
         for host in cluster.hosts:
-            judged = decide_host_cert_renewals(host, cluster, facts[host.name], ca.trusted, now, renew_at)
-            conflicts += [verdict for verdict in judged if isinstance(verdict, Refused)]
-            verdicts = [verdict for verdict in judged if isinstance(verdict, CertificateDecision)]
-            if not key_here:
-                verdicts, names = _without_others(verdicts)
-                left_out |= {host.name: names} if names else {}
-            step = _step(host, cluster, facts[host.name], ca, verdicts)
-            steps += [step] if step else []
+            results = decide_host_cert_renewals(host, cluster, facts[host.name], ca.trusted, now, renew_at)
+            conflicts += [decision for decision in results if isinstance(decision, Refused)]
+            decisions = [decision for decision in results if isinstance(decision, CertificateDecision)]
+            if not has_ca_key:
+                decisions, names = _drop_missing_external_certs(decisions)
+                skipped_certs[host.name] = names
+            if step := _plan_host_certificates(host, cluster, facts[host.name], ca, decisions):
+                steps.append(step)
     issues = any(isinstance(step.action, WriteCertificates) and step.action.leaves for step in steps)
     if issues and not renew_at and not conflicts:  # a new member has to trust the others, as with renewals
-        strictly = (
+        strict_results = (
             decide_host_cert_renewals(host, cluster, facts[host.name], ca.trusted, now, RENEW_AT_STRICT_CHECK_ONLY)
             for host in cluster.hosts
         )
-        conflicts += [verdict for each in strictly for verdict in each if isinstance(verdict, Refused)]
+        conflicts += [decision for results in strict_results for decision in results if isinstance(decision, Refused)]
     raise_if_errors(conflicts, "certificates: some files can't be used")
-    if not key_here:
-        _refuse_without_key(cluster, facts, steps)
+    if not has_ca_key:
+        _check_ca_key_not_needed(cluster, facts, steps)
     if issues:
-        _refuse_other_clocks(facts)
-        if authority:
-            authority.check_validity_period(now)
+        _check_host_clocks(facts)
+    if issues and authority:
+        authority.check_validity_period(now)
     notes = (
-        *_left_out(cluster, facts, left_out),
-        *_notes(cluster, facts, key_here=key_here, adopt=bool(ca.pem_to_import)),
+        *_skipped_certificate_notes(cluster, facts, skipped_certs),
+        *_ca_key_notes(cluster, facts, has_ca_key=has_ca_key, adopt=bool(ca.pem_to_import)),
     )
     return PkiPlan(AuthorityChange(create, ca.pem_to_import), tuple(steps), notes)
 
 
-def _without_others(verdicts: Sequence[CertificateDecision]) -> tuple[list[CertificateDecision], list[str]]:
+def _drop_missing_external_certs(
+    decisions: Sequence[CertificateDecision],
+) -> tuple[list[CertificateDecision], list[str]]:
     """Leave out missing certificates that no member needs, so that the plan is not refused for lack of the CA's key."""
     names = [
-        v.leaf.name for v in verdicts if v.reason == REASON_CERT_MISSING and v.leaf.name in EXTERNAL_CLIENT_CERT_NAMES
+        decision.leaf.name
+        for decision in decisions
+        if decision.reason == REASON_CERT_MISSING and decision.leaf.name in EXTERNAL_CLIENT_CERT_NAMES
     ]
-    return [v for v in verdicts if v.leaf.name not in names], names
+    return [decision for decision in decisions if decision.leaf.name not in names], names
 
 
-def _left_out(cluster: Cluster, facts: Mapping[str, HostFacts], left_out: Mapping[str, Sequence[str]]) -> list[str]:
+def _skipped_certificate_notes(
+    cluster: Cluster, facts: Mapping[str, HostFacts], skipped_certs: Mapping[str, Sequence[str]]
+) -> list[str]:
     """Notes about certificates that were left out, and how to get them issued."""
-    if not left_out:
+    host_names = [host_name for host_name, names in skipped_certs.items() if names]
+    if not host_names:
         return []
-    names = ", ".join(sorted({name for names in left_out.values() for name in names}))
+    names = ", ".join(sorted({name for names in skipped_certs.values() for name in names}))
     return [
-        f"not issued on {', '.join(left_out)}: {names}, because the CA's private key is not here; no member needs "
-        f"this. To have it issued, {_how_to_get_the_key(cluster, facts)}"
+        f"not issued on {', '.join(host_names)}: {names}, because the CA's private key is not here; no member needs "
+        f"this. To have it issued, {_missing_ca_key_remedy(cluster, facts)}"
     ]
 
 
-def _how_to_get_the_key(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
+def _missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
     directory = cluster.pki.state_dir
     holders = [host for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).kind == "file"]
     if not holders:
-        said = f"put the CA's ca.crt and ca.key into {directory} (directory 0700, ca.key 0600) and run again"
+        remedy = f"put the CA's ca.crt and ca.key into {directory} (directory 0700, ca.key 0600) and run again"
         if any(facts[host.name].file(host_cert_path(host, "ca")).present for host in cluster.hosts):
             rotate = cluster.command("rotate-ca", "--stage", "trust", "--plan")
-            return f"{said}. If the key is lost, replace the CA: {rotate}"
+            return f"{remedy}. If the key is lost, replace the CA: {rotate}"
         return (
-            f"{said}. If the key is lost, delete ca.crt there: a new CA is made, and all clients need new certificates"
+            f"{remedy}. If the key is lost, delete ca.crt there: a new CA is made, and all clients need new "
+            "certificates"
         )
-    name, where = holders[0].name, holders[0].paths.pki_dir
-    return f"copy ca.crt and ca.key from {name}:{where} into {directory} (directory 0700, ca.key 0600) and run again"
+    name, directory_path = holders[0].name, holders[0].paths.pki_dir
+    return (
+        f"copy ca.crt and ca.key from {name}:{directory_path} into {directory} (directory 0700, ca.key 0600) and "
+        "run again"
+    )
 
 
-def _refuse_without_key(cluster: Cluster, facts: Mapping[str, HostFacts], steps: Sequence[Step]) -> None:
-    wanting = [step for step in steps if isinstance(step.action, WriteCertificates) and step.action.needs_ca_key]
-    if wanting:
-        what = "; ".join(f"{step.host}: {step.summary}" for step in wanting)
+def _check_ca_key_not_needed(cluster: Cluster, facts: Mapping[str, HostFacts], steps: Sequence[Step]) -> None:
+    signing_steps = [step for step in steps if isinstance(step.action, WriteCertificates) and step.action.needs_ca_key]
+    if signing_steps:
+        what = "; ".join(f"{step.host}: {step.summary}" for step in signing_steps)
         raise Refused(
             f"the private key of the CA is required, but not in {cluster.pki.state_dir} ({what})",
-            remedy=_how_to_get_the_key(cluster, facts),
+            remedy=_missing_ca_key_remedy(cluster, facts),
         )
 
 
 #: Seconds that a host's clock may be behind or ahead of the worker's, which sets the dates in certificates. On a host
 #: further behind, a new certificate would not be valid yet; on one further ahead, it might already have expired.
-MAX_CLOCK_BEHIND_SECONDS, MAX_CLOCK_AHEAD_SECONDS = (
-    (CERT_BACKDATE - timedelta(minutes=1)).total_seconds(),
-    timedelta(days=1).total_seconds(),
-)
+MAX_CLOCK_BEHIND_SECONDS = (CERT_BACKDATE - timedelta(minutes=1)).total_seconds()
+MAX_CLOCK_AHEAD_SECONDS = timedelta(days=1).total_seconds()
 
 
-def _refuse_other_clocks(facts: Mapping[str, HostFacts]) -> None:
-    offsets = {name: seen.clock_offset for name, seen in facts.items() if seen.clock_offset is not None}
-    for side, sign, most in (("ahead of", -1, MAX_CLOCK_BEHIND_SECONDS), ("behind", 1, MAX_CLOCK_AHEAD_SECONDS)):
-        wrong = {name: sign * seconds for name, seconds in offsets.items()}
-        wrong = {name: seconds for name, seconds in wrong.items() if seconds - facts[name].clock_error > most}
-        if wrong:
+def _check_host_clocks(facts: Mapping[str, HostFacts]) -> None:
+    offsets = {
+        name: host_facts.clock_offset for name, host_facts in facts.items() if host_facts.clock_offset is not None
+    }
+    for side, sign, limit in (("ahead of", -1, MAX_CLOCK_BEHIND_SECONDS), ("behind", 1, MAX_CLOCK_AHEAD_SECONDS)):
+        skews = {name: sign * seconds for name, seconds in offsets.items()}
+        skews = {name: seconds for name, seconds in skews.items() if seconds - facts[name].clock_error > limit}
+        if skews:
             raise Refused(
-                f"the clock of this machine is {format_age(max(wrong.values()))} {side} {', '.join(wrong)}: new "
+                f"the clock of this machine is {format_age(max(skews.values()))} {side} {', '.join(skews)}: new "
                 "certificates would get dates that are wrong there",
                 remedy="synchronize these clocks with a time server (`timedatectl set-ntp true`), then run again",
             )
 
 
-def _step(
-    host: Host, cluster: Cluster, facts: HostFacts, ca: CaDecision, verdicts: Sequence[CertificateDecision]
+def _plan_host_certificates(
+    host: Host, cluster: Cluster, facts: HostFacts, ca: CaDecision, decisions: Sequence[CertificateDecision]
 ) -> Step | None:
-    issue = [verdict for verdict in verdicts if not verdict.keep]
+    renewals = [decision for decision in decisions if not decision.keep]
     # Always copied with new certificates: the existing key may belong to another CA, and keys are never read.
-    copy_key = cluster.pki.ca_key == "hosts" and (bool(issue) or not facts.file(host_key_path(host, "ca")).present)
-    modes, mode_changes = _wrong_modes(host, facts, [verdict.leaf for verdict in verdicts if verdict.keep])
+    copy_key = cluster.pki.ca_key == "hosts" and (bool(renewals) or not facts.file(host_key_path(host, "ca")).present)
+    modes, mode_changes = _find_wrong_permissions(
+        host, facts, [decision.leaf for decision in decisions if decision.keep]
+    )
     action = WriteCertificates(
         host=host.name,
         pki_dir=host.paths.pki_dir,
         ca=certificate_fingerprint(ca.trusted[0]) if ca.trusted else None,
-        leaves=tuple(verdict.leaf for verdict in issue),
+        leaves=tuple(decision.leaf for decision in renewals),
         write_ca=not facts.file(host_cert_path(host, "ca")).present,
         copy_ca_key=copy_key,
         modes=modes,
         clear_marker=facts.file(pki_write_marker_path(host)).present,
     )
-    names = "all certificates" if len(issue) == len(HOST_CERT_NAMES) else ", ".join(one.leaf.name for one in issue)
+    names = (
+        "all certificates"
+        if len(renewals) == len(HOST_CERT_NAMES)
+        else ", ".join(decision.leaf.name for decision in renewals)
+    )
     parts = [
-        (bool(issue), f"issue {names}"),
+        (bool(renewals), f"issue {names}"),
         (action.write_ca, "write ca.crt"),
         (copy_key, "write ca.key"),
         (bool(modes), f"correct owner or mode of {plural(len(modes), 'file')}"),
-        (action.clear_marker and not issue, "remove the marker of an earlier run"),
+        (action.clear_marker and not renewals, "remove the marker of an earlier run"),
     ]
     summary = "; ".join(text for applies, text in parts if applies)
     if not summary:
         return None
-    placed = [f"+ {name}" for name, wanted in (("ca.crt", action.write_ca), ("ca.key", copy_key)) if wanted]
-    changes = (*placed, *(line for verdict in issue for line in verdict.changes), *mode_changes)
-    return Step(host.name, "pki", summary, action, _why(issue), changes)
+    placed = [f"+ {name}" for name, is_written in (("ca.crt", action.write_ca), ("ca.key", copy_key)) if is_written]
+    changes = (*placed, *(line for decision in renewals for line in decision.changes), *mode_changes)
+    return Step(host.name, "pki", summary, action, _summarize_reasons(renewals), changes)
 
 
-def _why(issue: Sequence[CertificateDecision]) -> str:
+def _summarize_reasons(renewals: Sequence[CertificateDecision]) -> str:
     names: dict[str, list[str]] = {}
-    for verdict in issue:
-        names.setdefault(verdict.reason, []).append(verdict.leaf.name)
-    if len(names) == 1 and len(issue) == len(HOST_CERT_NAMES):
-        return issue[0].reason
+    for decision in renewals:
+        names.setdefault(decision.reason, []).append(decision.leaf.name)
+    if len(names) == 1 and len(renewals) == len(HOST_CERT_NAMES):
+        return renewals[0].reason
     return "; ".join(f"{', '.join(leaves)}: {reason}" for reason, leaves in names.items())
 
 
-def _wrong_modes(
+def _find_wrong_permissions(
     host: Host, facts: HostFacts, kept: Sequence[CertificateSpec]
 ) -> tuple[tuple[FilePermissions, ...], tuple[str, ...]]:
     """Kept files, and the directory, with a wrong owner or mode; and a line about each for the plan."""
     as_root = facts.login_user == "root" or host.ssh.sudo != "none"
-    wanted = [(host_cert_path(host, "ca"), 0o644, "root"), (host_key_path(host, "ca"), 0o600, "root")]
+    expected = [(host_cert_path(host, "ca"), 0o644, "root"), (host_key_path(host, "ca"), 0o600, "root")]
     for leaf in kept:
-        wanted += [
+        expected += [
             (host_cert_path(host, leaf.name), 0o644, "root"),
             (host_key_path(host, leaf.name), leaf.key_mode, leaf.key_group),
         ]
     modes, changes = [], []
-    for path, mode, group in wanted:
-        found = facts.file(path)
+    for path, mode, group in expected:
+        file = facts.file(path)
         owner = f"root:{group}" if as_root else None
-        if found.kind == "file" and (found.mode != mode or (owner and _owner(found) != owner)):
+        if file.kind == "file" and (file.mode != mode or (owner and _format_owner(file) != owner)):
             modes.append(FilePermissions(path, mode, owner))
-            changes.append(f"~ {path}: {found.mode:04o} {_owner(found)} -> {mode:04o} {owner or _owner(found)}")
+            changes.append(
+                f"~ {path}: {file.mode:04o} {_format_owner(file)} -> {mode:04o} {owner or _format_owner(file)}"
+            )
     directory = facts.file(host.paths.pki_dir)
     # The etcd user must be able to enter the directory, and only the owner may write to it.
     if directory.kind == "dir" and (directory.mode & 0o022 or not directory.mode & 0o001):
@@ -256,21 +277,27 @@ def _wrong_modes(
     return tuple(modes), tuple(changes)
 
 
-def _owner(fact: FileFact) -> str:
+def _format_owner(fact: FileFact) -> str:
     return f"{fact.owner}:{fact.group}"
 
 
-def _notes(cluster: Cluster, facts: Mapping[str, HostFacts], *, key_here: bool, adopt: bool) -> tuple[str, ...]:
+def _ca_key_notes(
+    cluster: Cluster, facts: Mapping[str, HostFacts], *, has_ca_key: bool, adopt: bool
+) -> tuple[str, ...]:
     if cluster.pki.ca_key == "hosts":
         return ()
-    where = cluster.pki.state_dir
+    directory_path = cluster.pki.state_dir
     holders = [host.name for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).present]
     if not holders:
         copy = "copy that directory from the machine that created the cluster"
-        return (f"the CA's private key is not in {where}, so no certificate can be renewed: {copy}",) if adopt else ()
-    keep = f"keep it only in {where} and delete it on the hosts, or set pki.ca_key: hosts"
-    if not key_here:
-        keep = f"copy the key to {where}, or no certificate can be issued if these hosts are lost"
+        return (
+            (f"the CA's private key is not in {directory_path}, so no certificate can be renewed: {copy}",)
+            if adopt
+            else ()
+        )
+    keep = f"keep it only in {directory_path} and delete it on the hosts, or set pki.ca_key: hosts"
+    if not has_ca_key:
+        keep = f"copy the key to {directory_path}, or no certificate can be issued if these hosts are lost"
     return (
         f"the CA's private key is on {', '.join(holders)}: root there can sign certificates for the whole cluster; "
         f"{keep}",
@@ -308,12 +335,12 @@ class WriteCertificates:
         """The whole action as text; it contains no secret."""
         return json.dumps(asdict(self), sort_keys=True)
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :func:`issue_and_write_certificates`."""
-        if not isinstance(materials.authority, CertificateAuthority):
-            where = materials.cluster.pki.state_dir
-            raise PkiError(f"the CA was removed from {where} after the plan was made", remedy="run again")
-        issue_and_write_certificates(shell, self, materials.authority, now=datetime.now(UTC))
+        if not isinstance(context.authority, CertificateAuthority):
+            directory_path = context.cluster.pki.state_dir
+            raise PkiError(f"the CA was removed from {directory_path} after the plan was made", remedy="run again")
+        issue_and_write_certificates(shell, self, context.authority, now=datetime.now(UTC))
 
 
 def is_issuing_peer_cert(step: Step) -> bool:
@@ -351,29 +378,31 @@ def pki_files_to_write(
     directory = action.pki_dir
     files = []
     if issued:
-        marker = render_pki_write_marker({leaf.name: made.cert_pem for leaf, made in issued})
+        marker = render_pki_write_marker({leaf.name: pair.cert_pem for leaf, pair in issued})
         files.append(FileWrite(f"{directory}/{PKI_WRITE_MARKER}", marker, 0o644))
     if action.copy_ca_key:
         files.append(FileWrite(f"{directory}/ca.key", authority.key_pem(), 0o600))
     if action.write_ca:
         files.append(FileWrite(f"{directory}/ca.crt", authority.cert_pem, 0o644))
-    for leaf, made in issued:
-        files.append(FileWrite(f"{directory}/{leaf.name}.key", made.key_pem, leaf.key_mode, "root", leaf.key_group))
-    for leaf, made in issued:
-        files.append(FileWrite(f"{directory}/{leaf.name}.crt", made.cert_pem, 0o644))
+    for leaf, pair in issued:
+        files.append(FileWrite(f"{directory}/{leaf.name}.key", pair.key_pem, leaf.key_mode, "root", leaf.key_group))
+    for leaf, pair in issued:
+        files.append(FileWrite(f"{directory}/{leaf.name}.crt", pair.cert_pem, 0o644))
     return files
 
 
 def finish_pki_write_script(action: WriteCertificates) -> str:
     """Script that corrects owners and modes and removes the marker; empty if there is nothing to do."""
     lines = []
-    for wanted in action.modes:
-        path = shlex.quote(wanted.path)
+    for permissions in action.modes:
+        path = shlex.quote(permissions.path)
         # etcd reads its key at each handshake: in this order, the right group always can, and no other group ever can.
-        user, _, group = (wanted.owner or "").partition(":")
-        lines += [f"chown -- :{shlex.quote(group)} {path}"] if group else []
-        lines.append(f"chmod {wanted.mode:04o} -- {path}")
-        lines += [f"chown -- {shlex.quote(user)} {path}"] if user else []
+        user, _, group = (permissions.owner or "").partition(":")
+        if group:
+            lines.append(f"chown -- :{shlex.quote(group)} {path}")
+        lines.append(f"chmod {permissions.mode:04o} -- {path}")
+        if user:
+            lines.append(f"chown -- {shlex.quote(user)} {path}")
     if action.leaves or action.clear_marker:
         directory = shlex.quote(action.pki_dir)
         lines += [f"rm -f -- {directory}/{PKI_WRITE_MARKER}", f"sync -- {directory}"]
@@ -392,20 +421,22 @@ def removable_pki_files(cluster: Cluster, host: Host, facts: HostFacts) -> tuple
     paths: list[str] = []
     for name in HOST_CERT_NAMES:
         cert, key = facts.file(host_cert_path(host, name)), facts.file(host_key_path(host, name))
-        found = read_host_certificates(host, facts, name)
-        if is_issued_by(found[0], trusted) if found else name in marker and not cert.present:
+        chain = read_host_certificates(host, facts, name)
+        is_ours = is_issued_by(chain[0], trusted) if chain else (name in marker and not cert.present)
+        if is_ours:
             paths += [fact.path for fact in (key, cert) if fact.kind == "file"]
     paths += [
         path for path in (pki_write_marker_path(host), loaded_ca_checksum_path(host)) if facts.file(path).kind == "file"
     ]
-    key_there = facts.file(host_key_path(host, "ca")).present
-    if key_there and not (cluster.pki.ca_key == "hosts" and _kept(cluster, trusted)):
+    has_key_copy = facts.file(host_key_path(host, "ca")).present
+    if has_key_copy and not (cluster.pki.ca_key == "hosts" and _has_local_ca_key(cluster, trusted)):
         return tuple(paths)
-    paths += [host_key_path(host, "ca")] if key_there else []
+    if has_key_copy:
+        paths.append(host_key_path(host, "ca"))
     return (*paths, host_cert_path(host, "ca")) if trusted else tuple(paths)
 
 
-def _kept(cluster: Cluster, trusted: tuple[x509.Certificate, ...]) -> bool:
+def _has_local_ca_key(cluster: Cluster, trusted: tuple[x509.Certificate, ...]) -> bool:
     try:
         authority = load_ca(cluster.pki, with_key=False)
     except PkiError:
@@ -419,45 +450,43 @@ class VerifyServedCertificates(PlainAction):
 
     serves_clients: bool = True  # whether it serves clients: without a quorum, it completes no TLS handshake with them
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Compare the certificates in use with the files, which etcd reads again for each connection.
 
         Raises:
-            GateFailed: The member uses another certificate, or one that the CA did not sign.
+            HealthCheckFailed: The member uses another certificate, or one that the CA did not sign.
         """
-        ca = client_cert_paths(materials.cluster.pki).ca
-        for name, address, port in (
-            *([("server", host.loopback_address, host.client_port)] if self.serves_clients else []),
-            ("peer", host.peer_listen_address, host.peer_port),
-        ):
+        ca = client_cert_paths(context.cluster.pki).ca
+        endpoints = [("peer", host.peer_listen_address, host.peer_port)]
+        if self.serves_clients:
+            endpoints.insert(0, ("server", host.loopback_address, host.client_port))
+        for name, address, port in endpoints:
             path = host_cert_path(host, name)
             with translate_parse_errors(host.name, path):
-                wanted = parse_pem_certificates(
-                    shell.run(f"cat -- {shlex.quote(path)}\n", what=f"reading {path}").stdout
-                )[0]
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.load_verify_locations(ca)
-            context.check_hostname = False  # the certificate is compared below
+                pem = shell.run(f"cat -- {shlex.quote(path)}\n", what=f"reading {path}").stdout
+                on_disk = parse_pem_certificates(pem)[0]
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            tls.load_verify_locations(ca)
+            tls.check_hostname = False  # the certificate is compared below
             try:
-                with open_socket_via_host(host, address, port, 20) as way, context.wrap_socket(way) as link:
-                    served = x509.load_der_x509_certificate(link.getpeercert(binary_form=True) or b"")
+                with open_socket_via_host(host, address, port, 20) as tunnel, tls.wrap_socket(tunnel) as connection:
+                    served = x509.load_der_x509_certificate(connection.getpeercert(binary_form=True) or b"")
             except OSError as error:
-                raise self._failed(host, f"a TLS handshake with port {port} failed: {error}") from error
-            if certificate_fingerprint(served) != certificate_fingerprint(wanted):
+                raise self._verification_error(host, f"a TLS handshake with port {port} failed: {error}") from error
+            if certificate_fingerprint(served) != certificate_fingerprint(on_disk):
                 end = format_utc_minute(served.not_valid_after_utc)
                 what = (
                     f"port {port} still serves {describe_certificate(served)} (expires on {end}), not the "
                     f"certificate in {path}"
                 )
-                raise self._failed(host, what)
+                raise self._verification_error(host, what)
 
-    def _failed(self, host: Host, what: str) -> HealthCheckFailed:
+    def _verification_error(self, host: Host, what: str) -> HealthCheckFailed:
         others = "later hosts were not changed" if self.serves_clients else "the other hosts have theirs, too"
         return HealthCheckFailed(
             what,
             host=host.name,
             state=f"the new certificates are on this host; {others}",
             remedy=f"{describe_log_location(host)} show the reason. If etcd can't read the new files, correct "
-            "that before you "
-            "restart etcd, or it won't start. Then run this again",
+            "that before you restart etcd, or it won't start. Then run this again",
         )

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from urllib.parse import urlsplit
@@ -50,6 +50,7 @@ URGENT_RENEWAL_WINDOW = timedelta(days=7)
 RENEW_AT_HALF_LIFETIME = 0.5
 PKI_WRITE_MARKER = ".writing"
 REASON_CERT_MISSING = "missing"
+_REASON_INTERRUPTED = "incomplete: an earlier run was interrupted"
 
 
 @dataclass(frozen=True)
@@ -66,14 +67,14 @@ class CertificateDecision:
         return not self.reason
 
 
-def _conflict(host: str | None, path: str, what: str, remedy: str) -> Refused:
+def _conflict_error(host: str | None, path: str, what: str, remedy: str) -> Refused:
     """The error for a file that etcd-flows must not replace. ``host`` is None for the operator's state directory."""
     return Refused(f"{path}: {what}", host=host, remedy=remedy)
 
 
 @dataclass(frozen=True)
 class CaDecision:
-    """The cluster's CA."""
+    """Which CA the cluster uses, or why that can't be decided."""
 
     # Its certificates; empty if no CA exists yet and one has to be created.
     trusted: tuple[x509.Certificate, ...] = ()
@@ -106,11 +107,11 @@ KUBE_APISERVER_CERT_PATH = "/etc/kubernetes/pki/apiserver-etcd-client.crt"
 
 
 def pki_fact_paths(host: Host) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Paths to check: (owner and mode only, which includes the keys; content too)."""
+    """The paths whose owner and mode are needed (the keys, which are never read), and those whose content is needed."""
     names = ("ca", *HOST_CERT_NAMES)
-    looked_at = (host.paths.pki_dir, *(host_key_path(host, name) for name in names))
+    stat_paths = (host.paths.pki_dir, *(host_key_path(host, name) for name in names))
     clients = (KUBE_APISERVER_CERT_PATH,) if host.service == "systemd" else ()
-    return looked_at, (
+    return stat_paths, (
         *(host_cert_path(host, name) for name in names),
         pki_write_marker_path(host),
         loaded_ca_checksum_path(host),
@@ -126,11 +127,11 @@ def render_pki_write_marker(certificates: Mapping[str, bytes]) -> bytes:
 def parse_pki_write_marker(content: bytes | None) -> dict[str, str]:
     """Parse the marker: SHA-256 by leaf name. It is written atomically; unknown lines are ignored."""
     lines = (content or b"").decode(errors="replace").splitlines()
-    found = (re.fullmatch(r"([a-z-]+) ([0-9a-f]{64})", line) for line in lines)
-    return {match[1]: match[2] for match in found if match}
+    matches = (re.fullmatch(r"([a-z-]+) ([0-9a-f]{64})", line) for line in lines)
+    return {match[1]: match[2] for match in matches if match}
 
 
-def _moved() -> str:
+def _rotated_elsewhere_remedy() -> str:
     trust = format_command("rotate-ca", "--stage", "trust", "--plan")
     return (
         "if rotate-ca was run on another machine, copy that machine's state directory to pki.state_dir on this machine "
@@ -142,53 +143,60 @@ def decide_cluster_ca(
     cluster: Cluster, facts: Mapping[str, HostFacts], authority: CertificateAuthority | None
 ) -> CaDecision:
     """Compare the ca.crt of all hosts with the operator's. If the operator has none, the hosts' ca.crt is adopted."""
-    found: dict[str, tuple[bytes, tuple[x509.Certificate, ...]]] = {}
+    ca_files: dict[str, tuple[bytes, tuple[x509.Certificate, ...]]] = {}
     conflicts: list[Refused] = []
     for host in cluster.hosts:
-        read = _read(host, facts[host.name].file(host_cert_path(host, "ca")))
-        if isinstance(read, Refused):
-            conflicts.append(read)
-        elif read is not None:
-            found[host.name] = read
+        cert_file = _read_certificate_file(host, facts[host.name].file(host_cert_path(host, "ca")))
+        if isinstance(cert_file, Refused):
+            conflicts.append(cert_file)
+        elif cert_file is not None:
+            ca_files[host.name] = cert_file
     if authority is not None:
-        conflicts += _differing(cluster, found, authority)
+        conflicts += _different_ca_errors(cluster, ca_files, authority)
         return CaDecision(authority.trusted or (authority.cert,), None, tuple(conflicts))
-    if not found or conflicts:
+    if not ca_files or conflicts:
         return CaDecision((), None, tuple(conflicts))
-    content, trusted = next(iter(found.values()))
-    if len({frozenset(map(certificate_fingerprint, certificates)) for _, certificates in found.values()}) > 1:
-        return CaDecision((), None, (_disagreement(cluster, found),))
+    content, trusted = next(iter(ca_files.values()))
+    if len({frozenset(map(certificate_fingerprint, certificates)) for _, certificates in ca_files.values()}) > 1:
+        return CaDecision((), None, (_ca_disagreement_error(cluster, ca_files),))
     if problem := ca_certificate_error(trusted[0]):
-        name = next(iter(found))
+        name = next(iter(ca_files))
         path = host_cert_path(cluster.host(name), "ca")
-        return CaDecision((), None, (_conflict(name, path, problem, "replace the CA on the hosts first"),))
+        return CaDecision((), None, (_conflict_error(name, path, problem, "replace the CA on the hosts first"),))
     return CaDecision(trusted, content)
 
 
-def _differing(
-    cluster: Cluster, found: Mapping[str, tuple[bytes, tuple[x509.Certificate, ...]]], authority: CertificateAuthority
+def _different_ca_errors(
+    cluster: Cluster,
+    ca_files: Mapping[str, tuple[bytes, tuple[x509.Certificate, ...]]],
+    authority: CertificateAuthority,
 ) -> list[Refused]:
     return [
-        _conflict(
+        _conflict_error(
             name,
             host_cert_path(cluster.host(name), "ca"),
             f"the host trusts {describe_certificate(certificates[0])}, the operator's CA is "
             f"{describe_certificate(authority.cert)}",
-            f"{_moved()}. Otherwise decide which CA is the right one. If it is the host's, put its ca.crt and ca.key "
+            f"{_rotated_elsewhere_remedy()}. Otherwise decide which CA is the right one. If it is the host's, "
+            "put its ca.crt and ca.key "
             f"into {cluster.pki.state_dir}. If it is the operator's, move the host's PKI directory away, but only if "
             "etcd does not run there",
         )
-        for name, (_, certificates) in found.items()
+        for name, (_, certificates) in ca_files.items()
         if authority.cert not in certificates
     ]
 
 
-def _disagreement(cluster: Cluster, found: Mapping[str, tuple[bytes, tuple[x509.Certificate, ...]]]) -> Refused:
-    each = "; ".join(f"{name} has {describe_certificate(certificates[0])}" for name, (_, certificates) in found.items())
-    return _conflict(
+def _ca_disagreement_error(
+    cluster: Cluster, ca_files: Mapping[str, tuple[bytes, tuple[x509.Certificate, ...]]]
+) -> Refused:
+    ca_by_host = "; ".join(
+        f"{name} has {describe_certificate(certificates[0])}" for name, (_, certificates) in ca_files.items()
+    )
+    return _conflict_error(
         None,
         host_cert_path(cluster.hosts[0], "ca"),
-        f"the hosts do not agree on a CA: {each}",
+        f"the hosts do not agree on a CA: {ca_by_host}",
         f"put the right ca.crt and ca.key into {cluster.pki.state_dir}; move PKI directories with another CA away, but "
         "only where etcd does not run",
     )
@@ -207,14 +215,14 @@ def decide_host_cert_renewals(
     Args:
         renew_at: Renew certificates with at most this share of their lifetime left; 0: only those about to expire.
     """
-    essential = _essential(host, cluster, facts)
+    essential = _essential_sans(host, cluster, facts)
     return tuple(
         decide_cert_renewal(host, leaf, facts, trusted, now, renew_at, essential.get(leaf.name, ()))
-        for leaf in host_cert_specs(host, cluster, _advertised(facts))
+        for leaf in host_cert_specs(host, cluster, _advertised_addresses(facts))
     )
 
 
-def _advertised(facts: HostFacts) -> tuple[str, ...]:
+def _advertised_addresses(facts: HostFacts) -> tuple[str, ...]:
     """Addresses that the running member advertises to clients and peers."""
     environ = facts.service.environ or {}
     keys = ("ETCD_ADVERTISE_CLIENT_URLS", "ETCD_INITIAL_ADVERTISE_PEER_URLS")
@@ -222,14 +230,15 @@ def _advertised(facts: HostFacts) -> tuple[str, ...]:
     return tuple(name for url in urls if (name := urlsplit(url).hostname))
 
 
-def _essential(host: Host, cluster: Cluster, facts: HostFacts) -> dict[str, tuple[str, ...]]:
+def _essential_sans(host: Host, cluster: Cluster, facts: HostFacts) -> dict[str, tuple[str, ...]]:
     """SANs without which a certificate is replaced.
 
     etcdadm puts extra names only into the server certificate, and peers do not dial them. If the server certificate
     contains them, the peer certificate is kept.
     """
     extra = cluster.pki.extra_sans
-    served = certificate_sans(found[0]) if (found := read_host_certificates(host, facts, "server")) else ()
+    server_chain = read_host_certificates(host, facts, "server")
+    served = certificate_sans(server_chain[0]) if server_chain else ()
     unserved = tuple(name for name in extra if canonical_san(name) not in served)
     peer = required_sans(host, "peer", (*unserved, *cluster.etcd.allowed_peer_names))
     return {"server": required_sans(host, "server", extra), "peer": peer}
@@ -248,45 +257,50 @@ def decide_cert_renewal(
     marker = parse_pki_write_marker(facts.file(pki_write_marker_path(host)).content)
     cert, key = facts.file(host_cert_path(host, leaf.name)), facts.file(host_key_path(host, leaf.name))
     if key.kind not in ("absent", "file"):
-        return _not_a_file(host, key)
-    read = _read(host, cert)
-    if isinstance(read, Refused):
-        return read
-    if read is None:
+        return _not_a_file_error(host, key)
+    cert_file = _read_certificate_file(host, cert)
+    if isinstance(cert_file, Refused):
+        return cert_file
+    if cert_file is None:
         if key.present and leaf.name not in marker:
             remedy = f"put the certificate that belongs to it at {cert.path}, or move the key away"
-            return _conflict(host.name, key.path, "there is a private key without its certificate", remedy)
-        return CertificateDecision(leaf, _CUT if leaf.name in marker else REASON_CERT_MISSING, _added(leaf))
-    content, (certificate, *intermediates) = read
-    there = _with(intermediates, read_host_certificates(host, facts, "ca"))
-    trusted, signer = _with(intermediates, trusted), _with(intermediates, trusted[:1])
-    # While the CA is being replaced from another machine, the host trusts both. Only renewals require the signing CA.
-    if not is_issued_by(certificate, trusted) and (renew_at or not is_issued_by(certificate, there)):
-        return _foreign(host, cert.path, certificate, trusted)
-    if marker.get(leaf.name, announced := hashlib.sha256(content).hexdigest()) != announced:
-        return CertificateDecision(leaf, _CUT, _added(leaf))
-    if renew_at and not is_issued_by(certificate, signer):
-        return CertificateDecision(leaf, "was signed by the previous CA", _added(leaf))
-    verdict = _judge_own(leaf, certificate, key, essential, now)
-    if verdict.keep and is_due_for_renewal(certificate, leaf.days, trusted[0], now, renew_at):
+            return _conflict_error(host.name, key.path, "there is a private key without its certificate", remedy)
         return CertificateDecision(
-            leaf, f"expires on {format_utc_minute(certificate.not_valid_after_utc)}", _added(leaf)
+            leaf, _REASON_INTERRUPTED if leaf.name in marker else REASON_CERT_MISSING, _describe_new_files(leaf)
         )
-    return verdict
+    content, (certificate, *intermediates) = cert_file
+    trusted_by_host = _with_intermediates(intermediates, read_host_certificates(host, facts, "ca"))
+    trusted, signer = _with_intermediates(intermediates, trusted), _with_intermediates(intermediates, trusted[:1])
+    # While the CA is being replaced from another machine, the host trusts both. Only renewals require the signing CA.
+    if not is_issued_by(certificate, trusted) and (renew_at or not is_issued_by(certificate, trusted_by_host)):
+        return _foreign_certificate_error(host, cert.path, certificate, trusted)
+    if leaf.name in marker and marker[leaf.name] != hashlib.sha256(content).hexdigest():
+        return CertificateDecision(leaf, _REASON_INTERRUPTED, _describe_new_files(leaf))
+    if renew_at and not is_issued_by(certificate, signer):
+        return CertificateDecision(leaf, "was signed by the previous CA", _describe_new_files(leaf))
+    decision = _decide_own_cert_renewal(leaf, certificate, key, essential, now)
+    if decision.keep and is_due_for_renewal(certificate, leaf.days, trusted[0], now, renew_at):
+        return CertificateDecision(
+            leaf, f"expires on {format_utc_minute(certificate.not_valid_after_utc)}", _describe_new_files(leaf)
+        )
+    return decision
 
 
-def _with(intermediates: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+def _with_intermediates(
+    intermediates: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
     """The CAs, and the intermediate CAs below them whose certificates follow the leaf in its file (RFC 8446, 4.4.2)."""
-    found = list(trusted)
+    authorities = list(trusted)
     for certificate in reversed(intermediates):
-        found += [certificate] if ca_certificate_error(certificate) is None and is_issued_by(certificate, found) else []
-    return found
+        if ca_certificate_error(certificate) is None and is_issued_by(certificate, authorities):
+            authorities.append(certificate)
+    return authorities
 
 
 def read_host_certificates(host: Host, facts: HostFacts, name: str) -> tuple[x509.Certificate, ...]:
     """The certificates in one of a host's files, such as ``ca``; empty if it is missing or can't be read."""
-    read = _read(host, facts.file(host_cert_path(host, name)))
-    return () if read is None or isinstance(read, Refused) else read[1]
+    cert_file = _read_certificate_file(host, facts.file(host_cert_path(host, name)))
+    return () if cert_file is None or isinstance(cert_file, Refused) else cert_file[1]
 
 
 def is_due_for_renewal(
@@ -298,68 +312,58 @@ def is_due_for_renewal(
         days: Lifetime of a new certificate; used if longer than the current one's, as in alerts and warnings.
         renew_at: Renew when at most this share of the lifetime is left.
     """
-    end, last = certificate.not_valid_after_utc, signer.not_valid_after_utc
-    life = max(end - certificate.not_valid_before_utc, min(timedelta(days=days), last - now))
-    return end - now <= renew_at * life and last > end
+    expiry, ca_expiry = certificate.not_valid_after_utc, signer.not_valid_after_utc
+    new_lifetime = min(timedelta(days=days), ca_expiry - now)
+    lifetime = max(expiry - certificate.not_valid_before_utc, new_lifetime)
+    return expiry - now <= renew_at * lifetime and ca_expiry > expiry
 
 
-_CUT = "incomplete: an earlier run was interrupted"
-
-
-def _judge_own(
+def _decide_own_cert_renewal(
     leaf: CertificateSpec, certificate: x509.Certificate, key: FileFact, essential: tuple[str, ...], now: datetime
 ) -> CertificateDecision:
-    missing = [f"+ SAN {name}" for name in leaf.sans if name not in certificate_sans(certificate)]
-    dropped = [f"- SAN {name}" for name in certificate_sans(certificate) if name not in leaf.sans]
-    end = certificate.not_valid_after_utc
-    reasons: list[tuple[bool, str, Iterable[str]]] = [
-        (not key.size, "the private key is missing" if not key.present else "the private key is empty", _added(leaf)),
-        (end <= now, f"expired on {format_utc_minute(end)}", _added(leaf)),
-        (certificate.not_valid_before_utc > now + CERT_BACKDATE, "not valid yet", _added(leaf)),
-        (
-            is_expiring_soon(certificate, now, URGENT_RENEWAL_WINDOW),
-            f"expires on {format_utc_minute(end)}",
-            _added(leaf),
-        ),
-        (
-            not certificate_usages(certificate) >= set(leaf.usages),
-            f"may not be used as {' and '.join(leaf.usages)}",
-            _added(leaf),
-        ),
-        (
-            any(name not in certificate_sans(certificate) for name in essential),
-            "names or addresses are missing",
-            [f"~ {leaf.name}.crt", *missing, *dropped],
-        ),
-    ]
-    for applies, reason, changes in reasons:
-        if applies:
-            return CertificateDecision(leaf, reason, tuple(changes))
-    return CertificateDecision(leaf)
+    """The decision about a certificate that the cluster's CA has signed; the first defect is the reason."""
+    expiry, sans = certificate.not_valid_after_utc, certificate_sans(certificate)
+    if not key.size:
+        reason = "the private key is empty" if key.present else "the private key is missing"
+    elif expiry <= now:
+        reason = f"expired on {format_utc_minute(expiry)}"
+    elif certificate.not_valid_before_utc > now + CERT_BACKDATE:
+        reason = "not valid yet"
+    elif is_expiring_soon(certificate, now, URGENT_RENEWAL_WINDOW):
+        reason = f"expires on {format_utc_minute(expiry)}"
+    elif not certificate_usages(certificate) >= set(leaf.usages):
+        reason = f"may not be used as {' and '.join(leaf.usages)}"
+    elif any(name not in sans for name in essential):
+        added = [f"+ SAN {name}" for name in leaf.sans if name not in sans]
+        dropped = [f"- SAN {name}" for name in sans if name not in leaf.sans]
+        return CertificateDecision(leaf, "names or addresses are missing", (f"~ {leaf.name}.crt", *added, *dropped))
+    else:
+        return CertificateDecision(leaf)
+    return CertificateDecision(leaf, reason, _describe_new_files(leaf))
 
 
-def _added(leaf: CertificateSpec) -> tuple[str, ...]:
+def _describe_new_files(leaf: CertificateSpec) -> tuple[str, ...]:
     names = f" for {', '.join(leaf.sans)}" if leaf.sans else ""
     return (f"+ {leaf.name}.crt, {leaf.name}.key: CN={leaf.common_name}{names}",)
 
 
-def _read(host: Host, fact: FileFact) -> tuple[bytes, tuple[x509.Certificate, ...]] | Refused | None:
+def _read_certificate_file(host: Host, fact: FileFact) -> tuple[bytes, tuple[x509.Certificate, ...]] | Refused | None:
     """Read a certificate file: content and certificates, None if it is absent, or a conflict if it can't be read."""
     if not fact.present:
         return None
     if fact.kind != "file":
-        return _not_a_file(host, fact)
+        return _not_a_file_error(host, fact)
     if fact.content is None:
-        return _conflict(host.name, fact.path, "it is there but could not be read", "check its owner and mode")
+        return _conflict_error(host.name, fact.path, "it is there but could not be read", "check its owner and mode")
     try:
         return fact.content, parse_pem_certificates(fact.content)
     except ValueError as error:
-        return _conflict(host.name, fact.path, str(error), "repair it, or move it away to have a new one issued")
+        return _conflict_error(host.name, fact.path, str(error), "repair it, or move it away to have a new one issued")
 
 
-def _not_a_file(host: Host, fact: FileFact) -> Refused:
+def _not_a_file_error(host: Host, fact: FileFact) -> Refused:
     kind = {"link": "a symbolic link", "dir": "a directory"}.get(fact.kind, "not a regular file")
-    return _conflict(
+    return _conflict_error(
         host.name,
         fact.path,
         f"it is {kind}",
@@ -367,16 +371,19 @@ def _not_a_file(host: Host, fact: FileFact) -> Refused:
     )
 
 
-def _foreign(host: Host, path: str, certificate: x509.Certificate, trusted: Sequence[x509.Certificate]) -> Refused:
-    ours = (
+def _foreign_certificate_error(
+    host: Host, path: str, certificate: x509.Certificate, trusted: Sequence[x509.Certificate]
+) -> Refused:
+    expected_issuer = (
         f"not by {describe_certificate(trusted[0])}" if trusted else "whose certificate was not found here or on a host"
     )
-    return _conflict(
+    return _conflict_error(
         host.name,
         path,
         f"{describe_certificate(certificate)} was signed by "
-        f"{certificate.issuer.rfc4514_string() or 'a nameless CA'}, {ours}",
-        f"{_moved()}; otherwise put ca.crt and ca.key of the CA that signed it into pki.state_dir. (If an intermediate "
+        f"{certificate.issuer.rfc4514_string() or 'a nameless CA'}, {expected_issuer}",
+        f"{_rotated_elsewhere_remedy()}; otherwise put ca.crt and ca.key of the CA that signed it into "
+        "pki.state_dir. (If an intermediate "
         f"CA signed it, add that CA's certificate to the end of {path}.) Do not move files away that a running "
         "etcd uses",
     )
@@ -387,13 +394,13 @@ def missing_sans_by_cert(host: Host, facts: HostFacts) -> dict[str, tuple[str, .
 
     Clients and other members refuse such a certificate.
     """
-    found = {}
+    missing_sans = {}
     for name in ("server", "peer"):
-        read = _read(host, facts.file(host_cert_path(host, name)))
-        if read is not None and not isinstance(read, Refused):
-            names = certificate_sans(read[1][0])
-            found[name] = tuple(one for one in required_sans(host, name, ()) if one not in names)
-    return {name: missing for name, missing in found.items() if missing}
+        cert_file = _read_certificate_file(host, facts.file(host_cert_path(host, name)))
+        if cert_file is not None and not isinstance(cert_file, Refused):
+            names = certificate_sans(cert_file[1][0])
+            missing_sans[name] = tuple(san for san in required_sans(host, name, ()) if san not in names)
+    return {name: missing for name, missing in missing_sans.items() if missing}
 
 
 def host_cert_expiries(host: Host, facts: HostFacts) -> dict[str, datetime | None]:
@@ -401,12 +408,12 @@ def host_cert_expiries(host: Host, facts: HostFacts) -> dict[str, datetime | Non
 
     For a bundle, the earliest expiry. None if the file can't be read.
     """
-    found: dict[str, datetime | None] = {}
+    expiries: dict[str, datetime | None] = {}
     for name in ("ca", *HOST_CERT_NAMES):
         fact = facts.file(host_cert_path(host, name))
         if fact.present:
             try:
-                found[name] = min(one.not_valid_after_utc for one in parse_pem_certificates(fact.content or b""))
+                expiries[name] = min(cert.not_valid_after_utc for cert in parse_pem_certificates(fact.content or b""))
             except ValueError:
-                found[name] = None
-    return found
+                expiries[name] = None
+    return expiries

@@ -51,7 +51,7 @@ class CaRotation:
     # The new CA while it does not sign yet; None before the first stage and from the second one on.
     next_ca: x509.Certificate | None
     previous_ca: x509.Certificate | None  # the CA that signed before; None if there was none
-    # The key of `coming` until it is stored
+    # The key of `next_ca`, until it is stored.
     next_ca_key: PrivateKey | None = field(default=None, repr=False)
 
     @property
@@ -62,14 +62,18 @@ class CaRotation:
     @property
     def next_stage(self) -> str:
         """The stage to run next; ``trust`` starts a new replacement."""
-        return "issue" if self.next_ca in self.signer.trusted else "retire" if self.is_previous_ca_trusted else "trust"
+        if self.next_ca in self.signer.trusted:
+            return "issue"
+        return "retire" if self.is_previous_ca_trusted else "trust"
 
     def with_next_ca_signing(self) -> CaRotation:
         """The progress after the new CA has become the signing one."""
         if self.next_ca is None:
             return self
         trusted = tuple(dict.fromkeys((self.next_ca, *self.signer.trusted)))
-        signer = replace(self.signer, cert=self.next_ca, cert_pem=_bundle(trusted), trusted=trusted, has_key_file=True)
+        signer = replace(
+            self.signer, cert=self.next_ca, cert_pem=_bundle_to_pem(trusted), trusted=trusted, has_key_file=True
+        )
         return CaRotation(signer, None, self.signer.cert)
 
 
@@ -87,10 +91,10 @@ def read_ca_rotation(settings: PkiSettings) -> CaRotation:
             remedy="copy that directory from the machine that created the cluster; if it is lost, create it "
             "(mode 0700), and copy only ca.crt into it from a member (by default /etc/etcd/pki/ca.crt)",
         )
-    return CaRotation(signer, _certificate(settings, "ca-next"), _certificate(settings, "ca-former"))
+    return CaRotation(signer, _read_ca_certificate(settings, "ca-next"), _read_ca_certificate(settings, "ca-former"))
 
 
-def _certificate(settings: PkiSettings, name: str) -> x509.Certificate | None:
+def _read_ca_certificate(settings: PkiSettings, name: str) -> x509.Certificate | None:
     path = settings.state_dir / f"{name}.crt"
     pem = state_dir.read_local_file(path, private=False)
     try:
@@ -101,18 +105,18 @@ def _certificate(settings: PkiSettings, name: str) -> x509.Certificate | None:
 
 
 def prepare_rotation_stage(
-    settings: PkiSettings, cluster_name: str, known: CaRotation, stage: str, now: datetime
+    settings: PkiSettings, cluster_name: str, rotation: CaRotation, stage: str, now: datetime
 ) -> CaRotation:
     """The progress with which a stage changes the hosts: ``trust`` needs a new CA, and ``issue`` signs with it.
 
     Changes no file: the plan is shown first, then :func:`save_rotation_stage` writes this to the state directory.
     """
     if stage == "issue":
-        return known.with_next_ca_signing()
-    if stage != "trust" or known.next_ca or known.is_previous_ca_trusted:
-        return known
+        return rotation.with_next_ca_signing()
+    if stage != "trust" or rotation.next_ca or rotation.is_previous_ca_trusted:
+        return rotation
     key = KEY_GENERATORS[settings.key_type]()
-    return replace(known, next_ca=create_ca_certificate(key, cluster_name, settings.ca_days, now), next_ca_key=key)
+    return replace(rotation, next_ca=create_ca_certificate(key, cluster_name, settings.ca_days, now), next_ca_key=key)
 
 
 @task("save-ca")
@@ -127,7 +131,7 @@ def save_rotation_stage(settings: PkiSettings, prepared: CaRotation, stage: str)
         switch_signing_ca(settings)
     elif prepared.next_ca and prepared.next_ca_key:
         with state_dir.lock_directory(directory):
-            if _certificate(settings, "ca-next") not in (None, prepared.next_ca):
+            if _read_ca_certificate(settings, "ca-next") not in (None, prepared.next_ca):
                 raise Refused("another run has just created a new CA", remedy="run this stage again")
             state_dir.write_file_atomically(
                 directory / "ca-next.key", private_key_to_pem(prepared.next_ca_key, read_ca_passphrase(settings)), 0o600
@@ -143,9 +147,9 @@ def write_local_ca_bundle(settings: PkiSettings, rotation: CaRotation, *, retire
         retire: Whether the previous CA is no longer trusted; its files are kept as ``ca-former.*``.
     """
     trusted = (*rotation.signer.trusted, *((rotation.next_ca,) if rotation.next_ca else ()))
-    kept = [each for each in trusted if not (retire and each == rotation.previous_ca)]
+    remaining_cas = [cert for cert in trusted if not (retire and cert == rotation.previous_ca)]
     with state_dir.lock_directory(settings.state_dir):
-        state_dir.write_file_atomically(settings.state_dir / "ca.crt", _bundle(kept), 0o644)
+        state_dir.write_file_atomically(settings.state_dir / "ca.crt", _bundle_to_pem(remaining_cas), 0o644)
 
 
 def switch_signing_ca(settings: PkiSettings) -> None:
@@ -156,23 +160,23 @@ def switch_signing_ca(settings: PkiSettings) -> None:
     """
     directory = settings.state_dir
     with state_dir.lock_directory(directory):
-        coming = state_dir.read_local_file(directory / "ca-next.crt", private=False)
+        next_ca_pem = state_dir.read_local_file(directory / "ca-next.crt", private=False)
         key = state_dir.read_local_file(directory / "ca-next.key", private=True)
         trusted = parse_pem_certificates((directory / "ca.crt").read_bytes())
-        if coming is None:
+        if next_ca_pem is None:
             return
-        new = parse_pem_certificates(coming)[0]
+        new_ca = parse_pem_certificates(next_ca_pem)[0]
         if key is not None:
-            old = next(certificate for certificate in trusted if certificate != new)
-            if former := state_dir.read_local_file(directory / "ca.key", private=True):
-                state_dir.write_file_atomically(directory / "ca-former.key", former, 0o600)
-            state_dir.write_file_atomically(directory / "ca-former.crt", certificate_to_pem(old), 0o644)
+            old_ca = next(certificate for certificate in trusted if certificate != new_ca)
+            if previous_key := state_dir.read_local_file(directory / "ca.key", private=True):
+                state_dir.write_file_atomically(directory / "ca-former.key", previous_key, 0o600)
+            state_dir.write_file_atomically(directory / "ca-former.crt", certificate_to_pem(old_ca), 0o644)
             (directory / "ca-next.key").rename(directory / "ca.key")
-        state_dir.write_file_atomically(directory / "ca.crt", _bundle((new, *trusted)), 0o644)
+        state_dir.write_file_atomically(directory / "ca.crt", _bundle_to_pem((new_ca, *trusted)), 0o644)
         (directory / "ca-next.crt").unlink()
 
 
-def _bundle(certificates: Iterable[x509.Certificate]) -> bytes:
+def _bundle_to_pem(certificates: Iterable[x509.Certificate]) -> bytes:
     return b"".join(certificate_to_pem(certificate) for certificate in dict.fromkeys(certificates))
 
 
@@ -199,30 +203,36 @@ def cas_trusted_by_host(host: Host, facts: HostFacts) -> tuple[x509.Certificate,
 
 def certs_signed_by_other_ca(cluster: Cluster, facts: Mapping[str, HostFacts], signer: x509.Certificate) -> list[str]:
     """Certificates on the hosts that were signed by another CA, as ``HOST: NAME.crt``."""
-    found = []
+    certificates = []
     for host in cluster.hosts:
         for name in HOST_CERT_NAMES:
             content = facts[host.name].file(host_cert_path(host, name)).content
             if content and not is_issued_by(parse_pem_certificates(content)[0], (signer,)):
-                found.append(f"{host.name}: {name}.crt")
-    return found
+                certificates.append(f"{host.name}: {name}.crt")
+    return certificates
 
 
-def apiserver_hosts_on_old_ca(cluster: Cluster, facts: Mapping[str, HostFacts], former: x509.Certificate) -> list[str]:
+def apiserver_hosts_on_old_ca(
+    cluster: Cluster, facts: Mapping[str, HostFacts], previous_ca: x509.Certificate
+) -> list[str]:
     """Hosts whose kube-apiserver has a client certificate of the previous CA, as far as the hosts show it."""
-    found = []
+    host_names = []
     for host in cluster.hosts:
         content = facts[host.name].files[KUBE_APISERVER_CERT_PATH].content if host.service == "systemd" else None
-        if content and is_issued_by(parse_pem_certificates(content)[0], (former,)):
-            found.append(host.name)
-    return found
+        if content and is_issued_by(parse_pem_certificates(content)[0], (previous_ca,)):
+            host_names.append(host.name)
+    return host_names
 
 
-def find_host_with_unknown_ca(cluster: Cluster, facts: Mapping[str, HostFacts], known: CaRotation) -> Host | None:
+def find_host_with_unknown_ca(cluster: Cluster, facts: Mapping[str, HostFacts], rotation: CaRotation) -> Host | None:
     """A host that trusts a CA of this cluster that is not in the state directory; None if there is none."""
-    ours, subject = {*known.signer.trusted, known.next_ca, known.previous_ca}, build_ca_subject(cluster.name)
-    found = {host: {*cas_trusted_by_host(host, facts[host.name])} - ours for host in cluster.hosts}
-    return next((host for host, others in found.items() if any(each.subject == subject for each in others)), None)
+    known_cas = {*rotation.signer.trusted, rotation.next_ca, rotation.previous_ca}
+    subject = build_ca_subject(cluster.name)
+    cas_by_host = {host: cas_trusted_by_host(host, facts[host.name]) for host in cluster.hosts}
+    for host, trusted_cas in cas_by_host.items():
+        if any(cert.subject == subject and cert not in known_cas for cert in trusted_cas):
+            return host
+    return None
 
 
 @dataclass(frozen=True)
@@ -232,7 +242,7 @@ class WriteCaTrustFile(PlainAction):
     path: str
     content: bytes = field(repr=False)
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Replace the file atomically."""
         shell.write_files([FileWrite(self.path, self.content, 0o644)])
 
@@ -248,22 +258,28 @@ class CaTrustChange:
 def plan_ca_trust_change(
     host: Host, facts: HostFacts, add: Iterable[x509.Certificate], drop: x509.Certificate | None
 ) -> CaTrustChange | None:
-    """The steps left on a host; None if its member was started with these CAs. Other CAs in its ca.crt are kept."""
-    before = cas_trusted_by_host(host, facts)
-    wanted = tuple(each for each in dict.fromkeys((*add, *before)) if each != drop)
-    content = _bundle(wanted) if set(wanted) != set(before) else facts.file(host_cert_path(host, "ca")).content or b""
-    started_with = hashlib.sha256(content).hexdigest().encode()
-    if facts.file(loaded_ca_checksum_path(host)).content == started_with:
+    """The steps left on a host; None if its member was started with these CAs. Other CAs in its ca.crt are kept.
+
+    Args:
+        add: The CAs that it must trust.
+        drop: The CA that it must no longer trust, if any.
+    """
+    current_cas = cas_trusted_by_host(host, facts)
+    target_cas = tuple(cert for cert in dict.fromkeys((*add, *current_cas)) if cert != drop)
+    if set(target_cas) == set(current_cas):
+        content = facts.file(host_cert_path(host, "ca")).content or b""
+    else:
+        content = _bundle_to_pem(target_cas)
+    checksum = hashlib.sha256(content).hexdigest().encode()
+    if facts.file(loaded_ca_checksum_path(host)).content == checksum:
         return None
     changes = (
-        *(f"- {describe_certificate(each)}" for each in before if each not in wanted),
-        *(f"+ {describe_certificate(each)}" for each in wanted if each not in before),
+        *(f"- {describe_certificate(cert)}" for cert in current_cas if cert not in target_cas),
+        *(f"+ {describe_certificate(cert)}" for cert in target_cas if cert not in current_cas),
     )
     path = host_cert_path(host, "ca")
-    record = WriteCaTrustFile(loaded_ca_checksum_path(host), started_with)
+    record = WriteCaTrustFile(loaded_ca_checksum_path(host), checksum)
+    write = Step(host.name, "trust", f"write {path}", WriteCaTrustFile(path, content), changes=changes)
     return CaTrustChange(
-        Step(host.name, "trust", f"write {path}", WriteCaTrustFile(path, content), changes=changes)
-        if changes
-        else None,
-        Step(host.name, "trusted", "record which CAs it was started with", record),
+        write if changes else None, Step(host.name, "trusted", "record which CAs it was started with", record)
     )

@@ -1,8 +1,9 @@
 """Keys that all workers share: the CA, the key that signs snapshots, and the operator's certificate.
 
-With ``pki.shared``, their home is a Prefect Secret block, and the state directory has this machine's copy. A file
-next to the copy has the hash of what both had last, so that it is known which side has changed since. Both also
-record when their keys were changed: if Prefect's database is restored from a copy, its keys may be the older ones.
+With ``pki.shared``, they are stored in a Prefect Secret block (the *remote* side), and the state directory has this
+machine's copy (the *local* side). A file next to the copy has the hash of the keys at the last synchronization, which
+shows which side has changed since. Both sides also record when their keys were changed: if Prefect's database is
+restored from a backup, its keys may be the older ones.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Literal
 from tasks.errors import Refused
 from tasks.pki import state_dir
 
-#: Content by name.
+#: The text of each key file, by file name.
 KeyFileContents = dict[str, str]
 
 #: Files that are shared, and their modes. Those of a CA that is being replaced are in :mod:`tasks.pki.rotation`.
@@ -34,20 +35,20 @@ SHARED_KEY_FILE_MODES = {
     "client.key": 0o600,
     "snapshot-signing.key": 0o600,
 }
-#: The file with the hash of what both sides had last, and when that was changed.
+#: The file with the hash of the keys at the last synchronization, and when they were changed.
 LAST_SYNC_FILE = "shared.sha256"
-#: Next to the files in the home: when they were changed, in Unix seconds; increases with each change on any clock.
+#: Stored with the remote files: when they were changed, in Unix seconds. It increases with each change on any clock.
 CHANGED_AT_KEY = "changed"
 
 
 @dataclass(frozen=True)
 class SharedKeys:
-    """The home of a cluster's keys, and this machine's copy.
+    """A cluster's keys in a shared store, and this machine's copy.
 
     Args:
         directory: The state directory.
-        name: Of the home, for messages.
-        read: Returns the files in the home, None if it does not exist. Raises an InputError if it is unavailable.
+        name: Of the shared store, for messages.
+        read: Returns the shared files, or None if there are none. Raises an InputError if the store is unavailable.
         write: Replaces them.
     """
 
@@ -61,79 +62,94 @@ class SharedKeys:
 
         Raises:
             Refused: Both have changed.
-            InputError: The home is unavailable.
+            InputError: The shared store is unavailable.
             PkiError: The state directory can't be used.
         """
         state_dir.ensure_state_dir(self.directory)
         with state_dir.lock_directory(self.directory):
-            self._copy()
+            self._copy_newer_keys()
 
     def sync_on_change(self) -> None:
-        """From now on, copy each change of the state directory to the home, before any host depends on it."""
-        state_dir.state_dir_change_hooks[self.directory] = self._changed
+        """From now on, copy each change of the state directory to the shared store, before any host depends on it."""
+        state_dir.state_dir_change_hooks[self.directory] = self._synchronize_if_changed
 
-    def _changed(self) -> None:
-        if _hash(_read(self.directory)) != self._last()[0]:
-            self._copy()
+    def _synchronize_if_changed(self) -> None:
+        last_hash, _ = self._read_last_sync()
+        if _hash_key_files(_read_key_files(self.directory)) != last_hash:
+            self._copy_newer_keys()
 
-    def _copy(self) -> None:
-        here, there = _read(self.directory), dict(self.read() or {})
-        (last, known), changed = self._last(), int(there.pop(CHANGED_AT_KEY, 0))
-        direction = "here" if here and changed < known else side_with_newer_keys(here, last, there or None)
-        if direction == "both":
-            away = f"replaced-{_hash(here)[:8]}"
+    def _copy_newer_keys(self) -> None:
+        local = _read_key_files(self.directory)
+        remote = dict(self.read() or {})
+        last_hash, last_changed_at = self._read_last_sync()
+        changed_at = int(remote.pop(CHANGED_AT_KEY, 0))
+        if local and changed_at < last_changed_at:  # the remote side was restored from a backup
+            newer_side = "local"
+        else:
+            newer_side = side_with_newer_keys(local, last_hash, remote or None)
+        if newer_side == "both":
+            backup_dir = f"replaced-{_hash_key_files(local)[:8]}"
             raise Refused(
                 f"the keys in {self.directory} and those in {self.name} are not the same, and both may be in use",
                 remedy=f"to use those in {self.name}, move the others away: "
-                f"cd {quote(str(self.directory))} && mkdir -m 700 {away} && mv {' '.join(here)} {away}",
+                f"cd {quote(str(self.directory))} && mkdir -m 700 {backup_dir} && mv {' '.join(local)} {backup_dir}",
             )
-        files = there if there and direction != "here" else merge_key_files(here, there)
-        if files != there:
-            changed = known if _hash(here) == last else max(int(time.time()), known + 1, changed + 1)
-            self.write({**files, CHANGED_AT_KEY: str(changed)})
+        files = remote if remote and newer_side != "local" else merge_key_files(local, remote)
+        if files != remote:
+            if _hash_key_files(local) == last_hash:
+                changed_at = last_changed_at
+            else:
+                changed_at = max(int(time.time()), last_changed_at + 1, changed_at + 1)
+            self.write({**files, CHANGED_AT_KEY: str(changed_at)})
         for name, mode in SHARED_KEY_FILE_MODES.items():
             if name not in files:
                 (self.directory / name).unlink(missing_ok=True)
-            elif files[name] != here.get(name):
+            elif files[name] != local.get(name):
                 state_dir.write_file_atomically(self.directory / name, files[name].encode(), mode)
-        state_dir.write_file_atomically(self.directory / LAST_SYNC_FILE, f"{_hash(files)} {changed}".encode(), 0o600)
+        record = f"{_hash_key_files(files)} {changed_at}"
+        state_dir.write_file_atomically(self.directory / LAST_SYNC_FILE, record.encode(), 0o600)
 
-    def _last(self) -> tuple[str, int]:
-        last, _, changed = (
-            (state_dir.read_local_file(self.directory / LAST_SYNC_FILE, private=False) or b"").decode().partition(" ")
-        )
-        return last, int(changed or 0)
+    def _read_last_sync(self) -> tuple[str, int]:
+        """Hash of the keys at the last synchronization, and when they were changed; empty and 0 if there was none."""
+        record = state_dir.read_local_file(self.directory / LAST_SYNC_FILE, private=False) or b""
+        last_hash, _, changed_at = record.decode().partition(" ")
+        return last_hash, int(changed_at or 0)
 
 
 def side_with_newer_keys(
-    here: KeyFileContents, last: str, there: KeyFileContents | None
-) -> Literal["here", "there", "both", ""]:
+    local: KeyFileContents, last_hash: str, remote: KeyFileContents | None
+) -> Literal["local", "remote", "both", ""]:
     """Which side has newer keys; empty if both are the same. Pure.
 
     Args:
-        here: The keys in the state directory.
-        last: Hash of what both sides had last; empty if they never were the same.
-        there: The keys in the home; None if it does not exist yet.
+        local: The keys in the state directory.
+        last_hash: Hash of the keys at the last synchronization; empty if there was none.
+        remote: The shared keys; None if none are stored yet.
     """
-    if here == (there or {}):
+    if local == (remote or {}):
         return ""
-    if there is None or (here and _hash(there) == last):
-        return "here"
-    return "there" if not here or _hash(here) == last else "both"
+    if remote is None or (local and _hash_key_files(remote) == last_hash):
+        return "local"
+    if not local or _hash_key_files(local) == last_hash:
+        return "remote"
+    return "both"
 
 
-def merge_key_files(here: KeyFileContents, there: KeyFileContents) -> KeyFileContents:
-    """The newer keys, with those that were lost here. Only a new CA's files disappear, once it signs. Pure."""
-    return {name: text for name, text in there.items() if not name.startswith("ca-next")} | here
+def merge_key_files(local: KeyFileContents, remote: KeyFileContents) -> KeyFileContents:
+    """The local keys, and the remote ones that were lost locally. Pure.
+
+    ``ca-next.*`` is not restored: these files are removed on purpose when the new CA starts to sign.
+    """
+    return {name: text for name, text in remote.items() if not name.startswith("ca-next")} | local
 
 
-def _read(directory: Path) -> KeyFileContents:
-    found = {
+def _read_key_files(directory: Path) -> KeyFileContents:
+    contents = {
         name: state_dir.read_local_file(directory / name, private=mode == 0o600)
         for name, mode in SHARED_KEY_FILE_MODES.items()
     }
-    return {name: content.decode() for name, content in found.items() if content is not None}
+    return {name: content.decode() for name, content in contents.items() if content is not None}
 
 
-def _hash(files: KeyFileContents) -> str:
+def _hash_key_files(files: KeyFileContents) -> str:
     return hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest()

@@ -10,13 +10,9 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from tasks.config.cluster import Cluster
 from tasks.errors import PkiError
-
-if TYPE_CHECKING:
-    from tasks.config.cluster import Cluster
-
 
 #: Called when a change of a directory is complete, while it is still locked; by directory
 #: (:mod:`tasks.pki.shared_keys`).
@@ -50,21 +46,22 @@ def check_state_dir_private(path: Path) -> None:
     Raises:
         PkiError: It has permissions for group or others, or belongs to another user.
     """
-    found = path.stat()
-    if not stat.S_ISDIR(found.st_mode):
+    metadata = path.stat()
+    if not stat.S_ISDIR(metadata.st_mode):
         raise unusable_pki_file_error(f"{path} is not a directory", "set pki.state_dir to a directory")
-    _demand_private(path, found, 0o700)
+    _check_private(path, metadata, 0o700)
 
 
-def _demand_private(path: Path, found: os.stat_result, mode: int) -> None:
-    if found.st_mode & 0o077:
+def _check_private(path: Path, metadata: os.stat_result, mode: int) -> None:
+    if metadata.st_mode & 0o077:
         raise unusable_pki_file_error(
-            f"permissions {stat.S_IMODE(found.st_mode):04o} of {path} are too open: other users could use the keys",
+            f"permissions {stat.S_IMODE(metadata.st_mode):04o} of {path} are too open: other users could use the keys",
             f"find out who could read it, then: chmod {mode:04o} {path}",
         )
-    if os.geteuid() != 0 and found.st_uid not in (os.geteuid(), 0):
+    if os.geteuid() != 0 and metadata.st_uid not in (os.geteuid(), 0):
         raise unusable_pki_file_error(
-            f"{path} belongs to another user (uid {found.st_uid})", "run as that user, or change the owner with chown"
+            f"{path} belongs to another user (uid {metadata.st_uid})",
+            "run as that user, or change the owner with chown",
         )
 
 
@@ -76,37 +73,37 @@ def cluster_state_dir(cluster: Cluster) -> Path:
     Raises:
         PkiError: The directory can't be used, so changes that wait there for upload to a store would be missed.
     """
-    shared = cluster.pki.state_dir
-    folder = shared / "clusters" / cluster.name
+    shared_dir = cluster.pki.state_dir
+    cluster_dir = shared_dir / "clusters" / cluster.name
     try:
-        if shared.is_dir():
-            make_private_dir(folder)
+        if shared_dir.is_dir():
+            make_private_dir(cluster_dir)
     except OSError as error:
         # A full or read-only disk must not prevent a backup. If this user can't access the state directory at all,
         # continue as on a machine without one.
-        if isinstance(error, PermissionError) and os.access(shared, os.X_OK):
+        if isinstance(error, PermissionError) and os.access(shared_dir, os.X_OK):
             raise unusable_pki_file_error(
-                f"{folder} can't be used: {error.strerror}",
+                f"{cluster_dir} can't be used: {error.strerror}",
                 "give all files to the user that runs the flows, as root: "
-                + shlex.join(["chown", "-R", str(os.geteuid()), str(shared)]),
+                + shlex.join(["chown", "-R", str(os.geteuid()), str(shared_dir)]),
             ) from error
-    return folder
+    return cluster_dir
 
 
 def make_private_dir(directory: Path) -> None:
     """Create a directory and its missing parents with mode 0700 and the owner of the existing parent."""
-    for each in reversed((directory, *directory.parents)):
-        if not each.is_dir():
-            each.mkdir(mode=0o700, exist_ok=True)
-            inherit_owner(each, each.parent)
+    for path in reversed((directory, *directory.parents)):
+        if not path.is_dir():
+            path.mkdir(mode=0o700, exist_ok=True)
+            inherit_owner(path, path.parent)
 
 
-def inherit_owner(path: Path, model: Path) -> None:
-    """As root, give a new file or directory the owner of ``model``, since the flows may run as that user."""
+def inherit_owner(path: Path, owner_source: Path) -> None:
+    """As root, give a new file or directory the owner of ``owner_source``, since the flows may run as that user."""
     if os.geteuid() == 0:
-        found = model.stat()
+        metadata = owner_source.stat()
         with suppress(OSError):  # some file systems have no owners
-            os.lchown(path, found.st_uid, found.st_gid)
+            os.lchown(path, metadata.st_uid, metadata.st_gid)
 
 
 def read_local_file(path: Path, *, private: bool) -> bytes | None:
@@ -122,7 +119,7 @@ def read_local_file(path: Path, *, private: bool) -> bytes | None:
     try:
         with path.open("rb") as file:
             if private:
-                _demand_private(path, os.fstat(file.fileno()), 0o600)
+                _check_private(path, os.fstat(file.fileno()), 0o600)
             return file.read()
     except FileNotFoundError:
         return None
@@ -184,6 +181,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
-        state_dir_change_hooks.get(directory, bool)()
+        if on_change := state_dir_change_hooks.get(directory):
+            on_change()
     finally:
         os.close(descriptor)

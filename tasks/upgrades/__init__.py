@@ -1,1 +1,1 @@
-"""Upgrades of etcd: the rehearsal on copies of the data, and the plan."""
+"""Upgrades of etcd: the path through the versions, its phases, the rehearsal, and the rollback."""

@@ -59,7 +59,7 @@ def _check_rehearsal_passes(state: ClusterState, versions: Sequence[str]) -> Non
     """Raise ``Refused`` if the upgrade fails with copies of the data, or can't be rehearsed."""
     override = f"to upgrade without a rehearsal: --accept {NO_REHEARSAL}"
     try:
-        rehearsal = rehearse_upgrade(state.cluster, state.facts, versions, place=state.cluster.drill_host)
+        rehearsal = rehearse_upgrade(state.cluster, state.facts, versions, drill_host=state.cluster.drill_host)
     except EtcdFlowsError as error:
         raise Refused(
             f"the upgrade could not be rehearsed: {error.message}",

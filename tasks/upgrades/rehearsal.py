@@ -1,4 +1,4 @@
-"""Rehearse an upgrade: copies of all members' data run as a cluster of their own, which is upgraded first.
+"""Rehearse an upgrade: copies of all members' data run as a separate cluster, which is upgraded first.
 
 Whether an upgrade works depends on the cluster's history (rule 43), which no check of versions can see. The copies keep
 their member ids, names and addresses. They run on the drill machine, in a network namespace that has only a loopback
@@ -19,7 +19,7 @@ import shlex
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -46,10 +46,8 @@ from tasks.upgrades.sandbox_cluster import (
     create_sandbox_network,
 )
 
-PhaseDoneCallback = Callable[[str, float], None]
-
 #: Attempts to copy all members without a change of the leader.
-_ATTEMPTS = 3
+_COPY_ATTEMPTS = 3
 _LOOPBACK = "127.0.0.1"
 
 
@@ -58,8 +56,8 @@ class RehearsedVersion:
     """A version that all copies reached."""
 
     version: str
-    # By member: from the stop of its copy until that served reads and writes again. In the first version, which is no
-    # upgrade, the last ones to start have not run before.
+    # Name of each member, and the seconds from the stop of its copy until that served reads and writes again. In the
+    # first version, which is no upgrade, some copies have not run before.
     restart_seconds: tuple[tuple[str, float], ...]
     differences: str = ""  # what differs from before the upgrade, or between the members; empty if nothing does
 
@@ -77,7 +75,7 @@ class UpgradeRehearsal:
     @property
     def ok(self) -> bool:
         """Whether the upgrade worked, and changed no data."""
-        return not self.failure and not any(each.differences for each in self.versions)
+        return not self.failure and not any(version.differences for version in self.versions)
 
 
 def rehearse_upgrade(
@@ -85,195 +83,197 @@ def rehearse_upgrade(
     facts: Mapping[str, HostFacts],
     versions: Sequence[str],
     *,
-    place: DrillHost | None,
-    tell: PhaseDoneCallback = lambda name, seconds: None,
+    drill_host: DrillHost | None,
 ) -> UpgradeRehearsal:
     """Upgrade copies of all members. The members themselves are only read.
 
     Args:
         facts: Of all hosts.
         versions: The version that the members run, then each one to pass through.
-        place: The machine; None for this one. Root access is not needed there.
-        tell: Called after each phase, with its name and duration in seconds.
+        drill_host: The machine; None for this one. Root access is not needed there.
 
     Raises:
         InputError: The cluster file has settings that one of the versions does not accept.
         EtcdFlowsError: Not even a snapshot could be upgraded, for a reason that says nothing about the upgrade.
     """
-    began, sources = time.monotonic(), find_snapshot_sources(cluster, get_operator_client_files(cluster))
+    started, sources = time.monotonic(), find_snapshot_sources(cluster, get_operator_client_files(cluster))
     for version in versions:
         render_etcd_env(cluster.with_version(version), cluster.hosts[0])
-    here = DrillHost(_local(cluster.hosts[0]), tempfile.gettempdir())
+    local_machine = DrillHost(_as_local_host(cluster.hosts[0]), tempfile.gettempdir())
     try:
-        with _copies(cluster, facts, versions, place or here, tell) as twin:
-            found = _upgrade(twin, versions, tell)
+        with _open_member_copies(cluster, facts, versions, drill_host or local_machine) as sandbox:
+            rehearsal = _upgrade_copies(sandbox, versions)
     except EtcdFlowsError as error:
         why = f"{error.host}: {error.message}" if error.host else error.message
-        with _snapshot(cluster, sources, versions, here) as twin:
-            found = replace(_upgrade(twin, versions, tell), snapshot_only_reason=why)
-    machine = place.host.name if place and not found.snapshot_only_reason else ""
-    return replace(found, machine=machine, seconds=time.monotonic() - began)
+        with _open_restored_snapshot(cluster, sources, versions, local_machine) as sandbox:
+            rehearsal = replace(_upgrade_copies(sandbox, versions), snapshot_only_reason=why)
+    machine = drill_host.host.name if drill_host and not rehearsal.snapshot_only_reason else ""
+    return replace(rehearsal, machine=machine, seconds=time.monotonic() - started)
 
 
-def _upgrade(twin: SandboxCluster, versions: Sequence[str], tell: PhaseDoneCallback) -> UpgradeRehearsal:
+def _upgrade_copies(sandbox: SandboxCluster, versions: Sequence[str]) -> UpgradeRehearsal:
     """Start the copies, and upgrade them one by one to each version; the first one, which leads, comes last.
 
     Raises:
         SnapshotError: They do not even work with the version that the members run.
     """
-    done, before = list[RehearsedVersion](), None
+    rehearsed_versions, first_state = list[RehearsedVersion](), None
     try:
-        twin.start(versions[0])
+        sandbox.start(versions[0])
         for version in versions:
-            seconds = tuple((host.name, twin.restart(host, version)) for host in reversed(twin.hosts))
-            now = twin.read_state(version, before.revision if before else 0)
-            before = before or now
+            seconds = tuple((host.name, sandbox.restart(host, version)) for host in reversed(sandbox.hosts))
+            state = sandbox.read_state(version, first_state.revision if first_state else 0)
+            first_state = first_state or state
             if minor_version_of(version) == "3.5":
-                twin.rewrite_voters(version, now.members)
-            done.append(RehearsedVersion(version, seconds, now.describe_differences(before)))
-            tell(f"run etcd {version}", sum(took for _, took in seconds))
+                sandbox.rewrite_voters(version, state.members)
+            rehearsed_versions.append(RehearsedVersion(version, seconds, state.describe_differences(first_state)))
     except SandboxMemberFailed as error:
-        if not done:
+        if not rehearsed_versions:
             why = f"copies of the data do not even work with the current version: {error}"
             raise SnapshotError(why, remedy="run it again") from error
-        return UpgradeRehearsal(tuple(done), str(error))
-    return UpgradeRehearsal(tuple(done))
+        return UpgradeRehearsal(tuple(rehearsed_versions), str(error))
+    return UpgradeRehearsal(tuple(rehearsed_versions))
 
 
 # --- the copies -------------------------------------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
-def _copies(
-    cluster: Cluster, facts: Mapping[str, HostFacts], versions: Sequence[str], place: DrillHost, tell: PhaseDoneCallback
+def _open_member_copies(
+    cluster: Cluster, facts: Mapping[str, HostFacts], versions: Sequence[str], drill_host: DrillHost
 ) -> Iterator[SandboxCluster]:
     """Copy all members to a machine, and create their network there.
 
     Raises:
         EtcdFlowsError: A member can't be copied, or the machine is not suitable.
     """
-    data = dict[str, DataDirListing]()
+    listings = dict[str, DataDirListing]()
     for host in cluster.hosts:
         with open_shell(host) as shell:
-            data[host.name] = list_remote_data_dir(shell, facts[host.name].data_dir.path)
-    total, largest = (
-        sum(one.bytes + MEMBER_DISK_OVERHEAD_BYTES for one in data.values()),
-        max(one.bytes for one in data.values()),
-    )
-    purpose = f"copies of {len(data)} members and etcd's programs"
-    with remote_scratch_directory(place, total, total + ETCD_BINARIES_DISK_BYTES * len(versions), purpose) as there:
-        addresses = create_sandbox_network(there, cluster)
-        with local_scratch_directory(needed=largest + MEMBER_DISK_OVERHEAD_BYTES) as here:
-            began = time.monotonic()
-            leader = _copy_all(cluster, data, there, here)
-            tell("copy the members' data", time.monotonic() - began)
+            listings[host.name] = list_remote_data_dir(shell, facts[host.name].data_dir.path)
+    total = sum(listing.bytes + MEMBER_DISK_OVERHEAD_BYTES for listing in listings.values())
+    largest = max(listing.bytes for listing in listings.values())
+    purpose = f"copies of {len(listings)} members and etcd's programs"
+    with remote_scratch_directory(
+        drill_host, total, total + ETCD_BINARIES_DISK_BYTES * len(versions), purpose
+    ) as scratch:
+        addresses = create_sandbox_network(scratch, cluster)
+        with local_scratch_directory(needed=largest + MEMBER_DISK_OVERHEAD_BYTES) as local_dir:
+            leader = _copy_all_members(cluster, listings, scratch, local_dir)
         hosts = sorted(cluster.hosts, key=lambda host: host.name != leader)
-        yield SandboxCluster(there, replace(cluster, hosts=tuple(hosts)), versions, addresses, ENTER_SANDBOX_COMMAND)
+        yield SandboxCluster(scratch, replace(cluster, hosts=tuple(hosts)), versions, addresses, ENTER_SANDBOX_COMMAND)
 
 
-def _copy_all(cluster: Cluster, data: Mapping[str, DataDirListing], there: RemoteScratchDir, here: Path) -> str:
+def _copy_all_members(
+    cluster: Cluster, listings: Mapping[str, DataDirListing], scratch: RemoteScratchDir, local_dir: Path
+) -> str:
     """Copy the data of all members, that of the leader last; returns the leader's name."""
     files = get_operator_client_files(cluster)
-    for _ in range(_ATTEMPTS):
+    for _ in range(_COPY_ATTEMPTS):
         sources = find_snapshot_sources(cluster, files)
         for error in sources.member_errors.values():
             raise error
-        before = _leader(sources)
+        leader_and_term = _find_leader(sources)
         complete = [
-            _copy(cluster, host, data[host.name], files, sources, there, here)
-            for host in sorted(cluster.hosts, key=lambda host: host.name == before[0])
+            _copy_member(cluster, host, listings[host.name], files, sources, scratch, local_dir)
+            for host in sorted(cluster.hosts, key=lambda host: host.name == leader_and_term[0])
         ]
-        if all(complete) and before == _leader(find_snapshot_sources(cluster, files)):
-            return before[0]
+        if all(complete) and leader_and_term == _find_leader(find_snapshot_sources(cluster, files)):
+            return leader_and_term[0]
     raise SnapshotError(
-        f"the leader changed, or logs were purged, during each of {_ATTEMPTS} attempts to copy the members",
+        f"the leader changed, or logs were purged, during each of {_COPY_ATTEMPTS} attempts to copy the members",
         remedy="run again when the cluster has less load",
     )
 
 
-def _leader(sources: SnapshotSources) -> tuple[str, int]:
+def _find_leader(sources: SnapshotSources) -> tuple[str, int]:
     """Name and term of the leader."""
-    found = [(status.name, status.raft_term) for status in sources.statuses if status.is_leader]
-    if len(found) != 1:
+    leaders = [(status.name, status.raft_term) for status in sources.statuses if status.is_leader]
+    if len(leaders) != 1:
         raise SnapshotError("the members have no leader", remedy="wait a few seconds, then run again")
-    return found[0]
+    return leaders[0]
 
 
-def _copy(
+def _copy_member(
     cluster: Cluster,
     host: Host,
-    data: DataDirListing,
+    listing: DataDirListing,
     files: ClientCertPaths,
     sources: SnapshotSources,
-    there: RemoteScratchDir,
-    here: Path,
+    scratch: RemoteScratchDir,
+    local_dir: Path,
 ) -> bool:
     """Copy the data of a running member; returns whether its log is complete.
 
     The order matters: etcd needs a database at least as new as the newest raft snapshot, and a log that goes further.
     """
-    local, target = here / "file", f"{there.directory}/{host.name}/data/member"
+    local, target = local_dir / "file", f"{scratch.directory}/{host.name}/data/member"
 
-    def bring(path: str, pieces: Iterator[bytes]) -> None:
+    def upload(path: str, pieces: Iterator[bytes]) -> None:
         with local.open("wb") as file:
             file.writelines(pieces)
-            if path == data.database_path:  # a snapshot has a checksum at its end
+            if path == listing.database_path:  # a snapshot has a checksum at its end
                 file.truncate(file.tell() // SECTOR_BYTES * SECTOR_BYTES)
         with local.open("rb") as file:
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()
-        push_file(there.shell, local, f"{target}/{path}", sha256=sha256, pack=True)
+        push_file(scratch.shell, local, f"{target}/{path}", sha256=sha256, pack=True)
 
     with open_shell(host) as shell:
-        there.run(f"rm -rf -- {shlex.quote(target)}\n", "removing an earlier copy")
-        before = list_remote_data_dir(shell, data.directory)
-        if snapshots := [file.path for file in before.files if file.path.endswith(".snap")]:
-            bring(max(snapshots), pull_file(shell, f"{data.directory}/{max(snapshots)}"))
+        scratch.run(f"rm -rf -- {shlex.quote(target)}\n", "removing an earlier copy")
+        first_listing = list_remote_data_dir(shell, listing.directory)
+        if snapshots := [file.path for file in first_listing.files if file.path.endswith(".snap")]:
+            upload(max(snapshots), pull_file(shell, f"{listing.directory}/{max(snapshots)}"))
         with open_snapshot_capture(cluster, files, sources, host.name, new_snapshot_id(datetime.now(UTC))) as capture:
-            bring(data.database_path, capture.pieces)
-        for path in sorted(_logs(list_remote_data_dir(shell, data.directory))):
-            bring(path, pull_file(shell, f"{data.directory}/{path}", growing=True))
-        return _logs(before) <= _logs(list_remote_data_dir(shell, data.directory))
+            upload(listing.database_path, capture.pieces)
+        for path in sorted(_wal_paths(list_remote_data_dir(shell, listing.directory))):
+            upload(path, pull_file(shell, f"{listing.directory}/{path}", growing=True))
+        return _wal_paths(first_listing) <= _wal_paths(list_remote_data_dir(shell, listing.directory))
 
 
-def _logs(data: DataDirListing) -> set[str]:
-    return {file.path for file in data.files if file.path.endswith(".wal")}
+def _wal_paths(listing: DataDirListing) -> set[str]:
+    return {file.path for file in listing.files if file.path.endswith(".wal")}
 
 
 @contextlib.contextmanager
-def _snapshot(
-    cluster: Cluster, sources: SnapshotSources, versions: Sequence[str], here: DrillHost
+def _open_restored_snapshot(
+    cluster: Cluster, sources: SnapshotSources, versions: Sequence[str], local_machine: DrillHost
 ) -> Iterator[SandboxCluster]:
-    """Restore a snapshot of one member on this machine, as a cluster of its own."""
+    """Restore a snapshot of one member on this machine, as a separate cluster."""
     name = sources.choices[0].name
-    count = next(status.db_bytes for status in sources.statuses if status.name == name)
+    db_bytes = next(status.db_bytes for status in sources.statuses if status.name == name)
     with remote_scratch_directory(
-        here,
-        count,
-        2 * count + MEMBER_DISK_OVERHEAD_BYTES + ETCD_BINARIES_DISK_BYTES * len(versions),
+        local_machine,
+        db_bytes,
+        2 * db_bytes + MEMBER_DISK_OVERHEAD_BYTES + ETCD_BINARIES_DISK_BYTES * len(versions),
         "a snapshot and etcd's programs",
-    ) as there:
-        host = replace(cluster.host(name), address=_LOOPBACK, peer_address=_LOOPBACK, client_port=_free_port())
-        alone = replace(cluster, hosts=(replace(host, peer_port=_free_port()),))
-        twin = SandboxCluster(there, alone, versions, {_LOOPBACK: _LOOPBACK})
-        files, file = get_operator_client_files(cluster), Path(there.directory) / "snapshot.db"
+    ) as scratch:
+        host = replace(cluster.host(name), address=_LOOPBACK, peer_address=_LOOPBACK, client_port=_find_free_port())
+        single_member = replace(cluster, hosts=(replace(host, peer_port=_find_free_port()),))
+        sandbox = SandboxCluster(scratch, single_member, versions, {_LOOPBACK: _LOOPBACK})
+        files, file = get_operator_client_files(cluster), Path(scratch.directory) / "snapshot.db"
         with (
             open_snapshot_capture(cluster, files, sources, name, new_snapshot_id(datetime.now(UTC))) as capture,
-            file.open("wb") as out,
+            file.open("wb") as output,
         ):
-            out.writelines(capture.pieces)
-        own = ("--initial-cluster", alone.initial_cluster, "--initial-advertise-peer-urls", alone.hosts[0].peer_url)
-        words = shlex.join((str(file), "--name", name, "--data-dir", f"{name}/data", *own))
-        there.run(f"{versions[0]}/etcdutl snapshot restore {words}\n", "restoring the snapshot")
+            output.writelines(capture.pieces)
+        identity_flags = (
+            "--initial-cluster",
+            single_member.initial_cluster,
+            "--initial-advertise-peer-urls",
+            single_member.hosts[0].peer_url,
+        )
+        arguments = shlex.join((str(file), "--name", name, "--data-dir", f"{name}/data", *identity_flags))
+        scratch.run(f"{versions[0]}/etcdutl snapshot restore {arguments}\n", "restoring the snapshot")
         file.unlink()
-        yield twin
+        yield sandbox
 
 
-def _free_port() -> int:
-    with socket.socket() as one:
-        one.bind((_LOOPBACK, 0))
-        return int(one.getsockname()[1])
+def _find_free_port() -> int:
+    with socket.socket() as listener:
+        listener.bind((_LOOPBACK, 0))
+        return int(listener.getsockname()[1])
 
 
-def _local(host: Host) -> Host:
+def _as_local_host(host: Host) -> Host:
     """The machine that runs this, with the same user."""
     return replace(host, name="this machine", connection="local", ssh=host.ssh.replace(sudo="none"))

@@ -1,4 +1,4 @@
-"""A cluster of copies: members with their own ids, names and addresses, in a network of their own.
+"""A cluster of copies: members with their own ids, names and addresses, in a separate network namespace.
 
 Nothing but etcd's data, and where it is, differs from the members: each copy runs with the settings that the product
 renders for its version. Its certificates come from a CA that exists only for the copies.
@@ -52,9 +52,9 @@ env -i PATH="$PATH" nohup sh -c "$run" "$home" "$version" </dev/null >/dev/null 
 """
 _SERVES = """
 end=$(( $(date +%s) + patience ))
-until said=$($ctl --command-timeout=5s put etcd-flows/rehearsal "$version" 2>&1); do
+until answer=$($ctl --command-timeout=5s put etcd-flows/rehearsal "$version" 2>&1); do
   if [ -e "$home/code" ]; then echo "it exited with code $(cat "$home/code")"; tail -n 500 "$home/log"; exit 0; fi
-  [ "$(date +%s)" -lt "$end" ] || { echo "no response within $patience s: $said"; tail -n 500 "$home/log"; exit 0; }
+  [ "$(date +%s)" -lt "$end" ] || { echo "no response within $patience s: $answer"; tail -n 500 "$home/log"; exit 0; }
   sleep 0.1
 done
 """
@@ -74,20 +74,22 @@ $ctl member list -w json
 """
 
 
-def create_sandbox_network(there: RemoteScratchDir, cluster: Cluster) -> dict[str, str]:
-    """Create a network that has only the members' addresses, and ends with the workplace.
+def create_sandbox_network(scratch: RemoteScratchDir, cluster: Cluster) -> dict[str, str]:
+    """Create a network that has only the members' addresses, and ends with the scratch directory.
 
     Returns:
-        The IP address of each address in the cluster file; names get one of their own.
+        The IP address of each address in the cluster file; each DNS name gets a separate loopback address.
 
     Raises:
         CommandFailed: The machine does not allow it, or lacks `ip`.
     """
-    named = dict.fromkeys(address for host in cluster.hosts for address in (host.address, host.peer_address))
-    addresses = {name: name if is_ip_address(name) else f"127.77.0.{number}" for number, name in enumerate(named, 1)}
+    member_addresses = dict.fromkeys(address for host in cluster.hosts for address in (host.address, host.peer_address))
+    addresses = {
+        name: name if is_ip_address(name) else f"127.77.0.{number}" for number, name in enumerate(member_addresses, 1)
+    }
     names = "".join(f"{ip} {name}\n" for name, ip in addresses.items() if name != ip)
     script = f"{shell_assignments(names=names)}set -- {shlex.join(addresses.values())}\n{_CREATE_NETWORK_SCRIPT}"
-    there.run(script, "creating a network for the copies")
+    scratch.run(script, "creating a network for the copies")
     return addresses
 
 
@@ -106,15 +108,15 @@ class SandboxState:
     def describe_differences(self, before: SandboxState) -> str:
         """What is not as before, or differs between the members; empty if nothing does."""
         expected = next(iter(before.hashes.values()))
-        found = [f"{name} has other data" for name, one in self.hashes.items() if one != expected]
+        differences = [f"{name} has other data" for name, data_hash in self.hashes.items() if data_hash != expected]
         for member in self.members ^ before.members:
             role, when = "learner" if member.learner else "member", "now" if member in self.members else "no longer"
-            found.append(f"{member.name or member.member_id} is {when} a {role}")
-        return ", ".join(sorted(found))
+            differences.append(f"{member.name or member.member_id} is {when} a {role}")
+        return ", ".join(sorted(differences))
 
 
 class SandboxCluster:
-    """The copies. Each one's data is below the workplace, in `data` in a directory with the member's name.
+    """The copies. Each one's data is below the scratch directory, in `data` in a directory with the member's name.
 
     Args:
         cluster: With the copies to run, in the order of their first start: only the first one may lead.
@@ -124,14 +126,16 @@ class SandboxCluster:
 
     def __init__(
         self,
-        there: RemoteScratchDir,
+        scratch: RemoteScratchDir,
         cluster: Cluster,
         versions: Sequence[str],
         addresses: Mapping[str, str],
         enter: str = "sh -euc ",
     ) -> None:
-        self.there, self._enter, now = there, enter, datetime.now(UTC)
-        homes = {host.name: f"{there.directory}/{host.name}" for host in cluster.hosts}
+        self._scratch = scratch
+        self._enter = enter
+        now = datetime.now(UTC)
+        homes = {host.name: f"{scratch.directory}/{host.name}" for host in cluster.hosts}
         self.hosts = tuple(
             replace(host, service="supervisor", paths=replace(host.paths, pki_dir=f"{homes[host.name]}/pki"))
             for host in cluster.hosts
@@ -143,8 +147,8 @@ class SandboxCluster:
             # Within a machine, a connection comes from the address that it goes to, and etcd compares that.
             leaves = host_cert_specs(host, cluster, tuple(addresses.values()))[:3]
             issue = WriteCertificates(host.name, host.paths.pki_dir, None, leaves, True, False, (), False)
-            issue_and_write_certificates(there.shell, issue, authority, now=now)
-            own = {
+            issue_and_write_certificates(scratch.shell, issue, authority, now=now)
+            overrides = {
                 "ETCD_DATA_DIR": f"{homes[host.name]}/data",
                 "ETCD_INITIAL_CLUSTER": cluster.initial_cluster,
                 "ETCD_INITIAL_CLUSTER_STATE": "existing",
@@ -155,19 +159,23 @@ class SandboxCluster:
                 "ETCD_UNSAFE_NO_FSYNC": "true",
             }
             settings = {
-                v: render_etcd_env(cluster.with_version(v), host) + render_env_file(own.items()) for v in versions
+                version: render_etcd_env(cluster.with_version(version), host) + render_env_file(overrides.items())
+                for version in versions
             }
-            there.shell.write_files(
-                [FileWrite(f"{homes[host.name]}/{v}.env", text.encode(), 0o600) for v, text in settings.items()]
+            scratch.shell.write_files(
+                [
+                    FileWrite(f"{homes[host.name]}/{version}.env", text.encode(), 0o600)
+                    for version, text in settings.items()
+                ]
             )
         for version in versions:
-            there.install_etcd(cluster.with_version(version).release, version)
+            scratch.install_etcd(cluster.with_version(version).release, version)
 
     def start(self, version: str) -> None:
         """Start the first copy and just enough others for a quorum, and wait until they have one.
 
         Raises:
-            CopyFailed: They get none.
+            SandboxMemberFailed: They reach no quorum.
         """
         first, *others = self.hosts[: len(self.hosts) // 2 + 1]
         for host in others:
@@ -181,15 +189,15 @@ class SandboxCluster:
             The duration in seconds.
 
         Raises:
-            CopyFailed: It exited, or did not respond in time.
+            SandboxMemberFailed: It exited, or did not respond in time.
         """
-        out = self._run(host, version, f"{_STOP}{_START}{_SERVES}", "restarting a copy")
-        if out.text:
-            what, _, log = out.text.partition("\n")
+        output = self._run(host, version, f"{_STOP}{_START}{_SERVES}", "restarting a copy")
+        if output.text:
+            what, _, log = output.text.partition("\n")
             raise SandboxMemberFailed(
                 f"{host.name} does not work with etcd {version}: {find_failure_in_log(log) or what}"
             )
-        return out.seconds
+        return output.seconds
 
     def read_state(self, version: str, revision: int = 0) -> SandboxState:
         """Wait until the upgrade to a version is complete, then read the member list and the hash of each copy's data.
@@ -198,18 +206,22 @@ class SandboxCluster:
             revision: For the hashes; 0 for the newest.
 
         Raises:
-            CopyFailed: A copy does not respond, or does not complete the upgrade.
+            SandboxMemberFailed: A copy does not respond, or does not complete the upgrade.
         """
         hashes, members = dict[str, HashKV](), frozenset[MemberListEntry]()
         for host in self.hosts:
-            words = shell_assignments(revision=str(revision), line=minor_version_of(version))
+            variables = shell_assignments(revision=str(revision), line=minor_version_of(version))
             try:
-                told, listed = self._run(host, version, words + _REPORT, "comparing the data").text.split("----\n")
+                hash_json, members_json = self._run(
+                    host, version, variables + _REPORT, "comparing the data"
+                ).text.split("----\n")
             except CommandFailed as error:
                 raise SandboxMemberFailed(f"{host.name} does not work with etcd {version}: {error.message}") from error
-            hashes[host.name] = parse_hashkv(host.name, told, revision)
+            hashes[host.name] = parse_hashkv(host.name, hash_json, revision)
             revision = hashes[host.name].revision
-            members = frozenset(replace(one, client_urls=()) for one in parse_member_list(host.name, listed))
+            members = frozenset(
+                replace(member, client_urls=()) for member in parse_member_list(host.name, members_json)
+            )
         return SandboxState(revision, hashes, members)
 
     def rewrite_voters(self, version: str, members: Iterable[MemberListEntry]) -> None:
@@ -217,11 +229,13 @@ class SandboxCluster:
         self._run(self.hosts[0], version, rewrite_voters_script("$ctl", members), "updating the member list")
 
     def _run(self, host: Host, version: str, script: str, what: str) -> ScriptOutput:
-        place, count = self.there.directory, self.there.data_bytes
-        at = replace(host, paths=replace(host.paths, install_dir=f"{place}/{version}"))
-        script = script.replace("$ctl ", f'env -i PATH="$PATH" {etcdctl_command(at, timeout=hashkv_timeout(count))} ')
-        words = shell_assignments(
-            home=f"{place}/{host.name}", version=version, patience=f"{temporary_member_timeout(count):.0f}"
+        directory, data_bytes = self._scratch.directory, self._scratch.data_bytes
+        sandbox_host = replace(host, paths=replace(host.paths, install_dir=f"{directory}/{version}"))
+        script = script.replace(
+            "$ctl ", f'env -i PATH="$PATH" {etcdctl_command(sandbox_host, timeout=hashkv_timeout(data_bytes))} '
         )
-        script = f"{self._enter}{shlex.quote(words + script)}\n"
-        return self.there.run(script, f"{what} of {host.name}", seconds=temporary_member_timeout(count) + 120)
+        variables = shell_assignments(
+            home=f"{directory}/{host.name}", version=version, patience=f"{temporary_member_timeout(data_bytes):.0f}"
+        )
+        script = f"{self._enter}{shlex.quote(variables + script)}\n"
+        return self._scratch.run(script, f"{what} of {host.name}", seconds=temporary_member_timeout(data_bytes) + 120)

@@ -58,7 +58,7 @@ def background_writes(members: LoopbackCluster) -> Iterator[list[str]]:
 
 def rehearse(members: LoopbackCluster, *versions: str, place: DrillHost | None = None) -> UpgradeRehearsal:
     cluster = members.cluster
-    return rehearse_upgrade(cluster, gather_all_facts(cluster), versions, place=place)
+    return rehearse_upgrade(cluster, gather_all_facts(cluster), versions, drill_host=place)
 
 
 def test_copies_of_all_members_pass_through_all_versions_without_touching_the_cluster(

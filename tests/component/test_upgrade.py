@@ -26,7 +26,7 @@ def test_members_that_an_old_version_has_promoted_keep_their_votes() -> None:
             loopback_cluster.run("remove-member", name, "--confirm", "demo")
             loopback_cluster.run("add-member", name, "--confirm", "demo")
         direct = rehearse_upgrade(
-            loopback_cluster.cluster, gather_all_facts(loopback_cluster.cluster), [FAULTY, NEXT], place=None
+            loopback_cluster.cluster, gather_all_facts(loopback_cluster.cluster), [FAULTY, NEXT], drill_host=None
         )
         assert "too many learner members in cluster" in direct.failure
         members = json.loads(loopback_cluster.ctl(NAMES[0], "member list -w json"))["members"]

@@ -60,19 +60,19 @@ def local_cluster(base: Path, key_type: str) -> Cluster:
     return replace(cluster, etcd=cluster.etcd.replace(user=GROUP))
 
 
-def look(host: Host) -> HostFacts:
+def read_facts(host: Host) -> HostFacts:
     stats, contents = pki_fact_paths(host)
     return read_host_facts(Shell(host), FactQuery.for_host(host, user=GROUP, stat=stats, contents=contents))
 
 
-def planned(cluster: Cluster, authority: CertificateAuthority | None) -> PkiPlan:
+def plan_from_disk(cluster: Cluster, authority: CertificateAuthority | None) -> PkiPlan:
     return plan_certificates(
-        cluster, {host.name: look(host) for host in cluster.hosts}, authority, now=datetime.now(UTC)
+        cluster, {host.name: read_facts(host) for host in cluster.hosts}, authority, now=datetime.now(UTC)
     )
 
 
 def converge(cluster: Cluster) -> CertificateAuthority:
-    plan = planned(cluster, load_ca(cluster.pki, with_key=False))
+    plan = plan_from_disk(cluster, load_ca(cluster.pki, with_key=False))
     now = datetime.now(UTC)
     authority = create_ca(cluster.pki, cluster.name, now) if plan.authority.create else load_ca(cluster.pki)
     assert authority is not None
@@ -115,34 +115,36 @@ def eventually(attempt: Callable[[], subprocess.CompletedProcess[str]], seconds:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key_type", ["ec-p256", pytest.param("rsa-2048", marks=pytest.mark.extended)])
-def test_three_members_with_mutual_tls(tmp_path: Path, binaries: Path, key_type: str) -> None:
+def test_members_accept_only_clients_of_their_ca_and_reload_certificates(
+    tmp_path: Path, binaries: Path, key_type: str
+) -> None:
     cluster = local_cluster(tmp_path, key_type)
     authority = converge(cluster)
-    assert planned(cluster, authority).steps == ()
-    mine = ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
+    assert plan_from_disk(cluster, authority).steps == ()
+    operator_files = ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
     first, last = cluster.hosts[0], cluster.hosts[-1]
     pki = first.paths.pki_dir
-    operator = (f"--cacert={mine.ca}", f"--cert={mine.cert}", f"--key={mine.key}")
+    operator = (f"--cacert={operator_files.ca}", f"--cert={operator_files.cert}", f"--key={operator_files.key}")
     with running(cluster, binaries):
         eventually(lambda: etcdctl(binaries, first, operator, "put", "greeting", "hello"))
         for name in ("etcdctl-etcd-client", "apiserver-etcd-client", "metrics-etcd-client"):
             login = (f"--cacert={pki}/ca.crt", f"--cert={pki}/{name}.crt", f"--key={pki}/{name}.key")
             assert etcdctl(binaries, last, login, "get", "--print-value-only", "greeting").stdout == "hello\n"
-        assert etcdctl(binaries, last, (f"--cacert={mine.ca}",), "get", "greeting").returncode != 0
+        assert etcdctl(binaries, last, (f"--cacert={operator_files.ca}",), "get", "greeting").returncode != 0
         foreign = ensure_client_certificate(
             cluster.pki.replace(state_dir=tmp_path / "f"),
             create_ca(cluster.pki.replace(state_dir=tmp_path / "f"), "other", datetime.now(UTC)),
             datetime.now(UTC),
         )
-        stranger = (f"--cacert={mine.ca}", f"--cert={foreign.cert}", f"--key={foreign.key}")
+        stranger = (f"--cacert={operator_files.ca}", f"--cert={foreign.cert}", f"--key={foreign.key}")
         assert etcdctl(binaries, last, stranger, "get", "greeting").returncode != 0
         # Members take a re-issued pair at the next handshake, without a restart.
         wider = replace(cluster, pki=cluster.pki.replace(extra_sans=("127.0.0.9",)))
-        assert {step.host for step in planned(wider, authority).steps} == {"e_1", "e_2", "e_3"}
+        assert {step.host for step in plan_from_disk(wider, authority).steps} == {"e_1", "e_2", "e_3"}
         converge(wider)
-        assert planned(wider, authority).steps == ()
+        assert plan_from_disk(wider, authority).steps == ()
         assert etcdctl(binaries, last, operator, "get", "--print-value-only", "greeting").stdout == "hello\n"
-        assert "127.0.0.9" in _served(last, mine.ca, mine.cert, mine.key)
+        assert "127.0.0.9" in _served_sans(last, operator_files.ca, operator_files.cert, operator_files.key)
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
@@ -157,14 +159,14 @@ def test_only_members_are_peers(tmp_path: Path, etcd_binaries: Callable[..., Pat
     programs = etcd_binaries(version)
     with running(cluster, programs):
         eventually(lambda: etcdctl(programs, last, login, "put", "greeting", "hello"))
-        found = {name: [_asked(first, name, path) for path in paths] for name in HOST_CERT_NAMES}
+        http_statuses = {name: [_request_status(first, name, path) for path in paths] for name in HOST_CERT_NAMES}
         assert len(list_members_via_peer_port([first])) == 3
     # 412: etcd would open the stream for a member's ID.
-    assert found.pop("peer") == [200, 412]
-    assert found == {name: [0, 0] for name in HOST_CERT_NAMES if name != "peer"}
+    assert http_statuses.pop("peer") == [200, 412]
+    assert http_statuses == {name: [0, 0] for name in HOST_CERT_NAMES if name != "peer"}
 
 
-def _asked(host: Host, name: str, path: str) -> int:
+def _request_status(host: Host, name: str, path: str) -> int:
     """HTTP status of a request to the peer port with one of the host's certificates; 0 if the connection is refused."""
     pki = host.paths.pki_dir
     context = ssl.create_default_context(cafile=f"{pki}/ca.crt")
@@ -179,7 +181,7 @@ def _asked(host: Host, name: str, path: str) -> int:
         connection.close()
 
 
-def _served(host: Host, ca: Path, cert: Path, key: Path) -> str:
+def _served_sans(host: Host, ca: Path, cert: Path, key: Path) -> str:
     files = ["-CAfile", str(ca), "-cert", str(cert), "-key", str(key)]
     words = ["openssl", "s_client", "-connect", f"127.0.0.1:{host.client_port}", *files]
     pem = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, timeout=30, check=False).stdout
@@ -187,42 +189,42 @@ def _served(host: Host, ca: Path, cert: Path, key: Path) -> str:
     return subprocess.run(text, input=pem, capture_output=True, timeout=30, check=True).stdout.decode()
 
 
-class Cut(Exception):
+class Interrupted(Exception):
     pass
 
 
-class CutShell(Shell):
+class InterruptedShell(Shell):
     """A real shell whose connection breaks after so many files."""
 
     left = 0
 
     def write_files(self, files: Sequence[FileWrite], *, before: str = "", after: str = "") -> None:
         super().write_files(files[: self.left], before=before)
-        raise Cut
+        raise Interrupted
 
 
 @pytest.mark.slow
-def test_cut_after_each_file_then_run_again(tmp_path: Path) -> None:
+def test_a_write_interrupted_after_any_file_is_completed_by_the_next_run(tmp_path: Path) -> None:
     cluster = local_cluster(tmp_path, "ec-p256")
     cluster = replace(cluster, hosts=cluster.hosts[:1])
     authority = create_ca(cluster.pki, cluster.name, datetime.now(UTC))
-    host, shell = cluster.hosts[0], CutShell(cluster.hosts[0])
+    host, shell = cluster.hosts[0], InterruptedShell(cluster.hosts[0])
     for left in range(13):  # marker, ca.crt, five keys, five certificates
         shutil.rmtree(host.paths.pki_dir, ignore_errors=True)
-        (action,) = [step.action for step in planned(cluster, authority).steps]
+        (action,) = [step.action for step in plan_from_disk(cluster, authority).steps]
         assert isinstance(action, WriteCertificates)
         shell.left = left
-        with pytest.raises(Cut):
+        with pytest.raises(Interrupted):
             issue_and_write_certificates(shell, action, authority, now=datetime.now(UTC))
-        (again,) = [step.action for step in planned(cluster, authority).steps]
+        (again,) = [step.action for step in plan_from_disk(cluster, authority).steps]
         assert isinstance(again, WriteCertificates)
         assert again.leaves == action.leaves[max(0, left - 7) :]
         issue_and_write_certificates(Shell(host), again, authority, now=datetime.now(UTC))
-        assert planned(cluster, authority).steps == ()
+        assert plan_from_disk(cluster, authority).steps == ()
         assert not Path(host.paths.pki_dir, ".writing").exists()
 
 
-def test_modes_on_a_real_disk_are_put_right(tmp_path: Path) -> None:
+def test_modes_on_a_real_disk_are_corrected(tmp_path: Path) -> None:
     cluster = local_cluster(tmp_path, "ec-p256")
     authority = converge(cluster)
     pki = Path(cluster.hosts[1].paths.pki_dir)
@@ -235,32 +237,32 @@ def test_modes_on_a_real_disk_are_put_right(tmp_path: Path) -> None:
     (pki / "server.key").chmod(0o666)
     (pki / "etcdctl-etcd-client.key").chmod(0o644)
     pki.chmod(0o777)
-    (step,) = planned(cluster, authority).steps
+    (step,) = plan_from_disk(cluster, authority).steps
     assert isinstance(step.action, WriteCertificates)
     assert not step.action.needs_ca_key
     issue_and_write_certificates(
         Shell(cluster.hosts[1]), step.action, replace(authority, key=None), now=datetime.now(UTC)
     )
-    assert planned(cluster, authority).steps == ()
+    assert plan_from_disk(cluster, authority).steps == ()
     modes = [path.stat().st_mode & 0o7777 for path in (pki, pki / "server.key", pki / "etcdctl-etcd-client.key")]
     assert modes == [0o755, 0o640, 0o600]
 
 
-def test_ended_certificates_are_issued_anew(tmp_path: Path) -> None:
+def test_expired_certificates_are_issued_again(tmp_path: Path) -> None:
     cluster = local_cluster(tmp_path, "ec-p256")
     authority = converge(cluster)
     later = datetime.now(UTC) + timedelta(days=400)
-    facts = {host.name: look(host) for host in cluster.hosts}
+    facts = {host.name: read_facts(host) for host in cluster.hosts}
     plan = plan_certificates(cluster, facts, authority, now=later)
     assert all("expired on" in step.why for step in plan.steps)
     assert len(plan.steps) == 3
 
 
-def test_key_never_leaves_through_messages(tmp_path: Path) -> None:
+def test_no_key_appears_in_the_error_of_a_failed_write(tmp_path: Path) -> None:
     cluster = local_cluster(tmp_path, "ec-p256")
     authority = create_ca(cluster.pki, cluster.name, datetime.now(UTC))
     Path(cluster.hosts[0].paths.prefix).mkdir()
-    action = planned(cluster, authority).steps[0].action
+    action = plan_from_disk(cluster, authority).steps[0].action
     assert isinstance(action, WriteCertificates)
     Path(cluster.hosts[0].paths.pki_dir, "peer.key").mkdir(parents=True)  # makes the write fail on the way
     with pytest.raises(CommandFailed) as caught:

@@ -37,6 +37,10 @@ STORED = replace(
 )
 
 
+def options(*, every: bool = False, largest: bool = False) -> MaintainCluster:
+    return MaintainCluster(every=every, largest=largest)
+
+
 def views(*alarms: str) -> dict[str, ClusterView]:
     """What the first two members report; the first one is the leader."""
     return dict(make_cluster_views(("runs", "runs", "off"), alarms))
@@ -53,8 +57,8 @@ def tasks_and_hosts(plan: Plan) -> list[tuple[str, tuple[str, ...]]]:
 
 def test_members_are_defragmented_by_one_restart_each_the_leader_last() -> None:
     state = make_cluster_state("runs", "runs", "runs")
-    assert plan_maintenance(state, MaintainCluster()).empty, "they are not fragmented"
-    plan = plan_maintenance(state, MaintainCluster(every=True))
+    assert plan_maintenance(state, options()).empty, "they are not fragmented"
+    plan = plan_maintenance(state, options(every=True))
     assert tasks_and_hosts(plan) == [
         ("check-member", ("etcd-01", "etcd-02", "etcd-03")),
         ("restart-member", ("etcd-02",)),
@@ -65,7 +69,7 @@ def test_members_are_defragmented_by_one_restart_each_the_leader_last() -> None:
 
 
 def test_a_full_database_is_stored_compacted_and_defragmented_without_a_restart() -> None:
-    plan = plan_maintenance(full_state(STORED), MaintainCluster())
+    plan = plan_maintenance(full_state(STORED), options())
     assert tasks_and_hosts(plan) == [
         ("store-history", ("etcd-02",)),
         ("compact-history", ("etcd-02",)),
@@ -100,11 +104,11 @@ def test_unreadable_prefixes_are_only_a_warning_after_a_maintenance(tmp_path: Pa
 @pytest.mark.parametrize("every", [True, False])
 def test_restarts_are_refused_while_a_host_is_down(every: bool) -> None:
     with pytest.raises(HostUnreachable, match="put a new machine in its place"):
-        plan_maintenance(make_cluster_state("runs", "runs", "off"), MaintainCluster(every=every, largest=every))
+        plan_maintenance(make_cluster_state("runs", "runs", "off"), options(every=every, largest=every))
 
 
 def test_the_largest_prefixes_can_be_listed_while_a_host_is_down() -> None:
-    plan = plan_maintenance(make_cluster_state("runs", "runs", "off"), MaintainCluster(largest=True))
+    plan = plan_maintenance(make_cluster_state("runs", "runs", "off"), options(largest=True))
     assert plan.empty
     (note,) = plan.notes
     assert note.startswith("no member is defragmented: no route to host; if the host is permanently lost")
@@ -123,7 +127,7 @@ def test_a_host_with_a_full_disk_is_left_out_only_to_clear_the_alarm(
     monkeypatch: pytest.MonkeyPatch, conditions: tuple[Condition, ...], alarms: list[str], locked_hosts: list[str]
 ) -> None:
     state = make_cluster_state(*conditions, alarms=alarms)
-    lock = lock_for_maintenance(state, plan_maintenance(state, MaintainCluster(every=True)))
+    lock = lock_for_maintenance(state, plan_maintenance(state, options(every=True)))
     break_hosts(monkeypatch, ["etcd-02"])
     if locked_hosts:
         with lock as locked:
@@ -145,14 +149,14 @@ def test_a_larger_quota_needs_the_host_back_or_replaced() -> None:
 def test_the_alarm_is_cleared_without_a_restart_if_the_cluster_file_lacks_a_member() -> None:
     """It is down, and was deleted from the file: a larger quota would need restarts, which would cost the quorum."""
     state = build_cluster_state(replace(CLUSTER, hosts=HOSTS[:2]), FACTS, {}, views(*NOSPACE))
-    plan = plan_maintenance(state, MaintainCluster())
+    plan = plan_maintenance(state, options())
     assert plan.has_task("clear-alarm")
     assert not plan.has_task("restart-member")
 
 
 def test_a_larger_quota_is_not_suggested_while_a_host_is_down() -> None:
     """If the stores don't work either, only consent is left."""
-    first_step = plan_maintenance(full_state(STORED), MaintainCluster()).steps[0]
+    first_step = plan_maintenance(full_state(STORED), options()).steps[0]
     assert first_step.action == SnapshotBeforeCompaction(needed=True, instead="")
 
 

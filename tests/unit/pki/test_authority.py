@@ -40,7 +40,7 @@ def openssl(*words: object) -> subprocess.CompletedProcess[str]:
 def test_created_ca_is_private_and_loads_again(tmp_path: Path) -> None:
     old = os.umask(0)
     try:
-        made = create_ca(make_pki(tmp_path / "a" / "state"), "prod-a", NOW)
+        created = create_ca(make_pki(tmp_path / "a" / "state"), "prod-a", NOW)
     finally:
         os.umask(old)
     state = tmp_path / "a" / "state"
@@ -48,18 +48,18 @@ def test_created_ca_is_private_and_loads_again(tmp_path: Path) -> None:
     assert sorted(path.name for path in state.iterdir()) == [".lock", "ca.crt", "ca.key"]
     loaded = load_ca(make_pki(state))
     assert loaded is not None
-    assert loaded.cert == made.cert
-    assert made.cert.subject.rfc4514_string() == "CN=etcd,O=prod-a"
-    assert made.cert.not_valid_after_utc == NOW + timedelta(days=3650)
-    constraints = made.cert.extensions.get_extension_for_class(x509.BasicConstraints)
+    assert loaded.cert == created.cert
+    assert created.cert.subject.rfc4514_string() == "CN=etcd,O=prod-a"
+    assert created.cert.not_valid_after_utc == NOW + timedelta(days=3650)
+    constraints = created.cert.extensions.get_extension_for_class(x509.BasicConstraints)
     assert (constraints.critical, constraints.value.ca, constraints.value.path_length) == (True, True, 0)
-    usage = made.cert.extensions.get_extension_for_class(x509.KeyUsage)
+    usage = created.cert.extensions.get_extension_for_class(x509.KeyUsage)
     assert usage.critical
     assert usage.value == signing.build_key_usage(ca=True)
-    assert create_ca(make_pki(state), "prod-a", NOW).cert == made.cert  # never replaced
+    assert create_ca(make_pki(state), "prod-a", NOW).cert == created.cert  # never replaced
 
 
-def test_nothing_there_is_none(tmp_path: Path) -> None:
+def test_a_missing_or_empty_state_directory_has_no_ca(tmp_path: Path) -> None:
     assert load_ca(make_pki(tmp_path / "none")) is None
     tmp_path.chmod(0o700)
     assert load_ca(make_pki(tmp_path)) is None
@@ -89,12 +89,12 @@ def test_openssl_accepts_every_leaf_for_its_purposes_only(tmp_path: Path, key_ty
     assert openssl(*verify, "-verify_hostname", "etcd-01", path).returncode == 0
 
 
-def test_leaf_shape(tmp_path: Path) -> None:
+def test_a_leaf_has_the_expected_dates_usages_and_a_random_serial(tmp_path: Path) -> None:
     authority = create_ca(make_pki(tmp_path / "s"), "prod-a", NOW)
-    made = authority.issue(LEAF, NOW + timedelta(days=1))
-    leaf = x509.load_pem_x509_certificate(made.cert_pem)
-    assert made.key_pem.startswith(b"-----BEGIN PRIVATE KEY-----")
-    assert load_pem_private_key(made.key_pem, None).public_key() == leaf.public_key()
+    issued = authority.issue(LEAF, NOW + timedelta(days=1))
+    leaf = x509.load_pem_x509_certificate(issued.cert_pem)
+    assert issued.key_pem.startswith(b"-----BEGIN PRIVATE KEY-----")
+    assert load_pem_private_key(issued.key_pem, None).public_key() == leaf.public_key()
     assert leaf.not_valid_before_utc == NOW + timedelta(days=1) - timedelta(minutes=5)
     assert leaf.not_valid_after_utc == NOW + timedelta(days=366)
     usage = leaf.extensions.get_extension_for_class(x509.KeyUsage)
@@ -122,7 +122,7 @@ def test_leaf_stays_within_the_life_of_the_ca(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "too_open"), [("ca.key", 0o640), ("ca.key", 0o604), (".", 0o750), (".", 0o701), ("ca.key", 0o620)]
 )
-def test_too_open_is_refused(tmp_path: Path, name: str, too_open: int) -> None:
+def test_permissions_for_other_users_are_refused(tmp_path: Path, name: str, too_open: int) -> None:
     settings = make_pki(tmp_path / "s")
     create_ca(settings, "prod-a", NOW)
     (tmp_path / "s" / name).chmod(too_open)
@@ -133,14 +133,14 @@ def test_too_open_is_refused(tmp_path: Path, name: str, too_open: int) -> None:
         create_ca(settings, "prod-a", NOW)
 
 
-def test_passphrase(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_encrypted_key_loads_only_with_its_passphrase(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CA_PASS", "correct horse")
     settings = make_pki(tmp_path / "s", passphrase=SecretRef("env", "CA_PASS"))
-    made = create_ca(settings, "prod-a", NOW)
+    created = create_ca(settings, "prod-a", NOW)
     assert (tmp_path / "s" / "ca.key").read_bytes().startswith(b"-----BEGIN ENCRYPTED PRIVATE KEY-----")
     loaded = load_ca(settings)
     assert loaded is not None
-    assert loaded.key_pem() == made.key_pem()
+    assert loaded.key_pem() == created.key_pem()
     with pytest.raises(PkiError, match="no passphrase is configured"):
         load_ca(make_pki(tmp_path / "s"))
     monkeypatch.setenv("CA_PASS", "battery staple")
@@ -169,14 +169,14 @@ def test_certificate_alone_checks_but_does_not_issue(tmp_path: Path) -> None:
         loaded.issue(LEAF, NOW)
 
 
-def test_import_of_wrong_material(tmp_path: Path) -> None:
+def test_mismatched_or_unreadable_ca_files_are_refused(tmp_path: Path) -> None:
     first, second = make_pki(tmp_path / "a"), make_pki(tmp_path / "b")
-    made = create_ca(first, "a", NOW)
+    created = create_ca(first, "a", NOW)
     create_ca(second, "b", NOW)
     (tmp_path / "a" / "ca.crt").write_bytes((tmp_path / "b" / "ca.crt").read_bytes())
     with pytest.raises(PkiError, match="is not the key of"):
         load_ca(first)
-    (tmp_path / "a" / "ca.crt").write_bytes(made.issue(LEAF, NOW).cert_pem)
+    (tmp_path / "a" / "ca.crt").write_bytes(created.issue(LEAF, NOW).cert_pem)
     with pytest.raises(PkiError, match="not a CA certificate"):
         load_ca(first)
     (tmp_path / "a" / "ca.crt").write_bytes(b"nonsense")
@@ -192,13 +192,15 @@ def test_import_of_wrong_material(tmp_path: Path) -> None:
         load_ca(second)
 
 
-def test_import_made_by_openssl(tmp_path: Path) -> None:
+def test_a_ca_created_by_openssl_issues_valid_certificates(tmp_path: Path) -> None:
     state = tmp_path / "s"
     state.mkdir(mode=0o700)
     for words in (["rsa:2048"], ["ed25519"], ["ec", "-pkeyopt", "ec_paramgen_curve:P-384"]):
-        out = ["-keyout", state / "ca.key", "-out", state / "ca.crt"]
-        made = openssl("req", "-x509", "-newkey", *words, "-nodes", "-subj", "/CN=mine", "-days", "9999", *out)
-        assert made.returncode == 0, made.stderr
+        output_flags = ["-keyout", state / "ca.key", "-out", state / "ca.crt"]
+        creation = openssl(
+            "req", "-x509", "-newkey", *words, "-nodes", "-subj", "/CN=mine", "-days", "9999", *output_flags
+        )
+        assert creation.returncode == 0, creation.stderr
         (state / "ca.key").chmod(0o600)
         authority = load_ca(make_pki(state))
         assert authority is not None
@@ -209,15 +211,17 @@ def test_import_made_by_openssl(tmp_path: Path) -> None:
 
 def test_no_key_in_repr_or_pickle(tmp_path: Path) -> None:
     authority = create_ca(make_pki(tmp_path / "s"), "prod-a", NOW)
-    made = authority.issue(LEAF, NOW)
-    assert "PRIVATE" not in repr(made)
+    issued = authority.issue(LEAF, NOW)
+    assert "PRIVATE" not in repr(issued)
     assert "PrivateKey" not in repr(authority)
     with pytest.raises(TypeError):
         pickle.dumps(authority)
 
 
 @pytest.mark.parametrize("cut", range(1, 6))
-def test_killed_while_making_then_run_again(tmp_path: Path, cut: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_creation_is_completed_with_the_same_key(
+    tmp_path: Path, cut: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Every rename and unlink is a kill point; afterwards one CA comes out, and a published key stays."""
     settings, left = make_pki(tmp_path / "s"), cut
 
@@ -247,10 +251,10 @@ def test_killed_while_making_then_run_again(tmp_path: Path, cut: int, monkeypatc
     monkeypatch.undo()
     key = tmp_path / "s" / "ca.key"
     published = key.read_bytes() if key.exists() else None
-    made = create_ca(settings, "prod-a", NOW)
+    created = create_ca(settings, "prod-a", NOW)
     loaded = load_ca(settings)
     assert loaded is not None
-    assert loaded.cert == made.cert
+    assert loaded.cert == created.cert
     assert published in (None, key.read_bytes())
 
 
@@ -266,11 +270,11 @@ def test_foreign_leftover_is_not_taken_for_a_half_made_ca(tmp_path: Path) -> Non
 
 def _race(directory: str, barrier: object, results: object) -> None:
     barrier.wait()  # type: ignore[attr-defined]
-    made = create_ca(make_pki(Path(directory)), "prod-a", NOW)
-    results.put((made.fingerprint, made.key_pem()))  # type: ignore[attr-defined]
+    created = create_ca(make_pki(Path(directory)), "prod-a", NOW)
+    results.put((created.fingerprint, created.key_pem()))  # type: ignore[attr-defined]
 
 
-def test_two_processes_at_once_get_one_ca(tmp_path: Path) -> None:
+def test_parallel_processes_get_the_same_ca(tmp_path: Path) -> None:
     context = multiprocessing.get_context("fork")
     for attempt in range(5):
         barrier, results = context.Barrier(4), context.Queue()
@@ -278,16 +282,16 @@ def test_two_processes_at_once_get_one_ca(tmp_path: Path) -> None:
         racers = [context.Process(target=_race, args=(directory, barrier, results)) for _ in range(4)]
         for racer in racers:
             racer.start()
-        got = {results.get(timeout=30) for _ in racers}
+        created_cas = {results.get(timeout=30) for _ in racers}
         for racer in racers:
             racer.join()
-        assert len(got) == 1
+        assert len(created_cas) == 1
         loaded = load_ca(make_pki(Path(directory)))
         assert loaded is not None
-        assert {(loaded.fingerprint, loaded.key_pem())} == got
+        assert {(loaded.fingerprint, loaded.key_pem())} == created_cas
 
 
-def test_adopt(tmp_path: Path) -> None:
+def test_the_hosts_ca_is_imported_but_never_replaces_another(tmp_path: Path) -> None:
     theirs = create_ca(make_pki(tmp_path / "a"), "a", NOW)
     settings = make_pki(tmp_path / "b")
     adopted = import_ca_certificate(settings, theirs.cert_pem)
@@ -301,11 +305,11 @@ def test_adopt(tmp_path: Path) -> None:
 
 
 def test_adopted_bundle_signs_with_its_first(tmp_path: Path) -> None:
-    one = create_ca(make_pki(tmp_path / "a"), "a", NOW)
-    two = create_ca(make_pki(tmp_path / "b"), "b", NOW)
-    adopted = import_ca_certificate(make_pki(tmp_path / "c"), one.cert_pem + two.cert_pem)
-    assert adopted.cert == one.cert
-    assert adopted.trusted == (one.cert, two.cert)
+    first_ca = create_ca(make_pki(tmp_path / "a"), "a", NOW)
+    second_ca = create_ca(make_pki(tmp_path / "b"), "b", NOW)
+    adopted = import_ca_certificate(make_pki(tmp_path / "c"), first_ca.cert_pem + second_ca.cert_pem)
+    assert adopted.cert == first_ca.cert
+    assert adopted.trusted == (first_ca.cert, second_ca.cert)
 
 
 def test_ca_without_key_identifier_still_issues() -> None:
@@ -314,8 +318,8 @@ def test_ca_without_key_identifier_still_issues() -> None:
     unsigned = x509.CertificateBuilder(name, name, key.public_key(), 7, NOW, NOW + timedelta(days=9))
     cert = signing.sign_certificate(unsigned.add_extension(x509.BasicConstraints(True, None), critical=True), key)
     issued = CertificateAuthority(cert, certificate_to_pem(cert), key).issue(LEAF, NOW)
-    made = x509.load_pem_x509_certificate(issued.cert_pem)
-    made.verify_directly_issued_by(cert)
+    leaf = x509.load_pem_x509_certificate(issued.cert_pem)
+    leaf.verify_directly_issued_by(cert)
 
 
 def test_full_disk_leaves_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -331,7 +335,9 @@ def test_full_disk_leaves_the_old_file(tmp_path: Path, monkeypatch: pytest.Monke
     assert target.read_bytes() == b"old"
 
 
-def test_a_file_system_that_syncs_no_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_are_written_on_a_file_system_that_cannot_sync_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fsync = os.fsync
 
     def files_only(descriptor: int) -> None:
@@ -353,8 +359,8 @@ def test_a_file_has_its_owner_before_it_replaces_the_old_one(tmp_path: Path, mon
     monkeypatch.setattr(Path, "rename", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         state_dir.write_file_atomically(target, b"new", 0o600)
-    (made,) = tmp_path.glob(".client.key*")
-    assert (made.stat().st_uid, mode(made)) == (1234, 0o600)
+    (temporary,) = tmp_path.glob(".client.key*")
+    assert (temporary.stat().st_uid, mode(temporary)) == (1234, 0o600)
 
 
 def test_a_new_member_is_not_given_an_outdated_ca(tmp_path: Path) -> None:
@@ -370,5 +376,8 @@ def test_a_new_member_is_not_given_an_outdated_ca(tmp_path: Path) -> None:
             disk.put(host_key_path(disk.host, leaf.name), issued.key_pem, leaf.key_mode, "root", leaf.key_group)
     with pytest.raises(MultipleErrors, match="if rotate-ca was run on another machine, copy that machine's state"):
         plan_certificates(cluster, {disk.host.name: disk.facts() for disk in disks}, old, now=NOW)
-    there = cluster.with_only_hosts([disk.host.name for disk in disks[:2]])
-    assert plan_certificates(there, {disk.host.name: disk.facts() for disk in disks[:2]}, old, now=NOW).steps == ()
+    existing_members = cluster.with_only_hosts([disk.host.name for disk in disks[:2]])
+    assert (
+        plan_certificates(existing_members, {disk.host.name: disk.facts() for disk in disks[:2]}, old, now=NOW).steps
+        == ()
+    )

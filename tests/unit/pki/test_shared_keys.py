@@ -12,7 +12,7 @@ from tasks.pki import state_dir
 from tasks.pki.shared_keys import CHANGED_AT_KEY, KeyFileContents, SharedKeys
 
 
-class Home:
+class SharedStore:
     """Where the keys are shared; each machine has a copy in a directory of its own."""
 
     def __init__(self, directory: Path) -> None:
@@ -20,12 +20,12 @@ class Home:
         self.files: KeyFileContents | None = None
 
     def machine(self, name: str) -> SharedKeys:
-        return SharedKeys(self.directory / name, "the home", lambda: self.files, partial(setattr, self, "files"))
+        return SharedKeys(self.directory / name, "the store", lambda: self.files, partial(setattr, self, "files"))
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Home:
-    return Home(tmp_path)
+def store(tmp_path: Path) -> SharedStore:
+    return SharedStore(tmp_path)
 
 
 def write(machine: SharedKeys, **files: str) -> None:
@@ -40,10 +40,10 @@ def key(machine: SharedKeys, name: str = "ca") -> bytes | None:
     return state_dir.read_local_file(machine.directory / f"{name}.key", private=True)
 
 
-def test_each_machine_gets_the_keys_and_every_later_change(home: Home) -> None:
-    first, second = home.machine("first"), home.machine("second")
+def test_each_machine_gets_the_keys_and_every_later_change(store: SharedStore) -> None:
+    first, second = store.machine("first"), store.machine("second")
     second.synchronize()
-    assert home.files is None, "nothing is there, so nothing is shared"
+    assert store.files is None, "nothing is there, so nothing is shared"
     write(first, ca="1", client="A")
     first.synchronize()
     second.synchronize()
@@ -51,13 +51,13 @@ def test_each_machine_gets_the_keys_and_every_later_change(home: Home) -> None:
 
     second.sync_on_change()
     write(second, ca="2")
-    assert home.files == {"ca.key": "2", "client.key": "A", CHANGED_AT_KEY: ANY}, "before any host depends on it"
+    assert store.files == {"ca.key": "2", "client.key": "A", CHANGED_AT_KEY: ANY}, "before any host depends on it"
     first.synchronize()
     assert (key(first), key(first, "client")) == (b"2", b"A")
 
 
-def test_lost_files_come_back(home: Home) -> None:
-    only = home.machine("only")
+def test_lost_key_files_are_restored_from_the_shared_store(store: SharedStore) -> None:
+    only = store.machine("only")
     write(only, **{"ca": "1", "ca-next": "2", "client": "A"})
     only.synchronize()
     (only.directory / "ca.key").unlink()
@@ -65,14 +65,14 @@ def test_lost_files_come_back(home: Home) -> None:
     write(only, client="B")
     for _ in range(2):
         only.synchronize()
-        assert home.files == {"ca.key": "1", "client.key": "B", CHANGED_AT_KEY: ANY}
+        assert store.files == {"ca.key": "1", "client.key": "B", CHANGED_AT_KEY: ANY}
         assert key(only) == b"1"
         for name in ("ca.key", "client.key"):
             (only.directory / name).unlink()
 
 
-def test_keys_that_may_be_in_use_are_never_replaced(home: Home) -> None:
-    first, second = home.machine("first"), home.machine("second")
+def test_keys_that_may_be_in_use_are_never_replaced(store: SharedStore) -> None:
+    first, second = store.machine("first"), store.machine("second")
     write(first, ca="1")
     write(second, ca="2")
     first.synchronize()
@@ -81,8 +81,8 @@ def test_keys_that_may_be_in_use_are_never_replaced(home: Home) -> None:
             second.synchronize()
     assert (key(first), key(second)) == (b"1", b"2")
 
-    for each in second.directory.glob("*.key"):  # what the refusal says
-        each.rename(home.directory / "away")
+    for key_file in second.directory.glob("*.key"):  # what the refusal says
+        key_file.rename(store.directory / "away")
     second.synchronize()
     assert key(second) == b"1"
     write(first, ca="3")
@@ -92,28 +92,30 @@ def test_keys_that_may_be_in_use_are_never_replaced(home: Home) -> None:
         second.synchronize()
 
 
-def test_a_change_that_cannot_be_shared_stops_the_run(home: Home) -> None:
+def test_a_change_that_cannot_be_shared_stops_the_run(store: SharedStore) -> None:
     def unavailable(_: KeyFileContents) -> None:
         raise InputError("the API does not respond")
 
-    only = SharedKeys(home.directory / "only", "the home", lambda: None, unavailable)
+    only = SharedKeys(store.directory / "only", "the store", lambda: None, unavailable)
     only.sync_on_change()
     with pytest.raises(InputError):
         write(only, ca="1")
     assert key(only) == b"1", "the next run shares it"
 
 
-@pytest.mark.parametrize("order", [*permutations(("newest", "behind", "new"))], ids="-".join)
-def test_a_restored_home_does_not_replace_newer_keys(home: Home, order: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("machine_names", [*permutations(("newest", "behind", "new"))], ids="-".join)
+def test_a_restored_shared_store_does_not_replace_newer_keys(
+    store: SharedStore, machine_names: tuple[str, ...]
+) -> None:
     """As after a restore of Prefect's database, whichever worker has the first run."""
-    newest, behind = home.machine("newest"), home.machine("behind")
+    newest, behind = store.machine("newest"), store.machine("behind")
     newest.sync_on_change()
     write(newest, ca="1")
-    dump = home.files
+    dump = store.files
     write(newest, ca="2")
     behind.synchronize()
     write(newest, ca="3")
-    home.files = dump
-    for name in order * 2:
-        home.machine(name).synchronize()
-    assert [key(home.machine(name)) for name in order] == [b"3"] * 3
+    store.files = dump
+    for name in machine_names * 2:
+        store.machine(name).synchronize()
+    assert [key(store.machine(name)) for name in machine_names] == [b"3"] * 3
