@@ -1,13 +1,18 @@
-"""add-member: add a host of the cluster file to the running cluster, while the others keep serving."""
+"""add-member: add a host of the cluster file to the running cluster, while the others keep serving.
+
+Its runbook is :mod:`flows.join_member`, the same as that of replace-member.
+"""
 
 from __future__ import annotations
 
 from flows.declarations.clusters import AddMember
-from flows.restoring.joining import JoinResult, join_member
+from flows.join_member import join_member
+from flows.reports.members import JoinReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.config.cluster import Cluster
+from tasks.preflight.checks import validate_waiver_names
 
 
 @cluster_flow(AddMember)
-def add_member(cluster: Cluster, options: AddMember) -> JoinResult:
-    return join_member(cluster, options)
+def add_member(cluster: Cluster, options: AddMember) -> JoinReport:
+    return join_member(cluster, options, waived=validate_waiver_names(options.waive))

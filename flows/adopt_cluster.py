@@ -6,79 +6,84 @@ member after the other to the new unit, the leader last. Wait until each is heal
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Collection
 
 from flows.declarations.clusters import AdoptCluster
-from flows.reports.common import PlannedResult
+from flows.reports.common import PlanModel, PlannedReport
+from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.steps.runner import Change, Draft, apply_change, run_with_client
-from tasks.cluster.facts import gather_all_facts, gather_certificate_facts, gather_facts
-from tasks.cluster.inspect import inspect_members
-from tasks.cluster.member_status import publish_member_table, require_healthy_members
-from tasks.cluster.metrics import update_prometheus_targets
-from tasks.cluster.safety_snapshot import check_safety_snapshot_store, take_safety_snapshot
-from tasks.cluster.state import ClusterState
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_safety_snapshot
 from tasks.config.cluster import Cluster
-from tasks.errors import raise_if_errors
-from tasks.etcd.config import check_extra_settings
-from tasks.etcd.install import resolve_etcd_version, with_installed_version
 from tasks.etcd.previous_setup import cluster_with_previous_units
-from tasks.hosts.facts import HostFacts
-from tasks.members.adoption import find_previous_units, plan_adoption
+from tasks.members.adoption import (
+    Adoption,
+    AdoptionState,
+    inspect_for_adoption,
+    inspect_previous_units,
+    list_adoption_notes,
+    prepare_adoption,
+)
+from tasks.members.adoption_phases import (
+    adopt_member,
+    prepare_hosts,
+    record_adoption,
+    record_data_dirs,
+    restrict_peers,
+    save_previous_setup,
+    switch_interrupted_members,
+    verify_members_healthy,
+)
 from tasks.members.bootstrap import ClusterIdentity
-from tasks.output.progress import emit
+from tasks.members.publish import publish_members_after_adoption
+from tasks.members.rolling import plan_pending_restart_hooks
 from tasks.pki.authority import load_ca_without_key
-from tasks.plans.model import RunContext
+from tasks.plans.model import Plan, make_plan
 from tasks.plans.render import publish_plan
+
+FLOW = AdoptCluster.flow.name
 
 
 @cluster_flow(AdoptCluster)
-def adopt_cluster(cluster: Cluster, options: AdoptCluster) -> PlannedResult:
-    spec = cluster
+def adopt_cluster(cluster: Cluster, options: AdoptCluster) -> PlannedReport:
     if not options.plan_only:
-        check_confirmation(spec, options.confirm)
-    check_safety_snapshot_store(spec, options.accept)
-    emit("phase", "check hosts and members")
-    spec, facts, silent = gather_facts(spec)
-    raise_if_errors([each.or_else(f"remove it from the cluster file, and {_back(spec)}") for each in silent.values()])
-    draft = partial(draft_adoption, spec, ClusterIdentity.generate())
-    shown = draft(facts)
-    publish_plan(shown.plan)
-    if options.plan_only:
-        return PlannedResult(shown.plan, applied=False)
-    spec = cluster_with_previous_units(shown.found.cluster, {})
-    if done := apply_change(Change(spec, shown, draft, partial(_apply, accept=options.accept))):
-        update_prometheus_targets(spec)
-        publish_member_table(spec, require_healthy_members(spec), gather_certificate_facts(spec))
-    return PlannedResult(shown.plan, applied=done is not None)
+        check_confirmation(cluster, options.confirm)
+    check_safety_snapshot_store(cluster, options.accept)
+    state = inspect_for_adoption(cluster)
+    identity = ClusterIdentity.generate()
+
+    def plan_from(state: AdoptionState) -> Plan:
+        adoption = prepare_adoption(state, load_ca_without_key(state.cluster), identity)
+        return plan_adoption(adoption, options.accept) if adoption else make_plan(FLOW, cluster.name, [])
+
+    plan = plan_from(state)
+    publish_plan(plan)
+    if options.plan_only or plan.empty:
+        return PlannedReport(plan=PlanModel.from_plan(plan), applied=False)
+
+    managed = cluster_with_previous_units(state.running.cluster, {})
+    lock = cluster_lock(managed, FLOW)
+    apply_plan(managed, plan, lock, lambda facts: plan_from(inspect_previous_units(state.cluster, facts)))
+    publish_members_after_adoption(managed)
+    return PlannedReport(plan=PlanModel.from_plan(plan), applied=True)
 
 
-def _back(cluster: Cluster) -> str:
-    return f"return to the previous setup: {cluster.command('destroy-cluster', '--plan')}"
-
-
-@dataclass(frozen=True)
-class AdoptionDraft(Draft):
-    """The plan of an adoption, and the cluster as it runs now."""
-
-    found: ClusterState = field(kw_only=True)
-
-
-def draft_adoption(cluster: Cluster, fresh: ClusterIdentity, facts: Mapping[str, HostFacts]) -> AdoptionDraft:
-    """Observe the members that another tool still runs, and plan their adoption with the version that they have."""
-    units = find_previous_units(cluster, facts)
-    running = {**facts, **gather_all_facts(cluster_with_previous_units(cluster, units).with_only_hosts(units))}
-    cluster = with_installed_version(resolve_etcd_version(cluster, running), running)
-    check_extra_settings(cluster)
-    found = inspect_members(cluster_with_previous_units(cluster, units), running)
-    pki, plan = plan_adoption(cluster, facts, found, load_ca_without_key(cluster), fresh)
-    return AdoptionDraft(plan, pki, found=found)
-
-
-def _apply(draft: AdoptionDraft, materials: RunContext, accept: Collection[str]) -> AdoptionDraft:
-    if draft.found.quorum:  # otherwise, an interrupted run has stopped a member that the quorum needs
-        take_safety_snapshot(draft.found, accept, "before the cluster was adopted")
-    return run_with_client(draft, materials)
+def plan_adoption(adoption: Adoption, accept: Collection[str] = ()) -> Plan:
+    """Return the phases that are left until all members have the setup of the cluster file."""
+    running = adoption.state.running
+    safety_snapshot = plan_safety_snapshot(running, accept, "before the cluster was adopted")
+    phases = [
+        *([safety_snapshot] if running.quorum else []),  # an interrupted run may have stopped too many members
+        save_previous_setup(adoption),
+        *record_data_dirs(adoption),
+        prepare_hosts(adoption),
+        switch_interrupted_members(adoption),
+        plan_pending_restart_hooks(adoption.cluster, adoption.state.managed_facts),
+        verify_members_healthy(adoption),
+        *(adopt_member(adoption, host) for host in adoption.hosts_to_switch),  # one that fails is rolled back
+        *(restrict_peers(adoption, host) for host in adoption.unfinished_hosts),
+        record_adoption(adoption),
+    ]
+    notes = list_adoption_notes(adoption)
+    return make_plan(FLOW, adoption.cluster.name, phases, notes, authority=adoption.pki.authority)

@@ -1,13 +1,17 @@
-"""replace-member: rebuild one broken member while the others have a quorum. No snapshot is restored."""
+"""replace-member: rebuild one broken member while the others have a quorum. No snapshot is restored.
+
+Its runbook is :mod:`flows.join_member`, the same as that of add-member.
+"""
 
 from __future__ import annotations
 
 from flows.declarations.clusters import ReplaceMember
-from flows.restoring.joining import JoinResult, join_member
+from flows.join_member import join_member
+from flows.reports.members import JoinReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.config.cluster import Cluster
 
 
 @cluster_flow(ReplaceMember)
-def replace_member(cluster: Cluster, options: ReplaceMember) -> JoinResult:
-    return join_member(cluster, options)
+def replace_member(cluster: Cluster, options: ReplaceMember) -> JoinReport:
+    return join_member(cluster, options, accept=options.accept)

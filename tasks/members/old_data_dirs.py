@@ -1,4 +1,4 @@
-"""Data directories that are not in use any more: list and remove them.
+"""Data directories that are no longer in use: finding them, and the phases of prune-data-dirs.
 
 Restores and replacements never change existing data (rule 6), so it stays on the hosts until an operator removes it.
 Backups may lack what was written there last. So each directory that etcd has used is stored as a snapshot before it is
@@ -8,28 +8,33 @@ removed, unless that was done already.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from tasks.config.cluster import Cluster
+from tasks.cluster.inspect import advise_from_live_state
+from tasks.cluster.state import ClusterState
 from tasks.config.commands import format_command
 from tasks.errors import Refused
 from tasks.etcd.data_dirs import RemoveOldDataDirs
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.tasks import make_host_task
-from tasks.members.plan import StoreDataDirAsSnapshot
+from tasks.members.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage
 from tasks.output.units import format_size
-from tasks.plans.model import Plan, Step, make_plan
-from tasks.plans.phases import HostPhase
+from tasks.plans.model import Phase, Step
+from tasks.plans.phases import host_phase
+from tasks.run import task
 from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.retention import SAFETY_SNAPSHOT_KEEP_DAYS
+from tasks.ssh.parallel import run_task_on_hosts
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import translate_parse_errors
 from tasks.timelines.host_timelines import get_data_dir_timeline
 from tasks.timelines.record import TimelineSource, timeline_start_time
 
-FLOW = "prune-data-dirs"
+#: Name of the task that removes old data directories.
+REMOVE_DATA_TASK = "remove-data"
 
 
 @dataclass(frozen=True)
@@ -38,113 +43,195 @@ class OldDataDir:
 
     Args:
         path: ``DATA_DIR/member`` for the data from before the first restore.
-        changed: Unix time of the last write.
-        timeline: Its number; 0 if unknown.
-        source: What it was made from.
-        written: Whether etcd has used it.
+        bytes: Its disk usage.
+        last_written: Unix time of the last write.
+        timeline: Number of its timeline; 0 if unknown.
+        source: What it was made from, in words; empty if unknown.
+        was_used: Whether etcd has ever run with it.
     """
 
     path: str
     bytes: int
-    changed: float
+    last_written: float
     timeline: int = 0
     source: str = ""
-    written: bool = True
+    was_used: bool = True
+
+
+@dataclass(frozen=True)
+class DataDirPruning:
+    """The old data directories of a cluster, and all that is needed to plan their removal.
+
+    Args:
+        old_dirs: By name of each reachable host, the most recently written first.
+        keep: Number of directories to keep on each host, not counting those that etcd has never used.
+        snapshots: The snapshots in all stores.
+        verified_backup: The newest verified backup of the data in use; None if there are no old directories.
+    """
+
+    state: ClusterState
+    old_dirs: Mapping[str, tuple[OldDataDir, ...]]
+    keep: int
+    snapshots: Sequence[CatalogEntry] = ()
+    verified_backup: CatalogEntry | None = None
+
+    def dirs_to_keep(self, host_name: str) -> list[OldDataDir]:
+        """Return the newest of the host's directories that etcd has used."""
+        return [old_dir for old_dir in self.old_dirs[host_name] if old_dir.was_used][: self.keep]
+
+    def dirs_to_remove(self, host_name: str) -> list[OldDataDir]:
+        """Return the host's other directories, the unused ones last."""
+        used_dirs = [old_dir for old_dir in self.old_dirs[host_name] if old_dir.was_used]
+        unused_dirs = [old_dir for old_dir in self.old_dirs[host_name] if not old_dir.was_used]
+        return [*used_dirs[self.keep :], *unused_dirs]
+
+
+@task("find-old-data")
+def find_old_data(state: ClusterState, keep: int) -> DataDirPruning:
+    """List the old data directories of the reachable hosts, and check that they may be removed. Nothing is changed.
+
+    Args:
+        keep: See :class:`DataDirPruning`.
+
+    Raises:
+        Refused: A restore is unfinished; or there are old directories, but no quorum or no verified backup.
+        EtcdFlowsError: No store is readable.
+    """
+    cluster = state.cluster
+    if held_names := [host.name for host in state.observed.hosts if host.held]:
+        message = f"a restore is unfinished on {', '.join(held_names)}, so its previous data may still be needed"
+        raise Refused(message, remedy=cluster.command("check-cluster"))
+    old_dirs = run_task_on_hosts(
+        cluster.with_only_hosts(state.facts).hosts,
+        lambda host: list_old_data_dirs_task.submit(host, state.facts[host.name]),
+        "looking for old data directories",
+    )
+    if not any(old_dirs.values()):
+        return DataDirPruning(state, old_dirs, keep)
+    if state.quorum is None:
+        raise advise_from_live_state(state).to_error()
+    with open_repository(cluster) as repository:
+        repository.check_any_store_readable()
+        snapshots = [entry for catalog in repository.catalogs for entry in catalog.entries]
+    verified_backup = require_verified_backup(snapshots, state.current_timeline_number)
+    return DataDirPruning(state, old_dirs, keep, snapshots, verified_backup)
 
 
 def list_old_data_dirs(shell: Shell, facts: HostFacts) -> tuple[OldDataDir, ...]:
-    """The old data directories of a host, the last used first; nothing is changed."""
-    base, found = shell.host.paths.data_dir, list[OldDataDir]()
-    old = [one for one in facts.data_dir.all if one.path != facts.data_dir.path]
-    paths = [f"{one.path}/member" if one.path == base else one.path for one in old]
-    lines = [f"du -sk -- {shlex.quote(path)}; stat -c %Y -- {shlex.quote(path)}/member/wal 2>/dev/null || stat -c %Y "
-             f"-- {shlex.quote(path)}" for path in paths]  # fmt: skip
-    if not lines:
+    """Return the old data directories of a host, the most recently written first. Nothing is changed."""
+    base_dir = shell.host.paths.data_dir
+    directories = [directory for directory in facts.data_dir.all if directory.path != facts.data_dir.path]
+    if not directories:
         return ()
-    out = shell.run("\n".join([*lines, ""]), timeout=300.0, what="reading the size of old data").text.splitlines()
+    paths = [f"{base_dir}/member" if directory.path == base_dir else directory.path for directory in directories]
+    script = "".join(_size_and_time_command(path) for path in paths)
+    lines = shell.run(script, timeout=300.0, what="reading the size of old data").text.splitlines()
+    old_dirs = list[OldDataDir]()
     with translate_parse_errors(shell.host.name):
-        for one, path, kib, changed in zip(old, paths, out[::2], out[1::2], strict=True):
-            known = get_data_dir_timeline(one)
-            number, source = (known.number, _in_words(known.source)) if known else (0, "")
-            found.append(
-                OldDataDir(path, int(kib.split()[0]) << 10, int(changed), number, source, one.log or one.database)
+        for directory, path, size_line, time_line in zip(directories, paths, lines[::2], lines[1::2], strict=True):
+            timeline = get_data_dir_timeline(directory)
+            old_dir = OldDataDir(
+                path=path,
+                bytes=int(size_line.split()[0]) * 1024,
+                last_written=int(time_line),
+                timeline=timeline.number if timeline else 0,
+                source=_describe_source(timeline.source) if timeline else "",
+                was_used=directory.log or directory.database,
             )
-            describe_old_data_dir(found[-1])  # a time that does not exist is refused here
-    return tuple(sorted(found, key=lambda one: -one.changed))
+            describe_old_data_dir(old_dir)  # raises here, with the host's name, if the time is out of range
+            old_dirs.append(old_dir)
+    return tuple(sorted(old_dirs, key=lambda old_dir: -old_dir.last_written))
 
 
-def _in_words(source: TimelineSource) -> str:
-    if source.kind in ("empty", "adopted"):
-        return "a new cluster" if source.kind == "empty" else "the cluster as it was adopted"
+list_old_data_dirs_task = make_host_task("find-old-dirs", list_old_data_dirs)
+
+
+def _size_and_time_command(path: str) -> str:
+    """Return a command that prints two lines: a directory's size in KiB, and the Unix time of its last write."""
+    quoted = shlex.quote(path)
+    return f"du -sk -- {quoted}; stat -c %Y -- {quoted}/member/wal 2>/dev/null || stat -c %Y -- {quoted}\n"
+
+
+def _describe_source(source: TimelineSource) -> str:
+    if source.kind == "empty":
+        return "a new cluster"
+    if source.kind == "adopted":
+        return "the cluster as it was adopted"
     return f"a restore of {source.name}"
 
 
-def describe_old_data_dir(old: OldDataDir) -> str:
-    """One data directory in words."""
-    when = f"last written {datetime.fromtimestamp(old.changed, UTC):%Y-%m-%d %H:%M:%S} UTC" if old.written else "unused"
-    made = f", from {old.source}" if old.source else ""
-    made += f" at {timeline_start_time(old.timeline):%Y-%m-%d %H:%M:%S} UTC" if old.timeline else ""
-    return f"{old.path} ({format_size(old.bytes)}), {when}{made}"
+def describe_old_data_dir(old_dir: OldDataDir) -> str:
+    """Return one line with a directory's path, size, last write and origin."""
+    usage = "unused"
+    if old_dir.was_used:
+        usage = f"last written {datetime.fromtimestamp(old_dir.last_written, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    origin = f", from {old_dir.source}" if old_dir.source else ""
+    if old_dir.timeline:
+        origin += f" at {timeline_start_time(old_dir.timeline):%Y-%m-%d %H:%M:%S} UTC"
+    return f"{old_dir.path} ({format_size(old_dir.bytes)}), {usage}{origin}"
 
 
-def plan_data_dir_pruning(
-    cluster: Cluster,
-    found: Mapping[str, tuple[OldDataDir, ...]],
-    keep: int,
-    entries: Iterable[CatalogEntry],
-    notes: Iterable[str] = (),
-) -> Plan:
-    """Store and remove all old data directories except the newest ones of each host.
-
-    Args:
-        keep: Number of old data directories to keep on each host, not counting those that etcd has never used.
-        entries: Snapshots in all stores.
-    """
-    saved = {entry.manifest.source: entry.manifest.started for entry in entries if not entry.unsound}
-    stores, removals, kept = [], [], 0
-    for host in cluster.hosts:
-        used = [one for one in found[host.name] if one.written]
-        gone = [*used[keep:], *(one for one in found[host.name] if not one.written)]
-        kept += sum(one.bytes for one in used[:keep])
-        for one in gone:
-            if one.written and saved.get(f"{host.name}:{one.path}", 0.0) <= one.changed:
-                name = f"store-{one.path.rpartition('/')[2]}"
-                summary = (
-                    f"store {one.path} ({format_size(one.bytes)}) as a snapshot, which is kept for "
-                    f"{SAFETY_SNAPSHOT_KEEP_DAYS} days"
-                )
-                why = "other snapshots may not contain all of its data"
-                stores.append(Step(host.name, name, summary, StoreDataDirAsSnapshot(one.path), why))
-        if gone:
-            paths = tuple(one.path for one in gone)
-            summary = f"remove {', '.join(paths)} ({format_size(sum(one.bytes for one in gone))})"
-            changes = tuple(f"- {describe_old_data_dir(one)}" for one in gone)
-            removals.append(Step(host.name, "remove", summary, RemoveOldDataDirs(paths), changes=changes))
-    if kept:
-        notes = (*notes, f"{format_size(kept)} of old data is kept (--keep {keep}); `--keep 0` removes it too")
-    phases = [
-        HostPhase("store-data", "store old data", tuple(stores)),
-        HostPhase("remove-data", "remove old data directories", tuple(removals)),
-    ]
-    return make_plan(FLOW, cluster.name, phases, notes)
-
-
-def require_verified_backup(entries: Iterable[CatalogEntry], current: int) -> CatalogEntry:
-    """The newest verified backup of the current timeline: without one, the old data may be the best copy.
+def require_verified_backup(entries: Iterable[CatalogEntry], timeline_number: int) -> CatalogEntry:
+    """Return the newest verified backup of a timeline. Without one, the old data may be the best copy.
 
     Raises:
         Refused: There is none.
     """
-    good = [one for one in entries if one.is_regular_backup and one.verified and one.manifest.timeline]
-    mine = [one for one in good if one.manifest.timeline and one.manifest.timeline.number == current]
-    if not mine:
+    verified_backups = [entry for entry in entries if entry.is_regular_backup and entry.verified]
+    timeline_backups = [
+        entry
+        for entry in verified_backups
+        if entry.manifest.timeline and entry.manifest.timeline.number == timeline_number
+    ]
+    if not timeline_backups:
         raise Refused(
             "there is no verified backup of the data in use, so the old data is kept",
             remedy=(
                 f"run `{format_command('snapshot-backup')}` and `{format_command('verify-snapshots')}`, then this again"
             ),
         )
-    return max(mine, key=lambda one: one.taken_at)
+    return max(timeline_backups, key=lambda entry: entry.taken_at)
 
 
-list_old_data_dirs_task = make_host_task("find-old-dirs", list_old_data_dirs)
+def store_old_data(pruning: DataDirPruning, accept: Collection[str]) -> Phase:
+    """Plan to store the directories to remove as snapshots, except those that were stored after their last write."""
+    stored_at = {entry.manifest.source: entry.manifest.started for entry in pruning.snapshots if not entry.unsound}
+    why = "other snapshots may not contain all of its data"
+    paths = dict[Step, str]()
+    for host_name in pruning.old_dirs:
+        for old_dir in pruning.dirs_to_remove(host_name):
+            path = old_dir.path
+            if not old_dir.was_used or stored_at.get(f"{host_name}:{path}", 0.0) > old_dir.last_written:
+                continue
+            summary = (
+                f"store {path} ({format_size(old_dir.bytes)}) as a snapshot, which is kept for "
+                f"{SAFETY_SNAPSHOT_KEEP_DAYS} days"
+            )
+            step = Step(host_name, f"store-{path.rpartition('/')[2]}", summary, StoreDataDirAsSnapshot(path), why)
+            paths[step] = path
+    return plan_data_dir_storage(pruning.state, "store old data", paths, accept)
+
+
+def remove_old_data(pruning: DataDirPruning) -> Phase:
+    """Plan to remove all old data directories except the newest ones of each host."""
+    steps = list[Step]()
+    for host_name in pruning.old_dirs:
+        if old_dirs := pruning.dirs_to_remove(host_name):
+            paths = tuple(old_dir.path for old_dir in old_dirs)
+            summary = f"remove {', '.join(paths)} ({format_size(sum(old_dir.bytes for old_dir in old_dirs))})"
+            changes = tuple(f"- {describe_old_data_dir(old_dir)}" for old_dir in old_dirs)
+            steps.append(Step(host_name, "remove", summary, RemoveOldDataDirs(paths), changes=changes))
+    return host_phase(REMOVE_DATA_TASK, "remove old data directories", steps)
+
+
+def list_pruning_notes(pruning: DataDirPruning) -> list[str]:
+    """Return the notes of the plan: which backup has the data in use, and how much old data is kept."""
+    notes = list[str]()
+    if backup := pruning.verified_backup:
+        notes.append(f"snapshot {backup.id} in {backup.store}, verified, has the data in use")
+    kept_bytes = sum(old_dir.bytes for host_name in pruning.old_dirs for old_dir in pruning.dirs_to_keep(host_name))
+    if kept_bytes:
+        notes.append(
+            f"{format_size(kept_bytes)} of old data is kept (--keep {pruning.keep}); `--keep 0` removes it too"
+        )
+    return notes

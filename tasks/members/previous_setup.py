@@ -1,13 +1,15 @@
-"""Plans the return of an adopted cluster to its previous setup (rule 53). Pure.
+"""Checks, phases and notes for returning an adopted cluster to its previous setup (rule 53). Pure.
 
-All members are stopped first: those of ours refuse the previous certificates of their peers.
+All members are stopped first: a member with the setup of etcd-flows refuses the previous certificates of its peers.
+:mod:`flows.destroy_cluster` has the order of the phases.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
@@ -31,128 +33,217 @@ from tasks.members.checks import merge_identical_errors
 from tasks.pki.certificates import certificate_fingerprint, format_utc_minute
 from tasks.pki.plan import removable_pki_files
 from tasks.pki.renewal import read_host_certificates
-from tasks.plans.model import Phase, Step
-from tasks.plans.phases import HostPhase
+from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
+from tasks.plans.phases import host_phase
 
 #: The safety check to override to put a previous setup back without starting it.
 NO_RESTART = "no-restart"
 
 
-def previous_setups_by_host(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[Host, PreviousSetup]:
-    """The previous setup of each host that was adopted."""
-    return {host: one for host in cluster.hosts if (one := read_previous_setup(host, facts[host.name]))}
-
-
-def plan_adoption_rollback(
-    cluster: Cluster, facts: Mapping[str, HostFacts], *, delete_data: bool, start: bool
-) -> tuple[list[Phase], list[str]]:
-    """Phases and notes of a plan that removes the setup of etcd-flows, and puts the previous one back.
+@dataclass(frozen=True)
+class AdoptionRollback:
+    """The return of an adopted cluster to its previous setup, and all that is needed to plan that.
 
     Args:
-        start: Whether to start the previous units; those without data are never started.
+        setups: The previous setup of each host that has a record of one.
+        start: Whether to start the previous units.
+    """
+
+    cluster: Cluster
+    facts: Mapping[str, HostFacts]
+    setups: Mapping[Host, PreviousSetup]
+    delete_data: bool
+    start: bool
+
+    @property
+    def managed_hosts(self) -> list[Host]:
+        """The hosts that have the settings of etcd-flows."""
+        return [host for host in self.cluster.hosts if has_managed_config(host, self.facts[host.name])]
+
+    @property
+    def hosts(self) -> list[Host]:
+        """The hosts to change. An interrupted adoption has not reached the others, or a return has finished them."""
+        managed_hosts = self.managed_hosts
+        return [host for host in self.cluster.hosts if host in self.setups or host in managed_hosts]
+
+    @property
+    def setups_to_start(self) -> dict[Host, PreviousSetup]:
+        """The previous setups that are started again. One without data is never started."""
+        if not self.start:
+            return {}
+        return {host: setup for host, setup in self.setups.items() if self.facts[host.name].data_dir.has_wal}
+
+
+def previous_setups_by_host(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[Host, PreviousSetup]:
+    """Return the previous setup of each host that was adopted."""
+    return {host: setup for host in cluster.hosts if (setup := read_previous_setup(host, facts[host.name]))}
+
+
+def prepare_adoption_rollback(
+    cluster: Cluster, facts: Mapping[str, HostFacts], *, delete_data: bool, start: bool
+) -> AdoptionRollback:
+    """Check that the setup of etcd-flows may be removed, and the previous one put back.
+
+    Args:
+        start: Whether to start the previous units.
 
     Raises:
         Refused: A host belongs to another cluster, or the previous setup would not work.
     """
-    setups = previous_setups_by_host(cluster, facts)
-    ours = [host for host in cluster.hosts if has_managed_config(host, facts[host.name])]
-    # An interrupted adoption has not reached the others, or an interrupted return has finished them.
-    hosts = [host for host in cluster.hosts if host in setups or host in ours]
-    raise_if_errors(
-        [one for host in hosts for one in _refusals(cluster, host, facts[host.name], delete_data=delete_data)]
-    )
-    raise_if_errors(_outdated(cluster, facts) if start else ())
-    started = {host: one for host, one in setups.items() if start and facts[host.name].data_dir.has_wal}
-    with_data = sum(facts[host.name].data_dir.has_wal for host in cluster.hosts)
-    starts = [
-        plan_start_previous_unit(cluster, host, one, gate=with_data >= cluster.quorum) for host, one in started.items()
-    ]
+    rollback = AdoptionRollback(cluster, facts, previous_setups_by_host(cluster, facts), delete_data, start)
+    raise_if_errors([error for host in rollback.hosts for error in _host_errors(rollback, host)])
+    if start:
+        raise_if_errors(_outdated_setup_errors(cluster, facts))
+    return rollback
+
+
+def verify_previous_files(rollback: AdoptionRollback) -> Phase:
+    """Plan to check that the previous setups still have their files, before any member is stopped."""
     summary = "check that the previous program and certificates are still there"
-    checks = [Step(host.name, "check", summary, CheckPreviousFilesExist(one.needs)) for host, one in started.items()]
-    marks = [
-        Step(
-            host.name, "note", "record that the return has started", SavePreviousSetup(replace(one, state="returning"))
-        )
-        for host, one in setups.items()
+    steps = [
+        Step(host.name, "check", summary, CheckPreviousFilesExist(setup.needs))
+        for host, setup in rollback.setups_to_start.items()
     ]
-    stops = tuple(step for host in ours if (step := plan_stop_member(host, facts[host.name])))
-    removals = (_remove(cluster, host, facts[host.name], delete_data, adopted=host in setups) for host in hosts)
-    phases: list[Phase] = [
-        HostPhase("check-setup", "check the previous setup", tuple(checks)),
-        HostPhase("mark-host", "start the return to the previous setup", tuple(marks)),
-        HostPhase("stop-member", "stop the members", stops),
-        HostPhase("uninstall-etcd", "remove etcd's files", tuple(step for step in removals if step)),
-        HostPhase(
-            "restore-setup",
-            "put the previous setup back",
-            tuple(plan_restore_previous_setup(host, one) for host, one in setups.items()),
-        ),
-        HostPhase("start-member", "start the previous setup", tuple(step for steps in starts for step in steps)),
-        HostPhase(
-            "clean-up-host",
-            "finish",
-            tuple(Step(host.name, "forget", "remove the copies", RemovePreviousSetup()) for host in setups),
-        ),
-    ]
-    unit, left = next(iter(setups.values())).unit, ", ".join(host.name for host in setups if host not in started)
-    notes = [
-        *([f"the return to {unit} interrupts clients"] if len(stops) > len(cluster.hosts) - cluster.quorum else []),
-        *([f"{unit} is not started on {left}"] if left else []),
-        f"for backups, restores and repairs, set `existing: {unit}` below `etcd` in the cluster file afterwards",
-    ]
-    return phases, [] if delete_data else notes
+    return host_phase("check-setup", "check the previous setup", steps)
 
 
-def _remove(cluster: Cluster, host: Host, facts: HostFacts, delete_data: bool, *, adopted: bool) -> Step | None:
-    if adopted and not delete_data:
-        facts = replace(facts, state="")  # the state file stays, as with etcd.existing
-    return plan_uninstall_member(
-        cluster, host, facts, removable_pki_files(cluster, host, facts), delete_data=delete_data
+def record_rollback_start(rollback: AdoptionRollback) -> Phase:
+    """Plan to record on each host that the return has started, so that other flows refuse to change it."""
+    summary = "record that the return has started"
+    steps = [
+        Step(host.name, "note", summary, SavePreviousSetup(replace(setup, state="returning")))
+        for host, setup in rollback.setups.items()
+    ]
+    return host_phase("record-return", "start the return to the previous setup", steps)
+
+
+def stop_managed_members(rollback: AdoptionRollback) -> Phase:
+    """Plan to stop all members that have the setup of etcd-flows."""
+    steps = [plan_stop_member(host, rollback.facts[host.name]) for host in rollback.managed_hosts]
+    return host_phase("stop-member", "stop the members", steps)
+
+
+def uninstall_managed_setup(rollback: AdoptionRollback) -> Phase:
+    """Plan to remove what etcd-flows has installed."""
+    cluster, steps = rollback.cluster, list[Step | None]()
+    for host in rollback.hosts:
+        facts = rollback.facts[host.name]
+        if host in rollback.setups and not rollback.delete_data:
+            facts = replace(facts, state="")  # the state file stays, as with etcd.existing
+        pki_files = removable_pki_files(cluster, host, facts)
+        steps.append(plan_uninstall_member(cluster, host, facts, pki_files, delete_data=rollback.delete_data))
+    return host_phase("uninstall-etcd", "remove etcd's files", steps)
+
+
+def restore_previous_setup(rollback: AdoptionRollback) -> Phase:
+    """Plan to put back the unit, settings and certificates that the adoption has saved."""
+    steps = [plan_restore_previous_setup(host, setup) for host, setup in rollback.setups.items()]
+    return host_phase("restore-setup", "put the previous setup back", steps)
+
+
+def start_previous_units(rollback: AdoptionRollback) -> Phase:
+    """Plan to start the previous units, and to wait until they are ready if enough hosts have data for a quorum."""
+    cluster, steps = rollback.cluster, list[Step]()
+    hosts_with_data = [host for host in cluster.hosts if rollback.facts[host.name].data_dir.has_wal]
+    for host, setup in rollback.setups_to_start.items():
+        steps += plan_start_previous_unit(cluster, host, setup, gate=len(hosts_with_data) >= cluster.quorum)
+    return host_phase("start-member", "start the previous setup", steps)
+
+
+def remove_saved_setup(rollback: AdoptionRollback) -> Phase:
+    """Plan to remove the saved copies and the record of the adoption."""
+    steps = [Step(host.name, "forget", "remove the copies", RemovePreviousSetup()) for host in rollback.setups]
+    return host_phase("clean-up-host", "finish", steps)
+
+
+def stop_with_unfinished_rollback(rollback: AdoptionRollback) -> Recovery | None:
+    """Return the recovery of all phases: the error says how to finish or undo the return. None if data is deleted."""
+    if rollback.delete_data:
+        return None
+
+    def stop(context: RunContext, failure: PhaseFailure) -> None:
+        error = failure.error
+        if error.exit_code == 1:  # refusals and unreachable hosts have their own remedy
+            error.state = "the return is unfinished, and the cluster may be down; its data is kept"
+            error.remedy = (
+                f"correct the cause, and run this again; with --accept {NO_RESTART}, it does not wait for etcd. To "
+                f"undo the return: {rollback.cluster.command('adopt-cluster', '--plan')}"
+            )
+        raise error
+
+    return Recovery("the run stops; the data is kept, and the same command resumes the return", stop)
+
+
+def list_rollback_notes(rollback: AdoptionRollback) -> list[str]:
+    """Return the notes of the plan: whether clients are interrupted, and what is left to the operator."""
+    if rollback.delete_data:
+        return []
+    cluster, notes = rollback.cluster, list[str]()
+    unit = next(iter(rollback.setups.values())).unit
+    if len(stop_managed_members(rollback).steps) > len(cluster.hosts) - cluster.quorum:
+        notes.append(f"the return to {unit} interrupts clients")
+    if stopped_names := [host.name for host in rollback.setups if host not in rollback.setups_to_start]:
+        notes.append(f"{unit} is not started on {', '.join(stopped_names)}")
+    notes.append(
+        f"for backups, restores and repairs, set `existing: {unit}` below `etcd` in the cluster file afterwards"
     )
+    return notes
 
 
-def _refusals(cluster: Cluster, host: Host, facts: HostFacts, *, delete_data: bool) -> Iterator[EtcdFlowsError]:
+def _host_errors(rollback: AdoptionRollback, host: Host) -> Iterator[EtcdFlowsError]:
+    """Yield the reasons not to change this host."""
+    cluster, facts = rollback.cluster, rollback.facts[host.name]
     yield from unmounted_disk_errors(host, facts)
-    if read_previous_setup(host, facts) is None:
+    if host not in rollback.setups:
         yield from member_conflict_errors(cluster, host, facts)
     elif facts.state and (conflict := member_identity_error(cluster, host, facts)):
         yield conflict
-    elif delete_data and facts.data_dir.users and not has_managed_config(host, facts):
+    elif rollback.delete_data and facts.data_dir.users and not has_managed_config(host, facts):
         remedy = f"return to it first, without --delete-data: {cluster.command('destroy-cluster', '--plan')}"
         yield Refused("the previous setup is running with this data", host=host.name, remedy=remedy)
 
 
-def _outdated(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]:
-    """Refuse to start previous setups that no longer fit the cluster."""
+class _Incompatibility(NamedTuple):
+    """A change since the adoption that would make a previous setup fail, and what to do about it."""
+
+    reason: str
+    remedy: str
+
+
+def _outdated_setup_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]:
+    """Return the reasons not to start the previous setups, because the cluster has changed since the adoption."""
+    without_restart = cluster.command("destroy-cluster", "--accept", NO_RESTART, "--plan")
     return merge_identical_errors(
         Refused(
-            f"the previous setup would not work: {why}",
+            f"the previous setup would not work: {reason}",
             host=host.name,
-            remedy=f"{undo}. Or put it back without starting etcd, and correct it with its own tool: "
-            f"{cluster.command('destroy-cluster', '--accept', NO_RESTART, '--plan')}",
+            remedy=f"{remedy}. Or put it back without starting etcd, and correct it with its own tool: "
+            f"{without_restart}",
         )
         for host in cluster.hosts
-        for why, undo in _changed(cluster, host, facts[host.name])
+        for reason, remedy in _find_incompatibilities(cluster, host, facts[host.name])
     )
 
 
-def _changed(cluster: Cluster, host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
-    """What has changed since the adoption, and how to undo that."""
-    setup, keep = read_previous_setup(host, facts), "keep the current setup"
+def _find_incompatibilities(cluster: Cluster, host: Host, facts: HostFacts) -> Iterator[_Incompatibility]:
+    setup = read_previous_setup(host, facts)
     if setup is None and has_managed_config(host, facts):
-        yield (
-            "this host has none",
-            f"remove such members first: {cluster.member_change_command('remove-member', host.name)}",
-        )
+        remove_command = cluster.member_change_command("remove-member", host.name)
+        yield _Incompatibility("this host has none", f"remove such members first: {remove_command}")
     if setup is None or setup.state != "adopted":
         return
     if facts.etcd_version and minor_version_of(facts.etcd_version) != minor_version_of(setup.version):
-        undo = f'set `version: "{setup.version}"` below `etcd`, and run: '
-        undo += cluster.command("upgrade-cluster", "--downgrade", "--plan")
-        yield f"it has etcd {setup.version}, the members {facts.etcd_version}", undo
+        downgrade_command = cluster.command("upgrade-cluster", "--downgrade", "--plan")
+        yield _Incompatibility(
+            f"it has etcd {setup.version}, the members {facts.etcd_version}",
+            f'set `version: "{setup.version}"` below `etcd`, and run: {downgrade_command}',
+        )
+    keep_current = "keep the current setup"
     if setup.peer_url != host.peer_url:
-        yield f"it has the address {setup.peer_url}", keep
-    if setup.ca not in map(certificate_fingerprint, read_host_certificates(host, facts, "ca")[:1]):
-        yield "the CA was replaced", keep
-    if (end := datetime.fromtimestamp(setup.expires, UTC)) < datetime.now(UTC):
-        yield f"its certificates expired on {format_utc_minute(end)}", keep
+        yield _Incompatibility(f"it has the address {setup.peer_url}", keep_current)
+    trusted_cas = read_host_certificates(host, facts, "ca")
+    if not trusted_cas or certificate_fingerprint(trusted_cas[0]) != setup.ca:
+        yield _Incompatibility("the CA was replaced", keep_current)
+    expiry = datetime.fromtimestamp(setup.expires, UTC)
+    if expiry < datetime.now(UTC):
+        yield _Incompatibility(f"its certificates expired on {format_utc_minute(expiry)}", keep_current)

@@ -25,7 +25,7 @@ from tests.support.interruptions.injection import (
 
 CONFIRM = ("--confirm", "prod-a")
 #: They only read, or are interrupted by :mod:`tests.e2e.every_interruption`.
-LEFT_OUT = {"compare", "gate", "account", "release"}
+LEFT_OUT = {"compare", "quorum", "gate", "account", "release"}
 #: Flows with their words; the next one begins where the last one has ended.
 ROUNDS = {
     "replacement": [("replace-member", "etcd-02", *CONFIRM)],

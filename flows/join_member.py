@@ -1,0 +1,103 @@
+"""The runbook of add-member and replace-member: a host becomes a voting member with the data of the others.
+
+Manual equivalent: install etcd, stop the broken member, `etcdctl member remove`, `etcdctl member add --learner`, start
+etcd with an empty data directory, wait until it has caught up, `etcdctl member promote`, and compare the hashes.
+
+A broken member is removed before the new one is added: otherwise, a failure in between could cost the quorum (etcd's
+FAQ). Its data stays on the host.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from dataclasses import replace
+
+from flows.declarations.clusters import AddMember, ReplaceMember
+from flows.reports.members import JoinReport
+from flows.runtime.apply import apply_plan
+from flows.runtime.approval import check_confirmation
+from tasks.cluster.facts import warn_unreachable_hosts
+from tasks.cluster.inspect import inspect_cluster, refresh_state
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.etcd.install import with_installed_version
+from tasks.findings import Finding
+from tasks.members import join_phases as phases
+from tasks.members.bootstrap import ClusterIdentity
+from tasks.members.checks import check_host_reachable, find_host
+from tasks.members.join import MemberJoin, check_member_network, list_join_notes, prepare_join, run_join_preflight
+from tasks.members.publish import publish_members_after_join
+from tasks.plans.model import Plan, Stage, make_plan
+from tasks.plans.render import publish_plan
+from tasks.preflight.run import add_waiver_notes, check_no_host_errors
+
+
+def join_member(
+    cluster: Cluster, options: AddMember | ReplaceMember, *, waived: Collection[str] = (), accept: Collection[str] = ()
+) -> JoinReport:
+    """Add or replace a member, or resume an interrupted run that does.
+
+    Args:
+        waived: The preflight checks of add-member whose errors are ignored.
+        accept: The safety checks of replace-member that are overridden.
+    """
+    flow, host, identity = options.flow.name, find_host(cluster, options.member), ClusterIdentity.generate()
+    if not options.plan_only:
+        check_confirmation(cluster, options.confirm)
+    state = inspect_cluster(cluster)
+    check_host_reachable(state, host)
+    warn_unreachable_hosts(state.host_errors)
+    state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
+    reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
+
+    def plan_from(state: ClusterState) -> Plan:
+        if join := prepare_join(flow, state, host, identity):
+            return plan_join(join, accept)
+        note = f"{host.name} is a healthy member with the same data as the others: there is nothing to do"
+        return make_plan(flow, cluster.name, [], [note])
+
+    plan = plan_from(state)
+    findings: tuple[Finding, ...] = ()
+    if not plan.empty and isinstance(options, AddMember):
+        findings = run_join_preflight(reachable, state.facts, waived)
+    elif not plan.empty:
+        check_member_network(reachable, host, state.facts, accept)
+    plan = add_waiver_notes(plan, findings)
+    publish_plan(plan)
+    if options.plan_only or plan.empty:
+        return JoinReport.not_applied(plan, host)
+    check_no_host_errors(findings, {})
+
+    started, lock = time.monotonic(), cluster_lock(reachable, flow)
+    outcome = apply_plan(reachable, plan, lock, lambda facts: plan_from(refresh_state(state, facts)), exact=True)
+    members = publish_members_after_join(state.cluster, reachable)
+    return JoinReport.from_outcome(plan, host, outcome, members, seconds=time.monotonic() - started)
+
+
+def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
+    """Return the phases that are left until the host has a voting member."""
+    start_as_learner = [
+        phases.prepare_host(join),
+        phases.compare_other_members(join),
+        phases.stop_previous_member(join),
+        phases.store_previous_data(join, accept),
+        *phases.with_quorum_check(join, phases.remove_previous_member(join)),
+        phases.create_empty_data_dir(join),
+        *phases.with_quorum_check(join, phases.add_learner(join)),
+        phases.start_learner(join),
+    ]
+    stage = Stage(
+        *join.first_timeline_phases,
+        *([] if join.is_learner_running else start_as_learner),
+        phases.move_leadership_from_corrupt_members(join),
+        phases.wait_until_caught_up(join),
+        *phases.with_quorum_check(join, phases.promote_learner(join)),
+        phases.compare_all_members(join),
+        phases.clear_corrupt_alarm(join),
+        phases.verify_member_serves(join),
+        title="the other members keep serving",
+        on_failure=phases.stop_with_resume_command(join),
+    )
+    return make_plan(join.flow, join.state.cluster.name, [stage], list_join_notes(join), authority=join.authority)

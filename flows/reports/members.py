@@ -1,0 +1,160 @@
+"""Reports of add-member, replace-member, remove-member, destroy-cluster and prune-data-dirs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
+from tasks.cluster.safety_snapshot import SAFETY_SNAPSHOT_TASK
+from tasks.config.cluster import Cluster, Host
+from tasks.members.old_data_dirs import REMOVE_DATA_TASK, DataDirPruning, OldDataDir, describe_old_data_dir
+from tasks.members.publish import PublishedMembers
+from tasks.output.blocks import Block, Command, Headline, Notes, Text
+from tasks.output.report import RenderOnly, ReportPart
+from tasks.plans.model import Outcome, Plan
+
+
+class JoinReport(PlannedReport):
+    """Output of add-member and replace-member."""
+
+    member: str
+    members: list[MemberModel]
+    """The members that respond afterwards; empty if the plan was not applied."""
+    timeline: list[PhaseTiming]
+    seconds: RenderOnly[float] = 0.0
+
+    @classmethod
+    def not_applied(cls, plan: Plan, host: Host) -> JoinReport:
+        """Report a plan that was only shown, or that has nothing to do."""
+        return cls(plan=PlanModel.from_plan(plan), applied=False, member=host.name, members=[], timeline=[])
+
+    @classmethod
+    def from_outcome(
+        cls, plan: Plan, host: Host, outcome: Outcome | None, members: PublishedMembers, seconds: float
+    ) -> JoinReport:
+        """Report a plan that was applied; ``seconds`` includes the time to acquire the lock."""
+        return cls(
+            plan=PlanModel.from_plan(plan),
+            applied=True,
+            member=host.name,
+            members=MemberModel.from_statuses(members.cluster, members.statuses, members.facts),
+            timeline=PhaseTiming.from_outcome(outcome) if outcome else [],
+            seconds=seconds,
+        )
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        if not self.applied:
+            yield from super().render()
+            return
+        yield Headline(f"{self.plan.cluster}: {self.member} is a full member now, after {self.seconds:.1f} s", "ok")
+        yield render_members(self.members)
+        yield render_timings(self.timeline)
+
+
+class RemovalReport(PlannedReport):
+    """Output of remove-member."""
+
+    member: str
+    next: str
+    """What to change in the cluster file afterwards."""
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        yield from self.render_summary(f"{self.member} was removed")
+        if self.applied or self.plan.empty:
+            yield Text(f"now {self.next}")
+
+
+class DestroyReport(PlannedReport):
+    """Output of destroy-cluster."""
+
+    safety_snapshot: str = ""
+    """Id of the snapshot that was stored before the members were stopped; empty if none was."""
+    restore_command: str = ""
+    """If the data was deleted, the command that creates the cluster again from that snapshot."""
+
+    @classmethod
+    def from_outcome(cls, cluster: Cluster, plan: Plan, outcome: Outcome | None, *, delete_data: bool) -> DestroyReport:
+        """Report a plan that was applied; ``outcome`` is that of the members' hosts, None if they needed nothing."""
+        snapshot_id = outcome.safety_snapshot if outcome else ""
+        restore_command = ""
+        if snapshot_id and delete_data:  # "latest" is the newest regular backup, which is older
+            restore_command = cluster.command("bootstrap-cluster", "--from-snapshot", snapshot_id)
+        return cls(
+            plan=PlanModel.from_plan(plan),
+            applied=not plan.empty,
+            safety_snapshot=snapshot_id,
+            restore_command=restore_command,
+        )
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        yield from super().render()
+        if self.safety_snapshot:
+            yield Notes([f"stored first: {self.safety_snapshot}"], label="note")
+            yield Command(self.restore_command, "to restore it")
+        elif self.applied and any(phase.task == SAFETY_SNAPSHOT_TASK for phase in self.plan.phases):
+            yield Notes(["NO snapshot could be stored first"], label="warning", tone="warning")
+
+
+class OldDataDirModel(ReportPart):
+    """An old data directory."""
+
+    host: str
+    path: str
+    bytes: int
+    last_written: float
+    """Unix time."""
+    timeline: int
+    """Number of its timeline; 0 if unknown."""
+    source: str
+    """What it was made from."""
+    description: RenderOnly[str]
+
+    @classmethod
+    def from_old_dir(cls, host_name: str, old_dir: OldDataDir) -> OldDataDirModel:
+        """Describe a directory of this host."""
+        return cls(
+            host=host_name,
+            path=old_dir.path,
+            bytes=old_dir.bytes,
+            last_written=old_dir.last_written,
+            timeline=old_dir.timeline,
+            source=old_dir.source,
+            description=describe_old_data_dir(old_dir),
+        )
+
+
+class PruneDataDirsReport(PlannedReport):
+    """Output of prune-data-dirs."""
+
+    old_data_dirs: list[OldDataDirModel]
+    """Old data directories before the run."""
+
+    @classmethod
+    def from_plan(cls, plan: Plan, pruning: DataDirPruning, *, applied: bool) -> PruneDataDirsReport:
+        """Report a plan, and the directories that it was computed from."""
+        old_data_dirs = [
+            OldDataDirModel.from_old_dir(host_name, old_dir)
+            for host_name, old_dirs in pruning.old_dirs.items()
+            for old_dir in old_dirs
+        ]
+        return cls(plan=PlanModel.from_plan(plan), applied=applied, old_data_dirs=old_data_dirs)
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        if self.applied:
+            yield Headline(f"{self.plan.cluster}: done", "ok")
+            for phase in self.plan.phases:
+                if phase.task == REMOVE_DATA_TASK:
+                    yield from (Text(f"{step.host}: {step.summary}", indent=2) for step in phase.steps)
+            yield self.plan.render_notes()
+            return
+        if self.old_data_dirs:
+            lines = [f"{old_dir.host}: {old_dir.description}" for old_dir in self.old_data_dirs]
+            yield Notes(lines, title="old data directories:")
+        else:
+            yield Text("there are no old data directories")
+        yield Text("")
+        yield from super().render()
