@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from flows.bootstrap_cluster import plan_bootstrap
 from flows.declarations.clusters import CheckCluster
 from flows.reports.common import CheckResult
 from flows.runtime.cluster_flow import cluster_flow
@@ -39,7 +40,7 @@ from tasks.etcd.tasks import get_cluster_view, get_endpoint_cert_expiries, get_m
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
-from tasks.members.bootstrap import ClusterIdentity, plan_bootstrap
+from tasks.members.bootstrap import ClusterIdentity
 from tasks.members.rolling import plan_pending_restart_hooks
 from tasks.monitoring.files import monitoring_host
 from tasks.monitoring.flow_metrics import MetricUpdate, member_host_metrics, prometheus_cert_metrics
@@ -429,7 +430,7 @@ def drift_findings(found: ClusterState) -> list[Finding]:
         return [Finding("warning", "drift", "not compared: not all hosts could be observed")]
     found = replace(found, cluster=cluster)
     try:
-        _, plan = plan_bootstrap(
+        plan = plan_bootstrap(
             found, load_ca_without_key(cluster), ClusterIdentity(found.current_timeline_number, "none", "none")
         )
     except EtcdFlowsError as error:

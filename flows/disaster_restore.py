@@ -1,4 +1,4 @@
-"""disaster-restore: restore a whole cluster, verify it, and report how long that took.
+"""disaster-restore: stop all members, then start them one by one on the restored data, and verify the cluster.
 
 Manual equivalent: find the newest data, copy it to every host, stop etcd everywhere, run `etcdutl snapshot restore` for
 each member with matching flags, correct the settings, and start the members. This flow never changes existing data
@@ -11,125 +11,111 @@ from dataclasses import replace
 from functools import partial
 
 from flows.declarations.backups import DisasterRestore
-from flows.reports.restore import (
-    RestoreResult,
-    add_member_statuses,
-    publish_restore_failed,
-    publish_restore_interrupted,
-    publish_restore_metrics,
-    publish_restore_report,
-    restore_event_payload,
-)
-from flows.restoring.inputs import check_restore_allowed, find_completed_restore, prepare_restore
-from flows.restoring.plan import RestoreDraft, RestoreProgress, again, apply_restore, unknown_loss
-from flows.runtime.approval import build_approval_request, check_confirmation
+from flows.reports.restore import RestoreReport, report_completed_restore, report_restore, report_restore_plan
+from flows.runtime.apply import apply_plan
+from flows.runtime.approval import ApprovalRequest, confirm_or_ask_for_approval
 from flows.runtime.cluster_flow import cluster_flow
-from flows.steps.runner import Change, apply_change
 from tasks.cluster.data_dir_reader import restore_scratch_dir
-from tasks.cluster.facts import gather_facts
-from tasks.cluster.inspect import inspect_members
+from tasks.cluster.inspect import inspect_cluster
 from tasks.cluster.locking import cluster_lock
-from tasks.cluster.safety_snapshot import take_safety_snapshot
-from tasks.cluster.state import from_data_dir_args
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, InputError
-from tasks.output.events import publish_event
-from tasks.output.progress import emit
-from tasks.plans.model import RunContext
+from tasks.plans.executor import stop_with_state, warn_and_continue
+from tasks.plans.model import Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
-from tasks.restore.estimates import describe_data_loss
-from tasks.restore.fetch_source import SnapshotChoice, check_store_configured, upload_pending_changes
-from tasks.restore.hooks import check_hook_secrets
-from tasks.restore.plan import previous_states
-from tasks.snapshots.backup.run import take_snapshot
+from tasks.restore import phases
+from tasks.restore.checks import check_hosts_can_restore, check_request, check_restore_allowed, find_completed_restore
+from tasks.restore.events import publish_completion, publish_interruption, publish_start_and_failure
+from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
+from tasks.restore.notes import restore_notes
+from tasks.restore.prepare import fetch_restore_source, prepare_restore, refresh_restore
+from tasks.restore.recovery import finish_with_majority, restart_on_previous_data
+
+FLOW = DisasterRestore.flow.name
 
 
-@cluster_flow(DisasterRestore, on_cancellation=[publish_restore_interrupted], on_crashed=[publish_restore_interrupted])
-def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreResult:
-    asks = None
-    if not options.plan_only:
-        asks = build_approval_request(options.confirm, options.approval_seconds, options.requested_by, options.reason)
-    spec = cluster
-    if not options.plan_only and asks is None:
-        check_confirmation(spec, options.confirm)
-    if unknown := [name for name in options.dead if name not in {host.name for host in spec.hosts}]:
-        raise InputError(
-            f"--dead {unknown[0]}: the cluster file has no such member",
-            remedy=f"its members are {', '.join(host.name for host in spec.hosts)}",
-        )
-    if "no-hooks" in options.accept:  # clients that earlier runs have stopped are started nevertheless
-        spec = replace(spec, restore=replace(spec.restore, before_stop=()))
-    else:
-        check_hook_secrets(spec)
-    wanted = SnapshotChoice(options.snapshot, options.file, options.store, options.from_data_dir)
-    check_store_configured(spec, wanted)
-    approved = asks.snapshot if asks else ""  # what was approved, even if there is a newer backup by now
-    source = SnapshotChoice(approved, store=options.store) if approved and not options.file else wanted
-    emit("phase", "check the hosts")
-    spec, facts, errors = gather_facts(spec)
-    found = inspect_members(spec, facts, errors, dead=options.dead)
-    if not options.again and (done := find_completed_restore(found, wanted, plan_only=options.plan_only)):
-        return done
-    check_restore_allowed(found, wanted, options)
-    upload_pending_changes(spec, wanted)
-    with restore_scratch_dir(spec) as scratch:
-        shown = prepare_restore(found, source, options, scratch, named=wanted.is_explicit)
-        publish_plan(shown.plan)
+@cluster_flow(DisasterRestore, on_interrupted=publish_interruption)
+def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreReport:
+    approval = confirm_or_ask_for_approval(cluster, options)
+    request = _build_request(options, approval)
+    check_request(cluster, request)
+
+    state = inspect_cluster(cluster, request.lost_hosts)
+    if not options.again and (timeline := find_completed_restore(state, request.choice)):
+        return report_completed_restore(state, timeline)
+    check_restore_allowed(state, request)
+
+    with restore_scratch_dir(cluster) as scratch:
+        source = fetch_restore_source(state, request, scratch)
+        restore = prepare_restore(state, source, request, scratch)
+        plan = plan_restore(restore)
+        publish_plan(plan)
         if options.plan_only:
-            words = (*options.to_cli_args("plan_only", "confirm"), "--confirm", spec.name)
-            return RestoreResult(shown.plan, applied=False, apply=spec.command("disaster-restore", *words))
-        here = spec.with_only_hosts(facts)
-        change = Change(
-            here,
-            shown,
-            partial(again, shown.inputs),
-            partial(_restore, options=options),
-            lock=cluster_lock(here, shown.plan.flow),
+            return report_restore_plan(cluster, plan, options)
+
+        # Gets the approval, locks the hosts, plans again, refuses any difference, and runs the phases.
+        outcome = apply_plan(
+            restore.cluster,
+            plan,
+            cluster_lock(restore.cluster, FLOW),
+            lambda facts: plan_restore(refresh_restore(restore, facts)),
             exact=True,
-            asking=asks,
+            approval=approval and replace(approval, snapshot=restore.data.source.name),
+            around=partial(publish_start_and_failure, restore),
         )
-        return apply_change(change) or RestoreResult(shown.plan, applied=False)
+    return report_restore(restore, outcome)
 
 
-def _restore(draft: RestoreDraft, materials: RunContext, options: DisasterRestore) -> RestoreResult:
-    """Store the members' current data, restore, verify, and report."""
-    inputs, spec, course = draft.inputs, materials.cluster, RestoreProgress()
-    restoration = inputs.restoration
-    safety = take_safety_snapshot(draft.found, options.accept, "before a restore") if inputs.answers else ""
-    materials.outcome.safety_snapshot = safety
-    publish_event("restore.started", spec.name, restore_event_payload(restoration))
-    try:
-        apply_restore(draft, materials, course)
-    except EtcdFlowsError as error:
-        publish_restore_failed(spec.name, restoration, error)
-        publish_restore_metrics(spec, course, good=False)
-        raise
-    publish_event(
-        "restore.completed", spec.name, {**restore_event_payload(restoration), "seconds": course.until_writable}
-    )
-    lost = "; ".join(
-        [*unknown_loss(restoration, inputs.last), describe_data_loss(restoration.source, inputs.last, "was")]
-    )
-    found, undo = draft.found, ("--snapshot", safety) if safety else ()
-    _, before = previous_states(found, restoration)
-    intact = [
-        host.name
-        for host in found.observed.hosts
-        if dict(host.data).get(found.current_timeline_number) and host.name in before
+def plan_restore(restore: Restore) -> Plan:
+    """The phases of a restore, in order. Those that have nothing to do are left out.
+
+    Raises:
+        Refused: A host can't get the restored data; nothing was changed.
+    """
+    check_hosts_can_restore(restore)
+    stages = [
+        Stage(
+            phases.store_current_data(restore),
+            phases.install_and_configure(restore),
+            *phases.record_current_timeline(restore),
+            phases.copy_and_unpack(restore, meanwhile=phases.trial_start(restore)),
+            title="preparation: no member is stopped yet",
+            on_failure=stop_with_state("no member was stopped"),
+        ),
+        Stage(
+            phases.run_hooks_before_stop(restore),
+            phases.stop_and_hold_all_members(restore),
+            phases.check_no_newer_data(restore),
+            title="outage: the previous data is still current",
+            on_failure=restart_on_previous_data(restore),
+        ),
+        # The commit point: once the first member is switched to the restored data, there is no automatic rollback.
+        Stage(
+            *(phases.switch_and_start_member(restore, host) for host in restore.start_order),  # one by one
+            phases.verify_restored_data(restore, restore.start_order),
+            phases.run_hooks_after_verification(restore),
+            title="commit: the restored data is current",
+            on_failure=finish_with_majority(restore),
+            on_success=partial(publish_completion, restore),
+        ),
+        Stage(
+            phases.back_up_restored_data(restore),
+            title="the restore is complete",
+            on_failure=warn_and_continue("no backup was taken after the restore", restore.cluster, "snapshot-backup"),
+        ),
     ]
-    if intact and not undo:
-        undo = from_data_dir_args(intact[0], before[intact[0]].data_dir)
-    accepted = ("--accept", "no-bump") if "no-bump" in options.accept else ()  # as long as etcd has this version
-    command = spec.command("disaster-restore", *undo, *accepted, "--plan") if undo else ""
-    result = RestoreResult(draft.plan, True, restoration.timeline, course, safety=safety, lost=lost, undo=command)
-    result = add_member_statuses(result, spec)
-    publish_restore_report(result)
-    publish_restore_metrics(spec, course, good=True)
-    if spec.snapshots.stores:  # the newest backup may be of the data that was replaced
-        emit("phase", "back up the data that is in use now")
-        try:
-            take_snapshot(spec, restoration.timeline, "manual", "after a restore", materials.lock)
-        except EtcdFlowsError as error:
-            back_up = spec.command("snapshot-backup")
-            emit("warning", f"no backup was taken after the restore: {error.message}; run: {back_up}")
-    return result
+    return make_plan(FLOW, restore.cluster.name, stages, restore_notes(restore), restore.certificates.authority)
+
+
+def _build_request(options: DisasterRestore, approval: ApprovalRequest | None) -> RestoreRequest:
+    """The options, with what was typed into the form that approved this run, if there is one."""
+    answer = approval.answer if approval else None
+    return RestoreRequest(
+        SnapshotChoice(options.snapshot, options.file, options.store, options.from_data_dir),
+        accept=options.accept,
+        lost_hosts=options.dead,
+        leases=options.leases,
+        requested_by=(answer and answer.requested_by) or options.requested_by,
+        reason=answer.reason if answer else options.reason,
+        approved_snapshot=approval.snapshot if approval else "",
+        plan_only=options.plan_only,
+    )

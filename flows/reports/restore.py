@@ -1,209 +1,216 @@
-"""The result of a restore: as text, as an artifact, as events and as metrics."""
+"""The report of disaster-restore, and of bootstrap-cluster with ``--from-snapshot``."""
 
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any, TypedDict
+from collections.abc import Iterator, Mapping
 
-from flows.reports.common import MemberJson, PlannedJson, PlannedResult
-from flows.restoring.plan import RestoreProgress
+from pydantic import Field
+
+from flows.declarations.backups import DisasterRestore
+from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
 from tasks.cluster.facts import gather_certificate_facts
-from tasks.cluster.member_status import MEMBER_SUMMARY_COLUMNS, publish_member_table, require_healthy_members
-from tasks.cluster.metrics import publish_metrics
+from tasks.cluster.member_status import require_healthy_members
+from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
-from tasks.config.load import load_cluster
-from tasks.errors import CommandFailed, EtcdFlowsError
-from tasks.etcd.members import MemberStatus
-from tasks.monitoring.flow_metrics import restore_result_metrics
-from tasks.output import tables
-from tasks.output.artifacts import artifact_key, publish_markdown
-from tasks.output.events import publish_event
-from tasks.output.outputs import From
+from tasks.errors import EtcdFlowsError
+from tasks.output.blocks import Block, Command, Headline, Notes, Text
 from tasks.output.progress import emit
-from tasks.output.tables import Table, format_narrow_table, join_markdown, make_table, markdown_bullets
+from tasks.output.report import RenderOnly, ReportPart, Seconds
 from tasks.output.units import format_age
-from tasks.plans import render
-from tasks.plans.render import TimelineJson
-from tasks.restore.model import RestoredData
-from tasks.timelines.record import Timeline
+from tasks.plans.model import Outcome, Plan, make_plan
+from tasks.restore.estimates import describe_data_loss
+from tasks.restore.model import Milestone, Restore
+from tasks.restore.notes import unknown_loss_notes
+from tasks.run import task
+from tasks.timelines.record import Timeline, timeline_start_time
 
-if TYPE_CHECKING:
-    from prefect.client.schemas.objects import FlowRun, State
+_FLOW = DisasterRestore.flow.name
 
 
-class RestoredJson(TypedDict):
+class RestoredTimeline(ReportPart):
     """What was restored."""
 
-    number: Annotated[int, "Of the new timeline: the time of the restore, UTC."]
-    source: Annotated[str, "Id of the snapshot, name of the file, or HOST:PATH.", From("source.name")]
-    revision: Annotated[int, "Of the source.", From("source.revision")]
-    first_revision: Annotated[int, "First revision that clients see."]
-    uuid: Annotated[str, "Of the cluster; not etcd's id."]
+    number: int
+    """Of the new timeline: the time of the restore, UTC."""
+    source: str
+    """Id of the snapshot, name of the file, or HOST:PATH."""
+    revision: int
+    """Of the source."""
+    first_revision: int
+    """First revision that clients see; 0 if revisions were not raised."""
+    uuid: str
+    """Of the cluster; not etcd's id."""
     clone: bool
+    requested_by: str
+    reason: str
+
+    @classmethod
+    def from_timeline(cls, timeline: Timeline) -> RestoredTimeline:
+        """Describe the timeline that a restore has created."""
+        return cls(
+            number=timeline.number,
+            source=timeline.source.name,
+            revision=timeline.source.revision,
+            first_revision=timeline.first_revision,
+            uuid=timeline.uuid,
+            clone=timeline.clone,
+            requested_by=timeline.requested_by,
+            reason=timeline.reason,
+        )
 
 
-class RestoreJson(PlannedJson):
+class RestoreReport(PlannedReport):
     """Output of disaster-restore, and of bootstrap-cluster with --from-snapshot."""
 
-    restored: Annotated[RestoredJson | None, From("timeline")]
-    members: list[MemberJson]
-    timeline: Annotated[list[TimelineJson], "Phases of this run.", From("course.phases")]
-    seconds_until_writable: Annotated[float | None, "Since the members were stopped.", From("course.until_writable")]
-    seconds_until_verified: Annotated[float | None, From("course.until_verified")]
-    safety_snapshot: Annotated[str, "Id; empty if none was taken.", From("safety")]
-    lost: Annotated[str, "What clients have lost; empty if nothing was restored."]
-    undo: Annotated[str, "The command that restores the previous data."]
-    hooks_failed: Annotated[dict[str, str], From("course.hooks_failed")]
-    missing: Annotated[list[str], "Hosts that stopped responding, and lack the data.", From("course.missing")]
-
-
-@dataclass(frozen=True)
-class RestoreResult(PlannedResult):
-    """Result of disaster-restore.
-
-    Args:
-        timeline: The new one, or the current one if there was nothing to do; None for a plan.
-        safety: Id of the snapshot of the members' previous data; empty if none was taken.
-        undo: The command that restores the previous data; empty if there is none.
-        apply: The command that applies the plan; empty if that was done.
-    """
-
-    shape = RestoreJson
-    timeline: Timeline | None = None
-    course: RestoreProgress = field(default_factory=RestoreProgress)
-    members: tuple[MemberStatus, ...] = ()
-    table: Table | None = None
-    safety: str = ""
+    restored: RestoredTimeline | None = None
+    """Also if an earlier run has restored it; null for a plan."""
+    members: list[MemberModel] = Field(default_factory=list)
+    phases: list[PhaseTiming] = Field(default_factory=list)
+    """Those of this run that have succeeded."""
+    seconds_until_writable: Seconds | None = None
+    """Since the members were stopped."""
+    seconds_until_verified: Seconds | None = None
+    safety_snapshot: str = ""
+    """Id of the snapshot of the members' previous data; empty if none was taken."""
     lost: str = ""
+    """What clients have lost; empty if nothing was restored."""
     undo: str = ""
-    apply: str = ""
+    """The command that restores the previous data; empty if there is none."""
+    hooks_failed: dict[str, str] = Field(default_factory=dict)
+    """Why hooks that start the clients have failed, by name."""
+    missing: list[str] = Field(default_factory=list)
+    """Hosts that stopped responding, and lack the data."""
+    apply_command: RenderOnly[str] = ""
 
     @property
     def exit_code(self) -> int:
         """1 if a hook failed or a host is missing, though the cluster was verified; other failures raise an error."""
-        return 1 if self.course.hooks_failed or self.course.missing else 0
-
-    def as_text(self) -> str:
-        """Human-readable text."""
-        if self.timeline is None or self.table is None:
-            return "\n".join(
-                [render.as_text(self.plan), *([f"to apply this plan: {self.apply}"] if self.apply else [])]
-            )
-        lines = [*self._head(), "", tables.format_text_table(self.table), ""]
-        if self.course.phases:
-            lines += [tables.format_text_table(self._phases()), ""]
-        return "\n".join([*lines, *self._said()])
-
-    def as_markdown(self) -> str:
-        """The report of a restore."""
-        title = f"# Restore of {self.plan.cluster}"
-        if self.timeline is None or self.table is None:
-            return f"{title}\n\n{self.as_text()}\n"
-        who, why = self.timeline.requested_by or "an unnamed user", self.timeline.reason or "no reason given"
-        said = [*self._head(), f"requested by {who}: {why}", *self._said()]
-        parts = [
-            markdown_bullets(said),
-            "## Members",
-            format_narrow_table(self.table, *MEMBER_SUMMARY_COLUMNS),
-            "## Phases",
-            format_narrow_table(self._phases()),
-        ]
-        return join_markdown(title, *parts)
-
-    def _head(self) -> list[str]:
-        assert self.timeline is not None  # noqa: S101 - see above
-        one = self.timeline
-        if not self.applied:
-            ago = format_age(max(0.0, time.time() - one.started.timestamp()))
-            head = f"{one.cluster}: already restored from {one.source.name}, {ago} ago; nothing to do"
-            return [head, "to restore it again, losing what clients have written since, add --again"]
-        what = "created" if self.plan.flow == "bootstrap-cluster" else "restored"
-        raised = f"; the first revision that clients see is {one.first_revision}" if one.first_revision else ""
-        copy = f"; a separate cluster ({one.uuid})" if one.clone else ""
-        return [f"{one.cluster}: {what} from {one.source.name}, revision {one.source.revision}{raised}{copy}"]
-
-    def _phases(self) -> Table:
-        return make_table(("phase", "seconds"), [(name, f"{seconds:.1f}") for name, seconds in self.course.phases])
-
-    def _said(self) -> list[str]:
-        lines = [*([self.lost] if self.lost else []), *str(self.hook_error or "").splitlines()]
-        if missing := ", ".join(self.course.missing):
-            add = format_command("check-cluster")
-            lines.append(f"{missing} stopped responding. Bring it back, then run `{add}`, which says how to add it")
-        if (writable := self.course.until_writable) is not None:
-            verified = self.course.until_verified
-            then = f"; verified after {verified:.1f} s" if verified is not None else ""
-            lines.append(f"clients could write {writable:.1f} s after the members were stopped{then}")
-        lines += [f"the members' data from before is stored as snapshot {self.safety}"] if self.safety else []
-        return [*lines, f"to undo this: {self.undo}"] if self.undo else lines
+        return 1 if self.hooks_failed or self.missing else 0
 
     @property
-    def hook_error(self) -> CommandFailed | None:
-        """Error of the hooks that start the clients; None if they succeeded."""
-        failed = "; ".join(f"hook {name} FAILED {why}" for name, why in self.course.hooks_failed.items())
-        remedy = f"`{format_command('bootstrap-cluster')}` runs these hooks again; or run them by hand"
-        state = "the cluster works, but clients may still be stopped"
-        return CommandFailed(failed, state=state, remedy=remedy) if failed else None
+    def artifact_name(self) -> str:
+        """See :class:`~tasks.output.report.Report`."""
+        return "restore" if self.applied else ""
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        if self.restored is None:
+            yield from self.plan.render()
+            yield Command(self.apply_command, "to apply this plan")
+        elif self.applied:
+            yield from self._render_result(self.restored)
+        else:
+            age = format_age(max(0.0, time.time() - timeline_start_time(self.restored.number).timestamp()))
+            yield Headline(
+                f"{self.plan.cluster}: already restored from {self.restored.source}, {age} ago; nothing to do"
+            )
+            yield Text("to restore it again, losing what clients have written since, add --again")
+            yield render_members(self.members)
+
+    def render_details(self) -> Iterator[Block]:
+        """Yield who has requested the restore, and why."""
+        if self.restored:
+            requester = self.restored.requested_by or "an unnamed user"
+            yield Text(f"requested by {requester}: {self.restored.reason or 'no reason given'}")
+
+    def _render_result(self, restored: RestoredTimeline) -> Iterator[Block]:
+        verb = "restored" if self.plan.flow == _FLOW else "created"
+        headline = f"{self.plan.cluster}: {verb} from {restored.source}, revision {restored.revision}"
+        if restored.first_revision:
+            headline += f"; the first revision that clients see is {restored.first_revision}"
+        if restored.clone:
+            headline += f"; a separate cluster ({restored.uuid})"
+        yield Headline(headline, "warning" if self.exit_code else "ok")
+        yield render_members(self.members)
+        yield render_timings(self.phases)
+        if self.lost:
+            yield Text(self.lost)
+        yield from render_failed_hooks(self.hooks_failed)
+        if self.missing:
+            yield Text(f"{', '.join(self.missing)} stopped responding, and lacks the restored data", "error")
+            yield Command(format_command("check-cluster"), "when it is back, this says how to add it")
+        if self.seconds_until_writable is not None:
+            outage = f"clients could write {self.seconds_until_writable:.1f} s after the members were stopped"
+            if self.seconds_until_verified is not None:
+                outage += f"; verified after {self.seconds_until_verified:.1f} s"
+            yield Text(outage)
+        if self.safety_snapshot:
+            yield Text(f"the members' data from before is stored as snapshot {self.safety_snapshot}")
+        yield Command(self.undo, "to undo this")
 
 
-def add_member_statuses(result: RestoreResult, cluster: Cluster) -> RestoreResult:
-    """Add the members' status to the result of a completed restore. If one does not respond, only warn."""
-    cluster = cluster.with_only_hosts({host.name for host in cluster.hosts} - {*result.course.missing})
+def render_failed_hooks(failed_hooks: Mapping[str, str]) -> Iterator[Block]:
+    """Yield why hooks that start the clients have failed, and how to run them again; nothing if none has failed."""
+    if failed_hooks:
+        yield Notes([f"hook {name} FAILED {reason}" for name, reason in failed_hooks.items()], tone="error")
+        yield Text("state: the cluster works, but clients may still be stopped")
+        yield Command(format_command("bootstrap-cluster"), "run these hooks by hand, or run them again with")
+
+
+def report_restore_plan(cluster: Cluster, plan: Plan, options: DisasterRestore) -> RestoreReport:
+    """The report of a run with ``--plan``, with the command that applies the plan."""
+    command = cluster.command(_FLOW, *options.to_cli_args("plan_only", "confirm"), "--confirm", cluster.name)
+    return RestoreReport(plan=PlanModel.from_plan(plan), applied=False, apply_command=command)
+
+
+def report_completed_restore(state: ClusterState, timeline: Timeline) -> RestoreReport:
+    """The report if the cluster already runs on the requested data."""
+    return RestoreReport(
+        plan=PlanModel.from_plan(make_plan(_FLOW, state.cluster.name, ())),
+        applied=False,
+        restored=RestoredTimeline.from_timeline(timeline),
+        members=MemberModel.from_statuses(state.cluster, state.statuses.values(), state.facts),
+    )
+
+
+def report_restore(restore: Restore, outcome: Outcome | None) -> RestoreReport:
+    """The report of a restore whose plan was applied, with the members' current status."""
+    assert outcome is not None, "the plan of a restore is never empty"  # noqa: S101
+    replaces_data = not restore.request.creates_cluster
+    lost = [*unknown_loss_notes(restore), describe_data_loss(restore.data.source, restore.last_known_state, "was")]
+    restored_hosts = {host.name for host in restore.cluster.hosts} - {*outcome.lost_hosts}
+    return RestoreReport(
+        plan=PlanModel.from_plan(outcome.plan),
+        applied=True,
+        restored=RestoredTimeline.from_timeline(restore.data.timeline),
+        members=_read_members(restore.cluster.with_only_hosts(restored_hosts)),
+        phases=PhaseTiming.from_outcome(outcome),
+        seconds_until_writable=outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE),
+        seconds_until_verified=outcome.seconds_between(Milestone.STOPPED, Milestone.VERIFIED),
+        safety_snapshot=outcome.safety_snapshot,
+        lost="; ".join(lost) if replaces_data else "",
+        undo=_format_undo_command(restore, outcome.safety_snapshot),
+        hooks_failed=outcome.failed_hooks,
+        missing=list(outcome.lost_hosts),
+    )
+
+
+@task("read-members")
+def _read_members(cluster: Cluster) -> list[MemberModel]:
+    """The members' status; none if one does not respond, since the restore is complete nevertheless."""
     try:
-        facts = gather_certificate_facts(cluster)
-        members = require_healthy_members(cluster)
-        return replace(result, members=members, table=publish_member_table(cluster, members, facts))
+        return MemberModel.from_statuses(cluster, require_healthy_members(cluster), gather_certificate_facts(cluster))
     except EtcdFlowsError as error:
         check = cluster.command("check-cluster")
         emit("warning", f"all steps are complete, but the members' status is unknown: {error.summary}; run {check}")
-        return replace(result, table=make_table(("member",), []))
+        return []
 
 
-def publish_restore_report(result: RestoreResult) -> None:
-    """Publish the report as an artifact of the run."""
-    publish_markdown(
-        artifact_key("restore", result.plan.cluster), result.as_markdown(), f"Restore of {result.plan.cluster}"
-    )
-
-
-def publish_restore_metrics(spec: Cluster, course: RestoreProgress, *, good: bool) -> None:
-    """Publish metrics about the end of a restore. The stores are not read, since that could take long."""
-    if course.stopped_at is None:  # no member was stopped
-        return
-    update = restore_result_metrics(
-        datetime.now(UTC), good=good, writable=course.until_writable, proven=course.until_verified
-    )
-    publish_metrics(spec, update, look=False)
-
-
-def restore_event_payload(restoration: RestoredData) -> dict[str, str]:
-    """Payload of all events about a restore."""
-    timeline = restoration.timeline
-    return {
-        "restore": str(timeline.number),
-        "snapshot": restoration.source.name,
-        "requested_by": timeline.requested_by,
-        "reason": timeline.reason,
-    }
-
-
-def publish_restore_failed(cluster: str, restoration: RestoredData, error: EtcdFlowsError) -> None:
-    """Send the event that a restore has failed."""
-    payload = {**restore_event_payload(restoration), "why": error.summary, "state": error.state, "next": error.remedy}
-    publish_event("restore.failed", cluster, payload)
-
-
-def publish_restore_interrupted(flow: object, flow_run: FlowRun, state: State[Any]) -> None:
-    """Send the event that a restore was cancelled or has crashed; `check-cluster` shows how to continue.
-
-    Prefect calls this hook by keyword, with exactly these names, but not for a run that was lost with its worker.
-    """
-    from flows.runtime.prefect.run import PrefectRun
-
-    cluster = load_cluster(str(flow_run.parameters["cluster"])).cluster
-    payload = {"run": str(flow_run.id), "state": state.name or "", "next": cluster.command("check-cluster")}
-    with PrefectRun():  # Prefect calls this hook after the run
-        publish_event("restore.interrupted", cluster.name, payload)
+def _format_undo_command(restore: Restore, safety_snapshot: str) -> str:
+    """The command that restores the previous data: the safety snapshot, or else a member's previous directory."""
+    state, state_files = restore.state, restore.previous_state_files
+    hosts_with_data = [
+        host.name
+        for host in state.observed.hosts
+        if dict(host.data).get(state.current_timeline_number) and host.name in state_files
+    ]
+    if safety_snapshot:
+        source = ("--snapshot", safety_snapshot)
+    elif hosts_with_data:
+        source = from_data_dir_args(hosts_with_data[0], state_files[hosts_with_data[0]].data_dir)
+    else:
+        return ""
+    overrides = ("--accept", "no-bump") if "no-bump" in restore.request.accept else ()  # while etcd has this version
+    return restore.cluster.command(_FLOW, *source, *overrides, "--plan")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from flows.declarations.backups import DisasterRestore
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.output.progress import emit
@@ -32,6 +33,8 @@ class ApprovalRequest:
     Args:
         timeout_seconds: How long a plan waits for its approval.
         answer: The form that resumed this run; None if there is none yet.
+        digest: Of the plan that the form has shown.
+        snapshot: Name of the data that the plan restores; it is stored with the form, for the attempt that follows.
         expiry_reason: Why an earlier confirmation or approval is no longer valid.
     """
 
@@ -58,6 +61,20 @@ class ApprovalNeeded(Exception):
         self.question = question
         self.asked = asked
         self.why_again = why_again
+
+
+def confirm_or_ask_for_approval(cluster: Cluster, options: DisasterRestore) -> ApprovalRequest | None:
+    """How to ask for approval, if a run of a deployment has no valid confirmation; otherwise None.
+
+    Raises:
+        Refused: The confirmation is missing or wrong, and nobody can be asked. A plan needs none.
+    """
+    if options.plan_only:
+        return None
+    request = build_approval_request(options.confirm, options.approval_seconds, options.requested_by, options.reason)
+    if request is None:
+        check_confirmation(cluster, options.confirm)
+    return request
 
 
 def build_approval_request(confirm: str, seconds: float, requested_by: str, reason: str) -> ApprovalRequest | None:
@@ -89,9 +106,9 @@ def confirmation_expiry_reason() -> str:
 def check_confirmation(cluster: Cluster, confirm: str) -> None:
     """Refuse unless the cluster's name was given as confirmation, and that is still valid."""
     if confirm != cluster.name:
-        said = f"the confirmation is {confirm!r}" if confirm else "the confirmation is missing"
+        problem = f"the confirmation is {confirm!r}" if confirm else "the confirmation is missing"
         raise Refused(
-            f"{said}; expected the cluster's name, {cluster.name!r}",
+            f"{problem}; expected the cluster's name, {cluster.name!r}",
             remedy=f"review the plan (--plan), then run again with --confirm {cluster.name}",
         )
     if expired := confirmation_expiry_reason():

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from flows.declarations.options import FlowOptions
 from flows.runtime.load import load_flow_cluster
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 OptionsT = TypeVar("OptionsT", bound=FlowOptions)
 ResultT = TypeVar("ResultT")
 
+#: Gets the cluster, the id of the run, and the name of its state.
+InterruptionHook = Callable[[Cluster, str, str], None]
+
 
 @dataclass(frozen=True)
 class ClusterFlow(Generic[OptionsT, ResultT]):
@@ -31,12 +34,12 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
 
     Args:
         function: The flow's code; takes the cluster, as its file describes it, and the options.
-        hooks: Further arguments of ``prefect.flow``, such as ``on_cancellation``.
+        on_interrupted: Called by Prefect if a run is cancelled or has crashed, but not if it is lost with its worker.
     """
 
     options_class: type[OptionsT]
     function: Callable[[Cluster, OptionsT], ResultT]
-    hooks: dict[str, Any] = field(default_factory=dict)
+    on_interrupted: InterruptionHook | None = None
 
     def __call__(self, cluster: str, options: OptionsT) -> ResultT:
         """Run the flow.
@@ -77,10 +80,10 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
 
 
 def cluster_flow(
-    declared: type[OptionsT], **hooks: Any
+    declared: type[OptionsT], on_interrupted: InterruptionHook | None = None
 ) -> Callable[[Callable[[Cluster, OptionsT], ResultT]], ClusterFlow[OptionsT, ResultT]]:
     """Make a function the flow that is declared; see :class:`ClusterFlow`."""
-    return lambda function: ClusterFlow(declared, function, hooks)
+    return lambda function: ClusterFlow(declared, function, on_interrupted)
 
 
 def check_override_names(options: FlowOptions) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
+from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, LockLost
 from tasks.output.progress import emit
 from tasks.plans.model import Phase, PhaseFailure, PhaseRecord, Recovery, RunContext, Stage
@@ -49,7 +50,7 @@ def run_phases(phases: Iterable[Phase], context: RunContext) -> None:
 
 
 def run_phase(phase: Phase, context: RunContext) -> None:
-    """Run one phase, and record its start and end in the outcome.
+    """Log the heading of a phase, run it, and record its start and end in the outcome.
 
     Raises:
         LockLost: The lock was lost before the phase has started, or before it has failed.
@@ -57,6 +58,11 @@ def run_phase(phase: Phase, context: RunContext) -> None:
     """
     context.lock.check_held()
     emit("phase", phase.name)
+    run_and_record(phase, context)
+
+
+def run_and_record(phase: Phase, context: RunContext) -> None:
+    """Like :func:`run_phase`, without a heading in the log: for a phase that runs at the same time as another."""
     started = time.monotonic()
     try:
         phase.run(context)
@@ -75,3 +81,12 @@ def stop_with_state(state: str) -> Recovery:
         raise failure.error
 
     return Recovery(f"the run stops; {state}", stop)
+
+
+def warn_and_continue(consequence: str, cluster: Cluster, flow: str) -> Recovery:
+    """A recovery for phases that the run can do without: it warns, and names the flow that makes up for them."""
+
+    def warn(context: RunContext, failure: PhaseFailure) -> None:
+        emit("warning", f"{consequence}: {failure.error.message}; run: {cluster.command(flow)}")
+
+    return Recovery("the run continues with a warning", warn)

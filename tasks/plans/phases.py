@@ -11,7 +11,7 @@ from functools import partial
 from tasks.config.cluster import Host
 from tasks.errors import EtcdFlowsError, LockLost, TransientHostError, raise_if_errors
 from tasks.output.progress import emit
-from tasks.plans.executor import run_phase
+from tasks.plans.executor import run_and_record, run_phase
 from tasks.plans.model import HostAction, Phase, RunContext, Step
 from tasks.run import Pending, TaskCall
 from tasks.ssh.errors import NOTHING_RUN_STATE, is_transient_host_error
@@ -56,7 +56,7 @@ class HostPhase(Phase):
         other_errors = list[EtcdFlowsError]()
         if self.meanwhile:
             try:
-                run_phase(self.meanwhile, context)
+                run_and_record(self.meanwhile, context)
             except EtcdFlowsError as error:
                 other_errors.append(error)
         _, errors = collect_task_results(pending)

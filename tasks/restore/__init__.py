@@ -1,1 +1,1 @@
-"""Restore a cluster from a snapshot: the record, the plan, its steps, and the verification."""
+"""Restoring a cluster: checks, the data, the phases, and what happens if one fails."""

@@ -1,75 +1,247 @@
-"""Reasons not to restore certain data into a cluster. Pure; all are checked before any member is stopped."""
+"""Reasons not to restore. All are checked before any member is stopped."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from pathlib import Path
 
+from tasks.cluster.fencing import check_old_members_fenced, unfenced_members_error
+from tasks.cluster.inspect import advise_from_live_state
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.command_line import format_cli_command
-from tasks.errors import Refused
+from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
+from tasks.etcd.identity import find_cluster_uuid
+from tasks.etcd.install import plan_install_etcd
+from tasks.etcd.unmanaged import user_change_errors
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS, parse_version, version_features
+from tasks.members.checks import disk_space_errors, host_ownership_errors
+from tasks.output.progress import emit
+from tasks.pki.client import client_cert_paths
+from tasks.preflight.run import blocked_peer_errors
 from tasks.restore.contents import corrupt_snapshot_errors
+from tasks.restore.fetch_source import FetchedSource, check_store_configured
+from tasks.restore.hooks import check_hook_secrets
+from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.source import RestoreSource
+from tasks.run import task
+from tasks.timelines import rules
+from tasks.timelines.record import Timeline
+
+
+def check_request(cluster: Cluster, request: RestoreRequest) -> None:
+    """Check what can be checked without contacting a host.
+
+    Raises:
+        InputError: The cluster file lacks a member or a store that the request names, or a hook's secret is missing.
+    """
+    names = [host.name for host in cluster.hosts]
+    for name in request.lost_hosts:
+        if name not in names:
+            message = f"--dead {name}: the cluster file has no such member"
+            raise InputError(message, remedy=f"its members are {', '.join(names)}")
+    if "no-hooks" not in request.accept:
+        check_hook_secrets(cluster)
+    check_store_configured(cluster, request.choice)
+
+
+def find_completed_restore(state: ClusterState, choice: SnapshotChoice) -> Timeline | None:
+    """The current timeline, if it was restored from the named source and its members serve; otherwise None.
+
+    Raises:
+        Refused: That restore was interrupted; the error names the command that finishes it.
+    """
+    timeline = state.find_timeline(state.current_timeline_number)
+    name = Path(choice.file).name if choice.file else choice.data_dir or choice.snapshot
+    if timeline is None or name in ("", "latest") or timeline.source.kind in ("empty", "adopted"):
+        return None
+    is_id_prefix = bool(choice.snapshot) and timeline.source.name.startswith(name)
+    if timeline.source.name != name and not is_id_prefix:
+        return None
+    if rules.next_start_step(state.observed):
+        raise advise_from_live_state(state).to_error("this data was being restored when the run was interrupted")
+    return timeline if state.quorum else None
+
+
+def is_created_from_snapshot(state: ClusterState, request: RestoreRequest) -> bool:
+    """Whether an earlier ``bootstrap-cluster --from-snapshot`` has created the cluster; False if no host has data.
+
+    Raises:
+        Refused: The hosts have other data.
+    """
+    if not state.current_timeline_number:
+        return False
+    timeline = state.find_timeline(state.current_timeline_number)
+    if timeline and timeline.source.kind in ("snapshot", "file") and timeline.clone == request.clone:
+        emit("info", f"this cluster was already created from {timeline.source.name}")
+        return True
+    choice, cluster = request.choice, state.cluster
+    source = ("--file", choice.file) if choice.file else ("--snapshot", choice.snapshot)
+    raise Refused(
+        "these hosts already have the data of a cluster",
+        remedy=f"to keep it: {cluster.command('bootstrap-cluster')}; to replace it with a snapshot's: "
+        f"{cluster.command('disaster-restore', *source, '--plan')}",
+    )
+
+
+@task("check-preconditions")
+def check_restore_allowed(state: ClusterState, request: RestoreRequest) -> None:
+    """Refuse if less than a restore is enough, or if hosts that do not respond may have newer data.
+
+    A cluster can be restored to an earlier state at any time, if the operator names that state.
+
+    Raises:
+        Refused: A host has to be corrected, reached or declared lost; or starting or replacing members is enough.
+    """
+    _check_all_hosts_accounted_for(state, request.lost_hosts)
+    raise_if_errors(user_change_errors(state.cluster.with_only_hosts(state.facts), state.facts))
+    if any(host.reach == "cut" for host in state.observed.hosts):
+        raise advise_from_live_state(state).to_error()
+    if not request.choice.is_explicit:
+        _check_restore_needed(state)
+    if rules.has_split_brain_risk(state.observed) and "old-members-off" not in request.accept:
+        raise unfenced_members_error(", ".join(request.lost_hosts) or "the cluster's previous machines")
+    if "blocked-peers" not in request.accept:
+        raise_if_errors(blocked_peer_errors(state.cluster, state.facts))
+
+
+def _check_all_hosts_accounted_for(state: ClusterState, lost_hosts: Collection[str]) -> None:
+    """Each host has to be either usable or declared lost."""
+    for name in lost_hosts:
+        if name in state.facts:
+            raise Refused(f"{name} is declared lost, but it responds", remedy=f"omit --dead {name}, or switch it off")
+    if state.blocking_errors.keys() - {*lost_hosts} or state.unmounted:
+        raise advise_from_live_state(state).to_error()
+    if unreachable := [name for name in state.unreachable_hosts if name not in lost_hosts]:
+        names, options = ", ".join(unreachable), " ".join(f"--dead {name}" for name in unreachable)
+        raise Refused(
+            f"{names} unreachable: the newest data may be there",
+            remedy=f"bring {names} back; only if that is impossible, add {options}",
+        )
+
+
+def _check_restore_needed(state: ClusterState) -> None:
+    with_any_backup = state.observed._replace(store=((1, 1),))
+    if rules.advise_recovery(with_any_backup) not in ("start", "replace", "healthy"):
+        return
+    list_command = state.cluster.command("snapshots list")
+    otherwise = f"to replace all data on purpose, add --snapshot latest, or an id from `{list_command}`"
+    advice = advise_from_live_state(state)
+    raise replace(advice, headline=f"no restore is needed: {advice.headline}").to_error(otherwise=otherwise)
+
+
+def check_source_allowed(state: ClusterState, fetched: FetchedSource, request: RestoreRequest) -> None:
+    """Refuse data that does not belong into this cluster, or whose previous members may still serve clients.
+
+    Raises:
+        Refused: The error names the check to override, if there is one.
+    """
+    cluster = state.cluster
+    known_members = [text for member in fetched.members for text in (member.id, *member.peer_urls)]
+    if known_members or not request.creates_cluster:
+        known_members += [host.peer_url for host in cluster.hosts]
+    cluster_uuid = find_cluster_uuid(cluster, state.facts)
+    raise_if_errors(restore_source_errors(cluster, fetched.source, cluster_uuid, request.accept, known_members))
+    if not request.clone:
+        # Hosts of an existing cluster know the members that matter; check_restore_allowed has asked about those.
+        fenced = not request.creates_cluster or "old-members-off" in request.accept
+        check_old_members_fenced(cluster, fetched.members, client_cert_paths(cluster.pki).ca, fenced=fenced)
+
+
+def check_hosts_can_restore(restore: Restore) -> None:
+    """Check from their facts that all hosts can get the restored data.
+
+    Raises:
+        Refused: A host belongs to another cluster, does not have enough disk space, or can't get this version of etcd.
+    """
+    cluster, errors = restore.cluster, list[EtcdFlowsError]()
+    purpose = "for the snapshot, the restored data and etcd's log"
+    for host in cluster.hosts:
+        facts = restore.state.facts[host.name]
+        install = plan_install_etcd(cluster, host, facts, replaces_data=True)
+        if isinstance(install, Refused):
+            errors.append(install)
+        errors += host_ownership_errors(cluster, host, facts)
+        errors += disk_space_errors(host, facts, restore.data.required_disk_bytes, purpose)
+    raise_if_errors(errors)
 
 
 def restore_source_errors(
-    cluster: Cluster, source: RestoreSource, uuid: str, accept: Collection[str], known: Collection[str] = ()
+    cluster: Cluster, source: RestoreSource, uuid: str, accept: Collection[str], known_members: Collection[str] = ()
 ) -> tuple[Refused, ...]:
-    """Reasons not to restore this data into this cluster.
+    """Reasons not to restore this data into this cluster. Pure.
 
     Args:
         uuid: The cluster's UUID on its hosts; empty if unknown.
-        accept: Accepted checks, from :data:`tasks.restore.model.RESTORE_OVERRIDES`.
-        known: Peer URLs and ids of the cluster's members: a file contains only these, not its cluster's name.
+        accept: Overridden checks, from :data:`tasks.restore.model.RESTORE_OVERRIDES`.
+        known_members: Peer URLs and ids of the cluster's members: a file contains only these, not its cluster's name.
     """
-    found = []
+    errors = []
     if not source.has_checksum and "no-checksum" not in accept:
-        other = "use one saved by etcdctl; if there is none" if source.name.startswith("file:") else "to restore it"
+        condition = "use one saved by etcdctl; if there is none" if source.is_file else "to restore it"
         message = f"{source.name} has no checksum, so damage can't be detected"
-        found.append(Refused(message, remedy=f"{other}: --accept no-checksum"))
-    other_uuid = bool(source.uuid and uuid) and source.uuid != uuid
-    there = source.contents.members if source.contents and not source.cluster else ()
-    foreign = bool(there and known) and set(known).isdisjoint(there)
-    if (foreign or (source.cluster and (source.cluster != cluster.name or other_uuid))) and (
-        "other-cluster" not in accept
-    ):
-        whose = f"has other members ({', '.join(there)})" if foreign else f"belongs to the cluster {source.cluster!r}"
-        found.append(
-            Refused(
-                f"{source.name} {whose}{f' ({source.uuid})' if source.uuid else ''}; this is {cluster.name!r} "
-                f"({uuid or 'unknown'})",
-                remedy="to restore the other cluster's data into this one: --accept other-cluster",
-            )
+        errors.append(Refused(message, remedy=f"{condition}: --accept no-checksum"))
+    if "other-cluster" not in accept:
+        errors += _other_cluster_errors(cluster, source, uuid, known_members)
+    return (*errors, *_version_errors(cluster, source, accept), *corrupt_snapshot_errors(source, accept))
+
+
+def _other_cluster_errors(
+    cluster: Cluster, source: RestoreSource, uuid: str, known_members: Collection[str]
+) -> Iterator[Refused]:
+    has_other_uuid = bool(source.uuid and uuid) and source.uuid != uuid
+    file_members = source.contents.members if source.contents and not source.cluster else ()
+    if file_members and known_members and set(known_members).isdisjoint(file_members):
+        difference = f"has other members ({', '.join(file_members)})"
+    elif source.cluster and (source.cluster != cluster.name or has_other_uuid):
+        difference = f"belongs to the cluster {source.cluster!r}"
+    else:
+        return
+    source_uuid = f" ({source.uuid})" if source.uuid else ""
+    yield Refused(
+        f"{source.name} {difference}{source_uuid}; this is {cluster.name!r} ({uuid or 'unknown'})",
+        remedy="to restore the other cluster's data into this one: --accept other-cluster",
+    )
+
+
+def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[str]) -> Iterator[Refused]:
+    version = cluster.release.version
+    if not version_features(version).bump_revision and "no-bump" not in accept:
+        yield Refused(
+            f"etcdutl {version} can't raise revisions (3.5.10 and later can): clients that cache them, such as "
+            "Kubernetes, would silently work with wrong data",
+            remedy=f'set `version: "{NEWEST_ETCD_VERSIONS["3.5"]}"` below `etcd` in the cluster file, then run this '
+            "again; only if no client caches revisions: --accept no-bump",
         )
-    return (*found, *_version(cluster, source, accept), *corrupt_snapshot_errors(source, accept))
-
-
-def _version(cluster: Cluster, source: RestoreSource, accept: Collection[str]) -> list[Refused]:
-    wanted = cluster.release.version
-    found = []
-    if not version_features(wanted).bump_revision and "no-bump" not in accept:
-        message = f"etcdutl {wanted} can't raise revisions (3.5.10 and later can): clients that cache them, such as "
-        message += "Kubernetes, would silently work with wrong data"
-        newest = NEWEST_ETCD_VERSIONS["3.5"]
-        remedy = f'set `version: "{newest}"` below `etcd` in the cluster file, then run this again; only if no '
-        found.append(Refused(message, remedy=f"{remedy}client caches revisions: --accept no-bump"))
     # The version of the data counts, not that of the member that it was read from: it may have been newer, in an
     # upgrade that was abandoned.
-    needed = source.contents.storage_version if source.contents else ""
-    mine, its = parse_version(wanted)[:2], parse_version(source.version or wanted)[:2]
-    if needed and parse_version(f"{needed}.0")[:2] > mine:
-        message = f"{source.name} can only be read by etcd {needed} or later, this cluster has {wanted}"
-        remedy = f'set `version: "{NEWEST_ETCD_VERSIONS.get(needed, needed)}"` below `etcd` in the cluster file'
-        found.append(Refused(message, remedy=remedy))
-    elif its < mine and (mine != (its[0], its[1] + 1) or "other-version" not in accept):
-        remedy = f"to restore it with etcd {wanted}: --accept other-version"
-        if mine != (its[0], its[1] + 1):
-            remedy = f"set `version` below `etcd` in the cluster file to a release of etcd {its[0]}.{its[1]}"
-            if not source.name.startswith("file:"):
-                clone = ("--from-snapshot", source.name, "--from-cluster", cluster.cli_argument, "--clone", "--plan")
-                keys = cluster.command("restore-keys", "--from", source.name, "--prefix", "")
-                remedy += f"; or restore only keys: {keys}; or write a cluster file new.yaml for another cluster, and "
-                remedy += f"run: {format_cli_command('bootstrap-cluster', 'new.yaml', *clone)}"
-        message = f"the snapshot is from etcd {source.version}, this cluster has {wanted}"
-        found.append(Refused(message, remedy=remedy))
-    return found
+    storage_version = source.contents.storage_version if source.contents else ""
+    cluster_minor, source_minor = parse_version(version)[:2], parse_version(source.version or version)[:2]
+    if storage_version and parse_version(f"{storage_version}.0")[:2] > cluster_minor:
+        newest = NEWEST_ETCD_VERSIONS.get(storage_version, storage_version)
+        yield Refused(
+            f"{source.name} can only be read by etcd {storage_version} or later, this cluster has {version}",
+            remedy=f'set `version: "{newest}"` below `etcd` in the cluster file',
+        )
+        return
+    message = f"the snapshot is from etcd {source.version}, this cluster has {version}"
+    if cluster_minor == (source_minor[0], source_minor[1] + 1):
+        if "other-version" not in accept:
+            yield Refused(message, remedy=f"to restore it with etcd {version}: --accept other-version")
+    elif source_minor < cluster_minor:
+        yield Refused(message, remedy=_old_snapshot_remedy(cluster, source, f"{source_minor[0]}.{source_minor[1]}"))
+
+
+def _old_snapshot_remedy(cluster: Cluster, source: RestoreSource, minor_version: str) -> str:
+    """What to do with a snapshot that is two or more minor versions older than the cluster."""
+    remedy = f"set `version` below `etcd` in the cluster file to a release of etcd {minor_version}"
+    if source.is_file:
+        return remedy
+    keys_command = cluster.command("restore-keys", "--from", source.name, "--prefix", "")
+    clone_options = ("--from-snapshot", source.name, "--from-cluster", cluster.cli_argument, "--clone", "--plan")
+    clone_command = format_cli_command("bootstrap-cluster", "new.yaml", *clone_options)
+    return (
+        f"{remedy}; or restore only keys: {keys_command}; or write a cluster file new.yaml for another cluster, and "
+        f"run: {clone_command}"
+    )

@@ -12,15 +12,12 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.config.cluster import Cluster
 from tasks.errors import (
     ChangesUnreadable,
     EtcdFlowsError,
     InputError,
     Refused,
-    SnapshotDamaged,
-    SnapshotError,
     StoreError,
 )
 from tasks.etcd.releases import fetch_worker_tools
@@ -28,6 +25,7 @@ from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, is_near_quota, plan_database_changes
 from tasks.restore.estimates import LastKnownState
+from tasks.restore.model import SnapshotChoice
 from tasks.restore.source import RestoreSource, source_from_catalog_entry
 from tasks.snapshots.backup.importing import check_database_file
 from tasks.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
@@ -60,35 +58,8 @@ from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.format.manifest import ManifestMember
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.verify.temporary_member import (
-    MEMBER_DISK_OVERHEAD_BYTES,
-    TemporaryMemberExited,
     check_database_pages,
-    serve_snapshot_temporarily,
 )
-
-
-@dataclass(frozen=True)
-class SnapshotChoice:
-    """The data to restore, as the operator specifies it.
-
-    Args:
-        snapshot: ``latest``, ``before TIME``, an id or its first characters; empty for the newest data anywhere.
-        file: Database file on the worker, instead of a snapshot.
-        store: Use only this store; empty for all.
-        data_dir: Data directory to use instead of a snapshot: ``HOST:PATH``, or a path on the worker.
-        option: Name of the option for a snapshot on the command line.
-    """
-
-    snapshot: str = ""
-    file: str = ""
-    store: str = ""
-    data_dir: str = ""
-    option: str = "--snapshot"
-
-    @property
-    def is_explicit(self) -> bool:
-        """Whether the operator has named the data."""
-        return bool(self.snapshot or self.file or self.data_dir)
 
 
 def check_store_configured(cluster: Cluster, wanted: SnapshotChoice) -> None:
@@ -130,31 +101,6 @@ class PreparedSnapshot:
     revision: int
     keys: int | None = None
     compacted: bool = False
-
-
-def trial_start(cluster: Cluster, file: PreparedSnapshot) -> SnapshotError | None:
-    """Start etcd on the data that the hosts get, on this machine: once members have been switched to it, there is no
-    automatic way back.
-
-    Returns:
-        Why that was not possible, for example for lack of disk space, if that says nothing about the data.
-
-    Raises:
-        SnapshotError: etcd can't use the data.
-    """
-    room = file.bytes + MEMBER_DISK_OVERHEAD_BYTES
-    try:
-        with (
-            restore_scratch_dir(cluster, room) as place,
-            serve_snapshot_temporarily(
-                file.path, fetch_worker_tools(cluster), place, skip_hash_check=not file.has_checksum
-            ),
-        ):
-            return None
-    except (TemporaryMemberExited, SnapshotDamaged):
-        raise
-    except SnapshotError as error:
-        return error
 
 
 def fetch_source(

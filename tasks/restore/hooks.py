@@ -7,24 +7,26 @@ succeeded. Each hook therefore runs at least once, and perhaps more often.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from tasks.config.cluster import Cluster, RestoreHook, RestoreHooks
+from tasks.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
 from tasks.config.secrets import resolve_secret
-from tasks.errors import CommandFailed
+from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.etcd.bootstrap import pending_hooks_path
 from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
 from tasks.output.units import replace_unprintable
-from tasks.plans.model import Phase, Step, fingerprint
-from tasks.plans.phases import HostPhase
-from tasks.ssh.shell import Shell
+from tasks.plans.model import Phase, RunContext, Step, fingerprint
+from tasks.plans.phases import ClusterPhase, report_step
+from tasks.restore.model import RestoreRequest
+from tasks.run import task
+from tasks.ssh.errors import is_transient_host_error
+from tasks.ssh.parallel import run_task_on_hosts
+from tasks.ssh.shell import FileWrite, ScriptGuard, Shell, open_shell
 
-BEFORE_STOP_PHASE = "run the hooks before the stop"
-AFTER_VERIFICATION_PHASE = "run the hooks after the verification"
-_SHOWN = 40  # lines of what a hook prints
+_MAX_OUTPUT_LINES = 40  # of a hook, in the log
 
 # Hooks are ordinary sh scripts: variables may be unset, and others may read new files. A hook stops at the first
 # command that fails, and its standard input is empty.
@@ -46,50 +48,108 @@ class RunHook:
         return fingerprint("hook", self.when, hook.name, hook.host.ssh.address, hook.command, hook.timeout, secrets)
 
 
-def drop_hooks_on_lost_hosts(cluster: Cluster, gone: Collection[str]) -> RestoreHooks:
-    """The hooks without those on hosts that are permanently lost; each skipped hook is reported.
+def select_hooks(cluster: Cluster, request: RestoreRequest) -> RestoreHooks:
+    """The hooks that a restore runs. Those on permanently lost hosts are skipped, with a warning.
+
+    With ``--accept no-hooks``, clients are not stopped, but those that earlier runs have stopped are still started.
 
     Args:
         cluster: With the lost hosts: a hook may have the address of one instead of its name.
     """
-    hooks, lost = cluster.restore, set(gone)
-    for host in cluster.hosts:
-        lost |= {host.address, host.peer_address, host.ssh.address} if host.name in gone else set()
-    before = tuple(hook for hook in hooks.before_stop if hook.host.name not in lost)
-    after = tuple(hook for hook in hooks.after_verification if hook.host.name not in lost)
-    for hook in (*hooks.before_stop, *hooks.after_verification):
-        if hook not in (*before, *after):
-            emit("warning", f"hook {hook.name} is skipped, since {hook.host.name} is left out of this restore")
-    return RestoreHooks(before, after)
+    if request.creates_cluster:
+        return RestoreHooks((), ())
+    lost = set(request.lost_hosts)
+    for host in map(cluster.host, request.lost_hosts):
+        lost |= {host.address, host.peer_address, host.ssh.address}
+
+    def without_lost(hooks: Iterable[RestoreHook]) -> Iterator[RestoreHook]:
+        for hook in hooks:
+            if hook.host.name in lost:
+                emit("warning", f"hook {hook.name} is skipped, since {hook.host.name} is left out of this restore")
+            else:
+                yield hook
+
+    before_stop = () if "no-hooks" in request.accept else cluster.restore.before_stop
+    return RestoreHooks(tuple(without_lost(before_stop)), tuple(without_lost(cluster.restore.after_verification)))
 
 
 def plan_before_stop_hooks(cluster: Cluster) -> Phase:
-    """All hooks before the stop, in their order."""
-    return HostPhase(
-        "run-hooks",
-        BEFORE_STOP_PHASE,
-        tuple(_step(hook, RunHook(hook, "before")) for hook in cluster.restore.before_stop),
-    )
+    """The phase that runs the ``before_stop`` hooks in order. If one fails, the following ones are not run."""
+    hooks = cluster.restore.before_stop
+    steps = tuple(_plan_hook(hook, "before") for hook in hooks)
+
+    def run_hooks(context: RunContext) -> None:
+        if cluster.restore.after_verification:
+            _record_pending_hooks(context, [hook.name for hook in cluster.restore.after_verification])
+        for step, hook in zip(steps, hooks, strict=True):
+            context.lock.check_held()
+            try:
+                _run_hook_step(step, hook)
+            except EtcdFlowsError as error:
+                error.remedy = (
+                    "fix what it reports; if its machine is gone, remove the hook from the cluster file; or skip all "
+                    "hooks before the stop: --accept no-hooks"
+                )
+                raise
+
+    return ClusterPhase("run-stop-hooks", "run the hooks before the stop", steps, run_hooks, reports_steps=True)
 
 
-def plan_post_verification_hooks(cluster: Cluster, only: Collection[str] | None = None) -> Phase:
-    """The hooks after the verification, in their order.
+def plan_post_verification_hooks(cluster: Cluster, names: Collection[str] | None = None) -> Phase:
+    """The phase that runs the ``after_verification`` hooks in order. Failures are recorded in the outcome.
 
     Args:
-        only: Names; all if None, or if one is not in the cluster file any more: it may have been renamed.
+        names: Run only the hooks with these names; None for all.
     """
-    hooks = cluster.restore.after_verification
-    if only is not None and {hook.name for hook in hooks}.issuperset(only):
-        hooks = tuple(hook for hook in hooks if hook.name in only)
-    return HostPhase(
-        "run-hooks", AFTER_VERIFICATION_PHASE, tuple(_step(hook, RunHook(hook, "after")) for hook in hooks)
+    hooks = tuple(hook for hook in cluster.restore.after_verification if names is None or hook.name in names)
+    steps = tuple(_plan_hook(hook, "after") for hook in hooks)
+
+    def run_hooks(context: RunContext) -> None:
+        failed_hooks = context.outcome.failed_hooks
+        for step, hook in zip(steps, hooks, strict=True):
+            context.lock.check_held()
+            try:
+                _run_hook_step(step, hook)
+                failed_hooks.pop(hook.name, None)
+            except EtcdFlowsError as error:
+                failed_hooks[hook.name] = f"on {step.host}: {error.message}"
+        _record_pending_hooks(context, list(failed_hooks))
+
+    return ClusterPhase("run-start-hooks", "run the hooks after the verification", steps, run_hooks, reports_steps=True)
+
+
+def _plan_hook(hook: RestoreHook, when: Literal["before", "after"]) -> Step:
+    first_line, *more_lines = hook.command.splitlines()
+    text = f"{first_line} ..." if more_lines else first_line
+    return Step(hook.host.name, f"hook-{hook.name}", f"run `{text}` (at most {hook.timeout:g} s)", RunHook(hook, when))
+
+
+def _run_hook_step(step: Step, hook: RestoreHook) -> None:
+    with report_step(step):
+        run_task_on_hosts([hook.host], lambda _: _run_hook_once.submit(hook), f"hook {hook.name}")
+
+
+@task("run-hook", "hook {hook.name}")
+def _run_hook_once(hook: RestoreHook) -> None:
+    """Run one hook, without retries: it may not be safe to repeat immediately."""
+    with open_shell(hook.host) as shell:
+        run_hook(shell, hook)
+
+
+def _record_pending_hooks(context: RunContext, names: Sequence[str]) -> None:
+    """Record on the members' hosts which hooks still have to run."""
+    content = "".join(f"{name}\n" for name in names).encode()
+    run_task_on_hosts(
+        context.cluster.hosts,
+        lambda host: _write_pending_hooks.submit(host, context.lock.guard(host), content),
+        "noting the hooks",
     )
 
 
-def _step(hook: RestoreHook, action: RunHook) -> Step:
-    first, *more = hook.command.splitlines()
-    text = f"{first} ..." if more else first
-    return Step(hook.host.name, f"hook-{hook.name}", f"run `{text}` (at most {hook.timeout:g} s)", action)
+@task("record-hooks", "record hooks {host.name}", is_transient_host_error)
+def _write_pending_hooks(host: Host, guard: ScriptGuard, content: bytes) -> None:
+    with open_shell(host, guard) as shell:
+        shell.write_files([FileWrite(pending_hooks_path(host), content, 0o644)])
 
 
 def check_hook_secrets(cluster: Cluster) -> None:
@@ -114,8 +174,8 @@ def run_hook(shell: Shell, hook: RestoreHook) -> None:
     exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in secrets.items())
     script, what = f"{_PRELUDE}{exports}{hook.command}\n", f"hook {hook.name}"
     out = shell.run(script, timeout=hook.timeout, check=False, what=what)
-    lines = _lines(f"{out.text}\n{out.stderr}", secrets.values())
-    for line in lines[-_SHOWN:]:
+    lines = _redacted_lines(f"{out.text}\n{out.stderr}", secrets.values())
+    for line in lines[-_MAX_OUTPUT_LINES:]:
         emit("info", f"  {hook.name}: {line}", host=hook.host.name)
     if not out.ok:
         said = f": {' | '.join(lines[-3:])}" if lines else ", and printed nothing"
@@ -126,19 +186,15 @@ def run_hook(shell: Shell, hook: RestoreHook) -> None:
         )
 
 
-def _lines(text: str, secrets: Iterable[str]) -> list[str]:
+def _redacted_lines(text: str, secrets: Iterable[str]) -> list[str]:
     for secret in secrets:
         text = text.replace(secret, "(hidden)")
     return [replace_unprintable(line)[:500] for line in text.splitlines() if line.strip()]
 
 
-def encode_pending_hooks(names: Iterable[str]) -> bytes:
-    """The content of the file that says which hooks still have to run; empty if none has to."""
-    return "".join(f"{name}\n" for name in names).encode()
-
-
 def pending_hook_names(facts: Mapping[str, HostFacts], cluster: Cluster) -> tuple[str, ...]:
-    """Names of the hooks that still have to run after a restore."""
-    known = {hook.name for hook in cluster.restore.after_verification}
-    here = [seen.file(pending_hooks_path(cluster.host(name))).text.split() for name, seen in facts.items()]
-    return tuple(name for name in dict.fromkeys(name for names in here for name in names) if name in known)
+    """Names of the cluster file's hooks that still have to run after a restore, according to any host."""
+    recorded_names = set[str]()
+    for name, host_facts in facts.items():
+        recorded_names.update(host_facts.file(pending_hooks_path(cluster.host(name))).text.split())
+    return tuple(hook.name for hook in cluster.restore.after_verification if hook.name in recorded_names)

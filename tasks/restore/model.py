@@ -1,12 +1,24 @@
-"""A restore: its timeline, and the file that every host gets. It exists only in the run; hosts get the timeline."""
+"""What a restore is made of: the request, the data that every member gets, and the state of the cluster."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from enum import StrEnum
+from functools import cached_property
+from pathlib import Path
 
-from tasks.config.cluster import Host
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster, Host
+from tasks.members.bootstrap import ClusterIdentity, FirstTimeline, current_or_adopted_timeline, plan_first_timeline
+from tasks.pki.authority import CertificateAuthority
+from tasks.pki.plan import PkiPlan, plan_certificates
+from tasks.restore.estimates import LastKnownState
 from tasks.restore.source import RestoreSource
-from tasks.timelines.record import Timeline, timeline_data_dir
+from tasks.timelines import rules
+from tasks.timelines.host_timelines import get_state_file
+from tasks.timelines.record import StateFile, Timeline, timeline_data_dir
 
 #: Bytes for etcd's log, in addition to the data: etcd immediately creates two segments of 64 MB; plus a reserve.
 RESTORE_RESERVE_BYTES = 256 << 20
@@ -105,3 +117,137 @@ class RestoredData:
     def data_dir(self, host: Host) -> str:
         """The new data directory on a host."""
         return timeline_data_dir(host, self.timeline_number)
+
+
+@dataclass(frozen=True)
+class SnapshotChoice:
+    """The data to restore, as the operator specifies it.
+
+    Args:
+        snapshot: ``latest``, ``before TIME``, an id or its first characters; empty for the newest data anywhere.
+        file: Database file on the worker, instead of a snapshot.
+        store: Use only this store; empty for all.
+        data_dir: Data directory to use instead of a snapshot: ``HOST:PATH``, or a path on the worker.
+        option: Name of the option for a snapshot on the command line.
+    """
+
+    snapshot: str = ""
+    file: str = ""
+    store: str = ""
+    data_dir: str = ""
+    option: str = "--snapshot"
+
+    @property
+    def is_explicit(self) -> bool:
+        """Whether the operator has named the data."""
+        return bool(self.snapshot or self.file or self.data_dir)
+
+
+@dataclass(frozen=True)
+class RestoreRequest:
+    """What the operator asks for, with disaster-restore or with ``bootstrap-cluster --from-snapshot``.
+
+    Args:
+        accept: Overridden safety checks, from :data:`RESTORE_OVERRIDES`.
+        lost_hosts: Names of hosts that are declared permanently lost.
+        leases: Value of ``--leases``.
+        approved_snapshot: The snapshot of the plan that a person has approved; empty if there is no approval.
+        plan_only: Whether the plan is only shown, so that no data has to be stored for it.
+        creates_cluster: Whether the cluster is created, on hosts without data.
+        clone: Whether the new cluster is a copy with its own identity.
+    """
+
+    choice: SnapshotChoice
+    accept: tuple[str, ...] = ()
+    lost_hosts: tuple[str, ...] = ()
+    leases: str = ""
+    requested_by: str = ""
+    reason: str = ""
+    approved_snapshot: str = ""
+    plan_only: bool = False
+    creates_cluster: bool = False
+    clone: bool = False
+
+    @property
+    def source_to_fetch(self) -> SnapshotChoice:
+        """The snapshot that was approved, even if there is a newer backup by now; otherwise the operator's choice."""
+        if self.approved_snapshot and not self.choice.file:
+            return SnapshotChoice(self.approved_snapshot, store=self.choice.store)
+        return self.choice
+
+
+class Milestone(StrEnum):
+    """The phases whose times show how long the outage took."""
+
+    STOPPED = "stopped"
+    WRITABLE = "writable"
+    VERIFIED = "verified"
+
+
+@dataclass(frozen=True)
+class Restore:
+    """Everything that the plan of a restore is computed from.
+
+    Args:
+        state: Its cluster has all hosts of the cluster file, the etcd version for the data, and the hooks to run.
+        file: The database that every host gets, on the worker.
+        authority: The operator's CA, without its key; None if there is none on this machine.
+        needs_safety_snapshot: Whether members serve data that the restore replaces.
+        source_notes: Notes for the plan about the source and its contents.
+        last_known_state: None if nothing newer than the source is known.
+    """
+
+    state: ClusterState
+    request: RestoreRequest
+    data: RestoredData
+    file: Path
+    authority: CertificateAuthority | None = None
+    needs_safety_snapshot: bool = False
+    source_notes: tuple[str, ...] = ()
+    last_known_state: LastKnownState | None = None
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        """The cluster with the hosts that respond, which are those that get the data."""
+        return self.state.cluster.with_only_hosts(self.state.facts)
+
+    @cached_property
+    def rule_steps(self) -> Sequence[rules.TimelineStep]:
+        """The steps that the rules for timelines prescribe for this restore, as the model has checked them."""
+        source, observed = (self.data.source.timeline, self.data.source.revision), self.state.observed
+        none_held = not any(host.held for host in observed.hosts)
+        attempt = rules.RestoreAttempt(self.data.timeline_number, source, self.request.choice.is_explicit, none_held)
+        keeps_lost_hosts = len(self.data.member_names) == len(self.state.cluster.hosts)
+        start = rules.state_at_restore_start(observed, attempt, all_members=keeps_lost_hosts)
+        steps, _ = rules.sequence(start._replace(store=(source,)), lambda view: rules.next_restore_step(view, attempt))
+        return steps
+
+    @cached_property
+    def start_order(self) -> tuple[Host, ...]:
+        """The hosts that get the data, in the order in which their members are started."""
+        switches = (step for step in self.rule_steps if step.what in ("commit", "switch"))
+        return tuple(self.cluster.host(step.host.name) for step in switches)
+
+    @cached_property
+    def certificates(self) -> PkiPlan:
+        """The certificates that the hosts lack.
+
+        Raises:
+            Refused: A file on a host is not ours to replace, or the CA's key is required but not available.
+        """
+        return plan_certificates(self.cluster, self.state.facts, self.authority, now=datetime.now(UTC))
+
+    @cached_property
+    def first_timeline(self) -> FirstTimeline:
+        """How the current data is recorded, if another tool has created it; its number is just below the new one."""
+        identity = ClusterIdentity(self.data.timeline_number - 1, self.data.timeline.uuid, "")
+        return plan_first_timeline(self.state, current_or_adopted_timeline(self.state, identity))
+
+    @cached_property
+    def previous_state_files(self) -> dict[str, StateFile]:
+        """The state file that each host has when the members are stopped, by name; hosts without data have none."""
+        state_files = dict(self.first_timeline.state_files)
+        for name, facts in self.state.facts.items():
+            if state_file := get_state_file(facts):
+                state_files[name] = state_file
+        return state_files

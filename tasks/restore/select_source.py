@@ -24,7 +24,8 @@ from tasks.etcd.members import MemberStatus
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.restore.estimates import LastKnownState
-from tasks.restore.fetch_source import FetchedSource, SnapshotChoice, fetch_source
+from tasks.restore.fetch_source import FetchedSource, fetch_source
+from tasks.restore.model import SnapshotChoice
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.backup.run import take_snapshot
 from tasks.snapshots.database.contents import read_database_contents

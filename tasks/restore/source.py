@@ -28,6 +28,11 @@ class RestoreSource:
     timeline: int = 0  # number of its timeline; 0 if unknown
     contents: DatabaseContents | None = None  # what was read from the file; None without one
 
+    @property
+    def is_file(self) -> bool:
+        """Whether it is a file that the operator has named, and not from a store or a member."""
+        return self.name.startswith("file:")
+
 
 def source_from_catalog_entry(
     entry: CatalogEntry, fetched: FetchedSnapshot, contents: DatabaseContents, revision: int, timeline: int

@@ -12,10 +12,8 @@ from jsonschema import Draft202012Validator
 
 from deployments.cli.commands.schema import build_output_schema, output_schema_names, type_to_json_schema
 from deployments.cli.main import main
-from flows.bootstrap_cluster import BootstrapResult
 from flows.enable_monitoring import MonitoringResult
 from flows.reports.common import CheckResult, PlannedResult
-from flows.reports.restore import RestoreResult
 from flows.restoring.joining import JoinResult
 from tasks.cluster.advice import Advice
 from tasks.etcd.members import HashKV, MemberStatus
@@ -67,8 +65,6 @@ def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
     [
         ("check-cluster", CheckResult("prod-a", FINDINGS, advice=Advice("none", "healthy"))),
         ("preflight-cluster", CheckResult("prod-a", ())),
-        ("bootstrap-cluster", BootstrapResult(PLAN, applied=True, members=(MEMBER,), findings=FINDINGS[:1])),
-        ("bootstrap-cluster", RestoreResult(PLAN, applied=False)),
         ("enable-monitoring", MonitoringResult(PLAN, applied=False)),
         (
             "enable-monitoring",
@@ -76,7 +72,6 @@ def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
                 PLAN, True, "10.0.0.21", (ScrapeTarget("a", "http://a", "up", "healthy"), ScrapeTarget("b", "", "up"))
             ),
         ),
-        ("disaster-restore", RestoreResult(PLAN, applied=False)),
         ("destroy-cluster", PlannedResult(PLAN, applied=True)),
         ("replace-member", JoinResult(PLAN, applied=False, member="a")),
         (

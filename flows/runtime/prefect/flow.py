@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_args, get_origin
 
 from prefect import Flow, State, flow
 from prefect.client.orchestration import get_client
+from prefect.client.schemas.objects import FlowRun, State
 from prefect.exceptions import Pause
 from prefect.runtime import flow_run
 from prefect.states import Completed, Failed
@@ -20,10 +21,12 @@ from pydantic import Field
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import FlowOption, FlowOptions
 from flows.runtime.approval import ApprovalNeeded
-from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
+from flows.runtime.prefect.run import API_RETRY_SECONDS, PrefectRun, use_prefect_run
 from flows.runtime.prefect.schedules import scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
+from tasks.config.cluster import Cluster
 from tasks.config.command_line import format_cli_command
+from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import Block, Text
 from tasks.output.errors import render_error
@@ -73,8 +76,22 @@ def build_prefect_flow(of: ClusterFlow[Any, ResultT], *, end_in_state: bool = Fa
         flow_run_name=lambda: format_flow_run_name(declared, flow_run.parameters or {}),
         task_runner=ThreadPoolTaskRunner(max_workers=THREADS),
         persist_result=False,
-        **of.hooks,
+        on_cancellation=_interruption_hooks(of.on_interrupted),
+        on_crashed=_interruption_hooks(of.on_interrupted),
     )(run)
+
+
+def _interruption_hooks(on_interrupted: Callable[[Cluster, str, str], None] | None) -> list[Any]:
+    """Prefect's hooks for a cancelled or crashed run. It calls them by keyword, with exactly these names."""
+    if on_interrupted is None:
+        return []
+
+    def report_interruption(flow: object, flow_run: FlowRun, state: State[Any]) -> None:
+        cluster = load_cluster(str(flow_run.parameters["cluster"])).cluster
+        with PrefectRun():  # the hook is called after the run
+            on_interrupted(cluster, str(flow_run.id), state.name or "")
+
+    return [report_interruption]
 
 
 def format_flow_run_name(declared: type[FlowOptions], parameters: Mapping[str, Any]) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from flows.bootstrap_cluster import plan_bootstrap
 from tasks.cluster.facts import member_fact_query
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, build_cluster_state
@@ -30,7 +31,7 @@ from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
 from tasks.etcd.removal import StopMember
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDir, DataDirFact, FileFact, HostFacts, ServiceFact
-from tasks.members.bootstrap import ClusterIdentity, plan_bootstrap
+from tasks.members.bootstrap import ClusterIdentity
 from tasks.members.membership import MoveLeadership
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import WriteCertificates, pki_files_to_write
@@ -107,7 +108,7 @@ class SimulatedHosts:
         """What bootstrap-cluster would do now; each run has other values for a new cluster."""
         self.runs += 1
         fresh = ClusterIdentity(FIRST + self.runs, f"uuid-{self.runs}", f"token-{self.runs}")
-        return plan_bootstrap(self.found(), self.authority, fresh)[1]
+        return plan_bootstrap(self.found(), self.authority, fresh)
 
     def answers(self, *names: str, leader: str) -> None:
         """Have only these members answer, one of them as the leader."""

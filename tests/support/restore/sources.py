@@ -9,8 +9,8 @@ from typing import Any
 
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import HashKV
-from tasks.restore.fetch_source import FetchedSource, SnapshotChoice, fetch_source
-from tasks.restore.model import RestoredData
+from tasks.restore.fetch_source import FetchedSource, fetch_source
+from tasks.restore.model import RestoredData, SnapshotChoice
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.database.bolt_file import BoltEditor
 from tasks.snapshots.database.contents import append_checksum

@@ -25,7 +25,7 @@ from tasks.errors import EtcdFlowsError, LockHeld, MultipleErrors, Refused
 from tasks.etcd.install import resolve_etcd_version
 from tasks.etcd.removal import RemoveMemberFiles
 from tasks.hosts.facts import DataDirFact, FileFact, ServiceFact
-from tasks.members.bootstrap import plan_start_stopped_members
+from tasks.members.bootstrap_phases import plan_start_stopped_members
 from tasks.plans.model import make_plan
 from tasks.timelines.host_timelines import get_timeline_in_use
 from tests.support.config import etcd_specs as specs

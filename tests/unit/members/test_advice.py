@@ -8,14 +8,15 @@ from typing import get_args
 
 import pytest
 
-from flows.declarations.backups import DisasterRestore
-from flows.restoring import inputs, joining
+from flows.restoring import joining
 from tasks.cluster import advice
 from tasks.cluster.advice import NewestBackup, advise_next_step
 from tasks.cluster.state import ClusterState
-from tasks.members.bootstrap import ClusterIdentity, plan_start_stopped_members
+from tasks.members.bootstrap import ClusterIdentity
+from tasks.members.bootstrap_phases import plan_start_stopped_members
 from tasks.pki.plan import EMPTY_PKI_PLAN
-from tasks.restore.fetch_source import SnapshotChoice
+from tasks.restore import checks
+from tasks.restore.model import RestoreRequest, SnapshotChoice
 from tasks.timelines import rules
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state
 
@@ -98,8 +99,8 @@ def test_a_full_database(last: Condition, alarm: str, command: str) -> None:
 
 def refuses(around: ClusterState, given: advice.Advice, monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the error of the flow that the advice names, if it refuses this."""
-    monkeypatch.setattr(inputs, "blocked_peer_errors", lambda *_: ())
-    monkeypatch.setattr(inputs, "advise_from_live_state", advise_next_step)
+    monkeypatch.setattr(checks, "blocked_peer_errors", lambda *_: ())
+    monkeypatch.setattr(checks, "advise_from_live_state", advise_next_step)
     monkeypatch.setattr(joining, "inspect_members", lambda *_: around)
     monkeypatch.setattr(joining, "advise_from_live_state", advise_next_step)
     monkeypatch.setattr(joining, "load_ca_without_key", lambda _: None)
@@ -115,9 +116,9 @@ def refuses(around: ClusterState, given: advice.Advice, monkeypatch: pytest.Monk
         assert not draft.plan.empty
     elif "disaster-restore" in given.text:
         dead = tuple(re.findall(r"--dead (\S+)", given.text))
-        options = DisasterRestore(dead=dead, accept=("old-members-off",))  # it asks whether these are off
+        accept = ("old-members-off",)  # it asks whether these are off
         source = "/data" if "--from-data-dir" in given.text else ""
-        inputs.check_restore_allowed(around, SnapshotChoice(data_dir=source), options)
+        checks.check_restore_allowed(around, RestoreRequest(SnapshotChoice(data_dir=source), accept, dead))
 
 
 def test_no_command_refuses_what_is_advised(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,8 @@ from tasks.config.snapshots import S3Settings, SigningSettings, StoreSettings
 from tasks.errors import PkiError, Refused, StoreError, StoreMissing
 from tasks.pki.certificates import private_key_to_pem
 from tasks.pki.state_dir import cluster_state_dir
-from tasks.restore.fetch_source import SnapshotChoice, fetch_source
+from tasks.restore.fetch_source import fetch_source
+from tasks.restore.model import SnapshotChoice
 from tasks.snapshots.backup.capture import SnapshotCapture
 from tasks.snapshots.backup.run import describe_emptied_store
 from tasks.snapshots.backup.take_snapshot import BackupRequest, UploadTarget, store_snapshot

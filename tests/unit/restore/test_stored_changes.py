@@ -16,7 +16,7 @@ import pytest
 from tasks.config.cluster import Cluster
 from tasks.errors import ChangesUnreadable, InputError, StoreError, StoreUnavailable
 from tasks.restore import fetch_source as restoring
-from tasks.restore.fetch_source import SnapshotChoice
+from tasks.restore.model import SnapshotChoice
 from tasks.snapshots.backup.continuous import merge_and_verify_segments
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.segments import ChangeSegment, SegmentContents, encode_segment, read_segment

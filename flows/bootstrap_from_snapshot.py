@@ -1,0 +1,124 @@
+"""``bootstrap-cluster --from-snapshot``: create a cluster with the data of a snapshot, on hosts without data.
+
+It has the phases of a restore, except those for members that already exist. A *clone* is a separate cluster: it gets
+its own identity, and its revisions are not raised, since no client knows them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from flows.declarations.clusters import BootstrapCluster
+from flows.reports.common import PlanModel
+from flows.reports.restore import RestoreReport, report_restore
+from flows.runtime.apply import apply_plan
+from tasks.cluster.advice import ACCEPT_EMPTY_CLUSTER
+from tasks.cluster.data_dir_reader import restore_scratch_dir
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.metrics import update_prometheus_targets
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.config.commands import set_current_cluster
+from tasks.config.load import load_cluster
+from tasks.errors import InputError
+from tasks.members.bootstrap_checks import run_preflight
+from tasks.members.defragment import NO_SAFETY_SNAPSHOT
+from tasks.plans.executor import stop_with_state
+from tasks.plans.model import Plan, Stage, make_plan
+from tasks.plans.render import publish_plan
+from tasks.preflight.run import add_waiver_notes, check_no_host_errors
+from tasks.restore import phases
+from tasks.restore.checks import check_hosts_can_restore, is_created_from_snapshot
+from tasks.restore.fetch_source import check_store_configured
+from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
+from tasks.restore.notes import restore_notes
+from tasks.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
+from tasks.restore.recovery import finish_with_majority
+
+FLOW = BootstrapCluster.flow.name
+
+
+class SnapshotRequest(NamedTuple):
+    """The snapshot for a new cluster, and the cluster in whose stores it is."""
+
+    owner: Cluster
+    request: RestoreRequest
+
+
+def bootstrap_from_snapshot(
+    state: ClusterState, snapshot_request: SnapshotRequest, waived_checks: Iterable[str]
+) -> RestoreReport | None:
+    """Create the cluster. Returns None if an earlier run has done so; the ordinary bootstrap then does the rest.
+
+    Raises:
+        Refused: The hosts already have other data, or a check of the snapshot or a host has failed.
+    """
+    owner, request = snapshot_request
+    if is_created_from_snapshot(state, request):
+        return None
+    with restore_scratch_dir(state.cluster) as scratch:
+        source = fetch_source_of(owner, state.cluster, request, scratch)
+        restore = prepare_restore(state, source, request, scratch)
+        plan = plan_bootstrap_from_snapshot(restore)
+        findings = run_preflight(state, plan, waived_checks)
+        plan = add_waiver_notes(plan, findings)
+        publish_plan(plan)
+        if request.plan_only:
+            return RestoreReport(plan=PlanModel.from_plan(plan), applied=False)
+        check_no_host_errors(findings, {})
+
+        outcome = apply_plan(
+            restore.cluster,
+            plan,
+            cluster_lock(restore.cluster, FLOW),
+            lambda facts: plan_bootstrap_from_snapshot(refresh_restore(restore, facts)),
+            exact=True,
+        )
+    update_prometheus_targets(restore.cluster)
+    return report_restore(restore, outcome)
+
+
+def plan_bootstrap_from_snapshot(restore: Restore) -> Plan:
+    """The phases, in order. Raises ``Refused`` if a host can't get the data."""
+    check_hosts_can_restore(restore)
+    stages = [
+        Stage(
+            phases.install_and_configure(restore),
+            phases.copy_and_unpack(restore, meanwhile=phases.trial_start(restore)),
+            on_failure=stop_with_state("no member was started"),
+        ),
+        Stage(
+            *(phases.switch_and_start_member(restore, host) for host in restore.start_order),
+            phases.verify_restored_data(restore, restore.start_order),
+            on_failure=finish_with_majority(restore),
+        ),
+    ]
+    return make_plan(FLOW, restore.cluster.name, stages, restore_notes(restore), restore.certificates.authority)
+
+
+def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> SnapshotRequest | None:
+    """Check the options that concern a snapshot, before any host is contacted; None without ``--from-snapshot``.
+
+    Raises:
+        InputError: One of them is given without ``--from-snapshot``, or the store is not in the cluster file.
+    """
+    name = options.from_snapshot
+    if not name:
+        overrides = {*options.accept} - {NO_SAFETY_SNAPSHOT, ACCEPT_EMPTY_CLUSTER}  # the first is for a full database
+        if options.from_cluster or options.store or options.clone or overrides:
+            raise InputError(
+                f"--from-cluster, --store, --clone and --accept (except {NO_SAFETY_SNAPSHOT} and "
+                f"{ACCEPT_EMPTY_CLUSTER}) require --from-snapshot",
+                remedy="add --from-snapshot latest, or omit these options",
+            )
+        return None
+    is_file = "/" in name or Path(name).is_file()
+    choice = SnapshotChoice("" if is_file else name, name if is_file else "", options.store, option="--from-snapshot")
+    owner = load_cluster(options.from_cluster).cluster if options.from_cluster else cluster
+    check_store_configured(owner, choice)
+    set_current_cluster(cluster)
+    accept = (*options.accept, "other-cluster", "no-bump") if options.clone else options.accept
+    request = RestoreRequest(choice, accept, plan_only=options.plan_only, creates_cluster=True, clone=options.clone)
+    return SnapshotRequest(owner, request)

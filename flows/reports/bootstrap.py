@@ -1,0 +1,106 @@
+"""The report of bootstrap-cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from pydantic import Field
+
+from flows.reports.common import MemberModel, PlanModel, PlannedReport, render_members
+from flows.reports.restore import render_failed_hooks
+from tasks.cluster.facts import gather_certificate_facts
+from tasks.cluster.member_status import require_healthy_members
+from tasks.cluster.metrics import update_prometheus_targets
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.findings import Finding, worst_finding_level
+from tasks.output.blocks import Block, Command, Headline, Notes, Text
+from tasks.output.report import RenderOnly
+from tasks.output.tables import format_remedies
+from tasks.output.units import plural
+from tasks.plans.model import Outcome, Plan
+from tasks.preflight.run import add_waiver_notes
+from tasks.run import task
+
+
+class BootstrapReport(PlannedReport):
+    """Output of bootstrap-cluster."""
+
+    members: list[MemberModel] = Field(default_factory=list)
+    """Empty with --plan."""
+    preflight: list[Finding] = Field(default_factory=list)
+    hooks_failed: dict[str, str] = Field(default_factory=dict)
+    """Why hooks failed that an earlier restore has left to run, by name."""
+    first_steps: RenderOnly[tuple[Command, ...]] = ()
+
+    @property
+    def exit_code(self) -> int:
+        """3 for a plan that the preflight checks would refuse; 1 if a hook has failed. Other failures raise."""
+        if worst_finding_level(self.preflight) == "error":
+            return 3
+        return 1 if self.hooks_failed else 0
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        if errors := [finding for finding in self.preflight if finding.level == "error"]:
+            yield from self.plan.render()
+            remedies = [line.strip() for line in format_remedies(self.plan.cluster, errors)]
+            yield Notes(remedies, title="this plan would be refused; what to do first:", tone="error")
+        elif not self.members:
+            yield from self.render_summary("done")
+        else:
+            yield Headline(f"{self.plan.cluster}: {self._result()}", "ok")
+            yield render_members(self.members)
+            yield self.plan.render_notes()
+            yield from render_failed_hooks(self.hooks_failed)
+            yield Text("")
+            yield from self.first_steps
+
+    def _result(self) -> str:
+        if not self.applied:
+            return "nothing to do: the cluster matches its file"
+        leader = next((member.name for member in self.members if member.leader), "none")
+        return f"cluster is healthy ({plural(len(self.members), 'member')}, leader {leader})"
+
+
+def report_bootstrap_plan(plan: Plan, findings: Iterable[Finding]) -> BootstrapReport:
+    """The report of a run with ``--plan``."""
+    return BootstrapReport(plan=PlanModel.from_plan(plan), applied=False, preflight=list(findings))
+
+
+@task("verify-cluster")
+def report_bootstrap(
+    state: ClusterState, shown_plan: Plan, findings: tuple[Finding, ...], outcome: Outcome | None
+) -> BootstrapReport:
+    """Update Prometheus's targets, verify that the members are one healthy cluster, and report them.
+
+    Args:
+        state: From before the plan was applied.
+        outcome: None if there was nothing to do.
+
+    Raises:
+        HealthCheckFailed: The members do not agree on one cluster and one leader.
+    """
+    cluster = state.cluster
+    plan = add_waiver_notes(outcome.plan, findings) if outcome else shown_plan
+    facts = gather_certificate_facts(cluster) if outcome else state.facts
+    if cluster.monitoring_host or outcome:
+        update_prometheus_targets(cluster)
+    is_new = not cluster.is_externally_managed and not any(host_facts.state for host_facts in state.facts.values())
+    return BootstrapReport(
+        plan=PlanModel.from_plan(plan),
+        applied=not plan.empty,
+        members=MemberModel.from_statuses(cluster, require_healthy_members(cluster), facts),
+        preflight=list(findings),
+        hooks_failed=outcome.failed_hooks if outcome else {},
+        first_steps=tuple(_first_steps(cluster)) if is_new else (),
+    )
+
+
+def _first_steps(cluster: Cluster) -> Iterator[Command]:
+    """What to do with a new cluster."""
+    yield Command(cluster.command("client-certificate", "my-app"), "to connect an application")
+    purpose = "to take the first backup"
+    if not cluster.snapshots.stores:
+        purpose = "there are no backups: add snapshots.stores to the cluster file, then run"
+    yield Command(cluster.command("snapshot-backup"), purpose)

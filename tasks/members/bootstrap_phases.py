@@ -1,0 +1,175 @@
+"""The phases of bootstrap-cluster. Pure. Their order is in :func:`flows.bootstrap_cluster.plan_bootstrap`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+
+from tasks.cluster.quorum import Quorum
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster, Host
+from tasks.etcd import bootstrap
+from tasks.etcd.data_dirs import RemoveOldDataDirs
+from tasks.etcd.liveness import plan_liveness_check
+from tasks.members.bootstrap import ClusterIdentity, plan_data_dir_assignment
+from tasks.members.bootstrap_changes import BootstrapChanges
+from tasks.members.defragment import has_only_nospace_alarms, plan_nospace_recovery
+from tasks.members.membership import MOVE_LEADERSHIP_SUMMARY, MoveLeadership
+from tasks.members.plan import plan_peer_url_update
+from tasks.members.rolling import plan_pending_restart_hooks, wrap_in_restart_hooks
+from tasks.plans.model import Phase, Plan, Stage, Step, make_plan
+from tasks.plans.phases import HostPhase, host_phase
+from tasks.timelines import rules
+from tasks.timelines.host_timelines import get_data_dir_timeline
+
+
+def install_and_configure(changes: BootstrapChanges) -> Phase:
+    """On all hosts in parallel: create the system user, install etcd, issue certificates, and write the settings.
+
+    A member that has to be restarted gets its settings later, right before its restart.
+    """
+    cluster, steps = changes.state.cluster, list[Step | None]()
+    for host in cluster.hosts:
+        facts = changes.state.facts[host.name]
+        steps.append(bootstrap.plan_system_user(cluster, host, facts))
+        steps.append(changes.installs.get(host.name))
+        steps += [step for step in changes.certificates.steps if step.host == host.name]
+        if host.name not in changes.restart_reasons:
+            steps.append(bootstrap.plan_write_config(cluster, host, facts))
+    return host_phase("install-etcd" if changes.installs else "configure-host", "prepare the hosts", steps)
+
+
+def update_addresses(changes: BootstrapChanges) -> list[Phase]:
+    """Update changed addresses in the member list. Those of healthy members follow right before their restarts."""
+    hosts = [host for host in changes.state.cluster.hosts if host.name not in changes.healthy_members_to_restart]
+    return _plan_address_updates(hosts, changes.state.quorum)
+
+
+def _plan_address_updates(hosts: Iterable[Host], quorum: Quorum | None) -> list[Phase]:
+    """One phase per address.
+
+    etcd refuses an address that another member has in the list, so the order matters. If members have swapped their
+    addresses, one of them gets an unused port in between.
+    """
+    if quorum is None:
+        return []
+    entries = {host: entry for host in hosts if (entry := quorum.membership_of(host))}
+    phases = list[Phase]()
+    while moved_hosts := [host for host, entry in entries.items() if host.peer_url not in entry.peer_urls]:
+        taken_urls = {url for host in moved_hosts for url in entries[host].peer_urls}
+        host = next((host for host in moved_hosts if host.peer_url not in taken_urls), moved_hosts[0])
+        url = f"{host.peer_url.rpartition(':')[0]}:1" if host.peer_url in taken_urls else host.peer_url
+        via = (*quorum.other_healthy_members(host), *quorum.healthy)[0]
+        step = plan_peer_url_update(via, host, entries[host], url)
+        phases.append(HostPhase("update-address", f"update the address of {host.name}", (step,)))
+        entries[host] = replace(entries[host], peer_urls=(url,))
+    return phases
+
+
+def start_members(steps: Iterable[Step | None]) -> Phase:
+    """Start stopped members, all in parallel: none of a new cluster is ready until a majority runs."""
+    return host_phase("start-member", "start the members", steps)
+
+
+def wait_until_ready(cluster: Cluster, names: Collection[str], milestone: str = "") -> Phase:
+    """Wait until each of these members has a leader, and accepts a write."""
+    steps = (bootstrap.plan_readiness_check(cluster, host) for host in cluster.hosts if host.name in names)
+    return host_phase("wait-for-member", "wait until the member is ready", steps, milestone=milestone)
+
+
+def rolling_restart(changes: BootstrapChanges) -> Iterator[Phase]:
+    """Restart members with their new settings, one at a time: unhealthy ones first, then followers, then the leader."""
+    cluster, facts, statuses = changes.state.cluster, changes.state.facts, changes.state.statuses
+    hosts = [host for host in cluster.hosts if host.name in changes.restart_reasons]
+    yield plan_pending_restart_hooks(cluster, facts)
+    for host in hosts:
+        if host.name not in statuses:
+            yield host_phase("restart-member", f"change {host.name}", _restart_steps(changes, host))
+    healthy_hosts = [host for host in hosts if host.name in statuses]
+    if not healthy_hosts:
+        return
+    serving_hosts = cluster.with_only_hosts(statuses).hosts
+    checks = (bootstrap.plan_readiness_check(cluster, host, facts[host.name]) for host in serving_hosts)
+    yield host_phase("check-member", "verify that the members are healthy before the first change", checks)
+    for host in sorted(healthy_hosts, key=lambda host: statuses[host.name].is_leader):
+        yield from _restart_healthy_member(changes, host)
+
+
+def _restart_steps(changes: BootstrapChanges, host: Host) -> Iterator[Step]:
+    cluster, facts = changes.state.cluster, changes.state.facts[host.name]
+    if write_config := bootstrap.plan_write_config(cluster, host, facts):
+        yield write_config
+    yield bootstrap.plan_restart_member(cluster, host, facts, changes.restart_reasons[host.name])
+    if changes.restarts_without_quorum:
+        yield plan_liveness_check(cluster, host)
+    else:
+        yield bootstrap.plan_readiness_check(cluster, host)
+
+
+def _restart_healthy_member(changes: BootstrapChanges, host: Host) -> Iterator[Phase]:
+    """Move the leadership away and restart the member. If it does not become ready, it gets its settings back."""
+    state = changes.state
+    cluster, facts = state.cluster, state.facts[host.name]
+    undo = [
+        bootstrap.plan_config_rollback(cluster, host, facts),
+        bootstrap.plan_restart_member(cluster, host, facts, ("previous settings restored",), undone=True),
+        bootstrap.plan_readiness_check(cluster, host, facts),
+    ]
+    entry = state.quorum.membership_of(host) if state.quorum else None
+    for address_update in _plan_address_updates([host], state.quorum):
+        yield address_update
+        if entry:
+            undo.append(plan_peer_url_update(address_update.hosts[0], host, entry, entry.peer_urls[0]))
+    undo += wrap_in_restart_hooks(cluster, host, (), after=True)
+    move_leadership = Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership())
+    steps = wrap_in_restart_hooks(cluster, host, (move_leadership, *_restart_steps(changes, host)))
+    role = ", the leader" if state.statuses[host.name].is_leader else ""
+    yield HostPhase("restart-member", f"change {host.name}{role}", steps, undo=tuple(undo))
+
+
+def remove_unused_data(state: ClusterState) -> Phase:
+    """If there is a quorum, remove the copies that were unpacked for a restore that was never committed."""
+    steps = []
+    for name, facts in state.facts.items() if state.quorum else ():
+        paths = []
+        for directory in facts.data_dir.all:
+            timeline = get_data_dir_timeline(directory)
+            if directory.prepared and (timeline is None or timeline.number != state.current_timeline_number):
+                paths.append(directory.path)
+        if paths:
+            steps.append(Step(name, "remove-unused", f"remove {', '.join(paths)}", RemoveOldDataDirs(tuple(paths))))
+    return host_phase("remove-data", "remove data that an interrupted restore has left unused", steps)
+
+
+def reclaim_space_if_full(state: ClusterState, accept: Collection[str]) -> list[Phase | Stage]:
+    """If the database has reached its quota, free up space and clear the NOSPACE alarm."""
+    if not has_only_nospace_alarms(state.quorum):
+        return []
+    return plan_nospace_recovery(state.cluster, state.statuses, state.facts, state.cluster.etcd.quota, accept)
+
+
+def start_members_with_current_data(state: ClusterState, milestone: str = "") -> list[Phase]:
+    """Start the stopped members that have current data, with their current settings.
+
+    Args:
+        milestone: Of the phase that waits until they are ready; there is none if they have no quorum afterwards.
+    """
+    cluster = state.cluster
+    assignment, after_start = plan_data_dir_assignment(state, ClusterIdentity(0, "", ""))
+    names = [
+        after.name
+        for before, after in zip(state.observed.hosts, after_start.hosts, strict=True)
+        if before.etcd != after.etcd
+    ]
+    hosts = cluster.with_only_hosts(names).hosts
+    starts = (bootstrap.plan_start_member(cluster, host, state.facts[host.name], unchanged=True) for host in hosts)
+    has_quorum = rules.has_timeline_quorum(after_start, state.current_timeline_number)
+    return [*assignment, start_members(starts), wait_until_ready(cluster, names if has_quorum else (), milestone)]
+
+
+def plan_start_stopped_members(state: ClusterState) -> Plan:
+    """The plan that only starts members with current data, while other hosts need more than that."""
+    phases = start_members_with_current_data(state) if rules.next_start_step(state.observed) else []
+    plan = make_plan("bootstrap-cluster", state.cluster.name, phases)
+    other_hosts = ", ".join(host.name for host in state.cluster.hosts if host.name not in plan.hosts)
+    return plan.with_notes(f"{other_hosts}: not changed by this run")

@@ -1,0 +1,62 @@
+"""Events and metrics about a restore, for Prefect's automations and for Prometheus."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+
+from tasks.cluster.metrics import publish_metrics
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
+from tasks.monitoring.flow_metrics import restore_result_metrics
+from tasks.output.events import publish_event
+from tasks.plans.model import RunContext
+from tasks.restore.model import Milestone, Restore
+
+
+@contextmanager
+def publish_start_and_failure(restore: Restore, context: RunContext) -> Iterator[None]:
+    """Send ``restore.started`` before the block, and ``restore.failed`` if it raises an error."""
+    publish_event("restore.started", restore.cluster.name, _event_payload(restore))
+    try:
+        yield
+    except EtcdFlowsError as error:
+        failure = {"why": error.summary, "state": error.state, "next": error.remedy}
+        publish_event("restore.failed", restore.cluster.name, {**_event_payload(restore), **failure})
+        _publish_outage_metrics(context, succeeded=False)
+        raise
+
+
+def publish_completion(restore: Restore, context: RunContext) -> None:
+    """Send ``restore.completed``, and publish how long the outage took."""
+    seconds = context.outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE)
+    publish_event("restore.completed", restore.cluster.name, {**_event_payload(restore), "seconds": seconds})
+    _publish_outage_metrics(context, succeeded=True)
+
+
+def publish_interruption(cluster: Cluster, run_id: str, state_name: str) -> None:
+    """Send ``restore.interrupted``: the run was cancelled or has crashed. ``check-cluster`` shows how to continue."""
+    payload = {"run": run_id, "state": state_name, "next": cluster.command("check-cluster")}
+    publish_event("restore.interrupted", cluster.name, payload)
+
+
+def _event_payload(restore: Restore) -> dict[str, str]:
+    timeline = restore.data.timeline
+    return {
+        "restore": str(timeline.number),
+        "snapshot": restore.data.source.name,
+        "requested_by": timeline.requested_by,
+        "reason": timeline.reason,
+    }
+
+
+def _publish_outage_metrics(context: RunContext, *, succeeded: bool) -> None:
+    """Publish metrics, if members were stopped. The stores are not read, since that could take long."""
+    outcome = context.outcome
+    if not outcome.has_started(Milestone.STOPPED):
+        return
+    until_writable = outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE)
+    until_verified = outcome.seconds_between(Milestone.STOPPED, Milestone.VERIFIED)
+    update = restore_result_metrics(datetime.now(UTC), good=succeeded, writable=until_writable, proven=until_verified)
+    publish_metrics(context.cluster, update, look=False)

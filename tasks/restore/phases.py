@@ -1,0 +1,160 @@
+"""The phases of a restore. Each function is pure: it returns a phase, which runs when the executor gets to it.
+
+Their order is in :func:`flows.disaster_restore.plan_restore`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+
+from tasks.cluster.safety_snapshot import plan_safety_snapshot
+from tasks.config.cluster import Host
+from tasks.etcd.actions import StartMember
+from tasks.etcd.bootstrap import plan_readiness_check, plan_system_user, plan_write_config
+from tasks.etcd.data_dirs import WriteStateFile, build_state_file, plan_stop_and_hold
+from tasks.etcd.install import plan_install_etcd
+from tasks.etcd.liveness import plan_liveness_check
+from tasks.output.units import format_size, plural
+from tasks.plans.model import Phase, RunContext, Step
+from tasks.plans.phases import ClusterPhase, HostPhase, host_phase
+from tasks.restore.hooks import plan_before_stop_hooks, plan_post_verification_hooks
+from tasks.restore.model import Milestone, Restore
+from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
+from tasks.restore.verification import CompareRevision, VerifyRestoredMember, run_trial_start, verify_restored_cluster
+from tasks.snapshots.backup.run import take_snapshot
+
+
+def store_current_data(restore: Restore) -> Phase:
+    """Take a safety snapshot, if members serve data that the restore replaces."""
+    phase = plan_safety_snapshot(restore.state, restore.request.accept, "before a restore")
+    return phase if restore.needs_safety_snapshot else replace(phase, steps=())
+
+
+def install_and_configure(restore: Restore) -> Phase:
+    """Give the hosts what they lack, as a bootstrap does: system user, etcd, certificates and settings."""
+    cluster, steps = restore.cluster, list[Step | None]()
+    for host in cluster.hosts:
+        facts = restore.state.facts[host.name]
+        install = plan_install_etcd(cluster, host, facts, replaces_data=True)
+        steps.append(plan_system_user(cluster, host, facts))
+        steps.append(install if isinstance(install, Step) else None)
+        steps += [step for step in restore.certificates.steps if step.host == host.name]
+        steps.append(plan_write_config(cluster, host, facts))
+    return host_phase("install-etcd", "prepare the hosts", steps)
+
+
+def record_current_timeline(restore: Restore) -> list[Phase]:
+    """If another tool has created the cluster, record its data as a timeline, so that members can return to it."""
+    return restore.first_timeline.phases
+
+
+def copy_and_unpack(restore: Restore, meanwhile: Phase) -> Phase:
+    """Copy the snapshot to each host, and create a new data directory from it, next to the one in use."""
+    steps = tuple(step for host in restore.start_order for step in _copy_steps(restore, host))
+    return HostPhase("copy-data", "copy the data to all hosts, next to the data in use", steps, meanwhile=meanwhile)
+
+
+def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
+    data = restore.data
+    summary = f"copy {data.source.name} ({format_size(data.bytes)}) to {pushed_snapshot_path(host, data)}"
+    yield Step(host.name, "push", summary, PushSnapshot(restore.file, data))
+    summary, why = f"unpack it into {data.data_dir(host)}", ""
+    if data.revision_bump:
+        summary += f", revisions raised by {data.revision_bump}"
+        why = "clients must never see the same revision with different data"
+    yield Step(host.name, "unpack", summary, UnpackSnapshot(data), why=why)
+
+
+def trial_start(restore: Restore) -> Phase:
+    """Start a temporary etcd on the data, on this machine, so that damaged data is found before the outage."""
+    step = Step("", "trial-start", "start a temporary etcd on the data, on this machine")
+    return ClusterPhase(
+        "trial-start", "verify that etcd starts on the data", (step,), partial(run_trial_start, restore)
+    )
+
+
+def run_hooks_before_stop(restore: Restore) -> Phase:
+    """Run the cluster file's hooks that stop clients."""
+    return plan_before_stop_hooks(restore.cluster)
+
+
+def stop_and_hold_all_members(restore: Restore) -> Phase:
+    """Stop all members in parallel. A hold keeps each from being started on its previous data, even by a reboot."""
+    state_files = restore.previous_state_files
+    steps = [
+        plan_stop_and_hold(host, restore.state.facts[host.name], state_files[host.name])
+        for host in restore.start_order
+        if host.name in state_files
+    ]
+    return host_phase("stop-member", "stop and hold all members", steps, milestone=Milestone.STOPPED)
+
+
+def check_no_newer_data(restore: Restore) -> Phase:
+    """If the newest data is to be restored, make sure that no member has accepted writes until it was stopped."""
+    source, steps = restore.data.source, list[Step]()
+    hosts = () if restore.request.choice.is_explicit else restore.start_order
+    for host in hosts:
+        running_timeline = restore.state.member(host.name).etcd
+        if running_timeline and running_timeline == source.timeline:
+            database = f"{restore.state.facts[host.name].data_dir.path}/member/snap/db"
+            summary = "compare its newest revision with the restored data"
+            steps.append(Step(host.name, "compare", summary, CompareRevision(database, source.revision)))
+    return host_phase("check-revision", "check that no member has newer data", steps)
+
+
+def switch_and_start_member(restore: Restore, host: Host) -> Phase:
+    """Point one member to the restored data, start it, and wait for it.
+
+    Until a majority is started there is no quorum, so those members only have to stay up.
+    """
+    position = restore.start_order.index(host) + 1
+    if position >= restore.data.majority:
+        check, milestone = (
+            plan_readiness_check(restore.state.cluster, host, full_passes=False),
+            Milestone.WRITABLE.value,
+        )
+    else:
+        check, milestone = plan_liveness_check(restore.state.cluster, host), ""
+    steps = (plan_switch(restore, host), Step(host.name, "start", "start etcd", StartMember(restart=False)), check)
+    name = f"start {host.name} ({position} of {len(restore.start_order)})"
+    return HostPhase("start-member", name, steps, milestone=milestone)
+
+
+def plan_switch(restore: Restore, host: Host) -> Step:
+    """The step that points a held member to the restored data, which also lifts its hold."""
+    facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)
+    expected_content = replace(previous, held=True).to_bytes().decode() if previous else facts.state
+    state_file = build_state_file(host, facts, restore.data.timeline.for_member(host.name))
+    summary = f"point etcd to {restore.data.data_dir(host)}"
+    if facts.data_dir.kind == "etcd":
+        summary += f"; {previous.data_dir if previous else facts.data_dir.path} is kept"
+    return Step(host.name, "switch", summary, WriteStateFile(state_file, expected_content))
+
+
+def verify_restored_data(restore: Restore, hosts: Iterable[Host]) -> Phase:
+    """Read and write through each of these members, and compare their hashes and their numbers of keys."""
+    data, members = restore.data, tuple(hosts)
+    expected = VerifyRestoredMember(data.first_revision, data.keys)
+    keys = f", {plural(data.keys, 'key')}" if data.keys is not None else ""
+    summary = f"read and write; equal hashes at revision {data.first_revision}{keys}; no alarms"
+    steps = tuple(Step(host.name, "verify", summary, expected) for host in members)
+    verify = partial(verify_restored_cluster, members, data.timeline, expected)
+    return ClusterPhase("verify-data", "verify the restored data", steps, verify, milestone=Milestone.VERIFIED)
+
+
+def run_hooks_after_verification(restore: Restore) -> Phase:
+    """Run the cluster file's hooks that start clients. If one fails, the others still run."""
+    return plan_post_verification_hooks(restore.cluster)
+
+
+def back_up_restored_data(restore: Restore) -> Phase:
+    """Take a backup, if there is a store: the newest one may be of the data that was replaced."""
+
+    def back_up(context: RunContext) -> None:
+        take_snapshot(context.cluster, restore.data.timeline, "manual", "after a restore", context.lock)
+
+    step = Step("", "back-up", "take a snapshot, and write it to all stores")
+    steps = (step,) if restore.cluster.snapshots.stores else ()
+    return ClusterPhase("back-up", "back up the data that is in use now", steps, back_up)

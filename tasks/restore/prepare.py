@@ -1,0 +1,186 @@
+"""Preparing a restore on the worker: fetch the data, check it, write the file for the hosts, define the timeline."""
+
+from __future__ import annotations
+
+import secrets
+import time
+import uuid
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Literal
+
+from tasks.cluster.inspect import refresh_state
+from tasks.cluster.member_status import get_member_statuses
+from tasks.cluster.safety_snapshot import check_safety_snapshot_store
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.config.commands import set_current_cluster
+from tasks.etcd.identity import find_cluster_uuid
+from tasks.etcd.install import resolve_etcd_version
+from tasks.etcd.versions import version_features
+from tasks.etcd.worker_tools import release_for_snapshot
+from tasks.hosts.facts import HostFacts
+from tasks.pki.authority import load_ca_without_key
+from tasks.restore.checks import check_source_allowed
+from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, restored_quota_notes, snapshot_contents_notes
+from tasks.restore.estimates import LastKnownState, compute_revision_bump
+from tasks.restore.fetch_source import (
+    FetchedSource,
+    PreparedSnapshot,
+    fetch_source,
+    prepare_snapshot_file,
+    upload_pending_changes,
+)
+from tasks.restore.hooks import select_hooks
+from tasks.restore.model import Restore, RestoredData, RestoreRequest
+from tasks.restore.select_source import select_restore_source
+from tasks.restore.source import RestoreSource
+from tasks.run import task
+from tasks.timelines import rules
+from tasks.timelines.host_timelines import known_timeline_numbers
+from tasks.timelines.record import Timeline, TimelineSource, new_timeline, new_timeline_number
+
+
+@task("fetch-snapshot")
+def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: Path) -> FetchedSource:
+    """Find the data to restore, on the members or in the stores, and fetch it into the scratch directory.
+
+    Raises:
+        InputError: There is no such data.
+        Refused: The operator has to name the source, or the members' current data could not be stored anywhere.
+        SnapshotError: The data can't be read.
+    """
+    upload_pending_changes(state.cluster, request.choice)
+    if _needs_safety_snapshot(state, request):
+        check_safety_snapshot_store(state.cluster, request.accept)
+    return select_restore_source(state, request.source_to_fetch, request.accept, scratch, plan_only=request.plan_only)
+
+
+@task("fetch-snapshot")
+def fetch_source_of(owner: Cluster, cluster: Cluster, request: RestoreRequest, scratch: Path) -> FetchedSource:
+    """Fetch the snapshot for a new cluster from the stores of its owner, which may be the same cluster.
+
+    Raises:
+        InputError: There is no such snapshot.
+        SnapshotError: It is damaged.
+    """
+    upload_pending_changes(owner, request.choice)
+    set_current_cluster(owner)  # errors about the stores name commands for their cluster
+    fetched = fetch_source(owner, request.choice, request.accept, scratch)
+    set_current_cluster(cluster)
+    return fetched
+
+
+def _needs_safety_snapshot(state: ClusterState, request: RestoreRequest) -> bool:
+    """Whether members serve data that the restore replaces.
+
+    Not without a quorum, unless a source is named: their newest data is what is restored, and is stored for that.
+    """
+    if state.quorum is None and not request.source_to_fetch.is_explicit:
+        return False
+    return bool(get_member_statuses(state.cluster, state.facts))
+
+
+@task("prepare-restore")
+def prepare_restore(state: ClusterState, fetched: FetchedSource, request: RestoreRequest, scratch: Path) -> Restore:
+    """Check the data, write the file that all members get, and define the new timeline. No host is changed.
+
+    Raises:
+        Refused: The data does not belong to this cluster, or does not fit its version of etcd.
+        SnapshotError: There is not enough disk space on the worker.
+    """
+    source = fetched.source
+    release = release_for_snapshot(state.cluster.release, source.version)
+    cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
+    state = replace(state, cluster=replace(cluster, restore=select_hooks(cluster, request)))
+    check_source_allowed(state, fetched, request)
+
+    members = _select_members(state, request)
+    names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
+    file = prepare_snapshot_file(cluster, fetched, request.leases, scratch, names=names)
+
+    members_revision = max(
+        (status.revision for status in get_member_statuses(cluster, state.facts).values()), default=0
+    )
+    bump = 0
+    if version_features(cluster.release.version).bump_revision and not request.clone:
+        newest_revision = max(fetched.newest_revision, members_revision)
+        bump = compute_revision_bump(file.revision, newest_revision, time.time() - source.taken_at)
+
+    data = RestoredData(
+        timeline=_define_timeline(state, members, source, file, bump, request),
+        source=source,
+        sha256=file.sha256,
+        bytes=file.bytes,
+        has_checksum=file.has_checksum,
+        revision=file.revision,
+        keys=file.keys,
+        revision_bump=bump,
+        revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[request.leases],
+        compacted=file.compacted,
+        lost_hosts=state.lost_hosts,
+        creates_cluster=request.creates_cluster,
+    )
+    contents_notes = snapshot_contents_notes(cluster, data, source.contents, state.views.values())
+    return Restore(
+        state,
+        request,
+        data,
+        file.path,
+        authority=load_ca_without_key(cluster),
+        needs_safety_snapshot=not request.creates_cluster and _needs_safety_snapshot(state, request),
+        source_notes=(*fetched.notes, *contents_notes, *restored_quota_notes(cluster, data)),
+        last_known_state=_find_last_known_state(fetched, members_revision),
+    )
+
+
+def refresh_restore(restore: Restore, facts: Mapping[str, HostFacts]) -> Restore:
+    """The same restore for the hosts as they are now: with the facts that were read under the lock."""
+    return replace(restore, state=refresh_state(restore.state, facts), authority=load_ca_without_key(restore.cluster))
+
+
+def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
+    """The members of the restored cluster: lost hosts stay members, unless a majority is lost."""
+    if rules.has_split_brain_risk(state.observed) and not request.creates_cluster:
+        return state.cluster.with_only_hosts(state.facts)
+    return state.cluster
+
+
+def _find_last_known_state(fetched: FetchedSource, members_revision: int) -> LastKnownState | None:
+    """What the restored data is compared with: the running members, if they are ahead of the stores."""
+    known = fetched.last_known_state
+    revisions_ahead = members_revision - fetched.source.revision
+    if revisions_ahead > (known.revisions_ahead if known else 0):
+        return LastKnownState(revisions_ahead, "the members")
+    return known
+
+
+def _define_timeline(
+    state: ClusterState,
+    members: Cluster,
+    source: RestoreSource,
+    file: PreparedSnapshot,
+    revision_bump: int,
+    request: RestoreRequest,
+) -> Timeline:
+    known_numbers = {*known_timeline_numbers(state.facts.values()), source.timeline}
+    cluster_uuid = "" if request.clone else find_cluster_uuid(state.cluster, state.facts) or source.uuid
+    return new_timeline(
+        members,
+        new_timeline_number(datetime.now(UTC), known_numbers),
+        cluster_uuid or str(uuid.uuid4()),
+        secrets.token_hex(8),
+        TimelineSource(_source_kind(source), source.name.removeprefix("file:"), source.timeline, source.revision),
+        first_revision=file.revision + revision_bump if revision_bump else 0,
+        clone=request.clone,
+        requested_by=request.requested_by,
+        reason=request.reason,
+    )
+
+
+def _source_kind(source: RestoreSource) -> Literal["snapshot", "file", "directory"]:
+    if source.is_file:
+        return "file"
+    return "directory" if ":" in source.name or "/" in source.name else "snapshot"

@@ -1,0 +1,145 @@
+"""What a restore does if a phase fails: roll back before its commit, finish after it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+
+from tasks.cluster.facts import gather_all_facts, gather_reachable_facts
+from tasks.cluster.inspect import inspect_members
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, LockLost
+from tasks.etcd.actions import StartMember
+from tasks.etcd.bootstrap import plan_readiness_check
+from tasks.etcd.data_dirs import WriteStateFile
+from tasks.hosts.facts import HostFacts
+from tasks.members.bootstrap_phases import start_members_with_current_data
+from tasks.output.progress import emit
+from tasks.plans.executor import run_phases
+from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
+from tasks.plans.phases import host_phase
+from tasks.restore import phases
+from tasks.restore.model import Milestone, Restore
+from tasks.run import task
+from tasks.ssh.parallel import ErrorsByHost
+from tasks.timelines.host_timelines import get_state_file
+
+
+def restart_on_previous_data(restore: Restore) -> Recovery:
+    """Before the commit: lift the holds of this run, start the members and their clients again, and end the run.
+
+    If a member was held before this run, no hold is lifted: that earlier restore may have been committed on a host that
+    does not respond now (:func:`tasks.timelines.rules.next_restore_step`).
+    """
+    held_members = ", ".join(host.name for host in restore.state.observed.hosts if host.held)
+    if held_members:
+        state = f"the members stay stopped, since {held_members} was already held by an earlier restore"
+        return Recovery(state, partial(_leave_stopped, state))
+    return Recovery("the members are started on their previous data", partial(_roll_back, restore))
+
+
+def _leave_stopped(state: str, context: RunContext, failure: PhaseFailure) -> None:
+    failure.error.state = state
+    failure.error.command = context.cluster.command("check-cluster")
+    raise failure.error
+
+
+def _roll_back(restore: Restore, context: RunContext, failure: PhaseFailure) -> None:
+    emit("phase", "nothing was replaced: start the members on their previous data")
+    try:
+        failure.error.state = _start_on_previous_data(restore, context)
+    except LockLost:
+        raise
+    except EtcdFlowsError as error:
+        check = context.cluster.command("check-cluster")
+        failure.error.state = (
+            f"the members could not all be started on their previous data ({error.message}); run: {check}"
+        )
+    raise failure.error
+
+
+def _start_on_previous_data(restore: Restore, context: RunContext) -> str:
+    """Start the held members that can be reached, then their clients; returns the state of the cluster in words."""
+    facts, host_errors = _inspect_hosts(context.cluster)
+    context = context.with_only_hosts(facts)
+    starts = list(_lift_holds(facts))
+    can_have_quorum = restore.state.quorum is not None and len(facts) > len(host_errors)
+    hosts_to_wait_for = context.cluster.hosts if starts and can_have_quorum else ()
+    checks = [plan_readiness_check(context.cluster, host) for host in hosts_to_wait_for]
+    rollback: list[Phase] = [
+        host_phase("restart-member", "start the members", starts),
+        host_phase("wait-for-member", "wait until the member is ready", checks),
+    ]
+    if restore.cluster.restore.before_stop:
+        rollback.append(phases.run_hooks_after_verification(restore))
+    run_phases(rollback, context)
+
+    state = "the members run on their previous data"
+    if host_errors:
+        state += f", except {', '.join(host_errors)}, which may still be held"
+    if context.outcome.failed_hooks:
+        state += f"; clients may still be stopped: {', '.join(context.outcome.failed_hooks)} failed"
+    return state
+
+
+def _lift_holds(facts: Mapping[str, HostFacts]) -> Iterator[Step]:
+    for name, host_facts in facts.items():
+        state_file = get_state_file(host_facts)
+        if state_file and state_file.held:
+            yield Step(
+                name, "state", "lift its hold", WriteStateFile(replace(state_file, held=False), host_facts.state)
+            )
+            yield Step(name, "start", "start etcd", StartMember(restart=False))
+
+
+def finish_with_majority(restore: Restore) -> Recovery:
+    """After the commit: if a minority of the hosts has stopped responding, finish the restore without them.
+
+    After any other failure the run ends, and ``bootstrap-cluster`` starts the remaining members.
+    """
+
+    def finish(context: RunContext, failure: PhaseFailure) -> None:
+        try:
+            _finish_without_lost_hosts(restore, context, failure.error)
+        except EtcdFlowsError as error:
+            error.state = "the restored data may be in use; some members may not have been started"
+            error.command = context.cluster.command("bootstrap-cluster")
+            raise
+
+    return Recovery(
+        "the restore is finished without hosts that have stopped responding, if they are a minority", finish
+    )
+
+
+def _finish_without_lost_hosts(restore: Restore, context: RunContext, error: EtcdFlowsError) -> None:
+    facts, host_errors = _inspect_hosts(context.cluster)
+    if not host_errors or len(facts) < restore.data.majority:
+        raise error
+    emit("warning", f"continuing without {', '.join(host_errors)}: {error.message}")
+    context.outcome.lost_hosts = tuple(host_errors)
+    context = context.with_only_hosts(facts)
+    hosts = [host for host in restore.start_order if host.name in facts]
+
+    # It may be unknown whether the first host was switched. All are held, so it is safe to switch another one.
+    switches = (phases.plan_switch(restore, host) for host in hosts)
+    run_phases([host_phase("switch-member", "switch the other hosts to the restored data", switches)], context)
+
+    state = _inspect_switched_cluster(restore, context.cluster, host_errors)
+    remaining_phases = [
+        *start_members_with_current_data(state, milestone=Milestone.WRITABLE),
+        phases.verify_restored_data(restore, hosts),
+        phases.run_hooks_after_verification(restore),
+    ]
+    run_phases(remaining_phases, context)
+
+
+_inspect_hosts = task("inspect-hosts")(gather_reachable_facts)
+
+
+@task("inspect-cluster")
+def _inspect_switched_cluster(restore: Restore, reachable: Cluster, host_errors: ErrorsByHost) -> ClusterState:
+    return inspect_members(
+        restore.state.cluster, gather_all_facts(reachable), host_errors, dead=restore.data.lost_hosts
+    )
