@@ -84,7 +84,7 @@ def read_key_history(
     now, first = _CollectedChanges(), max(since.revision, 1)
     for span in chosen.ranges_to_read:
         start, changes = live.call_with_failover(
-            lambda client, span=span: client.history(_range(span), chosen.__contains__, first)  # type: ignore[misc]
+            lambda client, span=span: client.read_history(_range(span), chosen.__contains__, first)  # type: ignore[misc]
         )
         # A compaction also removes the deletions of its own revision.
         now.ranges.append((start - (start == first), sys.maxsize))

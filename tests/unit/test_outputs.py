@@ -8,13 +8,13 @@ from typing import Any
 
 import click
 import pytest
+from flows.restoring.joining import JoinResult
 from jsonschema import Draft202012Validator
 
 from deployments.cli.commands.schema import build_output_schema, output_schema_names, type_to_json_schema
 from deployments.cli.main import main
 from flows.enable_monitoring import MonitoringResult
 from flows.reports.common import CheckResult, PlannedResult
-from flows.restoring.joining import JoinResult
 from tasks.cluster.advice import Advice
 from tasks.etcd.members import HashKV, MemberStatus
 from tasks.findings import Finding
