@@ -98,7 +98,7 @@ def test_all_commands_that_need_no_ssh_work_with_endpoints(newcomer: EndpointsRe
     report = newcomer.run("check-cluster", code=1)
     wrong = {finding["check"] for finding in report["findings"] if finding["level"] != "ok"}
     assert wrong == {"certificates"}, "they are valid for a day"
-    assert all("% of the quota" in one["text"] for one in report["findings"] if one["check"] == "database")
+    assert all("% of the quota" in finding["text"] for finding in report["findings"] if finding["check"] == "database")
     assert len(newcomer.run("prune-snapshots", "--plan")["stores"][0]["snapshots"]) == 2
     newcomer.run("snapshots browse", "latest")
     newcomer.run("doctor")

@@ -146,7 +146,7 @@ def test_a_survivor_is_restored_although_its_authentication_refuses_snapshots(me
     assert members.ctl(NAMES[1], "get kept --print-value-only").strip() == "newest"
 
 
-@pytest.mark.extended  # tests/unit/restore/test_notes.py
+@pytest.mark.extended  # it needs a cluster whose members are all lost
 def test_the_amount_of_lost_data_is_unknown_when_all_members_are_lost(members: LoopbackCluster) -> None:
     """``nothing was written in the 1 s since`` was said of 50 keys: a snapshot's own begin and end were compared."""
     members.run("snapshot-backup")

@@ -65,7 +65,7 @@ class CliProcess:
         return self.returncode
 
     def communicate(self, timeout: float | None = None) -> tuple[str, str]:
-        """Wait for its end; what it wrote to stdout and stderr, as :func:`tests.support.cli.outputs.read` returns it.
+        """Wait for the process to end, and return its stdout and stderr.
 
         Raises:
             subprocess.TimeoutExpired: It runs longer than ``timeout`` seconds.

@@ -140,5 +140,5 @@ def make_cluster_state(
     """A cluster whose hosts are in these conditions."""
     observed = {host.name: facts_in(host, condition) for host, condition in zip(HOSTS, conditions, strict=True)}
     errors = {name: outcome for name, outcome in observed.items() if isinstance(outcome, EtcdFlowsError)}
-    facts = {name: one for name, one in observed.items() if isinstance(one, HostFacts)}
+    facts = {name: outcome for name, outcome in observed.items() if isinstance(outcome, HostFacts)}
     return build_cluster_state(CLUSTER, facts, errors, make_cluster_views(conditions, alarms, listed), dead=dead)
