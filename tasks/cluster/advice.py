@@ -27,7 +27,7 @@ class NewestBackup:
     """The newest backup.
 
     Args:
-        name: Of the state, as a value for ``--snapshot``; empty if there is none.
+        name: Its name, as a value for ``--snapshot``; empty if there is none.
         age_seconds: Its age.
         verified: Whether it was opened or restored, and found valid.
         data_position: Timeline and revision of its data.
@@ -47,8 +47,10 @@ class NewestBackup:
     @property
     def text(self) -> str:
         """Its age, whether it is verified, and whether there may be a newer one."""
-        said = f"{format_age(max(0.0, self.age_seconds))} old, {'verified' if self.verified else 'not verified yet'}"
-        return f"{said}; there may be a newer one: {self.unreadable_reason}" if self.unreadable_reason else said
+        headline = (
+            f"{format_age(max(0.0, self.age_seconds))} old, {'verified' if self.verified else 'not verified yet'}"
+        )
+        return f"{headline}; there may be a newer one: {self.unreadable_reason}" if self.unreadable_reason else headline
 
 
 AdvisedAction = Literal[
@@ -70,6 +72,7 @@ class Advice:
     """The next step.
 
     Args:
+        members: Names of the members that it is about.
         command: The command to run next; empty if the headline describes a manual step.
     """
 
@@ -84,291 +87,337 @@ class Advice:
         return f"{self.headline} Run: {self.command}" if self.command else self.headline
 
     def to_error(self, state: str = "nothing was changed", otherwise: str = "") -> Refused:
-        """The same as an error, for a command that must not continue."""
+        """Return the advice as a refusal, for a command that must not continue; ``otherwise`` is a further remedy."""
         remedy = "; ".join(part for part in (self.command, otherwise) if part)
         return Refused(self.headline.rstrip("."), state=state, remedy=remedy or None)
 
 
-def advise_next_step(found: ClusterState, backup: NewestBackup | None = None) -> Advice:
-    """Decide the next step.
+def advise_next_step(state: ClusterState, backup: NewestBackup | None = None) -> Advice:
+    """Decide what the operator should do next; the action is "none" for a healthy cluster.
 
     Args:
         backup: The newest backup; None if no store is configured, or if it was not read.
     """
-    cluster, seen = found.cluster, found.quorum
-    if given := _obstacles(found):
-        return given
+    cluster, quorum = state.cluster, state.quorum
+    if blocking_advice := _advise_manual_fix(state):
+        return blocking_advice
     action = rules.advise_recovery(
-        found.observed._replace(store=_store(backup), store_up=not (backup and backup.problem))
+        state.observed._replace(store=_backup_versions(backup), store_up=not (backup and backup.problem))
     )
     if action == "start":
-        return _start(found)
-    if action in ("healthy", "bring hosts back") and seen:
-        return _serving(found) or _missing(found)
+        return _advise_start(state)
+    if action in ("healthy", "bring hosts back") and quorum:
+        return _advise_on_alarms(state) or _advise_on_unreachable_hosts(state)
     if action == "replace":
-        return _replace(found)
+        return _advise_replacement(state)
     if action == "healthy":
-        names = tuple(one.name for one in found.observed.hosts if one.etcd)
-        said = f"No quorum, although etcd runs on {_all(names)}. The next command starts again, and reports the reason."
-        return Advice("repair", _lost(found, said), cluster.command("bootstrap-cluster"), names)
+        names = tuple(host.name for host in state.observed.hosts if host.etcd)
+        headline = (
+            f"No quorum, although etcd runs on {_join(names)}. The next command starts again, and reports the reason."
+        )
+        return Advice("repair", _with_quorum_prefix(state, headline), cluster.command("bootstrap-cluster"), names)
     if action == "bring hosts back":
-        return _missing(found)
-    return _restore(found, backup)
+        return _advise_on_unreachable_hosts(state)
+    return _advise_restore(state, backup)
 
 
-def advise_from_endpoints(cluster: Cluster, views: Mapping[str, ClusterView], silent: tuple[str, ...]) -> Advice:
+def advise_from_endpoints(cluster: Cluster, views: Mapping[str, ClusterView], unreachable: tuple[str, ...]) -> Advice:
     """The next step for a cluster that another tool manages.
 
     Args:
         views: Of the members that respond, even without a quorum.
-        silent: The other members.
+        unreachable: The other members.
     """
     if not views:
-        said = "No member responds on its client port, so the state of the cluster is unknown. Check the network of "
-        return Advice("respond", f"{said}this machine, and whether etcd is running.", members=silent)
+        headline = (
+            "No member responds on its client port, so the state of the cluster is unknown. Check the network of "
+        )
+        return Advice("respond", f"{headline}this machine, and whether etcd is running.", members=unreachable)
     if all(view.status.leader_id == "0" for view in views.values()):
-        said = f"QUORUM LOST: {_all(views)} can only be read. Store the newest data, then start the other members."
-        return Advice("respond", said, cluster.command("snapshot-backup"), silent)
-    if silent:
-        return Advice("respond", f"{_all(silent)} unreachable; the other members still serve clients.", members=silent)
+        headline = f"QUORUM LOST: {_join(views)} can only be read. Store the newest data, then start the other members."
+        return Advice("respond", headline, cluster.command("snapshot-backup"), unreachable)
+    if unreachable:
+        return Advice(
+            "respond", f"{_join(unreachable)} unreachable; the other members still serve clients.", members=unreachable
+        )
     return Advice("none", f"healthy ({len(views)}/{plural(len(cluster.endpoints), 'member')})")
 
 
-def _store(backup: NewestBackup | None) -> tuple[rules.DataVersion, ...]:
+def _backup_versions(backup: NewestBackup | None) -> tuple[rules.DataVersion, ...]:
     return (backup.data_position,) if backup and backup.name else ()
 
 
-def _all(names: Iterable[str]) -> str:
+def _join(names: Iterable[str]) -> str:
     return ", ".join(names)
 
 
-def _lost(found: ClusterState, said: str) -> str:
+def _with_quorum_prefix(state: ClusterState, headline: str) -> str:
     """A headline; it starts with QUORUM LOST if clients can't write."""
-    unseen = any(host.reach == "cut" for host in found.observed.hosts)
-    return said if found.quorum or unseen or not found.current_timeline_number else f"QUORUM LOST: {said}"
+    may_have_quorum = any(host.reach == "cut" for host in state.observed.hosts)
+    return (
+        headline if state.quorum or may_have_quorum or not state.current_timeline_number else f"QUORUM LOST: {headline}"
+    )
 
 
-def _obstacles(found: ClusterState) -> Advice | None:
+def _advise_manual_fix(state: ClusterState) -> Advice | None:
     """What has to be corrected by hand first."""
-    cluster, seen = found.cluster, found.quorum
-    if found.blocking_errors:
-        same = dict[str | None, list[str]]()
-        for name, one in found.blocking_errors.items():
-            same.setdefault(one.remedy, []).append(name)
+    cluster, quorum = state.cluster, state.quorum
+    if state.blocking_errors:
+        hosts_by_remedy = dict[str | None, list[str]]()
+        for name, error in state.blocking_errors.items():
+            hosts_by_remedy.setdefault(error.remedy, []).append(name)
         parts = []
-        for remedy, (first, *more) in same.items():
-            also = f" (also {_all(more)})" if more else ""
-            parts.append(f"{first}: {found.blocking_errors[first].message}{also}. What to do: {remedy}.")
+        for remedy, (first, *other_names) in hosts_by_remedy.items():
+            also = f" (also {_join(other_names)})" if other_names else ""
+            parts.append(f"{first}: {state.blocking_errors[first].message}{also}. What to do: {remedy}.")
         # A host without data comes first: it keeps the others from continuing.
-        first = min(found.blocking_errors, key=lambda name: name in found.facts and found.facts[name].data_dir.has_wal)
-        return Advice("fix", " ".join(parts), found.blocking_errors[first].command, tuple(found.blocking_errors))
-    if seen and seen.unlisted_voters:
-        others = _all(one.name or one.member_id for one in seen.unlisted_voters)
-        if idle := [one.member_id for one in seen.unlisted_voters if not one.client_urls]:
-            remove = cluster.command("etcdctl", "--", "member", "remove", idle[0])
-            left = max(0, len(seen.voters) - len(idle) - seen.majority)
-            said = (
-                f"{_all(idle)} has a vote, but has never started: the cluster tolerates {plural(left, 'failure')} now. "
+        first = min(state.blocking_errors, key=lambda name: name in state.facts and state.facts[name].data_dir.has_wal)
+        return Advice("fix", " ".join(parts), state.blocking_errors[first].command, tuple(state.blocking_errors))
+    if quorum and quorum.unlisted_voters:
+        others = _join(voter.name or voter.member_id for voter in quorum.unlisted_voters)
+        if never_started := [voter.member_id for voter in quorum.unlisted_voters if not voter.client_urls]:
+            remove = cluster.command("etcdctl", "--", "member", "remove", never_started[0])
+            tolerated_failures = max(0, len(quorum.voters) - len(never_started) - quorum.majority)
+            headline = (
+                f"{_join(never_started)} has a vote, but has never started: the cluster tolerates "
+                f"{plural(tolerated_failures, 'failure')} now. "
             )
-            said += f"To remove it: {remove}. To keep it, add its host "
-            return Advice("fix", f"{said}to the cluster file, and replace it.")
-        said = f"The cluster has members that are not in the cluster file: {others}. Add them to the file"
-        name = seen.unlisted_voters[0].name
-        remove = (
-            f". To remove {name}, add it, then run: {cluster.member_change_command('remove-member', name)}"
-            if name
-            else "."
+            headline += f"To remove it: {remove}. To keep it, add its host "
+            return Advice("fix", f"{headline}to the cluster file, and replace it.")
+        headline = f"The cluster has members that are not in the cluster file: {others}. Add them to the file"
+        name = quorum.unlisted_voters[0].name
+        if not name:
+            return Advice("fix", f"{headline}.")
+        remove = cluster.member_change_command("remove-member", name)
+        return Advice("fix", f"{headline}. To remove {name}, add it, then run: {remove}")
+    if state.unmounted:
+        names = tuple(state.unmounted)
+        headline = (
+            f"DATA DISK NOT MOUNTED on {_join(names)} ({_join(dict.fromkeys(state.unmounted.values()))}). Its data may "
         )
-        return Advice("fix", f"{said}{remove}")
-    if found.unmounted:
-        names = tuple(found.unmounted)
-        said = (
-            f"DATA DISK NOT MOUNTED on {_all(names)} ({_all(dict.fromkeys(found.unmounted.values()))}). Its data may "
-        )
-        said += "be the newest: mount it. If the disk is broken, mount a new, empty one there. Then start etcd."
-        return Advice("mount", said, cluster.command("bootstrap-cluster"), names)
+        headline += "be the newest: mount it. If the disk is broken, mount a new, empty one there. Then start etcd."
+        return Advice("mount", headline, cluster.command("bootstrap-cluster"), names)
     return None
 
 
-def _start(found: ClusterState) -> Advice:
+def _advise_start(state: ClusterState) -> Advice:
     """Members have data of the current timeline, or have it prepared, and only have to be started."""
-    steps, _ = rules.sequence(found.observed, rules.next_start_step)
+    steps, _ = rules.sequence(state.observed, rules.next_start_step)
     names = tuple(dict.fromkeys(step.host.name for step in steps))
     switched = [step.host.name for step in steps if step.what == "switch"]
     held = [step.host.name for step in steps if step.what == "lift the hold"]
     if switched:
-        said = f"A restore was interrupted after the first member was switched to its data. Left: {_all(switched)}."
+        headline = (
+            f"A restore was interrupted after the first member was switched to its data. Left: {_join(switched)}."
+        )
     elif held:
-        said = f"A restore was interrupted before it changed anything, and {_all(held)} is still held."
-    elif not any(one.service.known for one in found.facts.values()):
-        said = f"etcd is not installed, but its data is still on {_all(names)}. If the cluster was destroyed on "
-        said += f"purpose, {found.cluster.unregister_hint}. Otherwise, install etcd again; it will serve that data."
+        headline = f"A restore was interrupted before it changed anything, and {_join(held)} is still held."
+    elif not any(host_facts.service.known for host_facts in state.facts.values()):
+        headline = f"etcd is not installed, but its data is still on {_join(names)}. If the cluster was destroyed on "
+        headline += f"purpose, {state.cluster.unregister_hint}. Otherwise, install etcd again; it will serve that data."
     else:
-        said = f"{_all(names)} stopped, but the data is still there. Start etcd"
+        headline = f"{_join(names)} stopped, but the data is still there. Start etcd"
         # After --force-new-cluster, its peers would be told that they were removed, and exit.
-        said += ", unless it has run with --force-new-cluster: then use replace-member." if found.quorum else "."
-    return Advice("start", _lost(found, said), found.cluster.command("bootstrap-cluster"), names)
+        headline += ", unless it has run with --force-new-cluster: then use replace-member." if state.quorum else "."
+    return Advice("start", _with_quorum_prefix(state, headline), state.cluster.command("bootstrap-cluster"), names)
 
 
-def _serving(found: ClusterState) -> Advice | None:
+def _advise_on_alarms(state: ClusterState) -> Advice | None:
     """What keeps a cluster with a quorum from accepting writes; None if nothing does."""
-    cluster, seen = found.cluster, found.quorum
-    if seen is None or not seen.alarms:
+    cluster, quorum = state.cluster, state.quorum
+    if quorum is None or not quorum.alarms:
         return None
-    names = seen.healthy
-    if seen.has_any_corrupt_alarm:
-        right = next((name for name in names if name not in found.damaged), names[0])
-        said = "The cluster refuses writes (alarm CORRUPT), and no majority of its members agrees."
-        if found.unreachable_hosts:
-            said += f" First bring {_all(found.unreachable_hosts)} back, if possible: then a majority may agree."
-        said += " Compare keys that you know (with `etcdctl get` on each member). Then restore the data of a member "
-        said += "that has the right values."
-        source = from_data_dir_args(right, found.facts[right].data_dir.path)
-        words = (*source, *_dead(found.unreachable_hosts), "--accept", "corrupt", "--plan")
-        return Advice("fix", said, cluster.command("disaster-restore", *words), names)
-    full = tuple(
+    names = quorum.healthy
+    if quorum.has_any_corrupt_alarm:
+        source_member = next((name for name in names if name not in state.damaged), names[0])
+        headline = "The cluster refuses writes (alarm CORRUPT), and no majority of its members agrees."
+        if state.unreachable_hosts:
+            headline += f" First bring {_join(state.unreachable_hosts)} back, if possible: then a majority may agree."
+        headline += (
+            " Compare keys that you know (with `etcdctl get` on each member). Then restore the data of a member "
+        )
+        headline += "that has the right values."
+        source = from_data_dir_args(source_member, state.facts[source_member].data_dir.path)
+        arguments = (*source, *_dead_host_args(state.unreachable_hosts), "--accept", "corrupt", "--plan")
+        return Advice("fix", headline, cluster.command("disaster-restore", *arguments), names)
+    full_members = tuple(
         name
         for name in names
-        if name in seen.membership_by_host and seen.has_nospace_alarm(seen.membership_by_host[name].member_id)
+        if name in quorum.membership_by_host and quorum.has_nospace_alarm(quorum.membership_by_host[name].member_id)
     )
     if cluster.is_externally_managed:
-        said = f"DATABASE FULL on {_all(full)}: the cluster refuses writes. Raise --quota-backend-bytes on all members."
-        return Advice("repair", said, cluster.command("etcdctl", "--", "alarm", "disarm"), full)
-    all_run = len(names) == len(cluster.hosts)
-    then = "Raise etcd.quota in the cluster file." if all_run else "The next command frees up space."
-    said = f"DATABASE FULL on {_all(full)}: the cluster refuses writes. {then}"
-    return Advice("repair", said, cluster.command("bootstrap-cluster" if all_run else "maintain-cluster"), full)
+        headline = (
+            f"DATABASE FULL on {_join(full_members)}: the cluster refuses writes. Raise --quota-backend-bytes on "
+            "all members."
+        )
+        return Advice("repair", headline, cluster.command("etcdctl", "--", "alarm", "disarm"), full_members)
+    are_all_running = len(names) == len(cluster.hosts)
+    next_step = "Raise etcd.quota in the cluster file." if are_all_running else "The next command frees up space."
+    headline = f"DATABASE FULL on {_join(full_members)}: the cluster refuses writes. {next_step}"
+    return Advice(
+        "repair",
+        headline,
+        cluster.command("bootstrap-cluster" if are_all_running else "maintain-cluster"),
+        full_members,
+    )
 
 
-def _missing(found: ClusterState) -> Advice:
+def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
     """Hosts do not respond; without any, the cluster is healthy."""
-    cluster, silent = found.cluster, found.unreachable_hosts
-    if not silent:
+    cluster, unreachable = state.cluster, state.unreachable_hosts
+    if not unreachable:
         count = len(cluster.hosts)
         return Advice("none", f"healthy ({count}/{plural(count, 'member')})")
-    if found.quorum and (apart := _apart(found)):
-        said = f"{apart}. {_all(silent)} unreachable: stop their etcd before they can reach the others, and compare."
-        return Advice("respond", said, members=silent)
-    if found.quorum:
-        said = f"{_all(silent)} unreachable; the other members still serve clients. Bring {_all(silent)} back. If "
-        said += f"{silent[0]} is permanently lost, put a new machine in its place, and run: "
-        return Advice("respond", said + cluster.member_change_command("replace-member", silent[0]), members=silent)
-    if any(host.reach == "cut" for host in found.observed.hosts):
-        said = f"{_all(silent)} unreachable from here, but the cluster has a quorum and serves clients. Restore the "
-        return Advice("respond", f"{said}connection. Do not restore the cluster.", members=silent)
-    if len(silent) == len(cluster.hosts):
-        said = (
+    if state.quorum and (split_warning := _describe_split_cluster(state)):
+        headline = (
+            f"{split_warning}. {_join(unreachable)} unreachable: stop their etcd before they can reach the "
+            "others, and compare."
+        )
+        return Advice("respond", headline, members=unreachable)
+    if state.quorum:
+        headline = (
+            f"{_join(unreachable)} unreachable; the other members still serve clients. Bring {_join(unreachable)} "
+            "back. If "
+        )
+        headline += f"{unreachable[0]} is permanently lost, put a new machine in its place, and run: "
+        return Advice(
+            "respond", headline + cluster.member_change_command("replace-member", unreachable[0]), members=unreachable
+        )
+    if any(host.reach == "cut" for host in state.observed.hosts):
+        headline = (
+            f"{_join(unreachable)} unreachable from here, but the cluster has a quorum and serves clients. Restore the "
+        )
+        return Advice("respond", f"{headline}connection. Do not restore the cluster.", members=unreachable)
+    if len(unreachable) == len(cluster.hosts):
+        headline = (
             "No host responds, so the state of the cluster is unknown. Check the network and DNS of this machine. If "
         )
-        said += "the hosts are down, bring them back. If they are lost, put new machines in their place."
-        return Advice("respond", said, members=silent)
-    said = f"{len(silent)} of {plural(len(cluster.hosts), 'host')} unreachable. Bring {_all(silent)} back: the newest "
-    said += "data may be there."
-    if rules.can_skip_unreachable_hosts(found.observed._replace(store=((1, 1),))):
-        restore = cluster.command("disaster-restore", *_dead(silent), "--plan")
-        said += f" Only if that is impossible, run: {restore}"
-    return Advice("respond", _lost(found, said), members=silent)
+        headline += "the hosts are down, bring them back. If they are lost, put new machines in their place."
+        return Advice("respond", headline, members=unreachable)
+    headline = (
+        f"{len(unreachable)} of {plural(len(cluster.hosts), 'host')} unreachable. Bring {_join(unreachable)} "
+        "back: the newest "
+    )
+    headline += "data may be there."
+    if rules.can_skip_unreachable_hosts(state.observed._replace(store=((1, 1),))):
+        restore = cluster.command("disaster-restore", *_dead_host_args(unreachable), "--plan")
+        headline += f" Only if that is impossible, run: {restore}"
+    return Advice("respond", _with_quorum_prefix(state, headline), members=unreachable)
 
 
-def _apart(found: ClusterState) -> str:
+def _describe_split_cluster(state: ClusterState) -> str:
     """A warning if hosts that are not in the member list may have formed a cluster of their own; empty if not.
 
     ``--force-new-cluster`` removes all other members from the list of the member that starts with it. If it runs while
     the others are only unreachable, both halves accept writes.
     """
-    seen, hosts = found.quorum, found.cluster.hosts
-    out = [host.name for host in hosts if seen and host.name not in seen.membership_by_host]
+    quorum, hosts = state.quorum, state.cluster.hosts
+    unlisted = [host.name for host in hosts if quorum and host.name not in quorum.membership_by_host]
     with_data = [
         name
-        for name in out
-        if name in found.unreachable_hosts or dict(found.member(name).data).get(found.current_timeline_number)
+        for name in unlisted
+        if name in state.unreachable_hosts or dict(state.member(name).data).get(state.current_timeline_number)
     ]
     if len(with_data) <= len(hosts) // 2:
         return ""
-    serving = _all(host.name for host in hosts if host.name not in out)
-    said = f"TWO CLUSTERS: {serving} serves alone, as after --force-new-cluster, and {_all(with_data)}, which it does "
-    return f"{said}not list, may have accepted writes of their own"
-
-
-def _replace(found: ClusterState) -> Advice:
-    """A member has to be rebuilt, while the others serve."""
-    step = rules.next_replace_step(found.observed)
-    assert step is not None  # noqa: S101 - that is what the rules have advised
-    name, cluster = step.host.name, found.cluster
-    member, entry = found.member(name), found.quorum.membership_by_host.get(name) if found.quorum else None
-    if why := found.damaged.get(name):
-        said = f"{name} can't use its data: {why}"
-    elif found.quorum and entry is None:  # during an election, the member list is unknown
-        said = f"{name} is not a member. (If that is intended, delete it from the cluster file.) The others serve."
-        if apart := _apart(found):
-            path = found.facts[name].data_dir.path
-            theirs = cluster.command("disaster-restore", *from_data_dir_args(name, path), "--plan")
-            said = f"{apart}. To use their data instead: {theirs}. Otherwise add {name}, whose data is kept."
-        return Advice("replace", said, cluster.member_change_command("add-member", name), (name,))
-    elif member.unsaved:
-        said = f"{name} has deleted data, which is only in the running etcd"
-    elif entry and entry.learner:
-        said = f"{name} is only a learner: adding or replacing it was interrupted"
-    elif member.runs == found.current_timeline_number:
-        said = f"{name} has lost its data"
-    elif member.data or member.ready:
-        since = (
-            f", from before {timeline_start_time(found.current_timeline_number):%Y-%m-%d %H:%M:%S} UTC"
-            if found.current_timeline_number > UNMANAGED_TIMELINE
-            else ""
-        )
-        said = f"{name} has outdated data{since}"
-    else:
-        said = f"{name} has no data"
-    others = (
-        "; the other members still serve clients" if not (found.quorum and found.quorum.has_any_corrupt_alarm) else ""
+    serving = _join(host.name for host in hosts if host.name not in unlisted)
+    headline = (
+        f"TWO CLUSTERS: {serving} serves alone, as after --force-new-cluster, and {_join(with_data)}, which it does "
     )
-    said = f"{said}{others}."
-    return Advice("replace", said, cluster.member_change_command("replace-member", name), (name,))
+    return f"{headline}not list, may have accepted writes of their own"
 
 
-def _restore(found: ClusterState, backup: NewestBackup | None) -> Advice:
+def _advise_replacement(state: ClusterState) -> Advice:
+    """A member has to be rebuilt, while the others serve."""
+    step = rules.next_replace_step(state.observed)
+    assert step is not None  # noqa: S101 - that is what the rules have advised
+    name, cluster = step.host.name, state.cluster
+    member = state.member(name)
+    entry = state.quorum.membership_by_host.get(name) if state.quorum else None
+    if reason := state.damaged.get(name):
+        headline = f"{name} can't use its data: {reason}"
+    elif state.quorum and entry is None:  # during an election, the member list is unknown
+        headline = f"{name} is not a member. (If that is intended, delete it from the cluster file.) The others serve."
+        if split_warning := _describe_split_cluster(state):
+            path = state.facts[name].data_dir.path
+            restore_command = cluster.command("disaster-restore", *from_data_dir_args(name, path), "--plan")
+            headline = (
+                f"{split_warning}. To use their data instead: {restore_command}. Otherwise add {name}, whose data "
+                "is kept."
+            )
+        return Advice("replace", headline, cluster.member_change_command("add-member", name), (name,))
+    elif member.unsaved:
+        headline = f"{name} has deleted data, which is only in the running etcd"
+    elif entry and entry.learner:
+        headline = f"{name} is only a learner: adding or replacing it was interrupted"
+    elif member.runs == state.current_timeline_number:
+        headline = f"{name} has lost its data"
+    elif member.data or member.ready:
+        headline = f"{name} has outdated data"
+        if state.current_timeline_number > UNMANAGED_TIMELINE:
+            headline += f", from before {timeline_start_time(state.current_timeline_number):%Y-%m-%d %H:%M:%S} UTC"
+    else:
+        headline = f"{name} has no data"
+    if not (state.quorum and state.quorum.has_any_corrupt_alarm):
+        headline += "; the other members still serve clients"
+    return Advice("replace", f"{headline}.", cluster.member_change_command("replace-member", name), (name,))
+
+
+def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
     """No quorum, and no host to wait for."""
-    cluster, restore = found.cluster, found.cluster.command("disaster-restore", "--plan")
-    have = [
-        host.name for host in found.observed.hosts if dict(host.data).get(found.current_timeline_number) or host.unsaved
+    cluster, restore = state.cluster, state.cluster.command("disaster-restore", "--plan")
+    with_data = [
+        host.name for host in state.observed.hosts if dict(host.data).get(state.current_timeline_number) or host.unsaved
     ]
-    gone = tuple(host.name for host in found.observed.hosts if host.name not in have)
-    if have and not gone:
-        said = f"A restore was interrupted while it held {_all(have)}. Their data is still there: restore the newest."
-        return Advice("restore", _lost(found, said), restore, tuple(have))
-    if have:
-        said = f"No usable data on {len(gone)} of {plural(len(cluster.hosts), 'member')} ({_all(gone)})."
-        if found.damaged:
-            said += " " + " ".join(f"{name}: {why}." for name, why in found.damaged.items())
-        return Advice(
-            "restore", _lost(found, f"{said} Restore the newest data, from {_all(have)} or a backup."), restore, gone
+    without_data = tuple(host.name for host in state.observed.hosts if host.name not in with_data)
+    if with_data and not without_data:
+        headline = (
+            f"A restore was interrupted while it held {_join(with_data)}. Their data is still there: restore the "
+            "newest."
         )
-    if found.damaged:
-        said = f"No member can use its data: {'; '.join(f'{name}: {why}' for name, why in found.damaged.items())}."
-        return Advice("restore", f"QUORUM LOST: {said}{_newest(backup)}", restore, gone)
-    new = not (cluster.is_externally_managed or any(host.runs for host in found.observed.hosts))
+        return Advice("restore", _with_quorum_prefix(state, headline), restore, tuple(with_data))
+    if with_data:
+        headline = (
+            f"No usable data on {len(without_data)} of {plural(len(cluster.hosts), 'member')} ({_join(without_data)})."
+        )
+        if state.damaged:
+            headline += " " + " ".join(f"{name}: {reason}." for name, reason in state.damaged.items())
+        return Advice(
+            "restore",
+            _with_quorum_prefix(state, f"{headline} Restore the newest data, from {_join(with_data)} or a backup."),
+            restore,
+            without_data,
+        )
+    if state.damaged:
+        headline = (
+            f"No member can use its data: {'; '.join(f'{name}: {reason}' for name, reason in state.damaged.items())}."
+        )
+        return Advice("restore", f"QUORUM LOST: {headline}{_describe_newest_backup(backup)}", restore, without_data)
+    is_new = not (cluster.is_externally_managed or any(host.runs for host in state.observed.hosts))
     if backup is None or backup.stores_empty:
-        if new:
+        if is_new:
             return Advice("bootstrap", "There is no cluster yet.", cluster.command("bootstrap-cluster", "--plan"))
-        said = "No member has data, and there are no backups. If there is a snapshot elsewhere, restore it with "
-        return Advice("restore", f"QUORUM LOST: {said}--file PATH.", restore, gone)
+        headline = "No member has data, and there are no backups. If there is a snapshot elsewhere, restore it with "
+        return Advice("restore", f"QUORUM LOST: {headline}--file PATH.", restore, without_data)
     if backup.problem:
-        said = f"No member has data, and the backups can't be used now: {backup.problem}. Bring the store back."
-        return Advice("restore", said, cluster.command("snapshots list"), gone)
-    said = f"No member has data.{_newest(backup)}"
-    if new:
+        headline = f"No member has data, and the backups can't be used now: {backup.problem}. Bring the store back."
+        return Advice("restore", headline, cluster.command("snapshots list"), without_data)
+    headline = f"No member has data.{_describe_newest_backup(backup)}"
+    if is_new:
         empty = cluster.command("bootstrap-cluster", "--accept", ACCEPT_EMPTY_CLUSTER, "--plan")
-        said += f" (To create an empty cluster instead: {empty})"
+        headline += f" (To create an empty cluster instead: {empty})"
         return Advice(
-            "restore", said, cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--plan"), gone
+            "restore",
+            headline,
+            cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--plan"),
+            without_data,
         )
-    return Advice("restore", f"QUORUM LOST: {said}", restore, gone)
+    return Advice("restore", f"QUORUM LOST: {headline}", restore, without_data)
 
 
-def _dead(names: Iterable[str]) -> list[str]:
+def _dead_host_args(names: Iterable[str]) -> list[str]:
     return [word for name in names for word in ("--dead", name)]
 
 
-def _newest(backup: NewestBackup | None) -> str:
+def _describe_newest_backup(backup: NewestBackup | None) -> str:
     return f" Newest backup: {backup.text}." if backup and backup.name else ""

@@ -14,7 +14,7 @@ from tasks.snapshots.format.signing import ensure_signing_key
 
 
 def ensure_ca_for_plan(cluster: Cluster, plan: Plan) -> CertificateAuthority | None:
-    """The CA as the plan's steps need it: created, taken over from the hosts, or read with its key.
+    """Create the CA, import it from the hosts, or load it, as the plan's steps need it.
 
     Returns:
         None if no step needs it.
@@ -28,8 +28,8 @@ def ensure_ca_for_plan(cluster: Cluster, plan: Plan) -> CertificateAuthority | N
         return authority
     if plan.authority.adopt is not None:
         import_ca_certificate(cluster.pki, plan.authority.adopt)
-    needing = [step.action.needs_ca_key for step in plan.steps if isinstance(step.action, WriteCertificates)]
-    return load_ca(cluster.pki, with_key=any(needing)) if needing else None
+    key_needed = [step.action.needs_ca_key for step in plan.steps if isinstance(step.action, WriteCertificates)]
+    return load_ca(cluster.pki, with_key=any(key_needed)) if key_needed else None
 
 
 def ensure_operator_certificate(cluster: Cluster, authority: object | None) -> None:

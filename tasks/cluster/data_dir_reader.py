@@ -88,82 +88,90 @@ class DataDirReader:
             SnapshotError: It is damaged, or there is not enough disk space here.
         """
         path = Path(directory)
-        alone = path.name == "db"
-        path = path.parent if alone else path
+        is_database_only = path.name == "db"
+        path = path.parent if is_database_only else path
         with open_shell(host) as shell:
-            data = (
-                data_dir_copy.list_local_data_dir(path)
-                if here
-                else data_dir_copy.list_remote_data_dir(shell, str(path))
-            )
-            if alone:
-                data = replace(data, files=tuple(file for file in data.files if file.path == data.database_path))
-            data, copy = self._copy(host, data, None if here else shell)
-        return replace(self._try(host, data, copy), timeline=timeline)
+            if here:
+                listing = data_dir_copy.list_local_data_dir(path)
+            else:
+                listing = data_dir_copy.list_remote_data_dir(shell, str(path))
+            if is_database_only:
+                listing = replace(
+                    listing, files=tuple(file for file in listing.files if file.path == listing.database_path)
+                )
+            listing, copy = self._copy(host, listing, None if here else shell)
+        return replace(self._inspect_copy(host, listing, copy), timeline=timeline)
 
-    def store_as_snapshot(self, found: DataDirCopy, kind: SnapshotKind = "safety") -> str:
+    def store_as_snapshot(self, copy: DataDirCopy, kind: SnapshotKind = "safety") -> str:
         """Store a copy as a snapshot; returns its id.
 
         Raises:
             StoreError: No store accepted it.
         """
-        order = build_backup_request(self.cluster, found.timeline, kind, self.reason)
-        if not found.etcd_starts:
-            opened = inspect_snapshot_file(found.database, self._tools(found.host), self.scratch, skip_hash_check=True)
-            note = "imported: a member's database without its log"
-            plain = ImportableDatabase(
-                found.database, found.data.where, "raw", (note,), written=found.data.last_write_time
+        request = build_backup_request(self.cluster, copy.timeline, kind, self.reason)
+        if not copy.etcd_starts:
+            inspection = inspect_snapshot_file(
+                copy.database, self._etcd_binaries(copy.host), self.scratch, skip_hash_check=True
             )
-            with self._into() as into:
-                return import_database(order, into, plain, opened).manifest.id
-        locked = self.scratch / "locked.db" if is_database_auth_enabled(found.copy / MEMBER_DB_PATH) else None
+            note = "imported: a member's database without its log"
+            database = ImportableDatabase(
+                copy.database, copy.data.where, "raw", (note,), written=copy.data.last_write_time
+            )
+            with self._open_upload_target() as target:
+                return import_database(request, target, database, inspection).manifest.id
+        auth_database = self.scratch / "locked.db" if is_database_auth_enabled(copy.copy / MEMBER_DB_PATH) else None
         with (
-            self._into() as into,
-            data_dir_copy.run_force_new_cluster_member(found.copy, self._tools(found.host)) as client,
+            self._open_upload_target() as target,
+            data_dir_copy.run_force_new_cluster_member(copy.copy, self._etcd_binaries(copy.host)) as client,
         ):
-            began = datetime.now(UTC)
-            taken = DataDirSnapshotCapture(client, self.cluster, found.host, found.data, locked)
-            return store_snapshot(order, into, taken, new_snapshot_id(began), began).manifest.id
+            start_time = datetime.now(UTC)
+            capture = DataDirSnapshotCapture(client, self.cluster, copy.host, copy.data, auth_database)
+            return store_snapshot(request, target, capture, new_snapshot_id(start_time), start_time).manifest.id
 
-    def _tools(self, host: Host) -> LocalEtcdBinaries:
+    def _etcd_binaries(self, host: Host) -> LocalEtcdBinaries:
         """The programs of the version that is installed on the host: newer ones can't read every log (rule 43)."""
-        version = installed_etcd_version(host, self.facts[host.name]) or "" if host.name in self.facts else ""
+        version = ""
+        if host.name in self.facts:
+            version = installed_etcd_version(host, self.facts[host.name]) or ""
         return ensure_local_etcd_binaries(release_for_snapshot(self.cluster.release, version))
 
-    def _copy(self, host: Host, data: DataDirListing, shell: Shell | None) -> tuple[DataDirListing, Path]:
-        emit("start", f"copy {data.where} ({format_size(data.bytes)})", host=data.host or None)
-        target = self.scratch / f"copy-{host.name}-{Path(data.directory).parent.name}"  # the parent of `member`
+    def _copy(self, host: Host, listing: DataDirListing, shell: Shell | None) -> tuple[DataDirListing, Path]:
+        emit("start", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
+        target = self.scratch / f"copy-{host.name}-{Path(listing.directory).parent.name}"  # the parent of `member`
         try:
-            return data, data_dir_copy.copy_data_dir(data, target, shell)
+            return listing, data_dir_copy.copy_data_dir(listing, target, shell)
         except (HostError, SnapshotError):
             # If etcd does not keep failing, it may be loading its data, or have recovered: leave it running.
             if shell is None or not data_dir_copy.is_etcd_crash_looping(shell):
                 raise
         emit("info", "etcd does not stay up, but keeps writing to its data: stopping it for the copy", host=host.name)
         with data_dir_copy.stop_etcd_temporarily(shell):
-            data = replace(data_dir_copy.list_remote_data_dir(shell, data.directory), where=data.where)
-            return data, data_dir_copy.copy_data_dir(data, target, shell)
+            listing = replace(data_dir_copy.list_remote_data_dir(shell, listing.directory), where=listing.where)
+            return listing, data_dir_copy.copy_data_dir(listing, target, shell)
 
-    def _try(self, host: Host, data: DataDirListing, copy: Path) -> DataDirCopy:
+    def _inspect_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Start etcd on a copy; if there is no log, or that fails, read only the database."""
-        why = "it has no write-ahead log"
-        if data.has_wal:
+        reason = "it has no write-ahead log"
+        if listing.has_wal:
             try:
-                status = data_dir_copy.read_status_from_data_dir(host, copy, self._tools(host))
-                emit("info", f"{data.where}: revision {status.revision}")
-                return DataDirCopy(host, data, copy, status, etcd_starts=True)
+                status = data_dir_copy.read_status_from_data_dir(host, copy, self._etcd_binaries(host))
+                emit("info", f"{listing.where}: revision {status.revision}")
+                return DataDirCopy(host, listing, copy, status, etcd_starts=True)
             except (TemporaryMemberExited, SnapshotDamaged) as error:
-                why = f"etcd does not start on a copy: {error.message}"
+                reason = f"etcd does not start on a copy: {error.message}"
         try:
-            contents = read_database_contents(copy / "member" / data.database_path)
+            contents = read_database_contents(copy / "member" / listing.database_path)
         except SnapshotError as error:
-            raise data_dir_copy.unusable_data_dir_error(data, error) from error
-        emit("warning", f"{data.where}: only the database can be used, at revision {contents.revision}, since {why}")
-        status = data_dir_copy.member_status_from_database(host, contents, data.bytes)
-        return DataDirCopy(host, data, copy, status, etcd_starts=False)
+            raise data_dir_copy.unusable_data_dir_error(listing, error) from error
+        emit(
+            "warning",
+            f"{listing.where}: only the database can be used, at revision {contents.revision}, since {reason}",
+        )
+        status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
+        return DataDirCopy(host, listing, copy, status, etcd_starts=False)
 
     @contextmanager
-    def _into(self) -> Iterator[UploadTarget]:
+    def _open_upload_target(self) -> Iterator[UploadTarget]:
         progress = BackupProgressReporter(self.cluster.name)
         with open_cluster_stores(self.cluster) as stores:
             yield UploadTarget.from_cluster(self.cluster, stores, progress)
@@ -176,6 +184,6 @@ def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextMan
     Args:
         needed: Bytes that must be free there.
     """
-    place = cluster.pki.state_dir / "restore"
-    make_private_dir(place)
-    return local_scratch_directory(place, needed=needed)
+    directory = cluster.pki.state_dir / "restore"
+    make_private_dir(directory)
+    return local_scratch_directory(directory, needed=needed)

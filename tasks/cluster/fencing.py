@@ -18,15 +18,17 @@ from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.snapshots.format.manifest import ManifestMember
 
-_PATIENCE = 3.0  # seconds for a member to respond
+_CONNECT_TIMEOUT_SECONDS = 3.0
 
 
 def members_outside_cluster_file(cluster: Cluster, members: Iterable[ManifestMember]) -> tuple[ManifestMember, ...]:
     """The members that are not on any host of the cluster file. Pure."""
-    here = {urlsplit(url).hostname for host in cluster.hosts for url in (host.peer_url, host.client_url)}
-    here |= {host.ssh.address for host in cluster.hosts}
-    urls = {one: {urlsplit(url).hostname for url in (*one.peer_urls, *one.client_urls)} for one in members}
-    return tuple(one for one, machines in urls.items() if here.isdisjoint(machines))
+    known_addresses = {urlsplit(url).hostname for host in cluster.hosts for url in (host.peer_url, host.client_url)}
+    known_addresses |= {host.ssh.address for host in cluster.hosts}
+    addresses_by_member = {
+        member: {urlsplit(url).hostname for url in (*member.peer_urls, *member.client_urls)} for member in members
+    }
+    return tuple(member for member, addresses in addresses_by_member.items() if known_addresses.isdisjoint(addresses))
 
 
 def find_responding_urls(urls: Collection[str], ca: Path) -> tuple[str, ...]:
@@ -35,19 +37,21 @@ def find_responding_urls(urls: Collection[str], ca: Path) -> tuple[str, ...]:
     Args:
         ca: File with the cluster's CA; it need not exist.
     """
-    with ThreadPoolExecutor(max(1, len(urls)), thread_name_prefix="elsewhere") as pool:
-        answers = pool.map(lambda url: _is_ours(url, ca), urls)
-        return tuple(url for url, ours in zip(urls, answers, strict=True) if ours)
+    with ThreadPoolExecutor(max(1, len(urls)), thread_name_prefix="fencing") as pool:
+        answers = pool.map(lambda url: _has_cluster_certificate(url, ca), urls)
+        return tuple(url for url, is_ours in zip(urls, answers, strict=True) if is_ours)
 
 
-def _is_ours(url: str, ca: Path) -> bool:
+def _has_cluster_certificate(url: str, ca: Path) -> bool:
     parts = urlsplit(url)
     with contextlib.suppress(OSError, ValueError):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False  # only the CA matters: the certificate may not contain this address
         context.load_verify_locations(ca)
         with (
-            socket.create_connection((parts.hostname or "", parts.port or 2379), timeout=_PATIENCE) as connection,
+            socket.create_connection(
+                (parts.hostname or "", parts.port or 2379), timeout=_CONNECT_TIMEOUT_SECONDS
+            ) as connection,
             context.wrap_socket(connection),
         ):
             return True
@@ -65,19 +69,20 @@ def check_old_members_fenced(cluster: Cluster, members: Iterable[ManifestMember]
         Refused: One responds, or may return.
     """
     others = members_outside_cluster_file(cluster, members)
-    if found := find_responding_urls([url for one in others for url in one.client_urls], ca):
+    if responding_urls := find_responding_urls([url for member in others for url in member.client_urls], ca):
         raise Refused(
-            f"members of this cluster are running elsewhere ({', '.join(found)}): there would be two clusters with the "
+            f"members of this cluster are running elsewhere ({', '.join(responding_urls)}): there would be "
+            "two clusters with the "
             "same identity",
             remedy="switch them off permanently; to create a separate copy: "
             f"{cluster.command('bootstrap-cluster', '--from-snapshot', 'latest', '--clone', '--plan')}",
         )
     if others and not fenced:
-        raise unfenced_members_error(", ".join(one.name for one in others))
+        raise unfenced_members_error(", ".join(member.name for member in others))
 
 
 def unfenced_members_error(others: str) -> Refused:
-    """The question about lost machines."""
+    """Return the refusal that asks the operator to confirm that these members (comma-separated) are fenced."""
     return Refused(
         f"{others} may still have newer data, and could serve clients with it",
         remedy="make sure that these machines are wiped or fenced (switched off is not enough: they would return "

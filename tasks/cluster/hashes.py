@@ -11,13 +11,11 @@ from tasks.etcd.members import MemberStatus, hashkv_timeout
 from tasks.etcd.tasks import get_member_hash, get_member_status
 from tasks.ssh.parallel import run_task_on_hosts
 
-#: Maximum number of attempts to get comparable hashes, and seconds between them.
-_TRIES, _PAUSE = 10, 1.0
-
-
+_MAX_ATTEMPTS = 10  # to get comparable hashes
+_RETRY_SECONDS = 1.0
 #: Number of first attempts in which the members are queried one after the other, so that the others keep serving
 #: clients. If keys are compacted in between, the hashes can't be compared.
-_APART = 2
+_SEQUENTIAL_ATTEMPTS = 2
 
 
 def get_member_hashes(
@@ -28,24 +26,28 @@ def get_member_hashes(
     Args:
         statuses: The members' status, if it was just read.
     """
-    held: HashesByMember = {}
-    for attempt in range(_TRIES):
+    hashes: HashesByMember = {}
+    for attempt in range(_MAX_ATTEMPTS):
         if attempt:
-            time.sleep(_PAUSE)
+            time.sleep(_RETRY_SECONDS)
         if attempt or statuses is None:
             statuses = run_task_on_hosts(hosts, lambda host: get_member_status.submit(host), "querying the members")
         revision = min(status.revision for status in statuses.values())
-        seconds = hashkv_timeout(max(status.db_bytes for status in statuses.values()))
-        groups = [[host] for host in hosts] if attempt < _APART else [hosts]
-        held = {name: one for group in groups for name, one in _at(group, revision, seconds).items()}
-        if can_compare_hashes(held):
+        timeout = hashkv_timeout(max(status.db_bytes for status in statuses.values()))
+        groups = [[host] for host in hosts] if attempt < _SEQUENTIAL_ATTEMPTS else [hosts]
+        hashes = {
+            name: member_hash
+            for group in groups
+            for name, member_hash in _get_hashes_at_revision(group, revision, timeout).items()
+        }
+        if can_compare_hashes(hashes):
             break
-    return held
+    return hashes
 
 
-def _at(hosts: Sequence[Host | MemberEndpoint], revision: int, seconds: float) -> HashesByMember:
+def _get_hashes_at_revision(hosts: Sequence[Host | MemberEndpoint], revision: int, timeout: float) -> HashesByMember:
     return run_task_on_hosts(
-        hosts, lambda host: get_member_hash.submit(host, revision, seconds), "comparing the members"
+        hosts, lambda host: get_member_hash.submit(host, revision, timeout), "comparing the members"
     )
 
 
@@ -53,7 +55,7 @@ def check_members_have_same_data(hosts: Sequence[Host]) -> None:
     """Make sure that members have the same data.
 
     Raises:
-        GateFailed: They have different data, or keys are compacted too often to compare it.
+        HealthCheckFailed: They have different data, or keys are compacted too often to compare it.
     """
     if len(hosts) > 1:
         check_hashes_equal(get_member_hashes(hosts))
@@ -61,6 +63,6 @@ def check_members_have_same_data(hosts: Sequence[Host]) -> None:
 
 def has_member_diverged(member: Host, others: Sequence[Host]) -> bool:
     """Whether a member that responds has different data than the others, which have the same."""
-    held = get_member_hashes([*others, member])
-    agree = has_equal_hashes({name: one for name, one in held.items() if name != member.name})
-    return can_compare_hashes(held) and not has_equal_hashes(held) and agree
+    hashes = get_member_hashes([*others, member])
+    others_agree = has_equal_hashes({name: member_hash for name, member_hash in hashes.items() if name != member.name})
+    return can_compare_hashes(hashes) and not has_equal_hashes(hashes) and others_agree

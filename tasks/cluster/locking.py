@@ -85,7 +85,7 @@ def host_lock(
     owner = new_lock_owner(current_run().id, flow, cluster, current_run().url)
     while True:
         try:
-            lock, outputs = acquire_cluster_lock(hosts, owner, then=then, tell=lambda text: emit("warning", text))
+            lock, outputs = acquire_cluster_lock(hosts, owner, then=then, on_waiting=lambda text: emit("warning", text))
             break
         except LockHeld:
             raise

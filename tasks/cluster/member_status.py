@@ -1,4 +1,4 @@
-"""Querying members: their status, whether their data is the same, and what to do next with the cluster."""
+"""Queries the running members: their status, their view of the cluster, and the member list."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def require_healthy_members(cluster: Cluster) -> tuple[MemberStatus, ...]:
     """Status of all members, which must agree on one cluster and one leader.
 
     Raises:
-        GateFailed: They are not one healthy cluster.
+        HealthCheckFailed: They are not one healthy cluster.
     """
     members = tuple(
         run_task_on_hosts(cluster.hosts, lambda host: get_member_status.submit(host), "querying the members").values()
@@ -60,9 +60,11 @@ def require_healthy_members(cluster: Cluster) -> tuple[MemberStatus, ...]:
     clusters = {member.cluster_id for member in members}
     leaders = {member.leader_id for member in members}
     if len(clusters) > 1 or len(leaders) > 1 or leaders == {"0"}:
-        said = "; ".join(f"{m.name}: cluster {m.cluster_id}, leader {m.leader_id}" for m in members)
+        details = "; ".join(
+            f"{member.name}: cluster {member.cluster_id}, leader {member.leader_id}" for member in members
+        )
         raise HealthCheckFailed(
-            f"the members do not agree on one cluster and leader ({said})",
+            f"the members do not agree on one cluster and leader ({details})",
             remedy=f"in a few seconds, run: {cluster.command('check-cluster')}; if this persists, see their logs",
         )
     return members
@@ -72,19 +74,26 @@ def publish_member_table(cluster: Cluster, members: tuple[MemberStatus, ...], fa
     """The table of members, one row per member; also published as an artifact of the run."""
     rows = []
     for member in members:
-        ends = min(
+        first_expiry = min(
             filter(None, host_cert_expiries(cluster.host(member.name), facts[member.name]).values()), default=None
         )
-        left = f"{ends:%Y-%m-%d}" if ends else "unknown"
+        expiry_date = f"{first_expiry:%Y-%m-%d}" if first_expiry else "unknown"
         role = "leader" if member.is_leader else "learner" if member.learner else "follower"
-        known = (member.name, member.member_id, member.endpoint, member.version)
-        rows.append((*known, role, format_size(member.db_bytes), left))
-    data = make_table(("member", "id", "endpoint", "version", "role", "db size", "certificates until"), rows)
-    where = (f"{m.name}: {m.endpoint}, id {markdown_code(m.member_id)}, raft index {m.raft_index}" for m in members)
-    publish_table(
-        "members", cluster.name, format_narrow_table(data, *MEMBER_SUMMARY_COLUMNS), f"Members of {cluster.name}", where
+        identity = (member.name, member.member_id, member.endpoint, member.version)
+        rows.append((*identity, role, format_size(member.db_bytes), expiry_date))
+    table = make_table(("member", "id", "endpoint", "version", "role", "db size", "certificates until"), rows)
+    notes = (
+        f"{member.name}: {member.endpoint}, id {markdown_code(member.member_id)}, raft index {member.raft_index}"
+        for member in members
     )
-    return data
+    publish_table(
+        "members",
+        cluster.name,
+        format_narrow_table(table, *MEMBER_SUMMARY_COLUMNS),
+        f"Members of {cluster.name}",
+        notes,
+    )
+    return table
 
 
 def get_cluster_views(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, ClusterView]:
@@ -107,12 +116,12 @@ def attribute_corrupt_alarms(cluster: Cluster, views: Mapping[str, ClusterView])
     if not (names := corruption_suspects(views)):
         return dict(views)
     try:
-        held = get_member_hashes([cluster.host(name) for name in names])
+        hashes = get_member_hashes([cluster.host(name) for name in names])
     except EtcdFlowsError as error:
         emit("warning", f"can't find out which member the CORRUPT alarm is about: {error.message}")
         return dict(views)
     voters = count_voters(views[names[0]].members)
-    return add_corrupt_alarms(views, diverged_members(held, voters) if can_compare_hashes(held) else ())
+    return add_corrupt_alarms(views, diverged_members(hashes, voters) if can_compare_hashes(hashes) else ())
 
 
 def get_member_list(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[MemberListEntry, ...]:

@@ -16,7 +16,7 @@ from tasks.plans.model import PlainAction
 #: As `etcdctl alarm list` prints one; the id is decimal there, and left out if it is 0.
 _ALARM = re.compile(r"(?:memberID:(\d+)\s+)?alarm:(\w+)")
 #: A CORRUPT alarm that does not name a member: 3.5 never names one.
-_UNNAMED = ("CORRUPT", "0")
+_UNATTRIBUTED_CORRUPT_ALARM = ("CORRUPT", "0")
 
 
 @dataclass(frozen=True)
@@ -74,11 +74,11 @@ class Quorum:
 
         If these alarms are only about members that do not respond, all members count as full.
         """
-        full = {who for kind, who in self.alarms if kind == "NOSPACE"}
-        known = full & {
+        full_ids = {alarm_member_id for kind, alarm_member_id in self.alarms if kind == "NOSPACE"}
+        responding_full_ids = full_ids & {
             self.membership_by_host[name].member_id for name in self.healthy if name in self.membership_by_host
         }
-        return member_id in full or bool(full and not known)
+        return member_id in full_ids or bool(full_ids and not responding_full_ids)
 
     def has_corrupt_alarm(self, member_id: str) -> bool:
         """Whether a CORRUPT alarm is about this member."""
@@ -100,21 +100,22 @@ def find_quorum(cluster: Cluster, views: Mapping[str, ClusterView]) -> Quorum | 
     Args:
         views: Of the members that responded; only a member that has a quorum gives one.
     """
-    each = [_of(cluster, view, views) for view in views.values()]
-    found = max(
-        (one for one in each if len(one.healthy) >= one.majority), key=lambda one: len(one.healthy), default=None
-    )
-    return replace(found, membership_by_host=_entries(cluster, found, views)) if found else None
+    groups = [_build_group(cluster, view, views) for view in views.values()]
+    quorums = [group for group in groups if len(group.healthy) >= group.majority]
+    if not quorums:
+        return None
+    largest = max(quorums, key=lambda quorum: len(quorum.healthy))
+    return replace(largest, membership_by_host=_match_entries(cluster, largest, views))
 
 
-def _entries(cluster: Cluster, found: Quorum, views: Mapping[str, ClusterView]) -> dict[str, MemberListEntry]:
-    ids = {name: views[name].status.member_id for name in found.healthy}
-    return match_hosts_to_members(cluster.hosts, found.members, ids)
+def _match_entries(cluster: Cluster, quorum: Quorum, views: Mapping[str, ClusterView]) -> dict[str, MemberListEntry]:
+    ids = {name: views[name].status.member_id for name in quorum.healthy}
+    return match_hosts_to_members(cluster.hosts, quorum.members, ids)
 
 
-def _of(cluster: Cluster, view: ClusterView, views: Mapping[str, ClusterView]) -> Quorum:
+def _build_group(cluster: Cluster, view: ClusterView, views: Mapping[str, ClusterView]) -> Quorum:
     ids = {member.member_id for member in view.members if not member.learner}
-    agree = {
+    agreeing_statuses = {
         name: other.status
         for name, other in views.items()
         if other.status.cluster_id == view.status.cluster_id
@@ -123,18 +124,18 @@ def _of(cluster: Cluster, view: ClusterView, views: Mapping[str, ClusterView]) -
     }
     return Quorum(
         members=view.members,
-        healthy=tuple(host.name for host in cluster.hosts if host.name in agree),
+        healthy=tuple(host.name for host in cluster.hosts if host.name in agreeing_statuses),
         alarms=parse_alarms(view.alarms),
-        versions=tuple(sorted({status.version for status in agree.values()})),
-        db_bytes=max((status.db_bytes for status in agree.values()), default=0),
+        versions=tuple(sorted({status.version for status in agreeing_statuses.values()})),
+        db_bytes=max((status.db_bytes for status in agreeing_statuses.values()), default=0),
         cluster_id=view.status.cluster_id,
     )
 
 
 def parse_alarms(lines: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
     """Kind and hexadecimal member id of each alarm."""
-    found = (_ALARM.search(line) for line in lines)
-    return tuple(sorted((match[2], f"{int(match[1] or 0):x}") for match in found if match))
+    matches = (_ALARM.search(line) for line in lines)
+    return tuple(sorted((match[2], f"{int(match[1] or 0):x}") for match in matches if match))
 
 
 # Whether members have the same data: the hash over all keys and their history, at one revision.
@@ -152,27 +153,36 @@ class CompareMemberHashes(PlainAction):
 HashesByMember = Mapping[str, HashKV | None]
 
 
-def can_compare_hashes(held: HashesByMember) -> bool:
+def can_compare_hashes(member_hashes: HashesByMember) -> bool:
     """Whether the hashes can be compared."""
-    return None not in held.values() and len({one.compact_revision for one in held.values() if one}) == 1
+    return (
+        None not in member_hashes.values()
+        and len({member_hash.compact_revision for member_hash in member_hashes.values() if member_hash}) == 1
+    )
 
 
-def has_equal_hashes(held: HashesByMember) -> bool:
+def has_equal_hashes(member_hashes: HashesByMember) -> bool:
     """Whether comparable members have the same data."""
-    return len({one and one.hash for one in held.values()}) == 1
+    return len({member_hash and member_hash.hash for member_hash in member_hashes.values()}) == 1
 
 
-def diverged_members(held: HashesByMember, members: int) -> tuple[str, ...]:
+def diverged_members(member_hashes: HashesByMember, members: int) -> tuple[str, ...]:
     """Members whose data differs from that of a majority of all members; empty if there is no majority."""
-    hashes = {name: one and one.hash for name, one in held.items()}
-    most, count = Counter(hashes.values()).most_common(1)[0]
-    return tuple(name for name, one in hashes.items() if one != most) if 2 * count > members else ()
+    checksums = {name: member_hash and member_hash.hash for name, member_hash in member_hashes.items()}
+    majority_checksum, count = Counter(checksums.values()).most_common(1)[0]
+    return (
+        tuple(name for name, member_hash in checksums.items() if member_hash != majority_checksum)
+        if 2 * count > members
+        else ()
+    )
 
 
 def corruption_suspects(views: Mapping[str, ClusterView]) -> tuple[str, ...]:
     """Voters of a cluster with a CORRUPT alarm that does not name a member; empty if there is no such alarm."""
     return tuple(
-        name for name, view in views.items() if _UNNAMED in parse_alarms(view.alarms) and not view.status.learner
+        name
+        for name, view in views.items()
+        if _UNATTRIBUTED_CORRUPT_ALARM in parse_alarms(view.alarms) and not view.status.learner
     )
 
 
@@ -182,22 +192,26 @@ def add_corrupt_alarms(views: Mapping[str, ClusterView], names: Sequence[str]) -
     return {name: replace(view, alarms=(*view.alarms, *alarms)) for name, view in views.items()}
 
 
-def check_hashes_equal(held: HashesByMember) -> None:
+def check_hashes_equal(member_hashes: HashesByMember) -> None:
     """Verify that the members have the same data.
 
     Raises:
-        GateFailed: Their data differs or can't be compared.
+        HealthCheckFailed: Their data differs or can't be compared.
     """
-    if not can_compare_hashes(held):
+    if not can_compare_hashes(member_hashes):
         raise HealthCheckFailed(
             "the members' data can't be compared: revisions are compacted too often",
             state="this check changed nothing",
             remedy="run it again when there are fewer compactions",
         )
-    if not has_equal_hashes(held):
-        said = ", ".join(f"{name} {one.hash} at revision {one.revision}" for name, one in held.items() if one)
+    if not has_equal_hashes(member_hashes):
+        details = ", ".join(
+            f"{name} {member_hash.hash} at revision {member_hash.revision}"
+            for name, member_hash in member_hashes.items()
+            if member_hash
+        )
         raise HealthCheckFailed(
-            f"the members have different data; hashes: {said}",
+            f"the members have different data; hashes: {details}",
             state="this check changed nothing",
             remedy=f"`{format_command('check-cluster')}` shows which data to use, and how",
         )

@@ -16,18 +16,18 @@ from tasks.snapshots.backup.run import take_snapshot
 SAFETY_SNAPSHOT_TASK = "safety-snapshot"
 
 
-def _not_stored(why: str, remedy: str | None = None) -> Refused:
-    usual = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
+def _not_stored_error(reason: str, remedy: str | None = None) -> Refused:
+    default_remedy = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
     return Refused(
-        f"the members' current data could not be stored: {why}",
-        remedy=f"{remedy or usual}; only if the current data is not needed: --accept no-safety-snapshot",
+        f"the members' current data could not be stored: {reason}",
+        remedy=f"{remedy or default_remedy}; only if the current data is not needed: --accept no-safety-snapshot",
     )
 
 
 def check_safety_snapshot_store(cluster: Cluster, accept: Collection[str]) -> None:
     """Refuse if there is no store for the members' current data, unless this was accepted (``no-safety-snapshot``)."""
     if not cluster.snapshots.stores and "no-safety-snapshot" not in accept:
-        raise _not_stored("no store for snapshots is configured in the cluster file")
+        raise _not_stored_error("no store for snapshots is configured in the cluster file")
 
 
 def plan_safety_snapshot(state: ClusterState, accept: Collection[str], reason: str) -> ClusterPhase:
@@ -40,7 +40,7 @@ def plan_safety_snapshot(state: ClusterState, accept: Collection[str], reason: s
     return ClusterPhase(SAFETY_SNAPSHOT_TASK, "store the members' current data", (step,), store)
 
 
-def take_safety_snapshot(found: ClusterState, accept: Collection[str], reason: str) -> str:
+def take_safety_snapshot(state: ClusterState, accept: Collection[str], reason: str) -> str:
     """Store the members' current data as a snapshot of the kind ``safety``; the caller holds the cluster's lock.
 
     Returns:
@@ -49,12 +49,11 @@ def take_safety_snapshot(found: ClusterState, accept: Collection[str], reason: s
     Raises:
         Refused: It could not be taken, and this was not accepted.
     """
+    timeline = state.find_timeline(state.current_timeline_number)
     try:
-        return take_snapshot(
-            found.cluster, found.find_timeline(found.current_timeline_number), "safety", reason
-        ).manifest.id
+        return take_snapshot(state.cluster, timeline, "safety", reason).manifest.id
     except EtcdFlowsError as error:
         if "no-safety-snapshot" in accept:
             emit("warning", f"the members' current data is not stored (--accept no-safety-snapshot): {error.message}")
             return ""
-        raise _not_stored(error.message, error.remedy) from error
+        raise _not_stored_error(error.message, error.remedy) from error

@@ -22,7 +22,7 @@ from tasks.timelines.rules import HostTimelineState, ObservedTimelines
 UNMANAGED_TIMELINE = 1
 
 #: What etcd reports about damaged data when it does not start: an incomplete log, a missing or damaged database.
-_DAMAGED = re.compile(
+_DAMAGED_DATA_ERROR = re.compile(
     r"crc mismatch|snapshot file doesn't exist|(recover|find|load) .*snapshot|failed to open database|"
     r"page \d+ already freed|invalid page type|Page expected to be|fatal error: fault|freepages|invalid database|"
     r"wal: (slice bounds|max entry size|file not found)|tocommit\(\d+\) is out of range"
@@ -34,14 +34,15 @@ class ClusterState:
     """A cluster, as its hosts and members report it.
 
     Args:
-        observed: For the rules.
+        facts: Of the reachable hosts, by name.
+        observed: The hosts as :mod:`tasks.timelines.rules` needs them.
         quorum: The cluster according to its members; None if there is no quorum.
         views: What the members report that respond and have a quorum.
         blocking_errors: Why nothing can be done on a host before someone corrects that, by host.
         unmounted: Mount point of each data disk that is not mounted, by host.
         damaged: Why etcd can't use its data, by host.
         unreachable_hosts: Hosts that do not respond.
-        lost_hosts: Hosts that the operator has given up.
+        lost_hosts: Hosts that the operator has declared permanently lost.
         host_errors: Why there are no facts of a host, by name.
     """
 
@@ -68,13 +69,17 @@ class ClusterState:
         return {name: view.status for name, view in self.views.items()}
 
     def member(self, name: str) -> HostTimelineState:
-        """What is known about one host."""
-        return next(one for one in self.observed.hosts if one.name == name)
+        """Return the state of the host with this name."""
+        return next(host for host in self.observed.hosts if host.name == name)
 
     def find_timeline(self, number: int) -> Timeline | None:
-        """A timeline that any host has."""
-        dirs = (one for seen in self.facts.values() for one in seen.data_dir.all)
-        return next((known for one in dirs if (known := get_data_dir_timeline(one)) and known.number == number), None)
+        """Return the record of a timeline from any host's data directories; None if no host has one."""
+        for host_facts in self.facts.values():
+            for directory in host_facts.data_dir.all:
+                timeline = get_data_dir_timeline(directory)
+                if timeline and timeline.number == number:
+                    return timeline
+        return None
 
 
 def build_cluster_state(
@@ -91,51 +96,61 @@ def build_cluster_state(
         errors: Of the hosts that could not be observed.
         views: Of the members that have a quorum.
         listed: The member list, if it is known without a quorum.
+        dead: Names of the hosts that the operator has declared permanently lost.
     """
     errors, views = errors or {}, views or {}
-    seen = find_quorum(cluster, views)
-    obstacles: dict[str, EtcdFlowsError] = {n: e for n, e in errors.items() if isinstance(e, AccessDenied | Refused)}
-    obstacles |= {host.name: one for host in cluster.hosts if (one := _not_ours(cluster, host, facts.get(host.name)))}
-    damaged = {name: why for name, one in facts.items() if (why := _damage(one, seen, name))}
+    quorum = find_quorum(cluster, views)
+    blocking_errors: dict[str, EtcdFlowsError] = {
+        name: error for name, error in errors.items() if isinstance(error, AccessDenied | Refused)
+    }
+    for host in cluster.hosts:
+        if error := _find_blocking_error(cluster, host, facts.get(host.name)):
+            blocking_errors[host.name] = error
+    damaged = {
+        name: reason for name, host_facts in facts.items() if (reason := _describe_damage(host_facts, quorum, name))
+    }
     unmanaged = unmanaged_timeline_number(facts.values())
-    votes = _votes(cluster, facts, views, tuple(listed), unmanaged)
-    hosts = [_member(host, facts.get(host.name), host.name in damaged, votes, unmanaged) for host in cluster.hosts]
-    hosts = _serving_unseen(hosts, facts, views) if seen is None else hosts
+    votes = _voters_by_timeline(cluster, facts, views, tuple(listed), unmanaged)
+    hosts = [
+        _build_host_state(host, facts.get(host.name), host.name in damaged, votes, unmanaged) for host in cluster.hosts
+    ]
+    if quorum is None:
+        hosts = _mark_partitioned_hosts(hosts, facts, views)
     unmounted = {host.name: unmounted_data_disk(host, facts[host.name]) for host in cluster.hosts if host.name in facts}
     return ClusterState(
         cluster,
         facts,
-        ObservedTimelines(tuple(hosts)),
-        seen,
-        views,
-        obstacles,
-        {name: point for name, point in unmounted.items() if point},
-        damaged,
-        tuple(host.name for host in cluster.hosts if host.name not in facts and host.name not in obstacles),
-        tuple(dead),
-        dict(errors),
+        observed=ObservedTimelines(tuple(hosts)),
+        quorum=quorum,
+        views=views,
+        blocking_errors=blocking_errors,
+        unmounted={name: mount_point for name, mount_point in unmounted.items() if mount_point},
+        damaged=damaged,
+        unreachable_hosts=tuple(host.name for host in cluster.hosts if host.name not in {*facts, *blocking_errors}),
+        lost_hosts=tuple(dead),
+        host_errors=dict(errors),
     )
 
 
-def _not_ours(cluster: Cluster, host: Host, facts: HostFacts | None) -> EtcdFlowsError | None:
+def _find_blocking_error(cluster: Cluster, host: Host, facts: HostFacts | None) -> EtcdFlowsError | None:
     if facts is None:
         return None
-    found = (
+    errors = (
         *moved_data_dir_errors(host, facts),
         *(member_conflict_errors(cluster, host, facts) or unmanageable_data_errors(cluster, host, facts)),
     )
-    return found[0] if found else None
+    return errors[0] if errors else None
 
 
-def _damage(facts: HostFacts, seen: Quorum | None, name: str) -> str:
+def _describe_damage(facts: HostFacts, quorum: Quorum | None, name: str) -> str:
     """Why a member's data is unusable; empty if it may be intact."""
-    entry = seen.membership_by_host.get(name) if seen else None
-    if seen and entry and seen.has_corrupt_alarm(entry.member_id):
+    entry = quorum.membership_by_host.get(name) if quorum else None
+    if quorum and entry and quorum.has_corrupt_alarm(entry.member_id):
         return "its data differs from that of the others (alarm CORRUPT)"
-    if seen and name in seen.healthy:
+    if quorum and name in quorum.healthy:
         return ""
-    why = facts.service.failure
-    return why if facts.data_dir.has_wal and _DAMAGED.search(why) else ""
+    reason = facts.service.failure
+    return reason if facts.data_dir.has_wal and _DAMAGED_DATA_ERROR.search(reason) else ""
 
 
 def from_data_dir_args(host: str, path: str) -> tuple[str, str]:
@@ -143,10 +158,13 @@ def from_data_dir_args(host: str, path: str) -> tuple[str, str]:
     return "--from-data-dir", f"{host}:{path}"
 
 
-def unmanaged_timeline_number(every: Iterable[HostFacts]) -> int:
+def unmanaged_timeline_number(host_facts: Iterable[HostFacts]) -> int:
     """Number that stands for data without a timeline: if an adoption was interrupted, that of the adopted timeline."""
-    known = (get_data_dir_timeline(each) for facts in every for each in facts.data_dir.all)
-    return max((one.number for one in known if one and one.source.kind == "adopted"), default=UNMANAGED_TIMELINE)
+    timelines = (get_data_dir_timeline(directory) for facts in host_facts for directory in facts.data_dir.all)
+    return max(
+        (timeline.number for timeline in timelines if timeline and timeline.source.kind == "adopted"),
+        default=UNMANAGED_TIMELINE,
+    )
 
 
 def data_dir_timeline_number(directory: DataDir, facts: HostFacts, unmanaged: int) -> int:
@@ -155,42 +173,48 @@ def data_dir_timeline_number(directory: DataDir, facts: HostFacts, unmanaged: in
     Args:
         unmanaged: See :func:`unmanaged_timeline_number`.
     """
-    known = get_data_dir_timeline(directory)
+    timeline = get_data_dir_timeline(directory)
     if directory.replaced:
         return 0
-    return known.number if known else unmanaged if directory.path == facts.data_dir.path else 0
+    if timeline:
+        return timeline.number
+    return unmanaged if directory.path == facts.data_dir.path else 0
 
 
-def _member(
+def _build_host_state(
     host: Host, facts: HostFacts | None, damaged: bool, votes: Mapping[int, Collection[str]], unmanaged: int
 ) -> HostTimelineState:
     voting = tuple(sorted(number for number, names in votes.items() if host.name in names))
     if facts is None:
         return HostTimelineState(host.name, "off", votes=voting)
-    state = get_state_file(facts)
+    state_file = get_state_file(facts)
     data, ready = dict[int, int](), list[tuple[int, int, int]]()
-    for one in facts.data_dir.all:
-        known, number = get_data_dir_timeline(one), data_dir_timeline_number(one, facts, unmanaged)
-        if one.prepared and known:
-            ready.append((number, known.source.revision, known.source.timeline))
-        elif number and one.log and not (damaged and one.path == facts.data_dir.path):
+    for directory in facts.data_dir.all:
+        timeline, number = get_data_dir_timeline(directory), data_dir_timeline_number(directory, facts, unmanaged)
+        if directory.prepared and timeline:
+            ready.append((number, timeline.source.revision, timeline.source.timeline))
+        elif number and directory.log and not (damaged and directory.path == facts.data_dir.path):
             data[number] = 1
-    runs = state.timeline if state else unmanaged if has_unmanaged_etcd(host, facts) else 0
-    etcd = running_timeline_number(facts) or (runs if facts.service.running and not state else 0)
+    runs = 0
+    if state_file:
+        runs = state_file.timeline
+    elif has_unmanaged_etcd(host, facts):
+        runs = unmanaged
+    etcd = running_timeline_number(facts) or (runs if facts.service.running and not state_file else 0)
     return HostTimelineState(
         host.name,
-        "on",
-        runs,
-        bool(state and state.held),
-        0 if damaged else etcd,
-        tuple(sorted(data.items())),
-        max(ready, default=()),
-        int(bool(etcd) and not damaged and not facts.data_dir.has_wal),
-        voting,
+        reach="on",
+        runs=runs,
+        held=bool(state_file and state_file.held),
+        etcd=0 if damaged else etcd,
+        data=tuple(sorted(data.items())),
+        ready=max(ready, default=()),
+        unsaved=int(bool(etcd) and not damaged and not facts.data_dir.has_wal),
+        votes=voting,
     )
 
 
-def _votes(
+def _voters_by_timeline(
     cluster: Cluster,
     facts: Mapping[str, HostFacts],
     views: Mapping[str, ClusterView],
@@ -198,32 +222,34 @@ def _votes(
     unmanaged: int,
 ) -> dict[int, set[str]]:
     """Names of the voting members of each timeline: as its running members list them, else as its records do."""
-    found = dict[int, set[str]]()
-    for seen in facts.values():
-        if state := get_state_file(seen):  # the data may be gone
-            found[state.timeline] = {pair.partition("=")[0] for pair in state.initial_cluster.split(",")}
-    for seen in facts.values():
-        found |= {
-            one.number: {n for n, _ in one.members}
-            for each in seen.data_dir.all
-            if (one := get_data_dir_timeline(each))
-        }
-    running = {name: running_timeline_number(one) or unmanaged for name, one in facts.items() if one.service.running}
-    lists = {running[name]: view.members for name, view in views.items() if name in running}
-    if listed and not lists and running:
-        lists[max(running.values())] = listed
-    for number, members in lists.items():
+    voters = dict[int, set[str]]()
+    for host_facts in facts.values():
+        if state_file := get_state_file(host_facts):  # the data may be gone
+            voters[state_file.timeline] = {pair.partition("=")[0] for pair in state_file.initial_cluster.split(",")}
+    for host_facts in facts.values():
+        for directory in host_facts.data_dir.all:
+            if timeline := get_data_dir_timeline(directory):
+                voters[timeline.number] = {name for name, _ in timeline.members}
+    running = {
+        name: running_timeline_number(host_facts) or unmanaged
+        for name, host_facts in facts.items()
+        if host_facts.service.running
+    }
+    member_lists = {running[name]: view.members for name, view in views.items() if name in running}
+    if listed and not member_lists and running:
+        member_lists[max(running.values())] = listed
+    for number, members in member_lists.items():
         ids = {name: view.status.member_id for name, view in views.items() if running.get(name) == number}
         entries = match_hosts_to_members(cluster.hosts, members, ids)
-        found[number] = {name for name, entry in entries.items() if not entry.learner}
-    found.setdefault(unmanaged, {host.name for host in cluster.hosts})
-    return found
+        voters[number] = {name for name, entry in entries.items() if not entry.learner}
+    voters.setdefault(unmanaged, {host.name for host in cluster.hosts})
+    return voters
 
 
-def _serving_unseen(
+def _mark_partitioned_hosts(
     hosts: list[HostTimelineState], facts: Mapping[str, HostFacts], views: Mapping[str, ClusterView]
 ) -> list[HostTimelineState]:
-    """Mark members that do not respond here: without them, those that report a quorum would have none."""
-    for number in {one.etcd for one in hosts if one.name in views and one.etcd}:
-        hosts = [one._replace(reach="cut", etcd=number) if one.name not in facts else one for one in hosts]
+    """Mark unreachable hosts as serving: without them, the members that report a quorum would have none."""
+    for number in {host.etcd for host in hosts if host.name in views and host.etcd}:
+        hosts = [host._replace(reach="cut", etcd=number) if host.name not in facts else host for host in hosts]
     return hosts

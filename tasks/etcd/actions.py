@@ -22,20 +22,19 @@ from tasks.etcd.members import (
     with_running_settings,
 )
 from tasks.hosts.gather import FactQuery, read_host_facts
+from tasks.hosts.service_logs import explain_service_failure, service_report_script
 from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, get_service_manager
 from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
-from tasks.ssh.errors import explain_service_failure, service_report_script
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, ScriptOutput, Shell
 
-CHOWN_TIMEOUT_SECONDS = (
-    300.0  # seconds to stop a member and change the owner of its files (some dozens, even with much data)
-)
+#: To stop a member and change the owner of its files (some dozens, even with much data).
+CHOWN_TIMEOUT_SECONDS = 300.0
 
 # useradd writes the list of users, then the list of groups: a power failure in between leaves a user without a group
 # (seen). One of the two may also have been created by the operator.
-_ACCOUNT = """
+_CREATE_USER_SCRIPT = """
 group() { getent group "$user" || grep "^$user:" /etc/group; } >/dev/null 2>&1
 if ! id -u -- "$user" >/dev/null 2>&1; then
   group_of=--user-group
@@ -55,9 +54,12 @@ class EnsureSystemUser(PlainAction):
     user: str
     home: str
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Create the system user and group, whichever is missing."""
-        shell.run(shell_assignments(user=self.user, home=self.home) + _ACCOUNT, what=f"creating the user {self.user}")
+        shell.run(
+            shell_assignments(user=self.user, home=self.home) + _CREATE_USER_SCRIPT,
+            what=f"creating the user {self.user}",
+        )
 
 
 @dataclass(frozen=True)
@@ -69,11 +71,15 @@ class WriteConfig:
 
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`."""
-        return fingerprint("config", self.dirs, [(f.path, f.mode, f.owner, f.group, f.sha256) for f in self.files])
+        return fingerprint(
+            "config", self.dirs, [(file.path, file.mode, file.owner, file.group, file.sha256) for file in self.files]
+        )
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the files."""
-        dirs = "".join(mkdir_script(item.path, item.mode, item.owner, item.group) for item in self.dirs)
+        dirs = "".join(
+            mkdir_script(directory.path, directory.mode, directory.owner, directory.group) for directory in self.dirs
+        )
         shell.write_files(self.files, before=dirs)
 
 
@@ -91,13 +97,13 @@ class StartMember(PlainAction):
     data_dir: str = ""  # the cluster file's data directory, if the owner of what is in it must change
     new_owner: str = ""  # new owner of the data, ``user:group``, set while the member is stopped; empty for no change
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Start (or restart) the member; the gate waits until it is ready."""
         services = get_service_manager(host)
         if self.new_owner:
             # Only while it is stopped: if that is interrupted, the next run starts it this way again.
-            change_hands = chown_script(self.data_dir, self.new_owner)
-            script = services.reload() + services.stop() + change_hands + services.start_no_block()
+            chown = chown_script(self.data_dir, self.new_owner)
+            script = services.reload() + services.stop() + chown + services.start_no_block()
             shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what="changing the owner of the data")
             return
         shell.run(services.restart() if self.restart else services.start_no_block())
@@ -139,11 +145,10 @@ class WaitUntilReady(PlainAction):
     # Whether a member also passes if its database is full: then it has to commit a deletion instead. A gate must not
     # require what only the change after it can restore.
     allow_nospace: bool = False
-    running_host: Host | None = (
-        None  # how to reach a member that still runs with other settings than the cluster file's
-    )
+    # How to reach a member that still runs with other settings than the cluster file's.
+    running_host: Host | None = None
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :func:`wait_until_ready`."""
         wait_until_ready(shell, seconds=self.seconds, full_passes=self.allow_nospace, running=self.running_host)
 
@@ -169,7 +174,9 @@ SERVICE_LOG_SEPARATOR = "==log=="
 # before it serves even its peers. Meanwhile it reads, writes or computes at least half of the time; a member that waits
 # for a quorum, a lock or a broken disk does not. The script ends after each period, because the next run has to wait
 # for the last command of a killed one.
-_FAILS, _LATE, _LOADING = 71, 72, 73
+EXIT_MEMBER_FAILS = 71  # exit codes of wait_for_member.sh
+_EXIT_TIMED_OUT = 72
+_EXIT_STILL_LOADING = 73
 
 #: A shell function: the work that process $1 has done, in seconds of CPU time plus MiB read from and written to disks.
 PROCESS_WORK_SCRIPT = """
@@ -213,15 +220,15 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
     Raises:
         CommandFailed: The script could not run.
     """
-    while (out := shell.run(script, timeout=seconds + 20, check=False)).code == _LOADING:
+    while (output := shell.run(script, timeout=seconds + 20, check=False)).code == _EXIT_STILL_LOADING:
         emit("info", "etcd is still loading its data", host=shell.host.name)
-    if out.code not in (0, _FAILS, _LATE):
+    if output.code not in (0, EXIT_MEMBER_FAILS, _EXIT_TIMED_OUT):
         raise CommandFailed(
-            f"the health check could not run: {last_error_line(out.stderr)}",
+            f"the health check could not run: {last_error_line(output.stderr)}",
             host=shell.host.name,
             remedy="run it again; if it fails again, check the host",
         )
-    return out
+    return output
 
 
 # The gate: a member counts as healthy if a client can use it, not if a process exists.
@@ -231,7 +238,7 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
 
 
 def readiness_script(host: Host, nonce: str, seconds: float, *, full_passes: bool = False) -> str:
-    """The script: wait until the member is ready, write, read back (linearizable), delete, print the status.
+    """Return a script that waits for the member, writes a key, reads and deletes it, and prints the status.
 
     With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve. The
     rest of the script verifies that.
@@ -250,30 +257,32 @@ def wait_until_ready(
 
     Args:
         seconds: Maximum duration, not counting the time in which the member loads its data.
+        full_passes: Whether a member with a full database passes if it can commit a deletion.
+        running: How to reach a member that still runs with other settings than the cluster file's.
 
     Raises:
-        GateFailed: The member did not become healthy in time; the message contains the reason from its log.
+        HealthCheckFailed: The member did not become healthy in time; the message contains the reason from its log.
     """
     host = running or shell.host
     script = readiness_script(host, secrets.token_hex(8), seconds, full_passes=full_passes)
-    out = run_member_wait_script(shell, script, seconds)
-    if out.code != 0:
-        raise _not_ready_error(host, out, seconds)
-    return parse_member_status(host.name, out.text)
+    output = run_member_wait_script(shell, script, seconds)
+    if output.code != 0:
+        raise _not_ready_error(host, output, seconds)
+    return parse_member_status(host.name, output.text)
 
 
 #: How etcd 3.5, and 3.6 or newer, refuse data of a newer version.
-_NEWER_DATA = re.compile(r"lower than determined cluster version|version \S+ is not supported")
+_NEWER_DATA_ERROR = re.compile(r"lower than determined cluster version|version \S+ is not supported")
 
 
-def _not_ready_error(host: Host, out: ScriptOutput, seconds: float) -> HealthCheckFailed:
-    reason = not_ready_reason(out.stderr)
+def _not_ready_error(host: Host, output: ScriptOutput, seconds: float) -> HealthCheckFailed:
+    reason = not_ready_reason(output.stderr)
     remedy = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
-    if _NEWER_DATA.search(reason):
-        shows = format_command("snapshots show", "latest")
-        remedy = f"the data is from a newer version of etcd (`{shows}` shows it): replace the programs in "
+    if _NEWER_DATA_ERROR.search(reason):
+        show_command = format_command("snapshots show", "latest")
+        remedy = f"the data is from a newer version of etcd (`{show_command}` shows it): replace the programs in "
         remedy += f"{host.paths.install_dir} with that version, then run the same command again"
-    if out.code == _FAILS:
+    if output.code == EXIT_MEMBER_FAILS:
         message = f"etcd does not stay up: {reason}"
     else:
         message = f"could not read and write through {host.client_url} within {seconds:.0f} s: {reason}"
@@ -281,16 +290,18 @@ def _not_ready_error(host: Host, out: ScriptOutput, seconds: float) -> HealthChe
         message,
         host=host.name,
         state="etcd was started on this host, and its data directory is kept",
-        remedy=auth_remedy_or(out.stderr.partition(SERVICE_LOG_SEPARATOR)[0], remedy),
+        remedy=auth_remedy_or(output.stderr.partition(SERVICE_LOG_SEPARATOR)[0], remedy),
     )
 
 
 def not_ready_reason(stderr: str) -> str:
-    """Why a member did not become ready.
+    """Return the reason why a member did not become ready.
 
     Args:
         stderr: Errors of a client of the member, :data:`SERVICE_LOG_SEPARATOR`, and the report on its service.
     """
-    said, _, report = stderr.partition(SERVICE_LOG_SEPARATOR)
-    plain = "\n".join(line for line in said.splitlines() if line.strip() and not line.startswith("{"))
-    return explain_service_failure(f"{report}\n{plain}", last_error_line(said) if said.strip() else "")
+    client_errors, _, report = stderr.partition(SERVICE_LOG_SEPARATOR)
+    plain_errors = "\n".join(line for line in client_errors.splitlines() if line.strip() and not line.startswith("{"))
+    return explain_service_failure(
+        f"{report}\n{plain_errors}", last_error_line(client_errors) if client_errors.strip() else ""
+    )

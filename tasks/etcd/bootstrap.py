@@ -35,15 +35,15 @@ from tasks.timelines.host_timelines import get_state_file
 
 
 def config_fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
-    """Paths to check on a host: (stat and checksum only, content too)."""
+    """Return the paths that planning needs facts about: those without their content, and those with it."""
     contents = {
         *member_config_paths(host),
         drained_marker_path(host),
         pending_hooks_path(host),
         previous_setup_path(host),
     }
-    pods = {KUBEADM_MANIFEST_PATH} if host.service == "systemd" else set()
-    return frozenset({*pods, *(directory.path for directory in member_config_dirs(host))}), frozenset(contents)
+    pod_manifests = {KUBEADM_MANIFEST_PATH} if host.service == "systemd" else set()
+    return frozenset({*pod_manifests, *(directory.path for directory in member_config_dirs(host))}), frozenset(contents)
 
 
 def drained_marker_path(host: Host) -> str:
@@ -58,13 +58,15 @@ def pending_hooks_path(host: Host) -> str:
 
 def bootstrap_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[EtcdFlowsError, ...]:
     """Every reason why this cluster file must not be applied to these hosts; empty if it may be."""
-    found: list[EtcdFlowsError] = [*same_machine_errors(cluster, facts)]
+    errors: list[EtcdFlowsError] = [*same_machine_errors(cluster, facts)]
     for host in cluster.hosts:
-        seen = facts[host.name]
-        found += exec_permission_errors(host, seen)
-        found += member_conflict_errors(cluster, host, seen) or unmanageable_data_errors(cluster, host, seen)
-        found += unmounted_disk_errors(host, seen)
-    return tuple(found or user_change_errors(cluster, facts))
+        host_facts = facts[host.name]
+        errors += exec_permission_errors(host, host_facts)
+        errors += member_conflict_errors(cluster, host, host_facts) or unmanageable_data_errors(
+            cluster, host, host_facts
+        )
+        errors += unmounted_disk_errors(host, host_facts)
+    return tuple(errors or user_change_errors(cluster, facts))
 
 
 def unmounted_data_disk(host: Host, facts: HostFacts) -> str:
@@ -74,9 +76,13 @@ def unmounted_data_disk(host: Host, facts: HostFacts) -> str:
     """
     if facts.data_dir.has_wal:
         return ""
-    state, data = get_state_file(facts), facts.data_dir
-    recorded = state.data_mount if state else ""
-    return data.not_mounted or ("" if not recorded or _is_below(data.mounted_on, recorded) else recorded)
+    state, data_dir = get_state_file(facts), facts.data_dir
+    recorded_mount_point = state.data_mount if state else ""
+    if data_dir.not_mounted:
+        return data_dir.not_mounted
+    return (
+        "" if not recorded_mount_point or _is_below(data_dir.mounted_on, recorded_mount_point) else recorded_mount_point
+    )
 
 
 def _is_below(path: str, directory: str) -> bool:
@@ -89,31 +95,31 @@ def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     state = get_state_file(facts)
     if state is None or _is_below(state.data_dir, host.paths.data_dir):
         return ()
-    used = state.data_dir if state.data_dir == facts.data_dir.path else posixpath.dirname(state.data_dir)
+    actual_dir = state.data_dir if state.data_dir == facts.data_dir.path else posixpath.dirname(state.data_dir)
     return (
         Refused(
-            f"etcd keeps its data in {used}, but the cluster file has {host.paths.data_dir}",
+            f"etcd keeps its data in {actual_dir}, but the cluster file has {host.paths.data_dir}",
             host=host.name,
             state="nothing was changed; the data is where it was",
-            remedy=f"set data_dir: {used} again for this host, or etcd.data_dir for all. To use another disk, mount it "
-            "there (see EtcdSyncSlow in docs/alerts.md)",
+            remedy=f"set data_dir: {actual_dir} again for this host, or etcd.data_dir for all. To use another "
+            "disk, mount it there (see EtcdSyncSlow in docs/alerts.md)",
         ),
     )
 
 
 def unmounted_disk_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     """Refuse to write to the data directory if its disk is not mounted; empty if it is, or if there is data."""
-    if moved := moved_data_dir_errors(host, facts):
-        return moved
-    point = unmounted_data_disk(host, facts)
-    if not point:
+    if moved_errors := moved_data_dir_errors(host, facts):
+        return moved_errors
+    mount_point = unmounted_data_disk(host, facts)
+    if not mount_point:
         return ()
     return (
         Refused(
-            f"the data disk is not mounted at {point}",
+            f"the data disk is not mounted at {mount_point}",
             host=host.name,
             state="nothing was changed; the data may be on that disk",
-            remedy=f"mount it; if the disk is broken, mount a new, empty one at {point}",
+            remedy=f"mount it; if the disk is broken, mount a new, empty one at {mount_point}",
         ),
     )
 
@@ -131,19 +137,30 @@ def plan_write_config(cluster: Cluster, host: Host, facts: HostFacts) -> Step | 
     """Write the files that differ in content, owner or mode."""
     if host.existing:
         return None
-    differing = tuple(file for file in desired_config_files(cluster, host, facts) if _why(host, file, facts))
-    missing = tuple(item for item in member_config_dirs(host) if not _usable(host, facts.file(item.path)))
-    if not differing and not missing:
+    changed_files = tuple(
+        file for file in desired_config_files(cluster, host, facts) if _reason_to_write(host, file, facts)
+    )
+    missing_dirs = tuple(
+        entry for entry in member_config_dirs(host) if not _is_dir_usable(host, facts.file(entry.path))
+    )
+    if not changed_files and not missing_dirs:
         return None
-    names = [item.path for item in missing] + [item.path for item in differing]
-    summary, why = f"write {', '.join(names)}", "; ".join(_why(host, file, facts) for file in differing)
-    if len(differing) > 3 and not any(facts.file(file.path).present for file in differing):
-        summary, why = "write env file, unit and etcdctl wrapper", "all are missing"
-    old = facts.file(host.paths.env_file)
-    new = next((file.content.decode() for file in differing if file.path == old.path), "")
-    changes = diff_env_files(old.text, new) if new and old.content is not None else ()
-    why = why or "a directory is missing, or etcd's user can't read it"
-    return Step(host.name, "config", summary, WriteConfig(missing, differing), why, changes)
+    names = [entry.path for entry in missing_dirs] + [entry.path for entry in changed_files]
+    summary, reason = (
+        f"write {', '.join(names)}",
+        "; ".join(_reason_to_write(host, file, facts) for file in changed_files),
+    )
+    if len(changed_files) > 3 and not any(facts.file(file.path).present for file in changed_files):
+        summary, reason = "write env file, unit and etcdctl wrapper", "all are missing"
+    current_env_file = facts.file(host.paths.env_file)
+    new_env_text = next((file.content.decode() for file in changed_files if file.path == current_env_file.path), "")
+    changes = (
+        diff_env_files(current_env_file.text, new_env_text)
+        if new_env_text and current_env_file.content is not None
+        else ()
+    )
+    reason = reason or "a directory is missing, or etcd's user can't read it"
+    return Step(host.name, "config", summary, WriteConfig(missing_dirs, changed_files), reason, changes)
 
 
 def desired_config_files(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[FileWrite, ...]:
@@ -151,12 +168,12 @@ def desired_config_files(cluster: Cluster, host: Host, facts: HostFacts) -> tupl
     return render_config_files(with_member_version(cluster, host, facts), host)
 
 
-def _usable(host: Host, directory: FileFact) -> bool:
+def _is_dir_usable(host: Host, directory: FileFact) -> bool:
     """Whether it exists, and etcd's user, who does not own it, can reach the certificates in it."""
     return directory.present and (host.service != "systemd" or directory.kind != "dir" or bool(directory.mode & 0o001))
 
 
-def _why(host: Host, file: FileWrite, facts: HostFacts) -> str:
+def _reason_to_write(host: Host, file: FileWrite, facts: HostFacts) -> str:
     """Why the file must be written; empty if it is correct."""
     fact = facts.file(file.path)
     if not fact.present:
@@ -176,21 +193,21 @@ def plan_start_member(cluster: Cluster, host: Host, facts: HostFacts, *, unchang
     """
     service, unit = facts.service, facts.files.get(host.paths.unit_file)
     if service.running and service.enabled:
-        wanted = hashlib.sha256(render_etcd_unit(cluster, host).encode()).hexdigest()
-        if host.service != "systemd" or host.existing or unit is None or unit.sha256 == wanted:
+        expected_sha256 = hashlib.sha256(render_etcd_unit(cluster, host).encode()).hexdigest()
+        if host.service != "systemd" or host.existing or unit is None or unit.sha256 == expected_sha256:
             return None
         summary = "reload the unit file; etcd is not restarted"
         return Step(host.name, "reload", summary, StartMember(restart=False), why=f"{unit.path} differs")
-    why = "it is not running" if not service.running else "it does not start at boot"
+    reason = "it is not running" if not service.running else "it does not start at boot"
     summary = "start etcd now and at every boot" if host.service == "systemd" else "start etcd"
-    other_user = unchanged and unit is not None and parse_unit_user(unit.content) != cluster.etcd.user
-    owner = "" if service.running or other_user else required_data_owner(cluster, host, facts)
-    data = host.paths.data_dir
+    runs_as_other_user = unchanged and unit is not None and parse_unit_user(unit.content) != cluster.etcd.user
+    owner = "" if service.running or runs_as_other_user else required_data_owner(cluster, host, facts)
+    data_dir = host.paths.data_dir
     if owner:
-        summary = f"change the owner of {data} to {cluster.etcd.user}; {summary}"
-        why += f", and its data belongs to {facts.data_dir.owner}"
-    action = StartMember(restart=False, data_dir=data if owner else "", new_owner=owner)
-    return Step(host.name, "start", summary, action, why=why)
+        summary = f"change the owner of {data_dir} to {cluster.etcd.user}; {summary}"
+        reason += f", and its data belongs to {facts.data_dir.owner}"
+    action = StartMember(restart=False, data_dir=data_dir if owner else "", new_owner=owner)
+    return Step(host.name, "start", summary, action, why=reason)
 
 
 def plan_readiness_check(
@@ -202,11 +219,13 @@ def plan_readiness_check(
         facts: Set if the member will still run with its current settings, not with the cluster file's.
         full_passes: See :class:`tasks.etcd.actions.WaitUntilReady`.
     """
-    asked = with_running_settings(host, facts) if facts else host
+    running_host = with_running_settings(host, facts) if facts else host
     action = WaitUntilReady(
-        readiness_timeout(cluster), allow_nospace=full_passes, running_host=asked if asked != host else None
+        readiness_timeout(cluster),
+        allow_nospace=full_passes,
+        running_host=running_host if running_host != host else None,
     )
-    return Step(host.name, "gate", f"read and write through {asked.client_url}", action)
+    return Step(host.name, "gate", f"read and write through {running_host.client_url}", action)
 
 
 #: etcd reads these only when a member starts without data; a difference is no reason to restart a running member.
@@ -235,19 +254,23 @@ def restart_reasons(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str
     service = facts.service
     if not service.running or host.existing:
         return ()
-    wanted = {file.path: file for file in desired_config_files(cluster, host, facts)}
+    desired_files = {file.path: file for file in desired_config_files(cluster, host, facts)}
     reasons = []
     if service.exe_replaced:
         reasons.append("it runs a program that has been replaced on disk")
     if service.environ is not None:
-        settings = parse_env_file(wanted[host.paths.env_file].content.decode())
+        settings = parse_env_file(desired_files[host.paths.env_file].content.decode())
         # Settings in a drop-in are the same after a restart.
-        running = {n: v for n, v in service.environ.items() if n in settings or n not in service.unit_settings}
-        reasons += _settings(running, settings)
-    unit = wanted.get(host.paths.unit_file)
-    seen = facts.file(host.paths.unit_file) if unit else None
-    if unit and seen and seen.present and seen.sha256 != unit.sha256:
-        reasons += _unit_lines(seen, unit)
+        running_settings = {
+            name: value
+            for name, value in service.environ.items()
+            if name in settings or name not in service.unit_settings
+        }
+        reasons += _describe_setting_changes(running_settings, settings)
+    unit = desired_files.get(host.paths.unit_file)
+    current_unit = facts.file(host.paths.unit_file) if unit else None
+    if unit and current_unit and current_unit.present and current_unit.sha256 != unit.sha256:
+        reasons += _describe_unit_changes(current_unit, unit)
     elif service.stale:
         reasons.append("systemd has not read its unit file since it was changed")
     if required_data_owner(cluster, host, facts):
@@ -255,20 +278,22 @@ def restart_reasons(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str
     return tuple(reasons)
 
 
-def _settings(running: dict[str, str], wanted: dict[str, str]) -> list[str]:
-    names = sorted((wanted.keys() | running.keys()) - FIRST_START_SETTINGS)
+def _describe_setting_changes(running: dict[str, str], desired: dict[str, str]) -> list[str]:
+    names = sorted((desired.keys() | running.keys()) - FIRST_START_SETTINGS)
     return [
-        f"{name}: {running.get(name, 'not set')} -> {wanted.get(name, 'not set')}"
+        f"{name}: {running.get(name, 'not set')} -> {desired.get(name, 'not set')}"
         for name in names
-        if wanted.get(name) != running.get(name)
+        if desired.get(name) != running.get(name)
     ]
 
 
-def _unit_lines(seen: FileFact, unit: FileWrite) -> list[str]:
-    before, after = effective_unit_lines(seen.content or b""), effective_unit_lines(unit.content)
-    gone = [f"unit: - {line}" for line in before if line not in after]
-    new = [f"unit: + {line}" for line in after if line not in before]
-    return [*gone, *new] or ([] if before == after else ["unit: its lines are in a different order"])
+def _describe_unit_changes(current_unit: FileFact, unit: FileWrite) -> list[str]:
+    before, after = effective_unit_lines(current_unit.content or b""), effective_unit_lines(unit.content)
+    removed = [f"unit: - {line}" for line in before if line not in after]
+    added = [f"unit: + {line}" for line in after if line not in before]
+    if removed or added:
+        return [*removed, *added]
+    return [] if before == after else ["unit: its lines are in a different order"]
 
 
 def plan_restart_member(
@@ -282,10 +307,11 @@ def plan_restart_member(
     owner = required_data_owner(cluster, host, facts)
     if owner and undone and parse_unit_user(facts.file(host.paths.unit_file).content) != cluster.etcd.user:
         owner = ""
-    data, summary = host.paths.data_dir if owner else "", "restart etcd"
+    data_dir, summary = "", "restart etcd"
     if owner:
-        summary = f"stop etcd, change the owner of {data} to {cluster.etcd.user}, start it"
-    action = StartMember(restart=True, data_dir=data, new_owner=owner)
+        data_dir = host.paths.data_dir
+        summary = f"stop etcd, change the owner of {data_dir} to {cluster.etcd.user}, start it"
+    action = StartMember(restart=True, data_dir=data_dir, new_owner=owner)
     return Step(host.name, "restart", summary, action, why=reasons[0], changes=reasons[1:], destructive=True)
 
 
@@ -295,19 +321,23 @@ def plan_config_rollback(cluster: Cluster, host: Host, facts: HostFacts) -> Step
     The environment is the running process's own; the file may already have been changed by an interrupted run.
     """
     paths = host.paths
-    service = host.service == "systemd"
+    is_systemd = host.service == "systemd"
     files = []
     for path, mode, group in (
-        (paths.env_file, 0o640, cluster.etcd.user if service else ""),
-        (paths.etcdctl_env, 0o600, "root" if service else ""),
-        (paths.unit_file, 0o644, "root" if service else ""),
+        (paths.env_file, 0o640, cluster.etcd.user if is_systemd else ""),
+        (paths.etcdctl_env, 0o600, "root" if is_systemd else ""),
+        (paths.unit_file, 0o644, "root" if is_systemd else ""),
     ):
         content = facts.file(path).content if path in facts.files else None
         if content is None:
             continue
-        elsewhere = parse_env_file(facts.state).keys()  # what differs between timelines stays in the state file
-        running = {name: value for name, value in (facts.service.environ or {}).items() if name not in elsewhere}
+        state_file_settings = parse_env_file(
+            facts.state
+        ).keys()  # what differs between timelines stays in the state file
+        running = {
+            name: value for name, value in (facts.service.environ or {}).items() if name not in state_file_settings
+        }
         if path == paths.env_file and running and parse_env_file(content.decode()) != running:
             content = render_env_file(sorted(running.items())).encode()
-        files.append(FileWrite(path, content, mode, "root" if service else "", group))
+        files.append(FileWrite(path, content, mode, "root" if is_systemd else "", group))
     return Step(host.name, "undo", "restore the previous settings", WriteConfig((), tuple(files)))

@@ -31,11 +31,11 @@ from tasks.etcd.versions import version_features
 from tasks.etcd.watch import ChangeStream, KeyChange, RevisionCompacted
 from tasks.ssh.validation import build_validated, translate_parse_errors
 
-_LONG = 120.0  # seconds
+_HASH_TIMEOUT_SECONDS = 120.0
 etcd3 = import_etcd3()
 _rpc = etcd3.etcdrpc
 
-_OPTIONS = (
+_GRPC_OPTIONS = (
     # The thread that requests a stream also reads it: faster than through one of gRPC's threads.
     (grpc.experimental.ChannelOptions.SingleThreadedUnaryStream, 1),
     ("grpc.max_receive_message_length", -1),
@@ -70,12 +70,17 @@ def connect_etcd(
     parts = urlsplit(endpoint)
     if parts.scheme not in ("http", "https") or parts.hostname is None or parts.port is None:
         raise InputError(f"{endpoint!r} is not an endpoint", remedy="write https://ADDRESS:PORT")
-    where = {"host": bracket_ipv6(parts.hostname), "port": parts.port, "timeout": timeout, "grpc_options": _OPTIONS}
+    channel_args = {
+        "host": bracket_ipv6(parts.hostname),
+        "port": parts.port,
+        "timeout": timeout,
+        "grpc_options": _GRPC_OPTIONS,
+    }
     if through:
-        named = ("grpc.ssl_target_name_override", parts.hostname)
-        where |= {"host": "unix", "port": through, "grpc_options": (*_OPTIONS, named)}
+        name_override = ("grpc.ssl_target_name_override", parts.hostname)
+        channel_args |= {"host": "unix", "port": through, "grpc_options": (*_GRPC_OPTIONS, name_override)}
     if parts.scheme == "http":
-        return EtcdClient(etcd3.client(**where), endpoint, timeout, host)
+        return EtcdClient(etcd3.client(**channel_args), endpoint, timeout, host)
     for path in filter(None, (ca, cert, key)):
         try:
             path.open("rb").close()
@@ -85,13 +90,13 @@ def connect_etcd(
                 host=host,
                 remedy="copy the file there, or run this as a user that can read it",
             ) from error
-    raw = etcd3.client(**where, ca_cert=str(ca), cert_cert=str(cert), cert_key=str(key))
-    return EtcdClient(raw, endpoint, timeout, host)
+    etcd3_client = etcd3.client(**channel_args, ca_cert=str(ca), cert_cert=str(cert), cert_key=str(key))
+    return EtcdClient(etcd3_client, endpoint, timeout, host)
 
 
 def connect_etcd_socket(socket: Path, timeout: float) -> EtcdClient:
     """As :func:`connect_etcd`, for a member on this machine that listens on a unix socket, without TLS."""
-    options = (*_OPTIONS, ("grpc.default_authority", "localhost"))
+    options = (*_GRPC_OPTIONS, ("grpc.default_authority", "localhost"))
     raw = etcd3.client(host="unix", port=str(socket), timeout=timeout, grpc_options=options)
     return EtcdClient(raw, f"unix:{socket}", timeout, None)
 
@@ -117,43 +122,43 @@ class EtcdClient:
 
     def status(self) -> MemberStatus:
         """The member's own status; works without quorum."""
-        with self._errors("status"):
-            got = self._raw.maintenancestub.Status(_rpc.StatusRequest(), self.timeout)
+        with self._translate_errors("status"):
+            response = self._raw.maintenancestub.Status(_rpc.StatusRequest(), self.timeout)
         with translate_parse_errors(self.host or self.endpoint, "the member's status"):
             return build_validated(
                 MemberStatus,
                 name=self.host or "",
                 endpoint=self.endpoint,
-                member_id=f"{got.header.member_id:x}",
-                leader_id=f"{got.leader:x}",
-                cluster_id=f"{got.header.cluster_id:x}",
-                version=got.version,
-                db_bytes=got.dbSize,
-                db_in_use_bytes=got.dbSizeInUse,
-                quota_bytes=got.dbSizeQuota or None,  # from 3.6 on
-                raft_index=got.raftIndex,
-                raft_applied=got.raftAppliedIndex,
-                raft_term=got.raftTerm,
-                learner=got.isLearner,
-                revision=got.header.revision,
-                errors=list(got.errors),
+                member_id=f"{response.header.member_id:x}",
+                leader_id=f"{response.leader:x}",
+                cluster_id=f"{response.header.cluster_id:x}",
+                version=response.version,
+                db_bytes=response.dbSize,
+                db_in_use_bytes=response.dbSizeInUse,
+                quota_bytes=response.dbSizeQuota or None,  # from 3.6 on
+                raft_index=response.raftIndex,
+                raft_applied=response.raftAppliedIndex,
+                raft_term=response.raftTerm,
+                learner=response.isLearner,
+                revision=response.header.revision,
+                errors=list(response.errors),
             )
 
     def list_members(self) -> tuple[MemberListEntry, ...]:
         """All members, sorted by name."""
-        with self._errors("member list"):
-            got = self._raw.clusterstub.MemberList(_rpc.MemberListRequest(), self.timeout)
+        with self._translate_errors("member list"):
+            response = self._raw.clusterstub.MemberList(_rpc.MemberListRequest(), self.timeout)
         with translate_parse_errors(self.host or self.endpoint, "the member list"):
             members = [
                 build_validated(
                     MemberListEntry,
-                    member_id=f"{one.ID:x}",
-                    name=one.name,
-                    peer_urls=list(one.peerURLs),
-                    client_urls=list(one.clientURLs),
-                    learner=one.isLearner,
+                    member_id=f"{member.ID:x}",
+                    name=member.name,
+                    peer_urls=list(member.peerURLs),
+                    client_urls=list(member.clientURLs),
+                    learner=member.isLearner,
                 )
-                for one in got.members
+                for member in response.members
             ]
         return tuple(sorted(members, key=lambda member: (member.name, member.member_id)))
 
@@ -162,16 +167,18 @@ class EtcdClient:
 
         Works without quorum, and reads all of the data (seconds for a gigabyte).
         """
-        timeout = max(_LONG, self.timeout)
-        with self._errors("hash", timeout):
-            got = self._raw.maintenancestub.HashKV(_rpc.HashKVRequest(revision=revision), timeout)
+        timeout = max(_HASH_TIMEOUT_SECONDS, self.timeout)
+        with self._translate_errors("hash", timeout):
+            response = self._raw.maintenancestub.HashKV(_rpc.HashKVRequest(revision=revision), timeout)
         # hash_revision exists since 3.6. Before, the header has the newest one: etcd reads both under one lock.
-        return HashKV(got.hash_revision or revision or got.header.revision, got.compact_revision, got.hash)
+        return HashKV(
+            response.hash_revision or revision or response.header.revision, response.compact_revision, response.hash
+        )
 
     def count_keys(self, revision: int = 0) -> int:
         """Number of keys at a revision, 0 for the newest; a linearizable read."""
         request = _rpc.RangeRequest(key=b"\0", range_end=b"\0", count_only=True, revision=revision)
-        with self._errors("count", 30.0):
+        with self._translate_errors("count", 30.0):
             return int(self._raw.kvstub.Range(request, 30.0).count)
 
     def stream_snapshot(self, idle_timeout: float = 60.0) -> SnapshotStream:
@@ -179,8 +186,8 @@ class EtcdClient:
 
         etcd3's own method has one deadline for the whole transfer, and copies the data. The stream has no revision.
         """
-        begin = partial(self._raw.maintenancestub.Snapshot, _rpc.SnapshotRequest())
-        return SnapshotStream(begin, self.endpoint, self.host, idle_timeout)
+        start_call = partial(self._raw.maintenancestub.Snapshot, _rpc.SnapshotRequest())
+        return SnapshotStream(start_call, self.endpoint, self.host, idle_timeout)
 
     def changes(self, start: int, keys: tuple[bytes, bytes] | None = None) -> ChangeStream:
         """All changes from a revision on, as this member applies them.
@@ -191,24 +198,24 @@ class EtcdClient:
         return ChangeStream(_rpc.WatchStub(self._raw.channel).Watch, start, self.endpoint, self.host, keys)
 
     def read_history(
-        self, keys: tuple[bytes, bytes], wanted: Callable[[bytes], bool], start: int = 1
+        self, keys: tuple[bytes, bytes], key_filter: Callable[[bytes], bool], start: int = 1
     ) -> tuple[int, list[KeyChange]]:
-        """All changes of some keys that the member still has, and the first revision that was not compacted.
+        """Return the first revision that was not compacted, and all changes of some keys from there on.
 
         Args:
-            keys: The range to read, see :meth:`diff_registrations`.
-            wanted: Selects the keys to return, so that memory is needed only for them.
+            keys: The range to read, see :meth:`changes`.
+            key_filter: Selects the keys to return, so that memory is needed only for them.
             start: The first revision to read.
         """
         newest = self.newest_revision()
-        read = keys if version_features(self.status().version).watch_progress else None
+        watched_range = keys if version_features(self.status().version).watch_progress else None
         while True:
             try:
-                with self.changes(start, read) as stream:
-                    found = list[KeyChange]()
+                with self.changes(start, watched_range) as stream:
+                    history = list[KeyChange]()
                     while changes := stream.take(newest, 60.0)[0]:
-                        found += [one for one in changes if wanted(one.key)]
-                    return start, found
+                        history += [change for change in changes if key_filter(change.key)]
+                    return start, history
             except RevisionCompacted as error:
                 start = error.revision
 
@@ -223,9 +230,11 @@ class EtcdClient:
         request = _rpc.RangeRequest(
             key=start or b"\0", range_end=end or b"\0", limit=limit, revision=revision, keys_only=keys_only
         )
-        with self._errors("get"):
-            got = self._raw.kvstub.Range(request, self.timeout)
-        return KeyPage(tuple(key_value_from_proto(kv) for kv in got.kvs), got.more, int(got.header.revision))
+        with self._translate_errors("get"):
+            response = self._raw.kvstub.Range(request, self.timeout)
+        return KeyPage(
+            tuple(key_value_from_proto(kv) for kv in response.kvs), response.more, int(response.header.revision)
+        )
 
     def write_if(self, writes: Sequence[ConditionalWrite]) -> bool:
         """Write all of these keys in one transaction if none has changed since it was read; else write nothing.
@@ -237,9 +246,10 @@ class EtcdClient:
             Whether they were written.
         """
         request = _rpc.TxnRequest(
-            compare=[_unchanged(write) for write in writes], success=[_operation(write) for write in writes]
+            compare=[_compare_unchanged(write) for write in writes],
+            success=[_write_operation(write) for write in writes],
         )
-        with self._errors("transaction"):
+        with self._translate_errors("transaction"):
             return bool(self._raw.kvstub.Txn(request, self.timeout).succeeded)
 
     def read(self, keys: Sequence[bytes], keys_only: bool = False) -> tuple[KeyValue | None, ...]:
@@ -248,11 +258,11 @@ class EtcdClient:
         Args:
             keys_only: Whether to leave the values empty.
         """
-        ask = [_rpc.RequestOp(request_range=_rpc.RangeRequest(key=key, keys_only=keys_only)) for key in keys]
-        with self._errors("get"):
-            got = self._raw.kvstub.Txn(_rpc.TxnRequest(success=ask), self.timeout)
-        found = (answer.response_range.kvs for answer in got.responses)
-        return tuple(key_value_from_proto(kvs[0]) if kvs else None for kvs in found)
+        operations = [_rpc.RequestOp(request_range=_rpc.RangeRequest(key=key, keys_only=keys_only)) for key in keys]
+        with self._translate_errors("get"):
+            response = self._raw.kvstub.Txn(_rpc.TxnRequest(success=operations), self.timeout)
+        results = (result.response_range.kvs for result in response.responses)
+        return tuple(key_value_from_proto(kvs[0]) if kvs else None for kvs in results)
 
     def newest_revision(self) -> int:
         """The cluster's newest revision; a linearizable read, unlike :meth:`status`."""
@@ -260,44 +270,44 @@ class EtcdClient:
 
     def lease_ttl(self, lease: int) -> int:
         """The granted TTL of a lease in seconds; 0 if it has expired."""
-        with self._errors("lease"):
-            got = self._raw.leasestub.LeaseTimeToLive(_rpc.LeaseTimeToLiveRequest(ID=lease), self.timeout)
-        return int(got.grantedTTL) if got.TTL > 0 else 0
+        with self._translate_errors("lease"):
+            response = self._raw.leasestub.LeaseTimeToLive(_rpc.LeaseTimeToLiveRequest(ID=lease), self.timeout)
+        return int(response.grantedTTL) if response.TTL > 0 else 0
 
     def put(self, key: bytes, value: bytes) -> int:
         """Write a key; returns the revision."""
-        with self._errors("put"):
-            got = self._raw.kvstub.Put(_rpc.PutRequest(key=key, value=value), self.timeout)
-        return int(got.header.revision)
+        with self._translate_errors("put"):
+            response = self._raw.kvstub.Put(_rpc.PutRequest(key=key, value=value), self.timeout)
+        return int(response.header.revision)
 
     def get(self, key: bytes) -> KeyValue | None:
         """Read a key; None if it does not exist."""
-        with self._errors("get"):
-            found = self._raw.kvstub.Range(_rpc.RangeRequest(key=key), self.timeout).kvs
-        return key_value_from_proto(found[0]) if found else None
+        with self._translate_errors("get"):
+            key_values = self._raw.kvstub.Range(_rpc.RangeRequest(key=key), self.timeout).kvs
+        return key_value_from_proto(key_values[0]) if key_values else None
 
     def get_prefix(self, prefix: bytes, *, limit: int = 0) -> tuple[KeyValue, ...]:
         """All keys that start with these bytes, in order; at most ``limit`` if that is not 0."""
         return self.page(prefix, prefix_range_end(prefix), limit).items
 
-    def _errors(self, what: str, timeout: float | None = None) -> AbstractContextManager[None]:
+    def _translate_errors(self, what: str, timeout: float | None = None) -> AbstractContextManager[None]:
         return translate_grpc_errors(what, self.endpoint, self.host, timeout or self.timeout)
 
 
 def prefix_range_end(prefix: bytes) -> bytes:
     """The first key after all those that start with ``prefix`` (etcd's clientv3.GetPrefixRangeEnd)."""
-    bare = prefix.rstrip(b"\xff")
-    return bare[:-1] + bytes([bare[-1] + 1]) if bare else b"\0"
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"
 
 
-def _unchanged(write: ConditionalWrite) -> Any:
-    """A key that does not exist has revision 0 (etcd's compare of a missing key)."""
+def _compare_unchanged(write: ConditionalWrite) -> Any:
+    """Return the condition that a key is unchanged; for etcd, a key that does not exist has revision 0."""
     return _rpc.Compare(
         key=write.key, target=_rpc.Compare.MOD, result=_rpc.Compare.EQUAL, mod_revision=write.expected_mod_revision
     )
 
 
-def _operation(write: ConditionalWrite) -> Any:
+def _write_operation(write: ConditionalWrite) -> Any:
     if write.value is None:
         return _rpc.RequestOp(request_delete_range=_rpc.DeleteRangeRequest(key=write.key))
     return _rpc.RequestOp(request_put=_rpc.PutRequest(key=write.key, value=write.value))

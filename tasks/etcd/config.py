@@ -38,8 +38,10 @@ class DirectorySpec:
 def _client_listen_urls(host: Host) -> str:
     """URLs for client traffic: the listen address, and the member's loopback address for tools on the host itself."""
     listen = ipaddress.ip_address(host.listen_address)
-    own = () if listen.is_unspecified or listen.is_loopback else (host.loopback_address,)
-    return ",".join(f"https://{bracket_ipv6(address)}:{host.client_port}" for address in (host.listen_address, *own))
+    loopback = () if listen.is_unspecified or listen.is_loopback else (host.loopback_address,)
+    return ",".join(
+        f"https://{bracket_ipv6(address)}:{host.client_port}" for address in (host.listen_address, *loopback)
+    )
 
 
 def render_etcd_env(cluster: Cluster, host: Host) -> str:
@@ -48,7 +50,7 @@ def render_etcd_env(cluster: Cluster, host: Host) -> str:
     Raises:
         InputError: ``etcd.extra`` contains settings that this version does not accept.
     """
-    known = version_features(cluster.release.version)
+    features = version_features(cluster.release.version)
     problems = unsupported_setting_errors(cluster)
     if problems:
         raise InputError("; ".join(problems), remedy="correct the cluster file")
@@ -56,7 +58,7 @@ def render_etcd_env(cluster: Cluster, host: Host) -> str:
     # On loopback for the flows' gates, and at the metrics address for Prometheus. With https, the latter uses the
     # client listener's certificates, and also requires a client certificate (embed/etcd.go, serveMetrics, 3.5 to 3.7).
     metrics = dict.fromkeys((host.metrics_url, host.scrape_url))
-    etcdadm = (
+    etcdadm_settings = (
         ("ETCD_NAME", host.name),
         ("ETCD_INITIAL_ADVERTISE_PEER_URLS", host.peer_url),
         ("ETCD_LISTEN_PEER_URLS", f"https://{bracket_ipv6(host.peer_listen_address)}:{host.peer_port}"),
@@ -75,15 +77,15 @@ def render_etcd_env(cluster: Cluster, host: Host) -> str:
         ("ETCD_LOG_OUTPUTS", "stderr"),
         ("ETCD_LISTEN_METRICS_URLS", ",".join(dict.fromkeys(metrics))),
     )
-    rows = {**dict((*etcdadm, *_tuning(cluster, known))), **cluster.etcd.extra}
-    head = (
+    rows = {**dict((*etcdadm_settings, *_tuning_settings(cluster, features))), **cluster.etcd.extra}
+    header = (
         f"# Member {host.name} of etcd cluster {cluster.name}, etcd {cluster.release.version}.\n# "
         f"{MANAGED_FILE_HEADER}\n"
     )
-    return head + render_env_file(rows.items())
+    return header + render_env_file(rows.items())
 
 
-def _tuning(cluster: Cluster, known: VersionFeatures) -> tuple[tuple[str, str], ...]:
+def _tuning_settings(cluster: Cluster, features: VersionFeatures) -> tuple[tuple[str, str], ...]:
     """Settings that etcdadm does not write, if this version supports them."""
     etcd = cluster.etcd
     rows = [
@@ -99,10 +101,10 @@ def _tuning(cluster: Cluster, known: VersionFeatures) -> tuple[tuple[str, str], 
         rows.append(("ETCD_METRICS", cluster.metrics_detail))
     if etcd.snapshot_count is not None:
         rows.append(("ETCD_SNAPSHOT_COUNT", str(etcd.snapshot_count)))
-    if known.tls_min_version:
+    if features.tls_min_version:
         rows.append(("ETCD_TLS_MIN_VERSION", etcd.tls_min_version))
     if etcd.corruption_checks:
-        rows.extend(known.corruption_checks)
+        rows.extend(features.corruption_checks)
     return tuple(rows)
 
 
@@ -112,23 +114,25 @@ def unsupported_setting_errors(cluster: Cluster) -> tuple[str, ...]:
     Raises:
         InputError: The version is not supported.
     """
-    known = version_features(cluster.release.version)
-    found: list[str] = []
+    features = version_features(cluster.release.version)
+    errors: list[str] = []
     for name in cluster.etcd.extra:
-        if name.startswith("ETCD_EXPERIMENTAL_") and not known.experimental_flags:
-            found.append(f"{name} was removed in etcd 3.7 (this cluster is to run etcd {known.version})")
-        elif name == "ETCD_ENABLE_V2" and not known.v2_api:
-            found.append(f"{name} was removed in etcd 3.6 (this cluster is to run etcd {known.version})")
-    if cluster.etcd.tls_min_version != "TLS1.2" and not known.tls_min_version:
-        found.append(f"etcd {known.version} has no --tls-min-version (it came with 3.5.8), so TLS1.3 can't be required")
-    return tuple(found)
+        if name.startswith("ETCD_EXPERIMENTAL_") and not features.experimental_flags:
+            errors.append(f"{name} was removed in etcd 3.7 (this cluster is to run etcd {features.version})")
+        elif name == "ETCD_ENABLE_V2" and not features.v2_api:
+            errors.append(f"{name} was removed in etcd 3.6 (this cluster is to run etcd {features.version})")
+    if cluster.etcd.tls_min_version != "TLS1.2" and not features.tls_min_version:
+        errors.append(
+            f"etcd {features.version} has no --tls-min-version (it came with 3.5.8), so TLS1.3 can't be required"
+        )
+    return tuple(errors)
 
 
 def member_config_dirs(host: Host) -> tuple[DirectorySpec, ...]:
     """The directories that the config files and the service need, parents first, without the data directory."""
     if host.service == "systemd":
-        etc = host.paths.env_file.rpartition("/")[0]
-        return (DirectorySpec(etc, 0o755, "root", "root"),)
+        config_dir = host.paths.env_file.rpartition("/")[0]
+        return (DirectorySpec(config_dir, 0o755, "root", "root"),)
     prefix = host.paths.prefix
     names = (host.paths.env_file.rpartition("/")[0], f"{prefix}/etc", f"{prefix}/run", f"{prefix}/var/log")
     return tuple(DirectorySpec(name, 0o700, "", "") for name in dict.fromkeys(names))
@@ -154,16 +158,20 @@ def render_config_files(cluster: Cluster, host: Host) -> tuple[FileWrite, ...]:
             host=host.name,
             remedy="choose another install_dir, such as /opt/bin",
         )
-    systemd = host.service == "systemd"
-    owner = "root" if systemd else ""
+    is_systemd = host.service == "systemd"
+    owner = "root" if is_systemd else ""
     files = [
         FileWrite(
-            paths.env_file, render_etcd_env(cluster, host).encode(), 0o640, owner, cluster.etcd.user if systemd else ""
+            paths.env_file,
+            render_etcd_env(cluster, host).encode(),
+            0o640,
+            owner,
+            cluster.etcd.user if is_systemd else "",
         ),
         FileWrite(paths.etcdctl_env, render_etcdctl_env(cluster, host).encode(), 0o600, owner, owner),
         FileWrite(paths.etcdctl_wrapper, render_etcdctl_wrapper(cluster, host).encode(), 0o755, owner, owner),
     ]
-    if systemd:
+    if is_systemd:
         files.append(FileWrite(paths.unit_file, render_etcd_unit(cluster, host).encode(), 0o644, owner, owner))
     else:
         files.append(

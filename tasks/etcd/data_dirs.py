@@ -32,7 +32,7 @@ from tasks.timelines.record import (
 #: Seconds for a member to stop before it is killed, if its data is stored.
 HELD_MEMBER_KILL_SECONDS = 1.0
 
-_UNCHANGED = """
+_CHECK_STATE_UNCHANGED_SCRIPT = """
 now=$(printf %s "$(cat -- "$state" 2>/dev/null)" | sha256sum)
 case ${now%% *} in "$before" | "$after") ;; *)
   echo "$state was changed by another run or user: nothing was written" >&2
@@ -56,11 +56,12 @@ class WriteStateFile:
         """See :class:`tasks.plans.model.Action`. A timeline's number is the time of the plan, so it does not count."""
         return fingerprint("state", self.state.held, self.state.joins)
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the file if it has not been changed since."""
         content, path = self.state.to_bytes(), host.paths.state_file
-        sums = (hashlib.sha256(one.rstrip(b"\n")).hexdigest() for one in (self.before.encode(), content))
-        check = shell_assignments(**dict(zip(("before", "after"), sums, strict=True)), state=path) + _UNCHANGED
+        before = hashlib.sha256(self.before.encode().rstrip(b"\n")).hexdigest()
+        after = hashlib.sha256(content.rstrip(b"\n")).hexdigest()
+        check = shell_assignments(before=before, after=after, state=path) + _CHECK_STATE_UNCHANGED_SCRIPT
         owner = "" if host.service == "supervisor" else "root"
         shell.write_files([FileWrite(path, content, 0o644, owner, owner)], before=check)
 
@@ -69,10 +70,10 @@ class WriteStateFile:
 class StopAndHoldMember(WriteStateFile):
     """Hold a member in its state file, then stop it, so that nothing starts it in between."""
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Hold and stop the member. If a verified snapshot of its data exists, etcd may be killed."""
-        super().apply(shell, host, materials)
-        script = stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS if materials.outcome.safety_snapshot else None)
+        super().apply(shell, host, context)
+        script = stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS if context.outcome.safety_snapshot else None)
         shell.run(script, timeout=SERVICE_STOP_SECONDS + 60, what="stopping etcd")
 
 
@@ -92,16 +93,18 @@ class RecordTimeline(PlainAction):
         """See :class:`tasks.plans.model.Action`."""
         return fingerprint("record", self.path)
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the file into the data directory."""
-        before = shell_assignments(path=self.path, owner=self.owner) + _ALIAS if host.existing else ""
+        before = (
+            shell_assignments(path=self.path, owner=self.owner) + _LINK_EXISTING_DATA_SCRIPT if host.existing else ""
+        )
         # With an empty group, chown(1) uses the owner's own.
         files = [FileWrite(f"{self.path}/{TIMELINE_RECORD_FILE}", self.timeline.to_bytes(), 0o600, self.owner, "")]
         shell.write_files(files, before=before)
 
 
 # The data of another tool's member gets a name here, and moves there when its member starts on other data.
-_ALIAS = """
+_LINK_EXISTING_DATA_SCRIPT = """
 mkdir -p -m 0700 -- "$path"
 chown -- "$owner" "$path"
 [ -e "$path/member" ] || ln -s ../member "$path/member"
@@ -109,7 +112,7 @@ chown -- "$owner" "$path"
 
 
 # Interrupted runs leave directories in which etcd has never started.
-_UNUSED = f"""
+_REMOVE_UNUSED_DIRS_SCRIPT = f"""
 for old in "$base"/{"[0-9]" * 14}*; do
   [ ! -d "$old" ] || [ -e "$old/member" ] || rm -rf -- "$old"
 done
@@ -132,14 +135,17 @@ class CreateEmptyDataDir(PlainAction):
         """See :class:`tasks.plans.model.Action`."""
         return fingerprint("empty", self.joins)
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Create the directory."""
-        user = materials.cluster.data_owner(host)
+        user = context.cluster.data_owner(host)
         record = f"{self.path}/{TIMELINE_RECORD_FILE if self.joins else PREPARED_RECORD_FILE}"
         files = [FileWrite(f"{self.path}/{START_EMPTY_MARKER}", b"", 0o600, user, user)]
         files.append(FileWrite(record, self.timeline.to_bytes(), 0o600, user, user))
         shell.write_files(
-            files, before=base_data_dir_script(host, user) + _UNUSED + mkdir_script(self.path, 0o700, user, user)
+            files,
+            before=base_data_dir_script(host, user)
+            + _REMOVE_UNUSED_DIRS_SCRIPT
+            + mkdir_script(self.path, 0o700, user, user),
         )
 
 
@@ -153,16 +159,20 @@ class SwitchToEmptyDataDir(WriteStateFile):
 
     replaced: tuple[str, ...] = ()
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the state file, then mark the directories."""
-        super().apply(shell, host, materials)
-        lines = [
-            f"[ ! -d {shlex.quote(one)} ] || : >{shlex.quote(f'{one}/{REPLACED_MARKER}')}" for one in self.replaced
-        ]
+        super().apply(shell, host, context)
+        lines = [mark_replaced_command(directory) for directory in self.replaced]
         shell.run("\n".join([*lines, ""]), what="marking the previous data")
 
 
-_BASE = """
+def mark_replaced_command(directory: str) -> str:
+    """Return a shell command that marks a data directory, if it exists, as that of a replaced member."""
+    marker = f"{directory}/{REPLACED_MARKER}"
+    return f"[ ! -d {shlex.quote(directory)} ] || : >{shlex.quote(marker)}"
+
+
+_CREATE_BASE_DIR_SCRIPT = """
 [ -d "$base" ] || { (umask 022; mkdir -p -- "${base%/*}"); mkdir -m 0700 -- "$base"; }
 if [ -n "$user" ]; then chown -- "$user:$user" "$base"; chmod 0700 -- "$base"; fi
 """
@@ -170,7 +180,7 @@ if [ -n "$user" ]; then chown -- "$user:$user" "$base"; chmod 0700 -- "$base"; f
 
 def base_data_dir_script(host: Host, user: str) -> str:
     """A script that creates the cluster file's data directory, which contains the others, for etcd's user."""
-    return shell_assignments(base=host.paths.data_dir, user=user) + _BASE
+    return shell_assignments(base=host.paths.data_dir, user=user) + _CREATE_BASE_DIR_SCRIPT
 
 
 def build_state_file(
@@ -181,14 +191,14 @@ def build_state_file(
     Args:
         directory: The data directory, if it is not the timeline's own.
     """
-    mounted = facts.data_dir.mounted_on
+    mount_point = facts.data_dir.mounted_on
     return StateFile(
         timeline.number,
         directory or timeline_data_dir(host, timeline.number),
         timeline.initial_cluster,
         timeline.token,
         held,
-        mounted if mounted != "/" else "",
+        mount_point if mount_point != "/" else "",
     )
 
 
@@ -198,19 +208,19 @@ def plan_stop_and_hold(host: Host, facts: HostFacts, state: StateFile) -> Step:
     Args:
         state: Its state file when the step runs; the plan may write one first.
     """
-    why = "it is running" if facts.service.running else "it must not start automatically"
+    reason = "it is running" if facts.service.running else "it must not start automatically"
     before = facts.state if state == get_state_file(facts) else state.to_bytes().decode()
     action = StopAndHoldMember(replace(state, held=True), before)
-    return Step(host.name, "hold", "stop and hold etcd: not even a reboot starts it", action, why, destructive=True)
+    return Step(host.name, "hold", "stop and hold etcd: not even a reboot starts it", action, reason, destructive=True)
 
 
 def data_dirs_to_replace(facts: HostFacts) -> tuple[str, ...]:
     """Directories with data that a rebuilt member must not use any more."""
-    return tuple(one.path for one in facts.data_dir.all if not one.replaced)
+    return tuple(directory.path for directory in facts.data_dir.all if not directory.replaced)
 
 
 # An etcd that runs outside its unit would continue with the old data.
-_NONE_LEFT = """
+_CHECK_NO_ETCD_RUNS_SCRIPT = """
 for process in /proc/[0-9]*/exe; do
   case $(readlink "$process" 2>/dev/null || :) in
     "$etcd" | "$etcd (deleted)")
@@ -221,7 +231,7 @@ done
 """
 
 # supervisord takes a while to stop, and does not start anything while it stops.
-_SUPERVISOR_GONE = """
+_WAIT_FOR_SUPERVISOR_EXIT_SCRIPT = """
 tries=0
 while up; do
   tries=$(( tries + 1 ))
@@ -243,7 +253,7 @@ killable() {  # what `etcd --version` prints
 }
 """
 
-_KILL_SOON = """
+_START_KILL_TIMER_SCRIPT = """
 set -- $(status)
 pid=$2 killer=
 if killable "$("/proc/$pid/exe" --version 2>/dev/null)"; then
@@ -252,7 +262,7 @@ if killable "$("/proc/$pid/exe" --version 2>/dev/null)"; then
 fi
 """
 
-_KILLER_GONE = """
+_CANCEL_KILL_TIMER_SCRIPT = """
 [ -z "$killer" ] || kill "$killer" 2>/dev/null || :
 """
 
@@ -266,21 +276,27 @@ def stop_held_member_script(host: Host, kill_after: float | None = None) -> str:
     services = get_service_manager(host)
     if kill_after is not None:
         # For systemd a unit whose process was killed has failed.
-        forget = f"systemctl reset-failed {host.unit} 2>/dev/null || :\n" if host.service == "systemd" else ""
+        reset_failed = f"systemctl reset-failed {host.unit} 2>/dev/null || :\n" if host.service == "systemd" else ""
         status = shell_function("status", services.status())
         seconds = shell_assignments(seconds=str(kill_after))
         return (
-            status + seconds + SAFE_TO_KILL_SCRIPT + _KILL_SOON + stop_held_member_script(host) + _KILLER_GONE + forget
+            status
+            + seconds
+            + SAFE_TO_KILL_SCRIPT
+            + _START_KILL_TIMER_SCRIPT
+            + stop_held_member_script(host)
+            + _CANCEL_KILL_TIMER_SCRIPT
+            + reset_failed
         )
     if host.existing:
         return services.stop() + services.disable()
     if host.service != "systemd":
-        return services.stop() + services.disable() + _SUPERVISOR_GONE
+        return services.stop() + services.disable() + _WAIT_FOR_SUPERVISOR_EXIT_SCRIPT
     stop = f"""systemctl daemon-reload
 if [ "$(systemctl show -p LoadState --value {SYSTEMD_UNIT})" = loaded ]; then
 {services.stop()}fi
 """
-    return stop + shell_assignments(etcd=f"{host.paths.install_dir}/etcd") + _NONE_LEFT
+    return stop + shell_assignments(etcd=f"{host.paths.install_dir}/etcd") + _CHECK_NO_ETCD_RUNS_SCRIPT
 
 
 @dataclass(frozen=True)
@@ -289,7 +305,7 @@ class RemoveOldDataDirs(PlainAction):
 
     paths: tuple[str, ...]
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Remove them, unless etcd uses one by now. A directory loses its log first, so that it is never started."""
         shell.run(remove_data_dirs_script(host, self.paths), timeout=1800.0, what="removing old data directories")
 

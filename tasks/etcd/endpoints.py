@@ -19,9 +19,9 @@ from tasks.config.cluster import Cluster, MemberEndpoint
 from tasks.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, HostError, PkiError
 from tasks.etcd.health import (
-    QUOTA_ERROR_RATIO,
     QUOTA_WARNING_RATIO,
     MemberMetrics,
+    database_finding_level,
     is_fragmented,
     leader_finding,
     raft_lag_finding,
@@ -35,8 +35,8 @@ from tasks.output.units import format_size, plural
 if TYPE_CHECKING:
     from tasks.etcd.client import EtcdClient
 
-_TIMEOUT = 10.0  # seconds
-_CORRECT = "correct client_certificate in the cluster file"
+_TIMEOUT_SECONDS = 10.0
+_CERTIFICATE_REMEDY = "correct client_certificate in the cluster file"
 
 
 def connect_endpoint(endpoint: MemberEndpoint) -> EtcdClient:
@@ -47,8 +47,8 @@ def connect_endpoint(endpoint: MemberEndpoint) -> EtcdClient:
     """
     from tasks.etcd.client import connect_etcd
 
-    given = endpoint.certificate
-    files = (given.ca, given.cert, given.key) if given else (None, None, None)
+    certificate = endpoint.certificate
+    files = (certificate.ca, certificate.cert, certificate.key) if certificate else (None, None, None)
     return connect_etcd(endpoint.client_url, *files, host=endpoint.name)
 
 
@@ -64,7 +64,9 @@ def get_endpoint_view(client: EtcdClient) -> ClusterView:
             client.newest_revision()
     except AccessDenied as error:
         refused = error.message
-    return ClusterView(status, client.list_members(), tuple(one for one in status.errors if "alarm:" in one), refused)
+    return ClusterView(
+        status, client.list_members(), tuple(message for message in status.errors if "alarm:" in message), refused
+    )
 
 
 def get_endpoint_hash(client: EtcdClient, revision: int) -> HashKV | None:
@@ -87,7 +89,10 @@ def scrape_endpoint_metrics(endpoint: MemberEndpoint) -> MemberMetrics:
 
     try:
         with httpx.Client(
-            base_url=endpoint.scrape_url, verify=_tls(endpoint), timeout=_TIMEOUT, trust_env=False
+            base_url=endpoint.scrape_url,
+            verify=_create_tls_context(endpoint),
+            timeout=_TIMEOUT_SECONDS,
+            trust_env=False,
         ) as client:
             return scrape_member_metrics(client)
     except httpx.HTTPError as error:
@@ -99,7 +104,7 @@ def scrape_endpoint_metrics(endpoint: MemberEndpoint) -> MemberMetrics:
 
 
 #: etcd's default (server/storage/quota.go: DefaultQuotaBytes).
-_DEFAULT_QUOTA = 2 << 30
+_DEFAULT_QUOTA_BYTES = 2 << 30
 
 
 def get_quota_bytes(cluster: Cluster, status: MemberStatus) -> int:
@@ -108,9 +113,9 @@ def get_quota_bytes(cluster: Cluster, status: MemberStatus) -> int:
         return status.quota_bytes or cluster.etcd.quota
     for endpoint in cluster.endpoints:
         with suppress(EtcdFlowsError):
-            if found := scrape_endpoint_metrics(endpoint).quota:
-                return found
-    return _DEFAULT_QUOTA
+            if quota := scrape_endpoint_metrics(endpoint).quota:
+                return quota
+    return _DEFAULT_QUOTA_BYTES
 
 
 def read_endpoint_cert_expiries(endpoint: MemberEndpoint) -> dict[str, datetime]:
@@ -121,28 +126,30 @@ def read_endpoint_cert_expiries(endpoint: MemberEndpoint) -> dict[str, datetime]
     """
     if endpoint.certificate is None:
         return {}
-    context, parts = _tls(endpoint), urlsplit(endpoint.client_url)
+    context, parts = _create_tls_context(endpoint), urlsplit(endpoint.client_url)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # to see a certificate that has expired, too
     try:
         client = x509.load_pem_x509_certificate(endpoint.certificate.cert.read_bytes())
         with (
-            socket.create_connection((parts.hostname, parts.port), _TIMEOUT) as raw,
+            socket.create_connection((parts.hostname, parts.port), _TIMEOUT_SECONDS) as raw,
             context.wrap_socket(raw, server_hostname=parts.hostname) as wrapped,
         ):
             server = x509.load_der_x509_certificate(wrapped.getpeercert(binary_form=True) or b"")
     except (OSError, ValueError) as error:
-        raise PkiError(f"its certificate can't be read: {error}", host=endpoint.name, remedy=_CORRECT) from error
+        raise PkiError(
+            f"its certificate can't be read: {error}", host=endpoint.name, remedy=_CERTIFICATE_REMEDY
+        ) from error
     return {"server": server.not_valid_after_utc, "client": client.not_valid_after_utc}
 
 
-def _tls(endpoint: MemberEndpoint) -> ssl.SSLContext:
+def _create_tls_context(endpoint: MemberEndpoint) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if endpoint.certificate:
         try:
             context.load_verify_locations(endpoint.certificate.ca)
             context.load_cert_chain(endpoint.certificate.cert, endpoint.certificate.key)
         except OSError as error:
-            raise PkiError(f"it can't be used: {error}", host=endpoint.name, remedy=_CORRECT) from error
+            raise PkiError(f"it can't be used: {error}", host=endpoint.name, remedy=_CERTIFICATE_REMEDY) from error
     return context
 
 
@@ -152,7 +159,7 @@ def endpoint_health_findings(
     errors: Mapping[str, EtcdFlowsError],
     quotas: Mapping[str, int | None],
 ) -> Iterator[Finding]:
-    """Everything that the members report.
+    """Yield findings about responses, leader, versions, lag, database sizes, member list and alarms.
 
     Args:
         quotas: From their metrics, by name: etcd 3.5 does not have the quota in its status.
@@ -164,15 +171,15 @@ def endpoint_health_findings(
         return
     yield from (leader_finding(statuses), version_finding(statuses), raft_lag_finding(statuses))
     for name, view in views.items():
-        yield _database(cluster, name, view.status, view.status.quota_bytes or quotas.get(name))
+        yield _database_finding(cluster, name, view.status, view.status.quota_bytes or quotas.get(name))
         if view.refused:
             remedy = "use a client certificate that may read all keys"
             yield Finding("error", "access", f"it refuses reads: {view.refused}", name, remedy)
-    yield _membership(cluster, views)
-    yield _alarms(cluster, views)
+    yield _membership_finding(cluster, views)
+    yield _alarm_finding(cluster, views)
 
 
-def _database(cluster: Cluster, name: str, status: MemberStatus, quota: int | None) -> Finding:
+def _database_finding(cluster: Cluster, name: str, status: MemberStatus, quota: int | None) -> Finding:
     share = status.db_bytes / quota if quota else 0.0
     of_quota = f"{share:.0%} of the quota" if quota else "quota unknown"
     text, remedy = f"{format_size(status.db_bytes)}, {of_quota}, {format_size(status.db_in_use_bytes)} in use", ""
@@ -181,21 +188,25 @@ def _database(cluster: Cluster, name: str, status: MemberStatus, quota: int | No
     elif share > QUOTA_WARNING_RATIO:
         browse = cluster.command("snapshots browse", "latest")
         remedy = f"raise --quota-backend-bytes on all members, or find out what fills it: {browse}"
-    level: FindingLevel = "error" if share > QUOTA_ERROR_RATIO else "warning" if remedy else "ok"
+    level = database_finding_level(share, remedy)
     return Finding(level, "database", text, name, remedy)
 
 
-def _membership(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
+def _membership_finding(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
     """Whether `endpoints` has every member: the others are neither checked nor read."""
-    members, known = next(iter(views.values())).members, {view.status.member_id for view in views.values()}
+    members, responding_ids = next(iter(views.values())).members, {view.status.member_id for view in views.values()}
     if len(cluster.members) >= len(members):
         return Finding("ok", "membership", f"{plural(len(members), 'member')}, as in the cluster file")
-    others = ", ".join(f"{one.name} ({', '.join(one.client_urls)})" for one in members if one.member_id not in known)
+    others = ", ".join(
+        f"{member.name} ({', '.join(member.client_urls)})"
+        for member in members
+        if member.member_id not in responding_ids
+    )
     text = f"members that are not in the cluster file, or do not respond: {others}"
     return Finding("warning", "membership", text, None, "add them to the cluster file")
 
 
-def _alarms(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
+def _alarm_finding(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
     alarms = sorted({alarm.strip() for view in views.values() for alarm in view.alarms})
     if not alarms:
         return Finding("ok", "alarms", "none")
@@ -207,21 +218,24 @@ def _alarms(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
     return Finding("error", "alarms", "; ".join(alarms), None, remedy)
 
 
-def endpoint_expiry_findings(ends: Mapping[str, Mapping[str, datetime]]) -> Iterator[Finding]:
-    """Certificates that expire soon.
+def endpoint_expiry_findings(expiries: Mapping[str, Mapping[str, datetime]]) -> Iterator[Finding]:
+    """Yield one finding about the certificate that expires first; none if there are no certificates.
 
     Args:
-        ends: From :func:`read_endpoint_cert_expiries`, by member.
+        expiries: From :func:`read_endpoint_cert_expiries`, by member.
     """
     now = datetime.now(UTC)
-    found = sorted((end, f"{kind} certificate", member) for member, one in ends.items() for kind, end in one.items())
-    for end, what, member in found[:1]:
-        days = (end - now).total_seconds() / 86400
-        level: FindingLevel = (
-            "error" if days < CERTIFICATE_ERROR_DAYS else "warning" if days < CERTIFICATE_WARNING_DAYS else "ok"
-        )
-        text = f"the first to expire: {what}, {'on' if days > 0 else 'expired on'} {end:%Y-%m-%d}"
-        remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`)"
-        if "client" in what:
-            remedy = "copy the current one from a control-plane node; if that one expires, too, renew it there first"
-        yield Finding(level, "certificates", text, member, remedy if level != "ok" else "")
+    certificates = [(expiry, kind, member) for member, by_kind in expiries.items() for kind, expiry in by_kind.items()]
+    if not certificates:
+        return
+    expiry, kind, member = min(certificates)
+    days = (expiry - now).total_seconds() / 86400
+    text = f"the first to expire: {kind} certificate, {'on' if days > 0 else 'expired on'} {expiry:%Y-%m-%d}"
+    if days >= CERTIFICATE_WARNING_DAYS:
+        yield Finding("ok", "certificates", text, member)
+        return
+    level: FindingLevel = "error" if days < CERTIFICATE_ERROR_DAYS else "warning"
+    remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`)"
+    if kind == "client":
+        remedy = "copy the current one from a control-plane node; if that one expires, too, renew it there first"
+    yield Finding(level, "certificates", text, member, remedy)

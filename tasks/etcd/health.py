@@ -59,27 +59,31 @@ def _see_log_remedy(host: Host) -> str:
 def host_health_findings(
     cluster: Cluster, facts: Mapping[str, HostFacts], errors: Mapping[str, EtcdFlowsError]
 ) -> list[Finding]:
-    """Reachability, service, clock and disk of every host."""
-    found: list[Finding] = []
+    """Return findings about the reachability, service, disk and clock of every host."""
+    findings: list[Finding] = []
     for host in cluster.hosts:
         if host.name in errors:
             error = errors[host.name]
-            found.append(Finding("error", "reachable", error.message, host.name, error.remedy or ""))
+            findings.append(Finding("error", "reachable", error.message, host.name, error.remedy or ""))
             continue
-        seen = facts[host.name]
-        found += [_service(host, seen), _disk(host, seen), *package_purge_findings(host.paths.data_dir, seen)]
-        if has_force_new_cluster(host, seen):
+        host_facts = facts[host.name]
+        findings += [
+            _service_finding(host, host_facts),
+            _disk_finding(host, host_facts),
+            *package_purge_findings(host.paths.data_dir, host_facts),
+        ]
+        if has_force_new_cluster(host, host_facts):
             text = "ETCD_FORCE_NEW_CLUSTER is set: on restart, etcd forgets the other members, and writes are lost"
-            found.append(Finding("error", "settings", text, host.name, f"delete it from {host.paths.env_file} now"))
-    found += _clocks(facts)
-    return found
+            findings.append(Finding("error", "settings", text, host.name, f"delete it from {host.paths.env_file} now"))
+    findings += _clock_findings(facts)
+    return findings
 
 
-def _service(host: Host, facts: HostFacts) -> Finding:
+def _service_finding(host: Host, facts: HostFacts) -> Finding:
     service = facts.service
     if not service.running:
-        why = f": {service.failure}" if service.failure else ""
-        return Finding("error", "service", f"etcd is {service.active}{why}", host.name, _see_log_remedy(host))
+        reason = f": {service.failure}" if service.failure else ""
+        return Finding("error", "service", f"etcd is {service.active}{reason}", host.name, _see_log_remedy(host))
     if not service.enabled:
         remedy = f"to enable it: {format_command('bootstrap-cluster')}"
         return Finding("warning", "service", "etcd is running, but will not start at boot", host.name, remedy)
@@ -87,73 +91,73 @@ def _service(host: Host, facts: HostFacts) -> Finding:
     return Finding("ok", "service", f"etcd is running (pid {service.main_pid}){boot}", host.name)
 
 
-def _disk(host: Host, facts: HostFacts) -> Finding:
+def _disk_finding(host: Host, facts: HostFacts) -> Finding:
     free = facts.data_dir.free_bytes
     if free is None:
         return Finding("warning", "disk", f"free space of {host.paths.data_dir} is unknown", host.name)
-    room = f"{free / (1 << 30):.1f} GiB" if free >= 1 << 30 else f"{free >> 20} MiB"
-    text = f"{room} free for {host.paths.data_dir}"
-    level: FindingLevel = (
-        "error" if free < DISK_FREE_ERROR_BYTES else "warning" if free < DISK_FREE_WARNING_BYTES else "ok"
-    )
+    free_text = f"{free / (1 << 30):.1f} GiB" if free >= 1 << 30 else f"{free >> 20} MiB"
+    text = f"{free_text} free for {host.paths.data_dir}"
+    if free >= DISK_FREE_WARNING_BYTES:
+        return Finding("ok", "disk", text, host.name)
+    level: FindingLevel = "error" if free < DISK_FREE_ERROR_BYTES else "warning"
     prune = format_command("prune-data-dirs", "--plan")
     remedy = f"free up disk space (`{prune}` shows old data): etcd stops when it can't write its log"
-    return Finding(level, "disk", text, host.name, "" if level == "ok" else remedy)
+    return Finding(level, "disk", text, host.name, remedy)
 
 
-def _clocks(facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
-    known = {name: seen for name, seen in facts.items() if seen.clock_offset is not None}
-    if not known:
+def _clock_findings(facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
+    facts_with_clock = {name: host_facts for name, host_facts in facts.items() if host_facts.clock_offset is not None}
+    if not facts_with_clock:
         return
-    offsets = {name: seen.clock_offset or 0.0 for name, seen in known.items()}
-    low, high = min(offsets, key=lambda n: offsets[n]), max(offsets, key=lambda n: offsets[n])
-    spread = offsets[high] - offsets[low]
-    sure = known[low].clock_error + known[high].clock_error
-    if spread - sure > MAX_CLOCK_DRIFT_SECONDS:
-        text = f"the clocks of {low} and {high} are {spread:.1f} s apart"
+    offsets = {name: host_facts.clock_offset or 0.0 for name, host_facts in facts_with_clock.items()}
+    slowest, fastest = min(offsets, key=lambda name: offsets[name]), max(offsets, key=lambda name: offsets[name])
+    spread = offsets[fastest] - offsets[slowest]
+    accuracy = facts_with_clock[slowest].clock_error + facts_with_clock[fastest].clock_error
+    if spread - accuracy > MAX_CLOCK_DRIFT_SECONDS:
+        text = f"the clocks of {slowest} and {fastest} are {spread:.1f} s apart"
         yield Finding(
             "warning",
             "clock",
             text,
-            high,
+            fastest,
             "synchronize all hosts with the same time servers (chrony, systemd-timesyncd)",
         )
     else:
-        yield Finding("ok", "clock", f"clocks agree within {max(spread, 0):.2f} s (accurate to {sure:.2f} s)")
+        yield Finding("ok", "clock", f"clocks agree within {max(spread, 0):.2f} s (accurate to {accuracy:.2f} s)")
 
 
 def member_health_findings(
     cluster: Cluster, views: Mapping[str, ClusterView], errors: Mapping[str, EtcdFlowsError]
 ) -> list[Finding]:
-    """Everything that the members themselves report."""
-    found = [
+    """Return findings about responses, leader, versions, lag, database sizes, member list and alarms."""
+    findings = [
         Finding("error", "member", error.message, name, error.remedy or "") for name, error in sorted(errors.items())
     ]
     statuses = [views[host.name].status for host in cluster.hosts if host.name in views]
     if statuses:
-        found += [
+        findings += [
             leader_finding(statuses),
             version_finding(statuses, cluster.release.version),
             raft_lag_finding(statuses),
         ]
-        found += [finding for status in statuses for finding in _database(cluster, status)]
-        found += _membership(cluster, views)
-        found.append(_alarms(cluster, views))
-        found += _refusals(views)
-    return found
+        findings += [finding for status in statuses for finding in _database_findings(cluster, status)]
+        findings += _membership_findings(cluster, views)
+        findings.append(_alarm_finding(cluster, views))
+        findings += _access_findings(views)
+    return findings
 
 
 def leader_finding(statuses: Sequence[MemberStatus]) -> Finding:
-    """Whether the members form one cluster with one leader."""
+    """Return a finding on whether the members form one cluster with one leader."""
     clusters = {status.cluster_id for status in statuses}
     if len(clusters) > 1:
-        said = ", ".join(f"{status.name} in {status.cluster_id}" for status in statuses)
+        details = ", ".join(f"{status.name} in {status.cluster_id}" for status in statuses)
         remedy = "stop clients from writing; find out which member was restored or rebuilt separately from the others"
-        return Finding("error", "leader", f"the members form different clusters: {said}", None, remedy)
+        return Finding("error", "leader", f"the members form different clusters: {details}", None, remedy)
     leaders = {status.leader_id for status in statuses}
     if leaders == {"0"} or len(leaders) > 1:
-        said = ", ".join(f"{status.name} sees {status.leader_id}" for status in statuses)
-        text = f"the members have no common leader (0 means none): {said}"
+        details = ", ".join(f"{status.name} sees {status.leader_id}" for status in statuses)
+        text = f"the members have no common leader (0 means none): {details}"
         remedy = "etcd's log on each host (with systemd: `journalctl -u etcd`) shows the reason"
         return Finding("error", "leader", text, None, remedy)
     name = next((status.name for status in statuses if status.is_leader), leaders.pop())
@@ -161,7 +165,7 @@ def leader_finding(statuses: Sequence[MemberStatus]) -> Finding:
 
 
 def version_finding(statuses: Sequence[MemberStatus], expected: str = "") -> Finding:
-    """Whether all members run the expected version, by default the newest of them, and whether it has known bugs."""
+    """Return a finding on whether all members run the expected version (default: their newest), free of known bugs."""
     versions = sorted({status.version for status in statuses}, key=parse_version)
     if unknown := [version for version in versions if minor_version_of(version) not in NEWEST_ETCD_VERSIONS]:
         text = (
@@ -169,11 +173,11 @@ def version_finding(statuses: Sequence[MemberStatus], expected: str = "") -> Fin
             f"{', '.join(NEWEST_ETCD_VERSIONS)}"
         )
         return Finding("warning", "version", text, None, "upgrade etcd-flows, or use another tool for this cluster")
-    if notes := version_features(versions[0]).known_bugs:
-        text = f"etcd {versions[0]}: {notes[0]}"
+    if known_bugs := version_features(versions[0]).known_bugs:
+        text = f"etcd {versions[0]}: {known_bugs[0]}"
         newest_version = NEWEST_ETCD_VERSIONS[minor_version_of(versions[0])]
-        newest = f'set `version: "{newest_version}"` below `etcd` in the cluster file, then run '
-        remedy = newest + format_command("upgrade-cluster") if expected else "upgrade to the newest patch release"
+        set_version = f'set `version: "{newest_version}"` below `etcd` in the cluster file, then run '
+        remedy = set_version + format_command("upgrade-cluster") if expected else "upgrade to the newest patch release"
         return Finding("warning", "version", text, None, remedy)
     if versions == [expected or versions[-1]]:
         return Finding("ok", "version", f"all members run {versions[0]}")
@@ -183,7 +187,7 @@ def version_finding(statuses: Sequence[MemberStatus], expected: str = "") -> Fin
 
 
 def raft_lag_finding(statuses: Sequence[MemberStatus]) -> Finding:
-    """Whether a member is far behind the others."""
+    """Return a finding on whether a member is more than :data:`MAX_RAFT_LAG_ENTRIES` behind the others."""
     newest = max(status.raft_index for status in statuses)
     slowest = min(statuses, key=lambda status: status.raft_applied)
     behind = newest - slowest.raft_applied
@@ -199,7 +203,14 @@ def is_fragmented(status: MemberStatus) -> bool:
     return free >= DEFRAG_MIN_FREE_BYTES and free >= DEFRAG_MIN_FREE_RATIO * status.db_bytes
 
 
-def _database(cluster: Cluster, status: MemberStatus) -> Iterator[Finding]:
+def database_finding_level(quota_share: float, remedy: str) -> FindingLevel:
+    """Return the level of the finding about a database, from the used share of its quota (0 to 1) and its remedy."""
+    if quota_share > QUOTA_ERROR_RATIO:
+        return "error"
+    return "warning" if remedy else "ok"
+
+
+def _database_findings(cluster: Cluster, status: MemberStatus) -> Iterator[Finding]:
     quota = status.quota_bytes or cluster.etcd.quota
     share = status.db_bytes / quota
     mib = 1 << 20
@@ -211,19 +222,19 @@ def _database(cluster: Cluster, status: MemberStatus) -> Iterator[Finding]:
         remedy = f"raise etcd.quota in the cluster file, then run {cluster.command('bootstrap-cluster')}"
     elif share > QUOTA_WARNING_RATIO:
         remedy = cluster.command("maintain-cluster", "--largest")
-    level: FindingLevel = "error" if share > QUOTA_ERROR_RATIO else "warning" if remedy else "ok"
+    level = database_finding_level(share, remedy)
     yield Finding(level, "database", text, status.name, remedy)
     for error in status.errors:
         yield Finding("error", "member", error, status.name, _see_log_remedy(cluster.host(status.name)))
 
 
-def _membership(cluster: Cluster, views: Mapping[str, ClusterView]) -> Iterator[Finding]:
+def _membership_findings(cluster: Cluster, views: Mapping[str, ClusterView]) -> Iterator[Finding]:
     members = next(iter(views.values())).members
-    found = match_hosts_to_members(
+    entry_by_host = match_hosts_to_members(
         cluster.hosts, members, {name: view.status.member_id for name, view in views.items()}
     )
     for host in cluster.hosts:
-        member = found.get(host.name)
+        member = entry_by_host.get(host.name)
         if member is None:
             remedy = cluster.member_change_command("add-member", host.name)
             yield Finding("error", "membership", "not in the member list of the cluster", host.name, remedy)
@@ -236,25 +247,27 @@ def _membership(cluster: Cluster, views: Mapping[str, ClusterView]) -> Iterator[
             yield Finding("warning", "membership", text, host.name, "finish adding or replacing it")
         elif not member.client_urls:
             yield Finding("error", "membership", "listed, but has never started", host.name, _see_log_remedy(host))
-    others = [member for member in members if member not in found.values()]
+    others = [member for member in members if member not in entry_by_host.values()]
     for member in others:
         text = (
             f"the member {member.name or member.member_id} ({', '.join(member.peer_urls)}) is not in the cluster file"
         )
         remedy = "add it to the file, even if you want to remove it from the cluster: remove-member needs it there"
         yield Finding("warning", "membership", text, None, remedy)
-    if not others and all(h.name in found and h.peer_url in found[h.name].peer_urls for h in cluster.hosts):
+    if not others and all(
+        host.name in entry_by_host and host.peer_url in entry_by_host[host.name].peer_urls for host in cluster.hosts
+    ):
         yield Finding("ok", "membership", f"{plural(len(members), 'member')}, as in the cluster file")
 
 
-def _refusals(views: Mapping[str, ClusterView]) -> Iterator[Finding]:
+def _access_findings(views: Mapping[str, ClusterView]) -> Iterator[Finding]:
     for name, view in views.items():
         if view.refused:
             remedy = auth_remedy_or(view.refused, f"see {name}'s log")
             yield Finding("error", "access", f"it refuses reads: {view.refused}", name, remedy)
 
 
-def _alarms(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
+def _alarm_finding(cluster: Cluster, views: Mapping[str, ClusterView]) -> Finding:
     alarms = sorted({alarm for view in views.values() for alarm in view.alarms})
     if alarms:
         remedy = (
@@ -278,11 +291,11 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
     asked with its own certificate, since it refuses those of clients. Its key is kept in memory only.
     """
 
-    def ask(host: Host) -> tuple[MemberListEntry, ...]:
+    def list_members(host: Host) -> tuple[MemberListEntry, ...]:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # SSH has verified the host
-        pair = shlex.join([f"{host.paths.pki_dir}/peer.crt", f"{host.paths.pki_dir}/peer.key"])
-        script = f"cat -- {pair}"
+        key_pair_paths = shlex.join([f"{host.paths.pki_dir}/peer.crt", f"{host.paths.pki_dir}/peer.key"])
+        script = f"cat -- {key_pair_paths}"
         if host.existing:
             script = 'etcd_find; cat -- "$(etcd_file ETCD_PEER_CERT_FILE)" "$(etcd_file ETCD_PEER_KEY_FILE)"'
         with os.fdopen(os.memfd_create("peer"), "wb", buffering=0) as file:  # OpenSSL only reads files
@@ -291,8 +304,8 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
         with open_http_client_via_host(host, host.peer_url, context, 5) as client:
             return parse_member_list(host.name, client.get("/members").text)
 
-    found, _ = run_on_hosts(hosts, ask)
-    return min(found.values(), key=count_voters, default=())
+    member_lists, _ = run_on_hosts(hosts, list_members)
+    return min(member_lists.values(), key=count_voters, default=())
 
 
 # Measurements of the members: disk, network, watchers, leases; and what they mean for the settings.
@@ -301,9 +314,9 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
 # guide (99% of the writes to the log on disk within 10 ms), and etcd-io/etcd#22264 (a slow watcher blocks writes).
 
 _SAMPLE = re.compile(r'^(etcd_\w+?)(?:_bucket\{([^}]*,)?le="([^"]+)"\}|(?:\{[^}]*\})?) (\S+)$', re.MULTILINE)
-_FSYNC = "etcd_disk_wal_fsync_duration_seconds"
-_ROUND_TRIP = "etcd_network_peer_round_trip_time_seconds"
-_SLOW = "etcd_debugging_mvcc_slow_watcher_total"
+_FSYNC_METRIC = "etcd_disk_wal_fsync_duration_seconds"
+_ROUND_TRIP_METRIC = "etcd_network_peer_round_trip_time_seconds"
+_SLOW_WATCHERS_METRIC = "etcd_debugging_mvcc_slow_watcher_total"
 #: Seconds for 99% of the writes to the log: 10 ms are recommended, and 16 ms is the histogram's next bucket.
 SLOW_FSYNC_SECONDS = 0.016
 #: Minimum number of values in a histogram: a busy minute must not decide. Peers measure about 900 round trips an hour.
@@ -314,9 +327,8 @@ MIN_HISTOGRAM_SAMPLES = 1000
 class MemberMetrics:
     """Measurements of one member since its start."""
 
-    fsync_p99_seconds: (
-        float | None
-    )  # seconds within which 99% of the log's writes were on disk; None if there were too few
+    # Seconds within which 99% of the log's writes were on disk; None if there were too few.
+    fsync_p99_seconds: float | None
     # Seconds within which half of the messages to the slowest peer were answered; None if there were too few.
     round_trip_seconds: float | None
     watchers: int
@@ -346,20 +358,20 @@ def scrape_host_metrics(host: Host) -> MemberMetrics:
 
 def scrape_member_metrics(client: httpx.Client) -> MemberMetrics:
     """Read the metrics of the member to which the client is connected."""
-    found = parse_member_metrics(client.get("/metrics").text)
-    if found.slow_watchers:  # those that have just connected catch up within moments
+    metrics = parse_member_metrics(client.get("/metrics").text)
+    if metrics.slow_watchers:  # those that have just connected catch up within moments
         time.sleep(1)
-        found = parse_member_metrics(client.get("/metrics").text)
-    return found
+        metrics = parse_member_metrics(client.get("/metrics").text)
+    return metrics
 
 
 def parse_member_metrics(text: str) -> MemberMetrics:
     """Parse etcd's metrics in Prometheus's text format."""
     histograms = defaultdict[str, dict[str, dict[float, float]]](lambda: defaultdict(dict))
     values: dict[str, float] = {}
-    for name, peer, border, value in _SAMPLE.findall(text):
-        if border:
-            histograms[name][peer][float(border)] = float(value)
+    for name, peer, bucket_limit, value in _SAMPLE.findall(text):
+        if bucket_limit:
+            histograms[name][peer][float(bucket_limit)] = float(value)
         else:
             values[name] = values.get(name, 0) + float(value)
 
@@ -368,47 +380,54 @@ def parse_member_metrics(text: str) -> MemberMetrics:
 
     leases = count("lease_granted") - count("lease_revoked")
     return MemberMetrics(
-        _slowest(histograms[_FSYNC], 0.99),
-        _slowest(histograms[_ROUND_TRIP], 0.5),
+        _highest_quantile(histograms[_FSYNC_METRIC], 0.99),
+        _highest_quantile(histograms[_ROUND_TRIP_METRIC], 0.5),
         count("mvcc_watcher"),
-        int(values.get(_SLOW, 0)),
+        int(values.get(_SLOW_WATCHERS_METRIC, 0)),
         max(0, leases),
         int(values.get("etcd_server_quota_backend_bytes", 0)) or None,
     )
 
 
-def _slowest(histograms: Mapping[str, Mapping[float, float]], share: float) -> float | None:
-    """The highest limit for a share of the values of a histogram; None if all have too few values."""
-    enough = [counts for counts in histograms.values() if counts.get(math.inf, 0) >= MIN_HISTOGRAM_SAMPLES]
-    limits = (min(limit for limit, count in one.items() if count >= share * one[math.inf]) for one in enough)
+def _highest_quantile(histograms: Mapping[str, Mapping[float, float]], share: float) -> float | None:
+    """Return the highest quantile of several histograms, as a bucket's limit; None if all have too few samples."""
+    usable_histograms = [counts for counts in histograms.values() if counts.get(math.inf, 0) >= MIN_HISTOGRAM_SAMPLES]
+    limits = (
+        min(limit for limit, count in counts.items() if count >= share * counts[math.inf])
+        for counts in usable_histograms
+    )
     return max(limits, default=None)
 
 
-def member_metrics_findings(cluster: Cluster, found: Mapping[str, MemberMetrics]) -> Iterator[Finding]:
-    """Compare the measurements with the cluster's settings."""
+def member_metrics_findings(cluster: Cluster, metrics_by_member: Mapping[str, MemberMetrics]) -> Iterator[Finding]:
+    """Yield warnings about slow disks, networks and watchers, or one finding that all is fine."""
     heartbeat, election = cluster.etcd.heartbeat_ms / 1000, cluster.etcd.election_ms / 1000
-    good = True
-    for name, vitals in found.items():
-        if vitals.fsync_p99_seconds is not None and vitals.fsync_p99_seconds > max(SLOW_FSYNC_SECONDS, heartbeat):
-            good, text = (
-                False,
-                f"99% of its writes take up to {vitals.fsync_p99_seconds * 1000:.0f} ms to reach the disk",
-            )
+    is_healthy = True
+    for name, metrics in metrics_by_member.items():
+        if metrics.fsync_p99_seconds is not None and metrics.fsync_p99_seconds > max(SLOW_FSYNC_SECONDS, heartbeat):
+            is_healthy = False
+            text = f"99% of its writes take up to {metrics.fsync_p99_seconds * 1000:.0f} ms to reach the disk"
             remedy = "use a faster disk: the leader can't send heartbeats in time, so members may elect a new one"
             yield Finding("warning", "disk latency", text, name, remedy)
-        trip = vitals.round_trip_seconds
-        if trip is not None and (trip > heartbeat or 10 * trip > election):
-            good, text = False, f"its messages to another member usually take up to {trip * 1000:.0f} ms"
-            wanted = f"etcd.heartbeat_ms: {trip * 1000:.0f} and etcd.election_ms: {max(trip * 10, election) * 1000:.0f}"
-            remedy = f"set {wanted} in the cluster file"
+        round_trip = metrics.round_trip_seconds
+        if round_trip is not None and (round_trip > heartbeat or 10 * round_trip > election):
+            is_healthy = False
+            text = f"its messages to another member usually take up to {round_trip * 1000:.0f} ms"
+            settings = (
+                f"etcd.heartbeat_ms: {round_trip * 1000:.0f} and etcd.election_ms: "
+                f"{max(round_trip * 10, election) * 1000:.0f}"
+            )
+            remedy = f"set {settings} in the cluster file"
             if cluster.is_externally_managed:
                 remedy = f"change --heartbeat-interval and --election-timeout on all members; then {remedy}"
             yield Finding("warning", "network latency", text, name, remedy)
-        if vitals.slow_watchers:
-            good, text = False, f"{plural(vitals.slow_watchers, 'watcher')} can't keep up; this can block writes"
+        if metrics.slow_watchers:
+            is_healthy = False
+            text = f"{plural(metrics.slow_watchers, 'watcher')} can't keep up; this can block writes"
             remedy = "find the client that reads too slowly, and restart it (etcd-io/etcd#22264)"
             yield Finding("warning", "watchers", text, name, remedy)
-    if good and found:
-        watchers, leases = sum(each.watchers for each in found.values()), max(each.leases for each in found.values())
+    if is_healthy and metrics_by_member:
+        watchers = sum(metrics.watchers for metrics in metrics_by_member.values())
+        leases = max(metrics.leases for metrics in metrics_by_member.values())
         text = "disk and network have been fast enough for the heartbeat since etcd was started"
         yield Finding("ok", "latency", f"{text}; watchers: {watchers}, leases: {leases}")

@@ -17,14 +17,22 @@ KUBEADM_MANIFEST_PATH = "/etc/kubernetes/manifests/etcd.yaml"
 
 def latest_host_timeline(facts: HostFacts) -> Timeline | None:
     """The timeline in use; if that data is gone, the newest one that the host has; None if it has none."""
-    found = [one for each in facts.data_dir.all if (one := get_data_dir_timeline(each)) and not each.replaced]
-    return get_timeline_in_use(facts) or max(found, key=lambda one: one.number, default=None)
+    timelines = [
+        timeline
+        for directory in facts.data_dir.all
+        if (timeline := get_data_dir_timeline(directory)) and not directory.replaced
+    ]
+    return get_timeline_in_use(facts) or max(timelines, key=lambda timeline: timeline.number, default=None)
 
 
 def find_cluster_uuid(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
     """The cluster's UUID, from the newest timeline on its hosts; empty if none has one."""
-    found = [one for host in cluster.hosts if host.name in facts and (one := latest_host_timeline(facts[host.name]))]
-    newest = max(found, key=lambda one: one.number, default=None)
+    timelines = [
+        timeline
+        for host in cluster.hosts
+        if host.name in facts and (timeline := latest_host_timeline(facts[host.name]))
+    ]
+    newest = max(timelines, key=lambda timeline: timeline.number, default=None)
     return newest.uuid if newest else ""
 
 
@@ -39,21 +47,27 @@ def member_identity_error(cluster: Cluster, host: Host, facts: HostFacts) -> Etc
     Data of unknown origin, of another cluster, or of another member of the same cluster is refused: starting it with a
     changed identity would lose it or damage the cluster. A changed address is updated in the member list instead.
     """
-    data, known = facts.data_dir, latest_host_timeline(facts)
+    data_dir, timeline = facts.data_dir, latest_host_timeline(facts)
     env = (facts.service.environ or {}) if host.existing else parse_env_file(facts.file(host.paths.env_file).text)
-    member = known.member if known else env.get("ETCD_NAME", "") if data.kind == "etcd" else ""
-    if data.kind == "foreign" and known is None:
-        message = f"{host.paths.data_dir} contains files that are not etcd's: {', '.join(data.entries)}"
+    member = ""
+    if timeline:
+        member = timeline.member
+    elif data_dir.kind == "etcd":
+        member = env.get("ETCD_NAME", "")
+    if data_dir.kind == "foreign" and timeline is None:
+        message = f"{host.paths.data_dir} contains files that are not etcd's: {', '.join(data_dir.entries)}"
         remedy = "set `data_dir` for this host to an empty directory"
-    elif data.kind == "etcd" and not member and not host.existing:
+    elif data_dir.kind == "etcd" and not member and not host.existing:
         kubeadm = facts.files.get(KUBEADM_MANIFEST_PATH)
-        whose = f" (kubeadm's: there is {KUBEADM_MANIFEST_PATH})" if kubeadm and kubeadm.present else ""
-        message = f"{host.paths.data_dir} contains the data of an etcd member of an unknown cluster{whose}"
+        kubeadm_note = f" (kubeadm's: there is {KUBEADM_MANIFEST_PATH})" if kubeadm and kubeadm.present else ""
+        message = f"{host.paths.data_dir} contains the data of an etcd member of an unknown cluster{kubeadm_note}"
         remedy = "leave the data there: an etcd that is stopped now, such as a pod, may need it. Use another host, or "
         remedy += "set `data_dir` for this host to an empty directory"
-    elif known and known.cluster != cluster.name:
-        message = f"this host belongs to the cluster {known.cluster!r}, not to {cluster.name!r}"
-        remedy = f"if the name was changed in the cluster file, set `name: {known.cluster}` again: an existing cluster "
+    elif timeline and timeline.cluster != cluster.name:
+        message = f"this host belongs to the cluster {timeline.cluster!r}, not to {cluster.name!r}"
+        remedy = (
+            f"if the name was changed in the cluster file, set `name: {timeline.cluster}` again: an existing cluster "
+        )
         remedy += "can't be renamed. Otherwise correct the address of this host. If its data is not needed, move the "
         remedy += f"contents of {host.paths.data_dir} to another place, and remove {host.paths.state_file}"
     elif member and member != host.name:
@@ -70,14 +84,14 @@ def same_machine_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tup
 
     Cloned machines share /etc/machine-id; boot ID and process namespace together show whether two hosts are one.
     """
-    first: dict[tuple[str, str], Host] = {}
-    found = []
+    first_host_by_machine: dict[tuple[str, str], Host] = {}
+    errors = []
     for host in cluster.hosts:
         boot = facts[host.name].boot if host.name in facts else ""
-        where = host.paths.unit_file if host.service == "systemd" else host.paths.prefix
-        other = first.setdefault((boot, where), host) if boot else host
+        install_path = host.paths.unit_file if host.service == "systemd" else host.paths.prefix
+        other = first_host_by_machine.setdefault((boot, install_path), host) if boot else host
         if other is not host:
-            found.append(
+            errors.append(
                 Refused(
                     f"{other.name} ({other.ssh.address}) and {host.name} ({host.ssh.address}) are the same machine, "
                     f"{facts[host.name].hostname}: two members would overwrite each other's files",
@@ -85,4 +99,4 @@ def same_machine_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tup
                     remedy=f"correct the address of {other.name} or {host.name} in the cluster file",
                 )
             )
-    return tuple(found)
+    return tuple(errors)

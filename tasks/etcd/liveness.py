@@ -1,4 +1,4 @@
-"""The gate of a member before there is a quorum: it has to run, and to serve its peers."""
+"""The liveness check of a member before there is a quorum: it has to run, and to serve its peers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import HealthCheckFailed
-from tasks.etcd.actions import member_wait_script, not_ready_reason, run_member_wait_script
+from tasks.etcd.actions import EXIT_MEMBER_FAILS, member_wait_script, not_ready_reason, run_member_wait_script
 from tasks.etcd.health import list_members_via_peer_port
 from tasks.hosts.services import describe_log_location
 from tasks.plans.model import PlainAction, RunContext, Step
@@ -16,7 +16,7 @@ from tasks.ssh.shell import ScriptOutput, Shell
 
 
 def plan_liveness_check(cluster: Cluster, host: Host) -> Step:
-    """The gate of a member before there is a quorum."""
+    """Plan the step that waits until a member serves its peers; it needs no quorum."""
     summary = "check that it is running and responds to its peers (clients must wait for a quorum)"
     return Step(host.name, "gate", summary, WaitUntilLive(cluster.etcd.start_timeout))
 
@@ -27,23 +27,27 @@ class WaitUntilLive(PlainAction):
 
     seconds: float
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Wait until the member stays up."""
-        end = time.monotonic() + self.seconds
+        deadline = time.monotonic() + self.seconds
         while True:
-            out = run_member_wait_script(shell, liveness_script(host, self.seconds), self.seconds)
+            output = run_member_wait_script(shell, liveness_script(host, self.seconds), self.seconds)
             # Another tool may not have enabled metrics.
-            if out.code == 0 and (not host.existing or list_members_via_peer_port([host])):
+            if output.code == 0 and (not host.existing or list_members_via_peer_port([host])):
                 return
-            if out.code != 0 or time.monotonic() > end:
-                raise _not_up(host, out, self.seconds)
+            if output.code != 0 or time.monotonic() > deadline:
+                raise _not_live_error(host, output, self.seconds)
             time.sleep(0.5)
 
 
-def _not_up(host: Host, out: ScriptOutput, seconds: float) -> HealthCheckFailed:
-    what = "does not stay up" if out.code == 71 else f"does not respond to its peers within {seconds:.0f} s"
+def _not_live_error(host: Host, output: ScriptOutput, seconds: float) -> HealthCheckFailed:
+    problem = (
+        "does not stay up"
+        if output.code == EXIT_MEMBER_FAILS
+        else f"does not respond to its peers within {seconds:.0f} s"
+    )
     return HealthCheckFailed(
-        f"etcd {what}: {not_ready_reason(out.stderr)}",
+        f"etcd {problem}: {not_ready_reason(output.stderr)}",
         host=host.name,
         remedy=f"{describe_log_location(host)} show the rest",
     )
@@ -57,7 +61,7 @@ def metrics_port_open_script(host: Host) -> str:
     """
     address = ipaddress.ip_address(host.loopback_address)
     packed = address.packed
-    words = [packed[at : at + 4][::-1].hex().upper() for at in range(0, len(packed), 4)]
+    words = [packed[offset : offset + 4][::-1].hex().upper() for offset in range(0, len(packed), 4)]
     table = "/proc/net/tcp" if address.version == 4 else "/proc/net/tcp6"
     # proc_pid_net(5): the state (0A: it listens) is followed by five fields and the socket's inode.
     line = f"^ *[0-9]+: {''.join(words)}:{host.metrics_port:04X} [0-9A-F:]+ 0A( +[^ ]+){{5}} +([0-9]+) .*"
@@ -65,7 +69,7 @@ def metrics_port_open_script(host: Host) -> str:
 
 
 def liveness_script(host: Host, seconds: float) -> str:
-    """Wait until the member serves its peers; see :func:`tasks.etcd.actions.member_wait_script`.
+    """Return a script that waits until the member serves its peers.
 
     Errors that only occur with a quorum are found by the gates of the members that start after it.
     """

@@ -11,7 +11,7 @@ import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 from tasks.config.cluster import Cluster, Host
@@ -22,6 +22,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.services import describe_log_location
 from tasks.ssh.scripts import shell_function
+from tasks.ssh.shell import Shell
 from tasks.ssh.validation import (
     HexId,
     MemberUrl,
@@ -31,9 +32,6 @@ from tasks.ssh.validation import (
     build_validated,
     translate_parse_errors,
 )
-
-if TYPE_CHECKING:  # it imports Fabric, which commands that only read stores do without
-    from tasks.ssh.shell import Shell
 
 #: Name of the client certificate for requests to members on their hosts.
 ETCDCTL_CERT_NAME = "etcdctl-etcd-client"
@@ -58,9 +56,8 @@ class MemberStatus:
     learner: bool
     revision: UInt64
     errors: tuple[SanitizedText, ...]  # errors that the member reports (alarms among them)
-    downgrade: SanitizedText = (
-        ""  # version to which a downgrade of the cluster is enabled, such as 3.6.0; empty if none is
-    )
+    # Version to which a downgrade of the cluster is enabled, such as 3.6.0; empty if none is.
+    downgrade: SanitizedText = ""
 
     @property
     def is_leader(self) -> bool:
@@ -84,8 +81,8 @@ class HashKV:
     """etcd's hash over the keys at one revision; equal hashes of equal (revision, compact_revision) mean equal data.
 
     Args:
-        revision: That the hash was taken at.
-        compact_revision: That the member was compacted to; -1 if it never was.
+        revision: The revision at which the hash was taken.
+        compact_revision: The revision to which the member was compacted; -1 if it never was.
         hash: 32 bits.
     """
 
@@ -113,21 +110,23 @@ def match_hosts_to_members(
     Returns:
         Entries by host name; a host without one is not a member.
     """
-    found: dict[str, MemberListEntry] = {}
-    left = list(members)
-    keys: tuple[Callable[[Host, MemberListEntry], bool], ...] = (
+    entry_by_host: dict[str, MemberListEntry] = {}
+    unmatched = list(members)
+    criteria: tuple[Callable[[Host, MemberListEntry], bool], ...] = (
         lambda host, member: ids.get(host.name) == member.member_id,
         lambda host, member: host.name == member.name,
         lambda host, member: host.peer_url in member.peer_urls,
     )
-    wanted = tuple(hosts)
-    for matches in keys:
-        for host in wanted:
-            entry = next((member for member in left if matches(host, member)), None) if host.name not in found else None
+    all_hosts = tuple(hosts)
+    for matches in criteria:
+        for host in all_hosts:
+            if host.name in entry_by_host:
+                continue
+            entry = next((member for member in unmatched if matches(host, member)), None)
             if entry is not None:
-                found[host.name] = entry
-                left.remove(entry)
-    return found
+                entry_by_host[host.name] = entry
+                unmatched.remove(entry)
+    return entry_by_host
 
 
 def with_running_settings(host: Host, facts: HostFacts) -> Host:
@@ -139,8 +138,8 @@ def with_running_settings(host: Host, facts: HostFacts) -> Host:
     if host.existing:
         return host
     environ, paths = facts.service.environ or {}, host.paths
-    client = facts.files.get(f"{paths.pki_dir}/{ETCDCTL_CERT_NAME}.crt")
-    if client and not client.present and (ca := environ.get("ETCD_TRUSTED_CA_FILE")):
+    client_cert = facts.files.get(f"{paths.pki_dir}/{ETCDCTL_CERT_NAME}.crt")
+    if client_cert and not client_cert.present and (ca := environ.get("ETCD_TRUSTED_CA_FILE")):
         paths = replace(paths, pki_dir=posixpath.dirname(ca))
     if facts.etcd_version is None and facts.service.program:
         paths = replace(paths, install_dir=posixpath.dirname(facts.service.program))
@@ -199,7 +198,7 @@ def parse_member_list(name: str, text: str) -> tuple[MemberListEntry, ...]:
         CommandFailed: The output is not in that format.
     """
     with translate_parse_errors(name, "the member list"):
-        found = json.loads(text)
+        response = json.loads(text)
         return tuple(
             build_validated(
                 MemberListEntry,
@@ -209,7 +208,7 @@ def parse_member_list(name: str, text: str) -> tuple[MemberListEntry, ...]:
                 client_urls=member.get("clientURLs", ()),
                 learner=member.get("isLearner", False),
             )
-            for member in (found if isinstance(found, list) else found["members"])
+            for member in (response if isinstance(response, list) else response["members"])
         )
 
 
@@ -234,16 +233,19 @@ def parse_hashkv(name: str, text: str, revision: int = 0) -> HashKV:
         CommandFailed: The output is not in etcdctl's format.
     """
     with translate_parse_errors(name, "the hash of the member's data"):
-        found = json.loads(text)[0]["HashKV"]
-        told = found.get("hash_revision") or revision or found["header"]["revision"]
+        response = json.loads(text)[0]["HashKV"]
+        hashed_revision = response.get("hash_revision") or revision or response["header"]["revision"]
         return build_validated(
-            HashKV, revision=told, compact_revision=found.get("compact_revision", 0), hash=found["hash"]
+            HashKV,
+            revision=hashed_revision,
+            compact_revision=response.get("compact_revision", 0),
+            hash=response["hash"],
         )
 
 
 #: Errors of etcd's authentication for unknown users and missing permissions (api/v3rpc/rpctypes/error.go,
 #: auth/store.go); errors about unreadable files are similar, but lack the prefix.
-_REFUSED = re.compile(
+_AUTH_ERROR = re.compile(
     "(etcdserver|auth): (user (name )?not found|user name is empty|permission denied|invalid auth token)"
 )
 
@@ -265,18 +267,18 @@ def auth_remedy() -> str:
     )
 
 
-def is_auth_error(said: str) -> bool:
+def is_auth_error(message: str) -> bool:
     """Whether a message is from etcd's own authentication, which refused a client.
 
     Our clusters don't use it, but someone may have enabled it. etcd takes the common name of a client's certificate as
     the user name (etcd docs, "Authentication").
     """
-    return _REFUSED.search(said) is not None
+    return _AUTH_ERROR.search(message) is not None
 
 
-def auth_remedy_or(said: str, otherwise: str) -> str:
-    """The remedy for a request that etcd has refused."""
-    return auth_remedy() if is_auth_error(said) else otherwise
+def auth_remedy_or(message: str, otherwise: str) -> str:
+    """Return :func:`auth_remedy` if the message is an error of etcd's authentication, and ``otherwise`` if not."""
+    return auth_remedy() if is_auth_error(message) else otherwise
 
 
 #: etcd's error for a revision that was compacted.
@@ -290,28 +292,32 @@ def get_hash_via_etcdctl(shell: Shell, revision: int, seconds: float) -> HashKV 
         None if that revision was compacted.
     """
     command = f"{etcdctl_command(shell.host, timeout=seconds)} endpoint hashkv --rev={revision} -w json\n"
-    out = shell.run(command, timeout=seconds + 10, check=False, what="reading the hash of the data")
-    if COMPACTED_ERROR_TEXT in out.stderr + out.text:
+    output = shell.run(command, timeout=seconds + 10, check=False, what="reading the hash of the data")
+    if COMPACTED_ERROR_TEXT in output.stderr + output.text:
         return None
-    if not out.ok:
-        said = last_error_line(out.stderr or out.text)
+    if not output.ok:
+        message = last_error_line(output.stderr or output.text)
         raise CommandFailed(
-            f"the member did not report the hash of its data: {said}",
+            f"the member did not report the hash of its data: {message}",
             host=shell.host.name,
             state="this check changed nothing",
-            remedy=auth_remedy_or(said, "run it again"),
+            remedy=auth_remedy_or(message, "run it again"),
         )
-    return parse_hashkv(shell.host.name, out.text, revision)
+    return parse_hashkv(shell.host.name, output.text, revision)
 
 
 def etcdctl_command(host: Host, *, timeout: float = 5.0) -> str:
     """The shell command that calls etcdctl for this member's own endpoint, with its client certificate."""
     pki = host.paths.pki_dir
-    login = (f"--cacert={pki}/ca.crt", f"--cert={pki}/{ETCDCTL_CERT_NAME}.crt", f"--key={pki}/{ETCDCTL_CERT_NAME}.key")
+    tls_flags = (
+        f"--cacert={pki}/ca.crt",
+        f"--cert={pki}/{ETCDCTL_CERT_NAME}.crt",
+        f"--key={pki}/{ETCDCTL_CERT_NAME}.key",
+    )
     words = [
         "member_etcdctl" if host.existing else f"{host.paths.install_dir}/etcdctl",  # see existing.sh
         f"--endpoints={host.client_url}",
-        *(() if host.existing else login),
+        *(() if host.existing else tls_flags),
         f"--command-timeout={timeout:g}s",
         f"--dial-timeout={timeout:g}s",
     ]
@@ -330,14 +336,14 @@ def get_status_via_etcdctl(shell: Shell) -> MemberStatus:
         CommandFailed: The member does not respond, or there is no etcdctl.
     """
     host = shell.host
-    out = shell.run(f"{etcdctl_command(host)} endpoint status -w json\n", timeout=10, check=False)
-    if out.code != 0:
+    output = shell.run(f"{etcdctl_command(host)} endpoint status -w json\n", timeout=10, check=False)
+    if output.code != 0:
         raise CommandFailed(
-            f"no response from the member on {host.client_url}: {last_error_line(out.stderr)}",
+            f"no response from the member on {host.client_url}: {last_error_line(output.stderr)}",
             host=host.name,
-            remedy=auth_remedy_or(out.stderr, f"{describe_log_location(host)} show the reason"),
+            remedy=auth_remedy_or(output.stderr, f"{describe_log_location(host)} show the reason"),
         )
-    return parse_member_status(host.name, out.text)
+    return parse_member_status(host.name, output.text)
 
 
 @dataclass(frozen=True)
@@ -362,31 +368,35 @@ def get_view_via_etcdctl(shell: Shell) -> ClusterView:
     Raises:
         CommandFailed: The member does not respond, or has no quorum.
     """
-    host, ctl = shell.host, etcdctl_command(shell.host)
-    script = f"{ctl} endpoint status -w json\necho ----\n{ctl} member list -w json\necho ----\n{ctl} alarm list\n"
+    host, etcdctl = shell.host, etcdctl_command(shell.host)
+    script = (
+        f"{etcdctl} endpoint status -w json\necho ----\n{etcdctl} member list -w json\necho ----\n{etcdctl} alarm "
+        "list\n"
+    )
     # etcd answers these three even if its authentication refuses all reads
-    script += f"echo ----\nauth=$({ctl} auth status -w json 2>/dev/null) || auth=unknown\n"
-    script += f"case $auth in unknown | *'\"enabled\":true'*) {ctl} get / 2>&1 >/dev/null || : ;; esac\n"
+    script += f"echo ----\nauth=$({etcdctl} auth status -w json 2>/dev/null) || auth=unknown\n"
+    script += f"case $auth in unknown | *'\"enabled\":true'*) {etcdctl} get / 2>&1 >/dev/null || : ;; esac\n"
     script += 'echo ----\necho "$auth"\n'
-    out = shell.run(script, timeout=20, check=False)
-    parts = f"{out.text}\n".split("----\n")
-    if out.code != 0:
+    output = shell.run(script, timeout=20, check=False)
+    parts = f"{output.text}\n".split("----\n")
+    if output.code != 0:
         what = ("its status", "the member list (no quorum?)", "the alarms")[min(len(parts), 3) - 1]
         raise CommandFailed(
-            f"the member on {host.client_url} did not report {what}: {last_error_line(out.stderr)}",
+            f"the member on {host.client_url} did not report {what}: {last_error_line(output.stderr)}",
             host=host.name,
-            remedy=auth_remedy_or(out.stderr, f"{describe_log_location(host)} show the reason"),
+            remedy=auth_remedy_or(output.stderr, f"{describe_log_location(host)} show the reason"),
         )
     with translate_parse_errors(host.name, "the member's report"):
         status, members, alarms, refused, auth = parts
-        users = found.get("authRevision", 0) if (found := parse_json_object(auth)).get("enabled") else 0
+        auth_status = parse_json_object(auth)
+        auth_revision = auth_status.get("authRevision", 0) if auth_status.get("enabled") else 0
         return build_validated(
             ClusterView,
             status=parse_member_status(host.name, status),
             members=parse_member_list(host.name, members),
             alarms=[line.strip() for line in alarms.splitlines() if line.strip()],
             refused=last_error_line(refused) if refused.strip() else "",
-            auth_revision=users,
+            auth_revision=auth_revision,
         )
 
 

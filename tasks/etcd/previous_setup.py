@@ -43,22 +43,22 @@ class PreviousSetup:
     owner: SafeName  # of the data
     version: VersionString
     peer_url: MemberUrl
-    ca: SafeWord  # fingerprint
-    expires: Annotated[int, Field(ge=0, lt=1 << 37)]  # Unix time at which the first of its certificates does
-    needs: tuple[AbsolutePathOrEmpty, ...]  # its program and certificates
+    ca: SafeWord  # fingerprint of its CA certificate
+    expires: Annotated[int, Field(ge=0, lt=1 << 37)]  # Unix time at which its first certificate expires
+    needs: tuple[AbsolutePathOrEmpty, ...]  # paths of its program and certificates
     state: Literal["adopting", "adopted", "returning"] = "adopting"
 
 
 PREVIOUS_SETUP_FORMAT = JsonRecordFormat("etcd-flows/previous-setup/1", PreviousSetup)
 
 
-def _directory(host: Host) -> str:
+def _previous_setup_dir(host: Host) -> str:
     return f"{host.paths.record_dir}/previous"
 
 
 def previous_setup_path(host: Host) -> str:
     """The file that describes the previous setup."""
-    return f"{_directory(host)}/setup.json"
+    return f"{_previous_setup_dir(host)}/setup.json"
 
 
 def read_previous_setup(host: Host, facts: HostFacts) -> PreviousSetup | None:
@@ -67,15 +67,15 @@ def read_previous_setup(host: Host, facts: HostFacts) -> PreviousSetup | None:
     Raises:
         CommandFailed: The record is damaged.
     """
-    seen = facts.files.get(previous_setup_path(host))
+    record = facts.files.get(previous_setup_path(host))
     with translate_parse_errors(host.name, previous_setup_path(host)):
-        return PREVIOUS_SETUP_FORMAT.from_json(seen.content or b"") if seen and seen.present else None
+        return PREVIOUS_SETUP_FORMAT.from_json(record.content or b"") if record and record.present else None
 
 
 def has_managed_config(host: Host, facts: HostFacts) -> bool:
     """Whether etcd-flows has written the unit or the settings of a host."""
     files = (facts.files.get(path) for path in (host.paths.unit_file, host.paths.env_file))
-    return any(one and MANAGED_FILE_HEADER.encode() in (one.content or b"") for one in files)
+    return any(file and MANAGED_FILE_HEADER.encode() in (file.content or b"") for file in files)
 
 
 def _unit_path(host: Host, unit: str) -> str:
@@ -87,7 +87,7 @@ def unit_drop_in_dirs(host: Host, unit: str) -> tuple[str, ...]:
     return f"{host.paths.unit_file}.d", f"{_unit_path(host, unit)}.d"
 
 
-_KEEP = """
+_COPY_FILES_SCRIPT = """
 rm -rf -- "$kept"
 (umask 022; mkdir -p -- "${kept%/*/*}")
 mkdir -p -- "$kept"
@@ -111,11 +111,11 @@ class SavePreviousSetup(PlainAction):
     setup: PreviousSetup
     paths: tuple[str, ...] = ()
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Copy the files, then write the record."""
         record = previous_setup_path(host)
-        values = f"{shell_assignments(kept=f'{_directory(host)}/files')}set -- {shlex.join(self.paths)}"
-        copy = f"{values}\nif [ ! -e {shlex.quote(record)} ]; then{_KEEP}fi\n" if self.paths else ""
+        values = f"{shell_assignments(kept=f'{_previous_setup_dir(host)}/files')}set -- {shlex.join(self.paths)}"
+        copy = f"{values}\nif [ ! -e {shlex.quote(record)} ]; then{_COPY_FILES_SCRIPT}fi\n" if self.paths else ""
         shell.write_files([FileWrite(record, PREVIOUS_SETUP_FORMAT.to_json(self.setup), 0o600)], before=copy)
 
 
@@ -127,7 +127,7 @@ def plan_save_previous_setup(host: Host, setup: PreviousSetup, certificates: tup
     """
     unit = (_unit_path(host, setup.unit), *unit_drop_in_dirs(host, setup.unit))
     paths = dict.fromkeys((*member_config_paths(host), *etcd_binary_paths(host), *unit, *certificates))
-    summary = f"copy the files that will be replaced to {_directory(host)}"
+    summary = f"copy the files that will be replaced to {_previous_setup_dir(host)}"
     return Step(host.name, "keep", summary, SavePreviousSetup(setup, tuple(paths)))
 
 
@@ -135,14 +135,14 @@ def plan_save_previous_setup(host: Host, setup: PreviousSetup, certificates: tup
 class RemovePreviousSetup(PlainAction):
     """Remove the record and the copies, once they have been put back."""
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Remove them."""
-        record, directory = map(shlex.quote, (previous_setup_path(host), _directory(host)))
+        record, directory = map(shlex.quote, (previous_setup_path(host), _previous_setup_dir(host)))
         shell.run(f"rm -f -- {record}\nsync -f -- {shlex.quote(host.paths.record_dir)}\nrm -rf -- {directory}\n")
 
 
 # Disabled first: after a power cut, no unit starts with half of its files.
-_STOP = f"""
+_STOP_UNIT_FUNCTION = f"""
 stop() {{
   [ "$(systemctl show -p LoadState --value "$1")" != loaded ] || systemctl -q disable "$1"
   [ "$(systemctl show -p ActiveState --value "$1")" = inactive ] || {SYSTEMCTL_STOP} "$1"
@@ -158,11 +158,11 @@ _DISABLE_PREVIOUS_UNIT_SCRIPT = load_script(__file__, "disable_previous_unit.sh"
 class DisablePreviousUnit(PlainAction):
     """Stop the previous unit, and keep it from starting; for a host as :func:`with_previous_unit` describes it."""
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Stop the unit, remove its drop-ins, and move the data into the directory of its timeline."""
         drop_ins = shlex.join(unit_drop_in_dirs(host, host.existing))
         values = shell_assignments(unit=host.paths.unit_file, previous=_unit_path(host, host.existing))
-        script = f"{values}{_UNIT_NAMES}set -- {drop_ins}\n{_STOP}{_DISABLE_PREVIOUS_UNIT_SCRIPT}"
+        script = f"{values}{_UNIT_NAMES}set -- {drop_ins}\n{_STOP_UNIT_FUNCTION}{_DISABLE_PREVIOUS_UNIT_SCRIPT}"
         shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what=f"stopping {host.existing}")
 
 
@@ -175,14 +175,16 @@ class RestorePreviousSetup(PlainAction):
 
     owner: str
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Stop our unit, replace its files, and give the current data to the previous one."""
-        ours = shlex.join((*member_config_paths(host), _unit_path(host, host.existing)))
+        managed_paths = shlex.join((*member_config_paths(host), _unit_path(host, host.existing)))
         values = shell_assignments(
-            kept=f"{_directory(host)}/files", head=MANAGED_FILE_HEADER, unit=host.paths.unit_file
+            kept=f"{_previous_setup_dir(host)}/files", head=MANAGED_FILE_HEADER, unit=host.paths.unit_file
         )
         owner = f'[ ! -d "$etcd_base" ] || {chown_script(host.paths.data_dir, f"{self.owner}:")}'
-        script = f"{values}{_UNIT_NAMES}set -- {ours}\n{_STOP}{_RESTORE_PREVIOUS_SETUP_SCRIPT}{owner}"
+        script = (
+            f"{values}{_UNIT_NAMES}set -- {managed_paths}\n{_STOP_UNIT_FUNCTION}{_RESTORE_PREVIOUS_SETUP_SCRIPT}{owner}"
+        )
         shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what="putting the previous setup back")
 
 
@@ -192,12 +194,11 @@ class CheckPreviousFilesExist(PlainAction):
 
     paths: tuple[str, ...]
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Look for them; nothing is changed."""
-        values = f"{shell_assignments(kept=f'{_directory(host)}/files')}set -- {shlex.join(self.paths)}\n"
-        if missing := shell.run(
-            values + 'for path; do [ -e "$path" ] || [ -e "$kept$path" ] || echo "$path"; done'
-        ).text:
+        values = f"{shell_assignments(kept=f'{_previous_setup_dir(host)}/files')}set -- {shlex.join(self.paths)}\n"
+        script = values + 'for path; do [ -e "$path" ] || [ -e "$kept$path" ] || echo "$path"; done'
+        if missing := shell.run(script).text:
             message = f"the previous setup would not start without {', '.join(missing.splitlines())}"
             raise Refused(message, host=host.name, remedy="install these files again, or keep the current setup")
 
@@ -223,10 +224,10 @@ class ApplyToPreviousSetup:
         """See :class:`tasks.plans.model.Action`."""
         return fingerprint(self.unit, self.action.fingerprint())
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Apply it."""
         host = with_previous_unit(host, self.unit)
-        self.action.apply(Shell(host, shell.guard), host, materials)
+        self.action.apply(Shell(host, shell.guard), host, context)
 
 
 def plan_on_previous_setup(setup: PreviousSetup, step: Step) -> Step:

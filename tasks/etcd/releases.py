@@ -16,17 +16,17 @@ def fetch_etcd_releases(cluster: Cluster, plan: Plan) -> dict[str, CachedRelease
     Raises:
         ReleaseError: A release is unavailable, or its checksum does not match; no host was changed.
     """
-    found = dict[str, CachedRelease]()
+    releases = dict[str, CachedRelease]()
     for action in dict.fromkeys(step.action for step in plan.steps if isinstance(step.action, InstallRelease)):
-        if action.release_key not in found:
+        if action.release_key not in releases:
             progress = make_download_logger("etcd", action.version, action.arch)
-            found[action.release_key] = fetch_cluster_release(
+            releases[action.release_key] = fetch_cluster_release(
                 cluster.with_version(action.version), action.arch, progress
             )
-    return found
+    return releases
 
 
 def fetch_worker_tools(cluster: Cluster) -> LocalEtcdBinaries:
-    """The release's programs for this machine; its etcdutl checks snapshots."""
+    """Download and unpack the release's programs for this machine; its etcdutl checks snapshots."""
     fetch_cluster_release(cluster, worker_arch(), make_download_logger("etcd", cluster.release.version, worker_arch()))
     return ensure_local_etcd_binaries(cluster.release)

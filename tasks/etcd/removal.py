@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from tasks.config.cluster import Cluster, Host
 from tasks.etcd.bootstrap import drained_marker_path, pending_hooks_path
 from tasks.etcd.config import member_config_paths
+from tasks.etcd.data_dirs import mark_replaced_command
 from tasks.etcd.install import install_receipt_path
 from tasks.etcd.unit import MANAGED_FILE_HEADER
 from tasks.etcd.versions import ETCD_BINARIES
@@ -20,14 +21,13 @@ from tasks.hosts.services import get_service_manager
 from tasks.output.units import plural
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.ssh.shell import Shell
-from tasks.timelines.record import REPLACED_MARKER
 
 
 @dataclass(frozen=True)
 class StopMember(PlainAction):
     """Stop the member, and disable its start at boot."""
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Stop the member, and wait until its process has ended."""
         services = get_service_manager(host)
         shell.run(services.stop() + services.disable(), timeout=120, what="stopping etcd")
@@ -43,20 +43,18 @@ class RemoveMemberFiles(PlainAction):
     data_dir: str | None
     replaced: tuple[str, ...] = ()  # directories of a removed member, whose data must not be used any more
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Remove the files."""
-        lines = []
-        lines += [
-            f"[ ! -d {shlex.quote(one)} ] || : >{shlex.quote(f'{one}/{REPLACED_MARKER}')}" for one in self.replaced
-        ]
+        lines = [mark_replaced_command(directory) for directory in self.replaced]
         if self.data_dir:
-            data = shlex.quote(self.data_dir)
+            data_dir = shlex.quote(self.data_dir)
             # The member is stopped (StopMember). A mount point can't be removed, so the directory itself may remain.
-            lines.append(f"""if [ -d {data} ]; then
-  find -H {data} -mindepth 1 -maxdepth 1 -exec rm -rf -- {{}} +
-  rmdir {data} 2>/dev/null || :
+            lines.append(f"""if [ -d {data_dir} ]; then
+  find -H {data_dir} -mindepth 1 -maxdepth 1 -exec rm -rf -- {{}} +
+  rmdir {data_dir} 2>/dev/null || :
 fi""")
-        lines += [f"rm -f -- {shlex.join(self.files)}"] if self.files else []
+        if self.files:
+            lines.append(f"rm -f -- {shlex.join(self.files)}")
         lines += [f"rmdir -- {shlex.quote(path)} 2>/dev/null || :" for path in self.dirs]
         if host.service == "systemd":
             lines.append("systemctl daemon-reload")
@@ -80,36 +78,39 @@ def plan_uninstall_member(
     delete_data: bool,
     removed: bool = False,
 ) -> Step | None:
-    """Remove what was installed.
+    """Plan the removal of what etcd-flows has installed on a host; None if there is nothing.
 
     Args:
         removed: Whether only this member was removed from the cluster, so that its data is obsolete.
     """
-    ours = [
+    managed_paths = [
         path for path in member_config_paths(host) if MANAGED_FILE_HEADER.encode() in (facts.file(path).content or b"")
     ]
     receipt = install_receipt_path(host)
     if facts.file(receipt).present:
-        ours += [*(f"{host.paths.install_dir}/{name}" for name in ETCD_BINARIES), host.paths.checksums_file]
-    ours += [receipt, drained_marker_path(host), pending_hooks_path(host)]
-    ours += certificates
-    files = tuple(path for path in ours if facts.file(path).present)
-    files += (host.paths.state_file,) if facts.state else ()
-    versions = tuple(f"{host.paths.install_dir}/etcd-v{version}" for version in facts.etcd_kept)
-    files += tuple(f"{one}/{name}" for one in versions for name in (*ETCD_BINARIES, "release.json"))
-    emptied = facts.data_dir.kind in ("etcd", "empty") or facts.data_dir.all
-    data_dir = host.paths.data_dir if delete_data and emptied else None
+        managed_paths += [*(f"{host.paths.install_dir}/{name}" for name in ETCD_BINARIES), host.paths.checksums_file]
+    managed_paths += [receipt, drained_marker_path(host), pending_hooks_path(host)]
+    managed_paths += certificates
+    files = tuple(path for path in managed_paths if facts.file(path).present)
+    if facts.state:
+        files += (host.paths.state_file,)
+    version_dirs = tuple(f"{host.paths.install_dir}/etcd-v{version}" for version in facts.etcd_kept)
+    files += tuple(f"{version_dir}/{name}" for version_dir in version_dirs for name in (*ETCD_BINARIES, "release.json"))
+    has_data_dir = facts.data_dir.kind in ("etcd", "empty") or facts.data_dir.all
+    data_dir = host.paths.data_dir if delete_data and has_data_dir else None
     if not files and data_dir is None:
         return None
     dirs = (
         host.paths.pki_dir,
         host.paths.env_file.rpartition("/")[0],
         host.paths.record_dir,
-        *versions,
+        *version_dirs,
     )
-    what = f"remove {plural(len(files), 'file')}" + (f" and ALL DATA in {data_dir}" if data_dir else "")
+    summary = f"remove {plural(len(files), 'file')}" + (f" and ALL DATA in {data_dir}" if data_dir else "")
     changes = tuple(f"- {path}" for path in (*files, *([f"{data_dir}/*"] if data_dir else [])))
-    kept = f"; the data in {host.paths.data_dir} is kept" if facts.data_dir.kind == "etcd" and not delete_data else ""
-    replaced = tuple(one.path for one in facts.data_dir.all if removed and not one.replaced)
+    data_note = (
+        f"; the data in {host.paths.data_dir} is kept" if facts.data_dir.kind == "etcd" and not delete_data else ""
+    )
+    replaced = tuple(directory.path for directory in facts.data_dir.all if removed and not directory.replaced)
     action = RemoveMemberFiles(files, dirs, data_dir, replaced)
-    return Step(host.name, "remove", what + kept, action, changes=changes, destructive=True)
+    return Step(host.name, "remove", summary + data_note, action, changes=changes, destructive=True)

@@ -37,13 +37,13 @@ from tasks.errors import (
 from tasks.etcd.members import auth_remedy, is_auth_error
 
 _PACKAGE = "etcd3.etcdrpc"
-_FILES = ("kv", "auth", "rpc")  # each after those it depends on
+_PROTO_FILES = ("kv", "auth", "rpc")  # each after those it depends on
 
 _Field = descriptor_pb2.FieldDescriptorProto
 
 #: Fields to add, by message: (name, number, type). They are optional, or repeated if the name ends in ``*``. A type may
 #: be a message.
-_ADDED: dict[str, tuple[tuple[str, int, Any], ...]] = {
+_ADDED_FIELDS: dict[str, tuple[tuple[str, int, Any], ...]] = {
     "Member": (("isLearner", 5, _Field.TYPE_BOOL),),
     "HashKVResponse": (("hash_revision", 4, _Field.TYPE_INT64),),
     "StatusResponse": (
@@ -64,29 +64,29 @@ def import_etcd3() -> ModuleType:
         ImportError: It is not installed, or has an unsupported version.
     """
     if f"{_PACKAGE}.rpc_pb2" not in sys.modules:
-        _register()
+        _register_proto_modules()
     import etcd3
 
     return etcd3  # type: ignore[no-any-return]
 
 
-def _register() -> None:
-    spec = importlib.util.find_spec("etcd3")
-    if spec is None or not spec.submodule_search_locations:
+def _register_proto_modules() -> None:
+    module_spec = importlib.util.find_spec("etcd3")
+    if module_spec is None or not module_spec.submodule_search_locations:
         raise ImportError("etcd3 is not installed")
-    folder = Path(spec.submodule_search_locations[0]) / "etcdrpc"
+    directory = Path(module_spec.submodule_search_locations[0]) / "etcdrpc"
     # A separate pool: other packages also use the names "kv.proto" and "rpc.proto" in the default one.
     pool = descriptor_pool.DescriptorPool()
     modules = []
-    for name in _FILES:
-        proto = descriptor_pb2.FileDescriptorProto.FromString(_serialized(folder / f"{name}_pb2.py"))
+    for name in _PROTO_FILES:
+        proto = descriptor_pb2.FileDescriptorProto.FromString(_read_serialized_descriptor(directory / f"{name}_pb2.py"))
         _add_fields(proto)
         pool.Add(proto)
-        modules.append(_module(f"{_PACKAGE}.{name}_pb2", pool.FindFileByName(proto.name)))
+        modules.append(_build_module(f"{_PACKAGE}.{name}_pb2", pool.FindFileByName(proto.name)))
     sys.modules.update({module.__name__: module for module in modules})
 
 
-def _serialized(path: Path) -> bytes:
+def _read_serialized_descriptor(path: Path) -> bytes:
     """The bytes given as ``serialized_pb`` in a generated module. They are on one line; parsing all takes 50 ms."""
     if line := re.search(r"^  serialized_pb=_b\((.+)\)$", path.read_text(encoding="utf-8"), re.MULTILINE):
         return str(ast.literal_eval(line[1])).encode("latin-1")
@@ -97,7 +97,7 @@ def _add_fields(proto: descriptor_pb2.FileDescriptorProto) -> None:
     if proto.name == "rpc.proto":
         proto.message_type.add(name="WatchProgressRequest")  # etcd3 does not have it; it has no fields
     for message in proto.message_type:
-        for name, number, kind in _ADDED.get(message.name, ()):
+        for name, number, kind in _ADDED_FIELDS.get(message.name, ()):
             if any(field.number == number for field in message.field):
                 continue
             label = _Field.LABEL_REPEATED if name.endswith("*") else _Field.LABEL_OPTIONAL
@@ -108,7 +108,7 @@ def _add_fields(proto: descriptor_pb2.FileDescriptorProto) -> None:
                 field.type = kind
 
 
-def _module(name: str, file: Any) -> ModuleType:
+def _build_module(name: str, file: Any) -> ModuleType:
     module = ModuleType(name)
     vars(module)["DESCRIPTOR"] = file
     for key, message in file.message_types_by_name.items():
@@ -144,7 +144,7 @@ def parse_stored_key_value(record: bytes) -> KeyValue:
 
 
 #: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes).
-_LARGE = ("request is too large", "larger than max")
+_TOO_LARGE_PHRASES = ("request is too large", "larger than max")
 
 
 @contextmanager
@@ -165,38 +165,38 @@ def error_from_grpc_status(
     what: str, endpoint: str, host: str | None, timeout: float, code: Any, details: str
 ) -> EtcdFlowsError:
     """The error for a gRPC status (grpc.io/docs/guides/status-codes, etcd's rpctypes)."""
-    said, low, state = f"{what} on {endpoint} failed: {details}", details.lower(), None
+    message, lower_details, state = f"{what} on {endpoint} failed: {details}", details.lower(), None
     unavailable = code is grpc.StatusCode.UNAVAILABLE
-    kind: type[EtcdFlowsError] = HostError
-    check = format_command("check-cluster")
-    if is_auth_error(low):
-        kind, remedy = AccessDenied, auth_remedy()
-    elif unavailable and ("ssl" in low or "tls" in low or "certificate" in low):
-        kind, remedy = PkiError, "check that CA, server and client certificate belong together"
+    error_type: type[EtcdFlowsError] = HostError
+    check_command = format_command("check-cluster")
+    if is_auth_error(lower_details):
+        error_type, remedy = AccessDenied, auth_remedy()
+    elif unavailable and ("ssl" in lower_details or "tls" in lower_details or "certificate" in lower_details):
+        error_type, remedy = PkiError, "check that CA, server and client certificate belong together"
     elif unavailable and "etcdserver" in details:
-        kind, remedy = TransientHostError, f"wait for a leader; if none is elected, run: {check}"
+        error_type, remedy = TransientHostError, f"wait for a leader; if none is elected, run: {check_command}"
     elif unavailable:
-        kind, remedy = HostUnreachable, "check that etcd is running there and that no firewall blocks the port"
+        error_type, remedy = HostUnreachable, "check that etcd is running there and that no firewall blocks the port"
     elif code in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED, grpc.StatusCode.ABORTED):
-        said = f"{what} on {endpoint} timed out after {timeout:g} s"
-        kind, remedy = TransientHostError, f"the member has no leader, or is too slow; run: {check}"
+        message = f"{what} on {endpoint} timed out after {timeout:g} s"
+        error_type, remedy = TransientHostError, f"the member has no leader, or is too slow; run: {check_command}"
     elif code in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
-        kind, remedy = AccessDenied, "use a client certificate with that permission"
-    elif any(words in low for words in _LARGE):
-        kind, remedy = RequestTooLarge, "start all members with a higher --max-request-bytes"
+        error_type, remedy = AccessDenied, "use a client certificate with that permission"
+    elif any(phrase in lower_details for phrase in _TOO_LARGE_PHRASES):
+        error_type, remedy = RequestTooLarge, "start all members with a higher --max-request-bytes"
         if (cluster := get_current_cluster()) and cluster.hosts:
             remedy = (
                 f"set a higher ETCD_MAX_REQUEST_BYTES in etcd.extra, then run: {format_command('bootstrap-cluster')}"
             )
-    elif code is grpc.StatusCode.RESOURCE_EXHAUSTED and "space exceeded" in low:
+    elif code is grpc.StatusCode.RESOURCE_EXHAUSTED and "space exceeded" in lower_details:
         state = "the cluster refuses writes"
         remedy = (
-            f"`{check}` shows how to free up space; do not compact by hand: that deletes the history "
+            f"`{check_command}` shows how to free up space; do not compact by hand: that deletes the history "
             "of all keys, which a restore of single keys may need"
         )
     else:
         remedy = "see the log of etcd on that host"
-    return kind(said, host=host, state=state, remedy=remedy)
+    return error_type(message, host=host, state=state, remedy=remedy)
 
 
 class SnapshotStream:
@@ -210,13 +210,13 @@ class SnapshotStream:
         idle_timeout: Seconds.
     """
 
-    def __init__(self, begin: Callable[[], Any], where: str, host: str | None, idle_timeout: float) -> None:
-        self._begin = begin
-        self._where = where
+    def __init__(self, start_call: Callable[[], Any], endpoint: str, host: str | None, idle_timeout: float) -> None:
+        self._start_call = start_call
+        self._endpoint = endpoint
         self._host = host
-        self._idle = idle_timeout
+        self._idle_timeout = idle_timeout
         self._call: Any = None
-        self._asked: float | None = None
+        self._waiting_since: float | None = None
         self._ended = threading.Event()
         self.received_bytes = 0
         self.remaining_bytes: int | None = None
@@ -234,11 +234,11 @@ class SnapshotStream:
         Raises:
             TransientHostError: The member stopped, became unreachable or sent nothing. The data so far is useless.
         """
-        with translate_grpc_errors("snapshot", self._where, self._host, self._idle):
+        with translate_grpc_errors("snapshot", self._endpoint, self._host, self._idle_timeout):
             try:
-                self._call = self._begin()
-                threading.Thread(target=self._watch, name="snapshot-idle", daemon=True).start()
-                while (message := self._next()) is not None:
+                self._call = self._start_call()
+                threading.Thread(target=self._cancel_when_idle, name="snapshot-idle", daemon=True).start()
+                while (message := self._next_message()) is not None:
                     self.remaining_bytes = message.remaining_bytes
                     blob = message.blob  # each access makes a copy
                     self.received_bytes += len(blob)
@@ -252,18 +252,18 @@ class SnapshotStream:
         if self._call is not None:
             self._call.cancel()
 
-    def _next(self) -> Any:
-        self._asked = time.monotonic()
+    def _next_message(self) -> Any:
+        self._waiting_since = time.monotonic()
         try:
             return next(self._call, None)
         finally:
-            self._asked = None
+            self._waiting_since = None
 
-    def _watch(self) -> None:
+    def _cancel_when_idle(self) -> None:
         """Cancel the call if the member is silent for too long; the time that the reader needs does not count."""
-        while not self._ended.wait(min(1.0, self._idle / 4)):
-            asked = self._asked
-            if asked is not None and time.monotonic() - asked > self._idle:
+        while not self._ended.wait(min(1.0, self._idle_timeout / 4)):
+            waiting_since = self._waiting_since
+            if waiting_since is not None and time.monotonic() - waiting_since > self._idle_timeout:
                 self._call.cancel()
                 return
 

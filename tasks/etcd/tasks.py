@@ -1,4 +1,4 @@
-"""Tasks of this package."""
+"""Tasks that query a member or download etcd. Queries are retried after transient errors."""
 
 from __future__ import annotations
 
@@ -35,50 +35,52 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def _ask(member: Host | MemberEndpoint, on_host: Callable[[Shell], T], from_here: Callable[[EtcdClient], T]) -> T:
+def _query_member(
+    member: Host | MemberEndpoint, via_etcdctl: Callable[[Shell], T], via_client: Callable[[EtcdClient], T]
+) -> T:
     """Ask a member: with etcdctl on its host, or from here if only its client port can be reached."""
     if isinstance(member, MemberEndpoint):
         with connect_endpoint(member) as client:
-            return from_here(client)
+            return via_client(client)
     with open_shell(member) as shell:
-        return on_host(shell)
+        return via_etcdctl(shell)
 
 
-@task("ask-member", "ask-member-{member.name}", is_transient_host_error)
+@task("get-status", "status {member.name}", is_transient_host_error)
 def get_member_status(member: Host | MemberEndpoint) -> MemberStatus:
     """Read a member's status; changes nothing."""
-    return _ask(member, get_status_via_etcdctl, lambda client: client.status())
+    return _query_member(member, get_status_via_etcdctl, lambda client: client.status())
 
 
-@task("view-member", "view-member-{member.name}", is_transient_host_error)
+@task("get-cluster-view", "view {member.name}", is_transient_host_error)
 def get_cluster_view(member: Host | MemberEndpoint) -> ClusterView:
     """Read what a member reports about the whole cluster; changes nothing."""
-    return _ask(member, get_view_via_etcdctl, get_endpoint_view)
+    return _query_member(member, get_view_via_etcdctl, get_endpoint_view)
 
 
-@task("hash-of-member", "hash-of-member-{member.name}", is_transient_host_error)
+@task("get-hash", "hash {member.name}", is_transient_host_error)
 def get_member_hash(member: Host | MemberEndpoint, revision: int, seconds: float) -> HashKV | None:
     """Read the hash of a member's data at a revision; see :func:`tasks.etcd.members.get_hash_via_etcdctl`."""
-    return _ask(
+    return _query_member(
         member,
         lambda shell: get_hash_via_etcdctl(shell, revision, seconds),
         lambda client: get_endpoint_hash(client, revision),
     )
 
 
-@task("fetch-release", "fetch-etcd-{cluster.release.version}-{arch}")
+@task("fetch-release", "fetch {cluster.release.version} {arch}")
 def fetch_cluster_release(cluster: Cluster, arch: str, progress: Callable[[int, int | None], None]) -> CachedRelease:
     """Provide the verified release on the worker, from the cache or from its source; retries automatically."""
     return fetch_etcd_release(cluster.release, arch, progress)
 
 
-@task("measure-member", "measure-{member.name}", is_transient_host_error)
+@task("get-metrics", "metrics {member.name}", is_transient_host_error)
 def get_member_metrics(member: Host | MemberEndpoint) -> MemberMetrics:
-    """Read a member's measurements; changes nothing."""
+    """Read a member's disk and network latencies, watchers and leases from its metrics; changes nothing."""
     return scrape_endpoint_metrics(member) if isinstance(member, MemberEndpoint) else scrape_host_metrics(member)
 
 
-@task("certificate-ends", "certificate-ends-{member.name}", is_transient_host_error)
+@task("get-certificate-expiry", "certificates {member.name}", is_transient_host_error)
 def get_endpoint_cert_expiries(member: MemberEndpoint) -> dict[str, datetime]:
-    """When the certificates for a member's client port expire."""
+    """Read when the "server" and the "client" certificate for a member's client port expire."""
     return read_endpoint_cert_expiries(member)

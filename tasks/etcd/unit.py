@@ -22,13 +22,13 @@ MANAGED_FILE_HEADER = (
 )
 
 
-def _word(text: str) -> str:
+def _quote_unit_word(text: str) -> str:
     """A path as one word of a unit file: quoted if needed, percent signs doubled (systemd.unit(5), specifiers)."""
     escaped = text.replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"' if any(char in text for char in " \t\"'\\;") else escaped
 
 
-def _below(path: str, *roots: str) -> bool:
+def _is_below(path: str, *roots: str) -> bool:
     return any(path == root or path.startswith(f"{root}/") for root in roots)
 
 
@@ -62,7 +62,7 @@ def start_guard_script(host: Host) -> str:
     return "; ".join(lines)
 
 
-def _shell_line(command: str) -> str:
+def _exec_line(command: str) -> str:
     """Shell commands in one line, for ``Exec``, escaped since systemd would expand it (systemd.service(5))."""
     escaped = command.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
     return f'/bin/sh -c "{escaped}"'
@@ -78,10 +78,10 @@ def render_etcd_unit(cluster: Cluster, host: Host) -> str:
     as the member is ready.
     """
     paths = host.paths
-    touched = (paths.data_dir, paths.install_dir, paths.env_file, paths.pki_dir)
-    private_tmp = not any(_below(path, "/tmp", "/var/tmp") for path in touched)  # noqa: S108
-    hidden_home = not any(_below(path, "/home", "/root", "/run/user") for path in touched)
-    data = _word(paths.data_dir)
+    used_paths = (paths.data_dir, paths.install_dir, paths.env_file, paths.pki_dir)
+    private_tmp = not any(_is_below(path, "/tmp", "/var/tmp") for path in used_paths)  # noqa: S108
+    hidden_home = not any(_is_below(path, "/home", "/root", "/run/user") for path in used_paths)
+    data = _quote_unit_word(paths.data_dir)
     return f"""# {MANAGED_FILE_HEADER}
 [Unit]
 Description=etcd member {host.name.replace("%", "%%")} of cluster {cluster.name.replace("%", "%%")}
@@ -98,9 +98,9 @@ User={cluster.etcd.user}
 Group={cluster.etcd.user}
 EnvironmentFile={paths.env_file.replace("%", "%%")}
 EnvironmentFile={paths.state_file.replace("%", "%%")}
-ExecStartPre=+{_shell_line(start_guard_script(host))}
-ExecStart={_word(paths.install_dir + "/etcd")}
-ExecStartPost=+{_shell_line(f'rm -f "$ETCD_DATA_DIR/{START_EMPTY_MARKER}"')}
+ExecStartPre=+{_exec_line(start_guard_script(host))}
+ExecStart={_quote_unit_word(paths.install_dir + "/etcd")}
+ExecStartPost=+{_exec_line(f'rm -f "$ETCD_DATA_DIR/{START_EMPTY_MARKER}"')}
 TimeoutStartSec=infinity
 Restart=on-failure
 RestartSec=5s

@@ -37,8 +37,8 @@ def migrate_data_remedy() -> str:
 
 def has_unmanaged_etcd(host: Host, facts: HostFacts) -> bool:
     """Whether etcd runs or has data here, but was not installed by etcd-flows."""
-    at_work = facts.data_dir.kind == "etcd" or facts.service.running
-    return at_work and not has_managed_etcd(facts)
+    has_etcd = facts.data_dir.kind == "etcd" or facts.service.running
+    return has_etcd and not has_managed_etcd(facts)
 
 
 def unmanaged_etcd_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
@@ -58,25 +58,29 @@ def data_dir_in_use_errors(host: Host, facts: HostFacts) -> tuple[EtcdFlowsError
     """Refuse data that another etcd is using, or has a unit for; empty if only this host's own member uses it."""
     if host.service != "systemd" or host.existing:
         return ()
-    unit, ours = facts.file(host.paths.unit_file).present, has_managed_config(host, facts)
-    live = tuple(
-        _live(host, facts, user)
-        for user in {user.pid: user for user in facts.data_dir.users}.values()  # a link may show it twice
-        if not (unit and ours and (user.pid == facts.service.main_pid or systemd_unit_of_process(user) == SYSTEMD_UNIT))
+    has_unit, is_managed = facts.file(host.paths.unit_file).present, has_managed_config(host, facts)
+    in_use_errors = tuple(
+        _data_in_use_error(host, facts, process)
+        for process in {process.pid: process for process in facts.data_dir.users}.values()  # a link may show it twice
+        if not (
+            has_unit
+            and is_managed
+            and (process.pid == facts.service.main_pid or systemd_unit_of_process(process) == SYSTEMD_UNIT)
+        )
     )
-    if live or ours or not unit or facts.data_dir.kind != "etcd":
-        return live
+    if in_use_errors or is_managed or not has_unit or facts.data_dir.kind != "etcd":
+        return in_use_errors
     message = f"{host.paths.data_dir} has the data of {SYSTEMD_UNIT}, which etcd-flows did not set up"
-    return (Refused(message, host=host.name, remedy=_in_its_setup(SYSTEMD_UNIT)),)
+    return (Refused(message, host=host.name, remedy=_manage_in_place_remedy(SYSTEMD_UNIT)),)
 
 
-def systemd_unit_of_process(user: DataDirProcess) -> str:
+def systemd_unit_of_process(process: DataDirProcess) -> str:
     """The systemd service that runs a process; empty if a container or something else does."""
-    unit = user.cgroup.rpartition("/")[2]
-    return unit if unit.endswith(".service") and "kubepods" not in user.cgroup else ""
+    unit = process.cgroup.rpartition("/")[2]
+    return unit if unit.endswith(".service") and "kubepods" not in process.cgroup else ""
 
 
-def _in_its_setup(existing: str) -> str:
+def _manage_in_place_remedy(existing: str) -> str:
     return f"to manage this etcd in its own setup, set `existing: {existing}` below `etcd` in the cluster file"
 
 
@@ -88,16 +92,16 @@ def adoption_state_errors(cluster: Cluster, host: Host, facts: HostFacts) -> tup
     if host.existing:
         message = f"etcd-flows has adopted this member from {setup.unit}"
         return (Refused(message, host=host.name, remedy="remove `existing` below `etcd` from the cluster file"),)
-    adopt, back = (cluster.command(flow, "--plan") for flow in ("adopt-cluster", "destroy-cluster"))
+    adopt, roll_back = (cluster.command(flow, "--plan") for flow in ("adopt-cluster", "destroy-cluster"))
     if not facts.data_dir.has_wal:
-        message, command = f"this member has lost its data while it was moved from or to {setup.unit}", back
+        message, command = f"this member has lost its data while it was moved from or to {setup.unit}", roll_back
         remedy = "return to the previous setup, in which it can be repaired"
     elif setup.state == "returning":
-        message, command = f"the return to {setup.unit} is unfinished", back
+        message, command = f"the return to {setup.unit} is unfinished", roll_back
         remedy = f"finish it (`{adopt}` would undo it)"
     else:
         message, command = f"the adoption of {setup.unit} is unfinished", adopt
-        remedy = f"finish it (`{back}` would undo it)"
+        remedy = f"finish it (`{roll_back}` would undo it)"
     error = Refused(message, host=host.name, remedy=remedy)
     error.command = command
     return (error,)
@@ -113,34 +117,35 @@ def member_conflict_errors(cluster: Cluster, host: Host, facts: HostFacts) -> tu
     )
 
 
-def _live(host: Host, facts: HostFacts, user: DataDirProcess) -> Refused:
-    package, unit = facts.data_dir.purged_by, systemd_unit_of_process(user)
-    warning = f". Do not purge the package {package[0]}: that deletes /var/lib/etcd" if package else ""
+def _data_in_use_error(host: Host, facts: HostFacts, process: DataDirProcess) -> Refused:
+    packages, unit = facts.data_dir.purged_by, systemd_unit_of_process(process)
+    warning = f". Do not purge the package {packages[0]}: that deletes /var/lib/etcd" if packages else ""
     remedy = f"this etcd can't be adopted. Leave it running; {migrate_data_remedy()}"
-    if "kubepods" in user.cgroup:
-        remedy = _in_its_setup(KUBEADM_MANIFEST_PATH)
+    if "kubepods" in process.cgroup:
+        remedy = _manage_in_place_remedy(KUBEADM_MANIFEST_PATH)
     elif unit:
         remedy = (
-            f"{_in_its_setup(unit)}. To take full control of it: {format_command('adopt-cluster', '--plan')}. Only "
+            f"{_manage_in_place_remedy(unit)}. To take full control of it: "
+            f"{format_command('adopt-cluster', '--plan')}. Only "
         )
         remedy += f"if nobody uses it (installing a package may have started it): systemctl disable --now {unit}"
     return Refused(
-        f"{user.directory} is in use by a running etcd that etcd-flows did not start: process {user.pid} "
-        f"({user.program or 'program unknown'}), {_started_by(user.cgroup)}",
+        f"{process.directory} is in use by a running etcd that etcd-flows did not start: process {process.pid} "
+        f"({process.program or 'program unknown'}), {_describe_cgroup(process.cgroup)}",
         host=host.name,
         state=f"nothing was changed. The data is live: do not move or delete it{warning}",
         remedy=remedy,
     )
 
 
-def _started_by(cgroup: str) -> str:
+def _describe_cgroup(cgroup: str) -> str:
     """The unit, container or pod of a control group, in words that an on-call engineer knows."""
-    found = _CONTAINER.search(cgroup)
+    match = _CONTAINER.search(cgroup)
     if "kubepods" in cgroup:
-        container = f", container {found[2]}" if found else ""
+        container = f", container {match[2]}" if match else ""
         return f"in a Kubernetes pod (kubeadm: {KUBEADM_MANIFEST_PATH}{container})"
-    if found:
-        return f"in the {'Podman' if found[1] == 'libpod' else found[1].capitalize()} container {found[2]}"
+    if match:
+        return f"in the {'Podman' if match[1] == 'libpod' else match[1].capitalize()} container {match[2]}"
     unit = cgroup.rpartition("/")[2]
     return f"in the unit {unit}" if unit else "outside any systemd unit"
 
@@ -164,18 +169,27 @@ def user_change_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list
             users[host.name] = parse_unit_user(unit.content)
     if users and mode(users.values()) == cluster.etcd.user:  # an earlier change of the user was interrupted
         return []
-    found = {name: _other_user(cluster, user) for name, user in users.items() if user not in ("", cluster.etcd.user)}
-    return [Refused(message, host=name, remedy=remedy) for name, (message, remedy) in found.items()]
+    refusals = {
+        name: _describe_user_mismatch(cluster, user)
+        for name, user in users.items()
+        if user not in ("", cluster.etcd.user)
+    }
+    return [Refused(message, host=name, remedy=remedy) for name, (message, remedy) in refusals.items()]
 
 
-def _other_user(cluster: Cluster, user: str) -> tuple[str, str]:
+def _describe_user_mismatch(cluster: Cluster, user: str) -> tuple[str, str]:
     return f"etcd runs as {user}, but the cluster file has {cluster.etcd.user}", f"set etcd.user: {user}"
 
 
 def required_data_owner(cluster: Cluster, host: Host, facts: HostFacts) -> str:
     """The owner that existing data needs before our unit can start (``user:group``); empty if it has that owner."""
-    user, data = cluster.etcd.user, facts.data_dir
-    if host.service != "systemd" or host.existing or data.kind != "etcd" or {data.owner, data.base_owner} <= {user, ""}:
+    user, data_dir = cluster.etcd.user, facts.data_dir
+    if (
+        host.service != "systemd"
+        or host.existing
+        or data_dir.kind != "etcd"
+        or {data_dir.owner, data_dir.base_owner} <= {user, ""}
+    ):
         return ""
     return f"{user}:{user}"
 
@@ -188,8 +202,8 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
         return (Refused(message, host=host.name, remedy=remedy),)
     if host.service == "supervisor" or has_managed_etcd(facts):
         return ()
-    found = (*_data_elsewhere(host, facts), *_log_elsewhere(host, facts))
-    return tuple(Refused(what, host=host.name, remedy=remedy) for what, remedy in found)
+    problems = (*_data_location_problems(host, facts), *_wal_location_problems(host, facts))
+    return tuple(Refused(message, host=host.name, remedy=remedy) for message, remedy in problems)
 
 
 def has_v2_api_enabled(host: Host, facts: HostFacts) -> bool:
@@ -197,13 +211,13 @@ def has_v2_api_enabled(host: Host, facts: HostFacts) -> bool:
     return is_setting_true(effective_etcd_settings(host, facts).get("ETCD_ENABLE_V2"))
 
 
-def _data_elsewhere(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
+def _data_location_problems(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
     """Data in another directory, also of a stopped member: with our settings it would start with an empty directory."""
-    data = _data_dir(host, facts)
-    if data != _plain(host.paths.data_dir):
+    data_dir = _effective_data_dir(host, facts)
+    if data_dir != _strip_slash(host.paths.data_dir):
         yield (
-            f"etcd keeps its data in {data}, but the cluster file has {host.paths.data_dir}",
-            f"set data_dir: {data} for this host, or etcd.data_dir for all",
+            f"etcd keeps its data in {data_dir}, but the cluster file has {host.paths.data_dir}",
+            f"set data_dir: {data_dir} for this host, or etcd.data_dir for all",
         )
     elif facts.service.running and facts.data_dir.kind != "etcd":
         deleted = "ETCD_DATA_DIR" in effective_etcd_settings(host, facts)
@@ -215,25 +229,23 @@ def _data_elsewhere(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
         )
 
 
-def _plain(path: str) -> str:
+def _strip_slash(path: str) -> str:
     return path.rstrip("/")
 
 
-def _data_dir(host: Host, facts: HostFacts) -> str:
-    return _plain(effective_etcd_settings(host, facts).get("ETCD_DATA_DIR") or host.paths.data_dir)
+def _effective_data_dir(host: Host, facts: HostFacts) -> str:
+    return _strip_slash(effective_etcd_settings(host, facts).get("ETCD_DATA_DIR") or host.paths.data_dir)
 
 
-def _log_elsewhere(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
+def _wal_location_problems(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
     """A write-ahead log outside the data directory."""
-    wal, inside = (
-        _plain(effective_etcd_settings(host, facts).get("ETCD_WAL_DIR", "")),
-        f"{host.paths.data_dir}/member/wal",
-    )
-    if wal and wal != f"{_data_dir(host, facts)}/member/wal":
+    wal = _strip_slash(effective_etcd_settings(host, facts).get("ETCD_WAL_DIR", ""))
+    default_wal_dir = f"{host.paths.data_dir}/member/wal"
+    if wal and wal != f"{_effective_data_dir(host, facts)}/member/wal":
         yield (
             f"etcd keeps its write-ahead log in {wal}, outside its data directory; starting without it would lose "
             "acknowledged writes",
-            f"stop this member, move the log to {inside}, remove ETCD_WAL_DIR and start it again",
+            f"stop this member, move the log to {default_wal_dir}, remove ETCD_WAL_DIR and start it again",
         )
 
 
@@ -253,10 +265,10 @@ def mixed_cluster_errors(statuses: Mapping[str, MemberStatus]) -> tuple[EtcdFlow
     """Refuse members that respond, but belong to different clusters: they must not share a cluster file."""
     if len({status.cluster_id for status in statuses.values()}) < 2:
         return ()
-    said = ", ".join(f"{name} is in {status.cluster_id}" for name, status in sorted(statuses.items()))
+    details = ", ".join(f"{name} is in {status.cluster_id}" for name, status in sorted(statuses.items()))
     return (
         Refused(
-            f"the members belong to different clusters: {said}",
+            f"the members belong to different clusters: {details}",
             remedy="remove the host that does not belong to this cluster from the cluster file",
         ),
     )

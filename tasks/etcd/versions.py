@@ -80,10 +80,10 @@ _FEATURES: dict[str, VersionRange] = {
     "watch_progress": VersionRange((3, 5, 13)),
 }
 
-_DEFRAGMENTATION = (
+_DEFRAGMENTATION_BUG = (
     "data may be corrupted when a defragmentation and a snapshot from the leader coincide (etcd-io/etcd#20650)"
 )
-_UPGRADES: tuple[tuple[VersionRange, str], ...] = (
+_UPGRADE_RESTRICTIONS: tuple[tuple[VersionRange, str], ...] = (
     (
         VersionRange((3, 5, 0), (3, 5, 32)),
         "an upgrade to 3.6 has to pass through 3.5.32 or newer (etcd.io/docs/v3.6/upgrades/upgrade_3_6)",
@@ -94,19 +94,19 @@ _UPGRADES: tuple[tuple[VersionRange, str], ...] = (
     ),
 )
 #: These panic on entries of etcd 3.5, which stay in the log of a quiet cluster for weeks; 3.7.4 skips them (rule 43).
-_PANICS = VersionRange((3, 7, 0), (3, 7, 4))
-_PERMISSIONS = "some calls can be made without the permission they need (CVE-2026-33413, CVE-2026-33343)"
+_PANICS_ON_OLD_ENTRIES = VersionRange((3, 7, 0), (3, 7, 4))
+_PERMISSION_BUG = "some calls can be made without the permission they need (CVE-2026-33413, CVE-2026-33343)"
 #: Known problems of versions, with their sources.
-_NOTES: tuple[tuple[VersionRange, str], ...] = (
+_KNOWN_BUGS: tuple[tuple[VersionRange, str], ...] = (
     (
         VersionRange((3, 5, 0), (3, 5, 3)),
         "data may become inconsistent between members after a crash under load (etcd-io/etcd#13766)",
     ),
-    (VersionRange((3, 5, 0), (3, 5, 23)), _DEFRAGMENTATION),
-    (VersionRange((3, 6, 0), (3, 6, 5)), _DEFRAGMENTATION),
-    (VersionRange((3, 5, 0), (3, 5, 28)), _PERMISSIONS),
-    (VersionRange((3, 6, 0), (3, 6, 9)), _PERMISSIONS),
-    *_UPGRADES,
+    (VersionRange((3, 5, 0), (3, 5, 23)), _DEFRAGMENTATION_BUG),
+    (VersionRange((3, 6, 0), (3, 6, 5)), _DEFRAGMENTATION_BUG),
+    (VersionRange((3, 5, 0), (3, 5, 28)), _PERMISSION_BUG),
+    (VersionRange((3, 6, 0), (3, 6, 9)), _PERMISSION_BUG),
+    *_UPGRADE_RESTRICTIONS,
 )
 
 
@@ -137,9 +137,9 @@ def direct_upgrade_error(before: str, after: str) -> str:
         return ""
     if new[:2] > (old[0], old[1] + 1):
         return f"an upgrade can't skip etcd {old[0]}.{old[1] + 1}"
-    if new in _PANICS:
+    if new in _PANICS_ON_OLD_ENTRIES:
         return "etcd 3.7.0 to 3.7.3 may fail to start in a cluster that once ran etcd 3.5"
-    return next((why for span, why in _UPGRADES if old in span), "")
+    return next((reason for versions, reason in _UPGRADE_RESTRICTIONS if old in versions), "")
 
 
 def compute_upgrade_path(before: str, after: str) -> tuple[str, ...]:
@@ -148,20 +148,22 @@ def compute_upgrade_path(before: str, after: str) -> tuple[str, ...]:
     Raises:
         Refused: The newer version must not be used.
     """
-    path, at = list[str](), before
-    while at != after:
-        following = f"{parse_version(at)[0]}.{parse_version(at)[1] + 1}"
-        step = (
-            after if minor_version_of(after) in (minor_version_of(at), following) else NEWEST_ETCD_VERSIONS[following]
+    path, current = list[str](), before
+    while current != after:
+        next_minor = f"{parse_version(current)[0]}.{parse_version(current)[1] + 1}"
+        next_version = (
+            after
+            if minor_version_of(after) in (minor_version_of(current), next_minor)
+            else NEWEST_ETCD_VERSIONS[next_minor]
         )
-        if direct_upgrade_error(at, step):
-            step = NEWEST_ETCD_VERSIONS[minor_version_of(at)]  # a patch release that has to run first
-        if step == at:
+        if direct_upgrade_error(current, next_version):
+            next_version = NEWEST_ETCD_VERSIONS[minor_version_of(current)]  # a patch release that has to run first
+        if next_version == current:
             newest = NEWEST_ETCD_VERSIONS[minor_version_of(after)]
             remedy = f'set `version: "{newest}"` below `etcd` in the cluster file'
-            raise Refused(f"no upgrade to etcd {after}: {direct_upgrade_error(at, after)}", remedy=remedy)
-        path.append(step)
-        at = step
+            raise Refused(f"no upgrade to etcd {after}: {direct_upgrade_error(current, after)}", remedy=remedy)
+        path.append(next_version)
+        current = next_version
     return tuple(path)
 
 
@@ -179,7 +181,7 @@ def version_features(version: str) -> VersionFeatures:
         )
     return VersionFeatures(
         version=version.removeprefix("v"),
-        corruption_checks=tuple((name, value) for span, name, value in _CORRUPTION_CHECKS if number in span),
-        known_bugs=tuple(note for span, note in _NOTES if number in span),
-        **{name: number in span for name, span in _FEATURES.items()},
+        corruption_checks=tuple((name, value) for versions, name, value in _CORRUPTION_CHECKS if number in versions),
+        known_bugs=tuple(note for versions, note in _KNOWN_BUGS if number in versions),
+        **{name: number in versions for name, versions in _FEATURES.items()},
     )

@@ -22,9 +22,9 @@ REVISION_TIME_STEP_SECONDS = 0.1
 #: Changes per second that are too many to receive one by one: each message costs 0.3 ms of CPU time here, whatever it
 #: contains. The watch is then interrupted briefly; etcd sends what it missed in messages of up to 1000 revisions.
 BATCH_ABOVE_CHANGES_PER_SECOND = 50
-WATCH_PAUSE_SECONDS = 0.5  # seconds
+WATCH_PAUSE_SECONDS = 0.5
 #: Seconds between two progress requests; a member responds only when it has sent everything.
-_ASK_EVERY = 0.2
+_PROGRESS_INTERVAL_SECONDS = 0.2
 
 
 class RevisionCompacted(HostError):
@@ -53,30 +53,32 @@ class ChangeStream:
     """Changes from a revision on; a thread reads them immediately. Use it as a context manager.
 
     Args:
-        begin: Starts the call with an iterator of requests.
+        start_call: Starts the gRPC call with an iterator of requests.
+        start: The first revision.
+        endpoint: The member's endpoint, for messages.
         keys: First key, and the first key after the range; all keys if None.
     """
 
     def __init__(
         self,
-        begin: Callable[[Iterator[Any]], Any],
+        start_call: Callable[[Iterator[Any]], Any],
         start: int,
-        where: str,
+        endpoint: str,
         host: str | None,
         keys: tuple[bytes, bytes] | None = None,
     ) -> None:
-        self._begin, self._where, self._host = begin, where, host
-        self._clock = time.time() - time.monotonic()  # clock changes don't affect the times of revisions
+        self._start_call, self._endpoint, self._host = start_call, endpoint, host
+        self._clock_offset = time.time() - time.monotonic()  # clock changes don't affect the times of revisions
         self._arrived = threading.Condition()
         self._changes: list[KeyChange] = []
-        self._marks: list[tuple[float, int]] = []
-        self._waiting, self._reached = 0, start - 1
-        self._counted, self._since = 0, 0.0
-        self._begun = self._closed = False
+        self._revision_times: list[tuple[float, int]] = []
+        self._buffered_bytes, self._last_revision = 0, start - 1
+        self._recent_changes, self._counting_since = 0, 0.0
+        self._has_changes = self._closed = False
         self._error: EtcdFlowsError | None = None
-        self._some = keys is not None
+        self._is_filtered = keys is not None
         self._keys = keys or (b"\0", b"\0")  # every key is at least b"\0", and b"\0" as the end means no end
-        self._open()
+        self._open_call()
         threading.Thread(target=self._read, name="watch", daemon=True).start()
 
     def __enter__(self) -> ChangeStream:
@@ -86,16 +88,16 @@ class ChangeStream:
         with self._arrived:
             self._closed = True
             self._arrived.notify_all()
-            self._end()
+            self._cancel_call()
 
     def now(self) -> float:
         """Unix time, by the same clock as the times of revisions."""
-        return time.monotonic() + self._clock
+        return time.monotonic() + self._clock_offset
 
     def wait(self, seconds: float) -> bool:
         """Wait for this time; returns True as soon as the buffer is full or the watch has failed."""
         with self._arrived:
-            return self._arrived.wait_for(lambda: self._full or self._error is not None, seconds)
+            return self._arrived.wait_for(lambda: self._is_buffer_full or self._error is not None, seconds)
 
     def leases(self) -> set[int]:
         """The leases of all changes that have arrived."""
@@ -103,7 +105,7 @@ class ChangeStream:
             return {change.lease for change in self._changes if change.lease}
 
     def take(self, until: int, timeout: float) -> tuple[list[KeyChange], list[tuple[float, int]]]:
-        """All changes that have arrived, and the times at which revisions were reached.
+        """Remove and return all changes that have arrived, and (Unix time, revision) pairs of their arrival.
 
         They reach at least up to a revision, or end before it if they are larger than :data:`MAX_WATCH_BUFFER_BYTES`.
 
@@ -112,122 +114,132 @@ class ChangeStream:
                 has arrived, as every revision has one; with some keys, the member reports its progress.
 
         Raises:
-            Compacted: Some of the changes no longer exist.
+            RevisionCompacted: Some of the changes no longer exist.
             TransientHostError: They did not arrive in time: the member is behind or down, or the stream was too slow.
         """
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         with self._arrived:
-            came = False
-            while not came and time.monotonic() < end:
-                if self._some:
+            has_arrived = False
+            while not has_arrived and time.monotonic() < deadline:
+                if self._is_filtered:
                     self._requests.put(_rpc.WatchRequest(progress_request=_rpc.WatchProgressRequest()))
-                wait = min(_ASK_EVERY, end - time.monotonic()) if self._some else timeout
-                came = self._arrived.wait_for(
-                    lambda: self._reached >= until or self._error is not None or self._full, wait
+                wait = min(_PROGRESS_INTERVAL_SECONDS, deadline - time.monotonic()) if self._is_filtered else timeout
+                has_arrived = self._arrived.wait_for(
+                    lambda: self._last_revision >= until or self._error is not None or self._is_buffer_full, wait
                 )
-            if self._reached < until and self._error is not None and not self._full:
+            if self._last_revision < until and self._error is not None and not self._is_buffer_full:
                 raise self._error
-            if not came:
+            if not has_arrived:
                 raise TransientHostError(
-                    f"{self._where} has sent the changes up to revision {self._reached}, but not up to {until}",
+                    f"{self._endpoint} has sent the changes up to revision {self._last_revision}, but not up "
+                    f"to {until}",
                     host=self._host,
                     remedy=f"`{format_command('check-cluster')}` shows how far the member is behind; with etcd's "
                     "authentication enabled, the user needs the role root",
                 )
-            changes, marks = self._changes, self._marks
-            self._changes, self._marks, self._waiting = [], [], 0
+            changes, revision_times = self._changes, self._revision_times
+            self._changes, self._revision_times, self._buffered_bytes = [], [], 0
             self._arrived.notify_all()
-            return changes, marks
+            return changes, revision_times
 
     @property
-    def _full(self) -> bool:
-        return self._waiting > MAX_WATCH_BUFFER_BYTES
+    def _is_buffer_full(self) -> bool:
+        return self._buffered_bytes > MAX_WATCH_BUFFER_BYTES
 
-    def _open(self) -> None:
+    def _open_call(self) -> None:
         first, end = self._keys
-        create = _rpc.WatchCreateRequest(key=first, range_end=end, start_revision=self._reached + 1)
+        create = _rpc.WatchCreateRequest(key=first, range_end=end, start_revision=self._last_revision + 1)
         self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._requests.put(_rpc.WatchRequest(create_request=create))
-        self._call = self._begin(iter(self._requests.get, None))
+        self._call = self._start_call(iter(self._requests.get, None))
 
-    def _end(self) -> None:
+    def _cancel_call(self) -> None:
         self._requests.put(None)
         self._call.cancel()
 
     def _read(self) -> None:
         try:
-            with translate_grpc_errors("watch", self._where, self._host, 0.0):
-                while self._read_until_many():
+            with translate_grpc_errors("watch", self._endpoint, self._host, 0.0):
+                while self._read_until_pause():
                     with self._arrived:
                         # Ends the whole call: etcd keeps the queue of a cancelled watch as long as the call exists.
-                        self._end()
-                        self._counted = 0
-                        self._arrived.wait_for(lambda: self._closed, 0 if self._full else WATCH_PAUSE_SECONDS)
-                        self._arrived.wait_for(lambda: self._closed or not self._full)
+                        self._cancel_call()
+                        self._recent_changes = 0
+                        self._arrived.wait_for(lambda: self._closed, 0 if self._is_buffer_full else WATCH_PAUSE_SECONDS)
+                        self._arrived.wait_for(lambda: self._closed or not self._is_buffer_full)
                         if self._closed:
                             return
-                        self._open()
+                        self._open_call()
             raise TransientHostError(
-                f"{self._where} ended the watch", host=self._host, remedy=f"run: {format_command('check-cluster')}"
+                f"{self._endpoint} ended the watch", host=self._host, remedy=f"run: {format_command('check-cluster')}"
             )
         except EtcdFlowsError as error:  # raised by take()
             with self._arrived:
                 self._error = error
                 self._arrived.notify_all()
 
-    def _read_until_many(self) -> bool:
+    def _read_until_pause(self) -> bool:
         """Read until the watch should be interrupted; False if the member ended it."""
         for response in self._call:
             if response.canceled:
-                raise self._refused(response)
-            self._add(response)
-            many = self._counted > BATCH_ABOVE_CHANGES_PER_SECOND and self._reached >= response.header.revision
-            if (many or self._full) and not self._some:
+                raise self._cancel_error(response)
+            self._buffer_response(response)
+            is_busy = (
+                self._recent_changes > BATCH_ABOVE_CHANGES_PER_SECOND
+                and self._last_revision >= response.header.revision
+            )
+            if (is_busy or self._is_buffer_full) and not self._is_filtered:
                 return True
         return False
 
-    def _refused(self, response: Any) -> EtcdFlowsError:
+    def _cancel_error(self, response: Any) -> EtcdFlowsError:
         if response.compact_revision:
             return RevisionCompacted(response.compact_revision, self._host)
-        why = f"{self._where} refuses the watch: {response.cancel_reason}"
-        return TransientHostError(why, host=self._host, remedy=f"run: {format_command('check-cluster')}")
+        message = f"{self._endpoint} refuses the watch: {response.cancel_reason}"
+        return TransientHostError(message, host=self._host, remedy=f"run: {format_command('check-cluster')}")
 
-    def _add(self, response: Any) -> None:
+    def _buffer_response(self, response: Any) -> None:
         if not response.events:
             if not response.created:  # progress: everything up to this revision was sent
                 with self._arrived:
-                    self._reached = max(self._reached, response.header.revision)
+                    self._last_revision = max(self._last_revision, response.header.revision)
                     self._arrived.notify_all()
             return
-        changes = [_change(event) for event in response.events]
-        if not self._some:  # a member that received a snapshot from the leader may repeat some (etcd-io/etcd#15515)
-            changes = [change for change in changes if change.revision > self._reached]
+        changes = [_parse_change(event) for event in response.events]
+        if (
+            not self._is_filtered
+        ):  # a member that received a snapshot from the leader may repeat some (etcd-io/etcd#15515)
+            changes = [change for change in changes if change.revision > self._last_revision]
         if not changes:
             return
-        if self._begun and changes[0].revision > self._reached + 1 and not self._some:  # etcd-io/etcd#17529
-            said = f"{self._where} skipped the changes after revision {self._reached}"
-            raise TransientHostError(said, host=self._host, remedy=f"run: {format_command('check-cluster')}")
-        self._begun, at = True, self.now()
+        if (
+            self._has_changes and changes[0].revision > self._last_revision + 1 and not self._is_filtered
+        ):  # etcd-io/etcd#17529
+            message = f"{self._endpoint} skipped the changes after revision {self._last_revision}"
+            raise TransientHostError(message, host=self._host, remedy=f"run: {format_command('check-cluster')}")
+        self._has_changes = True
+        arrival_time = self.now()
         with self._arrived:
             self._changes += changes
-            self._reached = changes[-1].revision
-            if self._marks and int(self._marks[-1][0] / REVISION_TIME_STEP_SECONDS) == int(
-                at / REVISION_TIME_STEP_SECONDS
-            ):
-                self._marks.pop()
-            self._marks.append((at, self._reached))
-            self._waiting += sum(len(change.record) for change in changes)
+            self._last_revision = changes[-1].revision
+            time_step = int(arrival_time / REVISION_TIME_STEP_SECONDS)
+            if self._revision_times and int(self._revision_times[-1][0] / REVISION_TIME_STEP_SECONDS) == time_step:
+                self._revision_times.pop()
+            self._revision_times.append((arrival_time, self._last_revision))
+            self._buffered_bytes += sum(len(change.record) for change in changes)
             self._arrived.notify_all()
-        if at - self._since > 1:
-            self._counted, self._since = 0, at
-        self._counted += len(changes)
+        if arrival_time - self._counting_since > 1:
+            self._recent_changes, self._counting_since = 0, arrival_time
+        self._recent_changes += len(changes)
 
 
-def _change(event: Any) -> KeyChange:
-    pair = event.kv
+def _parse_change(event: Any) -> KeyChange:
+    key_value = event.kv
     if event.type == _DELETE:
-        return KeyChange(pair.mod_revision, pair.key, type(pair)(key=pair.key).SerializeToString(), True, 0)
-    return KeyChange(pair.mod_revision, pair.key, pair.SerializeToString(), False, pair.lease)
+        return KeyChange(
+            key_value.mod_revision, key_value.key, type(key_value)(key=key_value.key).SerializeToString(), True, 0
+        )
+    return KeyChange(key_value.mod_revision, key_value.key, key_value.SerializeToString(), False, key_value.lease)
 
 
 _DELETE = 1  # mvccpb.Event.EventType

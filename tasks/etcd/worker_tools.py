@@ -78,17 +78,20 @@ def release_for_snapshot(release: ReleaseSpec, etcd_version: str) -> ReleaseSpec
             are read by the oldest of them.
     """
     try:
-        number, own = parse_version(etcd_version)[:2], parse_version(release.version)[:2]
+        snapshot_minor, cluster_minor = parse_version(etcd_version)[:2], parse_version(release.version)[:2]
     except InputError:
         return release
-    line = minor_version_of(etcd_version)
-    if not release.version_set and line in NEWEST_ETCD_VERSIONS:
-        return replace(release, version=etcd_version, sha256=release.sha256 if number == own else None)
-    if number == own or (line not in NEWEST_ETCD_VERSIONS and number > own):
+    minor_version = minor_version_of(etcd_version)
+    if not release.version_set and minor_version in NEWEST_ETCD_VERSIONS:
+        return replace(
+            release, version=etcd_version, sha256=release.sha256 if snapshot_minor == cluster_minor else None
+        )
+    if snapshot_minor == cluster_minor or (
+        minor_version not in NEWEST_ETCD_VERSIONS and snapshot_minor > cluster_minor
+    ):
         return release
-    return replace(
-        release, version=NEWEST_ETCD_VERSIONS.get(line, NEWEST_ETCD_VERSIONS[min(NEWEST_ETCD_VERSIONS)]), sha256=None
-    )
+    oldest_supported = NEWEST_ETCD_VERSIONS[min(NEWEST_ETCD_VERSIONS)]
+    return replace(release, version=NEWEST_ETCD_VERSIONS.get(minor_version, oldest_supported), sha256=None)
 
 
 def worker_arch() -> str:
@@ -102,37 +105,37 @@ def ensure_local_etcd_binaries(release: ReleaseSpec) -> LocalEtcdBinaries:
     Raises:
         ReleaseError: The release is not available, or can't be unpacked.
     """
-    local = fetch_etcd_release(release, worker_arch())
-    place = local.tarball.parent / "bin"
+    cached_release = fetch_etcd_release(release, worker_arch())
+    bin_dir = cached_release.tarball.parent / "bin"
     try:
-        place.mkdir(exist_ok=True)
-        with (place / ".lock").open("w") as lock:
+        bin_dir.mkdir(exist_ok=True)
+        with (bin_dir / ".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            wanted = {name: local.binaries[name] for name in ETCD_BINARIES}
-            if not all(_is(place / name, info) for name, info in wanted.items()):
-                _unpack(local, place, wanted)
+            binaries = {name: cached_release.binaries[name] for name in ETCD_BINARIES}
+            if not all(_has_checksum(bin_dir / name, info) for name, info in binaries.items()):
+                _unpack_binaries(cached_release, bin_dir, binaries)
     except OSError as error:
         raise ReleaseError(
-            f"etcd {local.version} can't be unpacked into {place}: {error.strerror or error}",
+            f"etcd {cached_release.version} can't be unpacked into {bin_dir}: {error.strerror or error}",
             remedy="free up disk space there, or choose another directory: etcd.release.cache in the cluster file",
         ) from error
-    return LocalEtcdBinaries(local.version, place)
+    return LocalEtcdBinaries(cached_release.version, bin_dir)
 
 
-def _is(path: Path, info: BinaryInfo) -> bool:
+def _has_checksum(path: Path, info: BinaryInfo) -> bool:
     if not path.is_file() or path.stat().st_size != info.size:
         return False
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest() == info.sha256
 
 
-def _unpack(local: CachedRelease, place: Path, wanted: Mapping[str, BinaryInfo]) -> None:
-    with tarfile.open(local.tarball, "r:gz") as archive:
-        for name, info in wanted.items():
+def _unpack_binaries(cached_release: CachedRelease, bin_dir: Path, binaries: Mapping[str, BinaryInfo]) -> None:
+    with tarfile.open(cached_release.tarball, "r:gz") as archive:
+        for name, info in binaries.items():
             content = archive.extractfile(info.member)
-            handle, part = tempfile.mkstemp(prefix=".part-", dir=place)
+            handle, partial_path = tempfile.mkstemp(prefix=".part-", dir=bin_dir)
             with os.fdopen(handle, "wb") as file:
                 if content is not None:
                     shutil.copyfileobj(content, file)
                 os.fchmod(file.fileno(), 0o755)
-            Path(part).replace(place / name)
+            Path(partial_path).replace(bin_dir / name)

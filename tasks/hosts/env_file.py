@@ -17,7 +17,7 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PLAIN = re.compile(r"[A-Za-z0-9_./:=,@%+\[\]-]*")
 _SPECIAL = re.compile(r'(["\\`$])')
 _ESCAPED = re.compile(r'\\([\n"\\`$])')
-_PIECE = re.compile(r"""'([^']*)'?|"((?:\\.|[^"\\])*\\?)"?""", re.DOTALL)
+_QUOTED_PART = re.compile(r"""'([^']*)'?|"((?:\\.|[^"\\])*\\?)"?""", re.DOTALL)
 #: A comment, a setting (quoted pieces first, then bare text to the end of the line), or anything else.
 _LINE = re.compile(
     r"""
@@ -33,7 +33,7 @@ _LINE = re.compile(
 
 
 def quote_env_value(value: str) -> str:
-    """A value as it is written after the ``=``.
+    """Quote a value, if necessary, for the right side of ``NAME=value``.
 
     Raises:
         InputError: The value contains a control character, which no etcd setting needs and systemd may refuse.
@@ -61,15 +61,17 @@ def render_env_file(settings: Iterable[tuple[str, str]]) -> str:
 
 def parse_env_file(text: str) -> dict[str, str]:
     """Parse an environment file as systemd does (src/basic/env-file.c); the last of two settings counts."""
-    found = {}
+    settings = {}
     for line in _LINE.finditer(text):
         if _NAME.fullmatch(line["name"] or ""):
-            pieces = [single or _ESCAPED.sub(_kept, double) for single, double in _PIECE.findall(line["quoted"])]
-            found[line["name"]] = "".join(pieces) + re.sub(r"(?s)\\(.?)", _kept, line["bare"])
-    return found
+            pieces = [
+                single or _ESCAPED.sub(_unescape, double) for single, double in _QUOTED_PART.findall(line["quoted"])
+            ]
+            settings[line["name"]] = "".join(pieces) + re.sub(r"(?s)\\(.?)", _unescape, line["bare"])
+    return settings
 
 
-def _kept(escaped: re.Match[str]) -> str:
+def _unescape(escaped: re.Match[str]) -> str:
     """The character after a backslash; a line break there joins the lines."""
     return escaped[1].strip("\n\r")
 

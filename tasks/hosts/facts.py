@@ -79,7 +79,7 @@ class ServiceFact:
     # Whether a restart would start another program than the running one, which was replaced (/proc/PID/exe is
     # "(deleted)") or is of a version that is no longer the current one.
     exe_replaced: bool | None = None
-    # Why a unit that should run does not, see :mod:`tasks.ssh.errors`; empty if it runs or was stopped.
+    # Why a unit that should run does not, see :mod:`tasks.hosts.service_logs`; empty if it runs or was stopped.
     failure: SanitizedText = ""
 
     @property
@@ -134,7 +134,7 @@ class DataDirFact:
     @property
     def in_use(self) -> DataDir | None:
         """The directory in use; None if it is missing or empty."""
-        return next((one for one in self.all if one.path == self.path), None)
+        return next((directory for directory in self.all if directory.path == self.path), None)
 
     @property
     def has_wal(self) -> bool:
@@ -167,9 +167,8 @@ class HostFacts:
     files: dict[str, FileFact]  # by path, for every path in the query
     etcd_closed: bool = False  # whether the user that runs etcd may not execute the installed program
     state: str = ""  # content of the state file, see tasks.timelines.record; empty if there is none
-    etcd_kept: tuple[
-        VersionString, ...
-    ] = ()  # versions of etcd that are completely installed, the current one among them
+    # Versions of etcd that are completely installed, the current one among them.
+    etcd_kept: tuple[VersionString, ...] = ()
     # Identifies the running system: the kernel's boot id and the process namespace (containers can share the first).
     # Equal on two hosts only if they are one machine; empty if unknown.
     boot: str = ""

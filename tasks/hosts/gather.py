@@ -20,15 +20,15 @@ from tasks.config.cluster import Host
 from tasks.config.release import RELEASE_ARCH_BY_MACHINE
 from tasks.errors import AccessDenied, replace_control_chars
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact
+from tasks.hosts.service_logs import UNIT_REPORT_SCRIPT, explain_service_failure
 from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, supervisorctl_command
-from tasks.ssh.errors import UNIT_REPORT_SCRIPT, explain_service_failure
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
 
 _FUNCTIONS = load_script(__file__, "observe.sh")
 #: Programs that etcd-flows calls on a host.
-_TOOLS = (
+_REQUIRED_PROGRAMS = (
     "base64 cat chmod chown date dd df dirname env flock gzip head id install ln mkdir mktemp mv nproc readlink rm "
     "rmdir sha256sum sleep sort stat sync tail tar timeout touch tr uname wc"
 )
@@ -85,7 +85,7 @@ class FactQuery:
 
 
 #: Settings that name a certificate, by the name that it has on our own hosts.
-_CERTIFICATES = {
+_SETTING_BY_CERTIFICATE = {
     "ca.crt": "ETCD_TRUSTED_CA_FILE",
     "server.crt": "ETCD_CERT_FILE",
     "peer.crt": "ETCD_PEER_CERT_FILE",
@@ -94,16 +94,18 @@ _CERTIFICATES = {
 
 def build_facts_script(query: FactQuery) -> str:
     """The complete script for one query."""
-    calls = [
-        *(["etcd_find"] if query.existing else []),
+    calls = ["etcd_find"] if query.existing else []
+    calls += [
         "look_host",
-        f"look_tools {_TOOLS}{' systemctl useradd' if query.service == 'systemd' else ''}",
+        f"look_tools {_REQUIRED_PROGRAMS}{' systemctl useradd' if query.service == 'systemd' else ''}",
         f"look_programs {shlex.quote(query.programs)}",
     ]
     for number, path in enumerate(query.paths):
-        place, setting = shlex.quote(path), _CERTIFICATES.get(posixpath.basename(path))
-        place = f'"$(etcd_file {setting} {place})"' if query.existing and setting else place
-        calls.append(f"look_file {number} {'content' if path in query.contents else 'stat'} {place}")
+        path_word = shlex.quote(path)
+        setting = _SETTING_BY_CERTIFICATE.get(posixpath.basename(path))
+        if query.existing and setting:
+            path_word = f'"$(etcd_file {setting} {path_word})"'
+        calls.append(f"look_file {number} {'content' if path in query.contents else 'stat'} {path_word}")
     calls.append(f"look_data_dir {shlex.join([query.data_dir, query.state])}")
     calls.append(f"look_data_users {shlex.quote(query.data_dir)}")
     if query.existing:
@@ -120,7 +122,7 @@ def build_facts_script(query: FactQuery) -> str:
     return "\n".join([_FUNCTIONS, *calls, "clock end", ""])
 
 
-_ACTIVE = {
+_ACTIVE_STATE_BY_SUPERVISOR_STATE = {
     "RUNNING": "active",
     "STARTING": "activating",
     "BACKOFF": "activating",
@@ -159,10 +161,10 @@ class FactLines:
         Raises:
             ValueError: A line has a different number of fields.
         """
-        found = self._rows.get(key, [])
-        if fields is not None and any(len(row) != fields for row in found):
+        rows = self._rows.get(key, [])
+        if fields is not None and any(len(row) != fields for row in rows):
             raise ValueError(f"not {fields} fields: {key}")
-        return found
+        return rows
 
     def first(self, key: str) -> str | None:
         """The only field of the first line with that key; None if there is no line."""
@@ -172,10 +174,10 @@ class FactLines:
     def first_number(self, key: str) -> float | None:
         """As :meth:`first`, as a number; None also if it is not a number."""
         try:
-            found = float(self.first(key) or "")
+            number = float(self.first(key) or "")
         except ValueError:
             return None
-        return found if math.isfinite(found) else None
+        return number if math.isfinite(number) else None
 
     def first_text(self, key: str) -> str:
         """As :meth:`first`, decoded; empty if there is none."""
@@ -202,13 +204,13 @@ def parse_host_facts(query: FactQuery, stdout: bytes, *, began: float = 0.0, end
         CommandFailed: The output is damaged.
     """
     with translate_parse_errors(query.host):
-        return _parse(query, FactLines(stdout), began, ended)
+        return _parse_facts(query, FactLines(stdout), began, ended)
 
 
-def _parse(query: FactQuery, lines: FactLines, began: float, ended: float) -> HostFacts:
+def _parse_facts(query: FactQuery, lines: FactLines, began: float, ended: float) -> HostFacts:
     if lines.first("begin") is None or lines.first("end") is None:
         raise ValueError("a part of the output is missing")
-    offset, error = _clock(lines, began, ended)
+    offset, error = _compute_clock_offset(lines, began, ended)
     os_id, _, os_version = lines.first_text("os").partition("\n")
     version = re.match(r"etcd Version: (\S+)", lines.first_text("etcd"))
     systemd = re.match(r"systemd (\d+)", lines.first_text("systemd"))
@@ -233,15 +235,15 @@ def _parse(query: FactQuery, lines: FactLines, began: float, ended: float) -> Ho
         etcd_kept=tuple(row[0] for row in lines.rows("etcd_kept", 1)),
         etcd_user=lines.first("user") == "yes",
         etcd_closed=lines.first("etcd_closed") == "yes",
-        service=_service(query, lines),
-        data_dir=_data_dir(query, lines),
-        files=_files(query, lines),
+        service=_parse_service(query, lines),
+        data_dir=_parse_data_dir_fact(query, lines),
+        files=_parse_files(query, lines),
         state=lines.first_text("state"),
         boot=lines.first("boot") or "",
     )
 
 
-def _clock(lines: FactLines, began: float, ended: float) -> tuple[float | None, float]:
+def _compute_clock_offset(lines: FactLines, began: float, ended: float) -> tuple[float | None, float]:
     """Seconds that the host's clock is ahead of ours, and the maximum error.
 
     From two readings of its clock, and two of ours around them (as in NTP, RFC 5905, 8).
@@ -252,7 +254,7 @@ def _clock(lines: FactLines, began: float, ended: float) -> tuple[float | None, 
     return ((first - began) + (last - ended)) / 2, max(0.0, ((ended - began) - (last - first)) / 2)
 
 
-def _denied(query: FactQuery, path: str) -> AccessDenied:
+def _access_denied_error(query: FactQuery, path: str) -> AccessDenied:
     return AccessDenied(
         f"{path} can't be read without root",
         host=query.host,
@@ -261,31 +263,31 @@ def _denied(query: FactQuery, path: str) -> AccessDenied:
     )
 
 
-def _files(query: FactQuery, lines: FactLines) -> dict[str, FileFact]:
+def _parse_files(query: FactQuery, lines: FactLines) -> dict[str, FileFact]:
     paths = dict(enumerate(query.paths))
-    for (at,) in lines.rows("denied", 1):
-        raise _denied(query, paths[int(at)])
-    contents = {int(at): lines.decode_bytes(value) for at, value in lines.rows("content", 2)}
-    sums = {number: hashlib.sha256(content).hexdigest() for number, content in contents.items()}
-    sums |= {int(at): value for at, value in lines.rows("sha256", 2)}
-    found: dict[str, FileFact] = {}
-    for at, kind, *rest in lines.rows("file"):
-        number = int(at)
-        path, known = paths[number], dict[str, object]()
+    for (index,) in lines.rows("denied", 1):
+        raise _access_denied_error(query, paths[int(index)])
+    contents = {int(index): lines.decode_bytes(value) for index, value in lines.rows("content", 2)}
+    checksums = {number: hashlib.sha256(content).hexdigest() for number, content in contents.items()}
+    checksums |= {int(index): value for index, value in lines.rows("sha256", 2)}
+    files: dict[str, FileFact] = {}
+    for index, kind, *fields in lines.rows("file"):
+        number = int(index)
+        path, attributes = paths[number], dict[str, object]()
         if kind != "absent":
-            mode, owner, group, size = rest[0].split(" ")
-            known = {"mode": int(mode, 8), "owner": owner, "group": group, "size": size}
-            known |= {"sha256": sums.get(number), "content": contents.get(number)}
-        found[path] = build_validated(FileFact, path=path, kind=kind, **known)
-    if len(found) < len(paths):
+            mode, owner, group, size = fields[0].split(" ")
+            attributes = {"mode": int(mode, 8), "owner": owner, "group": group, "size": size}
+            attributes |= {"sha256": checksums.get(number), "content": contents.get(number)}
+        files[path] = build_validated(FileFact, path=path, kind=kind, **attributes)
+    if len(files) < len(paths):
         raise ValueError("a file is missing")
-    return found
+    return files
 
 
-def _data_dir(query: FactQuery, lines: FactLines) -> DataDirFact:
+def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
     kind = lines.first("data_dir")
     if kind == "denied":
-        raise _denied(query, lines.first_text("data_path").strip() or query.data_dir)
+        raise _access_denied_error(query, lines.first_text("data_path").strip() or query.data_dir)
     mode, _, owner = (lines.first("data_attributes") or "0 ").partition(" ")
     free = lines.first_number("data_free")
     return build_validated(
@@ -297,46 +299,52 @@ def _data_dir(query: FactQuery, lines: FactLines) -> DataDirFact:
         mount_point=lines.first("data_mount") == "yes",
         free_bytes=int(free) if free is not None else None,
         path=lines.first_text("data_path").strip() or query.data_dir,
-        users=[_data_user(lines, row) for row in lines.rows("data_user", 4)],
+        users=[_parse_data_dir_process(lines, row) for row in lines.rows("data_user", 4)],
         purged_by=[row[0] for row in lines.rows("data_package", 1)],
         mounted_on=lines.first_text("data_mounted_on"),
         not_mounted=lines.first_text("data_not_mounted"),
         base_owner=lines.first("data_base_owner") or "",
-        all=[_directory(lines, row) for row in lines.rows("data", 3)],
+        all=[_parse_data_dir(lines, row) for row in lines.rows("data", 3)],
     )
 
 
-def _directory(lines: FactLines, row: list[str]) -> DataDir:
+def _parse_data_dir(lines: FactLines, row: list[str]) -> DataDir:
     flags = row[0].split()
-    known = {
+    flag_values = {
         name: name.replace("_", "-") in flags for name in ("log", "database", "prepared", "start_empty", "replaced")
     }
-    return build_validated(DataDir, path=lines.decode_text(row[1]), **known, record=lines.decode_text(row[2]))
+    return build_validated(DataDir, path=lines.decode_text(row[1]), **flag_values, record=lines.decode_text(row[2]))
 
 
-def _data_user(lines: FactLines, row: list[str]) -> DataDirProcess:
+def _parse_data_dir_process(lines: FactLines, row: list[str]) -> DataDirProcess:
     program, cgroup, directory = map(lines.decode_text, row[1:])
     return build_validated(DataDirProcess, pid=row[0], program=program.strip(), cgroup=cgroup, directory=directory)
 
 
-def _service(query: FactQuery, lines: FactLines) -> ServiceFact:
+def _parse_service(query: FactQuery, lines: FactLines) -> ServiceFact:
     environ = None
     if lines.first("service_environ") is not None:
         environ = dict(pair.partition("=")[::2] for pair in lines.first_text("service_environ").splitlines())
-    read = {"systemd": _systemd, "static-pod": _static_pod, "supervisor": _supervisor}
-    service = read[query.service](lines)
+    parsers = {
+        "systemd": _parse_systemd_service,
+        "static-pod": _parse_static_pod,
+        "supervisor": _parse_supervisor_service,
+    }
+    service = parsers[query.service](lines)
     program = lines.first_text("service_program")
-    replaced = program.endswith(" (deleted)") or _left(program, lines.first_text("etcd_program")) if program else None
-    known = {"environ": environ, "program": program.removesuffix(" (deleted)"), "exe_replaced": replaced}
-    return build_validated(ServiceFact, **vars(service) | known)
+    replaced = None
+    if program:
+        replaced = program.endswith(" (deleted)") or _runs_previous_version(program, lines.first_text("etcd_program"))
+    process_facts = {"environ": environ, "program": program.removesuffix(" (deleted)"), "exe_replaced": replaced}
+    return build_validated(ServiceFact, **vars(service) | process_facts)
 
 
-def _left(running: str, installed: str) -> bool:
+def _runs_previous_version(running: str, installed: str) -> bool:
     """Whether a member runs a version of etcd that is installed, but no longer the current one."""
     return running != installed and re.search(r"/etcd-v[^/]+/etcd$", running) is not None
 
 
-def _systemd(lines: FactLines) -> ServiceFact:
+def _parse_systemd_service(lines: FactLines) -> ServiceFact:
     states = dict(line.partition("=")[::2] for line in lines.first_text("service_systemd").splitlines())
     if states.get("LoadState", "not-found") == "not-found":
         return ServiceFact(known=False)
@@ -352,7 +360,7 @@ def _systemd(lines: FactLines) -> ServiceFact:
     )
 
 
-def _static_pod(lines: FactLines) -> ServiceFact:
+def _parse_static_pod(lines: FactLines) -> ServiceFact:
     active, pid, _ = lines.first_text("service_pod").split()
     if active == "absent":
         return ServiceFact(known=False)
@@ -361,7 +369,7 @@ def _static_pod(lines: FactLines) -> ServiceFact:
     return ServiceFact(known=True, active=active, enabled=active != "inactive", main_pid=int(pid), failure=failure)
 
 
-def _supervisor(lines: FactLines) -> ServiceFact:
+def _parse_supervisor_service(lines: FactLines) -> ServiceFact:
     if lines.first("service_supervisor") in (None, "none"):
         return ServiceFact(known=False)
     status = lines.first_text("service_supervisor").split()
@@ -369,7 +377,7 @@ def _supervisor(lines: FactLines) -> ServiceFact:
     pid = re.search(r" pid (\d+)", lines.first_text("service_supervisor"))
     return ServiceFact(
         known=True,
-        active=_ACTIVE.get(state, "inactive"),
+        active=_ACTIVE_STATE_BY_SUPERVISOR_STATE.get(state, "inactive"),
         enabled=True,  # autostart=true
         main_pid=int(pid[1]) if pid else 0,
     )

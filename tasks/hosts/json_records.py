@@ -19,8 +19,8 @@ T = TypeVar("T", bound="DataclassInstance")
 def parse_json_object(content: str | bytes | None) -> dict[str, Any]:
     """The JSON object in a file; empty if there is none, or it is damaged."""
     with contextlib.suppress(ValueError):
-        if isinstance(found := json.loads(content or ""), dict):
-            return found
+        if isinstance(data := json.loads(content or ""), dict):
+            return data
     return {}
 
 
@@ -42,7 +42,7 @@ class JsonRecordFormat(Generic[T]):
         return (json.dumps({"format": self.name, **asdict(record)}, indent=2) + "\n").encode()
 
     def from_json(self, content: bytes) -> T:
-        """Parse the output of :meth:`manifest_to_json`.
+        """Parse the output of :meth:`to_json`.
 
         Raises:
             ValueError: The content is not a record of this format.
@@ -64,16 +64,16 @@ class JsonRecordFormat(Generic[T]):
             raise ValueError(f"not of the format {self.name}")
         try:
             if self._strict:  # JSON stores tuples as lists
-                return self._reader.validate_json(json.dumps(data), strict=True)
-            return self._reader.validate_python(data)  # also accepts file names that are not UTF-8
+                return self._adapter.validate_json(json.dumps(data), strict=True)
+            return self._adapter.validate_python(data)  # also accepts file names that are not UTF-8
         except ValidationError as error:
-            first = error.errors(include_url=False, include_input=False)[0]
-            raise ValueError(f"{'.'.join(str(part) for part in first['loc'])}: {first['msg']}") from None
+            first_error = error.errors(include_url=False, include_input=False)[0]
+            raise ValueError(f"{'.'.join(str(part) for part in first_error['loc'])}: {first_error['msg']}") from None
 
     def unknown_fields(self, content: bytes) -> list[str]:
-        """Fields that only a newer version knows, and that :meth:`manifest_from_json` ignores."""
+        """Fields that only a newer version knows, and that :meth:`from_json` ignores."""
         return sorted(json.loads(content).keys() - {"format", *(field.name for field in fields(self._kind))})
 
     @cached_property
-    def _reader(self) -> TypeAdapter[T]:
+    def _adapter(self) -> TypeAdapter[T]:
         return TypeAdapter(self._kind)

@@ -50,15 +50,16 @@ RELOCK_WAIT_SECONDS = 20.0  # seconds that a command waits until the run has the
 BACKUP_LOCK_WAIT_SECONDS = 300.0  # seconds that other flows wait for a backup, which only reads
 BACKUP_FLOW_NAMES = frozenset({"snapshot-backup", "continuous-backup"})
 
-_HELD, _LOST = 75, 98  # exit codes: another run has the lock; this run has lost it
-_LOST_WORDS = "etcd-flows: another run has locked this host"
-_MONTH = 30 * 86400.0
+_EXIT_HELD = 75  # exit code of the scripts: another run has the lock
+_EXIT_LOST = 98  # this run has lost it
+_LOST_MESSAGE = "etcd-flows: another run has locked this host"
+_MAX_HOLD_SECONDS = 30 * 86400.0
 
 _HOLD_LOCK_SCRIPT = load_script(__file__, "hold_lock.sh")
 
-_BEGIN = f"""
+_WRITE_RUN_ID_SCRIPT = f"""
 exec 8<>"$lock.run"
-flock -w {EARLIER_COMMAND_WAIT_SECONDS} 8 || exit {_HELD}
+flock -w {EARLIER_COMMAND_WAIT_SECONDS} 8 || exit {_EXIT_HELD}
 printf '%s\\n' "$run" 1<>"$lock.run"
 sync -- "$lock.run"
 exec 8>&-
@@ -83,9 +84,8 @@ class LockOwner:
     @property
     def description(self) -> str:
         """The flow, its user and its process, for messages."""
-        return f"{self.flow} of {self.user}@{self.machine} (pid {self.pid}, run {self.run}), since {self.since}" + (
-            f", {self.url}" if self.url else ""
-        )
+        text = f"{self.flow} of {self.user}@{self.machine} (pid {self.pid}, run {self.run}), since {self.since}"
+        return f"{text}, {self.url}" if self.url else text
 
 
 UNKNOWN_LOCK_OWNER = LockOwner("unknown", "unknown", "unknown", "unknown", "unknown", 0, "unknown")
@@ -101,29 +101,29 @@ def new_lock_owner(run: str, flow: str, cluster: str, url: str = "") -> LockOwne
     return LockOwner(run, flow, cluster, user, platform.node(), os.getpid(), since, url)
 
 
-def _parse(text: str) -> LockOwner:
+def _parse_lock_owner(text: str) -> LockOwner:
     try:
         return build_validated(LockOwner, **json.loads(text))
     except (ValueError, TypeError, RecursionError):
         return UNKNOWN_LOCK_OWNER
 
 
-def _file(host: Host) -> str:
+def _lock_path(host: Host) -> str:
     return f"{host.paths.record_dir}/lock"
 
 
 def read_lock_owners(hosts: Sequence[Host]) -> tuple[dict[str, LockOwner | None], list[EtcdFlowsError]]:
-    """Who holds the lock on each reachable host (None: nobody), and the errors of the others."""
+    """Return the lock's owner by name of each reachable host (None if it is free), and the errors of the others."""
 
-    def one(host: Host) -> LockOwner | None:
-        file = shlex.quote(_file(host))
+    def read_owner(host: Host) -> LockOwner | None:
+        file = shlex.quote(_lock_path(host))
         script = f"[ ! -e {file} ] || flock -n {file} true || head -n 1 -- {file}\n"
-        found = retry_transient_errors(
+        owner_json = retry_transient_errors(
             lambda: Shell(host).run(script, what="reading the lock"), LOCK_CONNECT_ATTEMPTS
         ).text
-        return _parse(found) if found else None
+        return _parse_lock_owner(owner_json) if owner_json else None
 
-    return run_on_hosts(hosts, one)
+    return run_on_hosts(hosts, read_owner)
 
 
 class ClusterLock:
@@ -136,8 +136,8 @@ class ClusterLock:
         self.is_established = False  # whether its id is on all hosts
         self.closed = threading.Event()
         self._lost: LockLost | None = None
-        self._heard = _now()
-        self._holders = {host.name: HostLock(self, host) for host in sorted(hosts, key=lambda one: one.name)}
+        self._last_heartbeat = _seconds_since_boot()
+        self._host_locks = {host.name: HostLock(self, host) for host in sorted(hosts, key=lambda host: host.name)}
 
     def guard(self, host: Host) -> HostLock:
         """The guard for every shell that changes this host: see :func:`tasks.ssh.shell.open_shell`.
@@ -145,7 +145,7 @@ class ClusterLock:
         Raises:
             KeyError: The lock is not held on that host.
         """
-        return self._holders[host.name]
+        return self._host_locks[host.name]
 
     def host(self, name: str) -> Host:
         """The host of that name.
@@ -153,7 +153,7 @@ class ClusterLock:
         Raises:
             KeyError: The lock is not held on it.
         """
-        return self._holders[name].host
+        return self._host_locks[name].host
 
     def check_held(self) -> None:
         """Check that the lock is still held, as far as this process knows.
@@ -162,44 +162,46 @@ class ClusterLock:
             LockLost: It was taken over or released, or has expired.
         """
         if self.closed.is_set():
-            raise _lost(None, "this run has ended, and its lock is released")
-        if _now() - self._heard > LOCK_LEASE_SECONDS:
+            raise _lock_lost_error(None, "this run has ended, and its lock is released")
+        if _seconds_since_boot() - self._last_heartbeat > LOCK_LEASE_SECONDS:
             self.mark_lost(None, f"this run was suspended, or reached no host, for more than {LOCK_LEASE_SECONDS:g} s")
         if self._lost:
             raise self._lost
 
-    def mark_lost(self, host: str | None, why: str) -> None:
+    def mark_lost(self, host: str | None, reason: str) -> None:
         """Record that the lock is lost: no more commands are started on any host."""
-        self._lost = self._lost or _lost(host, why)
+        self._lost = self._lost or _lock_lost_error(host, reason)
 
     def record_heartbeat(self) -> None:
         """Record a heartbeat, unless the lock is lost."""
         self.check_held()
-        self._heard = _now()
+        self._last_heartbeat = _seconds_since_boot()
 
     def acquire(self, then: Mapping[str, str]) -> dict[str, ScriptOutput]:
         """See :func:`acquire_cluster_lock`."""
-        for holder in self._holders.values():
-            holder.connect()
-        errors = [error for holder in self._holders.values() if (error := holder.acquire())]
+        for host_lock in self._host_locks.values():
+            host_lock.connect()
+        errors = [error for host_lock in self._host_locks.values() if (error := host_lock.acquire())]
         raise_if_errors(errors, f"the lock could not be taken on {len(errors)} of {len(self.hosts)} hosts")
 
-        def begin(host: Host) -> ScriptOutput:
-            script = shell_assignments(lock=_file(host), run=self.id) + _BEGIN + then.get(host.name, "")
+        def write_run_id(host: Host) -> ScriptOutput:
+            script = (
+                shell_assignments(lock=_lock_path(host), run=self.id) + _WRITE_RUN_ID_SCRIPT + then.get(host.name, "")
+            )
             output = retry_transient_errors(
                 lambda: Shell(host).run(script, check=False, what="taking the lock"), LOCK_CONNECT_ATTEMPTS
             )
-            if output.code == _HELD:
+            if output.code == _EXIT_HELD:
                 raise LockHeld(
                     "a command of an earlier run, which has ended, is still running there",
                     host=host.name,
                     remedy="run again when it has ended; the host stops it at its deadline",
                 )
             if not output.ok:
-                raise _failed(host, output)
+                raise _lock_failed_error(host, output)
             return output
 
-        outputs, errors = run_on_hosts(self.hosts, begin)
+        outputs, errors = run_on_hosts(self.hosts, write_run_id)
         raise_if_errors(errors, f"the lock could not be taken on {len(errors)} of {len(self.hosts)} hosts")
         self.is_established = True
         return outputs
@@ -207,18 +209,18 @@ class ClusterLock:
     def release(self) -> None:
         """Release the lock: on each host, as soon as the last command has ended. Later commands are refused."""
         self.closed.set()
-        for holder in self._holders.values():
-            holder.wait_for_release()
+        for host_lock in self._host_locks.values():
+            host_lock.wait_for_release()
 
 
 class HostLock:
     """Holds the lock on one host, with a thread and a connection; the guard of all commands that change the host."""
 
-    def __init__(self, held: ClusterLock, host: Host) -> None:
+    def __init__(self, cluster_lock: ClusterLock, host: Host) -> None:
         self.host = host
-        self._held = held
-        self._turn = threading.Event()  # to take the lock; connecting needs no order
-        self._settled = threading.Event()  # whether the first attempt to take it has ended
+        self._cluster_lock = cluster_lock
+        self._may_lock = threading.Event()  # to take the lock; connecting needs no order
+        self._first_attempt_ended = threading.Event()  # whether the first attempt to take it has ended
         self._holding = threading.Event()
         self._error: EtcdFlowsError | None = None
         self._thread = threading.Thread(target=copy_context().run, args=(self._hold,), name="lock", daemon=True)
@@ -233,15 +235,15 @@ class HostLock:
         Raises:
             LockHeld: Another run holds it.
         """
-        self._turn.set()
-        self._settled.wait()
+        self._may_lock.set()
+        self._first_attempt_ended.wait()
         if isinstance(self._error, LockHeld):
             raise self._error
         return self._error
 
     def wait_for_release(self) -> None:
         """Wait until the lock is released, or until a command that is still running would delay that for long."""
-        self._turn.set()
+        self._may_lock.set()
         self._thread.join(10.0)
 
     def wrap(self, script: str) -> str:
@@ -253,64 +255,67 @@ class HostLock:
                 state="the command was not run",
                 remedy="run again to resume",
             )
-        self._held.check_held()
-        values = shell_assignments(lock=_file(self.host), run=self._held.id, lock_lost_message=_LOST_WORDS)
+        self._cluster_lock.check_held()
+        values = shell_assignments(
+            lock=_lock_path(self.host), run=self._cluster_lock.id, lock_lost_message=_LOST_MESSAGE
+        )
         # The command is in a subshell, because processes that it leaves running must not keep the lock.
         return f"{values}{_CHECK_LOCK_SCRIPT}(\nexec 8<&-\n{script}\n)\nexit 0\n"
 
-    def judge(self, output: ScriptOutput) -> None:
+    def check_output(self, output: ScriptOutput) -> None:
         """See :class:`tasks.ssh.shell.ScriptGuard`."""
-        if output.code == _LOST and _LOST_WORDS in output.stderr:
-            self._held.mark_lost(self.host.name, "another run has locked this host since")
-            self._held.check_held()
+        if output.code == _EXIT_LOST and _LOST_MESSAGE in output.stderr:
+            self._cluster_lock.mark_lost(self.host.name, "another run has locked this host since")
+            self._cluster_lock.check_held()
 
     def _hold(self) -> None:
         connection = PooledConnection()  # its own, since the one of the commands may be replaced
         with contextlib.suppress(LockLost):
             for attempt in itertools.count(1):
-                self._held.check_held()
+                self._cluster_lock.check_held()
                 try:
-                    self._error = self._once(Shell(self.host, connection=connection))
+                    self._error = self._hold_until_error(Shell(self.host, connection=connection))
                 except EtcdFlowsError as error:
                     self._error = error
                 self._holding.clear()
-                if not self._settled.is_set() and (
+                if not self._first_attempt_ended.is_set() and (
                     attempt == LOCK_CONNECT_ATTEMPTS or not is_transient_host_error(self._error)
                 ):
                     break
-                self._held.closed.wait(LOCK_RETRY_SECONDS)
-        self._settled.set()
+                self._cluster_lock.closed.wait(LOCK_RETRY_SECONDS)
+        self._first_attempt_ended.set()
         self._holding.set()  # commands that wait for it are told that the lock is lost
         connection.disconnect()
 
-    def _once(self, shell: Shell) -> EtcdFlowsError:
+    def _hold_until_error(self, shell: Shell) -> EtcdFlowsError:
         """Hold the lock until it is released, or until an error."""
-        words = {"lock": _file(self.host), "run": self._held.id, "owner": json.dumps(asdict(self._held.owner))}
-        script = (
-            shell_assignments(
-                **words, lease=f"{LOCK_LEASE_SECONDS:g}", again="yes" if self._held.is_established else ""
-            )
-            + _HOLD_LOCK_SCRIPT
+        values = shell_assignments(
+            lock=_lock_path(self.host),
+            run=self._cluster_lock.id,
+            owner=json.dumps(asdict(self._cluster_lock.owner)),
+            lease=f"{LOCK_LEASE_SECONDS:g}",
+            again="yes" if self._cluster_lock.is_established else "",
         )
-        output = shell.run(script, stdin=self._heartbeats(), timeout=_MONTH, check=False)
-        if output.code == _LOST:
-            self._held.mark_lost(self.host.name, "another run has locked this host since")
-        if output.code == _HELD:
-            return _held_by(self.host, _parse(output.text.partition("\n")[0]))
-        return _failed(self.host, output)
+        script = values + _HOLD_LOCK_SCRIPT
+        output = shell.run(script, stdin=self._heartbeats(), timeout=_MAX_HOLD_SECONDS, check=False)
+        if output.code == _EXIT_LOST:
+            self._cluster_lock.mark_lost(self.host.name, "another run has locked this host since")
+        if output.code == _EXIT_HELD:
+            return _lock_held_error(self.host, _parse_lock_owner(output.text.partition("\n")[0]))
+        return _lock_failed_error(self.host, output)
 
     def _heartbeats(self) -> Iterator[bytes]:
-        self._turn.wait()
-        if self._held.closed.is_set():
+        self._may_lock.wait()
+        if self._cluster_lock.closed.is_set():
             return
         yield b"\n"
-        yield WaitForOutput(f"locked {self._held.id}\n".encode())
+        yield WaitForOutput(f"locked {self._cluster_lock.id}\n".encode())
         self._error = None
         self._holding.set()
-        self._settled.set()
-        while not self._held.closed.wait(LOCK_HEARTBEAT_SECONDS):
+        self._first_attempt_ended.set()
+        while not self._cluster_lock.closed.wait(LOCK_HEARTBEAT_SECONDS):
             yield b"\n"
-            self._held.record_heartbeat()
+            self._cluster_lock.record_heartbeat()
         yield b"release\n"
 
 
@@ -319,13 +324,13 @@ def acquire_cluster_lock(
     owner: LockOwner,
     *,
     then: Mapping[str, str] | None = None,
-    tell: Callable[[str], None] = lambda text: None,
+    on_waiting: Callable[[str], None] = lambda text: None,
 ) -> tuple[ClusterLock, dict[str, ScriptOutput]]:
     """Take the lock on all hosts, or on none.
 
     Args:
         then: By host, a script to run in the same round trip once the lock is ours; it must change nothing.
-        tell: Called with a message if the run waits for a backup.
+        on_waiting: Called with a message if the run waits for a backup.
 
     Returns:
         The lock, and by host the output of the script.
@@ -334,28 +339,28 @@ def acquire_cluster_lock(
         LockHeld: Another run holds the lock; if that is a backup, it did not end in time.
         EtcdFlowsError: A host was unreachable, or the lock could not be created there.
     """
-    until = None
+    deadline = None
     while True:
-        held = ClusterLock(hosts, owner)
+        cluster_lock = ClusterLock(hosts, owner)
         try:
-            return held, held.acquire(then or {})
+            return cluster_lock, cluster_lock.acquire(then or {})
         except BaseException as error:
-            held.release()
+            cluster_lock.release()
             if (
                 not isinstance(error, LockHeld)
                 or error.flow not in BACKUP_FLOW_NAMES
                 or owner.flow in BACKUP_FLOW_NAMES
             ):
                 raise
-            if until is None:
-                tell(f"waiting until {error.flow} releases the cluster's lock")
-                until = time.monotonic() + BACKUP_LOCK_WAIT_SECONDS
-            if time.monotonic() > until:
+            if deadline is None:
+                on_waiting(f"waiting until {error.flow} releases the cluster's lock")
+                deadline = time.monotonic() + BACKUP_LOCK_WAIT_SECONDS
+            if time.monotonic() > deadline:
                 raise
         time.sleep(LOCK_RETRY_SECONDS)
 
 
-def _now() -> float:
+def _seconds_since_boot() -> float:
     """Seconds that include the time in which this machine was suspended (on macOS, the other clock does)."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
@@ -363,7 +368,7 @@ def _now() -> float:
 # --- errors -----------------------------------------------------------------------------------------------------------
 
 
-def _held_by(host: Host, owner: LockOwner) -> LockHeld:
+def _lock_held_error(host: Host, owner: LockOwner) -> LockHeld:
     error = LockHeld(
         f"the cluster is locked by {owner.description}",
         host=host.name,
@@ -374,19 +379,20 @@ def _held_by(host: Host, owner: LockOwner) -> LockHeld:
     return error
 
 
-def _failed(host: Host, output: ScriptOutput) -> CommandFailed:
-    without = format_command("disaster-restore", "--dead", host.name, "--plan")
+def _lock_failed_error(host: Host, output: ScriptOutput) -> CommandFailed:
+    restore_command = format_command("disaster-restore", "--dead", host.name, "--plan")
     return CommandFailed(
         f"the lock could not be taken: {output.stderr.strip() or f'exit code {output.code}'}",
         host=host.name,
         remedy=f"make sure that {host.paths.record_dir} can be written, and that flock (util-linux) is installed, then "
-        f"run again. Only if the cluster has to be restored without this host: switch it off, then run: {without}",
+        "run again. Only if the cluster has to be restored without this host: switch it off, then run: "
+        f"{restore_command}",
     )
 
 
-def _lost(host: str | None, why: str) -> LockLost:
+def _lock_lost_error(host: str | None, reason: str) -> LockLost:
     return LockLost(
-        f"this run has lost the cluster's lock: {why}",
+        f"this run has lost the cluster's lock: {reason}",
         host=host,
         state="this run has stopped; its earlier changes remain",
         remedy=f"`{format_command('locks')}` shows the current holder; once the lock is free, run again to resume",

@@ -19,9 +19,8 @@ SYSTEMD_UNIT = "etcd.service"
 #: Without this mode, services that have `Requires=etcd.service` would stop, too, and not start again with etcd (seen).
 SYSTEMCTL_STOP = "systemctl stop --job-mode=ignore-dependencies"
 MAX_SERVICE_RESTARTS = 3  # automatic restarts after which flows stop waiting for a member; its manager never gives up
-SERVICE_STOP_SECONDS = (
-    90  # etcd gets SIGTERM, flushes and ends in a few seconds; both managers kill it within this time
-)
+#: etcd gets SIGTERM, flushes and ends in a few seconds; both managers kill it within this time.
+SERVICE_STOP_SECONDS = 90
 
 
 def get_service_manager(host: Host) -> SystemdScripts | StaticPodScripts | SupervisorScripts:
@@ -50,8 +49,8 @@ def supervisor_config_path(host: Host) -> str:
 
 def supervisor_program_path(host: Host, name: str) -> str:
     """Path of a program of supervisor: on this machine next to our Python, even if its venv is not in PATH."""
-    beside = Path(sys.executable).parent / name
-    return str(beside) if host.connection == "local" and beside.exists() else name
+    path = Path(sys.executable).parent / name
+    return str(path) if host.connection == "local" and path.exists() else name
 
 
 def supervisorctl_command(host: Host) -> tuple[str, ...]:
@@ -62,8 +61,8 @@ def supervisorctl_command(host: Host) -> tuple[str, ...]:
     return (sys.executable, "-I", "-S", str(Path(__file__).with_name("supervisor_client.py")))
 
 
-def _with_its_data(start: str) -> str:
-    """Start the member of another tool, unless it has to join the others first; see ``existing.sh``."""
+def _start_existing_script(start: str) -> str:
+    """Return a script that links the data of another tool's member and starts it, unless it has to join first."""
     return f'etcd_place\nif [ -z "$etcd_joins" ]; then\n{start}fi\n'
 
 
@@ -94,7 +93,7 @@ class SystemdScripts:
         A unit that failed too often is started as well. Enabling a unit also reloads systemd (systemctl(1)).
         """
         start = f"systemctl -q enable {self.unit}\n{self._start}"
-        return _with_its_data(start) if self.existing else start
+        return _start_existing_script(start) if self.existing else start
 
     def restart(self) -> str:
         """Reload and restart; waits until the old process has ended, not until the new one is ready."""
@@ -102,10 +101,11 @@ class SystemdScripts:
 
     def stop(self) -> str:
         """Stop, and fail if the process is still running afterwards; also cancels a start that is still waiting."""
-        first = "etcd_end_join\n" if self.existing else ""
-        return f"""{first}{SYSTEMCTL_STOP} {self.unit}
-left=$(systemctl show -p MainPID {self.unit})
-if [ "${{left#MainPID=}}" != 0 ]; then echo "etcd is still running: ${{left#MainPID=}}" >&2; exit 1; fi
+        end_join = "etcd_end_join\n" if self.existing else ""
+        return f"""{end_join}{SYSTEMCTL_STOP} {self.unit}
+remaining_pid=$(systemctl show -p MainPID {self.unit})
+remaining_pid=${{remaining_pid#MainPID=}}
+if [ "$remaining_pid" != 0 ]; then echo "etcd is still running: $remaining_pid" >&2; exit 1; fi
 """
 
     def disable(self) -> str:
@@ -134,7 +134,7 @@ class StaticPodScripts:
 
     def start_no_block(self) -> str:
         """Put the manifest back, which also starts etcd at every boot."""
-        return _with_its_data("pod_start\n")
+        return _start_existing_script("pod_start\n")
 
     def restart(self) -> str:
         """Stop, then start."""
@@ -183,7 +183,7 @@ fi
     def start_no_block(self) -> str:
         """Start without waiting; a running program is not restarted."""
         return f"""{self.reload()}
-said=$(ctl start etcd 2>&1) || case $said in *"already started"*) ;; *) echo "$said" >&2; exit 1 ;; esac
+output=$(ctl start etcd 2>&1) || case $output in *"already started"*) ;; *) echo "$output" >&2; exit 1 ;; esac
 """
 
     def restart(self) -> str:
@@ -194,9 +194,9 @@ said=$(ctl start etcd 2>&1) || case $said in *"already started"*) ;; *) echo "$s
         """Stop, and wait until the process has ended, as supervisorctl does."""
         return f"""{self._functions}
 if up; then
-  said=$(ctl stop etcd 2>&1) || case $said in *"not running"*) ;; *) echo "$said" >&2; exit 1 ;; esac
-  left=$(ctl pid etcd) || true
-  case $left in 0 | "") ;; *) echo "etcd is still running: $left" >&2; exit 1 ;; esac
+  output=$(ctl stop etcd 2>&1) || case $output in *"not running"*) ;; *) echo "$output" >&2; exit 1 ;; esac
+  remaining_pid=$(ctl pid etcd) || true
+  case $remaining_pid in 0 | "") ;; *) echo "etcd is still running: $remaining_pid" >&2; exit 1 ;; esac
 fi
 """
 

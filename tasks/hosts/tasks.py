@@ -1,4 +1,4 @@
-"""Tasks on hosts. They are tried again after transient errors (network, timeout)."""
+"""Tasks on hosts. They are retried after transient errors, such as a broken connection."""
 
 from __future__ import annotations
 
@@ -16,18 +16,22 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def make_host_task(name: str, call: Callable[Concatenate[Shell, P], T]) -> Task[Concatenate[Host, P], T]:
-    """A task that calls a function with a host's shell; it takes the host, and the function's other arguments."""
+def make_host_task(name: str, function: Callable[Concatenate[Shell, P], T]) -> Task[Concatenate[Host, P], T]:
+    """Make a retried task from a function whose first parameter is a shell; the task takes the host instead.
 
-    @task(name, f"{name}-{{host.name}}", is_transient_host_error)
+    Args:
+        name: What the task does, as ``verb-object``. Each run is labelled with it and the host's name.
+    """
+
+    @task(name, f"{name} {{host.name}}", is_transient_host_error)
     def run(host: Host, *args: P.args, **kwargs: P.kwargs) -> T:
         with open_shell(host) as shell:
-            return call(shell, *args, **kwargs)
+            return function(shell, *args, **kwargs)
 
     return run
 
 
-@task("observe-host", "observe-{host.name}", is_transient_host_error)
+@task("gather-facts", "facts {host.name}", is_transient_host_error)
 def gather_host_facts(host: Host, query: FactQuery) -> HostFacts:
     """Collect the facts of one host; nothing is changed there."""
     with open_shell(host) as shell:

@@ -19,11 +19,11 @@ from tasks.etcd.members import (
     get_status_via_etcdctl,
     parse_member_status,
 )
+from tasks.hosts.service_logs import explain_service_failure, service_report_script
 from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, get_service_manager
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.plans.model import PlainAction, RunContext
-from tasks.ssh.errors import explain_service_failure, service_report_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import translate_parse_errors
 

@@ -28,45 +28,48 @@ TRANSFER_CODECS: tuple[TransferCodec, ...] = ("zstd", "gzip")
 #: Command that decompresses standard input on a host.
 DECOMPRESS_COMMANDS = {"zstd": "zstd -dcq", "gzip": "gzip -dc"}
 #: Data is compressed only if the result is at most this fraction of its size.
-_WORTH = {"zstd": 0.9, "gzip": 0.5}
-_SAMPLES, _SAMPLE = 8, 1 << 20  # number of samples, from all over the file, and bytes of each
-_PIECE = 1 << 20  # bytes
+_MAX_COMPRESSION_RATIO = {"zstd": 0.9, "gzip": 0.5}
+_SAMPLE_COUNT = 8  # spread evenly over the file
+_SAMPLE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
-class _Engine(Protocol):
+class _Compressor(Protocol):
     def compress(self, data: bytes, /) -> bytes: ...
 
     def flush(self) -> bytes: ...
 
 
-def choose_transfer_codec(file: BufferedReader, size: int, there: Collection[str]) -> TransferCodec | None:
-    """How to compress a file for its transfer; None if that would only take longer.
+def choose_transfer_codec(file: BufferedReader, size: int, available_codecs: Collection[str]) -> TransferCodec | None:
+    """Choose how to compress a file for its transfer; None if compression would only take longer.
 
     Args:
         file: Is read in several places; its position changes.
-        there: Programs of :data:`TRANSFER_CODECS` that the host has.
+        size: Its size in bytes.
+        available_codecs: Programs of :data:`TRANSFER_CODECS` that the host has.
     """
-    packer = next((name for name in TRANSFER_CODECS if name in there), None)
-    if packer is None or size == 0:
+    codec = next((name for name in TRANSFER_CODECS if name in available_codecs), None)
+    if codec is None or size == 0:
         return None
-    taken = left = 0
-    for number in range(_SAMPLES):
-        file.seek(size * number // _SAMPLES)
-        sample = file.read(_SAMPLE)
-        taken, left = taken + len(sample), left + sum(map(len, compress_for_transfer(BytesIO(sample), packer)))
-    return packer if left <= taken * _WORTH[packer] else None
+    raw_bytes = compressed_bytes = 0
+    for number in range(_SAMPLE_COUNT):
+        file.seek(size * number // _SAMPLE_COUNT)
+        sample = file.read(_SAMPLE_BYTES)
+        raw_bytes += len(sample)
+        compressed_bytes += sum(len(chunk) for chunk in compress_for_transfer(BytesIO(sample), codec))
+    return codec if compressed_bytes <= raw_bytes * _MAX_COMPRESSION_RATIO[codec] else None
 
 
-def compress_for_transfer(source: BinaryReadable, packer: TransferCodec) -> Iterator[bytes]:
-    """The compressed content of ``source``."""
-    engine = _engine(packer)
-    while piece := source.read(_PIECE):
-        if out := engine.compress(piece):
-            yield out
-    yield engine.flush()
+def compress_for_transfer(source: BinaryReadable, codec: TransferCodec) -> Iterator[bytes]:
+    """Yield the compressed content of ``source`` in chunks."""
+    compressor = _create_compressor(codec)
+    while chunk := source.read(_CHUNK_BYTES):
+        if compressed := compressor.compress(chunk):
+            yield compressed
+    yield compressor.flush()
 
 
-def _engine(packer: TransferCodec) -> _Engine:
-    if packer == "zstd":
+def _create_compressor(codec: TransferCodec) -> _Compressor:
+    if codec == "zstd":
         return zstd.ZstdCompressor(level=1)
     return zlib.compressobj(1, wbits=31)

@@ -1,4 +1,4 @@
-"""SSH connections with Fabric that verify the host's key, and the pool that keeps them open.
+"""SSH connections with Fabric that verify the host's key.
 
 The cluster file is the only source of settings: ~/.ssh/config and Fabric's and invoke's own configuration files are not
 read. Jump hosts are Fabric gateways, verified like any other host.
@@ -34,18 +34,11 @@ from tasks.ssh.errors import SshTarget, classify_ssh_error
 logging.getLogger("paramiko").addHandler(logging.NullHandler())
 
 SSH_KEEPALIVE_SECONDS = 15  # seconds; also keeps NAT entries alive
-TCP_USER_TIMEOUT_MS = (
-    30_000  # unacknowledged data for this long means that the connection is dead (tcp(7), TCP_USER_TIMEOUT)
-)
+#: Unacknowledged data for this long means that the connection is dead (tcp(7), TCP_USER_TIMEOUT).
+TCP_USER_TIMEOUT_MS = 30_000
 JUMP_HOST_PREFIX = "the jump host "  # prefix of its address in messages; the errors are about the host behind it
-SESSION_RETRY_DELAYS = (
-    0.05,
-    0.1,
-    0.2,
-    0.4,
-    0.8,
-    1.6,
-)  # seconds; sshd frees a session shortly after its channel has closed
+#: Seconds between attempts to open a session; sshd frees a session shortly after its channel has closed.
+SESSION_RETRY_DELAYS = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
 
 
 @dataclass(frozen=True)
@@ -60,18 +53,22 @@ class SshLogin:
     @property
     def target(self) -> SshTarget:
         """The host and login, for messages."""
-        methods = [f"key {self.hop.key}"] if self.hop.key else []
-        methods += ["agent" if self.hop.key else "agent and default keys"] if self.ssh.agent else []
-        methods += ["password"] if self.hop.password else []
+        methods = []
+        if self.hop.key:
+            methods.append(f"key {self.hop.key}")
+        if self.ssh.agent:
+            methods.append("agent" if self.hop.key else "agent and default keys")
+        if self.hop.password:
+            methods.append("password")
         endpoint = f"{self.role}{bracket_ipv6(self.hop.address)}:{self.hop.port}"
         return SshTarget(self.host, endpoint, self.hop.user, tuple(methods))
 
     @property
     def trust(self) -> host_keys.HostKeyTrust:
         """How to verify the host key of this hop."""
-        hop, first_use = self.hop, self.ssh.host_keys == "accept-new"
+        hop, accept_new = self.hop, self.ssh.host_keys == "accept-new"
         return host_keys.HostKeyTrust(
-            self.host, hop.address, hop.port, hop.host_key, self.ssh.known_hosts, first_use, self.role
+            self.host, hop.address, hop.port, hop.host_key, self.ssh.known_hosts, accept_new, self.role
         )
 
     @property
@@ -81,7 +78,7 @@ class SshLogin:
 
 
 def build_ssh_login(host: Host) -> SshLogin:
-    """How to log in to a host."""
+    """Return the login for the last hop to a host; :attr:`SshLogin.jump_login` leads to the earlier ones."""
     return SshLogin(host.name, host.ssh, host.ssh)
 
 
@@ -93,14 +90,14 @@ def read_ssh_private_key(path: Path, passphrase: SecretRef | None, host: str) ->
             wrong.
     """
 
-    def refuse(why: str, remedy: str, cause: BaseException) -> NoReturn:
+    def refuse(reason: str, remedy: str, cause: BaseException) -> NoReturn:
         raise InputError(
-            f"the SSH key {path} {why}", host=host, state="no connection was opened", remedy=remedy
+            f"the SSH key {path} {reason}", host=host, state="no connection was opened", remedy=remedy
         ) from cause
 
     try:
-        found = path.stat()
-        if found.st_uid == os.geteuid() and found.st_mode & 0o077:  # ssh's rule, too
+        file_status = path.stat()
+        if file_status.st_uid == os.geteuid() and file_status.st_mode & 0o077:  # ssh's rule, too
             raise InputError(
                 f"other users can access the SSH key {path}",
                 host=host,
@@ -163,7 +160,7 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
             self.connect_kwargs = self._credentials()
             super().open()
             self.transport.set_keepalive(SSH_KEEPALIVE_SECONDS)
-            _notice_dead_peer(self.transport.sock)
+            _set_tcp_options(self.transport.sock)
         except Exception as error:
             with contextlib.suppress(Exception):
                 self.client.close()  # paramiko leaves its thread and socket open
@@ -172,15 +169,15 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
     def _credentials(self) -> dict[str, Any]:
         ssh, hop = self.login.ssh, self.login.hop
         timeout = max(1.0, ssh.connect_timeout)
-        known = host_keys.load_known_host_keys(self.login.trust).trusted
+        trusted_keys = host_keys.load_known_host_keys(self.login.trust).trusted
 
-        def transport(sock: Any, **options: Any) -> paramiko.Transport:
-            made = paramiko.Transport(sock, **options)
-            security = made.get_security_options()
-            security.key_types = host_keys.order_host_key_algorithms(security.key_types, known)
+        def create_transport(sock: Any, **options: Any) -> paramiko.Transport:
+            new_transport = paramiko.Transport(sock, **options)
+            security = new_transport.get_security_options()
+            security.key_types = host_keys.order_host_key_algorithms(security.key_types, trusted_keys)
             # AES-GCM first if both support it: half the CPU time of AES-CTR with its separate checksum. Stable sort.
             security.ciphers = sorted(security.ciphers, key=lambda name: "gcm" not in name)
-            return made
+            return new_transport
 
         return {
             "pkey": read_ssh_private_key(hop.key, ssh.key_passphrase, self.login.host) if hop.key else None,
@@ -191,40 +188,42 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
             "banner_timeout": timeout - 0.5,
             "auth_timeout": max(timeout, 20.0),  # PAM delays after a wrong password, slow name services
             "channel_timeout": timeout,
-            "transport_factory": transport,
+            "transport_factory": create_transport,
         }
 
     def open_gateway(self) -> paramiko.Channel:
-        """A channel through the jump host; raises the same errors as :meth:`forward`."""
+        """Open a channel through the jump host; raises the same errors as :meth:`forward`."""
         self.gateway.open()
         return self.gateway.forward(self.host, int(self.port))
 
     def forward(self, address: str, port: int) -> paramiko.Channel:
-        """A channel from the connected host to a port.
+        """Open a channel from the connected host to a port that it can reach.
 
         Raises:
             HostUnreachable: Nothing responds at that port, or this connection has ended.
             AccessDenied: sshd does not allow forwarding.
         """
-        build: type[HostUnreachable | AccessDenied] = HostUnreachable
+        error_type: type[HostUnreachable | AccessDenied] = HostUnreachable
         try:
-            there, here = (address, port), ("127.0.0.1", 0)
-            return self.transport.open_channel("direct-tcpip", there, here, timeout=self.login.ssh.connect_timeout)
+            destination, origin = (address, port), ("127.0.0.1", 0)
+            return self.transport.open_channel(
+                "direct-tcpip", destination, origin, timeout=self.login.ssh.connect_timeout
+            )
         except paramiko.ChannelException as error:
-            why, remedy = error.text, "check that something listens there, and that no firewall blocks it"
+            reason, remedy = error.text, "check that something listens there, and that no firewall blocks it"
             if error.code == 1:  # SSH_OPEN_ADMINISTRATIVELY_PROHIBITED (RFC 4254, 5.1)
-                build, remedy = AccessDenied, "set AllowTcpForwarding yes (or PermitOpen) in its sshd_config"
+                error_type, remedy = AccessDenied, "set AllowTcpForwarding yes (or PermitOpen) in its sshd_config"
         except (paramiko.SSHException, OSError, EOFError) as error:
-            why, remedy = str(error), "run again; if it fails again, check the network and sshd on the host"
-        raise build(
-            f"{self.login.target.endpoint} does not forward connections to {bracket_ipv6(address)}:{port} ({why})",
+            reason, remedy = str(error), "run again; if it fails again, check the network and sshd on the host"
+        raise error_type(
+            f"{self.login.target.endpoint} does not forward connections to {bracket_ipv6(address)}:{port} ({reason})",
             host=self.login.host,
             state="nothing was run on the host",
             remedy=remedy,
         )
 
     def create_session(self) -> paramiko.Channel:
-        """A session on the connection; nothing runs on the host yet.
+        """Open a session on the connection; nothing runs on the host yet.
 
         Raises:
             SSHException: The host allows no further session now, or the connection has ended.
@@ -248,7 +247,7 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
             self.gateway.close()
 
 
-def _notice_dead_peer(sock: Any) -> None:
+def _set_tcp_options(sock: Any) -> None:
     if isinstance(sock, socket.socket):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -11,7 +11,7 @@ _FUNCTIONS = load_script(__file__, "existing.sh")
 
 
 def existing_etcd_prelude(host: Host) -> str:
-    """Definitions to put in front of each script; empty for hosts that etcd-flows sets up."""
+    """Return the shell definitions to put in front of each script; empty for hosts that etcd-flows sets up."""
     if not host.existing:
         return ""
     manifests = posixpath.dirname(host.existing)

@@ -88,8 +88,8 @@ def parse_ssh_public_key(text: str) -> SshPublicKey:
     return SshPublicKey(kind, blob)
 
 
-def parse_known_hosts(text: str, entry: str) -> KnownHostKeys:
-    """The keys for ``entry`` in the text of a known_hosts file. Lines that cannot be read are skipped, as ssh does."""
+def parse_known_hosts(text: str, host_name: str) -> KnownHostKeys:
+    """Return the keys of a host in the text of a known_hosts file. Invalid lines are skipped, as ssh does."""
     trusted: list[SshPublicKey] = []
     revoked: list[SshPublicKey] = []
     for line in text.splitlines():
@@ -97,7 +97,7 @@ def parse_known_hosts(text: str, entry: str) -> KnownHostKeys:
         if not fields or fields[0].startswith("#"):
             continue
         marker = fields.pop(0) if fields[0].startswith("@") else ""
-        if len(fields) < 3 or marker == "@cert-authority" or not _matches(fields[0], entry):
+        if len(fields) < 3 or marker == "@cert-authority" or not _matches_host(fields[0], host_name):
             continue
         try:
             key = parse_ssh_public_key(" ".join(fields[1:3]))
@@ -107,38 +107,38 @@ def parse_known_hosts(text: str, entry: str) -> KnownHostKeys:
     return KnownHostKeys(tuple(trusted), tuple(revoked))
 
 
-def _matches(names: str, entry: str) -> bool:
-    if names.startswith("|1|"):
-        return _matches_hash(names, entry)
-    found = False
-    for name in names.lower().split(","):
+def _matches_host(patterns: str, host_name: str) -> bool:
+    if patterns.startswith("|1|"):
+        return _matches_hash(patterns, host_name)
+    is_match = False
+    for name in patterns.lower().split(","):
         # '[' is literal in known_hosts, but opens a set for fnmatch
         pattern = name.removeprefix("!").replace("[", "[[]")
-        if fnmatch.fnmatchcase(entry.lower(), pattern):
+        if fnmatch.fnmatchcase(host_name.lower(), pattern):
             if name.startswith("!"):
                 return False
-            found = True
-    return found
+            is_match = True
+    return is_match
 
 
-def _matches_hash(names: str, entry: str) -> bool:
+def _matches_hash(patterns: str, host_name: str) -> bool:
     try:
-        salt, digest = (base64.b64decode(part) for part in names[3:].split("|"))
+        salt, digest = (base64.b64decode(part) for part in patterns[3:].split("|"))
     except (ValueError, binascii.Error):
         return False
-    return hmac.compare_digest(hmac.new(salt, entry.encode(), hashlib.sha1).digest(), digest)
+    return hmac.compare_digest(hmac.new(salt, host_name.encode(), hashlib.sha1).digest(), digest)
 
 
 def load_known_host_keys(trust: HostKeyTrust) -> KnownHostKeys:
-    """The keys that the host may show.
+    """Return the keys that the host may present: the pinned one, or else those in known_hosts.
 
     Raises:
         InputError: The known_hosts file cannot be read.
     """
     try:
-        found = parse_known_hosts(trust.known_hosts.read_text(errors="replace"), trust.known_hosts_name)
+        known_keys = parse_known_hosts(trust.known_hosts.read_text(errors="replace"), trust.known_hosts_name)
     except FileNotFoundError:
-        found = KnownHostKeys((), ())
+        known_keys = KnownHostKeys((), ())
     except OSError as error:
         raise InputError(
             f"{trust.known_hosts} cannot be read: {error.strerror}",
@@ -147,69 +147,79 @@ def load_known_host_keys(trust: HostKeyTrust) -> KnownHostKeys:
             remedy="make it readable, or name another file with ssh.known_hosts",
         ) from error
     # The cluster file's loader has checked the pinned key.
-    return found if trust.pinned is None else KnownHostKeys((parse_ssh_public_key(trust.pinned),), found.revoked)
+    return (
+        known_keys if trust.pinned is None else KnownHostKeys((parse_ssh_public_key(trust.pinned),), known_keys.revoked)
+    )
 
 
-def order_host_key_algorithms(types: Sequence[str], keys: Sequence[SshPublicKey]) -> list[str]:
+def order_host_key_algorithms(algorithms: Sequence[str], keys: Sequence[SshPublicKey]) -> list[str]:
     """Key algorithms in the order to offer: those of known keys first, so that we can verify what the host presents."""
-    names = {key.type for key in keys}
-    wanted = {name for name in types if name in names or (name.startswith("rsa-sha2-") and "ssh-rsa" in names)}
-    return [name for name in types if name in wanted] + [name for name in types if name not in wanted]
+    known_types = {key.type for key in keys}
+    preferred = {
+        name
+        for name in algorithms
+        if name in known_types or (name.startswith("rsa-sha2-") and "ssh-rsa" in known_types)
+    }
+    return [name for name in algorithms if name in preferred] + [name for name in algorithms if name not in preferred]
 
 
-def verify_host_key(trust: HostKeyTrust, shown: SshPublicKey) -> None:
-    """Verify the key that a host has presented; store it if the host is new and ``first_use`` is set.
+def verify_host_key(trust: HostKeyTrust, presented_key: SshPublicKey) -> None:
+    """Verify the key that a host has presented; store it if the host is new and ``trust.accept_new`` is set.
 
     Raises:
         AccessDenied: The key is unknown, changed or revoked.
     """
     keys = load_known_host_keys(trust)
-    if shown in keys.revoked:
-        raise _refusal(
+    if presented_key in keys.revoked:
+        raise _host_key_error(
             trust,
-            f"the host key {shown.fingerprint} of {_where(trust)} is marked @revoked in {trust.known_hosts}",
+            f"the host key {presented_key.fingerprint} of {_describe_endpoint(trust)} is marked @revoked in "
+            f"{trust.known_hosts}",
             "find out who answers at this address; give the host a new key",
         )
-    if shown in keys.trusted:
+    if presented_key in keys.trusted:
         return
     if keys.trusted:
-        raise _changed(trust, shown, keys.trusted)
+        raise _changed_key_error(trust, presented_key, keys.trusted)
     if not trust.accept_new:
-        raise _unknown(trust, shown)
-    _remember(trust, shown)
+        raise _unknown_key_error(trust, presented_key)
+    _store_host_key(trust, presented_key)
 
 
-def _refusal(trust: HostKeyTrust, message: str, remedy: str) -> AccessDenied:
+def _host_key_error(trust: HostKeyTrust, message: str, remedy: str) -> AccessDenied:
     return AccessDenied(message, host=trust.host, state="nothing was sent to the host", remedy=remedy)
 
 
-def _where(trust: HostKeyTrust) -> str:
+def _describe_endpoint(trust: HostKeyTrust) -> str:
     return f"{trust.role}{bracket_ipv6(trust.address)}:{trust.port}"
 
 
-def _into(trust: HostKeyTrust, shown: SshPublicKey) -> str:
+def _add_key_command(trust: HostKeyTrust, presented_key: SshPublicKey) -> str:
     """The command that stores a key. It needs no connection: the host may be reachable only through a jump host.
 
     A user who has never used ssh has no directory for keys yet.
     """
-    folder = trust.known_hosts.parent
-    create = "" if folder.is_dir() else f"mkdir -p -m 700 {folder} && "
-    return f"{create}echo '{trust.known_hosts_name} {shown.line}' >> {trust.known_hosts}"
+    directory = trust.known_hosts.parent
+    create = "" if directory.is_dir() else f"mkdir -p -m 700 {directory} && "
+    return f"{create}echo '{trust.known_hosts_name} {presented_key.line}' >> {trust.known_hosts}"
 
 
-def _unknown(trust: HostKeyTrust, shown: SshPublicKey) -> EtcdFlowsError:
-    return _refusal(
+def _unknown_key_error(trust: HostKeyTrust, presented_key: SshPublicKey) -> EtcdFlowsError:
+    return _host_key_error(
         trust,
-        f"the host key of {_where(trust)} is unknown: the host sent {shown.fingerprint}, {trust.known_hosts} has none",
+        f"the host key of {_describe_endpoint(trust)} is unknown: the host sent {presented_key.fingerprint}, "
+        f"{trust.known_hosts} has none",
         "compare the fingerprint with `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on the host's console; "
-        f"if it is right: `{_into(trust, shown)}`, or set {trust.pin_setting} to that key; "
+        f"if it is right: `{_add_key_command(trust, presented_key)}`, or set {trust.pin_setting} to that key; "
         "or trust first use: ssh.host_keys: accept-new",
     )
 
 
-def _changed(trust: HostKeyTrust, shown: SshPublicKey, expected: Sequence[SshPublicKey]) -> EtcdFlowsError:
+def _changed_key_error(
+    trust: HostKeyTrust, presented_key: SshPublicKey, expected: Sequence[SshPublicKey]
+) -> EtcdFlowsError:
     source = trust.pin_setting if trust.pinned is not None else str(trust.known_hosts)
-    wanted = ", ".join(key.fingerprint for key in expected)
+    fingerprints = ", ".join(key.fingerprint for key in expected)
     if trust.pinned is not None:
         fix = f"replace {trust.pin_setting} in the cluster file"
     else:
@@ -217,15 +227,16 @@ def _changed(trust: HostKeyTrust, shown: SshPublicKey, expected: Sequence[SshPub
             f"remove the old one with `ssh-keygen -R '{trust.known_hosts_name}' -f {trust.known_hosts}` and add "
             "the new one"
         )
-    return _refusal(
+    return _host_key_error(
         trust,
-        f"the host key of {_where(trust)} is not the expected one: received {shown.fingerprint}, expected {wanted} "
+        f"the host key of {_describe_endpoint(trust)} is not the expected one: received "
+        f"{presented_key.fingerprint}, expected {fingerprints} "
         f"({source}); another machine may be answering",
         f"if the host was reinstalled, check the new key on its console, then {fix}",
     )
 
 
-def _remember(trust: HostKeyTrust, shown: SshPublicKey) -> None:
+def _store_host_key(trust: HostKeyTrust, presented_key: SshPublicKey) -> None:
     """Append one line under a file lock: two workers that connect to a new host at the same time agree on its key."""
     path = trust.known_hosts
     try:
@@ -241,13 +252,13 @@ def _remember(trust: HostKeyTrust, shown: SshPublicKey) -> None:
     with os.fdopen(descriptor, "r+b", buffering=0) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         text = file.read()
-        now = parse_known_hosts(text.decode(errors="replace"), trust.known_hosts_name)
-        if shown in now.trusted:
+        known_keys = parse_known_hosts(text.decode(errors="replace"), trust.known_hosts_name)
+        if presented_key in known_keys.trusted:
             return
-        if now.trusted or now.revoked:
-            raise _changed(trust, shown, now.trusted)
-        gap = b"" if not text or text.endswith(b"\n") else b"\n"
-        file.write(gap + f"{trust.known_hosts_name} {shown.line}\n".encode())
+        if known_keys.trusted or known_keys.revoked:
+            raise _changed_key_error(trust, presented_key, known_keys.trusted)
+        separator = b"" if not text or text.endswith(b"\n") else b"\n"
+        file.write(separator + f"{trust.known_hosts_name} {presented_key.line}\n".encode())
         os.fsync(file.fileno())
 
 
@@ -264,9 +275,10 @@ class VerifyingHostKeyPolicy(paramiko.MissingHostKeyPolicy):  # type: ignore[mis
     def missing_host_key(self, client: Any, hostname: str, key: Any) -> None:
         """Called by paramiko before anything is sent to the host."""
         if key.get_name() == "ssh-rsa" and key.get_bits() < MIN_RSA_HOST_KEY_BITS:
-            raise _refusal(
+            raise _host_key_error(
                 self._trust,
-                f"the host key of {_where(self._trust)} has only {key.get_bits()} bits: others could forge it",
+                f"the host key of {_describe_endpoint(self._trust)} has only {key.get_bits()} bits: others "
+                "could forge it",
                 "create new keys on the host (remove /etc/ssh/ssh_host_rsa_key*, run `ssh-keygen -A`, restart sshd); "
                 f"then put its ed25519 key into {self._trust.pin_setting} or {self._trust.known_hosts}",
             )

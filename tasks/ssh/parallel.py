@@ -1,4 +1,4 @@
-"""Calls a function for many hosts at the same time. Threads, no Prefect."""
+"""Calls a function, or runs a task, for many hosts in parallel."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ T = TypeVar("T")
 MemberT = TypeVar("MemberT", Host, Host | MemberEndpoint)
 
 
-def run_on_hosts(hosts: Sequence[MemberT], work: Callable[[MemberT], T]) -> tuple[dict[str, T], list[EtcdFlowsError]]:
+def run_on_hosts(
+    hosts: Sequence[MemberT], function: Callable[[MemberT], T]
+) -> tuple[dict[str, T], list[EtcdFlowsError]]:
     """Call a function for all hosts in parallel; returns the results by host name, and the errors."""
     results: dict[str, T] = {}
     errors: list[EtcdFlowsError] = []
     with ThreadPoolExecutor(max(1, len(hosts)), thread_name_prefix="host") as pool:
-        for host, future in [(host, pool.submit(copy_context().run, work, host)) for host in hosts]:
+        for host, future in [(host, pool.submit(copy_context().run, function, host)) for host in hosts]:
             try:
                 results[host.name] = future.result()
             except Exception as error:  # noqa: BLE001 - classified
@@ -33,7 +35,7 @@ ErrorsByHost = dict[str, EtcdFlowsError]
 
 
 def run_task_on_hosts(hosts: Iterable[MemberT], submit: Callable[[MemberT], Pending[T]], doing: str) -> dict[str, T]:
-    """Run a step on every host in parallel. Returns the results by host name.
+    """Run a task for every host in parallel. Returns the results by host name.
 
     If one fails, the others are still waited for, so that none is running after the flow has ended.
 
@@ -51,7 +53,7 @@ def run_task_on_hosts(hosts: Iterable[MemberT], submit: Callable[[MemberT], Pend
 
 
 def collect_task_results(futures: Mapping[str, Pending[T]]) -> tuple[dict[str, T], ErrorsByHost]:
-    """Wait for all steps. Returns results and errors by name; each error becomes an :class:`EtcdFlowsError`."""
+    """Wait for all tasks. Returns results and errors by name; each error becomes an :class:`EtcdFlowsError`."""
     results: dict[str, T] = {}
     errors: ErrorsByHost = {}
     for name, future in futures.items():

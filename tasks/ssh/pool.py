@@ -61,34 +61,34 @@ class PooledConnection:
         return self.sudo_password
 
 
-_entries: dict[Hashable, PooledConnection] = {}
-_entries_lock = threading.Lock()
+_connections: dict[Hashable, PooledConnection] = {}
+_connections_lock = threading.Lock()
 
 
-def _key(host: Host) -> Hashable:
-    # Members of a demo share one machine and one Ssh: each gets its own lock.
+def _pool_key(host: Host) -> Hashable:
+    # Members of a demo share one machine and the same SSH settings: each gets its own lock.
     return ("ssh", host.ssh) if host.connection == "ssh" else ("local", host.name, host.paths.prefix)
 
 
 @contextlib.contextmanager
 def reserve_connection(host: Host) -> Iterator[PooledConnection]:
-    """The host's connection, for one operation; others wait."""
-    with _entries_lock:
-        entry = _entries.setdefault(_key(host), PooledConnection())
-    with entry.lock:
-        yield entry
+    """Reserve the host's connection for one operation; other threads wait until the block ends."""
+    with _connections_lock:
+        connection = _connections.setdefault(_pool_key(host), PooledConnection())
+    with connection.lock:
+        yield connection
 
 
 def close_all_connections() -> None:
     """Close all connections and discard all secrets; running operations are interrupted after five seconds each."""
-    with _entries_lock:
-        entries = list(_entries.values())
-        _entries.clear()
-    for entry in entries:
-        held = entry.lock.acquire(timeout=5.0)
+    with _connections_lock:
+        connections = list(_connections.values())
+        _connections.clear()
+    for connection in connections:
+        is_locked = connection.lock.acquire(timeout=5.0)
         try:
-            entry.sudo_password = None
-            entry.disconnect()
+            connection.sudo_password = None
+            connection.disconnect()
         finally:
-            if held:
-                entry.lock.release()
+            if is_locked:
+                connection.lock.release()

@@ -21,12 +21,14 @@ from tasks.ssh.scripts import WaitForOutput
 if TYPE_CHECKING:
     from tasks.ssh.connection import VerifiedConnection
 
-_CHUNK = 64 * 1024
+_READ_BYTES = 64 * 1024
 #: Bytes that a command may print, on each of its two streams. Files are read in ranges of half this size. Without a
 #: limit, a host could use up the worker's memory.
 MAX_OUTPUT_BYTES = 32 << 20
 _RESPONSE_SECONDS = 5.0  # after a timeout, to find out whether the host still responds
-_HOLD_SECONDS = 30.0  # directory services can be slow; a sudo refusal with customized text is noticed only after this
+_SUDO_WAIT_SECONDS = (
+    30.0  # directory services can be slow; a sudo refusal with customized text is noticed only after this
+)
 
 
 class ConnectionLost(Exception):
@@ -63,14 +65,14 @@ class RemoteProcess:
         self.kill = self.close = channel.close
 
     def wait(self) -> int:
-        """The exit status.
+        """Wait until the command has ended; returns its exit status.
 
         Raises:
             ConnectionLost: The channel closed without an exit status.
         """
         code = int(self._channel.recv_exit_status())
-        patience = time.monotonic() + 1.0  # the transport is marked as ended slightly after its channels
-        while code == -1 and self._transport.is_active() and time.monotonic() < patience:
+        deadline = time.monotonic() + 1.0  # the transport is marked as ended slightly after its channels
+        while code == -1 and self._transport.is_active() and time.monotonic() < deadline:
             time.sleep(0.01)
         if code == -1 and not self._transport.is_active():
             raise ConnectionLost(str(self._transport.get_exception() or "connection closed by the host"))
@@ -99,7 +101,10 @@ class LocalProcess:
     _process: Any = None
 
     def start(self, command: str) -> None:
-        """With ``exec``, ``timeout`` replaces the shell: it then leads the session and can't create its own group."""
+        """Start a command line.
+
+        With ``exec``, ``timeout`` replaces the shell: it then leads the session and can't create its own group.
+        """
         pipe = subprocess.PIPE
         self._process = subprocess.Popen(  # noqa: S603 - the command is ours, from tasks.ssh.scripts
             ["/bin/sh", "-c", f"exec {command}"], stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
@@ -140,64 +145,69 @@ def run_process(
         pieces: Its standard input. A command may end without reading all of it.
 
     Raises:
-        CommandTimedOut: It did not end within ``timeout`` seconds.
-        TooMuchOutput: See there.
+        ProcessTimedOut: It did not end within ``timeout`` seconds.
+        OutputLimitExceeded: It printed more than :data:`MAX_OUTPUT_BYTES`.
         ConnectionLost: See :meth:`RemoteProcess.wait` and :meth:`RemoteProcess.responds`.
         BaseException: Raised by ``pieces``; the command was stopped.
     """
     stdout: list[bytes] = []
     stderr: list[bytes] = []
     errors: list[BaseException] = []
-    late: list[Exception] = []
+    timeout_errors: list[Exception] = []
 
-    def give_up() -> None:
+    def kill_after_timeout() -> None:
         responds = process.responds()
-        late.append(ProcessTimedOut(timeout) if responds else ConnectionLost(f"no response within {timeout:g} s"))
+        timeout_errors.append(
+            ProcessTimedOut(timeout) if responds else ConnectionLost(f"no response within {timeout:g} s")
+        )
         with contextlib.suppress(OSError, EOFError):  # the caller may close the connection meanwhile
             process.kill()
 
-    timer = threading.Timer(timeout, give_up)
+    timer = threading.Timer(timeout, kill_after_timeout)
     timer.daemon = True
     timer.start()  # before the command, because starting it can already hang
     try:
         process.start(command)
-        others = [
-            threading.Thread(target=_send, args=(process, pieces, stdout, stderr, errors), daemon=True),
-            threading.Thread(target=_collect, args=(process, process.read_error, stderr, errors), daemon=True),
+        threads = [
+            threading.Thread(target=_send_input, args=(process, pieces, stdout, stderr, errors), daemon=True),
+            threading.Thread(target=_collect_output, args=(process, process.read_error, stderr, errors), daemon=True),
         ]
-        for thread in others:
+        for thread in threads:
             thread.start()
-        _collect(process, process.read, stdout, errors)
-        for thread in others:
+        _collect_output(process, process.read, stdout, errors)
+        for thread in threads:
             thread.join()
         if errors:
             raise errors[0]
-        code = -1 if late else process.wait()
+        code = -1 if timeout_errors else process.wait()
     except BaseException:
         process.kill()
         raise
     finally:
         timer.cancel()
         process.close()
-    if late:
-        raise late[0]
+    if timeout_errors:
+        raise timeout_errors[0]
     return ProcessResult(code, b"".join(stdout), b"".join(stderr))
 
 
-def _collect(
-    process: RemoteProcess | LocalProcess, read: Callable[[int], bytes], into: list[bytes], errors: list[BaseException]
+def _collect_output(
+    process: RemoteProcess | LocalProcess,
+    read: Callable[[int], bytes],
+    chunks: list[bytes],
+    errors: list[BaseException],
 ) -> None:
-    left = MAX_OUTPUT_BYTES
-    while data := read(_CHUNK):
-        left -= len(data)
-        if left < 0:
+    remaining_bytes = MAX_OUTPUT_BYTES
+    while data := read(_READ_BYTES):
+        remaining_bytes -= len(data)
+        if remaining_bytes < 0:
             errors.append(OutputLimitExceeded())
             process.kill()
             break
-        into.append(data)
+        chunks.append(data)
 
 
-def _send(
+def _send_input(
     process: RemoteProcess | LocalProcess,
     pieces: Iterator[bytes],
     stdout: list[bytes],
@@ -212,7 +222,7 @@ def _send(
                     process.write(piece)
                 except (OSError, EOFError):
                     break
-            elif not _awaited(piece, process, stdout, stderr):
+            elif not _wait_for_output(piece, process, stdout, stderr):
                 break
     except BaseException as error:  # noqa: BLE001 - raised by the caller
         errors.append(error)
@@ -221,12 +231,12 @@ def _send(
         process.end_input()  # a process that can't be killed (sudo) ends when its input ends
 
 
-def _awaited(
+def _wait_for_output(
     piece: WaitForOutput, process: RemoteProcess | LocalProcess, stdout: list[bytes], stderr: list[bytes]
 ) -> bool:
     """Wait until the remote side is ready; false if sudo refused the password or the time is up."""
-    until = time.monotonic() + _HOLD_SECONDS
-    while time.monotonic() < until and not process.ended() and b"".join(stdout).find(piece) < 0:
+    deadline = time.monotonic() + _SUDO_WAIT_SECONDS
+    while time.monotonic() < deadline and not process.ended() and b"".join(stdout).find(piece) < 0:
         if b"try again" in b"".join(stderr).lower():
             return False
         time.sleep(0.01)

@@ -37,7 +37,7 @@ _BOOTSTRAP = (
 #: Variables that a login's profile may export and that change what programs read and print. etcdctl and etcd refuse to
 #: start if a variable and a flag set the same option (seen; etcd's pkg/flags), and many .bashrc files set those of
 #: etcdctl. With POSIXLY_CORRECT, options after the first operand are not recognized (getopt_long(3)).
-_FOREIGN = (
+_UNSET_VARIABLES = (
     "ETCDCTL_API ETCDCTL_ENDPOINTS ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY ETCDCTL_USER ETCDCTL_PASSWORD "
     "ETCDCTL_AUTH_JWT_TOKEN ETCDCTL_WRITE_OUT ETCDCTL_HEX ETCDCTL_DEBUG ETCDCTL_INSECURE_TRANSPORT "
     "ETCDCTL_INSECURE_SKIP_TLS_VERIFY ETCDCTL_INSECURE_DISCOVERY ETCDCTL_DISCOVERY_SRV ETCDCTL_DISCOVERY_SRV_NAME "
@@ -47,7 +47,7 @@ _FOREIGN = (
     "GREP_OPTIONS TAR_OPTIONS CDPATH SYSTEMD_COLORS SYSTEMD_LOG_LEVEL SYSTEMD_LOG_TARGET"
 )
 _PRELUDE = (
-    f"unset {_FOREIGN}; "
+    f"unset {_UNSET_VARIABLES}; "
     "set -eu; umask 077; export LC_ALL=C; "
     'PATH="${PATH:-/usr/local/bin:/usr/bin:/bin}:/usr/local/sbin:/usr/sbin:/sbin"; export PATH\n'
 )
@@ -72,7 +72,7 @@ StdinData = Iterable["bytes | bytearray | BinaryReadable"]
 
 
 def shell_assignments(**values: str) -> str:
-    """Shell assignments of the values, which may contain any character."""
+    """Return one quoted ``name=value`` line for each argument; a value may contain any character."""
     return "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items())
 
 
@@ -99,21 +99,21 @@ def new_script_marker() -> str:
     return f"etcd-flows-{secrets.token_hex(8)}"
 
 
-def build_remote_command(mark: str, timeout: float, *, sudo: bool, sudo_password: bool) -> str:
+def build_remote_command(marker: str, timeout: float, *, sudo: bool, sudo_password: bool) -> str:
     """The fixed command line for the host's login shell.
 
     Args:
         timeout: Seconds after which the host itself ends the command.
         sudo_password: Whether the input starts with sudo's password.
     """
-    become = ""
+    sudo_prefix = ""
     if sudo:
-        become = "sudo -k -S -p '' -- " if sudo_password else "sudo -n -- "
+        sudo_prefix = "sudo -k -S -p '' -- " if sudo_password else "sudo -n -- "
     deadline = f"timeout -k {KILL_AFTER_SECONDS:g} {timeout:.3f}"
-    return f"env LC_ALL=C {become}{deadline} env LC_ALL=C sh -c '{_BOOTSTRAP}' etcd-flows {mark}"
+    return f"env LC_ALL=C {sudo_prefix}{deadline} env LC_ALL=C sh -c '{_BOOTSTRAP}' etcd-flows {marker}"
 
 
-def build_script_stdin(mark: str, script: str, data: StdinData, sudo_password: bytes | None) -> Iterator[bytes]:
+def build_script_stdin(marker: str, script: str, data: StdinData, sudo_password: bytes | None) -> Iterator[bytes]:
     """The content of standard input, in pieces that are cheap to send.
 
     Raises:
@@ -122,35 +122,35 @@ def build_script_stdin(mark: str, script: str, data: StdinData, sudo_password: b
     text = f"{_PRELUDE}{script}".encode()
     if b"\0" in text:
         raise InputError("a script can't contain a NUL byte")
-    head = f"{mark}\n{len(text)}\n".encode() + text
-    return _pieces(head, data, sudo_password, f"{mark}\n".encode())
+    head = f"{marker}\n{len(text)}\n".encode() + text
+    return _stdin_chunks(head, data, sudo_password, f"{marker}\n".encode())
 
 
-def _pieces(head: bytes, data: StdinData, sudo_password: bytes | None, hello: bytes) -> Iterator[bytes]:
+def _stdin_chunks(head: bytes, data: StdinData, sudo_password: bytes | None, marker_line: bytes) -> Iterator[bytes]:
     if sudo_password is not None:
         yield sudo_password + b"\n"
-        yield WaitForOutput(hello)
-    yield from _cut(head)
-    for item in data:
-        if isinstance(item, WaitForOutput):
-            yield item
-        elif isinstance(item, (bytes, bytearray)):
-            yield from _cut(item)
+        yield WaitForOutput(marker_line)
+    yield from _split_into_chunks(head)
+    for source in data:
+        if isinstance(source, WaitForOutput):
+            yield source
+        elif isinstance(source, (bytes, bytearray)):
+            yield from _split_into_chunks(source)
         else:
-            while piece := item.read(STDIN_CHUNK_BYTES):
+            while piece := source.read(STDIN_CHUNK_BYTES):
                 yield piece
 
 
-def _cut(block: bytes | bytearray) -> Iterator[bytes]:
+def _split_into_chunks(block: bytes | bytearray) -> Iterator[bytes]:
     # paramiko's sendall copies the rest of its argument after each packet: large blocks would cost quadratic time.
     view = memoryview(block)
     for start in range(0, len(view), STDIN_CHUNK_BYTES):
         yield bytes(view[start : start + STDIN_CHUNK_BYTES])
 
 
-def extract_script_output(mark: str, stdout: bytes) -> bytes | None:
+def extract_script_output(marker: str, stdout: bytes) -> bytes | None:
     """The output of the script, or None if it never started."""
-    line = f"{mark}\n".encode()
+    line = f"{marker}\n".encode()
     parts = stdout.split(line, 2)
     return parts[2] if len(parts) == 3 else None
 
@@ -180,10 +180,10 @@ def build_write_files_script(files: Sequence[FileWrite]) -> str:
     Raises:
         InputError: A path is not absolute, not normalized, or contains a newline.
     """
-    return _WRITE_FILE_SCRIPT + "".join(_call(file) for file in files)
+    return _WRITE_FILE_SCRIPT + "".join(_write_file_command(file) for file in files)
 
 
-def _call(file: FileWrite) -> str:
+def _write_file_command(file: FileWrite) -> str:
     directory, name = posixpath.split(file.path)
     if not file.path.startswith("/") or not name or posixpath.normpath(file.path) != file.path:
         raise InputError(f"{file.path!r} is not an absolute, normal path of a file")

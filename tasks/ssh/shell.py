@@ -15,7 +15,7 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from tasks.config.cluster import Host
 from tasks.errors import (
@@ -36,7 +36,7 @@ from tasks.ssh.scripts import EXIT_SCRIPT_INCOMPLETE, FileWrite, build_write_fil
 __all__ = ["FileWrite", "ScriptOutput", "Shell", "close_all_connections", "open_shell"]
 
 TIMEOUT_GRACE_SECONDS = 15.0  # seconds that this side waits longer than the host, which ends the command itself
-_TIMED_OUT = (124, 137)  # exit codes of timeout(1) after SIGTERM and after SIGKILL
+_TIMEOUT_EXIT_CODES = (124, 137)  # exit codes of timeout(1) after SIGTERM and after SIGKILL
 
 
 @dataclass(frozen=True)
@@ -67,13 +67,13 @@ class ScriptGuard(Protocol):
     def wrap(self, script: str) -> str:
         """The script to run instead, which checks the condition first. If this method raises, nothing is run."""
 
-    def judge(self, output: ScriptOutput) -> None:
-        """Raise an error if the condition was not met."""
+    def check_output(self, output: ScriptOutput) -> None:
+        """Raise an error if the output shows that the condition was not met."""
 
 
 @contextlib.contextmanager
 def open_shell(host: Host, guard: ScriptGuard | None = None) -> Iterator[Shell]:
-    """A shell on a host. Cheap: the connection is opened when the first script runs, and stays in the pool afterwards.
+    """Provide a shell on a host. The connection is opened when the first script runs, and stays in the pool.
 
     Args:
         guard: Condition for each script. To change the host, pass the guard of its lock.
@@ -121,12 +121,16 @@ class Shell:
             CommandFailed: Exit code other than 0, with ``check``; or more output than
                 :data:`tasks.ssh.runner.MAX_OUTPUT_BYTES`.
         """
-        with contextlib.nullcontext(self._connection) if self._connection else reserve_connection(self.host) as entry:
+        with (
+            contextlib.nullcontext(self._connection)
+            if self._connection
+            else reserve_connection(self.host) as connection
+        ):
             guarded = self.guard.wrap(script) if self.guard else script
-            output = self._run(entry, existing_etcd_prelude(self.host) + guarded, stdin, timeout)
+            output = self._run(connection, existing_etcd_prelude(self.host) + guarded, stdin, timeout)
         if self.guard:
-            self.guard.judge(output)
-        self._judge(output, timeout, check, what)
+            self.guard.check_output(output)
+        self._check_exit_code(output, timeout, check, what)
         return output
 
     def write_files(self, files: Sequence[FileWrite], *, before: str = "", after: str = "") -> None:
@@ -150,51 +154,55 @@ class Shell:
         if script:
             self.run(script, stdin=[file.content for file in files], timeout=120, what="writing files")
 
-    def _run(self, entry: PooledConnection, script: str, stdin: scripts.StdinData, timeout: float) -> ScriptOutput:
+    def _run(self, connection: PooledConnection, script: str, stdin: scripts.StdinData, timeout: float) -> ScriptOutput:
         sudo, reference = self._needs_sudo(), self.host.ssh.sudo_password
-        password = entry.get_sudo_password(reference) if sudo and reference else None
-        mark = scripts.new_script_marker()
-        command = scripts.build_remote_command(mark, timeout, sudo=sudo, sudo_password=password is not None)
+        password = connection.get_sudo_password(reference) if sudo and reference else None
+        marker = scripts.new_script_marker()
+        command = scripts.build_remote_command(marker, timeout, sudo=sudo, sudo_password=password is not None)
         started = time.monotonic()
-        sent = _Counted(scripts.build_script_stdin(mark, script, stdin, password))
-        result = self._send(entry, command, sent, timeout + TIMEOUT_GRACE_SECONDS)
+        counted_stdin = _CountedInput(scripts.build_script_stdin(marker, script, stdin, password))
+        result = self._send(connection, command, counted_stdin, timeout + TIMEOUT_GRACE_SECONDS)
         seconds, ended = time.monotonic() - started, time.time()
         stderr = replace_control_chars(result.stderr.decode(errors="replace"))
-        stdout = scripts.extract_script_output(mark, result.stdout)
+        stdout = scripts.extract_script_output(marker, result.stdout)
         if stdout is None:
-            entry.sudo_password = None  # it may be wrong: resolve it again next time
+            connection.sudo_password = None  # it may be wrong: resolve it again next time
             raise script_not_started_error(self.host, result.code, stderr, sudo=sudo, password=password is not None)
-        entry.bytes_transferred += len(stdout)
-        return ScriptOutput(result.code, stdout, stderr, seconds, sent.began, ended)
+        connection.bytes_transferred += len(stdout)
+        return ScriptOutput(result.code, stdout, stderr, seconds, counted_stdin.began, ended)
 
     def _needs_sudo(self) -> bool:
         if self.host.ssh.sudo == "none":
             return False
         return os.geteuid() != 0 if self.host.connection == "local" else self.host.ssh.user != "root"
 
-    def _send(self, entry: PooledConnection, command: str, sent: _Counted, timeout: float) -> ProcessResult:
+    def _send(
+        self, connection: PooledConnection, command: str, counted_stdin: _CountedInput, timeout: float
+    ) -> ProcessResult:
         try:
             if self.host.connection == "local":
-                return run_process(LocalProcess(), command, sent, timeout)
-            return self._session(entry, command, sent, timeout)
+                return run_process(LocalProcess(), command, counted_stdin, timeout)
+            return self._run_over_ssh(connection, command, counted_stdin, timeout)
         except Exception as error:
-            entry.disconnect()
-            raise classify_ssh_error(error, self._target(), running=sent.begun) from error
+            connection.disconnect()
+            raise classify_ssh_error(error, self._target(), running=counted_stdin.has_started) from error
         finally:
-            entry.bytes_transferred += sent.bytes
+            connection.bytes_transferred += counted_stdin.bytes
 
-    def _session(self, entry: PooledConnection, command: str, sent: _Counted, timeout: float) -> ProcessResult:
+    def _run_over_ssh(
+        self, connection: PooledConnection, command: str, counted_stdin: _CountedInput, timeout: float
+    ) -> ProcessResult:
         import paramiko
 
-        reused = entry.link is not None
+        reused = connection.link is not None
         try:
-            return run_process(RemoteProcess(entry.ensure_connected(self.host)), command, sent, timeout)
+            return run_process(RemoteProcess(connection.ensure_connected(self.host)), command, counted_stdin, timeout)
         except (paramiko.SSHException, OSError, EOFError):
             # A pooled connection may have dropped unnoticed. Nothing was sent, so one retry is safe.
-            if sent.begun or not reused:
+            if counted_stdin.has_started or not reused:
                 raise
-            entry.disconnect()
-            return run_process(RemoteProcess(entry.ensure_connected(self.host)), command, sent, timeout)
+            connection.disconnect()
+            return run_process(RemoteProcess(connection.ensure_connected(self.host)), command, counted_stdin, timeout)
 
     def _target(self) -> SshTarget:
         if self.host.connection == "local":
@@ -203,8 +211,8 @@ class Shell:
 
         return build_ssh_login(self.host).target
 
-    def _judge(self, output: ScriptOutput, timeout: float, check: bool, what: str) -> None:
-        if output.code in _TIMED_OUT and output.seconds >= timeout:
+    def _check_exit_code(self, output: ScriptOutput, timeout: float, check: bool, what: str) -> None:
+        if output.code in _TIMEOUT_EXIT_CODES and output.seconds >= timeout:
             raise CommandTimeout(
                 f"{what} did not end within {timeout:g} s",
                 host=self.host.name,
@@ -216,20 +224,20 @@ class Shell:
         lines = [line for line in output.stderr.splitlines() if line.strip()][-5:]
         if not lines and output.code in (126, 127):  # the shell's message may have been sent to /dev/null
             lines = ["a required program is missing or can't be executed there"]
-        said = ": " + " | ".join(lines) if lines else ""
+        detail = ": " + " | ".join(lines) if lines else ""
         raise CommandFailed(
-            f"{what} failed with exit code {output.code}{said}",
+            f"{what} failed with exit code {output.code}{detail}",
             host=self.host.name,
             remedy="see the message above, fix the cause, then run again to resume",
         )
 
 
-class _Counted:
+class _CountedInput:
     """An iterator that counts the bytes taken from it, and records when the first were."""
 
     def __init__(self, source: Iterator[bytes]) -> None:
         self._source = source
-        self.begun = False
+        self.has_started = False
         self.began = 0.0
         self.bytes = 0
 
@@ -237,42 +245,50 @@ class _Counted:
         return self
 
     def __next__(self) -> bytes:
-        if not self.begun:
-            self.begun, self.began = True, time.time()
+        if not self.has_started:
+            self.has_started, self.began = True, time.time()
         piece = next(self._source)
         self.bytes += len(piece)
         return piece
 
 
+class _SudoRefusal(NamedTuple):
+    """A pattern for sudo's output in lower case, and the texts of the error; they may contain ``{user}``."""
+
+    pattern: str
+    message: str
+    remedy: str
+
+
 # Messages of sudo 1.8 to 1.9 and of sudo-rs, in the C locale.
-_SUDO: tuple[tuple[str, str, str], ...] = (
-    (
+_SUDO_REFUSALS = (
+    _SudoRefusal(
         r"incorrect password|sorry, try again|authentication failed|incorrect authentication|no password was provided",
         "sudo refused the password of {user}",
         "correct the secret behind ssh.sudo_password; it is {user}'s own password, not root's",
     ),
-    (
+    _SudoRefusal(
         r"not in the sudoers|is not allowed to (run|execute)|may not run sudo|i'm afraid i can't do that",
         "{user} may not run commands as root with sudo",
         "on the host, as root: `(umask 337; echo '{user} ALL=(ALL) NOPASSWD: ALL' >> /etc/sudoers.d/etcd-flows)`; "
         "or log in as root",
     ),
-    (
+    _SudoRefusal(
         r"must have a tty|no tty present",
         "sudo on the host insists on a terminal (requiretty)",
         "on the host, as root: `(umask 337; echo 'Defaults:{user} !requiretty' >> /etc/sudoers.d/etcd-flows)`",
     ),
-    (
+    _SudoRefusal(
         r"password is required|authentication is required|terminal is required",
         "sudo requires a password for {user} and none is configured",
         "set ssh.sudo_password to a reference (env:NAME, file:/path), or give {user} NOPASSWD in /etc/sudoers.d",
     ),
-    (
+    _SudoRefusal(
         r"(env|sh|shell):.*sudo.*(no such file|not found)",
         "there is no sudo on the host",
         "install sudo, or log in as root (ssh.user: root)",
     ),
-    (
+    _SudoRefusal(
         r"account .*(expired|locked|validation failure)|password has expired|account or password is expired",
         "sudo refused {user}: the account or its password has expired",
         "renew {user}'s password or account on the host (chage)",
@@ -284,18 +300,19 @@ def script_not_started_error(host: Host, code: int, stderr: str, *, sudo: bool, 
     """The error for a command line that ended before its script started."""
     user = host.ssh.user if host.connection == "ssh" else os.environ.get("USER") or f"#{os.geteuid()}"
     text = stderr.lower()
-    said = " | ".join(line for line in stderr.splitlines() if line.strip())[-500:] or "no message"
-    known = next((row for row in _SUDO if sudo and re.search(row[0], text)), None)
-    kind: type[HostError] = AccessDenied
-    if known:
-        message, remedy = f"{known[1].format(user=user)} ({said})", known[2].format(user=user)
+    detail = " | ".join(line for line in stderr.splitlines() if line.strip())[-500:] or "no message"
+    refusal = next((refusal for refusal in _SUDO_REFUSALS if sudo and re.search(refusal.pattern, text)), None)
+    error_type: type[HostError] = AccessDenied
+    if refusal:
+        message = f"{refusal.message.format(user=user)} ({detail})"
+        remedy = refusal.remedy.format(user=user)
     elif code in (EXIT_SCRIPT_INCOMPLETE, -1, 255):
-        kind, message = TransientHostError, "the script arrived incomplete"
+        error_type, message = TransientHostError, "the script arrived incomplete"
         remedy = "run again; if it happens again see sshd's log on the host"
     elif sudo and "sudo" in text:
-        message = f"sudo refused: {said}"
+        message = f"sudo refused: {detail}"
         remedy = f"make sure that `sudo {'-v' if password else '-n true'}` works for {user}"
     else:
-        kind, message = CommandFailed, f"the host could not start a script (exit code {code}: {said})"
+        error_type, message = CommandFailed, f"the host could not start a script (exit code {code}: {detail})"
         remedy = "the login shell must run commands, and coreutils (env, timeout, head) must be installed"
-    return kind(message, host=host.name, state="nothing was run on the host", remedy=remedy)
+    return error_type(message, host=host.name, state="nothing was run on the host", remedy=remedy)

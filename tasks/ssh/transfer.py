@@ -35,7 +35,7 @@ PUSH_RANGE_BYTES = 120 << 20  # bytes; three ranges on one connection stay below
 PULL_RANGE_BYTES = 16 << 20  # bytes; two ranges are kept in memory
 PULL_CHUNK_BYTES = 1 << 20  # bytes
 
-_BLOCK = 128 << 10
+_DD_BLOCK_BYTES = 128 << 10
 
 
 def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool = False) -> None:
@@ -58,11 +58,11 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
     """
     if not remote.startswith("/") or remote.endswith("/"):
         raise InputError(f"{remote!r} is not an absolute path of a file")
-    with _opened(local) as file:
-        sending = _Sending(shell, file, _Place(remote, local.stat().st_size, sha256), pack)
-        for last in (False, True):
-            sending.send()
-            if sending.finish(last=last):
+    with _open_local_file(local) as file:
+        upload = _Upload(shell, file, _Destination(remote, local.stat().st_size, sha256), pack)
+        for is_last_attempt in (False, True):
+            upload.send()
+            if upload.finish(is_last_attempt=is_last_attempt):
                 break
 
 
@@ -80,44 +80,48 @@ def pull_file(shell: Shell, remote: str, *, growing: bool = False) -> Iterator[b
         HostError: The received data differs from the file.
         TransientHostError: The connection keeps breaking.
     """
-    patience, path, digest = TransferRetryPolicy(), shlex.quote(remote), hashlib.sha256()
+    retry_policy, path, digest = TransferRetryPolicy(), shlex.quote(remote), hashlib.sha256()
     with translate_parse_errors(shell.host.name):
-        total = int(patience.run(lambda: shell.run(f"stat -L -c %s -- {path}", what=f"checking {remote}")).text)
-    with ThreadPoolExecutor(1, thread_name_prefix="pull") as ahead:
+        total = int(retry_policy.run(lambda: shell.run(f"stat -L -c %s -- {path}", what=f"checking {remote}")).text)
+    with ThreadPoolExecutor(1, thread_name_prefix="pull") as executor:
         offsets = range(0, total, PULL_RANGE_BYTES)
-        coming = deque(ahead.submit(_read, shell, remote, offset, total, patience) for offset in offsets[:1])
+        pending_reads = deque(
+            executor.submit(_read_range, shell, remote, offset, total, retry_policy) for offset in offsets[:1]
+        )
         for offset in offsets:
-            data = coming.popleft().result()
-            if (following := offset + PULL_RANGE_BYTES) < total:
-                coming.append(ahead.submit(_read, shell, remote, following, total, patience))
+            data = pending_reads.popleft().result()
+            if (next_offset := offset + PULL_RANGE_BYTES) < total:
+                pending_reads.append(executor.submit(_read_range, shell, remote, next_offset, total, retry_policy))
             digest.update(data)
             for start in range(0, len(data), PULL_CHUNK_BYTES):
                 yield data[start : start + PULL_CHUNK_BYTES]
     if growing:
         return
-    there = patience.run(
-        lambda: shell.run(f"{_SUM}sum_of {path}", timeout=timeout_for_bytes(total), what=f"checking {remote}")
+    checksum_output = retry_policy.run(
+        lambda: shell.run(
+            f"{_CHECKSUM_FUNCTIONS}sum_of {path}", timeout=timeout_for_bytes(total), what=f"checking {remote}"
+        )
     )
-    if there.text != digest.hexdigest():
-        raise _not_the_same(shell, remote, "its SHA-256 there differs")
+    if checksum_output.text != digest.hexdigest():
+        raise _checksum_error(shell, remote, "its SHA-256 there differs")
 
 
-def _read(shell: Shell, remote: str, offset: int, total: int, patience: TransferRetryPolicy) -> bytes:
+def _read_range(shell: Shell, remote: str, offset: int, total: int, retry_policy: TransferRetryPolicy) -> bytes:
     count = min(PULL_RANGE_BYTES, total - offset)
-    flags = f"bs={_BLOCK} iflag=skip_bytes,count_bytes,fullblock skip={offset} count={count} status=none"
+    flags = f"bs={_DD_BLOCK_BYTES} iflag=skip_bytes,count_bytes,fullblock skip={offset} count={count} status=none"
     script = f"dd if={shlex.quote(remote)} {flags}"
     # A range that took too long is repeated: the rest of a large file may be read faster.
-    data = patience.run(
-        lambda: shell.run(script, timeout=timeout_for_bytes(count), what=f"reading {remote}"), slow=True
+    data = retry_policy.run(
+        lambda: shell.run(script, timeout=timeout_for_bytes(count), what=f"reading {remote}"), retry_timeouts=True
     ).stdout
-    patience.record_progress()
+    retry_policy.record_progress()
     if len(data) != count:
-        raise _not_the_same(shell, remote, f"it became shorter than {total} bytes while it was read")
+        raise _checksum_error(shell, remote, f"it became shorter than {total} bytes while it was read")
     return data
 
 
 @dataclass(frozen=True)
-class _Place:
+class _Destination:
     """The destination of a file, and its expected size and checksum."""
 
     remote: str
@@ -125,7 +129,7 @@ class _Place:
     sha256: str
 
     @property
-    def words(self) -> str:
+    def shell_variables(self) -> str:
         """Shell variables for the scripts: directory, file, temporary file next to it, sum, size."""
         directory, _, name = self.remote.rpartition("/")
         return shell_assignments(
@@ -138,20 +142,20 @@ class _Place:
 
 
 # coreutils' own sha256sum takes five times as long as openssl, which uses the processor's SHA instructions.
-_SUM = r"""
+_CHECKSUM_FUNCTIONS = r"""
 sum() { if command -v openssl >/dev/null; then openssl dgst -sha256 -r; else sha256sum; fi; }
 sum_of() { got=$(sum <"$1"); echo "${got%% *}"; }
 """
 
 _BEGIN_UPLOAD_SCRIPT = load_script(__file__, "begin_upload.sh")
 
-_RANGE = r"""
+_WRITE_RANGE_SCRIPT = r"""
 {unpack}dd of="$p" bs={block} seek={offset} oflag=seek_bytes conv=notrunc iflag=fullblock status=none
 [ "$(stat -c %s -- "$p")" -ge {end} ] || {{ echo "the input ended early" >&2; exit 74; }}
 """
 
 # The disk writes while the checksum is computed.
-_FINISH = r"""
+_FINISH_UPLOAD_SCRIPT = r"""
 [ -f "$p" ] || if [ -f "$f" ]; then p=$f; elif [ "$size" -eq 0 ]; then : >"$p"; fi
 sync -- "$p" & syncing=$!
 if [ "$(sum_of "$p")" != "$sum" ] || [ "$(stat -c %s -- "$p")" -ne "$size" ]; then rm -f -- "$p"; exit 75; fi
@@ -161,83 +165,92 @@ sync -- "$d"
 """
 
 
-class _Sending:
+class _Upload:
     """The transfer of one file to one host."""
 
-    def __init__(self, shell: Shell, file: BufferedReader, place: _Place, pack: bool) -> None:
+    def __init__(self, shell: Shell, file: BufferedReader, destination: _Destination, pack: bool) -> None:
         self.shell = shell
         self.file = file
-        self.place = place
-        self.pack = pack
-        self.packer: TransferCodec | None = None
-        self.patience = TransferRetryPolicy()
+        self.destination = destination
+        self.may_compress = pack
+        self.codec: TransferCodec | None = None
+        self.retry_policy = TransferRetryPolicy()
 
     def send(self) -> None:
         """Send data until the host has the complete file."""
-        reached = 0
-        while (offset := self._there()) < self.place.bytes:
-            if offset > reached:
-                self.patience.record_progress()
-            reached = offset
+        previous_offset = 0
+        while (offset := self._read_resume_offset()) < self.destination.bytes:
+            if offset > previous_offset:
+                self.retry_policy.record_progress()
+            previous_offset = offset
             try:
-                while offset < self.place.bytes:
-                    offset = self._range(offset)
+                while offset < self.destination.bytes:
+                    offset = self._send_range(offset)
             except TransientHostError as error:
-                self.patience.wait_or_raise(error)
+                self.retry_policy.wait_or_raise(error)
 
-    def _there(self) -> int:
-        codecs = shell_assignments(codecs=" ".join(TRANSFER_CODECS if self.pack else ()))
-        script = self.place.words + codecs + _SUM + _BEGIN_UPLOAD_SCRIPT
-        limit, what = timeout_for_bytes(self.place.bytes), f"checking {self.place.remote}"
-        said, *there = self.patience.run(lambda: self.shell.run(script, timeout=limit, what=what)).text.split("\n")
-        if said == "done":
-            return self.place.bytes
-        self.packer = choose_transfer_codec(self.file, self.place.bytes, there)
+    def _read_resume_offset(self) -> int:
+        """Return the number of bytes that the host already has, and choose the codec for the rest."""
+        codecs = shell_assignments(codecs=" ".join(TRANSFER_CODECS if self.may_compress else ()))
+        script = self.destination.shell_variables + codecs + _CHECKSUM_FUNCTIONS + _BEGIN_UPLOAD_SCRIPT
+        timeout, what = timeout_for_bytes(self.destination.bytes), f"checking {self.destination.remote}"
+        first_line, *available_codecs = self.retry_policy.run(
+            lambda: self.shell.run(script, timeout=timeout, what=what)
+        ).text.split("\n")
+        if first_line == "done":
+            return self.destination.bytes
+        self.codec = choose_transfer_codec(self.file, self.destination.bytes, available_codecs)
         with translate_parse_errors(self.shell.host.name):
-            return int(said)
+            return int(first_line)
 
-    def _range(self, offset: int) -> int:
-        count = min(PUSH_RANGE_BYTES, self.place.bytes - offset)
-        unpack = f"{DECOMPRESS_COMMANDS[self.packer]} | " if self.packer else ""
-        script = self.place.words + _RANGE.format(unpack=unpack, block=_BLOCK, offset=offset, end=offset + count)
+    def _send_range(self, offset: int) -> int:
+        """Send the range that starts at an offset; returns the offset of the next one."""
+        count = min(PUSH_RANGE_BYTES, self.destination.bytes - offset)
+        unpack = f"{DECOMPRESS_COMMANDS[self.codec]} | " if self.codec else ""
+        script = self.destination.shell_variables + _WRITE_RANGE_SCRIPT.format(
+            unpack=unpack, block=_DD_BLOCK_BYTES, offset=offset, end=offset + count
+        )
         self.file.seek(offset)
-        part = _Part(self.file, count)
-        data = compress_for_transfer(part, self.packer) if self.packer else [part]
-        self.shell.run(script, stdin=data, timeout=timeout_for_bytes(count), what=f"writing {self.place.remote}")
-        self.patience.record_progress()
+        part = _FileRange(self.file, count)
+        data = compress_for_transfer(part, self.codec) if self.codec else [part]
+        self.shell.run(script, stdin=data, timeout=timeout_for_bytes(count), what=f"writing {self.destination.remote}")
+        self.retry_policy.record_progress()
         return offset + count
 
-    def finish(self, *, last: bool) -> bool:
+    def finish(self, *, is_last_attempt: bool) -> bool:
         """Verify the file and rename it into place; false if it is damaged and may be sent once more."""
-        output = self.patience.run(self._finish_once)
+        output = self.retry_policy.run(self._finish_once)
         if output.text != "damaged":
             return True
-        if last:
-            raise _not_the_same(self.shell, self.place.remote, "the received data has a different SHA-256")
+        if is_last_attempt:
+            raise _checksum_error(self.shell, self.destination.remote, "the received data has a different SHA-256")
         return False
 
     def _finish_once(self) -> ScriptOutput:
         # Exit code 75 means that the file is damaged; any other code but 0 is an error.
-        script = f"({self.place.words}{_SUM}{_FINISH}) || {{ c=$?; [ $c -ne 75 ] || echo damaged; [ $c -eq 75 ]; }}\n"
-        what = f"checking {self.place.remote}"
-        return self.shell.run(script, timeout=timeout_for_bytes(self.place.bytes), what=what)
+        script = (
+            f"({self.destination.shell_variables}{_CHECKSUM_FUNCTIONS}{_FINISH_UPLOAD_SCRIPT}) || "
+            f"{{ c=$?; [ $c -ne 75 ] || echo damaged; [ $c -eq 75 ]; }}\n"
+        )
+        what = f"checking {self.destination.remote}"
+        return self.shell.run(script, timeout=timeout_for_bytes(self.destination.bytes), what=what)
 
 
-class _Part:
+class _FileRange:
     """The next ``count`` bytes of a file."""
 
     def __init__(self, file: BufferedReader, count: int) -> None:
         self._file = file
-        self._left = count
+        self._remaining_bytes = count
 
     def read(self, size: int = -1, /) -> bytes:
         """Up to ``size`` bytes, empty at the end."""
-        data = self._file.read(self._left if size < 0 else min(size, self._left))
-        self._left -= len(data)
+        data = self._file.read(self._remaining_bytes if size < 0 else min(size, self._remaining_bytes))
+        self._remaining_bytes -= len(data)
         return data
 
 
-def _opened(local: Path) -> BufferedReader:
+def _open_local_file(local: Path) -> BufferedReader:
     try:
         return local.open("rb")
     except OSError as error:
@@ -248,9 +261,9 @@ def _opened(local: Path) -> BufferedReader:
         ) from error
 
 
-def _not_the_same(shell: Shell, remote: str, why: str) -> HostError:
+def _checksum_error(shell: Shell, remote: str, reason: str) -> HostError:
     return HostError(
-        f"{remote} was not transferred completely: {why}",
+        f"{remote} was not transferred completely: {reason}",
         host=shell.host.name,
         state="the partial copy was deleted",
         remedy="check disks and memory on both machines, and whether a program writes to the file; then run again",
@@ -267,30 +280,30 @@ class TransferRetryPolicy:
     """Waits between attempts, and gives up after several attempts in a row without progress."""
 
     def __init__(self) -> None:
-        self._vain = 0
+        self._failed_attempts = 0
 
     def record_progress(self) -> None:
         """Record that there was progress."""
-        self._vain = 0
+        self._failed_attempts = 0
 
     def wait_or_raise(self, error: TransientHostError) -> None:
         """Wait before the next attempt, or give up and raise the error."""
-        if self._vain == len(TRANSFER_RETRY_DELAYS):
+        if self._failed_attempts == len(TRANSFER_RETRY_DELAYS):
             raise error
-        time.sleep(TRANSFER_RETRY_DELAYS[self._vain])
-        self._vain += 1
+        time.sleep(TRANSFER_RETRY_DELAYS[self._failed_attempts])
+        self._failed_attempts += 1
 
-    def run(self, command: Callable[[], T], *, slow: bool = False) -> T:
+    def run(self, command: Callable[[], T], *, retry_timeouts: bool = False) -> T:
         """Repeat a command, which must be safe to repeat, until it succeeds.
 
         Args:
-            slow: Whether to repeat it also if it did not end in time.
+            retry_timeouts: Whether to repeat it also if it did not end in time.
         """
         while True:
             try:
                 return command()
             except TransientHostError as error:
-                if isinstance(error, CommandTimeout) and not slow:
+                if isinstance(error, CommandTimeout) and not retry_timeouts:
                     raise
                 self.wait_or_raise(error)
 

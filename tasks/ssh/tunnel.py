@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from tasks.ssh.connection import VerifiedConnection
 
-_PIECE = 64 << 10
+_CHUNK_BYTES = 64 << 10
 
 
 class _Stream(Protocol):
@@ -40,13 +40,13 @@ class _Stream(Protocol):
 def open_socket_via_host(host: Host, address: str, port: int, timeout: float) -> Iterator[socket.socket]:
     """A connection to a port that a host can reach, through SSH unless the host is this machine."""
     if host.connection == "local":
-        with socket.create_connection((address, port), timeout) as made:
-            yield made
+        with socket.create_connection((address, port), timeout) as stream:
+            yield stream
     else:
-        with open_ssh_tunnel(host, address, port) as path, socket.socket(socket.AF_UNIX) as made:
-            made.settimeout(timeout)
-            made.connect(str(path))
-            yield made
+        with open_ssh_tunnel(host, address, port) as path, socket.socket(socket.AF_UNIX) as stream:
+            stream.settimeout(timeout)
+            stream.connect(str(path))
+            yield stream
 
 
 @contextlib.contextmanager
@@ -60,17 +60,17 @@ def open_http_client_via_host(
     """
     import httpx
 
-    there = httpx.URL(url)
+    base_url = httpx.URL(url)
     with contextlib.ExitStack() as stack:
         path = None
         if host.connection != "local":
-            port = there.port or {"https": 443, "http": 80}[there.scheme]
-            path, there = (
-                str(stack.enter_context(open_ssh_tunnel(host, there.host, port))),
-                there.copy_with(host="127.0.0.1"),
-            )
-        way = httpx.HTTPTransport(verify=verify, uds=path)
-        yield stack.enter_context(httpx.Client(base_url=there, transport=way, timeout=timeout, trust_env=False))
+            port = base_url.port or {"https": 443, "http": 80}[base_url.scheme]
+            path = str(stack.enter_context(open_ssh_tunnel(host, base_url.host, port)))
+            base_url = base_url.copy_with(host="127.0.0.1")
+        transport = httpx.HTTPTransport(verify=verify, uds=path)
+        yield stack.enter_context(
+            httpx.Client(base_url=base_url, transport=transport, timeout=timeout, trust_env=False)
+        )
 
 
 @contextlib.contextmanager
@@ -86,67 +86,73 @@ def open_ssh_tunnel(host: Host, address: str, port: int) -> Iterator[Path]:
         HostUnreachable: No connection to the host, or from the host to that port.
         AccessDenied: The host does not allow forwarding, or refused the login.
     """
-    way = _Tunnel(host, address, port)
+    tunnel = _Tunnel(host, address, port)
     with tempfile.TemporaryDirectory(prefix="etcd-flows-") as directory, socket.socket(socket.AF_UNIX) as server:
         path = Path(directory, "s")
         server.bind(str(path))
         server.listen()
         try:
-            way.open().close()  # fails here, not at first use, if the port can't be reached
-            threading.Thread(target=way.serve, args=(server,), name=f"tunnel-{host.name}", daemon=True).start()
+            tunnel.open().close()  # fails here, not at first use, if the port can't be reached
+            threading.Thread(target=tunnel.serve, args=(server,), name=f"tunnel-{host.name}", daemon=True).start()
             yield path
         finally:
             with contextlib.suppress(OSError):
                 server.shutdown(socket.SHUT_RDWR)  # ends accept()
-            way.close()
+            tunnel.close()
 
 
 class _Tunnel:
+    """Forwards each client of a unix socket to a port, through a host."""
+
     def __init__(self, host: Host, address: str, port: int) -> None:
         self._host = host
-        self._to = (address, port)
-        self._links: list[VerifiedConnection] = []
-        self._moved = 0
+        self._destination = (address, port)
+        self._connections: list[VerifiedConnection] = []
+        self._bytes_transferred = 0
         self._lock = threading.Lock()
 
     def open(self) -> paramiko.Channel:
-        return self._link().forward(*self._to)
+        return self._ensure_connected().forward(*self._destination)
 
-    def _link(self) -> VerifiedConnection:
+    def _ensure_connected(self) -> VerifiedConnection:
         with self._lock:
-            if not self._links or not self._links[-1].is_alive or self._moved > RECONNECT_AFTER_BYTES:
+            if (
+                not self._connections
+                or not self._connections[-1].is_alive
+                or self._bytes_transferred > RECONNECT_AFTER_BYTES
+            ):
                 from tasks.ssh.connection import VerifiedConnection, build_ssh_login
 
-                made = VerifiedConnection(build_ssh_login(self._host))
-                made.open()
-                self._links.append(made)
-                self._moved = 0
-            return self._links[-1]
+                connection = VerifiedConnection(build_ssh_login(self._host))
+                connection.open()
+                self._connections.append(connection)
+                self._bytes_transferred = 0
+            return self._connections[-1]
 
     def serve(self, server: socket.socket) -> None:
         while True:
             try:
-                near, _ = server.accept()
+                client, _ = server.accept()
             except OSError:
                 return  # the socket is closed
-            threading.Thread(target=self._lead, args=(near,), daemon=True).start()
+            threading.Thread(target=self._forward_client, args=(client,), daemon=True).start()
 
-    def _lead(self, near: socket.socket) -> None:
+    def _forward_client(self, client: socket.socket) -> None:
         # If the port can't be reached, the client's connection is closed.
-        with near, contextlib.suppress(HostUnreachable, AccessDenied), self.open() as far:
-            back = threading.Thread(target=self._pass, args=(far, near), daemon=True)
-            back.start()
-            self._pass(near, far)
-            back.join()
+        with client, contextlib.suppress(HostUnreachable, AccessDenied), self.open() as channel:
+            return_thread = threading.Thread(target=self._copy, args=(channel, client), daemon=True)
+            return_thread.start()
+            self._copy(client, channel)
+            return_thread.join()
 
-    def _pass(self, source: _Stream, target: _Stream) -> None:
+    def _copy(self, source: _Stream, target: _Stream) -> None:
         with contextlib.suppress(OSError, EOFError):
-            while piece := source.recv(_PIECE):
-                target.sendall(piece)
-                self._moved += len(piece)
+            while chunk := source.recv(_CHUNK_BYTES):
+                target.sendall(chunk)
+                self._bytes_transferred += len(chunk)
         with contextlib.suppress(OSError, EOFError):
             target.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        for link in self._links:
-            link.close()
+        for connection in self._connections:
+            connection.close()

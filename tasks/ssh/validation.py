@@ -1,4 +1,4 @@
-"""What hosts report: validated where it arrives, or refused. Root of any host can write what it wants.
+"""Types and helpers that validate what hosts report: root of any host can write anything.
 
 A parser creates its results with :func:`build_validated`, in a block of :func:`translate_parse_errors`. So no other
 code has to expect invalid values, whatever they are used for: scripts for other hosts, commands for people, or
@@ -24,7 +24,7 @@ _URL = re.compile(r"(https?|unixs?)://[A-Za-z0-9.:%\[\]_-]{1,300}")
 
 
 def validate_member_url(url: str) -> str:
-    """Return the URL if it is one of a member.
+    """Return the URL if it is a valid peer or client URL: scheme, address and port, nothing else.
 
     Raises:
         ValueError: It is not.
@@ -50,7 +50,7 @@ UInt64 = Annotated[int, Field(ge=0, lt=1 << 64)]
 
 
 @functools.cache
-def _reader(kind: Any) -> TypeAdapter[Any]:
+def _get_adapter(kind: Any) -> TypeAdapter[Any]:
     return TypeAdapter(kind)
 
 
@@ -60,13 +60,13 @@ def build_validated(kind: type[T], /, **values: Any) -> T:
     Raises:
         ValueError: A value is invalid.
     """
-    made: T = _reader(cast(Any, kind)).validate_python(values)
-    return made
+    instance: T = _get_adapter(cast(Any, kind)).validate_python(values)
+    return instance
 
 
 @contextmanager
 def translate_parse_errors(host: str, what: str = "the host's report") -> Iterator[None]:
-    """Parse a report in this block.
+    """Turn the errors of parsing a host's output in this block into one clear error.
 
     Args:
         what: Names the report in the error.
@@ -77,12 +77,12 @@ def translate_parse_errors(host: str, what: str = "the host's report") -> Iterat
     try:
         yield
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
-        why = ""
+        detail = ""
         if isinstance(error, ValidationError):
-            first = error.errors(include_url=False, include_input=False)[0]
-            why = f" ({'.'.join(str(part) for part in first['loc'])}: {first['msg']})"
+            first_error = error.errors(include_url=False, include_input=False)[0]
+            detail = f" ({'.'.join(str(part) for part in first_error['loc'])}: {first_error['msg']})"
         raise CommandFailed(
-            f"{what} is damaged or incomplete{why}",
+            f"{what} is damaged or incomplete{detail}",
             host=host,
             remedy="run again; if it happens again, check the programs on the host: an attacker may have replaced them",
         ) from error

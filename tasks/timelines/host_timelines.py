@@ -25,18 +25,23 @@ def get_timeline_in_use(facts: HostFacts) -> Timeline | None:
 
 def find_prepared_data_dir(facts: HostFacts, number: int = 0) -> DataDir | None:
     """The prepared directory of a timeline, by default of the newest one; None if there is none."""
-    found = {one.number: each for each in facts.data_dir.all if each.prepared and (one := get_data_dir_timeline(each))}
-    return found.get(number or max(found, default=0))
+    prepared = {}
+    for directory in facts.data_dir.all:
+        if directory.prepared and (timeline := get_data_dir_timeline(directory)):
+            prepared[timeline.number] = directory
+    return prepared.get(number or max(prepared, default=0))
 
 
-def known_timeline_numbers(every: Iterable[HostFacts]) -> set[int]:
-    """Numbers of all timelines that these hosts know."""
-    found = set[int]()
-    for facts in every:
-        state = get_state_file(facts)
-        found |= {state.timeline} if state else set()
-        found |= {one.number for each in facts.data_dir.all if (one := get_data_dir_timeline(each))}
-    return found
+def known_timeline_numbers(host_facts: Iterable[HostFacts]) -> set[int]:
+    """Return the numbers of all timelines in the state files and data directories of these hosts."""
+    numbers = set[int]()
+    for facts in host_facts:
+        if state := get_state_file(facts):
+            numbers.add(state.timeline)
+        for directory in facts.data_dir.all:
+            if timeline := get_data_dir_timeline(directory):
+                numbers.add(timeline.number)
+    return numbers
 
 
 def running_timeline_number(facts: HostFacts) -> int:
@@ -44,8 +49,8 @@ def running_timeline_number(facts: HostFacts) -> int:
     path = (facts.service.environ or {}).get("ETCD_DATA_DIR")
     if not facts.service.running:
         return 0
-    directory = next((one for one in facts.data_dir.all if one.path == path), None)
-    if known := get_data_dir_timeline(directory):
-        return known.number
+    directory = next((data_dir for data_dir in facts.data_dir.all if data_dir.path == path), None)
+    if timeline := get_data_dir_timeline(directory):
+        return timeline.number
     state = get_state_file(facts)  # the directory was deleted
     return state.timeline if state and state.data_dir == path else 0

@@ -78,7 +78,7 @@ class Timeline:
     reason: PrintableText = ""
 
     def for_member(self, member: str) -> Timeline:
-        """The same for the directory of another member."""
+        """Return the record for the data directory of another member."""
         return replace(self, member=member)
 
     def to_bytes(self) -> bytes:
@@ -96,20 +96,22 @@ class Timeline:
         return timeline_start_time(self.number)
 
 
-def new_timeline(cluster: Cluster, number: int, uuid: str, token: str, source: TimelineSource, **more: Any) -> Timeline:
+def new_timeline(
+    cluster: Cluster, number: int, uuid: str, token: str, source: TimelineSource, **fields: Any
+) -> Timeline:
     """A timeline whose members are all hosts of the cluster file; each host's record names its own member.
 
     Args:
-        more: Further fields.
+        fields: Other fields of :class:`Timeline`; they override the defaults.
     """
     members = tuple((host.name, host.peer_url) for host in cluster.hosts)
     etcd_id = compute_etcd_cluster_id([url for _, url in members], token)
-    given = {"etcd_id": etcd_id, "member": members[0][0], "version": cluster.release.version} | more
-    return Timeline(number, cluster.name, uuid, token, members=members, source=source, **given)
+    field_values = {"etcd_id": etcd_id, "member": members[0][0], "version": cluster.release.version} | fields
+    return Timeline(number, cluster.name, uuid, token, members=members, source=source, **field_values)
 
 
 @functools.cache
-def _format() -> TypeAdapter[Timeline]:
+def _timeline_adapter() -> TypeAdapter[Timeline]:
     return TypeAdapter(Timeline)
 
 
@@ -117,10 +119,10 @@ def _format() -> TypeAdapter[Timeline]:
 def parse_timeline(text: str) -> Timeline | None:
     """Read :meth:`Timeline.to_bytes`; None if it is missing, damaged or invalid."""
     try:
-        found = _format().validate_json(text, strict=True)
+        timeline = _timeline_adapter().validate_json(text, strict=True)
     except ValidationError:
         return None
-    return found if found.number else None
+    return timeline if timeline.number else None
 
 
 def timeline_start_time(number: int) -> datetime:
@@ -137,12 +139,12 @@ def new_timeline_number(now: datetime, known: Iterable[int]) -> int:
     Numbers more than a day in the future are ignored: a wrong clock must not use up all numbers.
     """
     limit = now + timedelta(days=1)
-    after = (
+    successors = (
         timeline_start_time(number) + timedelta(seconds=1)
         for number in known
         if number and timeline_start_time(number) < limit
     )
-    return int(f"{max([now, *after]):%Y%m%d%H%M%S}")
+    return int(f"{max([now, *successors]):%Y%m%d%H%M%S}")
 
 
 def compute_etcd_cluster_id(peer_urls: Iterable[str], token: str) -> str:
@@ -191,7 +193,7 @@ class StateFile:
 
 
 @functools.cache
-def _state_format() -> TypeAdapter[StateFile]:
+def _state_file_adapter() -> TypeAdapter[StateFile]:
     return TypeAdapter(StateFile)
 
 
@@ -199,7 +201,7 @@ def _state_format() -> TypeAdapter[StateFile]:
 def parse_state_file(text: str) -> StateFile | None:
     """Read :meth:`StateFile.to_bytes`; None if it is missing, damaged or invalid."""
     values = parse_env_file(text)
-    found = {
+    fields = {
         "timeline": values.get("TIMELINE"),
         "data_dir": values.get("ETCD_DATA_DIR"),
         "initial_cluster": values.get("ETCD_INITIAL_CLUSTER", ""),
@@ -209,7 +211,7 @@ def parse_state_file(text: str) -> StateFile | None:
         "joins": values.get("ETCD_INITIAL_CLUSTER_STATE") == "existing",
     }
     try:
-        return _state_format().validate_python(found)
+        return _state_file_adapter().validate_python(fields)
     except ValidationError:
         return None
 

@@ -63,7 +63,7 @@ class TimelineView(Protocol):
 
 
 class ObservedTimelines(NamedTuple):
-    """A situation as a flow observes it."""
+    """The :class:`TimelineView` that a flow has read from the hosts and stores."""
 
     hosts: tuple[HostTimelineState, ...]
     store: tuple[DataVersion, ...] = ()
@@ -111,10 +111,14 @@ class TimelineStep(NamedTuple):
 RecoveryAdvice = Literal["start", "replace", "healthy", "bring hosts back", "restore", "bring the store back"]
 
 
-def has_timeline_quorum(now: TimelineView, timeline: int, without: HostTimelineState | None = None) -> bool:
-    """Whether the running members of a timeline (without one) are a majority of its voting members (without it)."""
-    voters = [h for h in now.hosts if timeline in h.votes and h is not without]
-    return 2 * sum(h.reach != "off" and h.etcd == timeline for h in voters) > len(voters)
+def has_timeline_quorum(view: TimelineView, timeline: int, without: HostTimelineState | None = None) -> bool:
+    """Whether a majority of the voting members of a timeline is running.
+
+    Args:
+        without: A host to leave out of both counts, as if it had been removed from the cluster.
+    """
+    voters = [host for host in view.hosts if timeline in host.votes and host is not without]
+    return 2 * sum(host.reach != "off" and host.etcd == timeline for host in voters) > len(voters)
 
 
 def is_serving_timeline(host: HostTimelineState, timeline: int) -> bool:
@@ -127,86 +131,96 @@ def newest_revision_on_host(host: HostTimelineState, timeline: int) -> int:
     return host.unsaved if host.unsaved and host.etcd == timeline else dict(host.data).get(timeline, 0)
 
 
-def reachable_data_versions(now: TimelineView) -> list[DataVersion]:
+def reachable_data_versions(view: TimelineView) -> list[DataVersion]:
     """All data that can be reached: in stores, on disks, or only in a running process.
 
     A prepared directory counts as what it was made from: the source itself may be gone by now.
     """
-    found = [*now.store] if now.store_up else []
-    for host in now.hosts:
+    versions = [*view.store] if view.store_up else []
+    for host in view.hosts:
         if host.reach == "on":
-            found += host.data
-            found += [(host.etcd, host.unsaved)] if host.unsaved else []
-            found += [(host.ready[2], host.ready[1])] if host.ready else []
-    return found
+            versions += host.data
+            if host.unsaved:
+                versions.append((host.etcd, host.unsaved))
+            if host.ready:
+                _, source_revision, source_timeline = host.ready
+                versions.append((source_timeline, source_revision))
+    return versions
 
 
-def majority_timeline(now: TimelineView) -> int:
+def majority_timeline(view: TimelineView) -> int:
     """The timeline that a majority of all hosts runs, without being held; 0 if there is none."""
-    here = [host for host in now.hosts if host.reach == "on"]
-    for timeline in {host.etcd for host in here} - {0}:
-        if 2 * sum(is_serving_timeline(h, timeline) and h.runs == timeline and not h.held for h in here) > len(
-            now.hosts
-        ):
+    reachable_hosts = [host for host in view.hosts if host.reach == "on"]
+    for timeline in {host.etcd for host in reachable_hosts} - {0}:
+        serving = sum(
+            is_serving_timeline(host, timeline) and host.runs == timeline and not host.held for host in reachable_hosts
+        )
+        if 2 * serving > len(view.hosts):
             return timeline
     return 0
 
 
-def find_current_timeline(now: TimelineView) -> int:
+def find_current_timeline(view: TimelineView) -> int:
     """The current timeline: the one that a majority runs; otherwise the highest that any host has; 0 without any.
 
     Backups don't decide this: one test restore of a copy must not condemn a healthy cluster.
     """
-    here = [host for host in now.hosts if host.reach == "on"]
-    known = [t for t, _ in reachable_data_versions(ObservedTimelines(now.hosts))]
-    return majority_timeline(now) or max([0, *(host.runs for host in here), *known])
+    reachable_hosts = [host for host in view.hosts if host.reach == "on"]
+    data_timelines = [timeline for timeline, _ in reachable_data_versions(ObservedTimelines(view.hosts))]
+    return majority_timeline(view) or max([0, *(host.runs for host in reachable_hosts), *data_timelines])
 
 
-def newest_data_version(now: TimelineView) -> DataVersion:
+def newest_data_version(view: TimelineView) -> DataVersion:
     """The newest data: of the highest timeline, that with the highest revision; (0, 0) if there is none."""
-    return max(reachable_data_versions(now), default=(0, 0))
+    return max(reachable_data_versions(view), default=(0, 0))
 
 
-def needs_explicit_source(now: TimelineView) -> bool:
+def needs_explicit_source(view: TimelineView) -> bool:
     """Whether the operator must name the source: unless most state files name the timeline of the newest data.
 
     An old disk or a test restore may have the highest number. After a total loss, there are no state files.
     """
-    named = [host.runs for host in now.hosts if host.reach == "on" and host.runs]
-    return 2 * named.count(newest_data_version(now)[0]) <= len(named)
+    state_file_timelines = [host.runs for host in view.hosts if host.reach == "on" and host.runs]
+    return 2 * state_file_timelines.count(newest_data_version(view)[0]) <= len(state_file_timelines)
 
 
-def advise_recovery(now: TimelineView) -> RecoveryAdvice:
-    """What to do next."""
-    top, missing = find_current_timeline(now), any(host.reach != "on" for host in now.hosts)
-    if next_start_step(now):
+def advise_recovery(view: TimelineView) -> RecoveryAdvice:
+    """Return what the operator should do next to get a healthy cluster; "healthy" if nothing is needed."""
+    current = find_current_timeline(view)
+    has_unreachable_hosts = any(host.reach != "on" for host in view.hosts)
+    if next_start_step(view):
         return "start"
-    if top and any(host.reach == "on" and host.etcd == top for host in now.hosts) and has_timeline_quorum(now, top):
-        if next_replace_step(now):
+    if (
+        current
+        and any(host.reach == "on" and host.etcd == current for host in view.hosts)
+        and has_timeline_quorum(view, current)
+    ):
+        if next_replace_step(view):
             return "replace"
-        if all(is_serving_timeline(host, top) and not host.unsaved for host in now.hosts if host.reach == "on"):
-            return "bring hosts back" if missing else "healthy"
-    if missing:
+        if all(is_serving_timeline(host, current) and not host.unsaved for host in view.hosts if host.reach == "on"):
+            return "bring hosts back" if has_unreachable_hosts else "healthy"
+    if has_unreachable_hosts:
         return "bring hosts back"  # they may have newer data; only if they are lost: "restore" without them
-    return "restore" if newest_data_version(now) != (0, 0) else "bring the store back"
+    return "restore" if newest_data_version(view) != (0, 0) else "bring the store back"
 
 
-def can_skip_unreachable_hosts(now: TimelineView) -> bool:
+def can_skip_unreachable_hosts(view: TimelineView) -> bool:
     """Whether the newest data can be restored without the hosts that do not respond: no member reports a quorum."""
-    here, top = [host for host in now.hosts if host.reach == "on"], find_current_timeline(now)
+    reachable_hosts = [host for host in view.hosts if host.reach == "on"]
+    current = find_current_timeline(view)
     return (
-        bool(here)
-        and newest_data_version(now) != (0, 0)
-        and not any(h.etcd == top and has_timeline_quorum(now, top) for h in here)
+        bool(reachable_hosts)
+        and newest_data_version(view) != (0, 0)
+        and not any(host.etcd == current and has_timeline_quorum(view, current) for host in reachable_hosts)
     )
 
 
-def has_split_brain_risk(now: TimelineView) -> bool:
+def has_split_brain_risk(view: TimelineView) -> bool:
     """Whether the hosts that do not respond could serve a timeline that the others don't know.
 
     That is so if at most half of the voters respond with a state file. These hosts must be wiped or fenced then.
     """
-    voters = [host for host in now.hosts if find_current_timeline(now) in host.votes]
+    voters = [host for host in view.hosts if find_current_timeline(view) in host.votes]
     return 2 * sum(host.reach == "on" and host.runs > 0 for host in voters) <= len(voters)
 
 
@@ -220,72 +234,85 @@ def state_after_start(host: HostTimelineState) -> HostTimelineState:
     return host
 
 
-def next_start_step(now: TimelineView) -> TimelineStep | None:
-    """bootstrap-cluster: start all members that have data of the current timeline, or have it prepared."""
-    top = find_current_timeline(now)
-    for host in (host for host in now.hosts if host.reach == "on" and top):
-        if not host.runs and host.data and max(host.data)[0] == top:
+def next_start_step(view: TimelineView) -> TimelineStep | None:
+    """Return the next step of bootstrap-cluster, which starts all members that have the current timeline's data.
+
+    Prepared data counts, too. Returns None if there is nothing left to do.
+    """
+    current = find_current_timeline(view)
+    for host in (host for host in view.hosts if host.reach == "on" and current):
+        if not host.runs and host.data and max(host.data)[0] == current:
             # If data is prepared, the host may have been held, and another host switched to that data.
-            return TimelineStep("write the state file", host, host._replace(runs=top, held=bool(host.ready)))
-        if host.runs < top and host.ready and host.ready[0] == top and top in host.votes:
-            return TimelineStep("switch", host, host._replace(runs=top, held=False))
-        if host.runs == top and host.held and has_timeline_quorum(now, top):
-            return TimelineStep(
-                "lift the hold", host, state_after_start(host._replace(held=False))
-            )  # no restore was committed
-        if host.runs == top and host.etcd not in (0, top):
+            return TimelineStep("write the state file", host, host._replace(runs=current, held=bool(host.ready)))
+        if host.runs < current and host.ready and host.ready[0] == current and current in host.votes:
+            return TimelineStep("switch", host, host._replace(runs=current, held=False))
+        if host.runs == current and host.held and has_timeline_quorum(view, current):
+            # No restore was committed.
+            return TimelineStep("lift the hold", host, state_after_start(host._replace(held=False)))
+        if host.runs == current and host.etcd not in (0, current):
             return TimelineStep("stop", host, host._replace(etcd=0, unsaved=0))
-        if host.runs == top and not host.etcd and state_after_start(host).etcd:
+        if host.runs == current and not host.etcd and state_after_start(host).etcd:
             return TimelineStep("start", host, state_after_start(host))
     return None
 
 
-def next_replace_step(now: TimelineView) -> TimelineStep | None:
+def next_replace_step(view: TimelineView) -> TimelineStep | None:
     """add-member and replace-member: a broken member is removed, then joins without data. Its old data is put aside.
 
     A removed member comes first: two that are removed at the same time could leave a third one alone.
     """
-    top = find_current_timeline(now)
-    for host in sorted(now.hosts, key=lambda host: (top in host.votes, host.etcd == top)):
+    current = find_current_timeline(view)
+    for host in sorted(view.hosts, key=lambda host: (current in host.votes, host.etcd == current)):
         if (
             host.reach == "on"
-            and (not is_serving_timeline(host, top) or host.unsaved)
-            and has_timeline_quorum(now, top)
+            and (not is_serving_timeline(host, current) or host.unsaved)
+            and has_timeline_quorum(view, current)
         ):
-            if top not in host.votes:
-                full = max(newest_revision_on_host(other, top) for other in now.hosts if other.etcd == top)
-                joined = HostTimelineState(host.name, "on", top, False, top, ((top, full),), (), 0, (*host.votes, top))
-                return TimelineStep("join", host, joined._replace(restore=host.restore))
-            if has_timeline_quorum(now, top, without=host) and any(top in o.votes for o in now.hosts if o is not host):
-                votes = tuple(timeline for timeline in host.votes if timeline != top)
+            if current not in host.votes:
+                revision = max(newest_revision_on_host(other, current) for other in view.hosts if other.etcd == current)
+                joined = HostTimelineState(
+                    host.name,
+                    runs=current,
+                    etcd=current,
+                    data=((current, revision),),
+                    votes=(*host.votes, current),
+                    restore=host.restore,
+                )
+                return TimelineStep("join", host, joined)
+            if has_timeline_quorum(view, current, without=host) and any(
+                current in other.votes for other in view.hosts if other is not host
+            ):
+                votes = tuple(timeline for timeline in host.votes if timeline != current)
                 return TimelineStep("remove", host, host._replace(votes=votes, etcd=0, unsaved=0))
     return None
 
 
-def next_restore_step(now: TimelineView, run: RestoreAttempt) -> TimelineStep | None:
+def next_restore_step(view: TimelineView, attempt: RestoreAttempt) -> TimelineStep | None:
     """disaster-restore: the next step; None if the restore has ended, or has to start again.
 
     It starts again if the members have accepted writes until they were stopped, and if a host has stopped responding.
     """
-    members = [host for host in now.hosts if host.restore == run.number]
-    if any(host.runs == run.number for host in members):
-        return next_start_step(now)  # committed
+    members = [host for host in view.hosts if host.restore == attempt.number]
+    if any(host.runs == attempt.number for host in members):
+        return next_start_step(view)  # committed
     if any(host.reach != "on" for host in members):
-        return _lift(members) if run.free else None
+        return _next_lift_step(members) if attempt.free else None
     for host in members:
-        if host.ready[:2] != (run.number, run.source[1]):
-            return TimelineStep("prepare", host, host._replace(ready=(run.number, run.source[1], run.source[0])))
+        if host.ready[:2] != (attempt.number, attempt.source[1]):
+            return TimelineStep(
+                "prepare", host, host._replace(ready=(attempt.number, attempt.source[1], attempt.source[0]))
+            )
     for host in members:
         if not host.held:
             return TimelineStep("hold", host, host._replace(held=True))
         if host.etcd:
             return TimelineStep("stop", host, host._replace(etcd=0, unsaved=0))
-    if not run.named and newest_data_version(now) != run.source:
+    if not attempt.named and newest_data_version(view) != attempt.source:
         return None
-    return TimelineStep("commit", members[0], members[0]._replace(runs=run.number, held=False))
+    return TimelineStep("commit", members[0], members[0]._replace(runs=attempt.number, held=False))
 
 
-def _lift(members: Iterable[HostTimelineState]) -> TimelineStep | None:
+def _next_lift_step(members: Iterable[HostTimelineState]) -> TimelineStep | None:
     """A restore that fails before its commit lifts its own holds."""
     for host in members:
         if host.reach == "on" and state_after_start(host._replace(held=False)) != host:
@@ -293,8 +320,8 @@ def _lift(members: Iterable[HostTimelineState]) -> TimelineStep | None:
     return None
 
 
-def state_at_restore_start(now: ObservedTimelines, run: RestoreAttempt, *, all_members: bool) -> ObservedTimelines:
-    """The situation when a restore starts, on all hosts that respond.
+def state_at_restore_start(view: ObservedTimelines, attempt: RestoreAttempt, *, all_members: bool) -> ObservedTimelines:
+    """Return the hosts' states after a restore has started on all hosts that respond.
 
     Args:
         all_members: Whether hosts that do not respond stay members, without data until they are rebuilt. A timeline
@@ -302,23 +329,27 @@ def state_at_restore_start(now: ObservedTimelines, run: RestoreAttempt, *, all_m
     """
     hosts = (
         host._replace(
-            votes=(*host.votes, run.number) if all_members or host.reach == "on" else host.votes,
-            restore=run.number if host.reach == "on" else host.restore,
+            votes=(*host.votes, attempt.number) if all_members or host.reach == "on" else host.votes,
+            restore=attempt.number if host.reach == "on" else host.restore,
         )
-        for host in now.hosts
+        for host in view.hosts
     )
-    return now._replace(hosts=tuple(hosts))
+    return view._replace(hosts=tuple(hosts))
 
 
 def sequence(
-    now: ObservedTimelines, following: Callable[[ObservedTimelines], TimelineStep | None]
+    view: ObservedTimelines, next_step: Callable[[ObservedTimelines], TimelineStep | None]
 ) -> tuple[Sequence[TimelineStep], ObservedTimelines]:
-    """All steps of a command in order, and the situation after them."""
+    """Return all steps of a command in order, and the hosts' states after them.
+
+    Args:
+        next_step: The command's rule, such as :func:`next_start_step`; it returns None when the command has ended.
+    """
     steps = list[TimelineStep]()
-    while step := following(now):
+    while step := next_step(view):
         steps.append(step)
-        now = now._replace(hosts=apply_timeline_step(now.hosts, step))
-    return steps, now
+        view = view._replace(hosts=apply_timeline_step(view.hosts, step))
+    return steps, view
 
 
 def apply_timeline_step(hosts: Iterable[HostTimelineState], step: TimelineStep) -> tuple[HostTimelineState, ...]:

@@ -17,12 +17,12 @@ from tasks.etcd.config import render_etcd_env
 from tasks.etcd.members import HashKV, MemberListEntry, etcdctl_command, hashkv_timeout, parse_hashkv, parse_member_list
 from tasks.etcd.versions import minor_version_of
 from tasks.hosts.env_file import render_env_file
+from tasks.hosts.service_logs import find_failure_in_log
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import KEY_GENERATORS, certificate_to_pem, create_ca_certificate, host_cert_specs
 from tasks.pki.plan import WriteCertificates, issue_and_write_certificates
 from tasks.snapshots.verify.remote_scratch import RemoteScratchDir
 from tasks.snapshots.verify.temporary_member import temporary_member_timeout
-from tasks.ssh.errors import find_failure_in_log
 from tasks.ssh.scripts import FileWrite, load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput
 from tasks.upgrades.actions import rewrite_voters_script

@@ -9,7 +9,7 @@ import pytest
 
 from tasks.config.cluster import Host
 from tasks.config.load import load_cluster
-from tasks.ssh.errors import explain_service_failure, service_report_script
+from tasks.hosts.service_logs import explain_service_failure, service_report_script
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until

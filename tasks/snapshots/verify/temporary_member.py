@@ -29,9 +29,9 @@ from typing import TYPE_CHECKING
 from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, last_error_line
 from tasks.etcd.worker_tools import LocalEtcdBinaries
+from tasks.hosts.service_logs import find_failure_in_log
 from tasks.snapshots.catalog.sidecars import VerifiedContents
 from tasks.snapshots.database.contents import check_local_disk_space, disable_auth_and_nospace
-from tasks.ssh.errors import find_failure_in_log
 
 if TYPE_CHECKING:
     from tasks.etcd.client import EtcdClient

@@ -144,7 +144,11 @@ def test_the_last_command_of_a_killed_run_is_waited_for(
 def test_a_command_that_does_not_end_keeps_others_out(
     hosts: list[Host], tmp_path: Path, other: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock, "_BEGIN", lock._BEGIN.replace(f"-w {lock.EARLIER_COMMAND_WAIT_SECONDS}", "-w 1"))
+    monkeypatch.setattr(
+        lock,
+        "_WRITE_RUN_ID_SCRIPT",
+        lock._WRITE_RUN_ID_SCRIPT.replace(f"-w {lock.EARLIER_COMMAND_WAIT_SECONDS}", "-w 1"),
+    )
     run = other()
     run.do(f"touch {tmp_path}/began; sleep 6; touch {tmp_path}/ended")
     wait_for(tmp_path / "began")
@@ -195,7 +199,7 @@ def test_a_command_that_was_sent_before_its_run_was_suspended_is_refused(hosts: 
     output = Shell(hosts[0]).run(sent, check=False)
     assert not (tmp_path / "changed").exists()
     with pytest.raises(LockLost):
-        held.guard(hosts[0]).judge(output)
+        held.guard(hosts[0]).check_output(output)
     held.release()
 
 
@@ -220,7 +224,7 @@ def test_a_run_waits_for_a_backup(hosts: list[Host], monkeypatch: pytest.MonkeyP
         take(hosts)
     monkeypatch.setattr(lock, "BACKUP_LOCK_WAIT_SECONDS", 60.0)
     threading.Timer(3.0, backup.release).start()
-    held, _ = acquire_cluster_lock(hosts, new_lock_owner("run-3", "a-flow", "prod-a"), tell=said.append)
+    held, _ = acquire_cluster_lock(hosts, new_lock_owner("run-3", "a-flow", "prod-a"), on_waiting=said.append)
     assert said == ["waiting until snapshot-backup releases the cluster's lock"]
     held.release()
 

@@ -53,14 +53,14 @@ def shell(request: pytest.FixtureRequest) -> Iterator[Shell]:
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The size of each range that was sent."""
     sizes: list[int] = []
-    send = transfer._Sending._range
+    send = transfer._Upload._range
 
-    def counted(sending: transfer._Sending, offset: int) -> int:
+    def counted(sending: transfer._Upload, offset: int) -> int:
         end = send(sending, offset)
         sizes.append(end - offset)
         return end
 
-    monkeypatch.setattr(transfer._Sending, "_range", counted)
+    monkeypatch.setattr(transfer._Upload, "_range", counted)
     return sizes
 
 
@@ -102,7 +102,7 @@ def test_what_packs_well_is_packed_on_its_way_and_still_resumed_anywhere(
     monkeypatch.setattr(transfer, "TRANSFER_CODECS", (packer,))
     travelled: list[int] = []
 
-    def counted(source: transfer._Part, packer: TransferCodec) -> Iterator[bytes]:
+    def counted(source: transfer._FileRange, packer: TransferCodec) -> Iterator[bytes]:
         for piece in compress_for_transfer(source, packer):
             travelled.append(len(piece))
             yield piece

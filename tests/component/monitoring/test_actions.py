@@ -27,7 +27,7 @@ pytestmark = pytest.mark.component
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(programs, "MONITORING_INSTALL_DIR", f"{tmp_path}/opt")
     for module in (actions, programs):
-        monkeypatch.setattr(module, "NOTES", f"{tmp_path}/notes")
+        monkeypatch.setattr(module, "MONITORING_STATE_DIR", f"{tmp_path}/notes")
     monkeypatch.setattr(MonitoringProgram, "config_dir", property(lambda self: f"{tmp_path}/etc/{self.service}"))
 
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tasks.ssh.errors import explain_service_failure
+from tasks.hosts.service_logs import explain_service_failure
 
 LOADED = "LoadState=loaded\nActiveState=activating\nResult=exit-code\nExecMainStatus=203\nDropInPaths="
 NOISE = """Starting etcd.service - etcd member etcd-01 of cluster prod-a...

@@ -49,14 +49,15 @@ RULES = [
     Rule(
         "all members are stopped before the first one is switched",
         rules.next_restore_step,
-        'if not host.held:\n            return Step("hold", host, host._replace(held=True))\n        if host.etcd:',
+        'if not host.held:\n            return TimelineStep("hold", host, host._replace(held=True))\n'
+        "        if host.etcd:",
         "if False:",
         "off",
     ),
     Rule(
         "a failed restore lifts no hold of an earlier one",
         rules.next_restore_step,
-        "if run.free else None",
+        "if attempt.free else None",
         "",
         "off",
         (3, 0, 1, 1, 0),
@@ -64,19 +65,19 @@ RULES = [
     Rule(
         "the data is compared again when all members are stopped",
         rules.next_restore_step,
-        "if not run.named and newest(now) != run.source:",
+        "if not attempt.named and newest_data_version(view) != attempt.source:",
         "if False:",
         "off",
     ),
     Rule(
         "a prepared directory counts as a copy of its source",
         rules.reachable_data_versions,
-        "if host.ready else []",
-        "if False else []",
+        "if host.ready:",
+        "if False:",
         "emptied,new",
         (2, 1, 1, 1, 0),
     ),
-    Rule("what a majority runs is current", rules.find_current_timeline, "majority(now) or ", "", "old-disk"),
+    Rule("what a majority runs is current", rules.find_current_timeline, "majority_timeline(view) or ", "", "old-disk"),
     Rule(
         "the operator names the source if most state files name another timeline",
         rules.needs_explicit_source,
@@ -104,11 +105,11 @@ RULES = [
     Rule(
         "removed members don't count, and are rebuilt before another one is removed",
         rules.has_split_brain_risk,
-        " if current(now) in host.votes",
+        " if find_current_timeline(view) in host.votes",
         "",
         "emptied,cut",
         (3, 1, 1, 0, 0),
-        also=(rules.next_replace_step, "(top in host.votes,", "(top not in host.votes,"),
+        also=(rules.next_replace_step, "(current in host.votes,", "(current not in host.votes,"),
     ),
     Rule(
         "lost hosts stay members",

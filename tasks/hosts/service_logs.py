@@ -1,0 +1,148 @@
+"""Finds out why a service does not run, from the logs of etcd, systemd, the kernel and the shell.
+
+systemd's own messages ("Failed to execute ...: Permission denied") are in the unit's journal next to those of the
+program. A program that was never executed has logged nothing; for a masked unit there are no messages at all.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+
+from tasks.config.cluster import Host
+
+#: Defines the shell function ``unit_report UNIT``: prints the unit's properties, an empty line, the log of the unit
+#: (without info and debug messages, and without stack traces), and the last denial by SELinux or AppArmor.
+UNIT_REPORT_SCRIPT = r"""
+unit_report() {
+  systemctl show -p LoadState -p LoadError -p ActiveState -p Result -p ExecMainStatus -p DropInPaths -- "$1" 2>&1 || :
+  echo
+  journalctl --sync 2>/dev/null || :  # on a busy host the last lines are not in it yet
+  journalctl -u "$1" -n 400 --no-pager -o cat 2>/dev/null \
+    | grep -v -e '"level":"\(info\|debug\)"' -e '^[[:blank:]]' -e '^[^ {]*(.*)$' -e '^created by ' | tail -n 40 || :
+  { journalctl -k -n 300 --no-pager -o cat; tail -n 300 /var/log/audit/audit.log; } 2>/dev/null \
+    | grep -E '(avc: +denied|apparmor="DENIED").*etcd' | tail -n 1 || :
+}
+"""
+
+
+#: The drop-ins of etcd-flows, and those of distributions for all units.
+_EXPECTED_DROP_INS = re.compile(r"etcd-flows[^/]*$|/service\.d/")
+
+
+_SEVERITY_BY_LEVEL = {"fatal": 4, "panic": 4, "error": 3, "warn": 1}
+
+
+_SECURITY_DENIAL = re.compile(r"avc: +denied|apparmor=\"DENIED\"")
+
+
+#: Warnings that a member logs at every start.
+_ROUTINE_WARNING = re.compile(r"server on single port|simple token is not cryptographically signed")
+
+
+_CLEAN_STOP = re.compile(r"^\S+: (Deactivated successfully|Succeeded)\.")
+
+
+_SERVICE_START = re.compile(r"^Starting ")
+
+
+#: Severity of a line that is not JSON, by the first matching pattern; 0 if it only repeats that something failed.
+_SEVERITY_BY_PATTERN: tuple[tuple[re.Pattern[str], int], ...] = (
+    (re.compile(r"process exited, code=exited, status=2\d\d/"), 2),  # systemd's own exit codes, see systemd.exec(5)
+    (re.compile(r"Failed with result|Scheduled restart|process exited, code=exited|^Failed to start "), 0),
+    (re.compile(r"^\S+\.service: Failed to run 'start(-pre)?' task"), 2),
+    (re.compile(r"^\S+\.service: (Failed to |Unable to |Cannot |.*OOM killer)"), 5),
+    (re.compile(r"^\S+\.service: (Failed at step |Main process exited, code=(killed|dumped))"), 2),
+    (re.compile(r"was skipped because|resulted in .* being skipped|^Dependency failed|^\S+: Job .* failed"), 5),
+    (re.compile(r"^(panic|fatal error|runtime): "), 3),  # etcd logs the cause in JSON just before
+    (re.compile(r"flag provided but not defined"), 4),
+    (re.compile(r": not found$|No such file or directory$|[Pp]ermission denied$|command not found|No space left"), 4),
+)
+
+
+def service_report_script(host: Host) -> str:
+    """A shell command that prints what :func:`explain_service_failure` reads about a host's member."""
+    if host.service == "systemd":
+        return f"{UNIT_REPORT_SCRIPT}unit_report {host.unit}"
+    if host.service == "static-pod":
+        return "echo; echo; pod_log 40"
+    logs = shlex.join(f"{host.paths.prefix}/var/log/{name}.log" for name in ("supervisord", "etcd"))
+    return f"echo; tail -q -n 40 {logs} 2>/dev/null || :"
+
+
+def explain_service_failure(report: str, client_error: str = "") -> str:
+    """Return the reason why the service does not run or does not serve; never empty.
+
+    Args:
+        report: Output of :func:`service_report_script`.
+        client_error: Error that a client of the service received; used if the service itself has logged no reason.
+    """
+    properties, _, log = report.partition("\n\n")
+    unit = dict(line.partition("=")[::2] for line in properties.splitlines())
+    if unit.get("LoadState", "loaded") != "loaded":
+        return _describe_load_failure(unit)
+    reason = find_failure_in_log(log) or client_error or _describe_unit_result(unit)
+    if drop_ins := [path for path in unit.get("DropInPaths", "").split() if not _EXPECTED_DROP_INS.search(path)]:
+        reason += f" (the unit is changed by {', '.join(drop_ins)})"
+    return reason
+
+
+def _describe_load_failure(unit: dict[str, str]) -> str:
+    if unit["LoadState"] == "masked":
+        return "its unit is masked (`systemctl unmask etcd` allows it to start)"
+    if unit["LoadState"] == "not-found":
+        return "it has no systemd unit"
+    detail = unit.get("LoadError", "").replace('"', " ").strip()
+    return f"systemd can't load its unit ({unit['LoadState']}): {detail or 'see `systemctl status etcd`'}"
+
+
+def _describe_unit_result(unit: dict[str, str]) -> str:
+    """The reason from the unit's properties, if nothing was logged."""
+    result, status, state = (unit.get(name, "") for name in ("Result", "ExecMainStatus", "ActiveState"))
+    if result not in ("", "success"):
+        return f"it logged nothing; systemd's result is {result}" + (f", exit status {status}" if status != "0" else "")
+    return f"it logged nothing; its unit is {state}" if state else "it logged nothing"
+
+
+def find_failure_in_log(log: str) -> str | None:
+    """The line that most likely gives the reason: the most severe one of the last two starts; if several, the last.
+
+    Args:
+        log: Lines of etcd (JSON or plain), of systemd and of the shell.
+
+    Returns:
+        None if no line reports a problem.
+    """
+    best_severity, best_message, denial = 0, "", ""
+    previous_start = last_start = 0  # line numbers
+    lines = [line.strip() for line in log.splitlines()]
+    for number, line in enumerate(lines):
+        if _SERVICE_START.search(line):
+            previous_start, last_start = last_start, number
+        elif _CLEAN_STOP.search(line):
+            previous_start = last_start = number
+    for line in lines[previous_start:]:
+        if _SECURITY_DENIAL.search(line):
+            denial = line
+        severity, message = _classify_log_line(line)
+        if severity and severity >= best_severity:
+            best_severity, best_message = severity, message
+    if denial and (not best_severity or "permi" in best_message.lower()):
+        return f"{best_message}: {denial}".removeprefix(": ")
+    return best_message or None
+
+
+def _classify_log_line(line: str) -> tuple[int, str]:
+    """The severity of a line (0 if it reports no problem), and its message."""
+    if _ROUTINE_WARNING.search(line):
+        return 0, ""
+    if line.startswith("{"):
+        try:
+            entry = json.loads(line)
+        except ValueError:
+            return 0, ""
+        parts = (str(entry[key]) for key in ("msg", "error", "panic", "remote-peer-id") if entry.get(key))
+        return _SEVERITY_BY_LEVEL.get(entry.get("level", ""), 0), ": ".join(parts)
+    severity = next((severity for pattern, severity in _SEVERITY_BY_PATTERN if pattern.search(line)), 0)
+    return severity, re.sub(r"^etcd\.service: ", "", line)
