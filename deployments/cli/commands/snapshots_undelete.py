@@ -13,11 +13,11 @@ from tasks.output.blocks import Block, Command
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.plans.model import Plan
 from tasks.plans.render import as_text
-from tasks.snapshots.catalog.prune import find_snapshots_to_undelete, plan_undelete
 from tasks.snapshots.catalog.repository import (
     SnapshotRepository,
     open_repository,
 )
+from tasks.snapshots.catalog.undelete import find_snapshots_to_undelete, plan_undelete
 from tasks.snapshots.stores.phase import apply_store_plan
 
 

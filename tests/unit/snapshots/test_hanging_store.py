@@ -40,8 +40,8 @@ class Stores:
         self.responds.set()
         self.offsite, self.nfs = (DirectoryStore(name, where / name, "prod-a") for name in ("offsite", "nfs"))
         self.all = {"nfs": self.nfs, "offsite": self.offsite}
-        for of, method in ((self.nfs, "_open_partial_file"), (self.nfs, "_object_path"), (self.nfs._tree, "walk")):
-            monkeypatch.setattr(of, method, self._waiting(getattr(of, method)))
+        for owner, method in ((self.nfs, "_open_partial_file"), (self.nfs, "_object_path"), (self.nfs._tree, "walk")):
+            monkeypatch.setattr(owner, method, self._waiting(getattr(owner, method)))
 
     def _waiting(self, real: Any) -> Any:
         def call(*args: Any) -> Any:
@@ -55,9 +55,9 @@ class Stores:
 def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stores]:
     monkeypatch.setattr(directory, "FILESYSTEM_TIMEOUT_SECONDS", TIMEOUT_SECONDS)
     monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", TIMEOUT_SECONDS)
-    found = Stores(tmp_path, monkeypatch)
-    yield found
-    found.responds.set()
+    both_stores = Stores(tmp_path, monkeypatch)
+    yield both_stores
+    both_stores.responds.set()
 
 
 def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,14 +80,14 @@ def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypa
     into = UploadTarget(stores.all, None, KEY, lambda _: None)
     into.on_stored = unlock
     request = BackupRequest(specs.cluster(), None, "scheduled", "run")
-    done = store_snapshot(
+    result = store_snapshot(
         request, into, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
     )
-    assert latest == [done.manifest.id] * 2
-    assert list(done.manifests) == ["offsite", "nfs"]
+    assert latest == [result.manifest.id] * 2
+    assert list(result.manifests) == ["offsite", "nfs"]
 
 
-def test_the_catalogs_of_the_others_are_read(stores: Stores) -> None:
+def test_the_catalogs_of_the_other_stores_are_read(stores: Stores) -> None:
     for store in stores.all.values():
         add_stored_snapshot(store, NOW)
     stores.responds.clear()
@@ -107,7 +107,7 @@ def test_the_catalogs_of_the_others_are_read(stores: Stores) -> None:
 
 
 @pytest.mark.parametrize("when", ["before", "during", "cached"])
-def test_a_backup_goes_to_the_others(
+def test_a_backup_reaches_the_other_stores(
     stores: Stores, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, when: str
 ) -> None:
     real = DirectoryUpload.write, DirectoryUpload.abort
@@ -138,10 +138,10 @@ def test_a_backup_goes_to_the_others(
     data, now = database("x", 4000), datetime.now(UTC)
     into = UploadTarget(stores.all, None, KEY, lambda _: None)
     request = BackupRequest(specs.cluster(), None, "scheduled", "run")
-    done: list[Any] = []
+    result: list[Any] = []
 
     def back_up() -> None:
-        done.append(
+        result.append(
             store_snapshot(
                 request, into, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
             )
@@ -150,10 +150,10 @@ def test_a_backup_goes_to_the_others(
     thread = threading.Thread(target=back_up, daemon=True)
     thread.start()
     thread.join(10)
-    assert done, "the backup hangs"
-    assert done[0].manifests.keys() == {"offsite"}
-    assert done[0].failed.keys() == {"nfs"}
-    assert [entry.id for entry in catalog_of(stores.offsite).entries] == [done[0].manifest.id]
+    assert result, "the backup hangs"
+    assert result[0].manifests.keys() == {"offsite"}
+    assert result[0].failed.keys() == {"nfs"}
+    assert [entry.id for entry in catalog_of(stores.offsite).entries] == [result[0].manifest.id]
 
 
 def test_a_slow_store_may_take_long_to_read_everything_back(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,7 +34,7 @@ from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_
 
 DAY = timedelta(days=1)
 LATER = datetime.now(NOW.tzinfo) + MAX_CAPTURE_DURATION + DAY  # as seen from files that are written now
-TWO = RetentionSettings(last=2, hourly=0, daily=0, weekly=0, monthly=0, min_verified=1)
+KEEP_TWO = RetentionSettings(last=2, hourly=0, daily=0, weekly=0, monthly=0, min_verified=1)
 
 
 @pytest.fixture
@@ -42,39 +42,41 @@ def store(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore("local", tmp_path, "prod-a")
 
 
-def look(store: DirectoryStore, settings: RetentionSettings = TWO, now: datetime = NOW, **more: Any) -> RetentionReview:
-    return review_retention(store, catalog_of(store), settings, now, **more)
+def review_store(
+    store: DirectoryStore, settings: RetentionSettings = KEEP_TWO, now: datetime = NOW, **options: Any
+) -> RetentionReview:
+    return review_retention(store, catalog_of(store), settings, now, **options)
 
 
-def plan_for(store: DirectoryStore, **more: Any) -> Plan:
-    return plan_prune("prod-a", [look(store, **more)])
+def plan_for(store: DirectoryStore, **options: Any) -> Plan:
+    return plan_prune("prod-a", [review_store(store, **options)])
 
 
 def keys(store: DirectoryStore) -> set[str]:
     return {entry.key for entry in store.list("")}
 
 
-def test_what_no_rule_keeps_goes_with_all_that_belongs_to_it(store: DirectoryStore) -> None:
+def test_a_snapshot_that_no_rule_keeps_is_removed_with_all_its_objects(store: DirectoryStore) -> None:
     old = add_stored_snapshot(store, NOW - 3 * DAY, level="stored")
     store.put(f"bundles/{old.id}.age", b"bundle")
-    kept = [add_stored_snapshot(store, NOW - age * DAY) for age in (2, 1)]
+    kept_manifests = [add_stored_snapshot(store, NOW - age * DAY) for age in (2, 1)]
     plan = plan_for(store)
     assert [step.key for step in plan.steps] == [f"local/{old.id}"]
     assert plan.steps[0].why == "no rule keeps it"
     before = keys(store)
     assert apply_prune_step(store, plan.steps[0])
     assert before - keys(store) == {key for key in before if old.id in key}
-    assert {entry.id for entry in catalog_of(store).entries} == {manifest.id for manifest in kept}
+    assert {entry.id for entry in catalog_of(store).entries} == {manifest.id for manifest in kept_manifests}
     assert plan_for(store).empty
     assert apply_prune_step(store, plan.steps[0]), "again does no harm"
 
 
-def test_the_oldest_goes_first(store: DirectoryStore) -> None:
-    made = [add_stored_snapshot(store, NOW - age * DAY) for age in (5, 4, 3, 2, 1)]
-    assert [step.name for step in plan_for(store).steps] == [manifest.id for manifest in made[:3]]
+def test_the_oldest_snapshot_is_removed_first(store: DirectoryStore) -> None:
+    manifests = [add_stored_snapshot(store, NOW - age * DAY) for age in (5, 4, 3, 2, 1)]
+    assert [step.name for step in plan_for(store).steps] == [manifest.id for manifest in manifests[:3]]
 
 
-class Dying(DirectoryStore):
+class FailingDeleteStore(DirectoryStore):
     """Fails at a certain removal, as a killed process would."""
 
     def __init__(self, path: Path, removals: int) -> None:
@@ -91,14 +93,14 @@ class Dying(DirectoryStore):
 
 
 @pytest.mark.parametrize("removals", [0, 1, 2, 3])
-def test_cut_off_anywhere_a_removal_is_finished_by_a_later_prune(
+def test_an_interrupted_removal_is_finished_by_a_later_prune(
     store: DirectoryStore, tmp_path: Path, removals: int
 ) -> None:
     old = add_stored_snapshot(store, NOW - 3 * DAY, level="stored")
     store.put(f"bundles/{old.id}.age", b"bundle")
-    kept = [add_stored_snapshot(store, NOW - age * DAY) for age in (2, 1)]
+    kept_manifests = [add_stored_snapshot(store, NOW - age * DAY) for age in (2, 1)]
     plan = plan_for(store)
-    dying = Dying(tmp_path, removals)
+    dying = FailingDeleteStore(tmp_path, removals)
     with pytest.raises(StoreUnavailable):
         apply_prune_step(dying, plan.steps[0])
     assert dying.order[:1] == [manifest_key(old.id)][:removals], "the manifest first"
@@ -108,10 +110,10 @@ def test_cut_off_anywhere_a_removal_is_finished_by_a_later_prune(
     for step in plan_for(store, now=LATER).steps:
         assert apply_prune_step(store, step)
     assert {key for key in keys(store) if old.id in key} == set()
-    assert {entry.id for entry in catalog_of(store).entries} == {manifest.id for manifest in kept}
+    assert {entry.id for entry in catalog_of(store).entries} == {manifest.id for manifest in kept_manifests}
 
 
-def test_what_may_belong_to_a_capture_that_runs_is_left(store: DirectoryStore) -> None:
+def test_recent_orphans_are_kept_since_a_capture_may_be_running(store: DirectoryStore) -> None:
     add_stored_snapshot(store, NOW)
     store.put("data/20200101T000000Z-00000000/snapshot.db", b"an old snapshot is being copied in")
     os.utime(Path(store.where, "data/20200101T000000Z-00000000/snapshot.db"), (0, 0))  # with its times: `rsync -a`
@@ -135,26 +137,26 @@ def test_a_pin_that_came_after_the_plan_saves_the_snapshot(store: DirectoryStore
     assert old.id in {entry.id for entry in catalog_of(store).entries}
 
 
-def test_the_digest_tells_plans_apart(store: DirectoryStore) -> None:
+def test_different_plans_have_different_digests(store: DirectoryStore) -> None:
     for age in (4, 3, 2, 1):
         add_stored_snapshot(store, NOW - age * DAY)
-    three = TWO.replace(last=3)
+    three = KEEP_TWO.replace(last=3)
     digests = {plan_for(store).digest, plan_for(store).digest, plan_for(store, settings=three).digest}
     assert len(digests) == 2
 
 
-class Locked(DirectoryStore):
+class ObjectLockStore(DirectoryStore):
     """A directory that says of itself what a bucket with object lock says."""
 
     until: datetime | None = None
 
     def head(self, key: str) -> ObjectInfo | None:
-        found = super().head(key)
-        return replace(found, locked_until=self.until) if found and key.startswith("data/") else found
+        info = super().head(key)
+        return replace(info, locked_until=self.until) if info and key.startswith("data/") else info
 
 
-def test_what_is_locked_is_put_off_and_that_is_said(tmp_path: Path) -> None:
-    store = Locked("vault", tmp_path, "prod-a")
+def test_locked_snapshots_are_postponed_with_a_note(tmp_path: Path) -> None:
+    store = ObjectLockStore("vault", tmp_path, "prod-a")
     store.until = NOW + 2 * DAY
     for age in (4, 3, 2, 1):
         add_stored_snapshot(store, NOW - age * DAY)
@@ -164,8 +166,8 @@ def test_what_is_locked_is_put_off_and_that_is_said(tmp_path: Path) -> None:
     assert len(plan_for(store, now=NOW + 3 * DAY).steps) == 2
 
 
-def test_what_is_left_of_a_removal_and_still_locked_waits_too(tmp_path: Path) -> None:
-    store = Locked("vault", tmp_path, "prod-a")
+def test_locked_orphans_are_postponed(tmp_path: Path) -> None:
+    store = ObjectLockStore("vault", tmp_path, "prod-a")
     add_stored_snapshot(store, NOW)
     gone = add_stored_snapshot(store, NOW - 9 * DAY)
     store.delete(manifest_key(gone.id))
@@ -174,7 +176,7 @@ def test_what_is_left_of_a_removal_and_still_locked_waits_too(tmp_path: Path) ->
     assert len(plan_for(store, now=LATER + 2 * DAY).steps) == 1
 
 
-def test_unsound_ones_stay_and_are_told_and_go_by_name(store: DirectoryStore) -> None:
+def test_invalid_snapshots_are_reported_and_removed_only_by_id(store: DirectoryStore) -> None:
     unsigned = add_stored_snapshot(store, NOW - 9 * DAY, key=None)
     cut = add_stored_snapshot(store, NOW - 8 * DAY)
     store.put(manifest_key(cut.id), b"{")
@@ -190,18 +192,18 @@ def test_unsound_ones_stay_and_are_told_and_go_by_name(store: DirectoryStore) ->
     assert not [key for key in keys(store) if unsigned.id in key or cut.id in key]
 
 
-@pytest.mark.parametrize("bad", ["", "its data was modified"])
-def test_a_mark_that_cannot_be_read_removes_nothing(
-    store: DirectoryStore, monkeypatch: pytest.MonkeyPatch, bad: str
+@pytest.mark.parametrize("failure", ["", "its data was modified"])
+def test_an_unreadable_sidecar_causes_no_removal(
+    store: DirectoryStore, monkeypatch: pytest.MonkeyPatch, failure: str
 ) -> None:
     """It may say that the newest snapshot is bad, or that an old one is the only one that is good."""
-    good, newest = (
+    verified, newest = (
         add_stored_snapshot(store, NOW - 40 * DAY, level="opened"),
-        add_stored_snapshot(store, NOW - DAY, 1, bad=bad),
+        add_stored_snapshot(store, NOW - DAY, 1, bad=failure),
     )
-    last = TWO.replace(last=1)
-    assert look(store, last).decisions.ids_to_remove == ()
-    get, marked = store.get, newest if bad else good
+    last = KEEP_TWO.replace(last=1)
+    assert review_store(store, last).decisions.ids_to_remove == ()
+    get, marked = store.get, newest if failure else verified
 
     def refused(key: str) -> bytes:
         if key.startswith(f"marks/{marked.id}/"):
@@ -209,10 +211,10 @@ def test_a_mark_that_cannot_be_read_removes_nothing(
         return get(key)
 
     monkeypatch.setattr(store, "get", refused)
-    found = look(store, last)
-    assert found.decisions.ids_to_remove == ()
-    assert [entry.id for entry in found.catalog.entries] == [good.id if bad else newest.id]
-    assert [(one.id, one.why) for one in found.catalog.ignored] == [(marked.id, "checksum mismatch")]
+    review = review_store(store, last)
+    assert review.decisions.ids_to_remove == ()
+    assert [entry.id for entry in review.catalog.entries] == [verified.id if failure else newest.id]
+    assert [(ignored.id, ignored.why) for ignored in review.catalog.ignored] == [(marked.id, "checksum mismatch")]
 
 
 def cluster_without_hosts(retention: RetentionSettings) -> Cluster:
@@ -248,7 +250,7 @@ def test_a_manual_backup_leaves_removals_to_scheduled_ones(
     """Whoever runs it may have an old cluster file, and their clock may be wrong."""
     for age in (3, 2, 1):
         add_stored_snapshot(store, datetime.now(NOW.tzinfo) - age * DAY, kind=kind, for_changes=for_changes)
-    apply_retention(cluster_without_hosts(TWO), {"local": store})
+    apply_retention(cluster_without_hosts(KEEP_TWO), {"local": store})
     assert len(catalog_of(store).entries) == (2 if applied else 3)
 
 
@@ -258,27 +260,27 @@ def test_no_name_removes_the_newest_the_last_verified_or_a_pinned_one(store: Dir
     damaged = add_stored_snapshot(store, NOW - 2 * DAY, pinned=True)
     store.put(manifest_key(damaged.id), b"{")
     newest = add_stored_snapshot(store, NOW - DAY)
-    for manifest, why in (
+    for manifest, reason in (
         (pinned, "pinned"),
         (verified, "the newest verified"),
         (newest, "the newest"),
         (damaged, "pin"),
     ):
-        with pytest.raises(Refused, match=why):
-            look(store, named=[manifest.id])
+        with pytest.raises(Refused, match=reason):
+            review_store(store, named=[manifest.id])
     with pytest.raises(InputError, match="no store that answered has a snapshot '2026'"):
         check_snapshots_exist([catalog_of(store)], ["2026"])
 
 
-def test_without_a_known_key_nothing_goes_and_it_says_why(store: DirectoryStore) -> None:
+def test_without_a_trusted_key_nothing_is_removed_and_a_note_says_why(store: DirectoryStore) -> None:
     for age in range(5):
         add_stored_snapshot(store, NOW - age * DAY)
-    plan = plan_prune("prod-a", [review_retention(store, catalog_of(store, None), TWO, NOW)])
+    plan = plan_prune("prod-a", [review_retention(store, catalog_of(store, None), KEEP_TWO, NOW)])
     assert plan.empty
     assert "pin it: snapshots.signing.public_key" in plan.notes[0]
 
 
-def test_a_store_whose_manifests_were_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_manifests_are_reported_and_their_data_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = DirectoryStore("local", tmp_path / "backups", "prod-a", record_file=tmp_path / "state/stores/local")
     with pytest.raises(StoreMissing, match="backups does not exist"):
         catalog_of(store)
@@ -306,10 +308,10 @@ def test_old_changes_are_in_the_plan(store: DirectoryStore) -> None:
     """With another `keep`, a run would delete what the cluster file keeps, and `--plan` would say: nothing to do."""
     add_stored_snapshot(store, NOW)
     add(store, changes(10, 20, NOW - 9 * DAY), changes(20, 30, NOW - 8 * DAY), changes(30, 40, NOW - DAY))
-    plan = plan_prune("prod-a", [look(store)], ContinuousBackupSettings())
+    plan = plan_prune("prod-a", [review_store(store)], ContinuousBackupSettings())
     assert [step.summary.partition(" (")[0] for step in plan.steps] == [
         "remove 2 files with changes until 2026-11-16 14:31:00 UTC"
     ]
     assert apply_prune_step(store, plan.steps[0])
-    assert [one.until for one in catalog_of(store).segments] == [40]
-    assert plan_prune("prod-a", [look(store)]).empty
+    assert [segment.until for segment in catalog_of(store).segments] == [40]
+    assert plan_prune("prod-a", [review_store(store)]).empty

@@ -1,0 +1,149 @@
+"""Recover snapshots that were deleted or damaged in a store that keeps earlier versions.
+
+A recovery deletes nothing: the first version of each object becomes the current one again, data first and the manifest
+last, so an interrupted run leaves no incomplete snapshot. Running it again recovers the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from tasks.config.commands import format_command
+from tasks.config.snapshots import RetentionSettings
+from tasks.errors import InputError, StoreError
+from tasks.output.units import format_size, plural
+from tasks.plans.model import PlainAction, Plan, Step, make_plan
+from tasks.snapshots.catalog.listing import find_deleted_changes, find_recoverable_snapshots, read_original_catalog
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.prune import make_retention_candidate
+from tasks.snapshots.catalog.retention import decide_retention, is_future_dated
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.snapshots.catalog.segments import ChangeSegment
+from tasks.snapshots.format.manifest import manifest_key
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.phase import StorePhase
+
+
+@dataclass(frozen=True)
+class UndeleteStoreObjects(PlainAction):
+    """Make the first versions of a snapshot's objects, or of changes, the current ones."""
+
+    keys: tuple[str, ...]  # in the order of recovery; the manifest comes last
+
+
+@dataclass(frozen=True)
+class DeletedSnapshots:
+    """Snapshots that one store can recover."""
+
+    store: str
+    chosen: tuple[CatalogEntry, ...]  # to recover, the newest first
+    objects: dict[str, tuple[str, ...]]  # keys next to their manifests, by the snapshot's id
+    older: int = 0  # number of other deleted snapshots, which retention does not keep
+    changes: tuple[ChangeSegment, ...] = ()  # to recover: those after the newest snapshot
+
+
+def find_snapshots_to_undelete(
+    store: SnapshotStore,
+    catalog: Catalog,
+    cluster_name: str,
+    settings: RetentionSettings,
+    now: datetime,
+    named: Collection[str],
+) -> DeletedSnapshots:
+    """Find what to recover: the snapshots that retention would keep, and the changes after them; or the named ones.
+
+    Args:
+        named: Ids; all that retention keeps if there are none.
+    """
+    history, originals = store.originals(), read_original_catalog(store, cluster_name, catalog.trusted_keys)
+    if history is None or originals is None:
+        return DeletedSnapshots(store.name, (), {})
+    recoverable = find_recoverable_snapshots(catalog, originals, older=True)
+    if named:
+        chosen = tuple(entry for entry in recoverable if entry.id in named)
+    else:
+        intact = [entry for entry in catalog.entries if not entry.unsound]
+        lost = find_recoverable_snapshots(catalog, originals)  # others dated in the future were removed for that reason
+        recoverable = tuple(entry for entry in recoverable if entry in lost or not is_future_dated(entry.taken_at, now))
+        kept_ids = decide_retention(
+            [make_retention_candidate(entry) for entry in (*intact, *recoverable)], settings, now
+        ).ids_to_keep
+        chosen = tuple(entry for entry in recoverable if entry.id in kept_ids)
+    objects = {entry.id: tuple(info.key for info in originals.objects.get(entry.id, ())) for entry in chosen}
+    if named:
+        return DeletedSnapshots(store.name, chosen, objects)
+    after_recovery = sorted((*chosen, *intact), key=lambda entry: entry.taken_at, reverse=True)
+    changes = find_deleted_changes(replace(catalog, entries=tuple(after_recovery)), history)
+    return DeletedSnapshots(store.name, chosen, objects, len(recoverable) - len(chosen), changes)
+
+
+def plan_undelete(cluster_name: str, deleted_by_store: Iterable[DeletedSnapshots], named: Collection[str] = ()) -> Plan:
+    """Plan the recovery; each step is a snapshot, its host is the store.
+
+    Raises:
+        InputError: No store can recover one of the named snapshots.
+    """
+    deleted_by_store = list(deleted_by_store)
+    known_ids = {entry.id for deleted in deleted_by_store for entry in deleted.chosen}
+    for snapshot_id in named:
+        if snapshot_id not in known_ids:
+            raise InputError(
+                f"no store has a deleted version of snapshot {snapshot_id[:60]!r}",
+                remedy=f"`{format_command('snapshots undelete', '--plan')}` lists what can be recovered",
+            )
+    notes = [
+        f"{deleted.store}: not recovered: {plural(deleted.older, 'deleted snapshot')} that no rule keeps; to "
+        "recover one, "
+        "give its id"
+        for deleted in deleted_by_store
+        if deleted.older
+    ]
+    return make_plan(
+        "undelete",
+        cluster_name,
+        [StorePhase("recover-store", "recover snapshots", tuple(_undelete_steps(deleted_by_store)), _recover_in_store)],
+        notes,
+    )
+
+
+def _recover_in_store(store: SnapshotStore, steps: tuple[Step, ...]) -> Iterator[str]:
+    for step in steps:
+        apply_undelete_step(store, step)
+        yield step.name
+
+
+def apply_undelete_step(store: SnapshotStore, step: Step) -> None:
+    """Apply one step of :func:`plan_undelete`; may be repeated.
+
+    Raises:
+        StoreError: The store failed, or keeps no earlier versions.
+    """
+    originals, action = store.originals(), step.action
+    if originals is None or not isinstance(action, UndeleteStoreObjects):
+        raise StoreError(
+            f"store {store.name} keeps no earlier versions",
+            state="nothing was changed",
+            remedy="restore from another store; turn on versioning of this bucket for the future",
+        )
+    for key in action.keys:
+        originals.recover(key)
+
+
+def _undelete_steps(deleted_by_store: Iterable[DeletedSnapshots]) -> Iterable[Step]:
+    for deleted in deleted_by_store:
+        for entry in deleted.chosen:
+            keys = (*deleted.objects[entry.id], manifest_key(entry.id))
+            summary = f"recover snapshot {entry.id} ({format_size(entry.manifest.object_bytes)}, {entry.kind})"
+            yield Step(
+                deleted.store, entry.id, summary, UndeleteStoreObjects(keys), why="deleted or damaged in the store"
+            )
+        if deleted.changes:
+            until, total = (
+                RecoveryTarget(time=deleted.changes[-1].ended),
+                sum(segment.bytes for segment in deleted.changes),
+            )
+            summary = f"recover the changes after the newest snapshot, until {until} ({format_size(total)})"
+            action = UndeleteStoreObjects(tuple(segment.key for segment in deleted.changes))
+            yield Step(deleted.store, "changes", summary, action, why="deleted in the store")
