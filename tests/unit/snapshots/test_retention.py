@@ -171,10 +171,10 @@ def test_time_alone_removes_no_backup_when_there_is_no_max_age(
 ) -> None:
     same = {"locked_until": None, "lineage": "", "revision": 0}
     free = [
-        replace(candidate, **same)
+        replace(candidate, **same)  # type: ignore[arg-type]
         for candidate in store
         if candidate.kind != "safety" and not is_in_the_future(candidate)
-    ]  # type: ignore[arg-type]
+    ]
     settings = settings.replace(max_age=None)
     assert (
         decide_retention(free, settings, NOW + wait).ids_to_remove
