@@ -97,7 +97,7 @@ RULES = [
     Rule(
         "if half of the voters or fewer respond, the others have to be off",
         model.begin_restore,
-        "s = switched_off(s)",
+        "state = switched_off(state)",
         "pass",
         "cut",
         (2, 0, 1, 0, 0),
@@ -123,7 +123,7 @@ RULES = [
     Rule(
         "no step of an interrupted run is carried out later",
         model.command,
-        "s = s._replace(late=())",
+        "state = state._replace(late=())",
         "",
         "off,late",
         (1, 2, 2, 1, 0),
