@@ -1,19 +1,25 @@
-"""preflight-cluster: check whether hosts are ready for a bootstrap, without changing them."""
+"""preflight-cluster: check whether hosts are ready for a bootstrap, without changing them.
+
+Manual equivalent: on each host, check memory, disks, the clock and free ports, and connect to all other hosts.
+"""
 
 from __future__ import annotations
 
 from flows.declarations.clusters import PreflightCluster
-from flows.reports.common import CheckResult
+from flows.reports.checks import PreflightReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.facts import gather_facts
 from tasks.config.cluster import Cluster
 from tasks.preflight.checks import validate_waiver_names
 from tasks.preflight.run import run_preflight_checks
+from tasks.run import task
+
+inspect_hosts = task("inspect-hosts")(gather_facts)
 
 
 @cluster_flow(PreflightCluster)
-def preflight_cluster(cluster: Cluster, options: PreflightCluster) -> CheckResult:
-    waived = validate_waiver_names(options.waive)
-    spec = cluster
-    spec, facts, errors = gather_facts(spec)
-    return CheckResult(spec.name, run_preflight_checks(spec, facts, errors, waived), good="ready")
+def preflight_cluster(cluster: Cluster, options: PreflightCluster) -> PreflightReport:
+    waived_checks = validate_waiver_names(options.waive)
+    cluster, facts, host_errors = inspect_hosts(cluster)
+    findings = run_preflight_checks(cluster, facts, host_errors, waived_checks)
+    return PreflightReport(cluster=cluster.name, findings=findings)

@@ -1,36 +1,23 @@
-"""Results of restore-keys: the plan, and what was written."""
+"""The reports of restore-keys: the comparison with its plan, and what was written."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Annotated, Any, Literal, TypedDict
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal
 
-from flows.reports.common import Result
+from flows.declarations.backups import RestoreKeys
+from tasks.config.cluster import Cluster
+from tasks.key_restore.write import WRITE_KEYS
 from tasks.keys.apply import KeyWriteProgress
-from tasks.keys.compare import (
-    RESTART_CONTROLLERS_WARNING,
-    KeyComparison,
-    KeyJson,
-    ListedKeyChange,
-    WeightJson,
-    format_key,
-    key_to_json,
-)
+from tasks.keys.compare import RESTART_CONTROLLERS_WARNING, KeyComparison, format_key, key_to_json
 from tasks.keys.plan import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind, SavedKeyPlan
-from tasks.output import tables
-from tasks.output.outputs import From, picked
-from tasks.output.tables import (
-    Table,
-    format_narrow_table,
-    join_markdown,
-    make_table,
-    markdown_bullets,
-    markdown_code,
-)
-from tasks.output.units import format_duration, format_size, plural
+from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
+from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.output.units import format_duration, format_size, plural, replace_unprintable
+from tasks.plans.model import Outcome
 
-_WORDS: Mapping[KeyOutcome, tuple[str, str]] = {
+#: For each outcome, its name in the table, and an explanation.
+_OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, str]] = {
     "add": ("to be added", ""),
     "overwrite": ("to be overwritten", "have a different value now, which will be lost"),
     "delete": ("to be deleted", "did not exist then"),
@@ -41,26 +28,18 @@ _WORDS: Mapping[KeyOutcome, tuple[str, str]] = {
     "controlled": ("unchanged: controlled", "their controller exists; to restore them too, run again with --resource"),
     "terminating": ("unchanged: terminating", "Kubernetes was already deleting them, and would do so again"),
 }
-_SIGNS: Mapping[KeyOutcome, str] = {"add": "+", "overwrite": "~", "delete": "-", "unchanged": " "}
-_ROWS = 30
+_DIFF_SIGNS: Mapping[KeyOutcome, str] = {"add": "+", "overwrite": "~", "delete": "-"}
+_MAX_PREFIX_ROWS = 30
 
 
-class KeysPlanJson(TypedDict):
-    """What both results of restore-keys have."""
+class KeyTotals(ReportPart):
+    """A number of keys, and the size of their values."""
 
-    cluster: str
-    plan: Annotated[str, "For --apply.", From("short")]
-    digest: str
-    snapshot: Annotated[str, From("header.snapshot")]
-    snapshot_revision: int
-    compared_at_revision: int
-    undo: Annotated[str, "Revisions whose changes are undone; empty with --from.", From("header.undo")]
-    chosen: Annotated[list[str], "Options that select the keys.", From("header.words")]
-    counts: dict[KeyOutcome, WeightJson]
-    warnings: list[str]
+    keys: int
+    bytes: int
 
 
-class PrefixJson(TypedDict):
+class PrefixWrites(ReportPart):
     """How many keys with a prefix are written."""
 
     prefix: str
@@ -69,197 +48,225 @@ class PrefixJson(TypedDict):
     delete: int
 
 
-class ComparedKeyJson(KeyJson):
+class NamedKey(ReportPart):
+    """A key."""
+
+    key: str
+    key_base64: str | None = None
+    """Null if the key is text; otherwise `key` is escaped."""
+
+
+class ComparedKey(NamedKey):
     """What happens to a key."""
 
     what: KeyOutcome
     snapshot_bytes: int | None
     current_bytes: int | None
-    recreated: Annotated[bool, "Deleted and created again since the snapshot."]
+    recreated: bool
+    """Deleted and created again since the snapshot."""
+
+    def format_diff_line(self) -> str:
+        """Format it as a line of a diff: ``~ /registry/secrets/shop/db  (1 KiB -> 2 KiB)``."""
+        sizes = (self.current_bytes, self.snapshot_bytes)
+        details = " -> ".join(format_size(size) for size in sizes if size is not None)
+        if self.what not in KEY_WRITE_KINDS:
+            details = f"left unchanged: {self.what}; {details}"
+        if self.recreated:
+            details += ", deleted and created again since"
+        return f"{_DIFF_SIGNS.get(self.what, ' ')} {replace_unprintable(self.key)}  ({details})"
 
 
-class KeysPlannedJson(KeysPlanJson):
-    """Output of restore-keys without --apply."""
-
-    applied: Literal[False]
-    prefixes: list[PrefixJson]
-    keys: list[ComparedKeyJson]
-
-
-class KeyLeftJson(KeyJson):
+class UnrestoredKey(NamedKey):
     """A key that was not restored."""
 
     why: str
 
 
-class KeysWrittenJson(KeysPlanJson):
-    """Output of restore-keys with --apply."""
+class KeysReport(Report):
+    """What both reports of restore-keys have."""
 
-    applied: Literal[True]
-    safety_snapshot: Annotated[str, "Id; empty if none was taken.", From("safety")]
-    seconds: float
-    done: dict[KeyWriteKind, int]
-    already: Annotated[int, "Keys that already had the wanted value."]
-    left: Annotated[int, "Keys left unchanged because another client has changed them since."]
-    too_large: int
-    lost: Annotated[int, "Keys that were written and deleted again before the end of the run."]
-    keys_left: Annotated[list[KeyLeftJson], "The first keys that were not restored."]
-
-
-def key_counts_table(plan: SavedKeyPlan) -> Table:
-    """Number of keys by what happens to them."""
-    rows = [
-        (_WORDS[what][0], keys, format_size(volume), _WORDS[what][1])
-        for what, (keys, volume) in plan.counts.items()
-        if keys
-    ]
-    return make_table(("what", "keys", "values", ""), rows)
-
-
-@dataclass(frozen=True)
-class KeysPlanned(Result):
-    """Result of a comparison; no key was changed.
-
-    Args:
-        command: Applies the plan.
-    """
-
-    shape = KeysPlannedJson
     cluster: str
-    command: str
-    compared: KeyComparison
+    plan: str
+    """For --apply."""
+    digest: str
+    snapshot: str
+    snapshot_revision: int
+    compared_at_revision: int
+    undo: str
+    """Revisions whose changes are undone; empty with --from."""
+    chosen: list[str]
+    """Options that select the keys."""
+    counts: dict[KeyOutcome, KeyTotals]
+    warnings: list[str]
+    requested_by: RenderOnly[str]
+    reason: RenderOnly[str]
 
-    @property
-    def _sides(self) -> str:
-        plan = self.compared.plan
-        before, now = (f"revision {number}" for number in plan.revisions)
-        what = f"undo {plan.header.undo}: {before}" if plan.header.undo else f"{plan.header.snapshot} ({before})"
-        return f"{what} compared with the running cluster ({now})"
+    def render_details(self) -> Iterator[Block]:
+        """Yield who has requested the run, and why."""
+        yield Text(f"Requested by {self.requested_by or 'an unnamed user'}: {self.reason or 'no reason given'}")
 
-    def as_text(self) -> str:
-        """Human-readable text."""
-        plan = self.compared.plan
-        lines = [f"restore-keys {self.cluster}: {self._sides}", "", tables.format_text_table(key_counts_table(plan))]
-        if plan.write_count:
-            lines += ["", tables.format_text_table(self._prefixes())]
-        lines += ["", *(_line(noted) for noted in self.compared.noted)] if self.compared.noted else []
-        lines += [f"note: {text}" for text in plan.warnings]
-        if not plan.write_count:
-            return "\n".join([*lines, "", "nothing to do"])
-        todo = f"Nothing was changed. To apply this plan (kept for two weeks):\n  {self.command}"
-        return "\n".join([*lines, "", todo])
 
-    def as_markdown(self) -> str:
-        """For Prefect's artifact view."""
-        plan = self.compared.plan
-        head = (f"{self._sides}.", format_narrow_table(key_counts_table(plan)), markdown_bullets(plan.warnings))
-        keys = markdown_bullets(markdown_code(_line(noted).strip()) for noted in self.compared.noted)
-        if not plan.write_count:
-            return join_markdown(*head, "**Nothing to do.**", keys)
-        form = (
-            f"restore-keys with {markdown_code(plan.short)} as *Apply*, {markdown_code(self.cluster)} as "
-            "*Confirm*, and no snapshot"
-        )
-        todo = (
-            f"**Nothing was changed.** To apply this plan, which is kept for two weeks, run {form}; or on the command "
-            f"line: {markdown_code(self.command)}"
-        )
-        return join_markdown(*head, todo, format_narrow_table(self._prefixes()), keys)
+def _common_fields(plan: SavedKeyPlan, options: RestoreKeys) -> dict[str, Any]:
+    """The fields of :class:`KeysReport`."""
+    snapshot_revision, compared_at_revision = plan.revisions
+    return {
+        "cluster": plan.header.cluster,
+        "plan": plan.short,
+        "digest": plan.digest,
+        "snapshot": plan.header.snapshot,
+        "snapshot_revision": snapshot_revision,
+        "compared_at_revision": compared_at_revision,
+        "undo": plan.header.undo,
+        "chosen": plan.header.words,
+        "counts": {outcome: KeyTotals(keys=keys, bytes=size) for outcome, (keys, size) in plan.counts.items()},
+        "warnings": plan.warnings,
+        "requested_by": options.requested_by,
+        "reason": options.reason,
+    }
 
-    def _prefixes(self) -> Table:
-        found = sorted(self.compared.tree.tree.items())
-        rows = [
-            (format_key(prefix) or "(all)", *(counter[what] for what in KEY_WRITE_KINDS))
-            for prefix, counter in found[:_ROWS]
-        ]
-        rows += [(f"... and {len(found) - _ROWS} more", "", "", "")] if len(found) > _ROWS else []
-        return make_table(("prefix", "add", "overwrite", "delete"), rows)
 
-    def as_json(self) -> dict[str, Any]:
-        """For ``--json``; keys are stable."""
+class KeysComparedReport(KeysReport):
+    """Output of restore-keys without --apply; no key was changed."""
+
+    applied: Literal[False] = False
+    prefixes: list[PrefixWrites]
+    keys: list[ComparedKey]
+    apply_command: RenderOnly[str]
+
+    @classmethod
+    def from_comparison(cls, cluster: Cluster, comparison: KeyComparison, options: RestoreKeys) -> KeysComparedReport:
+        """Describe a comparison and its saved plan."""
         prefixes = [
-            {"prefix": format_key(prefix), **{what: counter[what] for what in KEY_WRITE_KINDS}}
-            for prefix, counter in sorted(self.compared.tree.tree.items())
+            PrefixWrites(
+                prefix=format_key(prefix), add=counts["add"], overwrite=counts["overwrite"], delete=counts["delete"]
+            )
+            for prefix, counts in sorted(comparison.tree.tree.items())
         ]
         keys = [
-            {
-                **key_to_json(noted.change.key),
-                "what": noted.what,
-                "snapshot_bytes": noted.change.old_bytes,
-                "current_bytes": noted.change.new_bytes,
-                "recreated": noted.change.recreated,
-            }
-            for noted in self.compared.noted
+            ComparedKey(
+                **key_to_json(listed.change.key),
+                what=listed.what,
+                snapshot_bytes=listed.change.old_bytes,
+                current_bytes=listed.change.new_bytes,
+                recreated=listed.change.recreated,
+            )
+            for listed in comparison.noted
         ]
-        return {
-            **key_plan_to_json(self.cluster, self.compared.plan),
-            "applied": False,
-            "prefixes": prefixes,
-            "keys": keys,
-        }
+        command = cluster.command("restore-keys", "--apply", comparison.plan.short, "--confirm", cluster.name)
+        return cls(**_common_fields(comparison.plan, options), prefixes=prefixes, keys=keys, apply_command=command)
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether the plan writes or deletes a key."""
+        return any(self.counts[kind].keys for kind in KEY_WRITE_KINDS)
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        revision = f"revision {self.snapshot_revision}"
+        source = f"undo {self.undo}: {revision}" if self.undo else f"{self.snapshot} ({revision})"
+        target = f"the running cluster (revision {self.compared_at_revision})"
+        yield Headline(f"restore-keys {self.cluster}: {source} compared with {target}")
+        yield self._render_counts()
+        yield self._render_prefixes()
+        if self.keys:
+            yield Verbatim("\n".join(key.format_diff_line() for key in self.keys))
+        yield Notes(self.warnings, label="note")
+        yield Text("")
+        if self.has_writes:
+            yield Text("Nothing was changed. To apply this plan (kept for two weeks):")
+            yield Command(self.apply_command, indent=2)
+        else:
+            yield Text("nothing to do")
+
+    def render_details(self) -> Iterator[Block]:
+        """Yield how to apply the plan in Prefect's UI, and who has requested the run."""
+        if self.has_writes:
+            yield Text(
+                f"In Prefect's UI: run restore-keys with `{self.plan}` as Apply, `{self.cluster}` as Confirm, and no "
+                "snapshot."
+            )
+        yield from super().render_details()
+
+    def _render_counts(self) -> Table:
+        rows = []
+        for outcome, totals in self.counts.items():
+            if totals.keys:
+                name, explanation = _OUTCOME_TEXTS[outcome]
+                rows.append((name, totals.keys, format_size(totals.bytes), explanation))
+        return Table.of(("what", "keys", "values", ""), rows)
+
+    def _render_prefixes(self) -> Table:
+        rows: list[tuple[object, ...]] = [
+            (writes.prefix or "(all)", writes.add, writes.overwrite, writes.delete)
+            for writes in self.prefixes[:_MAX_PREFIX_ROWS]
+        ]
+        if len(self.prefixes) > _MAX_PREFIX_ROWS:
+            rows.append((f"... and {len(self.prefixes) - _MAX_PREFIX_ROWS} more", "", "", ""))
+        return Table.of(("prefix", "add", "overwrite", "delete"), rows)
 
 
-@dataclass(frozen=True)
-class KeysWritten(Result):
-    """Result of applying a plan. ``safety`` is the id of the safety snapshot; empty if there is none."""
+class KeysWrittenReport(KeysReport):
+    """Output of restore-keys with --apply."""
 
-    shape = KeysWrittenJson
-    cluster: str
-    plan: SavedKeyPlan
-    applied: KeyWriteProgress
-    safety: str
-    seconds: float
+    applied: Literal[True] = True
+    safety_snapshot: str
+    """Id; empty if none was taken."""
+    seconds: Seconds
+    done: dict[KeyWriteKind, int]
+    already: int
+    """Keys that already had the planned value."""
+    left: int
+    """Keys left unchanged because another client has changed them since."""
+    too_large: int
+    lost: int
+    """Keys that were written and deleted again before the end of the run."""
+    keys_left: list[UnrestoredKey]
+    """The first keys that were not restored."""
+
+    @classmethod
+    def from_progress(
+        cls, plan: SavedKeyPlan, progress: KeyWriteProgress, options: RestoreKeys, outcome: Outcome | None = None
+    ) -> KeysWrittenReport:
+        """Describe an applied plan; ``outcome`` is None if it had nothing to write."""
+        seconds = outcome.seconds_between(WRITE_KEYS, WRITE_KEYS) if outcome else None
+        return cls(
+            **_common_fields(plan, options),
+            safety_snapshot=outcome.safety_snapshot if outcome else "",
+            seconds=seconds or 0.0,
+            done=progress.done,
+            already=progress.already,
+            left=progress.left,
+            too_large=progress.too_large,
+            lost=progress.lost,
+            keys_left=[UnrestoredKey(**key_to_json(key), why=why) for key, why in progress.first_left],
+        )
 
     @property
     def exit_code(self) -> int:
         """1 if some keys were not restored."""
-        return 1 if self.applied.left or self.applied.too_large or self.applied.lost else 0
+        return 1 if self.left or self.too_large or self.lost else 0
 
-    def as_text(self) -> str:
-        """Human-readable text."""
-        applied = self.applied
-        added, overwritten, deleted = (applied.done[what] for what in KEY_WRITE_KINDS)
-        counts = f"{added} added, {overwritten} overwritten, {deleted} deleted"
-        lines = [f"{self.cluster}: {counts} in {format_duration(self.seconds)}, from {self.plan.header.snapshot}"]
-        if applied.already:
-            lines.append(f"  {plural(applied.already, 'key')} already had the right value")
-        if self.safety:
-            lines.append(f"  the previous state is snapshot {self.safety}")
-        if RESTART_CONTROLLERS_WARNING in self.plan.warnings and applied.done["add"]:
-            lines.append(f"  {RESTART_CONTROLLERS_WARNING}")
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        counts = f"{self.done['add']} added, {self.done['overwrite']} overwritten, {self.done['delete']} deleted"
+        headline = f"{self.cluster}: {counts} in {format_duration(self.seconds)}, from {self.snapshot}"
+        yield Headline(headline, "warning" if self.exit_code else "ok")
+        if self.already:
+            yield Text(f"{plural(self.already, 'key')} already had the right value", indent=2)
+        if self.safety_snapshot:
+            yield Text(f"the previous state is snapshot {self.safety_snapshot}", indent=2)
+        if RESTART_CONTROLLERS_WARNING in self.warnings and self.done["add"]:
+            yield Text(RESTART_CONTROLLERS_WARNING, "warning", indent=2)
         if self.exit_code:
-            counted = ((applied.left + applied.too_large, "left unchanged"), (applied.lost, "deleted again since"))
-            what = ", ".join(f"{plural(count, 'key')} {text}" for count, text in counted if count)
-            lines.append(f"  NOT restored: {what}")
-            lines += [f"    {format_key(key)}: {why}" for key, why in applied.first_left]
-            new = "it shows the current state of these keys, and which ones Kubernetes deletes for lack of an owner"
-            lines.append(f"  next: create a new plan; {new}")
-        return "\n".join(lines)
+            yield from self._render_unrestored_keys()
 
-    def as_markdown(self) -> str:
-        """For Prefect's artifact view."""
-        head, *lines = self.as_text().splitlines()
-        return join_markdown(f"**{head}**", markdown_bullets(line.removeprefix("  ") for line in lines))
-
-    def as_json(self) -> dict[str, Any]:
-        """For ``--json``; keys are stable."""
-        left = [{**key_to_json(key), "why": why} for key, why in self.applied.first_left]
-        known = {**key_plan_to_json(self.cluster, self.plan), **vars(self.applied)}
-        return picked(KeysWrittenJson, self, **known, applied=True, keys_left=left)
-
-
-KeysResult = KeysPlanned | KeysWritten
-
-
-def key_plan_to_json(cluster: str, plan: SavedKeyPlan) -> dict[str, Any]:
-    """JSON of a plan, for both results."""
-    snapshot, compared = plan.revisions
-    return picked(KeysPlanJson, plan, cluster=cluster, snapshot_revision=snapshot, compared_at_revision=compared)
-
-
-def _line(noted: ListedKeyChange) -> str:
-    change = noted.change
-    sizes = " -> ".join(format_size(count) for count in (change.new_bytes, change.old_bytes) if count is not None)
-    left = "" if noted.what in KEY_WRITE_KINDS else f"left unchanged: {noted.what}; "
-    again = ", deleted and created again since" if change.recreated else ""
-    return f"{_SIGNS.get(noted.what, ' ')} {format_key(change.key)}  ({left}{sizes}{again})"
+    def _render_unrestored_keys(self) -> Iterator[Block]:
+        counts = ((self.left + self.too_large, "left unchanged"), (self.lost, "deleted again since"))
+        summary = ", ".join(f"{plural(count, 'key')} {text}" for count, text in counts if count)
+        yield Text(f"NOT restored: {summary}", "error", indent=2)
+        yield Verbatim("\n".join(f"    {replace_unprintable(key.key)}: {key.why}" for key in self.keys_left))
+        yield Text(
+            "next: create a new plan; it shows the current state of these keys, and which ones Kubernetes deletes for "
+            "lack of an owner",
+            indent=2,
+        )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import shlex
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, NotRequired, TypedDict
 
@@ -67,6 +67,10 @@ class KeyComparison:
     tree: ChangesByPrefix
     # The first keys that will be changed, then the first that differ but are left unchanged.
     noted: tuple[ListedKeyChange, ...]
+
+    def with_warnings(self, warnings: Iterable[str]) -> KeyComparison:
+        """The same comparison, shown with these warnings; the saved file keeps its own."""
+        return replace(self, plan=replace(self.plan, warnings=tuple(warnings)))
 
 
 @dataclass

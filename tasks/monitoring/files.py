@@ -22,7 +22,6 @@ from tasks.hosts.gather import FactQuery
 from tasks.hosts.services import systemd_hardening_settings
 from tasks.monitoring import alertmanager, prometheus
 from tasks.monitoring.actions import MonitoringConfigFile
-from tasks.monitoring.facts import MonitoringFacts
 from tasks.monitoring.flow_metrics import metrics_textfile_path
 from tasks.monitoring.programs import (
     ALERTMANAGER,
@@ -46,7 +45,7 @@ from tasks.pki.certificates import CertificateSpec
 from tasks.pki.plan import WriteCertificates
 from tasks.pki.renewal import PKI_WRITE_MARKER as WRITING
 from tasks.pki.renewal import RENEW_AT_HALF_LIFETIME, CertificateDecision, decide_cert_renewal
-from tasks.plans.model import Action, Step
+from tasks.plans.model import Step
 
 #: Programs with a configuration and a command-line client.
 CONFIGURABLE_PROGRAMS = (PROMETHEUS, ALERTMANAGER)
@@ -174,31 +173,6 @@ def render_program_files(
             unit,
         )
     return (unit,)
-
-
-@dataclass(frozen=True)
-class MonitoringPlanInputs:
-    """Everything that the plan is computed from.
-
-    Args:
-        watch: Settings of the monitoring host after this run.
-        facts: Facts of the host; ``parts`` already contains this cluster's new part.
-    """
-
-    cluster: Cluster
-    watch: MonitoringHost
-    facts: MonitoringFacts
-    inputs: MonitoringInputs
-    authority: CertificateAuthority | None
-
-    @property
-    def host(self) -> str:
-        """Name of the monitoring host."""
-        return self.watch.host.name
-
-    def make_step(self, name: str, summary: str, action: Action, why: str = "") -> Step:
-        """A step on the monitoring host."""
-        return Step(self.host, name, summary, action, why)
 
 
 def render_monitoring_unit(watch: MonitoringHost, one: MonitoringProgram) -> str:

@@ -7,10 +7,37 @@ removed. Collected data and users are kept.
 from __future__ import annotations
 
 from tasks.config.cluster import Cluster
-from tasks.monitoring.facts import MonitoringFacts
-from tasks.monitoring.plan import plan_stop_monitoring_phases
+from tasks.monitoring.actions import ConfigureMonitoringProgram, MonitoringConfigFile, RemoveMonitoringPrograms
+from tasks.monitoring.alertmanager import render_alertmanager_config
+from tasks.monitoring.facts import MonitoringFacts, program_unit_fact
+from tasks.monitoring.files import (
+    CONFIGURABLE_PROGRAMS,
+    MAIN_CONFIG_PATHS,
+    has_managed_header,
+    monitoring_host,
+    parse_unit_marker,
+    receiver_test_record_path,
+)
+from tasks.monitoring.flow_metrics import metrics_textfile_path
+from tasks.monitoring.plan import format_file_names, list_shared_paths, start_or_reload_action
+from tasks.monitoring.programs import (
+    ALERTMANAGER,
+    MONITORING_INSTALL_DIR,
+    MONITORING_PROGRAMS,
+    MONITORING_STATE_DIR,
+    PROGRAM_CLI_TOOLS,
+    PROMETHEUS,
+    PROMETHEUS_PAGES_DIR,
+    MonitoringProgram,
+    get_program_cli,
+    pending_reload_path,
+    program_binary_path,
+)
+from tasks.monitoring.shared_host import parse_alertmanager_fragment, with_newest_program_versions
 from tasks.monitoring.tasks import inspect_monitoring_host
-from tasks.plans.model import Plan, make_plan
+from tasks.monitoring.verification import VerifyScrapeTargets
+from tasks.plans.model import Phase, Plan, Step, make_plan
+from tasks.plans.phases import HostPhase
 from tasks.ssh.parallel import collect_task_results
 
 
@@ -40,3 +67,102 @@ def plan_monitoring_removal(cluster: Cluster, flow: str, facts: MonitoringFacts)
         Refused: Another cluster's part on the host can't be read.
     """
     return make_plan(flow, cluster.name, plan_stop_monitoring_phases(cluster, facts))
+
+
+def plan_stop_monitoring_phases(cluster: Cluster, facts: MonitoringFacts) -> tuple[Phase, ...]:
+    """Plan the phase that removes the cluster from the host in its cluster file; none if there is nothing to remove.
+
+    Args:
+        facts: Facts of that host, with the paths of :func:`tasks.monitoring.files.monitoring_fact_paths`.
+
+    Raises:
+        Refused: Another cluster's part on the host can't be read.
+    """
+    host_name = monitoring_host(cluster).host.name
+    other_parts = {
+        path: text
+        for path, text in facts.parts.items()
+        if parse_alertmanager_fragment(path, text)["cluster"] != cluster.name
+    }
+    cluster_paths = _list_cluster_paths(cluster, facts)
+    if other_parts or _has_other_clusters(cluster, facts):
+        steps = _plan_removal_from_shared_host(cluster, facts, other_parts, cluster_paths)
+    else:
+        steps = _plan_program_removal(host_name, facts, cluster_paths)
+    if not steps:
+        return ()
+    return (HostPhase("remove-monitoring", f"stop monitoring {cluster.name} on {host_name}", tuple(steps)),)
+
+
+def _list_cluster_paths(cluster: Cluster, facts: MonitoringFacts) -> tuple[str, ...]:
+    """All files of this cluster on the host."""
+    prefixes = tuple(f"{program.clusters_dir}/etcd-{cluster.name}." for program in CONFIGURABLE_PROGRAMS)
+    config_paths = sorted(path for path in facts.below if path.startswith(prefixes))
+    state_paths = (receiver_test_record_path(cluster), metrics_textfile_path(cluster.name))
+    return (*config_paths, *(path for path in state_paths if facts.host.file(path).present))
+
+
+def _has_other_clusters(cluster: Cluster, facts: MonitoringFacts) -> bool:
+    """Whether Prometheus has files of other clusters."""
+    prefix = f"{PROMETHEUS.clusters_dir}/etcd-"
+    paths = [path for path in facts.below if path.startswith(prefix)]
+    return any(not path.startswith(f"{prefix}{cluster.name}.") for path in paths)
+
+
+def _plan_removal_from_shared_host(
+    cluster: Cluster, facts: MonitoringFacts, other_parts: dict[str, str], cluster_paths: tuple[str, ...]
+) -> list[Step]:
+    """The steps that remove the cluster's files, and reload the programs for the clusters that remain."""
+    if not cluster_paths:
+        return []
+    monitor = monitoring_host(with_newest_program_versions(cluster, monitoring_host(cluster), other_parts, facts.below))
+    host_name = monitor.host.name
+    config_text = render_alertmanager_config(other_parts)
+    config = MonitoringConfigFile(ALERTMANAGER.config_file, config_text.encode(), 0o640, ALERTMANAGER.service)
+    alertmanager_paths = tuple(path for path in cluster_paths if path.startswith(f"{ALERTMANAGER.config_dir}/"))
+    prometheus_paths = tuple(path for path in cluster_paths if path not in alertmanager_paths)
+    steps = []
+    for program, files, paths in ((PROMETHEUS, (), prometheus_paths), (ALERTMANAGER, (config,), alertmanager_paths)):
+        tool = program_binary_path(monitor, program, PROGRAM_CLI_TOOLS[program])
+        configure = ConfigureMonitoringProgram(program.product.name, program.config_file, tool, files, paths, ())
+        summary = f"remove {format_file_names(paths)}" if paths else "remove its receivers"
+        steps.append(Step(host_name, f"{program.service}-config", f"{program.title}: {summary}", configure))
+    for program in CONFIGURABLE_PROGRAMS:
+        unit_text = (facts.host.file(program.unit_file).content or b"").decode(errors="replace")
+        reload = start_or_reload_action(monitor, program, parse_unit_marker(unit_text))
+        steps.append(Step(host_name, f"{program.service}-run", f"reload {program.title}", reload))
+    reload_markers = tuple(pending_reload_path(program) for program in CONFIGURABLE_PROGRAMS)
+    verify = VerifyScrapeTargets(cluster.name, (), get_program_cli(monitor, PROMETHEUS), reload_markers)
+    steps.append(Step(host_name, "proof", "verify that both have loaded their configuration", verify))
+    return steps
+
+
+def _plan_program_removal(host_name: str, facts: MonitoringFacts, cluster_paths: tuple[str, ...]) -> list[Step]:
+    """The step that stops and removes the programs that etcd-flows installed; empty if there is nothing to remove."""
+    programs = [
+        program
+        for program in MONITORING_PROGRAMS
+        if has_managed_header(facts.host.file(program.unit_file)) or program_unit_fact(facts, program).marker
+    ]
+    if not programs and not cluster_paths:
+        return []
+    paths = [path for program in programs for path in (*list_shared_paths(program), pending_reload_path(program))]
+    paths = [path for path in paths if path not in MAIN_CONFIG_PATHS or has_managed_header(facts.host.file(path))]
+    config_dirs = [directory for program in programs for directory in _list_config_dirs(program)]
+    action = RemoveMonitoringPrograms(
+        tuple(program.unit for program in programs),
+        (*paths, *cluster_paths),
+        tuple(program.release_dir("*") for program in programs),
+        (*config_dirs, MONITORING_INSTALL_DIR, MONITORING_STATE_DIR),
+    )
+    titles = ", ".join(program.title for program in programs)
+    summary = f"stop and remove {titles}; data is kept" if programs else "remove the cluster's remaining files"
+    return [Step(host_name, "remove", summary, action, "no cluster is monitored here")]
+
+
+def _list_config_dirs(program: MonitoringProgram) -> tuple[str, ...]:
+    """Directories to remove if they are empty, innermost first."""
+    if program not in CONFIGURABLE_PROGRAMS:
+        return ()
+    page_dirs = [PROMETHEUS_PAGES_DIR] if program is PROMETHEUS else []
+    return (program.clusters_dir, *page_dirs, program.config_dir)

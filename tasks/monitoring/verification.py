@@ -53,7 +53,7 @@ class ScrapeTarget:
     health: str | None = None
 
     @property
-    def good(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether the member is scraped and, if it was queried, healthy."""
         return self.state == "up" and self.health in (None, HEALTH_OK)
 

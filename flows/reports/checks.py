@@ -1,0 +1,117 @@
+"""The reports of check-cluster and preflight-cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from pydantic import computed_field
+
+from tasks.cluster.advice import Advice
+from tasks.findings import Finding, FindingLevel, worst_finding_level
+from tasks.output.blocks import Block, Headline, Notes, Text
+from tasks.output.findings import findings_table, format_remedies
+from tasks.output.report import RenderOnly, Report
+from tasks.output.units import plural
+
+
+class FindingsReport(Report):
+    """The findings of checks."""
+
+    cluster: str
+    findings: tuple[Finding, ...]
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def verdict(self) -> FindingLevel:
+        """The most severe level of all findings."""
+        return worst_finding_level(self.findings)
+
+    @property
+    def exit_code(self) -> int:
+        """1 if there is an error; 0 if there are only warnings."""
+        return 1 if self.verdict == "error" else 0
+
+    def render_details(self) -> Iterator[Block]:
+        """Yield the checks that have passed."""
+        yield findings_table([finding for finding in self.findings if finding.level == "ok"], every="all hosts")
+
+    def render_first_error(self) -> Iterator[Block]:
+        """Yield the first error as a headline, if there is one."""
+        for finding in self.findings:
+            if finding.level == "error":
+                host_prefix = f"{finding.host}: " if finding.host else ""
+                yield Headline(f"{self.cluster}: {host_prefix}{finding.text}", "error")
+                yield Text("")
+                return
+
+    def render_problems(self, success_word: str) -> Iterator[Block]:
+        """Yield the findings that are not ok, and the counts; ``success_word`` is the verdict if nothing has failed."""
+        problems = [finding for finding in self.findings if finding.level != "ok"]
+        yield findings_table(problems, every="all hosts")
+        verdict_parts = [] if self.exit_code else [success_word]
+        for level in ("error", "warning"):
+            if count := sum(finding.level == level for finding in problems):
+                verdict_parts.append(plural(count, level))
+        verdict = ", ".join(verdict_parts) or f"not {success_word}"
+        passed = plural(len(self.findings) - len(problems), "check")
+        yield Headline(f"{self.cluster}: {verdict}; {passed} passed", "error" if self.exit_code else "ok")
+
+
+class PreflightReport(FindingsReport):
+    """Output of preflight-cluster."""
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        yield from self.render_first_error()
+        yield from self.render_problems("ready")
+        yield Notes(format_remedies(self.cluster, self.findings))
+
+
+class CheckReport(FindingsReport):
+    """Output of check-cluster."""
+
+    headline: str
+    """State of the cluster in one sentence."""
+    command: str
+    """Command to run next; empty if there is none."""
+    advice: RenderOnly[Advice]
+
+    @classmethod
+    def from_findings(cls, cluster_name: str, findings: Iterable[Finding], advice: Advice) -> CheckReport:
+        """Create the report from the findings, and from the advice on what to do next."""
+        return cls(
+            cluster=cluster_name,
+            findings=tuple(findings),
+            headline=advice.headline,
+            command=advice.command,
+            advice=advice,
+        )
+
+    @property
+    def exit_code(self) -> int:
+        """1 if there is an error, or if something has to be done about the cluster; 0 if there are only warnings."""
+        return 1 if self.verdict == "error" or self.advice.action != "none" else 0
+
+    @property
+    def artifact_name(self) -> str:
+        """See :class:`~tasks.output.report.Report`."""
+        return "check"
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        if self.advice.action == "none":
+            yield from self.render_first_error()
+        else:
+            yield Headline(f"{self.cluster}: {self.advice.text}", "error")
+            yield Text("")
+        yield from self.render_problems("healthy")
+        yield Notes(format_remedies(self.cluster, map(self._drop_competing_remedy, self.findings)))
+
+    def _drop_competing_remedy(self, finding: Finding) -> Finding:
+        """The finding, without its remedy if that would compete with the advised command.
+
+        That command deals with members that are stopped, and warnings can wait for the next check.
+        """
+        is_covered = finding.level != "error" or finding.check == "service" or finding.remedy == self.command
+        return replace(finding, remedy="") if self.command and is_covered else finding

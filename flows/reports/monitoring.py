@@ -1,0 +1,37 @@
+"""The report of enable-monitoring."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from flows.reports.common import PlannedReport
+from tasks.monitoring.verification import ScrapeTarget
+from tasks.output.blocks import Block, Headline, Table
+
+
+class MonitoringReport(PlannedReport):
+    """Output of enable-monitoring."""
+
+    host: str = ""
+    """The monitoring host; empty with --plan and with --remove."""
+    targets: tuple[ScrapeTarget, ...] = ()
+    """The members as Prometheus sees them."""
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a member is not scraped or not healthy; all other failures raise an error."""
+        return 0 if all(target.is_healthy for target in self.targets) else 1
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        if not self.host:
+            yield from self.render_summary("monitoring removed")
+            return
+        result = "done" if self.applied else f"nothing to do: {self.host} already matches the cluster file"
+        yield Headline(f"{self.plan.cluster}: {result}", "warning" if self.exit_code else "ok")
+        yield Table.of(
+            ("member", "metrics", "state", "health"),
+            [(target.member, target.url, target.state, target.health or "not checked") for target in self.targets],
+            row_tones=["ok" if target.is_healthy else "error" for target in self.targets],
+        )
+        yield self.plan.render_notes()

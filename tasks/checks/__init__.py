@@ -1,0 +1,1 @@
+"""The checks of check-cluster. They only read, and return findings."""

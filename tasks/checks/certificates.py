@@ -1,0 +1,66 @@
+"""When the members' certificates expire, and whether they are valid for their hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime, timedelta
+
+from tasks.checks.inspection import HealthInspection
+from tasks.checks.renewal import advise_renewal, read_next_rotation_stage
+from tasks.config.cluster import Cluster
+from tasks.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
+from tasks.etcd.endpoints import endpoint_expiry_findings
+from tasks.findings import Finding, FindingLevel
+from tasks.hosts.facts import HostFacts
+from tasks.output.units import plural
+from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
+from tasks.run import task
+
+
+@task("check-certificates")
+def certificate_findings(inspection: HealthInspection) -> list[Finding]:
+    """Check the certificates of all members; of those that another tool manages, only when they expire."""
+    if inspection.state is None or inspection.cluster.is_externally_managed:
+        return list(endpoint_expiry_findings(inspection.readable_cert_expiries))
+    return list(host_certificate_findings(inspection.cluster, inspection.facts))
+
+
+def host_certificate_findings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
+    """Yield, for each host, its certificates that are for other hosts, and the certificate that expires first."""
+    rotation_stage = read_next_rotation_stage(cluster)
+    for host in cluster.with_only_hosts(facts).hosts:
+        expiries = {name: expiry for name, expiry in host_cert_expiries(host, facts[host.name]).items() if expiry}
+        if not expiries:
+            yield Finding("warning", "certificates", "no certificate could be read", host.name)
+            continue
+        missing_addresses = missing_sans_by_cert(host, facts[host.name])
+        for cert_name, addresses in missing_addresses.items():
+            text = f"{cert_name}.crt is not valid for {', '.join(addresses)}: it may have been copied from another host"
+            remedy = advise_renewal(cluster, cert_name, rotation_stage).remedy
+            yield Finding("error", "certificates", text, host.name, remedy)
+        expiry_finding = first_expiry_finding(cluster, host.name, expiries, rotation_stage)
+        if expiry_finding.level != "ok" or not missing_addresses:
+            yield expiry_finding
+
+
+def first_expiry_finding(
+    cluster: Cluster, host_name: str, expiries: Mapping[str, datetime], rotation_stage: str
+) -> Finding:
+    """Report the certificate of a host that expires first.
+
+    Args:
+        expiries: By file name without ``.crt``; at least one.
+        rotation_stage: The next stage of rotate-ca, for the remedy if the CA expires first.
+    """
+    # No certificate is valid longer than its CA: if both expire at the same time, report the CA.
+    cert_name = min(expiries, key=lambda name: (expiries[name], name != "ca"))
+    expiry = expiries[cert_name]
+    days_left = (expiry - datetime.now(UTC)) / timedelta(days=1)
+    if days_left > 0:
+        text = f"{cert_name}.crt expires on {expiry:%Y-%m-%d}, in {plural(int(days_left), 'day')}"
+    else:
+        text = f"{cert_name}.crt expired on {expiry:%Y-%m-%d}"
+    if days_left >= CERTIFICATE_WARNING_DAYS:
+        return Finding("ok", "certificates", f"the first to expire: {text}", host_name)
+    level: FindingLevel = "error" if days_left < CERTIFICATE_ERROR_DAYS else "warning"
+    return Finding(level, "certificates", text, host_name, advise_renewal(cluster, cert_name, rotation_stage).remedy)

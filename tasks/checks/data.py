@@ -1,0 +1,69 @@
+"""Whether all members have the same data."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tasks.checks.inspection import HealthInspection
+from tasks.cluster.hashes import get_member_hashes
+from tasks.cluster.quorum import can_compare_hashes, diverged_members, has_equal_hashes
+from tasks.cluster.state import from_data_dir_args
+from tasks.errors import EtcdFlowsError
+from tasks.etcd.members import MAX_HASHED_BYTES, cluster_with_running_settings, count_voters
+from tasks.findings import Finding
+from tasks.run import task
+
+
+@task("compare-data")
+def data_findings(inspection: HealthInspection, *, deep: bool) -> list[Finding]:
+    """Compare the hashes of the members' keys at one revision. There is no finding if fewer than two respond.
+
+    Args:
+        deep: Also compare databases that are larger than :data:`~tasks.etcd.members.MAX_HASHED_BYTES`.
+    """
+    statuses = {name: view.status for name, view in inspection.views.items()}
+    largest_db_bytes = max((status.db_bytes for status in statuses.values()), default=0)
+    if len(statuses) < 2 or (largest_db_bytes > MAX_HASHED_BYTES and not deep):
+        return []
+    cluster = inspection.cluster
+    if inspection.state:
+        cluster = cluster_with_running_settings(cluster, inspection.facts)
+    try:
+        hashes = get_member_hashes([cluster.member(name) for name in statuses], statuses)
+    except EtcdFlowsError as error:
+        return [Finding("warning", "data", f"not compared: {error.message}", error.host, error.remedy or "")]
+    if not can_compare_hashes(hashes):
+        return [Finding("warning", "data", "not compared: revisions are compacted too often", None, "run this again")]
+    if has_equal_hashes(hashes):
+        revision = max(member_hash.revision for member_hash in hashes.values() if member_hash)
+        return [Finding("ok", "data", f"all members have the same data at revision {revision}")]
+    first_view = next(iter(inspection.views.values()))
+    diverged_names = diverged_members(hashes, count_voters(first_view.members))
+    if diverged_names:
+        return [_diverged_members_finding(inspection, diverged_names)]
+    text = "the members have different data, without a majority"
+    return [Finding("error", "data", text, None, _format_no_majority_remedy(inspection))]
+
+
+def _diverged_members_finding(inspection: HealthInspection, names: Sequence[str]) -> Finding:
+    cluster = inspection.cluster
+    if cluster.hosts:
+        remedy = cluster.member_change_command("replace-member", names[0])
+    else:
+        endpoint_option = f"--endpoints={cluster.member(names[0]).client_url}"
+        command = cluster.command("etcdctl", "--", "snapshot", "save", "odd.db", endpoint_option)
+        remedy = f"store its data: {command}. Then remove it (`etcdctl member remove`), and add it again without data"
+    return Finding("error", "data", f"the data on {', '.join(names)} differs from the majority", names[0], remedy)
+
+
+def _format_no_majority_remedy(inspection: HealthInspection) -> str:
+    first_step = "on each member, read keys whose correct values you know (with `etcdctl get`)."
+    if inspection.cluster.endpoints:
+        return (
+            f"{first_step} Store the data of each (`etcdctl snapshot save`). Then remove those with wrong data, one by "
+            "one, and add them again without data"
+        )
+    name = next(iter(inspection.views))
+    source_args = from_data_dir_args(name, inspection.facts[name].data_dir.path)
+    command = inspection.cluster.command("disaster-restore", *source_args, "--plan")
+    return f"{first_step} If those of {name} are right, restore its data on all members: {command}"

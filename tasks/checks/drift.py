@@ -1,0 +1,47 @@
+"""Drift: differences between the hosts and the cluster file."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tasks.checks.inspection import HealthInspection
+from tasks.cluster.state import ClusterState
+from tasks.errors import EtcdFlowsError, MultipleErrors
+from tasks.etcd.install import with_installed_version
+from tasks.findings import Finding
+from tasks.members.bootstrap import ClusterIdentity, plan_bootstrap
+from tasks.pki.authority import load_ca_without_key
+from tasks.run import task
+
+
+@task("check-drift")
+def configuration_findings(inspection: HealthInspection) -> list[Finding]:
+    """Check for drift, unless another tool manages the hosts, or the cluster has a more urgent problem."""
+    if inspection.state is None or inspection.cluster.is_externally_managed:
+        return []
+    if inspection.advice.action not in ("none", "start"):
+        return []
+    return drift_findings(inspection.state)
+
+
+def drift_findings(state: ClusterState) -> list[Finding]:
+    """Return a warning for each step that bootstrap-cluster would run, and an error for each reason to refuse."""
+    # Another version in the cluster file is reported by the check of the members.
+    cluster = with_installed_version(state.cluster, state.facts)
+    if len(state.facts) < len(cluster.hosts):
+        return [Finding("warning", "drift", "not compared: not all hosts could be observed")]
+    state = replace(state, cluster=cluster)
+    identity = ClusterIdentity(state.current_timeline_number, "none", "none")
+    try:
+        _, plan = plan_bootstrap(state, load_ca_without_key(cluster), identity)
+    except EtcdFlowsError as refusal:
+        errors = refusal.errors if isinstance(refusal, MultipleErrors) else (refusal,)
+        return [Finding("error", "drift", error.message, error.host, error.remedy or "") for error in errors]
+    remedy = f"see `{cluster.command('bootstrap-cluster', '--plan')}`"
+    findings = []
+    for step in plan.steps:
+        if step.name != "gate":
+            reason = f" ({step.why})" if step.why else ""
+            text = f"bootstrap-cluster would {step.summary}{reason}"
+            findings.append(Finding("warning", "drift", text, step.host, remedy))
+    return findings or [Finding("ok", "drift", "the hosts match the cluster file")]

@@ -1,0 +1,150 @@
+"""What check-cluster reads from hosts and members, once for all checks, and the advice that follows from it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from tasks.checks.hooks import restart_hook_findings
+from tasks.checks.renewal import advise_renewal, read_next_rotation_stage
+from tasks.cluster.advice import Advice, advise_from_endpoints
+from tasks.cluster.facts import gather_facts
+from tasks.cluster.inspect import advise_from_live_state, inspect_members
+from tasks.cluster.member_status import attribute_corrupt_alarms, hosts_with_running_member
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
+from tasks.etcd.members import ClusterView, cluster_with_running_settings, is_auth_error
+from tasks.etcd.tasks import get_cluster_view, get_endpoint_cert_expiries
+from tasks.findings import Finding
+from tasks.hosts.facts import HostFacts
+from tasks.output.progress import emit
+from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
+from tasks.restore.hooks import pending_hook_names
+from tasks.run import task
+from tasks.ssh.parallel import collect_task_results
+
+
+@dataclass(frozen=True)
+class HealthInspection:
+    """What hosts and members have reported. All mappings are by the member's name.
+
+    Args:
+        cluster: With its version of etcd determined.
+        state: None if the cluster file has only endpoints, and no hosts.
+        views: Of the members that have responded.
+        member_errors: Of the running members that have not.
+        cert_expiries: When each certificate expires, by its file name without ``.crt``; None if it can't be read.
+        advice: What to do next.
+        restart_hook_findings: Read together with the facts, since a run that is restarting members may end soon.
+    """
+
+    cluster: Cluster
+    state: ClusterState | None
+    views: Mapping[str, ClusterView]
+    member_errors: Mapping[str, EtcdFlowsError]
+    cert_expiries: Mapping[str, Mapping[str, datetime | None]]
+    advice: Advice
+    restart_hook_findings: tuple[Finding, ...] = ()
+
+    @property
+    def facts(self) -> Mapping[str, HostFacts]:
+        """Facts of the hosts that have responded."""
+        return self.state.facts if self.state else {}
+
+    @property
+    def readable_cert_expiries(self) -> dict[str, dict[str, datetime]]:
+        """Like ``cert_expiries``, without the certificates that can't be read."""
+        return {
+            member_name: {cert_name: expiry for cert_name, expiry in expiries.items() if expiry}
+            for member_name, expiries in self.cert_expiries.items()
+        }
+
+
+@task("inspect-cluster")
+def inspect_health(cluster: Cluster) -> HealthInspection:
+    """Read the state of hosts and members. Those that do not respond are part of the result.
+
+    Raises:
+        InputError: ``etcd.extra`` is invalid for the etcd version of the cluster.
+        Refused: Two hosts are the same machine.
+    """
+    return _inspect_hosts(cluster) if cluster.hosts else _inspect_endpoints(cluster)
+
+
+def _inspect_endpoints(cluster: Cluster) -> HealthInspection:
+    """Query members that another tool manages, through their client ports."""
+    emit("phase", "check the members")
+    endpoints = cluster.endpoints
+    views, errors = collect_task_results({member.name: get_cluster_view.submit(member) for member in endpoints})
+    expiries, _ = collect_task_results(
+        {member.name: get_endpoint_cert_expiries.submit(member) for member in endpoints if member.certificate}
+    )
+    advice = advise_from_endpoints(cluster, views, tuple(errors))
+    return HealthInspection(cluster, None, views, errors, expiries, advice)
+
+
+def _inspect_hosts(cluster: Cluster) -> HealthInspection:
+    emit("phase", "check the hosts")
+    cluster, facts, host_errors = gather_facts(cluster)
+    hook_findings = tuple(restart_hook_findings(cluster, facts))
+    emit("phase", "check the members")
+    views, member_errors = collect_task_results(
+        {host.name: get_cluster_view.submit(host) for host in hosts_with_running_member(cluster, facts)}
+    )
+    views = attribute_corrupt_alarms(cluster_with_running_settings(cluster, facts), views)
+    state = inspect_members(cluster, facts, host_errors, views)
+    expiries = {name: host_cert_expiries(cluster.host(name), host_facts) for name, host_facts in facts.items()}
+    advice = _advise(state, views, member_errors)
+    return HealthInspection(cluster, state, views, member_errors, expiries, advice, hook_findings)
+
+
+def _advise(
+    state: ClusterState, views: Mapping[str, ClusterView], member_errors: Mapping[str, EtcdFlowsError]
+) -> Advice:
+    cluster = state.cluster
+    if not views and (advice := advise_on_refused_status(cluster, member_errors)):
+        return advice
+    if state.quorum is None and (advice := _advise_on_invalid_certificates(cluster, state.facts)):
+        return advice
+    advice = advise_from_live_state(state)
+    if advice.action == "none" and pending_hook_names(state.facts, cluster):
+        headline = "The members are healthy, but their clients may still be stopped after a restore. Start them."
+        return Advice("start", headline, cluster.command("bootstrap-cluster"))
+    return advice
+
+
+def advise_on_refused_status(cluster: Cluster, member_errors: Mapping[str, EtcdFlowsError]) -> Advice | None:
+    """Advice if etcd's authentication refuses even the status, as in etcd 3.5.28 to 3.5.31 and 3.6.9 to 3.6.11."""
+    names = tuple(name for name, error in member_errors.items() if is_auth_error(error.message))
+    if not names:
+        return None
+    headline = (
+        "etcd's authentication refuses etcd-flows: create its users (check-cluster shows how). If that times out, "
+        f"there is no quorum; then run: {cluster.command('disaster-restore', '--plan')}"
+    )
+    return Advice("fix", headline, members=names)
+
+
+def _advise_on_invalid_certificates(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Advice | None:
+    """Advice if the members run without a quorum because their certificates have expired, or are of other hosts."""
+    now = datetime.now(UTC)
+    reasons = dict[str, str]()
+    is_ca_expired = False
+    for name, host_facts in facts.items():
+        if not host_facts.service.running:
+            continue
+        expiries = host_cert_expiries(cluster.host(name), host_facts)
+        expired_certs = [cert for cert in ("ca", "server", "peer") if (expiry := expiries.get(cert)) and expiry <= now]
+        if expired_certs:
+            is_ca_expired |= "ca" in expired_certs
+            reasons[name] = "have expired"
+        elif missing_sans_by_cert(cluster.host(name), host_facts):
+            reasons[name] = "are for other hosts"
+    if len(cluster.hosts) - len(reasons) >= cluster.quorum:
+        return None
+    why = " or ".join(dict.fromkeys(reasons.values()))
+    headline = f"QUORUM LOST: the certificates on {', '.join(reasons)} {why}, so the members refuse each other."
+    renewal = advise_renewal(cluster, "ca" if is_ca_expired else "peer", read_next_rotation_stage(cluster))
+    return Advice("fix", headline, renewal.command, tuple(reasons))

@@ -1,0 +1,88 @@
+"""Publishing the result of check-cluster: metrics for Prometheus, an event, and the page with all clusters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+
+from tasks.checks.inspection import HealthInspection
+from tasks.cluster.metrics import publish_metrics
+from tasks.cluster.summary import ClusterOverview, publish_overview
+from tasks.config.cluster import Cluster
+from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
+from tasks.errors import EtcdFlowsError, InputError
+from tasks.findings import Finding
+from tasks.monitoring.flow_metrics import member_host_metrics, prometheus_cert_metrics
+from tasks.monitoring.tasks import read_prometheus_cert_expiry
+from tasks.output.events import publish_event
+from tasks.run import task
+from tasks.ssh.parallel import collect_task_results
+
+
+@contextmanager
+def publish_check_failure(cluster: Cluster) -> Iterator[None]:
+    """Publish the cluster as unhealthy if the block raises an error; the error is raised again."""
+    try:
+        yield
+    except InputError:
+        raise  # reported at the end of a deployment's run, as an invalid cluster file is
+    except EtcdFlowsError as error:
+        publish_event("cluster.unhealthy", cluster.name, {"why": error.message})
+        publish_overview(cluster, ClusterOverview(cluster.name, cluster.cli_argument, attention=[error.message]))
+        raise
+
+
+@task("publish-metrics")
+def publish_member_metrics(cluster: Cluster, inspection: HealthInspection) -> list[Finding]:
+    """Publish metrics about hosts, certificates and stores.
+
+    Returns:
+        A finding about Prometheus's client certificate, if there is one, and a warning if publishing has failed.
+    """
+    now = datetime.now(UTC)
+    member_names = inspection.facts if inspection.state else inspection.views
+    updates = [
+        member_host_metrics(name, now, inspection.cert_expiries.get(name, {}), inspection.facts.get(name))
+        for name in member_names
+    ]
+    findings = []
+    if cluster.monitoring_host:
+        host_name = cluster.monitoring_host.host.name
+        # A monitoring host that does not respond is reported by the check of the monitoring.
+        expiries, _ = collect_task_results({host_name: read_prometheus_cert_expiry.submit(cluster)})
+        if expiry := expiries.get(host_name):
+            updates.append(prometheus_cert_metrics(host_name, expiry))
+            findings.append(_prometheus_cert_finding(cluster, host_name, expiry, now))
+    if problem := publish_metrics(cluster, *updates):
+        text = f"results are not reported to Prometheus: {problem}"
+        remedy = (
+            "until check-cluster can report to Prometheus again, alerts about backups, certificates and clocks use "
+            "outdated values"
+        )
+        findings.append(Finding("warning", "metrics", text, None, remedy))
+    return findings
+
+
+def _prometheus_cert_finding(cluster: Cluster, host_name: str, expiry: datetime, now: datetime) -> Finding:
+    verb = "expires" if expiry > now else "expired"
+    text = f"Prometheus's client certificate {verb} on {expiry:%Y-%m-%d}"
+    if expiry - now < timedelta(days=CERTIFICATE_WARNING_DAYS):
+        return Finding("warning", "certificates", text, host_name, cluster.command("renew-certificates"))
+    return Finding("ok", "certificates", text, host_name)
+
+
+@task("publish-health")
+def publish_health(cluster: Cluster, inspection: HealthInspection, findings: Iterable[Finding]) -> None:
+    """Send the event ``cluster.healthy`` or ``cluster.unhealthy``, and update the page with all clusters."""
+    advice = inspection.advice
+    errors = [f"{finding.host or cluster.name}: {finding.text}" for finding in findings if finding.level == "error"]
+    payload = {"errors": errors, "advice": advice.text}
+    is_healthy = not errors and advice.action == "none"
+    publish_event("cluster.healthy" if is_healthy else "cluster.unhealthy", cluster.name, payload)
+    overview = ClusterOverview(cluster.name, cluster.cli_argument)
+    statuses = [view.status for view in inspection.views.values()]
+    expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
+    overview.add_members(inspection.cluster, statuses, expiries)
+    overview.attention = errors if advice.action == "none" else [advice.text]
+    publish_overview(cluster, overview)

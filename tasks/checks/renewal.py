@@ -1,0 +1,43 @@
+"""Which command replaces a certificate."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
+from tasks.pki.rotation import read_ca_rotation
+
+#: How to continue a replacement of the CA, by its next stage.
+_ROTATION_INSTRUCTIONS = {
+    "issue": "once all clients trust the new CA, let it issue the certificates",
+    "retire": "once all clients have certificates of the new CA, remove the old one",
+}
+
+
+class RenewalAdvice(NamedTuple):
+    """What to do about a certificate, and the command that does it."""
+
+    instruction: str
+    command: str
+
+    @property
+    def remedy(self) -> str:
+        """Both in one line, for a finding."""
+        return f"{self.instruction}: {self.command}"
+
+
+def read_next_rotation_stage(cluster: Cluster) -> str:
+    """Read from the state directory which stage of rotate-ca is next: ``trust``, ``issue`` or ``retire``."""
+    with suppress(EtcdFlowsError):  # without the CA's files, rotate-ca names the stage on the machine that has them
+        return read_ca_rotation(cluster.pki).next_stage
+    return "trust"
+
+
+def advise_renewal(cluster: Cluster, cert_name: str, rotation_stage: str) -> RenewalAdvice:
+    """Say how to replace a certificate, given by its file name without ``.crt``."""
+    if cert_name == "ca":
+        command = cluster.command("rotate-ca", "--stage", rotation_stage, "--plan")
+        return RenewalAdvice(_ROTATION_INSTRUCTIONS.get(rotation_stage, "replace it"), command)
+    return RenewalAdvice("replace it", cluster.command("renew-certificates"))

@@ -1,0 +1,105 @@
+"""What enable-monitoring checks before it changes anything."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tasks.config.cluster import Cluster, MonitoringHost
+from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
+from tasks.monitoring.alertmanager import alertmanager_fragment_path
+from tasks.monitoring.facts import MonitoringFacts, program_unit_fact
+from tasks.monitoring.files import MAIN_CONFIG_PATHS, has_managed_header, monitoring_host, prometheus_client_cert_dir
+from tasks.monitoring.programs import MONITORING_PROGRAMS, program_listen_address
+from tasks.monitoring.tasks import probe_members_from_monitor
+from tasks.monitoring.verification import HEALTH_NO_RESPONSE
+from tasks.output.progress import emit
+from tasks.pki.authority import CertificateAuthority
+
+
+def check_monitoring_host(cluster: Cluster, facts: MonitoringFacts, authority: CertificateAuthority | None) -> None:
+    """Raise all of :func:`monitoring_setup_errors`, if there are any."""
+    raise_if_errors(monitoring_setup_errors(cluster, facts, authority))
+
+
+def monitoring_setup_errors(
+    cluster: Cluster, facts: MonitoringFacts, authority: CertificateAuthority | None
+) -> tuple[EtcdFlowsError, ...]:
+    """Return what prevents the setup: programs that etcd-flows did not install, ports in use, or a missing CA."""
+    monitor = monitoring_host(cluster)
+    remedy = (
+        f"choose another machine; for your own Prometheus, run: {cluster.command('monitoring')}. Only if nobody uses "
+        "this program, uninstall it and delete its configuration"
+    )
+    errors = [
+        Refused(f"{name} already exists, and etcd-flows did not create it", host=monitor.host.name, remedy=remedy)
+        for name in _find_foreign_files(facts)
+    ]
+    errors += _port_errors(monitor, facts)
+    if prometheus_client_cert_dir(cluster) and authority is None:
+        errors.append(
+            Refused(
+                f"there is no CA in {cluster.pki.state_dir}, but metrics over https require its certificate",
+                remedy=f"run `{cluster.command('bootstrap-cluster')}` first, or copy that directory from the machine "
+                "that created the cluster",
+            )
+        )
+    return tuple(errors)
+
+
+def _find_foreign_files(facts: MonitoringFacts) -> Iterator[str]:
+    """Units and configurations that etcd-flows did not write."""
+    for program in MONITORING_PROGRAMS:
+        unit = program_unit_fact(facts, program)
+        unit_file = facts.host.file(program.unit_file)
+        is_loaded_from_elsewhere = unit.loaded and unit.fragment != program.unit_file
+        if is_loaded_from_elsewhere or (unit_file.content is not None and not has_managed_header(unit_file)):
+            yield f"{program.unit} ({unit.fragment})"
+    for path in MAIN_CONFIG_PATHS:
+        if facts.host.file(path).content is not None and not has_managed_header(facts.host.file(path)):
+            yield path
+
+
+def _port_errors(monitor: MonitoringHost, facts: MonitoringFacts) -> Iterator[Refused]:
+    """Ports on which another process listens. Our own units are ignored, since they may swap ports."""
+    own_units = {program.unit for program in MONITORING_PROGRAMS}
+    for program in MONITORING_PROGRAMS:
+        address, _, port = program_listen_address(monitor, program).rpartition(":")
+        for socket in facts.sockets:
+            is_ours = socket.unit in own_units or (not socket.pid and program_unit_fact(facts, program).active)
+            if is_ours or not socket.conflicts_with(address.strip("[]"), int(port)):
+                continue
+            remedy = f"set `monitoring.{program.product.name}.port` to a free port"
+            if socket.unit.endswith(".service"):
+                remedy += f"; or, only if nobody needs {socket.unit}: systemctl disable --now {socket.unit}"
+            message = f"port {port}, for {program.title}, is in use by {socket.holder}"
+            yield Refused(message, host=monitor.host.name, remedy=remedy)
+            break
+
+
+def check_members_scrapable(cluster: Cluster, facts: MonitoringFacts) -> None:
+    """Warn about members that do not respond to the monitoring host: the verification at the end would time out.
+
+    Raises:
+        Refused: The cluster is not monitored yet, and no member responds: on-call would be paged for a cluster that is
+            not running yet.
+    """
+    host = monitoring_host(cluster).host
+    unreachable_members = {
+        name: health
+        for name, health in probe_members_from_monitor(cluster).items()
+        if health is not None and health.startswith(HEALTH_NO_RESPONSE)
+    }
+    is_monitored = alertmanager_fragment_path(cluster.name) in facts.parts
+    if not is_monitored and len(unreachable_members) == len(cluster.hosts):
+        raise Refused(
+            f"no member of {cluster.name} responds to {host.name}, so alerts would fire as soon as monitoring runs",
+            remedy=f"{cluster.command('check-cluster')}; if the members are up, open their metrics port for "
+            f"{host.name}",
+        )
+    for name, health in unreachable_members.items():
+        emit(
+            "warning",
+            f"{name}: {health} at {cluster.host(name).scrape_url}, queried from {host.name}: check that etcd is up and "
+            "no firewall blocks it. If the members serve metrics on loopback only, run "
+            f"`{cluster.command('bootstrap-cluster')}`",
+        )
