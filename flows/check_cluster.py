@@ -6,6 +6,7 @@ and `openssl x509 -enddate`; list the backups; open Prometheus's targets; compar
 
 from __future__ import annotations
 
+from flows.bootstrap_cluster import plan_bootstrap
 from flows.declarations.clusters import CheckCluster
 from flows.reports.checks import CheckReport
 from flows.runtime.cluster_flow import cluster_flow
@@ -30,7 +31,7 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
             *data_findings(inspection, deep=options.deep),  # all members have the same data
             *backup_findings(inspection),  # not overdue, and not newer than the members' data
             *monitoring_findings(inspection),  # Prometheus scrapes all members
-            *configuration_findings(inspection),  # the hosts match the cluster file
+            *configuration_findings(inspection, plan_bootstrap),  # a bootstrap would change nothing
         ]
     findings += publish_member_metrics(cluster, inspection)
     publish_health(cluster, inspection, findings)

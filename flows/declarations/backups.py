@@ -287,6 +287,11 @@ class RestoreKeys(FlowOptions):
         if self.plan_only and self.apply:
             raise InputError("--plan and --apply exclude each other", remedy="use one of them")
 
+    @property
+    def selectors(self) -> tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], tuple[str, ...], tuple[str, ...]]:
+        """The options that select keys: keys, prefixes, resources, namespaces and names."""
+        return self.keys, self.prefixes, self.resources, self.namespaces, self.names
+
     def run_name(self, cluster_name: str) -> str:
         """Name of the run, by whether keys are compared or written."""
         if self.apply:

@@ -61,6 +61,11 @@ class FindingsReport(Report):
 class PreflightReport(FindingsReport):
     """Output of preflight-cluster."""
 
+    @property
+    def artifact_name(self) -> str:
+        """The same as for the preflight checks of other flows."""
+        return "preflight"
+
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""
         yield from self.render_first_error()

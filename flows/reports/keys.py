@@ -32,7 +32,7 @@ _DIFF_SIGNS: Mapping[KeyOutcome, str] = {"add": "+", "overwrite": "~", "delete":
 _MAX_PREFIX_ROWS = 30
 
 
-class KeyTotals(ReportPart):
+class OutcomeTotals(ReportPart):
     """A number of keys, and the size of their values."""
 
     keys: int
@@ -96,7 +96,7 @@ class KeysReport(Report):
     """Revisions whose changes are undone; empty with --from."""
     chosen: list[str]
     """Options that select the keys."""
-    counts: dict[KeyOutcome, KeyTotals]
+    counts: dict[KeyOutcome, OutcomeTotals]
     warnings: list[str]
     requested_by: RenderOnly[str]
     reason: RenderOnly[str]
@@ -118,7 +118,7 @@ def _common_fields(plan: SavedKeyPlan, options: RestoreKeys) -> dict[str, Any]:
         "compared_at_revision": compared_at_revision,
         "undo": plan.header.undo,
         "chosen": plan.header.words,
-        "counts": {outcome: KeyTotals(keys=keys, bytes=size) for outcome, (keys, size) in plan.counts.items()},
+        "counts": {outcome: OutcomeTotals(keys=keys, bytes=size) for outcome, (keys, size) in plan.counts.items()},
         "warnings": plan.warnings,
         "requested_by": options.requested_by,
         "reason": options.reason,

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from tasks.pki.authority import CertificateAuthority
+from tasks.plans.model import Plan
 from dataclasses import replace
 
 from tasks.checks.inspection import HealthInspection
@@ -9,22 +12,26 @@ from tasks.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, MultipleErrors
 from tasks.etcd.install import with_installed_version
 from tasks.findings import Finding
-from tasks.members.bootstrap import ClusterIdentity, plan_bootstrap
+from tasks.members.bootstrap import ClusterIdentity
 from tasks.pki.authority import load_ca_without_key
 from tasks.run import task
 
 
+#: Computes the plan of bootstrap-cluster, whose list of phases is in that flow's file.
+BootstrapPlanner = Callable[[ClusterState, CertificateAuthority | None, ClusterIdentity], Plan]
+
+
 @task("check-drift")
-def configuration_findings(inspection: HealthInspection) -> list[Finding]:
+def configuration_findings(inspection: HealthInspection, plan_bootstrap: BootstrapPlanner) -> list[Finding]:
     """Check for drift, unless another tool manages the hosts, or the cluster has a more urgent problem."""
     if inspection.state is None or inspection.cluster.is_externally_managed:
         return []
     if inspection.advice.action not in ("none", "start"):
         return []
-    return drift_findings(inspection.state)
+    return drift_findings(inspection.state, plan_bootstrap)
 
 
-def drift_findings(state: ClusterState) -> list[Finding]:
+def drift_findings(state: ClusterState, plan_bootstrap: BootstrapPlanner) -> list[Finding]:
     """Return a warning for each step that bootstrap-cluster would run, and an error for each reason to refuse."""
     # Another version in the cluster file is reported by the check of the members.
     cluster = with_installed_version(state.cluster, state.facts)
@@ -33,7 +40,7 @@ def drift_findings(state: ClusterState) -> list[Finding]:
     state = replace(state, cluster=cluster)
     identity = ClusterIdentity(state.current_timeline_number, "none", "none")
     try:
-        _, plan = plan_bootstrap(state, load_ca_without_key(cluster), identity)
+        plan = plan_bootstrap(state, load_ca_without_key(cluster), identity)
     except EtcdFlowsError as refusal:
         errors = refusal.errors if isinstance(refusal, MultipleErrors) else (refusal,)
         return [Finding("error", "drift", error.message, error.host, error.remedy or "") for error in errors]

@@ -15,7 +15,7 @@ from tasks.restore.hooks import pending_hook_names
 
 
 def restart_hook_findings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Finding]:
-    """Report members whose clients may still be stopped after an interrupted restart; reads the locks if there are any."""
+    """Report members whose clients may still be stopped after an interrupted restart."""
     reachable_cluster = cluster.with_only_hosts(facts)
     host_names = [step.host for step in plan_pending_restart_hooks(reachable_cluster, facts).steps]
     if not host_names:

@@ -14,7 +14,7 @@ from tasks.keys.plan import KeyPlanHeader, SavedKeyPlan
 from tasks.run import task
 from tasks.snapshots.backup.run import take_snapshot
 from tasks.snapshots.catalog.find import find_snapshot
-from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.snapshots.catalog.repository import load_existing_signing_key, open_repository
 

@@ -18,7 +18,7 @@ from tasks.output.units import format_size
 from tasks.run import task
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
 from tasks.snapshots.catalog.latest import filter_to_newest_timeline
-from tasks.snapshots.catalog.listing import Catalog, CatalogEntry
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from tasks.config.cluster import Cluster, MonitoringHost
-from tasks.config.commands import format_cli_command
+from tasks.config.command_line import format_cli_command
 from tasks.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.etcd.actions import EnsureSystemUser
 from tasks.hosts.facts import FileFact

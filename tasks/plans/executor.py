@@ -66,9 +66,10 @@ def run_and_record(phase: Phase, context: RunContext) -> None:
     started = time.monotonic()
     try:
         phase.run(context)
-    except EtcdFlowsError:
+    except EtcdFlowsError as error:
         context.outcome.records.append(PhaseRecord(phase, started, time.monotonic(), succeeded=False))
-        context.lock.check_held()
+        if not isinstance(error, LockLost):  # that one may already say how far the phase has come
+            context.lock.check_held()
         raise
     context.outcome.records.append(PhaseRecord(phase, started, time.monotonic(), succeeded=True))
 

@@ -20,9 +20,11 @@ from tasks.preflight.connectivity import ConnectionResult, list_member_ports
 from tasks.preflight.network import connectivity_findings
 from tasks.preflight.probe import ProbeQuery
 from tasks.preflight.tasks import probe_host, probe_member_connectivity
+from tasks.run import task
 from tasks.ssh.parallel import collect_task_results
 
 
+@task("preflight-checks")
 def run_preflight_checks(
     cluster: Cluster, facts: Mapping[str, HostFacts], errors: Mapping[str, EtcdFlowsError], waive: Iterable[str]
 ) -> tuple[Finding, ...]:

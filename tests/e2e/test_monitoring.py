@@ -48,8 +48,9 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     assert [phase["name"] for phase in planned["phases"]] == [
         "prepare the monitoring host",
         "configure",
-        "run",
+        "start or reload",
         "verify",
+        "test the receivers",
     ]
     assert site.watcher.exec("ls /etc/prometheus /opt/etcd-flows 2>/dev/null; true") == ""
 

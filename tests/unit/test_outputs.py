@@ -13,8 +13,9 @@ from jsonschema import Draft202012Validator
 
 from deployments.cli.commands.schema import build_output_schema, output_schema_names, type_to_json_schema
 from deployments.cli.main import main
-from flows.enable_monitoring import MonitoringResult
-from flows.reports.common import CheckResult, PlannedResult
+from flows.reports.checks import CheckReport, PreflightReport
+from flows.reports.common import PlanModel, PlannedResult
+from flows.reports.monitoring import MonitoringReport
 from tasks.cluster.advice import Advice
 from tasks.etcd.members import HashKV, MemberStatus
 from tasks.findings import Finding
@@ -63,13 +64,16 @@ def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "result"),
     [
-        ("check-cluster", CheckResult("prod-a", FINDINGS, advice=Advice("none", "healthy"))),
-        ("preflight-cluster", CheckResult("prod-a", ())),
-        ("enable-monitoring", MonitoringResult(PLAN, applied=False)),
+        ("check-cluster", CheckReport.from_findings("prod-a", FINDINGS, Advice("none", "healthy"))),
+        ("preflight-cluster", PreflightReport(cluster="prod-a", findings=())),
+        ("enable-monitoring", MonitoringReport(plan=PlanModel.from_plan(PLAN), applied=False)),
         (
             "enable-monitoring",
-            MonitoringResult(
-                PLAN, True, "10.0.0.21", (ScrapeTarget("a", "http://a", "up", "healthy"), ScrapeTarget("b", "", "up"))
+            MonitoringReport(
+                plan=PlanModel.from_plan(PLAN),
+                applied=True,
+                host="10.0.0.21",
+                targets=(ScrapeTarget("a", "http://a", "up", "healthy"), ScrapeTarget("b", "", "up")),
             ),
         ),
         ("destroy-cluster", PlannedResult(PLAN, applied=True)),

@@ -6,19 +6,21 @@ import hashlib
 import json
 from dataclasses import replace
 
+from flows.enable_monitoring import plan_monitoring
 from tasks.config.cluster import Cluster
 from tasks.etcd.actions import EnsureSystemUser
 from tasks.hosts.facts import DataDirFact, FileFact, HostFacts, ServiceFact
 from tasks.monitoring import actions
 from tasks.monitoring.facts import MonitoringFacts, MonitoringUnitFact
 from tasks.monitoring.files import MonitoringInputs, monitoring_fact_paths
-from tasks.monitoring.plan import plan_monitoring_host, plan_stop_monitoring_phases
+from tasks.monitoring.plan import diff_monitoring_host
 from tasks.monitoring.programs import (
     ALERTMANAGER,
     MONITORING_PROGRAMS,
     get_monitoring_program,
     pending_reload_path,
 )
+from tasks.monitoring.removal import plan_stop_monitoring_phases
 from tasks.monitoring.verification import VerifyAlertReceivers, VerifyScrapeTargets
 from tasks.plans.model import Plan, Step
 
@@ -62,7 +64,9 @@ class SimulatedMonitoringHost:
 
     def plan(self, cluster: Cluster, inputs: MonitoringInputs | None = None) -> Plan:
         """What enable-monitoring would do now."""
-        return plan_monitoring_host(cluster, self.facts(cluster), inputs or MonitoringInputs({}, {}), None)
+        return plan_monitoring(
+            diff_monitoring_host(cluster, self.facts(cluster), inputs or MonitoringInputs({}, {}), None)
+        )
 
     def put(self, path: str, content: bytes, mode: int = 0o644, group: str = "root") -> None:
         """Have a file there."""

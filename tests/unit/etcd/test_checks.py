@@ -8,15 +8,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from flows import check_cluster
-from tasks.cluster.advice import NewestBackup
+from tasks.checks.backups import newest_backup_finding
+from tasks.checks.certificates import first_expiry_finding
+from tasks.checks.data import data_findings
+from tasks.checks.inspection import HealthInspection, advise_on_refused_status
+from tasks.cluster.advice import Advice, NewestBackup
 from tasks.errors import CommandFailed
 from tasks.etcd.health import member_health_findings
 from tasks.etcd.members import ClusterView, MemberStatus, get_view_via_etcdctl
 from tasks.ssh.shell import ScriptOutput
 from tests.support.config import etcd_specs as specs
-from tests.support.hosts.simulation import bare
-from tests.support.members.member_facts import NOW, make_cluster_state
+from tests.support.members.member_facts import NOW
 
 MIB = 1 << 20
 CLUSTER = replace(specs.cluster(), source=None)
@@ -62,22 +64,19 @@ def test_the_oldest_version_counts_and_an_unknown_one_does_not_end_the_check(
     assert next(one.text for one in findings if one.check == "version").startswith(said)
 
 
-def test_certificates_that_end_with_their_ca_are_not_renewed_but_the_ca_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    ends = datetime.now(UTC) - timedelta(days=1)
-    monkeypatch.setattr(check_cluster, "host_cert_expiries", lambda *_: {"apiserver-etcd-client": ends, "ca": ends})
-    findings = check_cluster.host_certificate_findings(
-        CLUSTER, {host.name: bare(CLUSTER, host) for host in CLUSTER.hosts}
-    )
-    assert {one.remedy for one in findings} == {"replace it: etcd-flows rotate-ca prod-a --stage trust --plan"}
+def test_certificates_that_end_with_their_ca_are_not_renewed_but_the_ca_is() -> None:
+    expiry = datetime.now(UTC) - timedelta(days=1)
+    finding = first_expiry_finding(CLUSTER, "etcd-01", {"apiserver-etcd-client": expiry, "ca": expiry}, "trust")
+    assert finding.remedy == "replace it: etcd-flows rotate-ca prod-a --stage trust --plan"
 
 
 def test_a_member_that_refuses_its_hash_does_not_end_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     """Authentication is enabled, and its user is missing."""
     why = CommandFailed("etcdserver: user name not found", host="etcd-01", remedy="create the user")
-    monkeypatch.setattr(check_cluster, "get_member_hashes", Mock(side_effect=why))
+    monkeypatch.setattr("tasks.checks.data.get_member_hashes", Mock(side_effect=why))
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     views = {host.name: ClusterView(status, (), ()) for host in CLUSTER.hosts}
-    (finding,) = check_cluster._same_data(CLUSTER, {}, views, deep=False)
+    (finding,) = data_findings(HealthInspection(CLUSTER, None, views, {}, {}, Advice("none", "healthy")), deep=False)
     assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", "create the user")
 
 
@@ -88,10 +87,10 @@ def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
     with pytest.raises(CommandFailed) as refused:
         get_view_via_etcdctl(shell)
     assert "create users with the role root" in (refused.value.remedy or "")
-    advice = check_cluster._denied(CLUSTER, {"etcd-01": refused.value})
+    advice = advise_on_refused_status(CLUSTER, {"etcd-01": refused.value})
     assert advice
     assert advice.headline.startswith("etcd's authentication refuses etcd-flows")
-    assert check_cluster._denied(CLUSTER, {"etcd-01": CommandFailed("no response")}) is None
+    assert advise_on_refused_status(CLUSTER, {"etcd-01": CommandFailed("no response")}) is None
 
 
 def test_corrupt_data_come_before_a_full_database() -> None:
@@ -126,11 +125,8 @@ def test_corrupt_data_come_before_a_full_database() -> None:
     ],
 )
 def test_backups_are_compared_with_the_schedule_and_the_members(
-    monkeypatch: pytest.MonkeyPatch, backup: NewestBackup | None, level: str, said: str
+    backup: NewestBackup | None, level: str, said: str
 ) -> None:
-    status = MemberStatus("", "", "1", "1", "c", "3.6.16", 1, 1, 1, 1, 1, 1, False, 5000, ())
-    monkeypatch.setattr(check_cluster, "get_member_statuses", lambda *_: {host.name: status for host in CLUSTER.hosts})
-    monkeypatch.setattr(check_cluster, "find_newest_backup", lambda *_, **__: backup)
-    finding = check_cluster._backups(make_cluster_state("runs", "runs", "runs"))
+    finding = newest_backup_finding(CLUSTER, backup, (NOW.number, 5000))
     assert (finding.level, said in finding.text) == (level, True), finding
     assert ("disaster-restore prod-a --snapshot 2026 --plan" in finding.remedy) == (level == "error")

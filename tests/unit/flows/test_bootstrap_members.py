@@ -11,8 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from flows.check_cluster import _drained
 from flows.restoring import joining
+from tasks.checks.hooks import drained_member_findings
 from tasks.cluster import inspect
 from tasks.cluster import member_status as members
 from tasks.cluster.facts import member_fact_query
@@ -30,7 +30,7 @@ from tasks.hosts.lock import new_lock_owner
 from tasks.members.defragment import CompactHistory, SnapshotBeforeCompaction
 from tasks.members.membership import AddLearner, DisarmAlarm, MoveLeadership, UpdatePeerUrl
 from tasks.members.plan import plan_hash_comparison
-from tasks.members.rolling import plan_rolling_restart
+from tasks.members.rolling import plan_pending_restart_hooks, plan_rolling_restart
 from tasks.pki.plan import WriteCertificates
 from tasks.plans.executor import run_phase
 from tasks.plans.model import HostAction, Step
@@ -261,7 +261,7 @@ def test_no_restart_costs_the_quorum_because_of_a_member_that_is_down(new_hosts:
 
 
 def test_clients_that_an_interrupted_restart_left_stopped_are_started_first(
-    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
+    new_hosts: Callable[..., SimulatedHosts],
 ) -> None:
     """Before those of the next member are stopped. Until then the cluster is unhealthy, unless a run is at work."""
     hosts = formed(new_hosts())
@@ -273,10 +273,11 @@ def test_clients_that_an_interrupted_restart_left_stopped_are_started_first(
     for steps in (restart, {}):
         phases = plan_rolling_restart(hosts.cluster, hosts.facts, hosts.seen, "etcd-01", steps)
         assert [step.key for step in phases[0].steps] == ["etcd-01/after_restart"]
-    for flow, found in (("", [("etcd-01", "error")]), ("a-flow", []), ("snapshot-backup", [("etcd-01", "error")])):
+    drained_names = [step.host for step in plan_pending_restart_hooks(hosts.cluster, hosts.facts).steps]
+    for flow, expected in (("", [("etcd-01", "error")]), ("a-flow", []), ("snapshot-backup", [("etcd-01", "error")])):
         owner = new_lock_owner("run", flow, "prod-a") if flow else None
-        monkeypatch.setattr("flows.check_cluster.read_lock_owners", lambda _, owner=owner: ({"etcd-02": owner}, []))
-        assert [(one.host, one.level) for one in _drained(hosts.cluster, hosts.facts)] == found
+        findings = drained_member_findings(hosts.cluster, drained_names, [owner])
+        assert [(finding.host, finding.level) for finding in findings] == expected
 
 
 def test_no_restart_starts_another_version(new_hosts: Callable[..., SimulatedHosts]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from flows.bootstrap_cluster import plan_bootstrap
 import os
 import subprocess
 from collections.abc import Callable
@@ -16,10 +17,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flows import destroy_cluster as destroying
-from flows.check_cluster import drift_findings
 from flows.declarations.clusters import DestroyCluster
 from flows.destroy_cluster import needs_snapshot_before_destroy, plan_destroy
 from flows.steps.runner import Draft
+from tasks.checks.drift import drift_findings
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import EtcdFlowsError, LockHeld, MultipleErrors, Refused
 from tasks.etcd.install import resolve_etcd_version
@@ -374,7 +375,7 @@ def test_drift_of_several_hosts_is_told_host_by_host(new_hosts: Callable[..., Si
         seen = hosts.facts[name]
         foreign = replace(seen.data_dir, kind="foreign", entries=("holiday.jpg",))
         hosts.facts[name] = replace(seen, data_dir=foreign)
-    found = drift_findings(hosts.found())
+    found = drift_findings(hosts.found(), plan_bootstrap)
     assert [(finding.host, finding.level) for finding in found] == [(name, "error") for name in names]
     assert all("holiday.jpg" in finding.text and "data_dir" in finding.remedy for finding in found)
 
@@ -385,4 +386,4 @@ def test_another_version_in_the_file_is_no_drift(new_hosts: Callable[..., Simula
     finish(hosts)
     elsewhere = hosts.cluster.pki.replace(state_dir=Path("/nowhere"))
     hosts.cluster = replace(hosts.cluster.with_version("3.7.4"), pki=elsewhere)
-    assert [finding.level for finding in drift_findings(hosts.found())] == ["ok"]
+    assert [finding.level for finding in drift_findings(hosts.found(), plan_bootstrap)] == ["ok"]

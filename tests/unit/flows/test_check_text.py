@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from flows.reports.common import CheckResult
+from flows.reports.checks import CheckReport
 from tasks.cluster.advice import Advice
 from tasks.findings import Finding
+from tasks.output.plain import format_plain
 
 STOPPED = Finding("error", "service", "etcd is inactive", "etcd-02", "read the log")
 OVERDUE = Finding("warning", "backups", "the backup is overdue", None, "take one")
@@ -23,8 +24,8 @@ CLOCKS = Finding("ok", "clock", "clocks agree")
     ],
 )
 def test_nothing_competes_with_the_advised_command(advice: Advice, first: str, remedies: list[Finding]) -> None:
-    result = CheckResult("prod-a", (STOPPED, OVERDUE, FULL, CLOCKS), advice=advice)
-    text = result.as_text()
+    report = CheckReport.from_findings("prod-a", (STOPPED, OVERDUE, FULL, CLOCKS), advice)
+    text = str(report)
     assert text.splitlines()[0] == first
-    assert [one for one in (STOPPED, OVERDUE, FULL) if one.remedy in text] == remedies
-    assert (CLOCKS.text in text, CLOCKS.text in result.details()) == (False, True)
+    assert [finding for finding in (STOPPED, OVERDUE, FULL) if finding.remedy in text] == remedies
+    assert (CLOCKS.text in text, CLOCKS.text in format_plain(report.render_details())) == (False, True)

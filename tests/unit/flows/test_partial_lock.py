@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from types import SimpleNamespace
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from flows import restore_keys
-from flows.declarations.backups import RestoreKeys
 from tasks.cluster import locking
-from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, LockHeld, Refused
+from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, LockHeld
+from tasks.key_restore.write import lock_majority
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.broken_hosts import break_hosts
+from tests.support.members.member_facts import make_cluster_state
 
 ALL = ("etcd-01", "etcd-02", "etcd-03")
 
@@ -41,22 +40,13 @@ def test_a_backup_works_while_hosts_cannot_be_locked(monkeypatch: pytest.MonkeyP
 def test_a_majority_is_needed_to_change_keys(
     monkeypatch: pytest.MonkeyPatch, reachable: tuple[str, ...], broken: tuple[str, ...], error: str
 ) -> None:
-    spec, sizes = specs.cluster(), {"add": (1, 1), "overwrite": (0, 0)}
-    plan: Any = SimpleNamespace(
-        header=SimpleNamespace(cluster=spec.name, snapshot="", cluster_id=""), todos=1, counts=sizes
-    )
+    state = make_cluster_state("runs", "runs", "runs")
     unreachable = {name: HostUnreachable("no response", host=name) for name in ALL if name not in reachable}
-    monkeypatch.setattr(restore_keys, "gather_facts", lambda _: (spec, dict.fromkeys(reachable), unreachable))
-    monkeypatch.setattr(restore_keys, "_both_sides", lambda *_: nullcontext())
-    monkeypatch.setattr(restore_keys, "hold_local_command_lock", lambda *_: nullcontext())
-
-    def look_around(living: Cluster, _: object) -> None:
-        raise Refused(f"{len(living.hosts)} locked")
-
-    monkeypatch.setattr(restore_keys, "inspect_members", look_around)
+    state = replace(state, facts={name: state.facts[name] for name in reachable}, host_errors=unreachable)
     break_hosts(monkeypatch, broken)
-    with pytest.raises(EtcdFlowsError, match=error or "2 locked"):
-        restore_keys._apply(spec, plan, RestoreKeys(confirm=spec.name, accept=("no-safety-snapshot",)))
+    expectation = pytest.raises(EtcdFlowsError, match=error) if error else nullcontext()
+    with expectation, lock_majority(state, "restore-keys") as locked:
+        assert len(locked.facts) == 2
 
 
 @pytest.mark.parametrize("error", [LockHeld("a restore is running", host="etcd-01"), InputError("no key")])

@@ -1,136 +1,127 @@
-"""Where restore-keys reads a revision from."""
+"""restore-keys: where it reads a revision from, when it stores one, and that it never fills the database."""
 
 from __future__ import annotations
 
-import importlib
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from flows.declarations.backups import RestoreKeys
+from flows.restore_keys import plan_key_restore
+from tasks.config.cluster import Cluster
 from tasks.errors import InputError, Refused
+from tasks.key_restore import source
+from tasks.key_restore.compare import compare_keys
+from tasks.key_restore.revisions import ambiguous_revision_notes, find_stored_revision, preserve_revision
+from tasks.key_restore.source import ComparedKeyspaces, KeySource, open_keyspaces
+from tasks.key_restore.write import KeyRestore, check_key_restore_allowed, write_keys
+from tasks.keys.compare import KeyComparison
 from tasks.keys.keyspace import Keyspace
-from tasks.keys.plan import key_plans_dir, load_key_plan
+from tasks.keys.plan import KeyRestorePolicy
 from tasks.keys.selection import build_key_selection
-from tasks.keys.tasks import ComparedKeyspaces
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config.etcd_specs import settings
-from tests.support.keys.plan_model import of
+from tests.support.keys.plan_model import HEADER, Model, of
+from tests.support.members.member_facts import CLUSTER, make_cluster_state
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
 
-flow: Any = importlib.import_module("flows.restore_keys")
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Cluster:
+    return replace(CLUSTER, pki=CLUSTER.pki.replace(state_dir=tmp_path / "state"))
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> DirectoryStore:
+    return DirectoryStore("local", tmp_path, "prod-a")
+
+
+def make_keyspaces(old_data: Model, current_data: Model) -> ComparedKeyspaces:
+    return ComparedKeyspaces(Keyspace("revision 2", 2, old_data.page), current_data.live())
+
+
+def compare(cluster: Cluster, keyspaces: ComparedKeyspaces, prefix: str = "/") -> KeyComparison:
+    return compare_keys(cluster, keyspaces, build_key_selection(prefixes=[prefix]), KeyRestorePolicy())
+
+
+def test_a_safety_snapshot_is_stored_before_the_keys_are_written(cluster: Cluster) -> None:
+    keyspaces = make_keyspaces(of({b"/a": b"1"}), of({}))
+    restore = KeyRestore(cluster, compare(cluster, keyspaces).plan, keyspaces)
+    plan = plan_key_restore(make_cluster_state("runs", "runs", "runs"), restore, ())
+    assert [phase.task for phase in plan.phases] == ["safety-snapshot", "write-keys"]
 
 
 def test_a_revision_from_before_a_rollback_is_read_from_its_snapshot(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    monkeypatch: pytest.MonkeyPatch, store: DirectoryStore
 ) -> None:
     """The cluster has not reached it: a restore adds a billion to the revisions, and a rollback undoes that."""
-    store, spec, cluster = DirectoryStore("local", tmp_path, "prod-a"), Mock(), of({b"/a": b"1"})
-    cluster.newest_revision = lambda: 58_210  # type: ignore[attr-defined]
+    cluster, data = Mock(), of({b"/a": b"1"})
+    data.newest_revision = lambda: 58_210  # type: ignore[attr-defined]
     saved = add_stored_snapshot(store, NOW, kind="safety", revision_min=1_000_058_300, revision_max=1_000_058_300)
-    library = SnapshotRepository(spec, {"local": store}, (catalog_of(store),), {})
-    opened = Mock(return_value=nullcontext(Keyspace(saved.id, 1_000_058_300, cluster.page)))
-    monkeypatch.setattr(flow, "live", lambda _: nullcontext(cluster.live()))
-    monkeypatch.setattr(flow, "open_library", lambda *_: nullcontext(library))
-    monkeypatch.setattr(flow, "open_keyspace", opened)
-    with flow._both_sides(spec, "at revision 1000058300", RestoreKeys()):
-        assert opened.call_args.args[1].id == saved.id
-    with (
-        pytest.raises(InputError, match="not yet at 2000000000"),
-        flow._both_sides(spec, "at revision 2000000000", RestoreKeys()),
-    ):
-        pass
+    repository = SnapshotRepository(cluster, {"local": store}, (catalog_of(store),), {})
+    open_snapshot = Mock(return_value=nullcontext(Keyspace(saved.id, 1_000_058_300, data.page)))
+    monkeypatch.setattr(source, "connect_to_members", lambda _: nullcontext(data.live()))
+    monkeypatch.setattr(source, "open_repository", lambda *_: nullcontext(repository))
+    monkeypatch.setattr(source, "open_snapshot_keyspace", open_snapshot)
+    with ExitStack() as stack:
+        open_keyspaces(stack, cluster, KeySource("at revision 1000058300"))
+        assert open_snapshot.call_args.args[1].id == saved.id
+        with pytest.raises(InputError, match="not yet at 2000000000"):
+            open_keyspaces(stack, cluster, KeySource("at revision 2000000000"))
 
 
-def test_old_values_are_stored_once_they_were_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Kubernetes may compact them before a slow store has the snapshot."""
-    store, spec, done, lock = DirectoryStore("local", tmp_path, "prod-a"), Mock(), list[Any](), Mock()
-    spec.name, spec.pki.state_dir, spec.etcd = "prod-a", tmp_path, settings()
-    old, compare_keys = of({b"/a": b"1"}), flow.compare_keys.function
-    now = old
+def test_a_snapshot_is_attempted_only_if_the_plan_needs_old_values(cluster: Cluster) -> None:
+    """Kubernetes may compact them before the plan is applied. Here no snapshot can be taken, and the plan says so."""
+    old_data = of({b"/a": b"1"})
+    assert preserve_revision(cluster, compare(cluster, make_keyspaces(old_data, old_data))).plan.warnings == ()
+    (warning,) = preserve_revision(cluster, compare(cluster, make_keyspaces(old_data, of({})))).plan.warnings
+    assert warning.startswith("apply this plan before the cluster compacts revision 2")
 
-    def compare(*given: Any) -> Any:
-        done.append("read")
-        return compare_keys(*given)
 
-    def both_sides(*_: Any) -> Any:
-        return nullcontext(ComparedKeyspaces(Keyspace("revision 2", 2, old.page), now.live()))
-
-    for name, value in {
-        "compare_keys": compare,
-        "_both_sides": both_sides,
-        "open_library": lambda _: nullcontext(SnapshotRepository(spec, {"local": store}, (catalog_of(store),), {})),
-        "capture_lock": lambda *_: nullcontext(lock),
-        "take_snapshot": lambda *given: done.append(given[-1]),
-        "current_timeline": Mock(),
-        "existing_signing_key": Mock(),
-    }.items():
-        monkeypatch.setattr(flow, name, value)
-
-    def plan() -> list[Any]:
-        done.clear()
-        flow._plan(spec, build_key_selection(prefixes=["/"]), RestoreKeys(snapshot="at revision 2"))
-        return done
-
-    assert plan() == ["read"], "there is nothing to restore"
-    now = of({})
-    assert plan() == ["read", lock], "which is released once a store has it"
+def test_one_later_snapshot_of_the_same_cluster_preserves_a_revision(cluster: Cluster, store: DirectoryStore) -> None:
+    plan = compare(cluster, make_keyspaces(of({b"/a": b"1"}), of({}))).plan
+    assert find_stored_revision([catalog_of(store)], plan) is None
     add_stored_snapshot(store, NOW, etcd_cluster_id="c1", revision_min=5, hashkv=None)
-    assert plan() == ["read"], "one snapshot is enough, also of a large database"
+    assert find_stored_revision([catalog_of(store)], plan), "also of a large database, which has no hash"
 
 
 @pytest.mark.parametrize("stored", ["both", "old", "new"])
-def test_a_revision_that_exists_twice(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, stored: str) -> None:
+def test_a_revision_that_an_earlier_cluster_also_had_is_noted(store: DirectoryStore, stored: str) -> None:
     """The cluster was restored without etcd-flows, and `history` lists what was lost by its old revisions."""
-    store, spec, data = DirectoryStore("local", tmp_path, "prod-a"), Mock(), of({b"/a": b"1"})
-    spec.name, spec.pki.state_dir = "prod-a", tmp_path
-    sides = ComparedKeyspaces(Keyspace("revision 800", 800, data.page), data.live())
-    monkeypatch.setattr(flow, "compare_keys", flow.compare_keys.function)
-    monkeypatch.setattr(flow, "_both_sides", lambda *_: nullcontext(sides))
-    monkeypatch.setattr(flow, "open_library", lambda _: nullcontext(Mock(catalogs=(catalog_of(store),))))
-    old = add_stored_snapshot(store, NOW, revision_min=900, revision_max=900).id if stored != "new" else ""
+    old_id = add_stored_snapshot(store, NOW, revision_min=900, revision_max=900).id if stored != "new" else ""
     if stored != "old":
         add_stored_snapshot(store, NOW, 1, revision_min=1000, revision_max=1000, etcd_cluster_id="c1")
-    options = RestoreKeys(snapshot="at revision 800")
-    warnings = flow._plan(spec, build_key_selection(prefixes=["/"]), options).compared.plan.warnings
-    assert [f"{old}@800" in text for text in warnings] == [True] * bool(old)
+    notes = ambiguous_revision_notes([catalog_of(store)], replace(HEADER, snapshot="revision 800"))
+    assert [f"{old_id}@800" in note for note in notes] == ([True] if old_id else [])
 
 
-def test_restored_keys_never_fill_the_database(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_restored_keys_never_fill_the_database(cluster: Cluster) -> None:
     """Neither by what the plan adds, nor if others have written a lot since."""
-    old, now, spec = of({b"/%d" % number: bytes(600_000) for number in range(4)}), of({}), Mock()
-    spec.name, spec.source, spec.pki.state_dir, spec.etcd = "prod-a", "a.yaml", tmp_path, settings(quota="2MiB")
-    spec.quorum, spec.keeps_setup = 1, False
-    spec.command = lambda name, *_: f"etcd-flows {name} a.yaml"
-    sides = ComparedKeyspaces(Keyspace("id", 2, old.page), now.live())
-    monkeypatch.setattr(flow, "_both_sides", lambda *_: nullcontext(sides))
-    monkeypatch.setattr(flow, "look", lambda _: (spec, {"etcd-01": None}, {}))
-    monkeypatch.setattr(flow, "cluster_lock", lambda *_: nullcontext(Mock()))
-    for name in ("compare_keys", "write_keys"):
-        monkeypatch.setattr(flow, name, getattr(flow, name).function)
-    for name in ("demand_confirmation", "refuse_without_store", "safety_snapshot"):
-        monkeypatch.setattr(flow, name, Mock())
-    monkeypatch.setattr(flow, "look_around", lambda *_: Mock(now=Mock(hosts=())))
-
-    def plan() -> Any:
-        return flow._plan(spec, build_key_selection(prefixes=["/"]), RestoreKeys(snapshot="id")).compared.plan
-
-    (warning,) = plan().warnings
+    current_data = of({})
+    keyspaces = make_keyspaces(of({b"/%d" % number: bytes(600_000) for number in range(4)}), current_data)
+    state = make_cluster_state("runs", "runs", "runs")
+    cluster = replace(cluster, etcd=settings(quota="2MiB"))
+    assert compare(cluster, keyspaces, "/3").plan.warnings == (), "one small key fills nothing"
+    plan = compare(cluster, keyspaces).plan
+    (warning,) = plan.warnings
     assert "lose write access; before --apply, set etcd.quota to 4MiB or more" in warning
-    made = load_key_plan(key_plans_dir(spec.pki), plan().short)
     with pytest.raises(Refused, match="lose write access") as refused:
-        flow._apply(spec, made, RestoreKeys())
+        check_key_restore_allowed(state, KeyRestore(cluster, plan, keyspaces))
     assert refused.value.state == "nothing was changed"
-    spec.etcd = settings(quota="4MiB")
-    monkeypatch.setattr(flow, "safety_snapshot", lambda *_: now.put(b"/others", bytes(3_000_000)))
+
+    restore = KeyRestore(replace(cluster, etcd=settings(quota="4MiB")), plan, keyspaces)
+    check_key_restore_allowed(state, restore)
+    current_data.put(b"/others", bytes(3_000_000))
     with pytest.raises(Refused) as refused:
-        flow._apply(spec, made, RestoreKeys())
+        write_keys(restore, lambda: None)
     assert refused.value.state == "2 of 4 keys processed; this run has changed 2"
-    assert "bootstrap-cluster a.yaml" in (refused.value.remedy or "")
-    spec.etcd = settings(quota="6656KiB")  # enough for the rest, but not for all keys once more
-    assert flow._apply(spec, made, RestoreKeys()).applied.turned == 4
-    flow._plan(spec, build_key_selection(prefixes=["/3"]), RestoreKeys(snapshot="id"))  # one small key fills nothing
+    assert "bootstrap-cluster" in (refused.value.remedy or "")
+
+    # Enough for the rest, but not for all keys once more.
+    restore = KeyRestore(replace(cluster, etcd=settings(quota="6656KiB")), plan, keyspaces)
+    check_key_restore_allowed(state, restore)
+    write_keys(restore, lambda: None)
+    assert restore.progress.processed == 4

@@ -11,12 +11,13 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from flows import check_cluster, renew_certificates
+from flows import renew_certificates
 from flows.declarations.clusters import RenewCertificates
 from flows.renew_certificates import plan_renewal
 from flows.reports.common import PlanModel, PlannedReport
 from flows.rotate_ca import plan_issue_stage, plan_retire_stage, plan_trust_stage
 from flows.runtime import apply
+from tasks.checks.certificates import host_certificate_findings
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, LockHeld, MultipleErrors, PkiError, Refused
@@ -309,7 +310,7 @@ def test_check_cluster_names_the_next_stage(hosts: SimulatedHosts, monkeypatch: 
     )
 
     def check() -> None:
-        findings = check_cluster.host_certificate_findings(hosts.cluster, hosts.facts)
+        findings = host_certificate_findings(hosts.cluster, hosts.facts)
         advised_stages.extend({finding.remedy.partition("--stage ")[2] for finding in findings})
 
     check()

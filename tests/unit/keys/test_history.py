@@ -9,9 +9,9 @@ from unittest.mock import Mock
 import pytest
 
 from deployments.cli.commands.history import _contents, suggest_undo_commands
-from flows.restore_keys import snapshot_expiry_notes
 from tasks.errors import InputError, StoreError
 from tasks.etcd.watch import KeyChange
+from tasks.key_restore.source import snapshot_expiry_notes
 from tasks.keys.apply import MemberClients
 from tasks.keys.history import (
     KeyEventKind,

@@ -15,7 +15,8 @@ from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from flows.reports.keys import KeysWritten
+from flows.declarations.backups import RestoreKeys
+from flows.reports.keys import KeysWrittenReport
 from tasks.errors import InputError, Refused, SnapshotError, TransientHostError
 from tasks.etcd.rpc import ConditionalWrite
 from tasks.keys.apply import (
@@ -350,7 +351,7 @@ def test_owners_are_written_before_their_dependents(tmp_path: Path) -> None:
         plan, then(of({**old, **encrypted, b"/plain": b"x"})), now.live(), TransactionLimits(), pause=0.0
     )
     assert (applied.done["add"], applied.lost) == (5, 0)
-    assert "restart kube-controller-manager" in KeysWritten("c1", plan, applied, "", 0.0).as_text()
+    assert "restart kube-controller-manager" in str(KeysWrittenReport.from_progress(plan, applied, RestoreKeys()))
     order = sorted(now.data, key=lambda key: now.data[key].mod_revision)
     assert order[-1] == b"/registry/a/s/pod"
     assert order.index(b"/registry/c/s/deploy") < order.index(b"/registry/b/s/rs")

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest.mock import Mock
 
 import pytest
 import yaml
 
-from flows.reports.common import PlannedResult
-from flows.steps import monitoring
-from tasks.errors import HostUnreachable, LockHeld
+from tasks.cluster.monitoring_lock import lock_for_monitoring_removal
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
 from tasks.monitoring.files import monitoring_host
 from tasks.monitoring.programs import ALERTMANAGER
+from tasks.monitoring.removal import inspect_and_plan_monitoring_removal
 from tests.support.monitoring.plans import settled, watched
 
 MAIN = "/etc/prometheus/prometheus.yml"
@@ -63,22 +63,24 @@ def test_a_program_that_an_upgrade_has_replaced_is_restarted() -> None:
     assert "restart Alertmanager" in [step.summary for step in host.plan(watched()).steps]
 
 
-def test_a_monitoring_host_that_a_cluster_has_not_left_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else it would go on to send alerts, also about a cluster that was destroyed."""
-    spec, down = watched(), HostUnreachable("timed out")
-    name = monitoring_host(spec).host.name
-    monkeypatch.setattr(monitoring, "inspect_monitoring_host", Mock())
-    monkeypatch.setattr(monitoring, "collect_task_results", lambda _: ({}, {name: down}))
-    shown = monitoring.plan_monitoring_removal(spec, "destroy-cluster")
-    plan = monitoring.apply_monitoring_removal(spec, shown, "destroy-cluster").plan
-    said = PlannedResult(plan, applied=True).as_text()
-    assert f"prod-a may still be monitored on {name}" in said
-    assert "run destroy-cluster again once it responds" in said
-    locked = LockHeld("locked", state="this run has not changed any host")
-    monkeypatch.setattr(monitoring, "apply_change", Mock(side_effect=locked))
-    host = settled(spec)
-    monkeypatch.setattr(monitoring, "collect_task_results", lambda _: ({name: host.facts(spec)}, {}))
-    shown = monitoring.plan_monitoring_removal(spec, "destroy-cluster")
-    with pytest.raises(LockHeld) as caught:
-        monitoring.apply_monitoring_removal(spec, shown, "destroy-cluster")
-    assert f"prod-a may still be monitored on {name}; all earlier steps are complete" in str(caught.value)
+def make_cluster_with_unreachable_monitor() -> Cluster:
+    cluster = watched()
+    monitor = monitoring_host(cluster)
+    host = replace(monitor.host, ssh=monitor.host.ssh.replace(port=1), address="127.0.0.1")
+    return replace(cluster, monitoring_host=replace(monitor, host=host))
+
+
+def test_an_unreachable_monitoring_host_is_noted_in_an_empty_plan() -> None:
+    """It would continue to send alerts, also about a cluster that was destroyed."""
+    plan = inspect_and_plan_monitoring_removal(make_cluster_with_unreachable_monitor(), "destroy-cluster")
+    (note,) = plan.notes
+    assert plan.empty
+    assert note.startswith("prod-a may still be monitored on 10.0.0.21")
+    assert "run destroy-cluster again once it responds" in note
+
+
+def test_a_failed_lock_says_that_the_cluster_may_still_be_monitored() -> None:
+    lock = lock_for_monitoring_removal(make_cluster_with_unreachable_monitor(), "destroy-cluster")
+    with pytest.raises(EtcdFlowsError) as caught, lock:
+        pass
+    assert caught.value.state == "prod-a may still be monitored on 10.0.0.21; all earlier steps are complete"

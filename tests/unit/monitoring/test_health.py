@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from flows.enable_monitoring import MonitoringResult
+from flows.reports.common import PlanModel
+from flows.reports.monitoring import MonitoringReport
 from tasks.monitoring.verification import HEALTH_OK, ScrapeTarget, summarize_health_responses
 from tasks.plans.model import Plan
 
@@ -31,4 +32,5 @@ def test_one_bad_answer_is_enough_and_is_quoted(answers: dict[str, tuple[int, st
 )
 def test_a_member_that_is_scraped_and_ill_is_not_good(state: str, health: str | None, code: int) -> None:
     targets = (ScrapeTarget("a", "http://a:2381", "up", HEALTH_OK), ScrapeTarget("b", "http://b:2381", state, health))
-    assert MonitoringResult(Plan("enable-monitoring", "a", ()), False, "watcher", targets).exit_code == code
+    plan = PlanModel.from_plan(Plan("enable-monitoring", "a", ()))
+    assert MonitoringReport(plan=plan, applied=False, host="monitor", targets=targets).exit_code == code

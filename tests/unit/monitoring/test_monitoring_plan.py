@@ -15,9 +15,9 @@ from tasks.config.cluster import Cluster
 from tasks.errors import InputError, Refused
 from tasks.monitoring import alertmanager
 from tasks.monitoring.actions import ConfigureMonitoringProgram
+from tasks.monitoring.checks import monitoring_setup_errors
 from tasks.monitoring.facts import MonitoringUnitFact
 from tasks.monitoring.files import MonitoringInputs, monitoring_host, plan_prometheus_client_cert, render_program_files
-from tasks.monitoring.plan import monitoring_setup_errors
 from tasks.monitoring.programs import ALERTMANAGER, PROMETHEUS, program_arguments
 from tasks.monitoring.rules import build_alert_rule_groups
 from tasks.monitoring.verification import VerifyAlertReceivers
@@ -41,9 +41,22 @@ def names(host: SimulatedMonitoringHost, spec: Cluster, inputs: MonitoringInputs
     return [step.name for step in host.plan(spec, inputs).steps]
 
 
+def test_a_new_host_is_installed_configured_started_verified_and_tested_in_this_order() -> None:
+    plan = SimulatedMonitoringHost().plan(watched(HOOK), secrets())
+    services = ("prometheus", "alertmanager", "node_exporter")
+    accounts_and_releases = [f"{service}-{kind}" for kind in ("account", "release") for service in services]
+    assert [(phase.task, phase.name, [step.name for step in phase.steps]) for phase in plan.phases] == [
+        ("install-programs", "prepare the monitoring host", accounts_and_releases),
+        ("configure-programs", "configure", [f"{service}-config" for service in services]),
+        ("start-programs", "start or reload", [f"{service}-run" for service in services]),
+        ("verify-targets", "verify", ["targets"]),
+        ("test-receivers", "test the receivers", ["receivers"]),
+    ]
+    assert plan.hosts == ("10.0.0.21",)
+
+
 def test_from_nothing_to_nothing_to_do() -> None:
     plan = SimulatedMonitoringHost().plan(watched(HOOK), secrets())
-    assert [phase.name for phase in plan.phases] == ["prepare the monitoring host", "configure", "run", "verify"]
     assert "TOKEN" not in str([step.summary for step in plan.steps])
     settled(watched(HOOK), secrets())
     (hourly,) = plan.notes
