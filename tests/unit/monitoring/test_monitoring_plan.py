@@ -43,7 +43,7 @@ def names(host: SimulatedMonitoringHost, spec: Cluster, inputs: MonitoringInputs
 
 def test_a_new_host_is_installed_configured_started_verified_and_tested_in_this_order() -> None:
     plan = SimulatedMonitoringHost().plan(watched(HOOK), secrets())
-    services = ("prometheus", "alertmanager", "node_exporter")
+    services = ("node_exporter", "alertmanager", "prometheus")
     accounts_and_releases = [f"{service}-{kind}" for kind in ("account", "release") for service in services]
     assert [(phase.task, phase.name, [step.name for step in phase.steps]) for phase in plan.phases] == [
         ("install-programs", "prepare the monitoring host", accounts_and_releases),
