@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from tasks.pki.authority import CertificateAuthority
-from tasks.plans.model import Plan
 from dataclasses import replace
 
 from tasks.checks.inspection import HealthInspection
@@ -13,9 +11,9 @@ from tasks.errors import EtcdFlowsError, MultipleErrors
 from tasks.etcd.install import with_installed_version
 from tasks.findings import Finding
 from tasks.members.bootstrap import ClusterIdentity
-from tasks.pki.authority import load_ca_without_key
+from tasks.pki.authority import CertificateAuthority, load_ca_without_key
+from tasks.plans.model import Plan
 from tasks.run import task
-
 
 #: Computes the plan of bootstrap-cluster, whose list of phases is in that flow's file.
 BootstrapPlanner = Callable[[ClusterState, CertificateAuthority | None, ClusterIdentity], Plan]

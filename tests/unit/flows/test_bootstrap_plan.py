@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from flows.bootstrap_cluster import plan_bootstrap
 import os
 import subprocess
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flows import destroy_cluster as destroying
+from flows.bootstrap_cluster import plan_bootstrap
 from flows.declarations.clusters import DestroyCluster
 from flows.destroy_cluster import needs_snapshot_before_destroy, plan_destroy
 from flows.steps.runner import Draft
