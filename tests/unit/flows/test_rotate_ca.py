@@ -17,7 +17,8 @@ from flows.renew_certificates import plan_renewal
 from flows.reports.common import PlanModel, PlannedReport
 from flows.rotate_ca import plan_issue_stage, plan_retire_stage, plan_trust_stage
 from flows.runtime import apply
-from tasks.checks.certificates import host_certificate_findings
+from tasks.checks.certificates import first_expiry_finding
+from tasks.checks.renewal import read_next_rotation_stage
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, LockHeld, MultipleErrors, PkiError, Refused
@@ -302,16 +303,14 @@ def test_a_stage_requires_the_one_before_it(hosts: SimulatedHosts, tmp_path: Pat
     assert [required(stage) for stage in STAGES] == [[], ["trust"], ["issue"]]
 
 
-def test_check_cluster_names_the_next_stage(hosts: SimulatedHosts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_cluster_names_the_next_stage(hosts: SimulatedHosts) -> None:
     """Also if certificates are valid longer than the CA, as those from other tools may be."""
     pki, advised_stages = hosts.cluster.pki, list[str]()
-    monkeypatch.setattr(
-        check_cluster, "host_cert_expiries", lambda *_: {"ca": NOW, "server": NOW + timedelta(days=300)}
-    )
+    expiries = {"ca": NOW, "server": NOW + timedelta(days=300)}
 
     def check() -> None:
-        findings = host_certificate_findings(hosts.cluster, hosts.facts)
-        advised_stages.extend({finding.remedy.partition("--stage ")[2] for finding in findings})
+        finding = first_expiry_finding(hosts.cluster, "etcd-01", expiries, read_next_rotation_stage(hosts.cluster))
+        advised_stages.append(finding.remedy.partition("--stage ")[2])
 
     check()
     progress = start_stage(hosts, "trust")  # and is interrupted
