@@ -55,11 +55,11 @@ class ApprovalNeeded(Exception):
         why_again: Why an earlier approval is not valid; empty if there was none.
     """
 
-    def __init__(self, plan: Plan, question: str, asked: ApprovalRequest, why_again: str) -> None:
+    def __init__(self, plan: Plan, question: str, request: ApprovalRequest, why_again: str) -> None:
         super().__init__("the plan waits for approval")
         self.plan = plan
         self.question = question
-        self.asked = asked
+        self.asked = request
         self.why_again = why_again
 
 

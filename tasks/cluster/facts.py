@@ -6,7 +6,6 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import raise_if_errors
@@ -54,9 +53,6 @@ def gather_certificate_facts(cluster: Cluster) -> dict[str, HostFacts]:
     )
 
 
-T = TypeVar("T")
-
-
 def gather_facts(cluster: Cluster) -> tuple[Cluster, dict[str, HostFacts], ErrorsByHost]:
     """Observe all hosts.
 
@@ -69,9 +65,9 @@ def gather_facts(cluster: Cluster) -> tuple[Cluster, dict[str, HostFacts], Error
     """
     facts, errors = gather_reachable_facts(cluster)
     raise_if_errors(same_machine_errors(cluster, facts))
-    settled = resolve_etcd_version(cluster, facts)
-    check_extra_settings(settled)
-    return settled, facts, errors
+    resolved_cluster = resolve_etcd_version(cluster, facts)
+    check_extra_settings(resolved_cluster)
+    return resolved_cluster, facts, errors
 
 
 def warn_unreachable_hosts(errors: ErrorsByHost) -> None:
@@ -80,14 +76,17 @@ def warn_unreachable_hosts(errors: ErrorsByHost) -> None:
         emit("warning", f"skipped, since it is unreachable: {error.message}", host=error.host)
 
 
-def add_lost_host_remedies(spec: Cluster, facts: Mapping[str, HostFacts], unreachable: ErrorsByHost) -> ErrorsByHost:
+def add_lost_host_remedies(cluster: Cluster, facts: Mapping[str, HostFacts], unreachable: ErrorsByHost) -> ErrorsByHost:
     """Errors of the unreachable hosts. If the others have a quorum, they also say what to do if a host is lost."""
-    if len(facts) < spec.quorum or not any(seen.state for seen in facts.values()):
+    if len(facts) < cluster.quorum or not any(host_facts.state for host_facts in facts.values()):
         return unreachable
-    return {name: error.or_else(lost_member_remedy(spec, name, len(spec.hosts))) for name, error in unreachable.items()}
+    return {
+        name: error.or_else(lost_member_remedy(cluster, name, len(cluster.hosts)))
+        for name, error in unreachable.items()
+    }
 
 
-def read_current_timeline(spec: Cluster, lock: ClusterLock | None) -> Timeline | None:
+def read_current_timeline(cluster: Cluster, lock: ClusterLock | None) -> Timeline | None:
     """The timeline that the locked hosts use; None if they can't tell."""
 
     def read(host: Host) -> str:
@@ -96,8 +95,12 @@ def read_current_timeline(spec: Cluster, lock: ClusterLock | None) -> Timeline |
             return shell.run(f"cat -- {path} 2>/dev/null || true\n", what="reading the timeline").text
 
     contents, _ = run_on_hosts(lock.hosts if lock else (), read)
-    found = [one for text in contents.values() if (one := parse_timeline(text)) and one.cluster == spec.name]
-    return max(found, key=lambda one: one.number, default=None)
+    timelines = [
+        timeline
+        for text in contents.values()
+        if (timeline := parse_timeline(text)) and timeline.cluster == cluster.name
+    ]
+    return max(timelines, key=lambda timeline: timeline.number, default=None)
 
 
 def member_fact_query(cluster: Cluster, host: Host) -> FactQuery:

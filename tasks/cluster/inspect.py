@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from tasks.cluster.advice import Advice, NewestBackup, advise_next_step
 from tasks.cluster.facts import gather_facts
-from tasks.cluster.fencing import find_responding_urls as answering_at
+from tasks.cluster.fencing import find_responding_urls
 from tasks.cluster.member_status import get_cluster_views, get_member_list
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster
@@ -64,55 +64,56 @@ def inspect_members(
         facts: Of the hosts that could be observed.
         errors: Of the others.
         views: From :func:`get_cluster_views`; None to query the members now.
-        dead: Hosts that the operator has given up.
+        dead: Names of hosts that the operator has declared permanently lost.
     """
     views = get_cluster_views(cluster, facts) if views is None else views
     return build_cluster_state(cluster, facts, errors, views, () if views else get_member_list(cluster, facts), dead)
 
 
-def advise_from_live_state(found: ClusterState, store: str = "") -> Advice:
-    """What to do next with this cluster; reads the stores, and who is working on the hosts, only if that matters.
+def advise_from_live_state(state: ClusterState, store: str = "") -> Advice:
+    """What to do next with this cluster. The stores and the lock are read only if the advice depends on them.
 
     Args:
         store: Consider only backups in this store; empty for all stores.
     """
-    advice = advise_next_step(found)
-    if advice.action != "none" and (wait := advise_if_locked(found)):
-        return wait
-    return (
-        advise_next_step(found, find_newest_backup(found.cluster, store))
-        if advice.action in ("restore", "bootstrap")
-        else advice
-    )
+    advice = advise_next_step(state)
+    if advice.action != "none" and (advice_to_wait := advise_if_locked(state)):
+        return advice_to_wait
+    if advice.action in ("restore", "bootstrap"):
+        return advise_next_step(state, find_newest_backup(state.cluster, store))
+    return advice
 
 
-def advise_if_locked(found: ClusterState) -> Advice | None:
-    """Advice if another run is changing the hosts: what they report is true only for a moment."""
-    owners, _ = read_lock_owners(found.cluster.with_only_hosts(found.facts).hosts)
-    others = (
-        one for one in owners.values() if one and one.flow not in BACKUP_FLOW_NAMES and one.run != current_run().id
-    )
-    if other := next(others, None):
-        said = f"{other.description}, is working on this cluster. Wait until it has ended."
-        return Advice("wait", f"{said} If it hangs, cancel it, or stop its process on that machine.")
+def advise_if_locked(state: ClusterState) -> Advice | None:
+    """Advice to wait if another run is changing the hosts: what they report is then true only for a moment."""
+    owners, _ = read_lock_owners(state.cluster.with_only_hosts(state.facts).hosts)
+    for owner in owners.values():
+        if owner and owner.flow not in BACKUP_FLOW_NAMES and owner.run != current_run().id:
+            return Advice(
+                "wait",
+                f"{owner.description}, is working on this cluster. Wait until it has ended. If it hangs, cancel it, or "
+                "stop its process on that machine.",
+            )
     return None
 
 
-def check_not_running_elsewhere(found: ClusterState, names: Iterable[str]) -> None:
-    """Refuse to start or rebuild members here that run at the address in the member list.
+def check_not_running_elsewhere(state: ClusterState, names: Iterable[str]) -> None:
+    """Refuse to start or rebuild members that are running at another address, the one in the member list.
 
     Raises:
         Refused: The cluster file is an old copy, or a machine that a member has left was started again.
     """
-    cluster, seen = found.cluster, found.quorum
-    for host in map(cluster.host, names) if seen else ():
-        entry = seen.membership_of(host) if seen else None
-        if seen is None or entry is None or found.facts[host.name].service.running or host.peer_url in entry.peer_urls:
+    cluster, quorum = state.cluster, state.quorum
+    if quorum is None:
+        return
+    for host in map(cluster.host, names):
+        entry = quorum.membership_of(host)
+        if entry is None or state.facts[host.name].service.running or host.peer_url in entry.peer_urls:
             continue
-        known = {one.client_url for one in cluster.hosts}.union(*(o.client_urls for o in seen.members if o != entry))
-        if urls := answering_at(
-            [url for url in entry.client_urls if url not in known], client_cert_paths(cluster.pki).ca
-        ):
+        known_urls = {other.client_url for other in cluster.hosts}
+        known_urls.update(url for other in quorum.members if other != entry for url in other.client_urls)
+        previous_urls = [url for url in entry.client_urls if url not in known_urls]
+        if urls := find_responding_urls(previous_urls, client_cert_paths(cluster.pki).ca):
             raise Refused(
                 f"{host.name} runs at {', '.join(urls)}; the cluster file has {host.client_url}",
                 host=host.name,
@@ -132,16 +133,20 @@ def find_newest_backup(cluster: Cluster, store: str = "", uuid: str = "") -> New
         return None
     empty = False
     try:
-        with open_repository(cluster, store) as library:
-            empty = not library.failed and all(catalog.state == "empty" for catalog in library.catalogs)
-            library.check_any_store_readable()
-            catalogs = library.filter_by_cluster_uuid(uuid).catalogs
+        with open_repository(cluster, store) as repository:
+            empty = not repository.failed and all(catalog.state == "empty" for catalog in repository.catalogs)
+            repository.check_any_store_readable()
+            catalogs = repository.filter_by_cluster_uuid(uuid).catalogs
             entry = find_latest_stored_state(catalogs)
-            unread = library.unavailable_store_error or stale_backup_error(catalogs, entry)
-            copy = (snapshot_timeline_number(entry, map_cluster_ids_to_timelines(catalogs)), entry.revision)
+            unreadable_error = repository.unavailable_store_error or stale_backup_error(catalogs, entry)
+            position = (snapshot_timeline_number(entry, map_cluster_ids_to_timelines(catalogs)), entry.revision)
     except EtcdFlowsError as error:
         problem = f"{error.message} (what to do: {error.remedy})" if error.remedy and not empty else error.message
         return NewestBackup(problem=problem, stores_empty=empty)
     return NewestBackup(
-        entry.name, time.time() - entry.as_of, entry.verified, copy, unreadable_reason=unread.message if unread else ""
+        entry.name,
+        time.time() - entry.as_of,
+        entry.verified,
+        position,
+        unreadable_reason=unreadable_error.message if unreadable_error else "",
     )

@@ -49,30 +49,30 @@ def cluster_lock(
         LockHeld: Another run holds it; nothing was changed.
         EtcdFlowsError: It could not be acquired on enough hosts; nothing was changed.
     """
-    outer = _held.get()
-    if outer is not None and set(cluster.hosts) <= set(outer.hosts):
-        yield Locked(outer, gather_all_facts(cluster))
+    outer_lock = _held.get()
+    if outer_lock is not None and set(cluster.hosts) <= set(outer_lock.hosts):
+        yield Locked(outer_lock, gather_all_facts(cluster))
         return
     queries = {host.name: member_fact_query(cluster, host) for host in cluster.hosts}
-    then = {name: build_facts_script(query) for name, query in queries.items()}
-    with host_lock(cluster.hosts, cluster.name, flow, then, enough, errors) as (lock, outputs):
+    scripts = {name: build_facts_script(query) for name, query in queries.items()}
+    with host_lock(cluster.hosts, cluster.name, flow, scripts, enough, errors) as (lock, outputs):
         yield Locked(lock, {name: parse_host_facts(queries[name], output.stdout) for name, output in outputs.items()})
 
 
 @contextmanager
 def host_lock(
     hosts: Sequence[Host],
-    cluster: str,
+    cluster_name: str,
     flow: str,
-    then: Mapping[str, str] | None = None,
+    scripts: Mapping[str, str] | None = None,
     enough: int | None = None,
     errors: ErrorsByHost | None = None,
 ) -> Iterator[tuple[ClusterLock, dict[str, ScriptOutput]]]:
     """Hold the lock on these hosts, which may belong to any cluster. It is always released at the end.
 
     Args:
-        cluster: Name of the cluster that the run works on, shown to others that find the hosts locked.
-        then: By host, a script to run in the same round trip once the lock is held. Its output is returned with the
+        cluster_name: Name of the cluster that the run works on, shown to others that find the hosts locked.
+        scripts: By host, a script to run in the same round trip once the lock is held. Its output is returned with the
             lock.
         enough: Number of hosts on which the lock has to be held. Others are left out if it can't be acquired there,
             for example because the disk is full. All hosts by default.
@@ -82,21 +82,28 @@ def host_lock(
         LockHeld: Another run holds it; nothing was changed.
         EtcdFlowsError: It could not be acquired on enough hosts; nothing was changed.
     """
-    owner = new_lock_owner(current_run().id, flow, cluster, current_run().url)
+    owner = new_lock_owner(current_run().id, flow, cluster_name, current_run().url)
     while True:
         try:
-            lock, outputs = acquire_cluster_lock(hosts, owner, then=then, on_waiting=lambda text: emit("warning", text))
+            lock, outputs = acquire_cluster_lock(
+                hosts, owner, then=scripts, on_waiting=lambda text: emit("warning", text)
+            )
             break
         except LockHeld:
             raise
-        except EtcdFlowsError as found:
-            failed = {one.host or "": one for one in (found.errors if isinstance(found, MultipleErrors) else (found,))}
-            others = [host for host in hosts if host.name not in failed]
-            if len(hosts) - len(others) < len(failed) or len(others) < (len(hosts) if enough is None else enough):
+        except EtcdFlowsError as lock_error:
+            failed = {
+                error.host or "": error
+                for error in (lock_error.errors if isinstance(lock_error, MultipleErrors) else (lock_error,))
+            }
+            remaining_hosts = [host for host in hosts if host.name not in failed]
+            if len(hosts) - len(remaining_hosts) < len(failed) or len(remaining_hosts) < (
+                len(hosts) if enough is None else enough
+            ):
                 raise
-            for name, one in failed.items():
-                emit("warning", f"not locked there: {one.message}", host=name)
-            hosts = others
+            for name, error in failed.items():
+                emit("warning", f"not locked there: {error.message}", host=name)
+            hosts = remaining_hosts
             if errors is not None:
                 errors |= failed
     token = _held.set(lock)
@@ -123,9 +130,9 @@ def capture_lock(cluster: Cluster, flow: str) -> Iterator[ClusterLock | None]:
     Raises:
         LockHeld: Another run holds it; nothing was read or written.
     """
-    outer = _held.get()
-    if outer is not None and set(cluster.hosts) & set(outer.hosts):
-        yield outer
+    outer_lock = _held.get()
+    if outer_lock is not None and set(cluster.hosts) & set(outer_lock.hosts):
+        yield outer_lock
         return
     with host_lock(cluster.hosts, cluster.name, flow, enough=0) as (lock, _):
         if cluster.hosts and not lock.hosts:

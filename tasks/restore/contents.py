@@ -29,10 +29,10 @@ MAX_LEASE_TTL_SECONDS = 9_000_000_000
 REVOKED_TTL_BY_LEASE_OPTION: Mapping[str, int] = {"": SHORT_LEASE_TTL_SECONDS, "keep": 0, "drop": MAX_LEASE_TTL_SECONDS}
 
 #: Share of the quota above which etcd would soon refuse writes.
-_FULL = 0.9
-_SHOWN = 8  # prefixes
+_NEAR_QUOTA_RATIO = 0.9
+_MAX_LISTED_PREFIXES = 8  # prefixes
 
-_KUBERNETES = (
+_KUBERNETES_NOTES = (
     "Kubernetes, BEFORE the restore (see docs/kubernetes.md): take away Karpenter's permission to delete machines, or "
     "it deletes the nodes that joined since the snapshot; stop kube-controller-manager (otherwise CronJobs that have "
     "run since the snapshot will run again)",
@@ -63,23 +63,23 @@ def plan_database_changes(
 
 def is_near_quota(cluster: Cluster, db_bytes: int) -> bool:
     """Whether a cluster with a database of this size would soon refuse all writes."""
-    return db_bytes > _FULL * cluster.etcd.quota
+    return db_bytes > _NEAR_QUOTA_RATIO * cluster.etcd.quota
 
 
-def restored_quota_notes(cluster: Cluster, restoration: RestoredData) -> tuple[str, ...]:
+def restored_quota_notes(cluster: Cluster, data: RestoredData) -> tuple[str, ...]:
     """Notes for the plan if the restored database will be nearly full, even without its history.
 
     Raises:
         Refused: It would be full: no client could write.
     """
-    if not (restoration.compacted and is_near_quota(cluster, restoration.bytes)):
+    if not (data.compacted and is_near_quota(cluster, data.bytes)):
         return ()
     needs = (
-        f"{restoration.source.name} needs {format_size(restoration.bytes)} even without its history, and the quota is "
+        f"{data.source.name} needs {format_size(data.bytes)} even without its history, and the quota is "
         f"{format_size(cluster.etcd.quota)}: the restored cluster"
     )
-    remedy = f"set etcd.quota to {format_size_setting(restoration.bytes / _FULL)} or more in the cluster file"
-    if restoration.bytes > cluster.etcd.quota:
+    remedy = f"set etcd.quota to {format_size_setting(data.bytes / _NEAR_QUOTA_RATIO)} or more in the cluster file"
+    if data.bytes > cluster.etcd.quota:
         raise Refused(f"{needs} would refuse all writes", remedy=f"{remedy}, then run this again")
     return (f"{needs} may soon refuse all writes: {remedy}",)
 
@@ -99,7 +99,7 @@ def corrupt_snapshot_errors(source: RestoreSource, accept: Collection[str]) -> t
 
 
 def snapshot_contents_notes(
-    cluster: Cluster, restoration: RestoredData, contents: DatabaseContents | None, views: Collection[ClusterView] = ()
+    cluster: Cluster, data: RestoredData, contents: DatabaseContents | None, views: Collection[ClusterView] = ()
 ) -> tuple[str, ...]:
     """Notes on the snapshot's leases, alarms and users, shown before approval.
 
@@ -110,56 +110,56 @@ def snapshot_contents_notes(
     if contents is None:
         short = "keys with a lease of up to 2 h will not be restored, unless you add --leases keep"
         return (
-            *([short] if restoration.revoked_ttl == SHORT_LEASE_TTL_SECONDS else []),
+            *([short] if data.revoked_ttl == SHORT_LEASE_TTL_SECONDS else []),
             "if Kubernetes or Patroni uses this cluster, read docs/kubernetes.md or docs/patroni.md BEFORE the restore",
             "the snapshot's leases, alarms and users are checked once it is stored, before any member is stopped",
         )
-    names = [name for name in restoration.member_names if name not in restoration.lost_hosts]
-    changes = plan_database_changes(contents, restoration.revoked_ttl, names, compacted=restoration.compacted)
+    names = [name for name in data.member_names if name not in data.lost_hosts]
+    changes = plan_database_changes(contents, data.revoked_ttl, names, compacted=data.compacted)
     revoked = {lease.id for lease in changes.revoke}
     kept = tuple(lease for lease in contents.leases if lease.id not in revoked)
     notes = []
     if changes.revoke:
-        notes.append(f"not restored: {_said(changes.revoke)}; clients have to create them again")
+        notes.append(f"not restored: {_describe_leases(changes.revoke)}; clients have to create them again")
     if kept:
-        drop = "" if restoration.creates_cluster else ". To leave them out, add --leases drop"
-        notes.append(f"restored with their full TTL: {_said(kept)}{drop}")
-    if not restoration.timeline.clone:
-        unknown = "@" in restoration.source.name and any(
+        drop = "" if data.creates_cluster else ". To leave them out, add --leases drop"
+        notes.append(f"restored with their full TTL: {_describe_leases(kept)}{drop}")
+    if not data.timeline.clone:
+        has_unknown_ttl = "@" in data.source.name and any(
             lease.ttl == FALLBACK_LEASE_TTL_SECONDS for lease in contents.leases
         )
-        if unknown:
+        if has_unknown_ttl:
             ttl = format_duration(FALLBACK_LEASE_TTL_SECONDS)
             notes.append(f"the original TTL of leases that ended after the chosen time is unknown: {ttl} is used")
-        in_store = not restoration.source.name.startswith("file:") and restoration.source.cluster in (
+        in_store = not data.source.is_file and data.source.cluster in (
             "",
-            restoration.timeline.cluster,
+            data.timeline.cluster,
         )
-        if (changes.revoke or unknown) and in_store:
-            words = ("--from", restoration.source.name, "--with-leased", "--prefix", "")
-            command = cluster.command("restore-keys", *words)
+        if (changes.revoke or has_unknown_ttl) and in_store:
+            options = ("--from", data.source.name, "--with-leased", "--prefix", "")
+            command = cluster.command("restore-keys", *options)
             notes.append(
                 "if clients can't create keys with a lease again, restore them after this, but never locks, leaders or "
                 f"registrations, which would not expire; this lists all of them: {command}"
             )
-        notes += _about_clients(contents)
+        notes += _client_notes(contents)
     if changes.clear_alarms:
         alarms = "alarm is" if len(contents.alarms) == 1 else "alarms are"
         notes.append(f"the snapshot's {' and '.join(contents.alarms)} {alarms} cleared")
-    return (*notes, *_about_users(restoration, contents, changes, views))
+    return (*notes, *_user_notes(data, contents, changes, views))
 
 
-def _about_clients(contents: DatabaseContents) -> Iterator[str]:
+def _client_notes(contents: DatabaseContents) -> Iterator[str]:
     """What to do with Kubernetes and Patroni before and after the restore, if the snapshot has their data."""
-    leased = [key for lease in contents.leases for key in lease.keys]
-    if contents.encrypted or any(key.startswith(b"/registry/") or b"/masterleases/" in key for key in leased):
-        yield from _KUBERNETES
+    leased_keys = [key for lease in contents.leases for key in lease.keys]
+    if contents.encrypted or any(key.startswith(b"/registry/") or b"/masterleases/" in key for key in leased_keys):
+        yield from _KUBERNETES_NOTES
     if contents.encrypted:
         yield (
             f"Kubernetes' data is encrypted with {', '.join(contents.encrypted)}: BEFORE the restore, make sure that "
             "the API servers' EncryptionConfiguration still has each of these keys, or nobody can read the data"
         )
-    if scopes := _patroni(leased):
+    if scopes := _find_patroni_scopes(leased_keys):
         yield (
             "if the primary has changed since the snapshot, Patroni may promote an outdated replica: stop Patroni "
             f"BEFORE the restore. After it, delete the keys `sync` and `failover` below {', '.join(scopes)}; then "
@@ -167,15 +167,15 @@ def _about_clients(contents: DatabaseContents) -> Iterator[str]:
         )
 
 
-def _patroni(leased: Collection[bytes]) -> list[str]:
+def _find_patroni_scopes(leased_keys: Collection[bytes]) -> list[str]:
     """The prefixes of Patroni's clusters, whatever its ``namespace`` is: each has a leader key and member keys."""
-    leaders = {key.removesuffix(b"leader") for key in leased if key.endswith(b"/leader")}
-    members = {key.rpartition(b"members/")[0] for key in leased}
+    leaders = {key.removesuffix(b"leader") for key in leased_keys if key.endswith(b"/leader")}
+    members = {key.rpartition(b"members/")[0] for key in leased_keys}
     return sorted(scope.decode(errors="replace") for scope in leaders & members)
 
 
-def _about_users(
-    restoration: RestoredData, contents: DatabaseContents, changes: DatabaseEdits, views: Collection[ClusterView]
+def _user_notes(
+    data: RestoredData, contents: DatabaseContents, changes: DatabaseEdits, views: Collection[ClusterView]
 ) -> Iterator[str]:
     """Notes on authentication after the restore, and on users that have changed since the snapshot."""
     if not contents.auth_enabled:
@@ -184,7 +184,7 @@ def _about_users(
                 "authentication is enabled now, and will be OFF as in the snapshot: every client with a certificate "
                 "can read and write everything until you create the users again and run `etcdctl auth enable`"
             )
-        elif not views and not restoration.timeline.clone:
+        elif not views and not data.timeline.clone:
             yield (
                 "authentication is off in the snapshot: if you enabled it later, create the users again after the "
                 "restore, then run `etcdctl auth enable`"
@@ -200,26 +200,26 @@ def _about_users(
         )
 
 
-def _said(leases: Iterable[DatabaseLease]) -> str:
+def _describe_leases(leases: Iterable[DatabaseLease]) -> str:
     """Leases in words: the number of keys and their TTLs, by prefix."""
-    found, empty = defaultdict[str, list[int]](list), 0
+    ttls_by_prefix, empty = defaultdict[str, list[int]](list), 0
     for lease in leases:
         empty += not lease.keys
         for key in lease.keys:
-            found[_where(key)].append(lease.ttl)
-    most = sorted(found.items(), key=lambda item: -len(item[1]))
-    said = []
-    for where, ttls in most[:_SHOWN]:
+            ttls_by_prefix[_describe_key_prefix(key)].append(lease.ttl)
+    largest_groups = sorted(ttls_by_prefix.items(), key=lambda item: -len(item[1]))
+    descriptions = []
+    for prefix, ttls in largest_groups[:_MAX_LISTED_PREFIXES]:
         span = " to ".join(map(format_duration, sorted({min(ttls), max(ttls)})))
-        said.append(f"{plural(len(ttls), 'key')} {where} (TTL {span})")
-    if rest := sum(len(ttls) for _, ttls in most[_SHOWN:]):
-        said.append(f"{plural(rest, 'key')} elsewhere")
+        descriptions.append(f"{plural(len(ttls), 'key')} {prefix} (TTL {span})")
+    if rest := sum(len(ttls) for _, ttls in largest_groups[_MAX_LISTED_PREFIXES:]):
+        descriptions.append(f"{plural(rest, 'key')} elsewhere")
     if empty:
-        said.append(f"{plural(empty, 'lease')} without keys")
-    return f"keys with a lease: {', '.join(said)}" if found else ", ".join(said)
+        descriptions.append(f"{plural(empty, 'lease')} without keys")
+    return f"keys with a lease: {', '.join(descriptions)}" if ttls_by_prefix else ", ".join(descriptions)
 
 
-def _where(key: bytes) -> str:
+def _describe_key_prefix(key: bytes) -> str:
     """``below /service/main/``: the first two parts of a path. Other names are not shown, since they may be secrets."""
     parts = key.decode(errors="replace").split("/")
     return f"below {'/'.join(parts[: min(len(parts) - 1, 3)])}/" if len(parts) > 1 else "without a path"

@@ -28,32 +28,34 @@ class LastKnownState:
     unread_members: tuple[str, ...] = ()
 
 
-def describe_data_loss(source: RestoreSource, last: LastKnownState | None, will: str = "will be") -> str:
+def describe_data_loss(source: RestoreSource, last_known_state: LastKnownState | None, tense: str = "will be") -> str:
     """What clients lose, in revisions and time. What could not be compared is unknown, never "nothing".
 
     Args:
-        last: None if nothing newer than the snapshot is known.
+        last_known_state: None if nothing newer than the snapshot is known.
     """
-    file = source.name.startswith("file:")  # its date may be that of a copy
-    then = "the file was saved" if file else f"{datetime.fromtimestamp(source.taken_at, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    since = f"everything written after {then} {will} lost"
-    if last is None or last.revisions_ahead < 0:
-        return f"{since}; the amount is unknown"
-    if last.revisions_ahead == 0 and last.complete:
-        return f"nothing {will} lost, according to {last.description}"
-    if last.revisions_ahead == 0:
+    is_file = source.is_file  # its date may be that of a copy
+    moment = (
+        "the file was saved" if is_file else f"{datetime.fromtimestamp(source.taken_at, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    )
+    loss = f"everything written after {moment} {tense} lost"
+    if last_known_state is None or last_known_state.revisions_ahead < 0:
+        return f"{loss}; the amount is unknown"
+    if last_known_state.revisions_ahead == 0 and last_known_state.complete:
+        return f"nothing {tense} lost, according to {last_known_state.description}"
+    if last_known_state.revisions_ahead == 0:
         # The writes of hosts that could not be read have a note of their own.
-        return f"nothing else {will} lost" if last.unread_members else f"{since}; the amount is unknown"
-    many = (
-        plural(last.revisions_ahead, "revision")
-        if last.revisions_ahead < MIN_REVISION_BUMP
+        return f"nothing else {tense} lost" if last_known_state.unread_members else f"{loss}; the amount is unknown"
+    amount = (
+        plural(last_known_state.revisions_ahead, "revision")
+        if last_known_state.revisions_ahead < MIN_REVISION_BUMP
         else "an unknown number of revisions"
     )
-    return f"{since}: {many}, compared with {last.description}"
+    return f"{loss}: {amount}, compared with {last_known_state.description}"
 
 
 MIN_REVISION_BUMP = 1_000_000_000
-WEEK_SECONDS = 7 * 24 * 3600.0  # seconds
+WEEK_SECONDS = 7 * 24 * 3600.0
 #: Revisions are signed 64-bit numbers; half of them are reserved for new writes.
 MAX_BUMPED_REVISION = 1 << 62
 

@@ -62,14 +62,14 @@ from tasks.snapshots.verify.temporary_member import (
 )
 
 
-def check_store_configured(cluster: Cluster, wanted: SnapshotChoice) -> None:
+def check_store_configured(cluster: Cluster, choice: SnapshotChoice) -> None:
     """Check that the cluster file has the store that is needed, before any host is contacted.
 
     Raises:
         InputError: It has no such store, or none at all.
     """
-    if wanted.snapshot or wanted.store:
-        with open_cluster_stores(cluster, wanted.store):
+    if choice.snapshot or choice.store:
+        with open_cluster_stores(cluster, choice.store):
             pass
 
 
@@ -104,7 +104,7 @@ class PreparedSnapshot:
 
 
 def fetch_source(
-    cluster: Cluster, wanted: SnapshotChoice, accept: Collection[str], scratch: Path, uuid: str = ""
+    cluster: Cluster, choice: SnapshotChoice, accept: Collection[str], scratch: Path, uuid: str = ""
 ) -> FetchedSource:
     """Find and fetch a snapshot, and check it against its manifest and etcd's own checksum.
 
@@ -117,48 +117,58 @@ def fetch_source(
         Refused: It is not trusted or valid, or a store may have a newer one.
         SnapshotError: It is damaged.
     """
-    if wanted.file:
-        return _beside(cluster, _from_file(cluster, Path(wanted.file)))
-    snapshot = wanted.snapshot or "latest"
-    with open_repository(cluster, wanted.store) as library:
-        library.check_any_store_readable()
-        by_time = snapshot == "latest" or snapshot.startswith(("before ", *RECOVERY_TARGET_PREFIXES))
-        if library.unavailable_store_error and by_time and "older-data" not in accept:
-            library.unavailable_store_error.remedy = (
-                f"{library.unavailable_store_error.remedy}; or accept that: --accept older-data"
-            )
-            raise library.unavailable_store_error
-        for name, error in library.failed.items():
-            emit("warning", f"store {name} is unavailable: {error.message}")
-        library = (
-            library.filter_by_cluster_uuid(uuid) if by_time else library
-        )  # an id may be from before the cluster was re-created
-        entry = find_stored_state(library.catalogs, snapshot)
-        doubt = stale_backup_error(library.catalogs, entry, wanted.option) if snapshot == "latest" else None
-        if doubt and "older-data" not in accept:
-            raise doubt
-        for newer, why in find_skipped_newer_snapshots(library.catalogs, entry) if snapshot == "latest" else ():
-            emit("warning", f"skipped: {newer.id} in {newer.store}: {why}")
+    if choice.file:
+        return _compare_file_with_stores(cluster, _read_source_file(cluster, Path(choice.file)))
+    with open_repository(cluster, choice.store) as repository:
+        repository.check_any_store_readable()
+        repository, entry = _select_snapshot(repository, choice, accept, uuid)
         emit("info", f"fetching {entry.id} ({format_size(entry.manifest.db_bytes)}) from {entry.store}")
-        store, target = library.stores[entry.store], scratch / f"{entry.id}.db"
+        store, target = repository.stores[entry.store], scratch / f"{entry.id}.db"
         try:
             fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), target)
         except ChangesUnreadable as error:
-            before = f"{wanted.option} {error.before}"
+            before = f"{choice.option} {error.before}"
             error.remedy = f"{error.other}; or restore the last state before these changes: {before}"
             raise
         path = fetched.path
-        with ThreadPoolExecutor(1) as beside:  # in parallel, on two cores
-            checked = beside.submit(check_database_pages, path, fetch_worker_tools(cluster))
+        with ThreadPoolExecutor(1) as pool:  # in parallel, on two cores
+            page_check = pool.submit(check_database_pages, path, fetch_worker_tools(cluster))
             contents = read_database_contents(path)
-        number = snapshot_timeline_number(entry, map_cluster_ids_to_timelines(library.catalogs))
-        source = source_from_catalog_entry(entry, fetched, contents, checked.result().revision, number)
-        seen = _seen_in(library.filter_by_cluster_uuid(entry.manifest.cluster_uuid), source)
+        number = snapshot_timeline_number(entry, map_cluster_ids_to_timelines(repository.catalogs))
+        source = source_from_catalog_entry(entry, fetched, contents, page_check.result().revision, number)
+        comparison = _compare_with_stores(repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid), source)
         notes = (*describe_rebuilt_state(entry, fetched.rebuilt), *_access_notes(entry))
-        return replace(seen, notes=notes, members=seen.members or entry.manifest.members)
+        return replace(comparison, notes=notes, members=comparison.members or entry.manifest.members)
 
 
-def upload_pending_changes(cluster: Cluster, wanted: SnapshotChoice) -> None:
+def _select_snapshot(
+    repository: SnapshotRepository, choice: SnapshotChoice, accept: Collection[str], uuid: str
+) -> tuple[SnapshotRepository, CatalogEntry]:
+    """Find the chosen snapshot; also returns the part of the repository that was searched.
+
+    Raises:
+        Refused: The snapshot is chosen by time, and a store may have a newer one.
+    """
+    selector = choice.snapshot or "latest"
+    is_by_time = selector == "latest" or selector.startswith(("before ", *RECOVERY_TARGET_PREFIXES))
+    if (store_error := repository.unavailable_store_error) and is_by_time and "older-data" not in accept:
+        store_error.remedy = f"{store_error.remedy}; or accept that: --accept older-data"
+        raise store_error
+    for name, error in repository.failed.items():
+        emit("warning", f"store {name} is unavailable: {error.message}")
+    if is_by_time:  # an id may be from before the cluster was re-created
+        repository = repository.filter_by_cluster_uuid(uuid)
+    entry = find_stored_state(repository.catalogs, selector)
+    if selector == "latest":
+        stale_error = stale_backup_error(repository.catalogs, entry, choice.option)
+        if stale_error and "older-data" not in accept:
+            raise stale_error
+        for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
+            emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
+    return repository, entry
+
+
+def upload_pending_changes(cluster: Cluster, choice: SnapshotChoice) -> None:
     """Upload the changes that are only on this machine, since the newest backup would lack them.
 
     One store that has them all is enough, so the one that lacks the fewest comes first. If a store was unavailable for
@@ -167,31 +177,31 @@ def upload_pending_changes(cluster: Cluster, wanted: SnapshotChoice) -> None:
     Raises:
         Refused: The newest backup is requested, and no store accepts the changes.
     """
-    folder, failed = prepare_segment_backlog_dir(cluster), list[StoreError]()
-    names = [store.name for store in cluster.snapshots.stores if wanted.store in ("", store.name)]
-    waiting = list_backlog_segments(folder, names)
-    if not waiting:
+    backlog_dir, errors = prepare_segment_backlog_dir(cluster), list[StoreError]()
+    names = [store.name for store in cluster.snapshots.stores if choice.store in ("", store.name)]
+    pending_segments = list_backlog_segments(backlog_dir, names)
+    if not pending_segments:
         return
-    last = max(waiting, key=lambda one: one.ended)
+    last_segment = max(pending_segments, key=lambda segment: segment.ended)
     emit("info", "uploading changes that are still only on this machine")
-    with open_cluster_stores(cluster, wanted.store) as stores:
-        for store in sorted(stores.values(), key=lambda store: len(list_backlog_files(folder, store.name))):
+    with open_cluster_stores(cluster, choice.store) as stores:
+        for store in sorted(stores.values(), key=lambda store: len(list_backlog_files(backlog_dir, store.name))):
             try:
-                upload_segment_backlog(store, folder)
+                upload_segment_backlog(store, backlog_dir)
                 if (
                     newest_stored_time(read_catalog(store, cluster.name, load_trusted_public_keys(cluster)))
-                    >= last.ended
+                    >= last_segment.ended
                 ):
                     break  # a store that was added since may have the last change, but not those before it
             except StoreError as error:
-                failed.append(error)
-    if len(failed) == len(names) and wanted.snapshot in ("", "latest") and not (wanted.file or wanted.data_dir):
-        until = datetime.fromtimestamp(max(one.ended for one in waiting), UTC)
+                errors.append(error)
+    if len(errors) == len(names) and choice.snapshot in ("", "latest") and not (choice.file or choice.data_dir):
+        until = datetime.fromtimestamp(max(segment.ended for segment in pending_segments), UTC)
         raise Refused(
             f"the changes up to {until:%Y-%m-%d %H:%M:%S} UTC are only on this machine, and no store accepts them: "
-            f"{failed[0].message}",
+            f"{errors[0].message}",
             remedy="run the same command once a store accepts them; to restore without them, add "
-            f"{wanted.option} with the id of a snapshot",
+            f"{choice.option} with the id of a snapshot",
         )
 
 
@@ -204,34 +214,36 @@ def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:
     )
 
 
-def _beside(cluster: Cluster, source: RestoreSource) -> FetchedSource:
+def _compare_file_with_stores(cluster: Cluster, source: RestoreSource) -> FetchedSource:
     """Add what the stores show about newer data to a file. They are optional, but their newest revision counts."""
     if not cluster.snapshots.stores:
         return FetchedSource(source)
     try:
-        with open_repository(cluster) as library:
-            library.check_any_store_readable()
-            return _seen_in(library, source)
+        with open_repository(cluster) as repository:
+            repository.check_any_store_readable()
+            return _compare_with_stores(repository, source)
     except EtcdFlowsError as error:
         emit("warning", f"the stores can't be searched for newer data: {error.message}")
         return FetchedSource(source)
 
 
-def _seen_in(library: SnapshotRepository, source: RestoreSource) -> FetchedSource:
-    entries = [entry for catalog in library.catalogs for entry in catalog.entries]
-    last, members = None, tuple[ManifestMember, ...]()
+def _compare_with_stores(repository: SnapshotRepository, source: RestoreSource) -> FetchedSource:
+    entries = [entry for catalog in repository.catalogs for entry in catalog.entries]
+    last_known_state, members = None, tuple[ManifestMember, ...]()
     with suppress(InputError, Refused):  # there may be no regular backup, or it is unclear which is the latest
-        newest = find_latest_stored_state(library.catalogs)
+        newest = find_latest_stored_state(repository.catalogs)
         members = newest.manifest.members
         if source.name != newest.name:
-            last = LastKnownState(newest.revision - source.revision, f"the newest backup ({newest.name})")
-    return FetchedSource(source, max((e.manifest.revision_max for e in entries), default=0), (), last, members)
+            last_known_state = LastKnownState(newest.revision - source.revision, f"the newest backup ({newest.name})")
+    return FetchedSource(
+        source, max((entry.manifest.revision_max for entry in entries), default=0), (), last_known_state, members
+    )
 
 
-def _from_file(cluster: Cluster, path: Path) -> RestoreSource:
+def _read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
     tools = fetch_worker_tools(cluster)
-    with ThreadPoolExecutor(1) as beside:  # both read the whole file, in parallel on two cores
-        asked = beside.submit(check_database_pages, path, tools)
+    with ThreadPoolExecutor(1) as pool:  # both read the whole file, in parallel on two cores
+        page_check = pool.submit(check_database_pages, path, tools)
         digest = check_database_file(path)
         contents = read_database_contents(path)
     return RestoreSource(
@@ -240,7 +252,7 @@ def _from_file(cluster: Cluster, path: Path) -> RestoreSource:
         bytes=digest.bytes,
         sha256=digest.sha256,
         has_checksum=digest.has_trailer,
-        revision=asked.result().revision,
+        revision=page_check.result().revision,
         keys=contents.keys,
         taken_at=path.stat().st_mtime,
         contents=contents,
@@ -248,7 +260,7 @@ def _from_file(cluster: Cluster, path: Path) -> RestoreSource:
 
 
 def prepare_snapshot_file(
-    cluster: Cluster, obtained: FetchedSource, leases: str, scratch: Path, *, names: Collection[str]
+    cluster: Cluster, fetched: FetchedSource, leases: str, scratch: Path, *, names: Collection[str]
 ) -> PreparedSnapshot:
     """Write the file that all members get, without data that must not be restored; see :mod:`tasks.restore.contents`.
 
@@ -259,20 +271,20 @@ def prepare_snapshot_file(
     Raises:
         SnapshotError: There is not enough disk space.
     """
-    source = obtained.source
+    source = fetched.source
     compacted, ttl = is_near_quota(cluster, source.bytes), REVOKED_TTL_BY_LEASE_OPTION[leases]
-    same = PreparedSnapshot(
+    unchanged = PreparedSnapshot(
         source.path or scratch / "snapshot.db", source.sha256, source.bytes, source.has_checksum, source.revision
     )
     if source.path is None or source.contents is None:  # only a plan
-        return replace(same, keys=source.keys, compacted=compacted)
+        return replace(unchanged, keys=source.keys, compacted=compacted)
     changes = plan_database_changes(source.contents, ttl, names, compacted=compacted)
     if not changes:
-        return replace(same, keys=source.contents.keys)
+        return replace(unchanged, keys=source.contents.keys)
     deleted = sum(len(lease.keys) for lease in changes.revoke)
     emit("info", "preparing the snapshot for the restore" + ", without its history" * compacted)
     target = source.path if source.path.parent == scratch else scratch / "prepared.db"
-    sealed = write_edited_snapshot(source.path, target, changes)
+    edited = write_edited_snapshot(source.path, target, changes)
     revision = changes.revision if deleted else source.contents.last_record
     keys = source.contents.keys - deleted
-    return PreparedSnapshot(target, sealed.sha256, sealed.bytes, True, revision, keys, compacted=compacted)
+    return PreparedSnapshot(target, edited.sha256, edited.bytes, True, revision, keys, compacted=compacted)

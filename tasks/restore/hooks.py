@@ -173,14 +173,14 @@ def run_hook(shell: Shell, hook: RestoreHook) -> None:
     secrets = {name: resolve_secret(ref).reveal() for name, ref in hook.secrets}
     exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in secrets.items())
     script, what = f"{_PRELUDE}{exports}{hook.command}\n", f"hook {hook.name}"
-    out = shell.run(script, timeout=hook.timeout, check=False, what=what)
-    lines = _redacted_lines(f"{out.text}\n{out.stderr}", secrets.values())
+    output = shell.run(script, timeout=hook.timeout, check=False, what=what)
+    lines = _redacted_lines(f"{output.text}\n{output.stderr}", secrets.values())
     for line in lines[-_MAX_OUTPUT_LINES:]:
         emit("info", f"  {hook.name}: {line}", host=hook.host.name)
-    if not out.ok:
-        said = f": {' | '.join(lines[-3:])}" if lines else ", and printed nothing"
+    if not output.ok:
+        last_lines = f": {' | '.join(lines[-3:])}" if lines else ", and printed nothing"
         raise CommandFailed(
-            f"{what} ended with exit code {out.code}{said}",
+            f"{what} ended with exit code {output.code}{last_lines}",
             host=hook.host.name,
             remedy="fix the hook, or what made it fail, then run again",
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.cluster.inspect import find_newest_backup
 from tasks.cluster.member_status import get_member_statuses
 from tasks.cluster.state import (
+    UNMANAGED_TIMELINE,
     ClusterState,
     data_dir_timeline_number,
     from_data_dir_args,
@@ -21,6 +22,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotError
 from tasks.etcd.identity import find_cluster_uuid
 from tasks.etcd.members import MemberStatus
+from tasks.hosts.facts import DataDir
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.restore.estimates import LastKnownState
@@ -35,7 +37,7 @@ from tasks.timelines.record import timeline_start_time
 
 
 def select_restore_source(
-    found: ClusterState, wanted: SnapshotChoice, accept: Collection[str], scratch: Path, *, plan_only: bool
+    state: ClusterState, choice: SnapshotChoice, accept: Collection[str], scratch: Path, *, plan_only: bool
 ) -> FetchedSource:
     """Find and fetch the data to restore: what the operator has named, else the newest data.
 
@@ -46,174 +48,186 @@ def select_restore_source(
         Refused: The operator has to name the source.
         SnapshotError: The data can't be read.
     """
-    cluster, uuid = found.cluster, find_cluster_uuid(found.cluster, found.facts)
-    if wanted.data_dir:
-        reader = DataDirReader(cluster, found.facts, scratch, "for a restore of this data")
-        return _from_copy(found, _named(found, wanted.data_dir, reader), reader, wanted, accept, plan_only=plan_only)
-    if wanted.is_explicit:
-        return fetch_source(cluster, wanted, accept, scratch, uuid)
-    backup = find_newest_backup(cluster, wanted.store, uuid)
+    cluster, uuid = state.cluster, find_cluster_uuid(state.cluster, state.facts)
+    if choice.data_dir:
+        reader = DataDirReader(cluster, state.facts, scratch, "for a restore of this data")
+        copy = _copy_named_data_dir(state, choice.data_dir, reader)
+        return _fetch_from_copy(state, copy, reader, choice, accept, plan_only=plan_only)
+    if choice.is_explicit:
+        return fetch_source(cluster, choice, accept, scratch, uuid)
+
+    backup = find_newest_backup(cluster, choice.store, uuid)
+    timeline_number = _find_newest_timeline(state, backup, accept)
+    all_statuses = get_member_statuses(cluster, state.facts)
+    statuses = {name: status for name, status in all_statuses.items() if state.member(name).etcd == timeline_number}
+    reader = DataDirReader(cluster, state.facts, scratch, "before a restore")
+    copies = _copy_stopped_members(state, timeline_number, statuses, reader)
+    compared = [*statuses.values(), *(copy.status for copy in copies)]
+    newest_revision = max((status.revision for status in compared), default=0)
+    if backup and backup.name and backup.data_position >= (timeline_number, newest_revision):
+        return fetch_source(cluster, replace(choice, snapshot="latest"), accept, scratch, uuid)
+
+    newest_member = max(statuses.values(), key=lambda status: status.revision, default=None)
+    newest_copy = max(copies, key=lambda copy: (copy.status.revision, copy.etcd_starts), default=None)
+    fetched = None
+    if newest_member and newest_member.revision >= newest_revision:
+        try:
+            fetched = _fetch_from_member(state, newest_member, choice, accept, scratch, plan_only=plan_only)
+        except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
+            emit("warning", f"copying its data directory instead: {error.message}", host=newest_member.name)
+            more_copies = _copy_stopped_members(state, timeline_number, statuses.keys() - {newest_member.name}, reader)
+            newest_copy = max(more_copies, key=lambda copy: copy.status.revision, default=newest_copy)
+    if fetched is None:
+        if newest_copy is None:
+            remedy = "restore a snapshot: --file PATH"
+            raise SnapshotError("no data can be read", state="nothing was changed", remedy=remedy)
+        fetched = _fetch_from_copy(state, newest_copy, reader, choice, accept, plan_only=plan_only)
+
+    read_members = {*statuses, *(copy.host.name for copy in copies)}
+    unread_members = tuple(host.name for host in cluster.hosts if host.name not in read_members)
+    last_known_state = LastKnownState(0, "all members", complete=not unread_members, unread_members=unread_members)
+    return replace(fetched, notes=(_comparison_note(compared), *fetched.notes), last_known_state=last_known_state)
+
+
+def _find_newest_timeline(state: ClusterState, backup: NewestBackup | None, accept: Collection[str]) -> int:
+    """Number of the timeline that has the newest data, on the hosts or in the stores.
+
+    Raises:
+        Refused: A store can't be read, or it is not certain which timeline that is.
+    """
     if backup and backup.unreadable_reason and "older-data" not in accept:
         raise Refused(
             f"the stores may have newer data that can't be used: {backup.unreadable_reason}",
             remedy="correct that; or restore the newest data that can be read, on members or in stores: --accept "
             "older-data",
         )
-    store = (backup.data_position,) if backup and backup.name else ()
-    now = found.observed._replace(store=store)
-    if rules.needs_explicit_source(now):
-        raise _name_the_source(found, backup)
-    top = rules.newest_data_version(now)[0]
-    statuses = {
-        name: one for name, one in get_member_statuses(cluster, found.facts).items() if found.member(name).etcd == top
-    }
-    reader = DataDirReader(cluster, found.facts, scratch, "before a restore")
-    copies = _read_stopped(found, top, statuses, reader)
-    living = max(statuses.values(), key=lambda one: one.revision, default=None)
-    best = max(copies, key=lambda one: (one.status.revision, one.etcd_starts), default=None)
-    reached = max([0, *(one.revision for one in statuses.values()), *(one.status.revision for one in copies)])
-    if backup and backup.name and backup.data_position >= (top, reached):
-        return fetch_source(cluster, replace(wanted, snapshot="latest"), accept, scratch, uuid)
-    notes = _compared([*statuses.values(), *(one.status for one in copies)])
-    given = None
-    if living and living.revision >= reached:
-        try:
-            given = _from_living(found, living, wanted, accept, scratch, plan_only=plan_only)
-        except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
-            emit("warning", f"copying its data directory instead: {error.message}", host=living.name)
-            refused = _read_stopped(found, top, statuses.keys() - {living.name}, reader)
-            best = max(refused, key=lambda one: one.status.revision, default=best)
-    if given is None and best is None:
-        raise SnapshotError(
-            "no data can be read", state="nothing was changed", remedy="restore a snapshot: --file PATH"
-        )
-    if given is None and best:
-        given = _from_copy(found, best, reader, wanted, accept, plan_only=plan_only)
-    assert given is not None  # noqa: S101 - see above
-    read = {*statuses, *(one.host.name for one in copies)}
-    unread = tuple(host.name for host in cluster.hosts if host.name not in read)
-    last = LastKnownState(0, "all members", complete=not unread, unread_members=unread)
-    return replace(given, notes=(*notes, *given.notes), last_known_state=last)
+    observed = state.observed._replace(store=(backup.data_position,) if backup and backup.name else ())
+    if rules.needs_explicit_source(observed):
+        raise _ambiguous_source_error(state, backup)
+    timeline_number, _ = rules.newest_data_version(observed)
+    return timeline_number
 
 
-def _name_the_source(found: ClusterState, backup: NewestBackup | None) -> Refused:
-    """The error that lists the newest copy of each timeline, with the option that restores it."""
+def _list_data_dirs(state: ClusterState) -> Iterator[tuple[Host, DataDir, int]]:
+    """Each data directory of the hosts that respond, with the number of its timeline; 0 if its data does not count."""
+    unmanaged_number = unmanaged_timeline_number(state.facts.values())
+    for host in state.cluster.with_only_hosts(state.facts).hosts:
+        facts = state.facts[host.name]
+        for directory in facts.data_dir.all:
+            yield host, directory, data_dir_timeline_number(directory, facts, unmanaged_number)
+
+
+def _ambiguous_source_error(state: ClusterState, backup: NewestBackup | None) -> Refused:
+    """The error that lists the newest copy of each timeline, with the command that restores it."""
     options = dict[int, tuple[str, str]]()
-    for host in found.cluster.hosts:
-        for one in found.facts[host.name].data_dir.all if host.name in found.facts else ():
-            if one.log and (
-                number := data_dir_timeline_number(
-                    one, found.facts[host.name], unmanaged_timeline_number(found.facts.values())
-                )
-            ):
-                options.setdefault(number, from_data_dir_args(host.name, one.path))
+    for host, directory, number in _list_data_dirs(state):
+        if directory.log and number:
+            options.setdefault(number, from_data_dir_args(host.name, directory.path))
     if backup and backup.name:
         options[backup.data_position[0]] = "--snapshot", backup.name
-    each = [
-        found.cluster.command("disaster-restore", *option, "--plan")
-        + (f" (timeline {number}, started {timeline_start_time(number):%Y-%m-%d %H:%M:%S} UTC)" if number > 1 else "")
-        for number, option in sorted(options.items(), reverse=True)
-    ]
-    if not each and backup and backup.problem:
-        why = f"no host has data, and the backups can't be used now: {backup.problem}"
-        return Refused(why, remedy="bring the store back; or restore a file: --file PATH")
-    if not each:
-        return Refused(
-            "no data was found, neither on the hosts nor in the stores", remedy="restore a file: --file PATH"
-        )
+    if not options and backup and backup.problem:
+        message = f"no host has data, and the backups can't be used now: {backup.problem}"
+        return Refused(message, remedy="bring the store back; or restore a file: --file PATH")
+    if not options:
+        message = "no data was found, neither on the hosts nor in the stores"
+        return Refused(message, remedy="restore a file: --file PATH")
+    commands = []
+    for number, option in sorted(options.items(), reverse=True):
+        command = state.cluster.command("disaster-restore", *option, "--plan")
+        if number > UNMANAGED_TIMELINE:
+            command += f" (timeline {number}, started {timeline_start_time(number):%Y-%m-%d %H:%M:%S} UTC)"
+        commands.append(command)
     return Refused(
         "it is not certain which data is the cluster's newest, since most hosts have no record of it",
-        remedy=f"choose the data to restore: {'; or '.join(each)}",
+        remedy=f"choose the data to restore: {'; or '.join(commands)}",
     )
 
 
-def _read_stopped(found: ClusterState, top: int, statuses: Collection[str], reader: DataDirReader) -> list[DataDirCopy]:
-    """Copies of the current data of all members that do not respond.
+def _copy_stopped_members(
+    state: ClusterState, timeline_number: int, responding: Collection[str], reader: DataDirReader
+) -> list[DataDirCopy]:
+    """Copy the data directories of a timeline from all members except those that respond.
 
     Raises:
         SnapshotError: Data that may be the newest can't be read.
     """
     copies = []
-    for host in found.cluster.hosts:
-        if host.name in statuses or host.name not in found.facts:
+    for host, directory, number in _list_data_dirs(state):
+        has_used_data = (directory.log or directory.database) and not directory.prepared
+        if host.name in responding or number != timeline_number or not has_used_data:
             continue
-        for one in found.facts[host.name].data_dir.all:
-            known = get_data_dir_timeline(one)
-            number = (
-                known.source.timeline
-                if one.prepared and known
-                else data_dir_timeline_number(
-                    one, found.facts[host.name], unmanaged_timeline_number(found.facts.values())
-                )
-            )
-            if number != top or one.prepared or not (one.log or one.database):
-                continue
-            try:
-                copies.append(reader.copy_and_inspect(host, one.path, known))
-            except (InputError, SnapshotError) as error:
-                emit("warning", f"its data can't be read: {error.message}", host=host.name)
-            except EtcdFlowsError as error:
-                raise SnapshotError(
-                    f"the data of {host.name} may be the newest, and could not be read: {error.message}",
-                    state="nothing was changed",
-                    remedy=error.or_else(f"leave it out: --dead {host.name}").remedy or "run again",
-                ) from error
+        try:
+            copies.append(reader.copy_and_inspect(host, directory.path, get_data_dir_timeline(directory)))
+        except (InputError, SnapshotError) as error:
+            emit("warning", f"its data can't be read: {error.message}", host=host.name)
+        except EtcdFlowsError as error:
+            raise SnapshotError(
+                f"the data of {host.name} may be the newest, and could not be read: {error.message}",
+                state="nothing was changed",
+                remedy=error.or_else(f"leave it out: --dead {host.name}").remedy or "run again",
+            ) from error
     return copies
 
 
-def _compared(members: list[MemberStatus]) -> tuple[str, ...]:
-    """Which members were compared."""
-    said = "; ".join(f"{one.name} revision {one.revision}" for one in members)
-    return (f"the newest data of {plural(len(members), 'member')} is restored ({said})",)
+def _comparison_note(members: list[MemberStatus]) -> str:
+    revisions = "; ".join(f"{member.name} revision {member.revision}" for member in members)
+    return f"the newest data of {plural(len(members), 'member')} is restored ({revisions})"
 
 
-def _from_living(
-    found: ClusterState,
-    best: MemberStatus,
-    wanted: SnapshotChoice,
+def _fetch_from_member(
+    state: ClusterState,
+    member: MemberStatus,
+    choice: SnapshotChoice,
     accept: Collection[str],
     scratch: Path,
     *,
     plan_only: bool,
 ) -> FetchedSource:
-    cluster = found.cluster
+    """Store a snapshot of a running member, and fetch it."""
+    cluster, timeline_number = state.cluster, state.member(member.name).etcd
     if plan_only:
-        number = found.member(best.name).etcd
-        return FetchedSource(
-            RestoreSource(
-                f"data of {best.name}", None, best.db_bytes, "", True, best.revision, None, time.time(), timeline=number
-            )
+        source = RestoreSource(
+            name=f"data of {member.name}",
+            path=None,
+            bytes=member.db_bytes,
+            sha256="",
+            has_checksum=True,
+            revision=member.revision,
+            keys=None,
+            taken_at=time.time(),
+            timeline=timeline_number,
         )
-    _demand_store(cluster)
-    timeline = found.find_timeline(found.member(best.name).etcd)
-    stored = take_snapshot(cluster.with_only_hosts([best.name]), timeline, "safety", "before a restore").manifest.id
-    return fetch_source(cluster, replace(wanted, snapshot=stored), accept, scratch)
+        return FetchedSource(source)
+    _check_has_store(cluster)
+    timeline = state.find_timeline(timeline_number)
+    backup = take_snapshot(cluster.with_only_hosts([member.name]), timeline, "safety", "before a restore")
+    return fetch_source(cluster, replace(choice, snapshot=backup.manifest.id), accept, scratch)
 
 
-def _from_copy(
-    found: ClusterState,
-    best: DataDirCopy,
+def _fetch_from_copy(
+    state: ClusterState,
+    copy: DataDirCopy,
     reader: DataDirReader,
-    wanted: SnapshotChoice,
+    choice: SnapshotChoice,
     accept: Collection[str],
     *,
     plan_only: bool,
 ) -> FetchedSource:
-    note = f"{best.data.where}: read from a copy of the data directory"
-    if not best.etcd_starts:
+    """Store a copied data directory as a snapshot, and fetch it."""
+    note = f"{copy.data.where}: read from a copy of the data directory"
+    if not copy.etcd_starts:
         note += ", without its write-ahead log: the last writes are lost"
+        accept = {*accept, "no-checksum"}
     if plan_only:
-        return FetchedSource(_planned_source(best, found.cluster), notes=(note,))
-    _demand_store(found.cluster)
-    stored = reader.store_as_snapshot(best, "safety" if best.etcd_starts else "imported")
-    known = replace(wanted, snapshot=stored, data_dir="")
-    consent = accept if best.etcd_starts else {*accept, "no-checksum"}
-    got = fetch_source(found.cluster, known, consent, reader.scratch)
-    timeline = best.timeline.number if best.timeline else got.source.timeline
-    return replace(got, notes=(note, *got.notes), source=replace(got.source, timeline=timeline))
+        return FetchedSource(_planned_source(copy, state.cluster), notes=(note,))
+    _check_has_store(state.cluster)
+    snapshot_id = reader.store_as_snapshot(copy, "safety" if copy.etcd_starts else "imported")
+    fetched = fetch_source(state.cluster, replace(choice, snapshot=snapshot_id, data_dir=""), accept, reader.scratch)
+    timeline_number = copy.timeline.number if copy.timeline else fetched.source.timeline
+    return replace(fetched, notes=(note, *fetched.notes), source=replace(fetched.source, timeline=timeline_number))
 
 
-def _demand_store(cluster: Cluster) -> None:
+def _check_has_store(cluster: Cluster) -> None:
     if not cluster.snapshots.stores:
         raise InputError(
             "members' data is stored as a snapshot before it is restored, but the cluster file has no store",
@@ -221,20 +235,19 @@ def _demand_store(cluster: Cluster) -> None:
         )
 
 
-def _named(found: ClusterState, named: str, reader: DataDirReader) -> DataDirCopy:
+def _copy_named_data_dir(state: ClusterState, location: str, reader: DataDirReader) -> DataDirCopy:
     """Copy a data directory, or only a database, from ``HOST:PATH`` or a path on this machine."""
-    name, colon, path = named.partition(":")
-    host: Host | None = next((one for one in found.cluster.hosts if colon and one.name == name), None)
+    name, colon, path = location.partition(":")
+    host = next((host for host in state.cluster.hosts if colon and host.name == name), None)
     if host is None:
-        return reader.copy_and_inspect(found.cluster.hosts[0], Path(named).absolute(), here=True)
-    if host.name not in found.facts:
+        return reader.copy_and_inspect(state.cluster.hosts[0], Path(location).absolute(), here=True)
+    if host.name not in state.facts:
         raise InputError(f"{host.name} does not respond", remedy="name a directory on another host")
-    facts = found.facts[host.name]
-    path = facts.data_dir.path if Path(path) == Path(host.paths.data_dir) else path
-    timeline = next(
-        (get_data_dir_timeline(one) for one in facts.data_dir.all if one.path == path.removesuffix("/member")), None
-    )
-    return reader.copy_and_inspect(host, path, timeline)
+    data_dirs = state.facts[host.name].data_dir
+    if Path(path) == Path(host.paths.data_dir):
+        path = data_dirs.path
+    directory = next((directory for directory in data_dirs.all if directory.path == path.removesuffix("/member")), None)
+    return reader.copy_and_inspect(host, path, get_data_dir_timeline(directory) if directory else None)
 
 
 def _planned_source(copy: DataDirCopy, cluster: Cluster) -> RestoreSource:

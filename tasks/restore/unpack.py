@@ -23,32 +23,35 @@ class PushSnapshot:
     """Copy the verified file to the host."""
 
     local: Path
-    restoration: RestoredData
+    data: RestoredData
 
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`."""
-        return fingerprint("push", self.restoration)
+        return fingerprint("push", self.data)
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Copy the file to the host in resumable ranges, and verify its SHA-256 there.
 
         Raises:
             HostError: The copy differs from the original, or there is not enough disk space.
         """
-        file, user = pushed_snapshot_path(host, self.restoration), materials.cluster.data_owner(host)
-        values = shell_assignments(needed=str(self.restoration.required_disk_bytes), file=file)
-        shell.run(base_data_dir_script(host, user) + values + _ROOM, what=f"preparing {host.paths.data_dir}")
+        file, user = pushed_snapshot_path(host, self.data), context.cluster.data_owner(host)
+        values = shell_assignments(needed=str(self.data.required_disk_bytes), file=file)
+        shell.run(
+            base_data_dir_script(host, user) + values + _CHECK_FREE_SPACE_SCRIPT,
+            what=f"preparing {host.paths.data_dir}",
+        )
         pack = host.connection == "ssh"
-        push_file(shell, self.local, file, sha256=self.restoration.sha256, pack=pack)
+        push_file(shell, self.local, file, sha256=self.data.sha256, pack=pack)
 
 
-def pushed_snapshot_path(host: Host, restoration: RestoredData) -> str:
+def pushed_snapshot_path(host: Host, data: RestoredData) -> str:
     """Path of the file on the host, until it is unpacked."""
-    return f"{host.paths.data_dir}/.{restoration.timeline_number}.part/snapshot.db"
+    return f"{host.paths.data_dir}/.{data.timeline_number}.part/snapshot.db"
 
 
 # What earlier restores left when they were interrupted is removed first: it is never used again.
-_ROOM = """
+_CHECK_FREE_SPACE_SCRIPT = """
 for old in "$base"/.[0-9]*.part; do
   [ "$old" = "${file%/*}" ] || rm -rf -- "$old"
 done
@@ -63,19 +66,19 @@ lacks=$(( needed - free - ${there%%[!0-9]*} ))
 class UnpackSnapshot:
     """Create the new data directory with etcdutl."""
 
-    restoration: RestoredData
+    data: RestoredData
 
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`."""
-        return fingerprint("unpack", self.restoration)
+        return fingerprint("unpack", self.data)
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Create the new data directory."""
-        script = unpack_snapshot_script(host, self.restoration, materials.cluster.data_owner(host))
-        timeout = 300.0 + self.restoration.bytes / MIN_UNPACK_BYTES_PER_SECOND
+        script = unpack_snapshot_script(host, self.data, context.cluster.data_owner(host))
+        timeout = 300.0 + self.data.bytes / MIN_UNPACK_BYTES_PER_SECOND
         shell.run(
             script,
-            stdin=[self.restoration.timeline.for_member(host.name).to_bytes()],
+            stdin=[self.data.timeline.for_member(host.name).to_bytes()],
             timeout=timeout,
             what="unpacking",
         )
@@ -84,24 +87,24 @@ class UnpackSnapshot:
 _UNPACK_SCRIPT = load_script(__file__, "unpack.sh")
 
 
-def unpack_snapshot_script(host: Host, restoration: RestoredData, user: str) -> str:
+def unpack_snapshot_script(host: Host, data: RestoredData, user: str) -> str:
     """A script that creates the new data directory, then removes the file; it reads the directory's record."""
-    timeline = restoration.timeline
-    words = [
+    timeline = data.timeline
+    options = [
         f"--name={host.name}",
         f"--initial-cluster={timeline.initial_cluster}",
         f"--initial-cluster-token={timeline.token}",
         f"--initial-advertise-peer-urls={host.peer_url}",
-        *([f"--bump-revision={restoration.revision_bump}", "--mark-compacted"] if restoration.revision_bump else []),
-        *([] if restoration.has_checksum else ["--skip-hash-check"]),
+        *([f"--bump-revision={data.revision_bump}", "--mark-compacted"] if data.revision_bump else []),
+        *([] if data.has_checksum else ["--skip-hash-check"]),
     ]
     values = shell_assignments(
         base=host.paths.data_dir,
-        new=restoration.data_dir(host),
-        file=pushed_snapshot_path(host, restoration),
+        new=data.data_dir(host),
+        file=pushed_snapshot_path(host, data),
         etcdutl=f"{host.paths.install_dir}/etcdutl",
         record=PREPARED_RECORD_FILE,
         size=str(len(timeline.for_member(host.name).to_bytes())),
         user=user,
     )
-    return f"{values}set -- {shlex.join(words)}\n{_UNPACK_SCRIPT}"
+    return f"{values}set -- {shlex.join(options)}\n{_UNPACK_SCRIPT}"

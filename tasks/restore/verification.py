@@ -141,18 +141,18 @@ def query_restored_member(shell: Shell, seconds: float, revision: int) -> Restor
     Args:
         seconds: See :func:`tasks.etcd.actions.wait_until_ready`.
     """
-    slow = hashkv_timeout(wait_until_ready(shell, seconds=seconds).db_bytes)
-    view, held = get_view_via_etcdctl(shell), get_hash_via_etcdctl(shell, revision, slow)
-    keys = _count_keys(shell, revision, slow) if held else None
-    held = held if keys is not None else None  # compacted in between
+    timeout = hashkv_timeout(wait_until_ready(shell, seconds=seconds).db_bytes)
+    view, data_hash = get_view_via_etcdctl(shell), get_hash_via_etcdctl(shell, revision, timeout)
+    keys = _count_keys(shell, revision, timeout) if data_hash else None
+    data_hash = data_hash if keys is not None else None  # compacted in between
     return RestoredMemberStatus(
         status=view.status,
         revision=revision,
-        hash=held.hash if held else None,
-        compact_revision=held.compact_revision if held else None,
+        hash=data_hash.hash if data_hash else None,
+        compact_revision=data_hash.compact_revision if data_hash else None,
         keys=keys,
         alarms=view.alarms,
-        members=tuple(sorted(one.name for one in view.members)),
+        members=tuple(sorted(entry.name for entry in view.members)),
     )
 
 
@@ -193,67 +193,67 @@ def _count_keys(shell: Shell, revision: int, seconds: float) -> int | None:
     command = (
         f"{etcdctl_command(shell.host, timeout=seconds)} get '' --prefix --count-only --rev={revision} -w fields\n"
     )
-    out = shell.run(command, timeout=seconds + 10, check=False, what="counting the keys")
-    if COMPACTED_ERROR_TEXT in out.stderr:
+    output = shell.run(command, timeout=seconds + 10, check=False, what="counting the keys")
+    if COMPACTED_ERROR_TEXT in output.stderr:
         return None
-    if not (found := re.search(r'^"Count" : (\d+)$', out.text, re.MULTILINE)):
+    if not (match := re.search(r'^"Count" : (\d+)$', output.text, re.MULTILINE)):
         raise CommandFailed(
-            f"the member did not report the number of its keys: {last_error_line(out.stderr)}",
+            f"the member did not report the number of its keys: {last_error_line(output.stderr)}",
             host=shell.host.name,
             remedy="run it again to repeat the verification",
         )
-    return int(found[1])
+    return int(match[1])
 
 
-def can_compare_restored_members(proofs: Sequence[RestoredMemberStatus]) -> bool:
+def can_compare_restored_members(statuses: Sequence[RestoredMemberStatus]) -> bool:
     """Whether no member has compacted that revision."""
-    return all(proof.hash is not None for proof in proofs)
+    return all(member.hash is not None for member in statuses)
 
 
 def restore_verification_errors(
-    timeline: Timeline, wanted: VerifyRestoredMember, proofs: Sequence[RestoredMemberStatus]
+    timeline: Timeline, expected: VerifyRestoredMember, statuses: Sequence[RestoredMemberStatus]
 ) -> list[str]:
     """Everything that is wrong with the restored cluster; empty if the verification succeeded.
 
     Lost hosts stay members, and have no name in the member list until they are rebuilt.
     """
-    wrong = []
-    names, asked = sorted(name for name, _ in timeline.members), {proof.name for proof in proofs}
-    for proof in proofs:
-        if proof.status.revision < wanted.base_revision:
-            wrong.append(f"{proof.name} is at revision {proof.status.revision}, below {wanted.base_revision}")
-        if not asked <= set(proof.members) <= {*names, ""}:
-            wrong.append(f"{proof.name} has the members {', '.join(proof.members)}, expected {', '.join(names)}")
-        if proof.alarms or proof.status.errors:
-            wrong.append(f"{proof.name} reports problems: {'; '.join((*proof.alarms, *proof.status.errors))}")
-    for what, values in (
-        ("cluster id", {p.name: p.status.cluster_id for p in proofs}),
-        (f"hash at revision {proofs[0].revision}", {p.name: p.hash for p in proofs}),
-        ("compact revision", {p.name: p.compact_revision for p in proofs}),
-        (f"number of keys at revision {proofs[0].revision}", {p.name: p.keys for p in proofs}),
+    problems = []
+    names, queried_names = sorted(name for name, _ in timeline.members), {member.name for member in statuses}
+    for member in statuses:
+        if member.status.revision < expected.base_revision:
+            problems.append(f"{member.name} is at revision {member.status.revision}, below {expected.base_revision}")
+        if not queried_names <= set(member.members) <= {*names, ""}:
+            problems.append(f"{member.name} has the members {', '.join(member.members)}, expected {', '.join(names)}")
+        if member.alarms or member.status.errors:
+            problems.append(f"{member.name} reports problems: {'; '.join((*member.alarms, *member.status.errors))}")
+    for subject, values in (
+        ("cluster id", {member.name: member.status.cluster_id for member in statuses}),
+        (f"hash at revision {statuses[0].revision}", {member.name: member.hash for member in statuses}),
+        ("compact revision", {member.name: member.compact_revision for member in statuses}),
+        (f"number of keys at revision {statuses[0].revision}", {member.name: member.keys for member in statuses}),
     ):
         if len(set(values.values())) != 1:
-            said = ", ".join(f"{name} {value}" for name, value in values.items())
-            wrong.append(f"the members do not agree on the {what}: {said}")
-    keys = proofs[0].keys
-    at_base = proofs[0].revision == wanted.base_revision
-    if at_base and wanted.keys is not None and keys is not None and keys != wanted.keys:
-        wrong.append(f"the members have {plural(keys, 'key')}, expected {wanted.keys}")
-    return wrong
+            values_text = ", ".join(f"{name} {value}" for name, value in values.items())
+            problems.append(f"the members do not agree on the {subject}: {values_text}")
+    keys = statuses[0].keys
+    at_base = statuses[0].revision == expected.base_revision
+    if at_base and expected.keys is not None and keys is not None and keys != expected.keys:
+        problems.append(f"the members have {plural(keys, 'key')}, expected {expected.keys}")
+    return problems
 
 
 def check_restored_cluster(
-    timeline: Timeline, wanted: VerifyRestoredMember, proofs: Sequence[RestoredMemberStatus]
+    timeline: Timeline, expected: VerifyRestoredMember, statuses: Sequence[RestoredMemberStatus]
 ) -> None:
     """Verify that the restored cluster is as expected.
 
     Raises:
         HealthCheckFailed: It is not; the message lists everything that is wrong.
     """
-    wrong = restore_verification_errors(timeline, wanted, proofs)
-    if wrong:
+    problems = restore_verification_errors(timeline, expected, statuses)
+    if problems:
         raise HealthCheckFailed(
-            "the restored cluster failed verification: " + "; ".join(wrong),
+            "the restored cluster failed verification: " + "; ".join(problems),
             state="the members run on the restored data",
             remedy="stop clients from writing; then restore another snapshot, or the previous data",
         )

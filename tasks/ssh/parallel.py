@@ -40,8 +40,8 @@ def run_task_on_hosts(hosts: Iterable[MemberT], submit: Callable[[MemberT], Pend
     If one fails, the others are still waited for, so that none is running after the flow has ended.
 
     Args:
-        submit: Submits the step for a host.
-        doing: What the steps do, for the error message.
+        submit: Submits the task for a host.
+        doing: What the tasks do, for the error message.
 
     Raises:
         EtcdFlowsError: The errors of all hosts.

@@ -108,22 +108,22 @@ def read_last_approval(expired: str) -> tuple[Approval | None, str, str, str]:
     if late := format_late_start(resumed.timestamp, attempts[-1].timestamp):
         return None, "", "", f"the approval has expired: no worker was available until {late} after it was given"
     details = attempts[-2].state_details
-    given: Any = read_flow_run_input((details.run_input_keyset or {})["response"])
+    answer: Any = read_flow_run_input((details.run_input_keyset or {})["response"])
     digest, _, snapshot = (details.pause_key or "").partition("\n")
-    form = ApprovalForm(**given) if given else None
-    given = Approval(form.cluster, form.reason, form.requested_by) if form else None
-    return given, digest, snapshot, ""
+    form = ApprovalForm(**answer) if answer else None
+    answer = Approval(form.cluster, form.reason, form.requested_by) if form else None
+    return answer, digest, snapshot, ""
 
 
-def _form(asked: ApprovalRequest, description: str) -> type[ApprovalForm]:
+def _form(request: ApprovalRequest, description: str) -> type[ApprovalForm]:
     """The form, filled in with what is known. Prefect's own function for that loses the titles of the fields."""
     fields = ApprovalForm.model_fields
-    known: dict[str, Any] = {}
-    if asked.reason:
-        known["reason"] = (str, Field(default=asked.reason, min_length=1, title=fields["reason"].title))
-    if asked.requested_by:
-        known["requested_by"] = (str, Field(default=asked.requested_by, title=fields["requested_by"].title))
-    return create_model("Approval", __base__=ApprovalForm, **known).with_initial_data(description=description)
+    defaults: dict[str, Any] = {}
+    if request.reason:
+        defaults["reason"] = (str, Field(default=request.reason, min_length=1, title=fields["reason"].title))
+    if request.requested_by:
+        defaults["requested_by"] = (str, Field(default=request.requested_by, title=fields["requested_by"].title))
+    return create_model("Approval", __base__=ApprovalForm, **defaults).with_initial_data(description=description)
 
 
 def _described(plan: Plan, why_again: str) -> str:

@@ -101,7 +101,7 @@ def test_a_member_that_runs_at_its_listed_address_is_not_started_elsewhere(
     moved(hosts, "etcd-02")
     if not running:
         stop(hosts, "etcd-02")
-    monkeypatch.setattr(inspect, "answering_at", lambda urls, _: urls)
+    monkeypatch.setattr(inspect, "find_responding_urls", lambda urls, _: urls)
     with nullcontext() if running else pytest.raises(Refused, match="etcd-02 runs at https://"):
         inspect.check_not_running_elsewhere(hosts.found(), hosts.facts)
 

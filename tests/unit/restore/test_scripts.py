@@ -16,7 +16,7 @@ from tasks.etcd.actions import member_wait_script, run_member_wait_script
 from tasks.etcd.data_dirs import SAFE_TO_KILL_SCRIPT, base_data_dir_script
 from tasks.etcd.liveness import liveness_script
 from tasks.members.defragment import DefragmentAtStart
-from tasks.restore.unpack import _ROOM, pushed_snapshot_path, unpack_snapshot_script
+from tasks.restore.unpack import _CHECK_FREE_SPACE_SCRIPT, pushed_snapshot_path, unpack_snapshot_script
 from tasks.ssh.scripts import shell_assignments
 from tasks.timelines.record import PREPARED_RECORD_FILE, parse_timeline
 from tests.support.config import etcd_specs as specs
@@ -147,5 +147,7 @@ def test_space_that_an_interrupted_restore_has_taken_counts(tmp_path: Path) -> N
         path.write_bytes(bytes(1 << 20))
     for needed, enough in ((2_000_000, True), (2_500_000, False)):
         values = shell_assignments(needed=str(needed), file=str(mine))
-        assert (run(base_data_dir_script(host, "") + values + _ROOM, tmp_path).returncode == 0) is enough
+        assert (
+            run(base_data_dir_script(host, "") + values + _CHECK_FREE_SPACE_SCRIPT, tmp_path).returncode == 0
+        ) is enough
     assert sorted(base.iterdir()) == [mine.parent, base / "20200101000000"]
