@@ -103,9 +103,14 @@ class Command:
 
 @dataclass(frozen=True)
 class Verbatim:
-    """Lines that are shown exactly as they are, such as settings to copy, a diff or a log."""
+    """Lines that are shown exactly as they are, such as settings to copy, a diff or a log.
+
+    Args:
+        language: For the code block in Markdown; Prefect and GitHub draw ``mermaid`` as a diagram.
+    """
 
     text: str
+    language: str = ""
 
 
 Block = Headline | Text | Notes | Table | Command | Verbatim

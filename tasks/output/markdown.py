@@ -36,7 +36,7 @@ def _format_block(block: Block) -> str:
             purpose = f"{defuse_markdown(block.purpose)}:\n\n" if block.purpose else ""
             return purpose + _format_code(block.command)
         case Verbatim():
-            return _format_code(block.text)
+            return _format_code(block.text, block.language)
 
 
 def _format_title(title: str) -> str:
@@ -48,12 +48,12 @@ def _format_list(items: Iterable[str]) -> str:
     return "\n".join(f"  * {line.strip()}" if line.startswith(" ") else f"* {line}" for line in lines)
 
 
-def _format_code(text: str) -> str:
+def _format_code(text: str, language: str = "") -> str:
     """A code block whose fence is longer than any in the text, so that the text can't end it."""
     fence = "```"
     while fence in text:
         fence += "`"
-    return f"{fence}\n{text}\n{fence}"
+    return f"{fence}{language}\n{text}\n{fence}"
 
 
 def format_markdown_table(table: Table) -> str:

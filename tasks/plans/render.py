@@ -10,6 +10,7 @@ from tasks.output.blocks import Block, Headline, Notes, Text, Verbatim
 from tasks.output.plain import format_plain
 from tasks.output.progress import emit
 from tasks.output.units import format_host_names, plural
+from tasks.plans.diagram import format_mermaid
 from tasks.plans.model import Phase, Plan, Stage
 
 
@@ -132,7 +133,9 @@ class PlanJson(TypedDict):
 
 
 def publish_plan(plan: Plan, place: str = "host") -> None:
-    """Publish the plan as an artifact of the run, and log a one-line summary."""
-    publish_blocks(f"{plan.flow}-plan", plan.cluster, render_plan(plan, place), f"Plan of {plan.flow}")
+    """Publish the plan and its diagram as an artifact of the run, and log a one-line summary."""
+    blocks = list(render_plan(plan, place))
     if not plan.empty:
+        blocks.append(Verbatim(format_mermaid(plan), "mermaid"))
         emit("info", f"plan {plan.digest[:12]}: {_format_step_count(plan, place)}")
+    publish_blocks(f"{plan.flow}-plan", plan.cluster, blocks, f"Plan of {plan.flow}")
