@@ -29,6 +29,7 @@ from tasks.members.bootstrap import ClusterIdentity
 from tasks.members.checks import check_host_reachable, find_host
 from tasks.members.join import MemberJoin, check_member_network, list_join_notes, prepare_join, run_join_preflight
 from tasks.members.publish import publish_members_after_join
+from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
 from tasks.preflight.run import add_waiver_notes, check_no_host_errors
@@ -53,7 +54,7 @@ def join_member(
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
 
     def plan_from(state: ClusterState) -> Plan:
-        if join := prepare_join(flow, state, host, identity):
+        if join := prepare_join(flow, state, host, load_ca_without_key(reachable), identity):
             return plan_join(join, accept)
         note = f"{host.name} is a healthy member with the same data as the others: there is nothing to do"
         return make_plan(flow, cluster.name, [], [note])

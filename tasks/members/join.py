@@ -26,7 +26,7 @@ from tasks.members.bootstrap import ClusterIdentity, current_or_adopted_timeline
 from tasks.members.checks import joining_host_errors, membership_change_errors, quorum_loss_errors
 from tasks.members.plan import format_fault_tolerance
 from tasks.output.units import plural
-from tasks.pki.authority import load_ca_without_key
+from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, is_issuing_peer_cert, plan_certificates
 from tasks.plans.model import AuthorityChange, Phase, Step
 from tasks.preflight.network import port_and_address_findings
@@ -96,11 +96,14 @@ class MemberJoin:
 
 
 @task("check-membership")
-def prepare_join(flow: str, state: ClusterState, host: Host, identity: ClusterIdentity) -> MemberJoin | None:
+def prepare_join(
+    flow: str, state: ClusterState, host: Host, authority: CertificateAuthority | None, identity: ClusterIdentity
+) -> MemberJoin | None:
     """Check that the host may join the cluster, and decide what it needs for that. Nothing is changed.
 
     Args:
         flow: ``add-member`` or ``replace-member``.
+        authority: The CA in the operator's state directory; None if there is none.
         identity: Its number names the new data directory; the rest is used if the cluster has no timeline yet.
 
     Returns:
@@ -124,7 +127,7 @@ def prepare_join(flow: str, state: ClusterState, host: Host, identity: ClusterId
     if not is_learner_running:
         raise_if_errors(joining_host_errors(cluster, host, facts, quorum))
 
-    pki = _plan_join_certificates(state, host)
+    pki = _plan_join_certificates(state, host, authority)
     preparation = _plan_preparation_steps(cluster, host, facts, pki)
     timeline = current_or_adopted_timeline(state, identity)
     first_timeline_phases, new_state_files = plan_first_timeline(state, timeline, host.name)
@@ -173,10 +176,10 @@ def is_running_as_learner(facts: HostFacts, entry: MemberListEntry | None, timel
     return state_file.joins and entry.learner and running_timeline_number(facts) == timeline_number
 
 
-def _plan_join_certificates(state: ClusterState, host: Host) -> PkiPlan:
+def _plan_join_certificates(state: ClusterState, host: Host, authority: CertificateAuthority | None) -> PkiPlan:
     """Plan the certificates of the host, and new peer certificates for members whose current ones it refuses."""
     cluster = state.cluster.with_only_hosts(state.facts)
-    pki = plan_certificates(cluster, state.facts, load_ca_without_key(cluster), now=datetime.now(UTC))
+    pki = plan_certificates(cluster, state.facts, authority, now=datetime.now(UTC))
     steps = tuple(step for step in pki.steps if step.host == host.name or is_issuing_peer_cert(step))
     return replace(pki, steps=steps)
 
@@ -229,7 +232,7 @@ def check_member_network(cluster: Cluster, host: Host, facts: Mapping[str, HostF
 
 
 def list_join_notes(join: MemberJoin) -> list[str]:
-    """Return the notes of the plan: who keeps serving, how many failures are tolerated, and what happens to old data."""
+    """Return the notes of the plan: who keeps serving, how many members may fail, and what happens to old data."""
     name, voter_count = join.host.name, len(join.quorum.voters)
     notes = [f"the others ({', '.join(join.healthy_peers)}) keep serving; {name} copies their data"]
     if join.is_learner_running:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import yaml
@@ -64,10 +65,23 @@ def inspect_for_removal(cluster: Cluster, host: Host) -> MemberRemoval:
     emit("phase", "check hosts and members")
     cluster, facts, errors = gather_facts(cluster)
     warn_unreachable_hosts(errors)
+    own_facts, foreign_reason = split_off_foreign_host(cluster, host, facts)
+    return prepare_removal(inspect_members(cluster, own_facts, errors), host, foreign_reason)
+
+
+def split_off_foreign_host(
+    cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]
+) -> tuple[dict[str, HostFacts], str]:
+    """Return the facts without those of the member's host if that belongs to something else, and the reason for that.
+
+    Raises:
+        Refused: Another member of this cluster runs there.
+    """
     foreign_reason = foreign_host_reason(cluster, host, facts)
+    own_facts = dict(facts)
     if foreign_reason:
-        del facts[host.name]
-    return prepare_removal(inspect_members(cluster, facts, errors), host, foreign_reason)
+        del own_facts[host.name]
+    return own_facts, foreign_reason
 
 
 def prepare_removal(state: ClusterState, host: Host, foreign_reason: str = "") -> MemberRemoval:

@@ -8,13 +8,12 @@ from typing import Any
 
 import click
 import pytest
-from flows.restoring.joining import JoinResult
 from jsonschema import Draft202012Validator
 
 from deployments.cli.commands.schema import build_output_schema, output_schema_names, type_to_json_schema
 from deployments.cli.main import main
 from flows.reports.checks import CheckReport, PreflightReport
-from flows.reports.common import PlanModel, PlannedResult
+from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from tasks.cluster.advice import Advice
 from tasks.etcd.members import HashKV, MemberStatus
@@ -74,18 +73,6 @@ def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
                 applied=True,
                 host="10.0.0.21",
                 targets=(ScrapeTarget("a", "http://a", "up", "healthy"), ScrapeTarget("b", "", "up")),
-            ),
-        ),
-        ("destroy-cluster", PlannedResult(PLAN, applied=True)),
-        ("replace-member", JoinResult(PLAN, applied=False, member="a")),
-        (
-            "replace-member",
-            JoinResult(
-                PLAN,
-                applied=True,
-                member="a",
-                phases=(("stop", 1.0),),
-                members=(MEMBER,),
             ),
         ),
     ],

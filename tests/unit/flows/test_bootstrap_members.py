@@ -11,7 +11,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from flows.restoring import joining
 from tasks.checks.hooks import drained_member_findings
 from tasks.cluster import inspect
 from tasks.cluster import member_status as members
@@ -27,6 +26,7 @@ from tasks.etcd.liveness import WaitUntilLive
 from tasks.etcd.members import MemberListEntry, etcdctl_command
 from tasks.hosts.facts import FileFact, ServiceFact
 from tasks.hosts.lock import new_lock_owner
+from tasks.members import join_phases
 from tasks.members.defragment import CompactHistory, SnapshotBeforeCompaction
 from tasks.members.membership import AddLearner, DisarmAlarm, MoveLeadership, UpdatePeerUrl
 from tasks.members.plan import plan_hash_comparison
@@ -206,12 +206,12 @@ def test_flows_ask_members_as_they_run(
     monkeypatch.setattr(members, "gather_all_facts", lambda _: hosts.facts)
     monkeypatch.setattr(members, "get_member_list", lambda *_: ())
     monkeypatch.setattr(
-        joining, "gather_facts", lambda some: (some, {host.name: hosts.facts[host.name] for host in some.hosts}, {})
+        join_phases, "gather_facts", lambda some: (some, {host.name: hosts.facts[host.name] for host in some.hosts}, {})
     )
     monkeypatch.setattr(members, "get_member_status", Mock(submit=submit))
     monkeypatch.setattr(members, "get_cluster_view", Mock(submit=submit))
     with pytest.raises(HealthCheckFailed, match="no quorum") as caught:
-        joining._demand_quorum(cluster, cluster.hosts[0])
+        join_phases._query_quorum(cluster.hosts[0], Mock(cluster=cluster))
     assert "etcd on etcd-01 may be stopped" in str(caught.value.state), "by an earlier step of the run"
     with pytest.raises(MultipleErrors, match="querying the members"):
         run_phase(plan_hash_comparison("", [host.name for host in cluster.hosts]), Mock(cluster=cluster))

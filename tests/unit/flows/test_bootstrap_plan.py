@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,19 +14,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flows import destroy_cluster as destroying
 from flows.bootstrap_cluster import plan_bootstrap
-from flows.declarations.clusters import DestroyCluster
-from flows.destroy_cluster import needs_snapshot_before_destroy, plan_destroy
-from flows.steps.runner import Draft
 from tasks.checks.drift import drift_findings
-from tasks.config.snapshots import StoreSettings
-from tasks.errors import EtcdFlowsError, LockHeld, MultipleErrors, Refused
+from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
 from tasks.etcd.install import resolve_etcd_version
 from tasks.etcd.removal import RemoveMemberFiles
-from tasks.hosts.facts import DataDirFact, FileFact, ServiceFact
+from tasks.hosts.facts import DataDirFact, FileFact
 from tasks.members.bootstrap_phases import plan_start_stopped_members
-from tasks.plans.model import make_plan
 from tasks.timelines.host_timelines import get_timeline_in_use
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import SimulatedHosts
@@ -304,49 +297,6 @@ def test_unknown_is_not_absent(new_hosts: Callable[..., SimulatedHosts]) -> None
     with pytest.raises(KeyError):
         hosts.plan()
     assert isinstance(FileFact("x", "absent").present, bool)
-
-
-def test_a_snapshot_is_stored_before_data_is_deleted(new_hosts: Callable[..., SimulatedHosts], tmp_path: Path) -> None:
-    hosts = new_hosts()
-    finish(hosts)
-    assert not needs_snapshot_before_destroy(hosts.cluster, hosts.facts), "there is no store"
-    store = StoreSettings(name="local", directory=tmp_path)
-    hosts.cluster = replace(hosts.cluster, snapshots=hosts.cluster.snapshots.replace(stores=(store,)))
-    assert "a snapshot is stored first" in plan_destroy(hosts.cluster, hosts.facts, delete_data=True).notes
-    for name, seen in hosts.facts.items():
-        hosts.facts[name] = replace(seen, service=ServiceFact(known=True))
-    assert not needs_snapshot_before_destroy(hosts.cluster, hosts.facts), "the run that stopped them has stored it"
-
-
-@pytest.mark.parametrize("held", [True, False])
-def test_a_cluster_is_stored_before_it_is_destroyed_and_monitored_until_then(
-    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch, held: bool
-) -> None:
-    """Also if the data is kept: a later run that deletes it finds no member to read it from."""
-    hosts, done, nothing = new_hosts(), list[str](), Draft(make_plan("destroy-cluster", "prod-a", ()))
-    finish(hosts)
-
-    def leave(*_: object) -> Draft:
-        done.append("not monitored")
-        return nothing
-
-    def change(wanted: Any) -> None:
-        if held:
-            raise LockHeld("the cluster is locked")
-        wanted.apply(wanted.shown, None)
-
-    monkeypatch.setattr(destroying, "load_flow_cluster", lambda *_: hosts.cluster)
-    monkeypatch.setattr(destroying, "gather_facts", lambda _: (hosts.cluster, hosts.facts, {}))
-    monkeypatch.setattr(destroying, "publish_plan", lambda _: None)
-    monkeypatch.setattr(destroying, "plan_monitoring_removal", lambda *_, **_options: nothing)
-    monkeypatch.setattr(destroying, "apply_monitoring_removal", leave)
-    monkeypatch.setattr(destroying, "apply_change", change)
-    monkeypatch.setattr(destroying, "needs_snapshot_before_destroy", lambda *_: True)
-    monkeypatch.setattr(destroying, "take_safety_snapshot", lambda *_: done.append("stored"))
-    monkeypatch.setattr(destroying, "run_draft", lambda *_: done.append("destroyed"))
-    with pytest.raises(LockHeld) if held else nullcontext():
-        destroying.destroy_cluster("prod-a", DestroyCluster(confirm="prod-a", delete_data=False))
-    assert done == ([] if held else ["stored", "destroyed", "not monitored"])
 
 
 def test_an_interrupted_deletion_can_be_repeated(tmp_path: Path) -> None:

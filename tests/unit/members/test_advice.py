@@ -8,17 +8,15 @@ from typing import get_args
 
 import pytest
 
-from flows.restoring import joining
 from tasks.cluster import advice
 from tasks.cluster.advice import NewestBackup, advise_next_step
 from tasks.cluster.state import ClusterState
-from tasks.members.bootstrap import ClusterIdentity
 from tasks.members.bootstrap_phases import plan_start_stopped_members
-from tasks.pki.plan import EMPTY_PKI_PLAN
 from tasks.restore import checks
 from tasks.restore.model import RestoreRequest, SnapshotChoice
 from tasks.timelines import rules
-from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state
+from tests.support.members.join_plans import plan_join_of
+from tests.support.members.member_facts import HOSTS, Condition, make_cluster_state
 
 BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
 UNREAD, NONE = (
@@ -101,19 +99,11 @@ def refuses(around: ClusterState, given: advice.Advice, monkeypatch: pytest.Monk
     """Raise the error of the flow that the advice names, if it refuses this."""
     monkeypatch.setattr(checks, "blocked_peer_errors", lambda *_: ())
     monkeypatch.setattr(checks, "advise_from_live_state", advise_next_step)
-    monkeypatch.setattr(joining, "inspect_members", lambda *_: around)
-    monkeypatch.setattr(joining, "advise_from_live_state", advise_next_step)
-    monkeypatch.setattr(joining, "load_ca_without_key", lambda _: None)
-    monkeypatch.setattr(joining, "plan_certificates", lambda *_, **__: EMPTY_PKI_PLAN)
     if given.action == "start":
         assert not plan_start_stopped_members(around).empty
     elif given.action == "replace":
         flow, _, name, *_ = given.command.split()[1:]
-        errors = {name: around.blocking_errors[name] for name in around.blocking_errors}
-        draft = joining.draft_member_join(
-            CLUSTER, CLUSTER.host(name), around.facts, flow, errors, ClusterIdentity(20261222010000, "uuid", "token")
-        )
-        assert not draft.plan.empty
+        assert not plan_join_of(around, name, flow).empty
     elif "disaster-restore" in given.text:
         dead = tuple(re.findall(r"--dead (\S+)", given.text))
         accept = ("old-members-off",)  # it asks whether these are off

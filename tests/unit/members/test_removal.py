@@ -1,43 +1,37 @@
-"""Whether a member may leave, and in which order it does."""
+"""Whether a member may be removed, and the phases of remove-member."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from itertools import count, repeat
-from unittest.mock import Mock
 
 import pytest
 
-from flows import remove_member as flow
-from flows.declarations.clusters import RemoveMember as Options
-from tasks.cluster.quorum import CompareMemberHashes, Quorum
+from flows.remove_member import plan_removal
+from flows.reports.common import PlanModel
+from flows.reports.members import RemovalReport
+from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import build_cluster_state
-from tasks.errors import HealthCheckFailed, Refused
-from tasks.etcd.members import MemberListEntry, MemberStatus
+from tasks.errors import Refused
+from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import DataDirProcess, HostFacts
-from tasks.members import membership
 from tasks.members.checks import quorum_loss_errors
-from tasks.members.membership import LearnerProgress, MoveLeadership, RemoveFromMemberList, WaitForLearner
-from tasks.members.plan import plan_member_removal
+from tasks.members.removal import prepare_removal, split_off_foreign_host
 from tasks.plans.model import Plan
-from tests.support.config import etcd_specs as specs
 from tests.support.members.member_facts import CLUSTER, HOSTS, NOW, Condition, make_cluster_views, member
 
 
-def state(members: int, healthy: str) -> Quorum:
-    listed = tuple(
-        MemberListEntry(f"a{n}", host.name, (host.peer_url,), (host.client_url,), False)
-        for n, host in enumerate(HOSTS[:members], 1)
-    )
-    names = tuple(host.name for n, host in enumerate(HOSTS, 1) if str(n) in healthy)
-    return Quorum(
-        listed, names, (), (CLUSTER.release.version,), 1, dict(zip((h.name for h in HOSTS), listed, strict=False))
-    )
+def make_quorum(member_count: int, healthy_numbers: str) -> Quorum:
+    hosts = HOSTS[:member_count]
+    entries = {
+        host.name: MemberListEntry(f"a{n}", host.name, (host.peer_url,), (host.client_url,), False)
+        for n, host in enumerate(hosts, 1)
+    }
+    healthy = tuple(host.name for n, host in enumerate(hosts, 1) if str(n) in healthy_numbers)
+    return Quorum(tuple(entries.values()), healthy, (), (CLUSTER.release.version,), 1, entries)
 
 
 @pytest.mark.parametrize(
-    ("members", "healthy", "said"),
+    ("member_count", "healthy_numbers", "message"),
     [
         (3, "123", ""),
         (3, "23", ""),
@@ -46,98 +40,77 @@ def state(members: int, healthy: str) -> Quorum:
         (1, "1", "is the only member"),
     ],
 )
-def test_the_others_need_a_quorum_of_their_own(members: int, healthy: str, said: str) -> None:
-    refusals = quorum_loss_errors(CLUSTER, HOSTS[0], state(members, healthy))
-    assert [said in str(refusal) for refusal in refusals] == ([True] if said else [])
+def test_a_removal_is_refused_unless_the_others_have_a_quorum(
+    member_count: int, healthy_numbers: str, message: str
+) -> None:
+    errors = quorum_loss_errors(CLUSTER, HOSTS[0], make_quorum(member_count, healthy_numbers))
+    assert [message in str(error) for error in errors] == ([True] if message else [])
 
 
-def test_the_order_and_what_is_left_after_an_interruption() -> None:
-    now = state(3, "123")
-    plan = plan_member_removal(CLUSTER, HOSTS[0], None, now)
-    assert [type(step.action) for step in plan.steps] == [CompareMemberHashes] * 3 + [
-        MoveLeadership,
-        RemoveFromMemberList,
+def plan_last_member_removal(host_facts: HostFacts | None, condition: Condition = "stopped") -> Plan:
+    """The plan to remove etcd-03, whose address leads to a host with these facts; None if it is unreachable."""
+    facts = {host.name: member(host) for host in HOSTS[:2]}
+    if host_facts:
+        facts[HOSTS[2].name] = host_facts
+    facts, foreign_reason = split_off_foreign_host(CLUSTER, HOSTS[2], facts)
+    state = build_cluster_state(CLUSTER, facts, views=make_cluster_views(("runs", "runs", condition)))
+    return plan_removal(prepare_removal(state, HOSTS[2], foreign_reason))
+
+
+def test_the_data_is_compared_and_the_leadership_moved_before_the_member_is_removed_and_stopped() -> None:
+    plan = plan_last_member_removal(member(HOSTS[2]), "runs")
+    assert [(phase.task, phase.hosts) for phase in plan.phases] == [
+        ("compare-members", ("etcd-01", "etcd-02", "etcd-03")),
+        ("move-leadership", ("etcd-03",)),
+        ("remove-member", ("etcd-01",)),
+        ("stop-member", ("etcd-03",)),
+        ("uninstall-etcd", ("etcd-03",)),
     ]
-    assert plan.steps[-1].host == HOSTS[1].name, "asked through a member that stays"
-    assert any(
-        "with 2 members, the cluster tolerates 0 failures; with 3, it tolerates 1" in note for note in plan.notes
-    )
-    said = flow.RemovalResult(plan, applied=True, member="etcd-01", next="delete it").as_text()
-    assert "etcd stays installed there. Make sure that the host stays off\nnow delete it" in said
-    gone = replace(now, membership_by_host={}, members=now.members[1:])
-    assert plan_member_removal(CLUSTER, HOSTS[0], None, gone).empty
+    assert not any(stage.on_failure for stage in plan.stages)
+    assert "with 2 members, the cluster tolerates 0 failures; with 3, it tolerates 1" in plan.notes
 
 
-# --- the host at the member's address may be another member's ---------------------------------------------------------
+def test_after_an_interruption_a_removed_member_is_only_stopped_and_uninstalled() -> None:
+    plan = plan_last_member_removal(member(HOSTS[2]), "removed")
+    assert [phase.task for phase in plan.phases] == ["stop-member", "uninstall-etcd"]
 
 
-@pytest.fixture
-def remove(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Plan]:
-    """The plan to remove etcd-03, whose address leads to this host."""
-
-    def plan(last: HostFacts, condition: Condition = "stopped") -> Plan:
-        facts = {host.name: member(host) for host in HOSTS[:2]} | {HOSTS[2].name: last}
-        views = make_cluster_views(("runs", "runs", condition))
-        monkeypatch.setattr(flow, "load_flow_cluster", lambda *_: CLUSTER)
-        monkeypatch.setattr(flow, "gather_facts", lambda _: (CLUSTER, facts, {}))
-        monkeypatch.setattr(
-            flow, "inspect_members", lambda spec, facts, _: build_cluster_state(spec, facts, views=views)
-        )
-        monkeypatch.setattr(flow, "publish_plan", lambda _: None)
-        found: Plan = flow.remove_member("prod-a", Options(member=HOSTS[2].name, plan_only=True)).plan
-        return found
-
-    return plan
+def test_the_member_of_an_unreachable_host_is_removed_with_a_warning() -> None:
+    plan = plan_last_member_removal(None)
+    assert [phase.task for phase in plan.phases] == ["compare-members", "remove-member"]
+    report = RemovalReport(plan=PlanModel.from_plan(plan), applied=True, member="etcd-03", next="delete it")
+    assert "etcd stays installed there. Make sure that the host stays off\nnow delete it" in str(report)
+    assert plan_last_member_removal(None, "removed").empty
 
 
-def of(**changes: str) -> HostFacts:
-    """The last host, with data of another cluster or member."""
-    return member(HOSTS[2], record=replace(NOW.for_member(HOSTS[2].name), **changes).to_bytes().decode())  # type: ignore[arg-type]
+def facts_with_timeline(**changes: str) -> HostFacts:
+    """Facts of the last host, whose data may be that of another cluster or member."""
+    timeline = replace(NOW.for_member(HOSTS[2].name), **changes)  # type: ignore[arg-type]
+    return member(HOSTS[2], record=timeline.to_bytes().decode())
+
+
+def facts_with_docker_container() -> HostFacts:
+    facts, process = member(HOSTS[2]), DataDirProcess(7, "etcd", "/docker/0123456789ab", "/d")
+    return replace(facts, data_dir=replace(facts.data_dir, users=(process,)))
 
 
 @pytest.mark.parametrize(
-    ("last", "said"),
+    ("host_facts", "reason"),
     [
-        (of(cluster="prod-b", uuid="uuid-2"), "belongs to the cluster 'prod-b', not to 'prod-a'"),
-        (of(uuid="uuid-2"), "belongs to another cluster that is also called 'prod-a'"),
-        (
-            replace(
-                of(), data_dir=replace(of().data_dir, users=(DataDirProcess(7, "etcd", "/docker/0123456789ab", "/d"),))
-            ),
-            "etcd-flows did not start",
-        ),
+        (facts_with_timeline(cluster="prod-b", uuid="uuid-2"), "belongs to the cluster 'prod-b', not to 'prod-a'"),
+        (facts_with_timeline(uuid="uuid-2"), "belongs to another cluster that is also called 'prod-a'"),
+        (facts_with_docker_container(), "etcd-flows did not start"),
     ],
 )
-def test_the_member_of_another_cluster_is_left_alone(remove: Callable[..., Plan], last: HostFacts, said: str) -> None:
+def test_the_host_of_another_cluster_is_not_changed(host_facts: HostFacts, reason: str) -> None:
     """The address is mistyped, or was given to another machine after the member's host was lost."""
-    assert HOSTS[2].name in {step.host for step in remove(of()).steps}, "its own member is stopped"
-    plan = remove(last)
-    assert HOSTS[2].name not in {step.host for step in plan.steps}
-    assert [type(step.action) for step in plan.steps][-1] is RemoveFromMemberList
-    assert said in plan.notes[-1]
-    assert remove(last, "removed").empty, "it never was a member"
+    plan = plan_last_member_removal(host_facts)
+    assert HOSTS[2].name not in plan.hosts
+    assert plan.phases[-1].task == "remove-member"
+    assert reason in plan.notes[-1]
+    assert plan_last_member_removal(host_facts, "removed").empty, "it never was a member"
 
 
-def test_another_member_of_the_same_cluster_is_not_removed(remove: Callable[..., Plan]) -> None:
+def test_a_removal_is_refused_if_another_member_of_the_cluster_has_the_address() -> None:
     with pytest.raises(Refused, match="this host is the member 'etcd-09'"):
-        remove(of(member="etcd-09"))
-
-
-@pytest.mark.parametrize(("responds", "why"), [(False, "etcd-01 does not respond"), (True, "no progress for 60 s")])
-def test_a_learner_is_not_waited_for_without_end(monkeypatch: pytest.MonkeyPatch, responds: bool, why: str) -> None:
-    """The member that it is compared with lost power, or it has stopped following while clients write."""
-    cluster, clock = specs.cluster(), count(step=5)
-    behind = MemberStatus("etcd-03", "", "c3", "b2", "c", "3.6.16", 0, 0, None, 900, 500, 2, True, 100, ())
-    seen = LearnerProgress("active", 9, 0, 0, 1000, behind)
-    entries = count(500) if not responds else repeat(500)
-    monkeypatch.setattr(membership, "time", Mock(monotonic=lambda: float(next(clock))))
-    monkeypatch.setattr(membership, "shell_for_running_member", lambda shell: shell)
-    monkeypatch.setattr(membership, "_asked", lambda _: replace(behind, raft_index=9000) if responds else None)
-    monkeypatch.setattr(
-        membership,
-        "parse_learner_progress",
-        lambda *_: replace(seen, status=replace(behind, raft_applied=next(entries))),
-    )
-    shell = Mock(host=cluster.hosts[2], run=lambda *_, **__: Mock(stdout=b"", text=""))
-    with pytest.raises(HealthCheckFailed, match=why):
-        WaitForLearner("/var/lib/etcd", "etcd-01", 60.0).apply(shell, cluster.hosts[2], Mock(cluster=cluster))
+        plan_last_member_removal(facts_with_timeline(member="etcd-09"))

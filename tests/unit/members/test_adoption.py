@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
+from flows.adopt_cluster import plan_adoption
 from flows.destroy_cluster import plan_destroy
 from tasks.cluster.advice import advise_next_step
 from tasks.config.cluster import Host
-from tasks.errors import EtcdFlowsError
+from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.etcd.previous_setup import (
     PREVIOUS_SETUP_FORMAT,
     SavePreviousSetup,
@@ -24,7 +25,7 @@ from tasks.etcd.previous_setup import (
 from tasks.etcd.unit import MANAGED_FILE_HEADER
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, ServiceFact
-from tasks.members.adoption import find_previous_units, plan_adoption
+from tasks.members.adoption import AdoptionState, find_previous_units, prepare_adoption
 from tasks.members.bootstrap import ClusterIdentity
 from tasks.pki.authority import parse_ca
 from tasks.plans.model import Plan
@@ -32,86 +33,108 @@ from tasks.timelines.record import StateFile
 from tests.support.config import etcd_specs as specs
 from tests.support.existing_clusters import etcdadm
 from tests.support.hosts.simulation import FIRST, SimulatedHosts
+from tests.support.members.join_plans import recover_from
 
 VERSION = "3.5.35"
 Files = dict[str, dict[str, tuple[bytes, int]]]
-Differ = Callable[[SimulatedHosts, Host], None]
+HostChange = Callable[[SimulatedHosts, Host], None]
 authority = cache(etcdadm.EtcdadmAuthority)
 
 
 @pytest.fixture(scope="module")
-def material() -> Files:
+def files_by_host() -> Files:
     """etcdadm's files on each host; the keys are made once."""
     ca, hosts = authority(), specs.cluster().hosts
-    there = [(member.name, member.address) for member in hosts]
-    return {host.name: etcdadm.etcdadm_files(ca, host.name, host.address, there, "token") for host in hosts}
+    peers = [(member.name, member.address) for member in hosts]
+    return {host.name: etcdadm.etcdadm_files(ca, host.name, host.address, peers, "token") for host in hosts}
 
 
 @pytest.fixture
-def hosts(material: Files, tmp_path: Path) -> SimulatedHosts:
+def hosts(files_by_host: Files, tmp_path: Path) -> SimulatedHosts:
     """etcdadm's cluster, whose CA and key the operator has."""
-    plain = specs.cluster(version=VERSION)
-    etcd = plain.etcd.model_validate({"auto_compaction": {"retention": "0"}})
-    ca = parse_ca(material["etcd-01"][f"{etcdadm.PKI}/ca.crt"][0], "ca.crt")
-    hosts = SimulatedHosts(replace(plain, etcd=etcd, pki=plain.pki.replace(state_dir=tmp_path)), ca)
+    cluster = specs.cluster(version=VERSION)
+    etcd = cluster.etcd.model_validate({"auto_compaction": {"retention": "0"}})
+    ca = parse_ca(files_by_host["etcd-01"][f"{etcdadm.PKI}/ca.crt"][0], "ca.crt")
+    hosts = SimulatedHosts(replace(cluster, etcd=etcd, pki=cluster.pki.replace(state_dir=tmp_path)), ca)
     hosts.authority = replace(ca, has_key_file=True)
     for host in hosts.cluster.hosts:
-        for path, (content, mode) in material[host.name].items():
+        for path, (content, mode) in files_by_host[host.name].items():
             hosts.put(host, path, content, mode)
         path = host.paths.data_dir
-        used: dict[str, Any] = {"users": (DataDirProcess(3, "/opt/bin/etcd", "/system.slice/etcd.service", path),)}
-        used |= {"base_owner": "root", "all": (DataDir(path, log=True, database=True),)}
-        data = DataDirFact("etcd", ("member",), "root", 0o700, False, 1 << 40, path, **used)
-        running = parse_env_file(material[host.name][etcdadm.ENV][0].decode())
+        usage: dict[str, Any] = {"users": (DataDirProcess(3, "/opt/bin/etcd", "/system.slice/etcd.service", path),)}
+        usage |= {"base_owner": "root", "all": (DataDir(path, log=True, database=True),)}
+        data = DataDirFact("etcd", ("member",), "root", 0o700, False, 1 << 40, path, **usage)
+        running = parse_env_file(files_by_host[host.name][etcdadm.ENV][0].decode())
         service = ServiceFact(True, "active", enabled=True, main_pid=3, environ=running, exe_replaced=False)
-        change(hosts, host, etcd_version=VERSION, data_dir=data, service=service)
+        change_facts(hosts, host, etcd_version=VERSION, data_dir=data, service=service)
     hosts.answers("etcd-01", "etcd-02", "etcd-03", leader="etcd-01")
     return hosts
 
 
-def change(hosts: SimulatedHosts, host: Host, **changes: Any) -> None:
+def change_facts(hosts: SimulatedHosts, host: Host, **changes: Any) -> None:
     hosts.facts[host.name] = replace(hosts.facts[host.name], **changes)
 
 
-def adoption(hosts: SimulatedHosts) -> Plan:
+def plan_adoption_of(hosts: SimulatedHosts) -> Plan:
     cluster = hosts.cluster
     hosts.cluster = cluster_with_previous_units(cluster, find_previous_units(cluster, hosts.facts))
-    found, hosts.cluster = hosts.found(), cluster
-    return plan_adoption(cluster, hosts.facts, found, hosts.authority, ClusterIdentity(FIRST, "uuid", "token"))[1]
+    state = AdoptionState(cluster, hosts.facts, hosts.found())
+    hosts.cluster = cluster
+    adoption = prepare_adoption(state, hosts.authority, ClusterIdentity(FIRST, "uuid", "token"))
+    assert adoption
+    return plan_adoption(adoption)
 
 
-def refusal(plan: Callable[[], object]) -> str:
+def get_refusal(make_plan: Callable[[], object]) -> str:
     with pytest.raises(EtcdFlowsError) as caught:
-        plan()
+        make_plan()
     assert caught.value.exit_code == 3
     return str(caught.value)
 
 
-def test_nothing_is_changed_before_it_is_kept_and_the_leader_is_last(hosts: SimulatedHosts) -> None:
-    plan = adoption(hosts)
-    assert [step.name for step in plan.phases[0].steps] == ["keep"] * 3
+def test_the_data_and_the_setup_are_saved_before_members_are_adopted_one_by_one(hosts: SimulatedHosts) -> None:
+    plan = plan_adoption_of(hosts)
+    assert [phase.task for phase in plan.phases] == [
+        "safety-snapshot",
+        "save-setup",
+        *["record-timeline"] * 2,
+        "install-etcd",
+        "check-member",
+        *["adopt-member"] * 3,
+        *["restrict-peers"] * 3,
+        "record-adoption",
+    ]
+    assert [step.name for step in plan.phases[1].steps] == ["keep"] * 3
+    assert [phase.task for phase in plan.phases if phase.undo] == ["adopt-member"] * 3
+    assert not any(stage.on_failure for stage in plan.stages)
+
+
+def test_the_leader_is_stopped_and_restarted_last(hosts: SimulatedHosts) -> None:
+    plan = plan_adoption_of(hosts)
     for name in ("stop", "restart"):
         assert [step.host for step in plan.steps if step.name == name] == ["etcd-02", "etcd-03", "etcd-01"]
 
 
-def setting(name: str, value: str) -> Differ:
+def setting(name: str, value: str) -> HostChange:
     def apply(hosts: SimulatedHosts, host: Host) -> None:
         service = hosts.facts[host.name].service
-        change(hosts, host, service=replace(service, environ=(service.environ or {}) | {name: value}))
+        change_facts(hosts, host, service=replace(service, environ=(service.environ or {}) | {name: value}))
 
     return apply
 
 
-def run_by(cgroup: str) -> Differ:
+def run_by(cgroup: str) -> HostChange:
     def apply(hosts: SimulatedHosts, host: Host) -> None:
         data = hosts.facts[host.name].data_dir
-        change(hosts, host, data_dir=replace(data, users=(DataDirProcess(77, "/usr/bin/etcd", cgroup, data.path),)))
+        change_facts(
+            hosts, host, data_dir=replace(data, users=(DataDirProcess(77, "/usr/bin/etcd", cgroup, data.path),))
+        )
 
     return apply
 
 
 def stopped(hosts: SimulatedHosts, host: Host) -> None:
-    change(hosts, host, service=ServiceFact(True), data_dir=replace(hosts.facts[host.name].data_dir, users=()))
+    change_facts(hosts, host, service=ServiceFact(True), data_dir=replace(hosts.facts[host.name].data_dir, users=()))
 
 
 def other_cluster(hosts: SimulatedHosts, host: Host) -> None:
@@ -119,7 +142,7 @@ def other_cluster(hosts: SimulatedHosts, host: Host) -> None:
     hosts.statuses[host.name] = replace(hosts.statuses[host.name], cluster_id="d")
 
 
-def silent(hosts: SimulatedHosts, host: Host) -> None:
+def unresponsive(hosts: SimulatedHosts, host: Host) -> None:
     assert hosts.statuses
     del hosts.statuses[host.name]
 
@@ -133,7 +156,7 @@ def with_other_names(hosts: SimulatedHosts, host: Host) -> None:
     hosts.put(host, f"{etcdadm.PKI}/server.crt", authority().leaf("server", "vip", "10.9.9.9")[0], 0o644)
 
 
-def with_another_ca(name: str) -> Differ:
+def with_another_ca(name: str) -> HostChange:
     return lambda hosts, host: hosts.put(
         host, f"{etcdadm.PKI}/{name}.crt", etcdadm.EtcdadmAuthority().leaf(name, host.name, host.address)[0], 0o644
     )
@@ -144,9 +167,9 @@ DOCKER = run_by(f"/system.slice/docker-{'ab' * 32}.scope")
 
 
 @pytest.mark.parametrize(
-    ("differ", "said"),
+    ("change_host", "message"),
     [
-        (silent, "is not healthy"),
+        (unresponsive, "is not healthy"),
         (stopped, "no etcd is running"),
         (other_cluster, "belong to different clusters"),
         (POD, "set `existing: /etc/kubernetes/manifests/etcd.yaml`"),
@@ -156,7 +179,7 @@ DOCKER = run_by(f"/system.slice/docker-{'ab' * 32}.scope")
         (with_another_ca("server"), "not all signed by the first CA"),
         (setting("ETCD_LISTEN_CLIENT_URLS", "https://127.0.0.1:4001"), "Other ports are not supported"),
         (with_other_names, "pki: {extra_sans: [vip, 10.9.9.9]}"),
-        (lambda hosts, host: change(hosts, host, etcd_version="3.4.23"), "runs etcd 3.4.23"),
+        (lambda hosts, host: change_facts(hosts, host, etcd_version="3.4.23"), "runs etcd 3.4.23"),
         (setting("ETCD_LISTEN_CLIENT_URLS", "https://10.0.0.12:2379,http://127.0.0.1:2379"), "http in ETCD_LISTEN"),
         (setting("ETCD_LISTEN_CLIENT_URLS", "https://0.0.0.0:2379"), "set listen_address"),
         (setting("ETCD_PEER_AUTO_TLS", "true"), "without certificates (ETCD_PEER_AUTO_TLS)"),
@@ -169,13 +192,15 @@ DOCKER = run_by(f"/system.slice/docker-{'ab' * 32}.scope")
         (setting("ETCD_WAL_DIR", "/srv/wal"), "write-ahead log in /srv/wal"),
     ],
 )
-def test_what_would_not_survive_is_refused(hosts: SimulatedHosts, differ: Differ, said: str) -> None:
-    differ(hosts, hosts.cluster.host("etcd-02"))
-    assert said in refusal(lambda: adoption(hosts))
+def test_a_member_that_is_unhealthy_or_would_lose_something_is_refused(
+    hosts: SimulatedHosts, change_host: HostChange, message: str
+) -> None:
+    change_host(hosts, hosts.cluster.host("etcd-02"))
+    assert message in get_refusal(lambda: plan_adoption_of(hosts))
 
 
 @pytest.mark.parametrize(
-    "same",
+    "change_host",
     [
         setting("ETCD_WAL_DIR", "/var/lib/etcd/member/wal"),
         setting("ETCD_DATA_DIR", "/var/lib/etcd/"),
@@ -183,13 +208,13 @@ def test_what_would_not_survive_is_refused(hosts: SimulatedHosts, differ: Differ
         setting("ETCD_HEARTBEAT_INTERVAL", "100"),
     ],
 )
-def test_what_means_the_same_is_adopted(hosts: SimulatedHosts, same: Differ) -> None:
-    same(hosts, hosts.cluster.host("etcd-02"))
-    assert not adoption(hosts).empty
+def test_settings_that_equal_the_defaults_are_accepted(hosts: SimulatedHosts, change_host: HostChange) -> None:
+    change_host(hosts, hosts.cluster.host("etcd-02"))
+    assert not plan_adoption_of(hosts).empty
 
 
 @pytest.mark.parametrize(
-    ("differ", "said"),
+    ("change_host", "message"),
     [
         (lambda hosts, host: None, "The data is live: do not move"),
         (stopped, "has the data of etcd.service, which etcd-flows did not set up"),
@@ -198,31 +223,33 @@ def test_what_means_the_same_is_adopted(hosts: SimulatedHosts, same: Differ) -> 
         (run_by("/user.slice/user-0.slice/session-3.scope"), "in the unit session-3.scope"),
     ],
 )
-def test_no_other_flow_changes_it(hosts: SimulatedHosts, differ: Differ, said: str) -> None:
+def test_bootstrap_and_destroy_refuse_the_cluster_of_another_tool(
+    hosts: SimulatedHosts, change_host: HostChange, message: str
+) -> None:
     for host in hosts.cluster.hosts:
-        differ(hosts, host)
-    assert said in refusal(hosts.plan)
-    assert said in refusal(lambda: plan_destroy(hosts.cluster, hosts.facts, delete_data=True))
+        change_host(hosts, host)
+    assert message in get_refusal(hosts.plan)
+    assert message in get_refusal(lambda: plan_destroy(hosts.found(), delete_data=True))
 
 
-def keep(hosts: SimulatedHosts, **changes: Any) -> None:
-    """Have the records that the adoption writes first."""
-    for step in adoption(hosts).phases[0].steps:
+def save_setup_records(hosts: SimulatedHosts, **changes: Any) -> None:
+    """Write the records that the adoption writes first."""
+    for step in plan_adoption_of(hosts).phases[1].steps:
         assert isinstance(step.action, SavePreviousSetup)
         host, setup = hosts.cluster.host(step.host), replace(step.action.setup, **changes)
         hosts.put(host, previous_setup_path(host), PREVIOUS_SETUP_FORMAT.to_json(setup), 0o600)
 
 
 def test_an_unfinished_adoption_is_finished_or_undone_first(hosts: SimulatedHosts) -> None:
-    keep(hosts)
+    save_setup_records(hosts)
     assert "adopt-cluster" in advise_next_step(hosts.found()).command
-    assert "is unfinished" in refusal(hosts.plan)
-    assert "is running with this data" in refusal(lambda: plan_destroy(hosts.cluster, hosts.facts, delete_data=True))
-    assert "stop" not in {step.name for step in plan_destroy(hosts.cluster, hosts.facts, delete_data=False).steps}
+    assert "is unfinished" in get_refusal(hosts.plan)
+    assert "is running with this data" in get_refusal(lambda: plan_destroy(hosts.found(), delete_data=True))
+    assert "stop" not in {step.name for step in plan_destroy(hosts.found(), delete_data=False).steps}
 
 
 @pytest.mark.parametrize(
-    ("then", "said"),
+    ("setup_changes", "message"),
     [
         ({"version": "3.6.1"}, "it has etcd 3.6.1"),
         ({"ca": "0" * 64}, "the CA was replaced"),
@@ -232,18 +259,54 @@ def test_an_unfinished_adoption_is_finished_or_undone_first(hosts: SimulatedHost
     ],
 )
 def test_a_previous_setup_that_would_not_work_is_not_started(
-    hosts: SimulatedHosts, then: dict[str, Any], said: str
+    hosts: SimulatedHosts, setup_changes: dict[str, Any], message: str
 ) -> None:
-    keep(hosts, state="adopted", **then)
+    save_setup_records(hosts, state="adopted", **setup_changes)
     for host in hosts.cluster.hosts:
         hosts.put(host, etcdadm.UNIT_FILE, MANAGED_FILE_HEADER.encode(), 0o644)
-    if not then:
+    if not setup_changes:
         hosts.remove(host, previous_setup_path(host))
-        change(
+        change_facts(
             hosts,
             host,
             state=StateFile(FIRST, host.paths.data_dir, hosts.cluster.initial_cluster, "token").to_bytes().decode(),
         )
-    assert said in refusal(lambda: plan_destroy(hosts.cluster, hosts.facts, delete_data=False))
-    plan = plan_destroy(hosts.cluster, hosts.facts, delete_data=False, accept=["no-restart"])
+    assert message in get_refusal(lambda: plan_destroy(hosts.found(), delete_data=False))
+    plan = plan_destroy(hosts.found(), delete_data=False, accept=["no-restart"])
     assert {"put-back", "start"} & {step.name for step in plan.steps} == {"put-back"}
+
+
+@pytest.fixture
+def adopted_hosts(hosts: SimulatedHosts) -> SimulatedHosts:
+    """The same hosts after a finished adoption."""
+    save_setup_records(hosts, state="adopted")
+    for host in hosts.cluster.hosts:
+        hosts.put(host, etcdadm.UNIT_FILE, MANAGED_FILE_HEADER.encode(), 0o644)
+    return hosts
+
+
+def test_all_members_are_stopped_before_any_starts_with_its_previous_setup(adopted_hosts: SimulatedHosts) -> None:
+    (stage,) = plan_destroy(adopted_hosts.found(), delete_data=False).stages
+    assert [(phase.task, len(phase.hosts)) for phase in stage.phases] == [
+        ("check-setup", 3),
+        ("record-return", 3),
+        ("stop-member", 3),
+        ("uninstall-etcd", 3),
+        ("restore-setup", 3),
+        ("start-member", 3),
+        ("clean-up-host", 3),
+    ]
+
+
+def test_a_failed_return_says_how_to_finish_or_undo_it(adopted_hosts: SimulatedHosts) -> None:
+    (stage,) = plan_destroy(adopted_hosts.found(), delete_data=False).stages
+    error = recover_from(stage, CommandFailed("etcd did not start"))
+    assert error.state == "the return is unfinished, and the cluster may be down; its data is kept"
+    assert "--accept no-restart" in str(error.remedy)
+    assert "adopt-cluster" in str(error.remedy)
+
+
+def test_no_previous_setup_is_started_if_the_data_is_deleted(adopted_hosts: SimulatedHosts) -> None:
+    (stage,) = plan_destroy(adopted_hosts.found(), delete_data=True).stages
+    assert "start-member" not in [phase.task for phase in stage.phases]
+    assert stage.on_failure is None, "its error would say that the data is kept"

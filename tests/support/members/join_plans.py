@@ -1,0 +1,42 @@
+"""Plans of add-member and replace-member for hosts that exist only as facts, and the recovery of a stage."""
+
+from __future__ import annotations
+
+import tempfile
+from datetime import UTC, datetime
+from functools import cache
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from flows.join_member import plan_join
+from tasks.cluster.state import ClusterState
+from tasks.errors import EtcdFlowsError
+from tasks.members.bootstrap import ClusterIdentity
+from tasks.members.join import prepare_join
+from tasks.pki.authority import CertificateAuthority, create_ca
+from tasks.plans.model import PhaseFailure, Plan, Stage
+from tests.support.members.member_facts import CLUSTER
+
+
+@cache
+def _create_authority() -> CertificateAuthority:
+    with tempfile.TemporaryDirectory() as directory:
+        return create_ca(CLUSTER.pki.replace(state_dir=Path(directory) / "pki"), CLUSTER.name, datetime.now(UTC))
+
+
+def plan_join_of(state: ClusterState, host_name: str, flow: str = "replace-member") -> Plan:
+    """Check and plan as the flow does, for a host without a healthy member."""
+    identity = ClusterIdentity(20261222010000, "uuid", "token")
+    join = prepare_join(flow, state, state.cluster.host(host_name), _create_authority(), identity)
+    assert join, "it is a healthy member"
+    return plan_join(join)
+
+
+def recover_from(stage: Stage, error: EtcdFlowsError) -> EtcdFlowsError:
+    """Run a recovery that only ends the run, as if the stage's last phase had failed; return the error it raises."""
+    assert stage.on_failure
+    with pytest.raises(EtcdFlowsError) as caught:
+        stage.on_failure.run(Mock(spec=[]), PhaseFailure(stage.phases[-1], error))
+    return caught.value

@@ -1,0 +1,97 @@
+"""The phases of destroy-cluster and its report. For adopted clusters, see :mod:`tests.unit.members.test_adoption`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from flows import destroy_cluster as flow
+from flows.declarations.clusters import DestroyCluster
+from flows.destroy_cluster import plan_destroy
+from flows.reports.members import DestroyReport
+from tasks.config.cluster import Cluster
+from tasks.config.snapshots import StoreSettings
+from tasks.errors import LockHeld, Refused
+from tasks.hosts.facts import ServiceFact
+from tasks.plans.model import Outcome, Plan, Step, make_plan
+from tasks.plans.phases import host_phase
+from tests.support.hosts.simulation import SimulatedHosts
+from tests.support.members.bootstrap_plans import finish, new_hosts
+from tests.support.members.member_facts import make_cluster_state
+
+__all__ = ["new_hosts"]
+
+
+@pytest.fixture
+def hosts(new_hosts: Callable[..., SimulatedHosts], tmp_path: Path) -> SimulatedHosts:
+    """A running cluster with a store."""
+    hosts = new_hosts()
+    finish(hosts)
+    store = StoreSettings(name="local", directory=tmp_path)
+    hosts.cluster = replace(hosts.cluster, snapshots=hosts.cluster.snapshots.replace(stores=(store,)))
+    return hosts
+
+
+@pytest.mark.parametrize("delete_data", [True, False])
+def test_a_snapshot_is_stored_before_the_members_are_stopped(hosts: SimulatedHosts, delete_data: bool) -> None:
+    """Also if the data is kept: a later run that deletes it finds no member to read it from."""
+    plan = plan_destroy(hosts.found(), delete_data=delete_data)
+    assert [phase.task for phase in plan.phases] == ["safety-snapshot", "stop-member", "uninstall-etcd"]
+    assert not any(stage.on_failure for stage in plan.stages), "nothing is stopped if the snapshot fails"
+
+
+def test_without_a_store_the_plan_warns_that_no_snapshot_is_stored(hosts: SimulatedHosts) -> None:
+    hosts.cluster = replace(hosts.cluster, snapshots=hosts.cluster.snapshots.replace(stores=()))
+    plan = plan_destroy(hosts.found(), delete_data=True)
+    assert [phase.task for phase in plan.phases] == ["stop-member", "uninstall-etcd"]
+    assert plan.notes[-1].endswith("(no new one is stored first)")
+
+
+def test_no_snapshot_is_planned_once_an_earlier_run_has_stopped_the_members(hosts: SimulatedHosts) -> None:
+    for name, facts in hosts.facts.items():
+        hosts.facts[name] = replace(facts, service=ServiceFact(known=True))
+    assert [phase.task for phase in plan_destroy(hosts.found(), delete_data=True).phases] == ["uninstall-etcd"]
+
+
+def test_an_unfinished_restore_is_refused_unless_the_data_is_deleted() -> None:
+    state = make_cluster_state("runs", "runs", "held")
+    assert not plan_destroy(state, delete_data=True).empty
+    with pytest.raises(Refused, match="a restore is unfinished on etcd-03"):
+        plan_destroy(state, delete_data=False)
+
+
+def test_the_report_names_the_snapshot_or_warns_that_it_could_not_be_stored(hosts: SimulatedHosts) -> None:
+    plan = plan_destroy(hosts.found(), delete_data=True)
+    stored = DestroyReport.from_outcome(hosts.cluster, plan, Outcome(plan, safety_snapshot="s-1"), delete_data=True)
+    assert "stored first: s-1" in str(stored)
+    assert "--from-snapshot s-1" in str(stored)
+    not_stored = DestroyReport.from_outcome(hosts.cluster, plan, Outcome(plan), delete_data=True)
+    assert "NO snapshot could be stored first" in str(not_stored)
+
+
+@pytest.mark.parametrize("is_locked", [True, False])
+def test_monitoring_ends_only_after_the_cluster_was_destroyed(
+    hosts: SimulatedHosts, monkeypatch: pytest.MonkeyPatch, is_locked: bool
+) -> None:
+    """The order of the flow's two plans; only the calls that need SSH are replaced."""
+    applied_tasks = list[str]()
+    monitoring_phase = host_phase("stop-monitoring", "stop monitoring", [Step("monitor", "remove", "remove its files")])
+    monitoring_plan = make_plan("destroy-cluster", "prod-a", [monitoring_phase])
+
+    def record_tasks(cluster: Cluster, plan: Plan, *lock_and_replan: object) -> Outcome:
+        if is_locked and plan is not monitoring_plan:
+            raise LockHeld("the cluster is locked")
+        applied_tasks.extend(phase.task for phase in plan.phases)
+        return Outcome(plan)
+
+    monkeypatch.setattr(flow, "inspect_cluster", lambda _: hosts.found())
+    monkeypatch.setattr(flow, "inspect_and_plan_monitoring_removal", lambda *_: monitoring_plan)
+    monkeypatch.setattr(flow, "apply_plan", record_tasks)
+    with pytest.raises(LockHeld) if is_locked else nullcontext():
+        flow.destroy_cluster.function(hosts.cluster, DestroyCluster(confirm="prod-a"))
+    all_tasks = ["safety-snapshot", "stop-member", "uninstall-etcd", "stop-monitoring"]
+    assert applied_tasks == ([] if is_locked else all_tasks)
