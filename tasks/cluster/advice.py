@@ -47,10 +47,9 @@ class NewestBackup:
     @property
     def text(self) -> str:
         """Its age, whether it is verified, and whether there may be a newer one."""
-        headline = (
-            f"{format_age(max(0.0, self.age_seconds))} old, {'verified' if self.verified else 'not verified yet'}"
-        )
-        return f"{headline}; there may be a newer one: {self.unreadable_reason}" if self.unreadable_reason else headline
+        verification = "verified" if self.verified else "not verified yet"
+        text = f"{format_age(max(0.0, self.age_seconds))} old, {verification}"
+        return f"{text}; there may be a newer one: {self.unreadable_reason}" if self.unreadable_reason else text
 
 
 AdvisedAction = Literal[
@@ -130,16 +129,16 @@ def advise_from_endpoints(cluster: Cluster, views: Mapping[str, ClusterView], un
     """
     if not views:
         headline = (
-            "No member responds on its client port, so the state of the cluster is unknown. Check the network of "
+            "No member responds on its client port, so the state of the cluster is unknown. "
+            "Check the network of this machine, and whether etcd is running."
         )
-        return Advice("respond", f"{headline}this machine, and whether etcd is running.", members=unreachable)
+        return Advice("respond", headline, members=unreachable)
     if all(view.status.leader_id == "0" for view in views.values()):
         headline = f"QUORUM LOST: {_join(views)} can only be read. Store the newest data, then start the other members."
         return Advice("respond", headline, cluster.command("snapshot-backup"), unreachable)
     if unreachable:
-        return Advice(
-            "respond", f"{_join(unreachable)} unreachable; the other members still serve clients.", members=unreachable
-        )
+        headline = f"{_join(unreachable)} unreachable; the other members still serve clients."
+        return Advice("respond", headline, members=unreachable)
     return Advice("none", f"healthy ({len(views)}/{plural(len(cluster.endpoints), 'member')})")
 
 
@@ -154,13 +153,13 @@ def _join(names: Iterable[str]) -> str:
 def _with_quorum_prefix(state: ClusterState, headline: str) -> str:
     """A headline; it starts with QUORUM LOST if clients can't write."""
     may_have_quorum = any(host.reach == "cut" for host in state.observed.hosts)
-    return (
-        headline if state.quorum or may_have_quorum or not state.current_timeline_number else f"QUORUM LOST: {headline}"
-    )
+    if state.quorum or may_have_quorum or not state.current_timeline_number:
+        return headline
+    return f"QUORUM LOST: {headline}"
 
 
 def _advise_manual_fix(state: ClusterState) -> Advice | None:
-    """What has to be corrected by hand first."""
+    """Advise what has to be corrected by hand before any flow can help; None if there is nothing."""
     cluster, quorum = state.cluster, state.quorum
     if state.blocking_errors:
         hosts_by_remedy = dict[str | None, list[str]]()
@@ -181,9 +180,9 @@ def _advise_manual_fix(state: ClusterState) -> Advice | None:
             headline = (
                 f"{_join(never_started)} has a vote, but has never started: the cluster tolerates "
                 f"{plural(tolerated_failures, 'failure')} now. "
+                f"To remove it: {remove}. To keep it, add its host to the cluster file, and replace it."
             )
-            headline += f"To remove it: {remove}. To keep it, add its host "
-            return Advice("fix", f"{headline}to the cluster file, and replace it.")
+            return Advice("fix", headline)
         headline = f"The cluster has members that are not in the cluster file: {others}. Add them to the file"
         name = quorum.unlisted_voters[0].name
         if not name:
@@ -192,16 +191,17 @@ def _advise_manual_fix(state: ClusterState) -> Advice | None:
         return Advice("fix", f"{headline}. To remove {name}, add it, then run: {remove}")
     if state.unmounted:
         names = tuple(state.unmounted)
+        mount_points = _join(dict.fromkeys(state.unmounted.values()))
         headline = (
-            f"DATA DISK NOT MOUNTED on {_join(names)} ({_join(dict.fromkeys(state.unmounted.values()))}). Its data may "
+            f"DATA DISK NOT MOUNTED on {_join(names)} ({mount_points}). Its data may be the newest: mount it. "
+            "If the disk is broken, mount a new, empty one there. Then start etcd."
         )
-        headline += "be the newest: mount it. If the disk is broken, mount a new, empty one there. Then start etcd."
         return Advice("mount", headline, cluster.command("bootstrap-cluster"), names)
     return None
 
 
 def _advise_start(state: ClusterState) -> Advice:
-    """Members have data of the current timeline, or have it prepared, and only have to be started."""
+    """Advise to start members that have data of the current timeline, or have it prepared."""
     steps, _ = rules.sequence(state.observed, rules.next_start_step)
     names = tuple(dict.fromkeys(step.host.name for step in steps))
     switched = [step.host.name for step in steps if step.what == "switch"]
@@ -213,8 +213,11 @@ def _advise_start(state: ClusterState) -> Advice:
     elif held:
         headline = f"A restore was interrupted before it changed anything, and {_join(held)} is still held."
     elif not any(host_facts.service.known for host_facts in state.facts.values()):
-        headline = f"etcd is not installed, but its data is still on {_join(names)}. If the cluster was destroyed on "
-        headline += f"purpose, {state.cluster.unregister_hint}. Otherwise, install etcd again; it will serve that data."
+        headline = (
+            f"etcd is not installed, but its data is still on {_join(names)}. "
+            f"If the cluster was destroyed on purpose, {state.cluster.unregister_hint}. "
+            "Otherwise, install etcd again; it will serve that data."
+        )
     else:
         headline = f"{_join(names)} stopped, but the data is still there. Start etcd"
         # After --force-new-cluster, its peers would be told that they were removed, and exit.
@@ -223,7 +226,7 @@ def _advise_start(state: ClusterState) -> Advice:
 
 
 def _advise_on_alarms(state: ClusterState) -> Advice | None:
-    """What keeps a cluster with a quorum from accepting writes; None if nothing does."""
+    """Advise on the alarms that keep a cluster with a quorum from accepting writes; None if there are none."""
     cluster, quorum = state.cluster, state.quorum
     if quorum is None or not quorum.alarms:
         return None
@@ -234,9 +237,9 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
         if state.unreachable_hosts:
             headline += f" First bring {_join(state.unreachable_hosts)} back, if possible: then a majority may agree."
         headline += (
-            " Compare keys that you know (with `etcdctl get` on each member). Then restore the data of a member "
+            " Compare keys that you know (with `etcdctl get` on each member). "
+            "Then restore the data of a member that has the right values."
         )
-        headline += "that has the right values."
         source = from_data_dir_args(source_member, state.facts[source_member].data_dir.path)
         arguments = (*source, *_dead_host_args(state.unreachable_hosts), "--accept", "corrupt", "--plan")
         return Advice("fix", headline, cluster.command("disaster-restore", *arguments), names)
@@ -254,16 +257,12 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
     are_all_running = len(names) == len(cluster.hosts)
     next_step = "Raise etcd.quota in the cluster file." if are_all_running else "The next command frees up space."
     headline = f"DATABASE FULL on {_join(full_members)}: the cluster refuses writes. {next_step}"
-    return Advice(
-        "repair",
-        headline,
-        cluster.command("bootstrap-cluster" if are_all_running else "maintain-cluster"),
-        full_members,
-    )
+    command = cluster.command("bootstrap-cluster" if are_all_running else "maintain-cluster")
+    return Advice("repair", headline, command, full_members)
 
 
 def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
-    """Hosts do not respond; without any, the cluster is healthy."""
+    """Advise on hosts that do not respond; if all respond, the cluster is healthy."""
     cluster, unreachable = state.cluster, state.unreachable_hosts
     if not unreachable:
         count = len(cluster.hosts)
@@ -274,31 +273,30 @@ def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
             "others, and compare."
         )
         return Advice("respond", headline, members=unreachable)
+    names = _join(unreachable)
     if state.quorum:
+        replace_command = cluster.member_change_command("replace-member", unreachable[0])
         headline = (
-            f"{_join(unreachable)} unreachable; the other members still serve clients. Bring {_join(unreachable)} "
-            "back. If "
+            f"{names} unreachable; the other members still serve clients. Bring {names} back. "
+            f"If {unreachable[0]} is permanently lost, put a new machine in its place, and run: {replace_command}"
         )
-        headline += f"{unreachable[0]} is permanently lost, put a new machine in its place, and run: "
-        return Advice(
-            "respond", headline + cluster.member_change_command("replace-member", unreachable[0]), members=unreachable
-        )
+        return Advice("respond", headline, members=unreachable)
     if any(host.reach == "cut" for host in state.observed.hosts):
         headline = (
-            f"{_join(unreachable)} unreachable from here, but the cluster has a quorum and serves clients. Restore the "
+            f"{names} unreachable from here, but the cluster has a quorum and serves clients. "
+            "Restore the connection. Do not restore the cluster."
         )
-        return Advice("respond", f"{headline}connection. Do not restore the cluster.", members=unreachable)
+        return Advice("respond", headline, members=unreachable)
     if len(unreachable) == len(cluster.hosts):
         headline = (
-            "No host responds, so the state of the cluster is unknown. Check the network and DNS of this machine. If "
+            "No host responds, so the state of the cluster is unknown. Check the network and DNS of this machine. "
+            "If the hosts are down, bring them back. If they are lost, put new machines in their place."
         )
-        headline += "the hosts are down, bring them back. If they are lost, put new machines in their place."
         return Advice("respond", headline, members=unreachable)
     headline = (
-        f"{len(unreachable)} of {plural(len(cluster.hosts), 'host')} unreachable. Bring {_join(unreachable)} "
-        "back: the newest "
+        f"{len(unreachable)} of {plural(len(cluster.hosts), 'host')} unreachable. "
+        f"Bring {names} back: the newest data may be there."
     )
-    headline += "data may be there."
     if rules.can_skip_unreachable_hosts(state.observed._replace(store=((1, 1),))):
         restore = cluster.command("disaster-restore", *_dead_host_args(unreachable), "--plan")
         headline += f" Only if that is impossible, run: {restore}"
@@ -321,14 +319,14 @@ def _describe_split_cluster(state: ClusterState) -> str:
     if len(with_data) <= len(hosts) // 2:
         return ""
     serving = _join(host.name for host in hosts if host.name not in unlisted)
-    headline = (
-        f"TWO CLUSTERS: {serving} serves alone, as after --force-new-cluster, and {_join(with_data)}, which it does "
+    return (
+        f"TWO CLUSTERS: {serving} serves alone, as after --force-new-cluster, and {_join(with_data)}, "
+        "which it does not list, may have accepted writes of their own"
     )
-    return f"{headline}not list, may have accepted writes of their own"
 
 
 def _advise_replacement(state: ClusterState) -> Advice:
-    """A member has to be rebuilt, while the others serve."""
+    """Advise to add or replace a member while the others serve."""
     step = rules.next_replace_step(state.observed)
     assert step is not None  # noqa: S101 - that is what the rules have advised
     name, cluster = step.host.name, state.cluster
@@ -364,7 +362,7 @@ def _advise_replacement(state: ClusterState) -> Advice:
 
 
 def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
-    """No quorum, and no host to wait for."""
+    """Advise a restore or a bootstrap: there is no quorum, and no host to wait for."""
     cluster, restore = state.cluster, state.cluster.command("disaster-restore", "--plan")
     with_data = [
         host.name for host in state.observed.hosts if dict(host.data).get(state.current_timeline_number) or host.unsaved
@@ -382,23 +380,21 @@ def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
         )
         if state.damaged:
             headline += " " + " ".join(f"{name}: {reason}." for name, reason in state.damaged.items())
-        return Advice(
-            "restore",
-            _with_quorum_prefix(state, f"{headline} Restore the newest data, from {_join(with_data)} or a backup."),
-            restore,
-            without_data,
-        )
+        headline += f" Restore the newest data, from {_join(with_data)} or a backup."
+        return Advice("restore", _with_quorum_prefix(state, headline), restore, without_data)
     if state.damaged:
-        headline = (
-            f"No member can use its data: {'; '.join(f'{name}: {reason}' for name, reason in state.damaged.items())}."
-        )
+        reasons = "; ".join(f"{name}: {reason}" for name, reason in state.damaged.items())
+        headline = f"No member can use its data: {reasons}."
         return Advice("restore", f"QUORUM LOST: {headline}{_describe_newest_backup(backup)}", restore, without_data)
     is_new = not (cluster.is_externally_managed or any(host.runs for host in state.observed.hosts))
     if backup is None or backup.stores_empty:
         if is_new:
             return Advice("bootstrap", "There is no cluster yet.", cluster.command("bootstrap-cluster", "--plan"))
-        headline = "No member has data, and there are no backups. If there is a snapshot elsewhere, restore it with "
-        return Advice("restore", f"QUORUM LOST: {headline}--file PATH.", restore, without_data)
+        headline = (
+            "QUORUM LOST: No member has data, and there are no backups. "
+            "If there is a snapshot elsewhere, restore it with --file PATH."
+        )
+        return Advice("restore", headline, restore, without_data)
     if backup.problem:
         headline = f"No member has data, and the backups can't be used now: {backup.problem}. Bring the store back."
         return Advice("restore", headline, cluster.command("snapshots list"), without_data)
@@ -406,12 +402,8 @@ def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
     if is_new:
         empty = cluster.command("bootstrap-cluster", "--accept", ACCEPT_EMPTY_CLUSTER, "--plan")
         headline += f" (To create an empty cluster instead: {empty})"
-        return Advice(
-            "restore",
-            headline,
-            cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--plan"),
-            without_data,
-        )
+        command = cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--plan")
+        return Advice("restore", headline, command, without_data)
     return Advice("restore", f"QUORUM LOST: {headline}", restore, without_data)
 
 

@@ -255,14 +255,14 @@ look_tools() {
 # Arguments: the program, its user. A directory that is closed to others stops that user, not root. Each version is in a
 # directory of its own, see tasks/etcd/install.py.
 look_etcd() {
-  for each in "${1%/*}"/etcd-v*/release.json; do
-    each=${each%/release.json}
-    [ ! -e "$each/release.json" ] || plain etcd_kept "${each##*/etcd-v}"
+  for release_dir in "${1%/*}"/etcd-v*/release.json; do
+    release_dir=${release_dir%/release.json}
+    [ ! -e "$release_dir/release.json" ] || plain etcd_kept "${release_dir##*/etcd-v}"
   done
   [ -x "$1" ] || return 0
   blob etcd_program "$(readlink -f -- "$1")"
   if [ "$(id -u)" = 0 ] && id -u -- "$2" >/dev/null 2>&1 && command -v runuser >/dev/null 2>&1; then
-    said=$(runuser -u "$2" -- test -x "$1" 2>&1) || [ -n "$said" ] || plain etcd_closed yes
+    output=$(runuser -u "$2" -- test -x "$1" 2>&1) || [ -n "$output" ] || plain etcd_closed yes
   fi
   version=$(timeout 10 "$1" --version 2>/dev/null </dev/null | head -n 1) && blob etcd "$version"
   return 0

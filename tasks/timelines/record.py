@@ -133,7 +133,7 @@ def timeline_start_time(number: int) -> datetime:
         return datetime.min.replace(tzinfo=UTC)
 
 
-def new_timeline_number(now: datetime, known: Iterable[int]) -> int:
+def new_timeline_number(now: datetime, known_numbers: Iterable[int]) -> int:
     """The number of a new timeline: the time, but at least one second later than every known number.
 
     Numbers more than a day in the future are ignored: a wrong clock must not use up all numbers.
@@ -141,7 +141,7 @@ def new_timeline_number(now: datetime, known: Iterable[int]) -> int:
     limit = now + timedelta(days=1)
     successors = (
         timeline_start_time(number) + timedelta(seconds=1)
-        for number in known
+        for number in known_numbers
         if number and timeline_start_time(number) < limit
     )
     return int(f"{max([now, *successors]):%Y%m%d%H%M%S}")
