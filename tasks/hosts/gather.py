@@ -96,29 +96,29 @@ def build_facts_script(query: FactQuery) -> str:
     """The complete script for one query."""
     calls = ["etcd_find"] if query.existing else []
     calls += [
-        "look_host",
-        f"look_tools {_REQUIRED_PROGRAMS}{' systemctl useradd' if query.service == 'systemd' else ''}",
-        f"look_programs {shlex.quote(query.programs)}",
+        "report_host",
+        f"report_tools {_REQUIRED_PROGRAMS}{' systemctl useradd' if query.service == 'systemd' else ''}",
+        f"report_programs {shlex.quote(query.programs)}",
     ]
     for number, path in enumerate(query.paths):
         path_word = shlex.quote(path)
         setting = _SETTING_BY_CERTIFICATE.get(posixpath.basename(path))
         if query.existing and setting:
             path_word = f'"$(etcd_file {setting} {path_word})"'
-        calls.append(f"look_file {number} {'content' if path in query.contents else 'stat'} {path_word}")
-    calls.append(f"look_data_dir {shlex.join([query.data_dir, query.state])}")
-    calls.append(f"look_data_users {shlex.quote(query.data_dir)}")
+        calls.append(f"report_file {number} {'content' if path in query.contents else 'stat'} {path_word}")
+    calls.append(f"report_data_dir {shlex.join([query.data_dir, query.state])}")
+    calls.append(f"report_data_users {shlex.quote(query.data_dir)}")
     if query.existing:
         calls.append('blob etcd "$(etcd_version)"')
     else:
-        calls.append(f"look_etcd {shlex.join([query.etcd, query.user if query.service == 'systemd' else ''])}")
-    calls.append(f"look_user {shlex.quote(query.user)}")
+        calls.append(f"report_etcd {shlex.join([query.etcd, query.user if query.service == 'systemd' else ''])}")
+    calls.append(f"report_user {shlex.quote(query.user)}")
     if query.service == "systemd":
-        calls.append(f"{UNIT_REPORT_SCRIPT}look_systemd {query.unit}")
+        calls.append(f"{UNIT_REPORT_SCRIPT}report_systemd {query.unit}")
     elif query.service == "static-pod":
-        calls.append("look_pod")
+        calls.append("report_pod")
     else:
-        calls.append(f"look_supervisor etcd {shlex.join(query.supervisor)}")
+        calls.append(f"report_supervisor etcd {shlex.join(query.supervisor)}")
     return "\n".join([_FUNCTIONS, *calls, "clock end", ""])
 
 

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # Collects the facts of a host and changes nothing. POSIX sh and coreutils only. Prints one fact per line, fields
-# separated by tabs; fields that may contain any byte are in base64. tasks/hosts/gather.py appends calls of look_*.
+# separated by tabs; fields that may contain any byte are in base64. tasks/hosts/gather.py appends calls of report_*.
 
 clock() { printf '%s\t%s\n' "$1" "$(date +%s.%N)"; }
 
@@ -31,12 +31,12 @@ sha256() {
 
 # The file with the checksums of etcd's programs, written when they were installed: "=", device, inode and time of the
 # last change of each. While these are unchanged, 60 MB need not be read.
-look_programs() {
+report_programs() {
   programs=$(cat -- "$1" 2>/dev/null) || programs=
 }
 
 # Arguments: number, what is wanted (stat, content), path. With stat, links are followed: etcd's programs are links.
-look_file() {
+report_file() {
   follow=
   if [ -L "$3" ] && [ "$2" = content ]; then kind='link'
   elif [ -L "$3" ] && [ -e "$3" ]; then kind='link' follow=-L
@@ -66,7 +66,7 @@ look_file() {
 
 # Arguments: path of the data, nearest existing directory. Prints where the data is mounted, and the mount point for it
 # in /etc/fstab if nothing is mounted there.
-look_mount() {
+report_mount() {
   mounted=$(stat -L -c %m -- "$2" 2>/dev/null) && blob data_mounted_on "$mounted"
   [ -r /etc/fstab ] || return 0
   wanted=/ real=$(readlink -m -- "$1")
@@ -80,7 +80,7 @@ look_mount() {
 # Arguments: the cluster file's data directory; the state file, which names the directory that the member uses. Prints
 # all data directories in the first one, then facts about the one in use. Without a state file, the system may have been
 # reinstalled: then it is the directory of the newest timeline.
-look_data_dir() {
+report_data_dir() {
   base=$1 current=$1
   if [ -f "$2" ]; then
     if [ ! -r "$2" ]; then plain data_dir denied; return 0; fi
@@ -120,7 +120,7 @@ look_data_dir() {
   near=$1
   while [ -n "$near" ] && [ ! -e "$near" ]; do near=${near%/*}; done
   free=$(df -B1 --output=avail -- "${near:-/}" 2>/dev/null | tail -n 1) && plain data_free "$free"
-  look_mount "$1" "${near:-/}"
+  report_mount "$1" "${near:-/}"
   if [ ! -e "$1" ] && [ ! -L "$1" ]; then
     if surely_absent "$1"; then plain data_dir absent; else plain data_dir denied; fi
     return 0
@@ -147,7 +147,7 @@ look_data_dir() {
 # Processes that have an etcd database open in a directory or one level below it, whoever started them. etcd locks that
 # file, so only the few processes that hold locks are checked; the file is compared by device and inode, because a
 # process in a container sees it under another path.
-look_data_users() {
+report_data_users() {
   for package in etcd-server etcd; do
     [ ! -e "/var/lib/dpkg/info/$package.postrm" ] || ! grep -q 'rm -rf /var/lib/etcd' \
       "/var/lib/dpkg/info/$package.postrm" 2>/dev/null || plain data_package "$package"
@@ -170,7 +170,7 @@ look_data_users() {
 }
 
 # Another tool may have given settings as flags, and its data directory contains those of all timelines.
-look_settings() {
+report_settings() {
   if [ -z "${etcd_base-}" ]; then tr '\000' '\n' <"/proc/$1/environ"; return 0; fi
   # shellcheck disable=SC2154 # set in existing.sh
   printf '%s\n' "$etcd_used"
@@ -178,10 +178,10 @@ look_settings() {
 }
 
 # A process of the service manager: the settings it was started with, even if the files have changed.
-look_process() {
+report_process() {
   [ -d "/proc/$1" ] || return 0
   if [ -r "/proc/$1/environ" ]; then
-    settings=$(look_settings "$1" 2>/dev/null | while IFS= read -r pair; do
+    settings=$(report_settings "$1" 2>/dev/null | while IFS= read -r pair; do
       case $pair in
       ETCD_*BOOTSTRAP_DEFRAG*) ;; # for one start only, by maintain-cluster
       ETCD_* | GOMAXPROCS=*) printf '%s\n' "$pair" ;;
@@ -192,29 +192,29 @@ look_process() {
   if program=$(readlink "/proc/$1/exe" 2>/dev/null); then blob service_program "$program"; fi
 }
 
-look_systemd() {
+report_systemd() {
   states=$(systemctl show -p LoadState -p ActiveState -p UnitFileState -p MainPID -p NeedDaemonReload \
     -p Environment -p DropInPaths -- "$1" 2>/dev/null) || return 0
   blob service_systemd "$states"
   pid=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do [ "$name" != MainPID ] || echo "$value"; done)
-  [ "${pid:-0}" = 0 ] || look_process "$pid"
+  [ "${pid:-0}" = 0 ] || report_process "$pid"
   case $states in
     *LoadState=not-found* | *ActiveState=active* | *LoadState=loaded*ActiveState=inactive*) ;;
     *) blob service_failure "$(unit_report "$1")" ;;
   esac
 }
 
-look_pod() {
+report_pod() {
   states=$(pod_status)
   blob service_pod "$states"
   case $states in
-    active*) look_process "${etcd_pid?}" ;;
+    active*) report_process "${etcd_pid?}" ;;
     activating*) blob service_failure "$(echo; echo; pod_log 40)" ;;
   esac
 }
 
 # Arguments: the program's name, supervisor's configuration, the command line of supervisorctl.
-look_supervisor() {
+report_supervisor() {
   name=$1 conf=$2
   shift 2
   if [ ! -f "$conf" ]; then
@@ -223,10 +223,10 @@ look_supervisor() {
   fi
   line=$("$@" -c "$conf" status "$name" 2>&1 </dev/null) || true
   blob service_supervisor "$line"
-  case $line in *' pid '*) pid=${line##* pid } && look_process "${pid%%,*}" ;; esac
+  case $line in *' pid '*) pid=${line##* pid } && report_process "${pid%%,*}" ;; esac
 }
 
-look_host() {
+report_host() {
   blob hostname "$(uname -n)"
   blob machine "$(uname -m)"
   blob kernel "$(uname -r)"
@@ -248,13 +248,13 @@ look_host() {
   fi
 }
 
-look_tools() {
+report_tools() {
   for tool in "$@"; do command -v "$tool" >/dev/null 2>&1 || plain missing "$tool"; done
 }
 
 # Arguments: the program, its user. A directory that is closed to others stops that user, not root. Each version is in a
 # directory of its own, see tasks/etcd/install.py.
-look_etcd() {
+report_etcd() {
   for release_dir in "${1%/*}"/etcd-v*/release.json; do
     release_dir=${release_dir%/release.json}
     [ ! -e "$release_dir/release.json" ] || plain etcd_kept "${release_dir##*/etcd-v}"
@@ -269,7 +269,7 @@ look_etcd() {
 }
 
 # A power failure during useradd can leave a user without its group.
-look_user() {
+report_user() {
   if id -u -- "$1" >/dev/null 2>&1 && { getent group "$1" >/dev/null 2>&1 || grep -q "^$1:" /etc/group; }; then
     plain user yes
   else

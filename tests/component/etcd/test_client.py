@@ -23,12 +23,12 @@ Make = Callable[..., list[Member]]
 
 def test_etcd3_is_imported_without_a_warning() -> None:
     code = "import tasks.etcd.client as c; assert c.etcd3.etcdrpc.StatusResponse(dbSizeInUse=5).dbSizeInUse == 5"
-    done = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    process = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, check=False)
+    assert (process.returncode, process.stdout, process.stderr) == (0, "", "")
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_requests(version: str, make_members: Make) -> None:
+def test_requests_return_the_status_and_data_of_a_real_member(version: str, make_members: Make) -> None:
     (member,) = make_members(version)
     member.start()
     with member.client() as client:
@@ -45,9 +45,9 @@ def test_requests(version: str, make_members: Make) -> None:
         revision = client.put(b"/a/1", b"one")
         assert client.put(b"/a/2", b"two") == revision + 1
         client.put(b"/b", b"three")
-        found = client.get(b"/a/1")
-        assert found is not None
-        assert (found.value, found.mod_revision, found.version) == (b"one", revision, 1)
+        key_value = client.get(b"/a/1")
+        assert key_value is not None
+        assert (key_value.value, key_value.mod_revision, key_value.version) == (b"one", revision, 1)
         assert client.get(b"/none") is None
         assert [kv.key for kv in client.get_prefix(b"/a/")] == [b"/a/1", b"/a/2"]
         assert len(client.get_prefix(b"")) == 3
@@ -55,12 +55,12 @@ def test_requests(version: str, make_members: Make) -> None:
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_a_lone_member_of_three_takes_no_writes_but_knows_the_others(version: str, make_members: Make) -> None:
+def test_a_member_without_quorum_refuses_writes_but_lists_the_others(version: str, make_members: Make) -> None:
     members = make_members(version, members=3)
     members[0].start(ready=False)
-    here = replace(members[0].host, connection="local")
-    wait_until("it lists them", lambda: list_members_via_peer_port([here]) != (), 20)
-    listed = {(one.name, one.peer_urls, one.learner) for one in list_members_via_peer_port([here])}
+    local_host = replace(members[0].host, connection="local")
+    wait_until("it lists them", lambda: list_members_via_peer_port([local_host]) != (), 20)
+    listed = {(entry.name, entry.peer_urls, entry.learner) for entry in list_members_via_peer_port([local_host])}
     assert listed == {(member.host.name, (member.host.peer_url,), False) for member in members}
     with members[0].client(timeout=1.0) as client:
         with pytest.raises(TransientHostError) as caught:
@@ -68,7 +68,7 @@ def test_a_lone_member_of_three_takes_no_writes_but_knows_the_others(version: st
         assert caught.value.host == "m1"
 
 
-def test_a_full_database_is_named_with_its_remedy(make_members: Make) -> None:
+def test_a_full_database_is_reported_with_its_remedy(make_members: Make) -> None:
     (member,) = make_members(quota=2_000_000)
     member.start()
     with member.client() as client:
@@ -84,7 +84,7 @@ def test_a_full_database_is_named_with_its_remedy(make_members: Make) -> None:
         assert any("NOSPACE" in error for error in client.status().errors)
 
 
-def test_nobody_there(tmp_path: Path) -> None:
+def test_a_closed_port_raises_host_unreachable(tmp_path: Path) -> None:
     folder = pki.make(tmp_path)
     pair = folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key"
     (port,) = free_ports(1)
@@ -94,21 +94,21 @@ def test_nobody_there(tmp_path: Path) -> None:
         assert caught.value.host == "m9"
 
 
-def test_a_foreign_ca_on_either_side(make_members: Make, tmp_path: Path) -> None:
+def test_a_foreign_ca_on_either_side_is_an_error(make_members: Make, tmp_path: Path) -> None:
     (member,) = make_members()
     member.start()
-    mine, other = Path(member.host.paths.pki_dir), pki.make(tmp_path / "other")
+    own_pki, other = Path(member.host.paths.pki_dir), pki.make(tmp_path / "other")
     name = "etcdctl-etcd-client"
     endpoint = member.host.client_url
-    client = connect_etcd(endpoint, other / "ca.crt", mine / f"{name}.crt", mine / f"{name}.key", 3.0)
+    client = connect_etcd(endpoint, other / "ca.crt", own_pki / f"{name}.crt", own_pki / f"{name}.key", 3.0)
     with client, pytest.raises(PkiError):
         client.status()
-    client = connect_etcd(endpoint, mine / "ca.crt", other / f"{name}.crt", other / f"{name}.key", 3.0)
+    client = connect_etcd(endpoint, own_pki / "ca.crt", other / f"{name}.crt", other / f"{name}.key", 3.0)
     with client, pytest.raises((PkiError, HostUnreachable)):
         client.status()
 
 
-def test_what_is_no_endpoint(tmp_path: Path) -> None:
+def test_malformed_endpoints_and_missing_certificates_are_refused(tmp_path: Path) -> None:
     folder = pki.make(tmp_path)
     for endpoint in ("127.0.0.1:2379", "https://127.0.0.1", ""):
         with pytest.raises(InputError):
@@ -120,5 +120,5 @@ def test_what_is_no_endpoint(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("prefix", "end"), [(b"a", b"b"), (b"/a/", b"/a0"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")]
 )
-def test_range_end(prefix: bytes, end: bytes) -> None:
+def test_the_range_end_is_the_first_key_after_the_prefix(prefix: bytes, end: bytes) -> None:
     assert prefix_range_end(prefix) == end

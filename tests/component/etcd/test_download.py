@@ -146,7 +146,7 @@ def test_permanent_errors_are_not_retried(server: Server, tmp_path: Path) -> Non
     assert len(server.faults) == 1
 
 
-def test_a_tarball_called_gzip_encoded_is_taken_as_it_is(server: Server, tmp_path: Path) -> None:
+def test_a_tarball_served_as_gzip_encoded_is_not_decompressed(server: Server, tmp_path: Path) -> None:
     server.faults = [lambda request, body: whole(request, body, content_encoding="x-gzip")]
     fetch_etcd_release(release(server.url, tmp_path), "amd64")
     assert server.faults == []
@@ -159,7 +159,7 @@ def test_redirects_are_followed(server: Server, tmp_path: Path) -> None:
     assert server.asked[-1] == "/elsewhere"
 
 
-def test_wrong_content_is_thrown_away(server: Server, tmp_path: Path) -> None:
+def test_a_download_with_a_wrong_checksum_is_deleted(server: Server, tmp_path: Path) -> None:
     server.files[f"/v{VERSION}/{NAME}"] += b"x"
     with pytest.raises(ReleaseError, match="has the wrong SHA-256"):
         fetch_etcd_release(release(server.url, tmp_path), "amd64")

@@ -62,87 +62,89 @@ def install(host: Host, local: CachedRelease) -> None:
         install_etcd_release(shell, InstallRelease(local.version, local.arch), host, local)
 
 
-def folder(host: Host) -> Path:
+def install_dir(host: Host) -> Path:
     return Path(host.paths.install_dir)
 
 
-def sums(host: Host) -> dict[str, str]:
+def installed_checksums(host: Host) -> dict[str, str]:
     """Of what the names of the programs point to."""
-    programs = [path for path in folder(host).iterdir() if path.is_file()]
+    programs = [path for path in install_dir(host).iterdir() if path.is_file()]
     return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in programs}
 
 
-def wanted(local: CachedRelease) -> dict[str, str]:
+def release_checksums(local: CachedRelease) -> dict[str, str]:
     return {name: info.sha256 for name, info in local.binaries.items()}
 
 
-def test_install_and_again(host: Host, local: CachedRelease) -> None:
-    stale = folder(host) / ".etcd-flows-0123456789"
+def test_installing_writes_programs_and_receipt_and_can_be_repeated(host: Host, local: CachedRelease) -> None:
+    stale = install_dir(host) / ".etcd-flows-0123456789"
     stale.mkdir(parents=True)
     (stale / "etcd").write_text("half")
     for _ in range(2):
         install(host, local)
-        assert sums(host) == wanted(local)
-        assert {path.stat().st_mode & 0o7777 for path in folder(host).iterdir()} == {0o755}
-        assert {path.name for path in folder(host).iterdir()} == {*NAMES, f"etcd-v{DEFAULT_ETCD_VERSION}"}
+        assert installed_checksums(host) == release_checksums(local)
+        assert {path.stat().st_mode & 0o7777 for path in install_dir(host).iterdir()} == {0o755}
+        assert {path.name for path in install_dir(host).iterdir()} == {*NAMES, f"etcd-v{DEFAULT_ETCD_VERSION}"}
     receipt = json.loads((Path(host.paths.record_dir) / "release.json").read_text())
     assert receipt == {
         "version": DEFAULT_ETCD_VERSION,
         "arch": "amd64",
         "tarball_sha256": local.sha256,
-        "binaries": wanted(local),
+        "binaries": release_checksums(local),
     }
 
 
-def test_a_running_program_keeps_running(host: Host, local: CachedRelease) -> None:
-    folder(host).mkdir(parents=True)
-    (folder(host) / "etcd").write_bytes(Path("/bin/sleep").read_bytes())
-    (folder(host) / "etcd").chmod(0o755)
-    running = subprocess.Popen([folder(host) / "etcd", "30"])
+def test_a_running_program_survives_a_reinstallation(host: Host, local: CachedRelease) -> None:
+    install_dir(host).mkdir(parents=True)
+    (install_dir(host) / "etcd").write_bytes(Path("/bin/sleep").read_bytes())
+    (install_dir(host) / "etcd").chmod(0o755)
+    running = subprocess.Popen([install_dir(host) / "etcd", "30"])
     try:
         install(host, local)
         assert running.poll() is None
-        assert sums(host) == wanted(local)
+        assert installed_checksums(host) == release_checksums(local)
     finally:
         running.kill()
         running.wait()
 
 
-def test_going_back_to_the_programs_of_another_tool(host: Host, local: CachedRelease, tmp_path: Path) -> None:
+def test_the_programs_of_another_tool_can_be_activated_again(host: Host, local: CachedRelease, tmp_path: Path) -> None:
     """A second version is installed next to the one in use; both ways are a change of links."""
     old = next(version for version in NEWEST_ETCD_VERSIONS.values() if version != DEFAULT_ETCD_VERSION)
-    folder(host).mkdir(parents=True)
+    install_dir(host).mkdir(parents=True)
     for name in NAMES:
-        shutil.copy(binaries(old) / name, folder(host) / name)
-    before = sums(host)
+        shutil.copy(binaries(old) / name, install_dir(host) / name)
+    before = installed_checksums(host)
     with open_shell(host) as shell:
         install_etcd_release(shell, InstallRelease(local.version, local.arch, activate=False), host, local)
-        assert sums(host) == before
-        assert seen(host) == (old, {old, DEFAULT_ETCD_VERSION})
+        assert installed_checksums(host) == before
+        assert read_installed_versions(host) == (old, {old, DEFAULT_ETCD_VERSION})
         for version, expected in (
-            (DEFAULT_ETCD_VERSION, wanted(local)),
+            (DEFAULT_ETCD_VERSION, release_checksums(local)),
             (old, before),
-            (DEFAULT_ETCD_VERSION, wanted(local)),
+            (DEFAULT_ETCD_VERSION, release_checksums(local)),
         ):
             ActivateRelease(version).apply(shell, host, None)  # type: ignore[arg-type]
-            assert sums(host) == expected
-            assert seen(host) == (version, {old, DEFAULT_ETCD_VERSION})
+            assert installed_checksums(host) == expected
+            assert read_installed_versions(host) == (version, {old, DEFAULT_ETCD_VERSION})
         with pytest.raises(CommandFailed, match=r"etcd-v3\.6\.1 is missing"):
             ActivateRelease("3.6.1").apply(shell, host, None)  # type: ignore[arg-type]
-    assert sums(host) == wanted(local)
+    assert installed_checksums(host) == release_checksums(local)
 
 
-def seen(host: Host) -> tuple[str | None, set[str]]:
+def read_installed_versions(host: Host) -> tuple[str | None, set[str]]:
     """The current version as the product observes it, and all that are installed."""
     with open_shell(host) as shell:
         facts = read_host_facts(
             shell, FactQuery.for_host(host, user="root", stat=install_fact_paths(host)[0], contents=())
         )
-    assert {facts.file(path).sha256 for path in etcd_binary_paths(host)} == set(sums(host).values())
+    assert {facts.file(path).sha256 for path in etcd_binary_paths(host)} == set(installed_checksums(host).values())
     return facts.etcd_version, set(facts.etcd_kept)
 
 
-def test_damaged_on_the_way(host: Host, local: CachedRelease, tmp_path: Path) -> None:
+def test_a_damaged_tarball_leaves_the_installed_programs_unchanged(
+    host: Host, local: CachedRelease, tmp_path: Path
+) -> None:
     install(host, local)
     content = bytearray(local.tarball.read_bytes())
     content[len(content) // 2] ^= 1
@@ -151,30 +153,30 @@ def test_damaged_on_the_way(host: Host, local: CachedRelease, tmp_path: Path) ->
     with pytest.raises(ReleaseError, match="was damaged in transfer") as caught:
         install(host, replace(local, tarball=damaged))
     assert caught.value.host == "etcd-01"
-    assert sums(host) == wanted(local)
+    assert installed_checksums(host) == release_checksums(local)
 
 
-def test_cut_short_on_the_way(host: Host, local: CachedRelease, tmp_path: Path) -> None:
+def test_a_truncated_tarball_installs_nothing(host: Host, local: CachedRelease, tmp_path: Path) -> None:
     short = tmp_path / "short.tar.gz"
     short.write_bytes(local.tarball.read_bytes()[:1_000_000])
     with pytest.raises(ReleaseError, match="was damaged in transfer"):
         install(host, replace(local, tarball=short))
-    assert list(folder(host).iterdir()) == []
+    assert list(install_dir(host).iterdir()) == []
 
 
-def test_a_program_that_says_another_version(host: Host, local: CachedRelease) -> None:
+def test_a_program_that_reports_another_version_is_refused(host: Host, local: CachedRelease) -> None:
     with open_shell(host) as shell, pytest.raises(ReleaseError, match=f"does not run.* {DEFAULT_ETCD_VERSION}"):
         install_etcd_release(shell, InstallRelease("3.6.15", "amd64"), host, replace(local, version="3.6.15"))
-    assert list(folder(host).iterdir()) == []
+    assert list(install_dir(host).iterdir()) == []
 
 
-def test_another_release_than_planned(host: Host, local: CachedRelease) -> None:
+def test_another_release_than_planned_is_refused_before_any_change(host: Host, local: CachedRelease) -> None:
     with open_shell(host) as shell, pytest.raises(ReleaseError, match="the plan needs"):
         install_etcd_release(shell, InstallRelease("3.5.35", "amd64"), host, local)
-    assert not folder(host).exists()
+    assert not install_dir(host).exists()
 
 
-def test_a_directory_that_cannot_be_made(host: Host, local: CachedRelease) -> None:
+def test_a_directory_that_cannot_be_created_is_reported(host: Host, local: CachedRelease) -> None:
     blocked = Path(host.paths.prefix)
     blocked.mkdir()
     (blocked / "opt").write_text("a file")
@@ -187,17 +189,17 @@ def mounted(host: Host) -> Iterator[list[str]]:
     """Mounts a small or restricted filesystem as install dir; needs root."""
     if os.geteuid() != 0:
         pytest.skip("NOT RUN: mounting needs root")
-    folder(host).mkdir(parents=True)
+    install_dir(host).mkdir(parents=True)
     options: list[str] = []
     yield options
-    subprocess.run(["umount", folder(host)], check=False)
+    subprocess.run(["umount", install_dir(host)], check=False)
 
 
 def mount(host: Host, options: str) -> None:
-    done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", options, "none", folder(host)], capture_output=True, check=False
+    process = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", options, "none", install_dir(host)], capture_output=True, check=False
     )
-    if done.returncode:
+    if process.returncode:
         pytest.skip("NOT RUN: this machine can't mount a tmpfs")
 
 
@@ -209,11 +211,11 @@ def mount(host: Host, options: str) -> None:
         ("noexec", ReleaseError, "does not run"),
     ],
 )
-def test_disks_that_will_not_do(
+def test_an_unusable_filesystem_is_reported_and_left_empty(
     options: str, error: type[Exception], sentence: str, host: Host, local: CachedRelease, mounted: list[str]
 ) -> None:
     del mounted
     mount(host, options)
     with pytest.raises(error, match=sentence):
         install(host, local)
-    assert list(folder(host).iterdir()) == []
+    assert list(install_dir(host).iterdir()) == []

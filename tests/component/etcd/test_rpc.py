@@ -40,7 +40,7 @@ def fill(client: EtcdClient, megabytes: int) -> None:
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_snapshot_hash_and_count(version: str, make_members: Make) -> None:
+def test_snapshot_hash_and_key_count_match_the_members_data(version: str, make_members: Make) -> None:
     (member,) = make_members(version)
     member.start()
     with member.client() as client:
@@ -48,13 +48,16 @@ def test_snapshot_hash_and_count(version: str, make_members: Make) -> None:
         client.put(b"/gone", b"x")
         raw(client).delete(b"/gone")
         assert client.count_keys() == 3
-        found = client.hash_kv()
-        assert found.revision == client.status().revision == 6
-        (said,) = json.loads(member.etcdctl("endpoint", "hashkv", "-w", "json").stdout)
-        assert (said["HashKV"]["hash"], said["HashKV"]["compact_revision"]) == (found.hash, found.compact_revision)
+        result = client.hash_kv()
+        assert result.revision == client.status().revision == 6
+        (etcdctl_hash,) = json.loads(member.etcdctl("endpoint", "hashkv", "-w", "json").stdout)
+        assert (etcdctl_hash["HashKV"]["hash"], etcdctl_hash["HashKV"]["compact_revision"]) == (
+            result.hash,
+            result.compact_revision,
+        )
         client.put(b"/later", b"x")
-        assert client.hash_kv(6) == found
-        assert client.hash_kv().hash != found.hash
+        assert client.hash_kv(6) == result
+        assert client.hash_kv().hash != result.hash
         with client.stream_snapshot() as stream:
             assert stream.remaining_bytes is None
             content = b"".join(stream)
@@ -95,7 +98,7 @@ def handled(member: Member, code: str) -> bool:
     )
 
 
-def test_closing_early_ends_the_members_work_and_a_dead_member_is_told(make_members: Make) -> None:
+def test_closing_a_snapshot_stream_ends_the_call_and_a_dead_member_is_reported(make_members: Make) -> None:
     (member,) = make_members()
     member.start()
     with member.client() as client:
@@ -121,18 +124,20 @@ def refusals(member: Member, *, users: bool) -> list[Finding]:
     finally:
         close_all_connections()
     assert view.auth_enabled == users
-    return [one for one in member_health_findings(member.cluster, {"m1": view}, {}) if one.check == "access"]
+    return [
+        finding for finding in member_health_findings(member.cluster, {"m1": view}, {}) if finding.check == "access"
+    ]
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_its_own_authentication_is_told_as_what_it_is(version: str, make_members: Make) -> None:
+def test_a_refusal_by_etcds_authentication_is_reported_as_such(version: str, make_members: Make) -> None:
     """Status, members and alarms are answered all the same: a cluster that lets nothing be read looked healthy."""
     (member,) = make_members(version)
     member.start()
     assert refusals(member, users=False) == []
     for words in ("user add root:pw", "role add root", "user grant-role root root", "auth enable"):
-        done = member.etcdctl("--command-timeout=60s", *words.split())
-        assert done.returncode == 0, done.stderr
+        process = member.etcdctl("--command-timeout=60s", *words.split())
+        assert process.returncode == 0, process.stderr
     with (
         member.client() as client,
         pytest.raises(AccessDenied, match=r"user (name )?not found") as caught,
@@ -140,12 +145,12 @@ def test_its_own_authentication_is_told_as_what_it_is(version: str, make_members
     ):
         list(stream)
     assert 'etcdctl user add "$user" --no-password' in (caught.value.remedy or "")
-    (found,) = refusals(member, users=True)
-    assert (found.level, found.host, found.remedy) == ("error", "m1", caught.value.remedy)
-    assert "permission denied" in found.text
+    (result,) = refusals(member, users=True)
+    assert (result.level, result.host, result.remedy) == ("error", "m1", caught.value.remedy)
+    assert "permission denied" in result.text
     with open_shell(member.host) as shell, pytest.raises(HealthCheckFailed) as gate:
         wait_until_ready(shell, seconds=1)
-    assert gate.value.remedy == found.remedy
+    assert gate.value.remedy == result.remedy
     member.stop()
     edit_database(Path(member.host.paths.data_dir) / MEMBER_DB_PATH, DatabaseEdits(admins=("etcdctl-etcd-client",)))
     member.start()
@@ -173,23 +178,23 @@ def test_a_learner_is_promoted_through_a_follower_while_authentication_is_enable
         with member.client() as client:
             by_id[client.status().member_id] = member
             leader = client.status().leader_id
-    old = next(one for one in by_id if one != leader)
-    (follower,) = (member for one, member in by_id.items() if one not in (old, leader))
+    old = next(member_id for member_id in by_id if member_id != leader)
+    (follower,) = (member for member_id, member in by_id.items() if member_id not in (old, leader))
     new, hosts = by_id[old], [by_id[leader].host, follower.host]
     new.stop()
     lock, _ = acquire_cluster_lock(hosts, new_lock_owner("run", "replace-member", "prod-a"))
     try:
         shell = Shell(follower.host, lock.guard(follower.host))
-        materials = RunContext(
+        context = RunContext(
             replace(new.cluster, hosts=tuple(hosts)), lock, Outcome(make_plan("test", new.cluster.name, ()))
         )
-        RemoveFromMemberList(old).apply(shell, follower.host, materials)
-        AddLearner(new.host.name, new.host.peer_url).apply(shell, follower.host, materials)
+        RemoveFromMemberList(old).apply(shell, follower.host, context)
+        AddLearner(new.host.name, new.host.peer_url).apply(shell, follower.host, context)
         shutil.rmtree(new.host.paths.data_dir)
         with Path(new.host.paths.state_file).open("a") as env:
             env.write("ETCD_INITIAL_CLUSTER_STATE=existing\n")
         new.start()
-        PromoteLearner(new.host.name, new.host.peer_url).apply(shell, follower.host, materials)
+        PromoteLearner(new.host.name, new.host.peer_url).apply(shell, follower.host, context)
         assert not any(member.learner for member in read_member_list(shell))
     finally:
         lock.release()

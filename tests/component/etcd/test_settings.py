@@ -20,8 +20,10 @@ Make = Callable[..., list[Member]]
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_etcd_starts_and_knows_every_setting(version: str, make_members: Make) -> None:
-    where = {"metrics_address": "127.0.0.2", "metrics_scheme": "https"}
-    (member,) = make_members(version, where=where, tls_min_version="TLS1.3", snapshot_count=20000, metrics="extensive")
+    metrics_settings = {"metrics_address": "127.0.0.2", "metrics_scheme": "https"}
+    (member,) = make_members(
+        version, where=metrics_settings, tls_min_version="TLS1.3", snapshot_count=20000, metrics="extensive"
+    )
     member.start()
     lines = [json.loads(line) for line in member.log.splitlines() if line.startswith("{")]
     assert [line for line in lines if "unrecognized" in line["msg"]] == []
@@ -38,11 +40,11 @@ def test_etcd_starts_and_knows_every_setting(version: str, make_members: Make) -
 
 
 def _metrics_over_tls_want_a_certificate(member: Member) -> None:
-    folder = Path(member.host.paths.pki_dir)
-    context = ssl.create_default_context(cafile=str(folder / "ca.crt"))
+    pki_dir = Path(member.host.paths.pki_dir)
+    context = ssl.create_default_context(cafile=str(pki_dir / "ca.crt"))
     with pytest.raises(OSError, match=r"certificate required|handshake failure|reset|EOF|closed"):
         urllib.request.urlopen(f"{member.host.scrape_url}/metrics", timeout=5, context=context).read()  # noqa: S310
-    context.load_cert_chain(folder / "etcdctl-etcd-client.crt", folder / "etcdctl-etcd-client.key")
+    context.load_cert_chain(pki_dir / "etcdctl-etcd-client.crt", pki_dir / "etcdctl-etcd-client.key")
     for path, words in (("metrics", b"grpc_server_handling_seconds_bucket"), ("health", b'"true"'), ("livez", b"ok")):
         url = f"{member.host.scrape_url}/{path}"
         with urllib.request.urlopen(url, timeout=5, context=context) as answer:  # noqa: S310
@@ -50,25 +52,25 @@ def _metrics_over_tls_want_a_certificate(member: Member) -> None:
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_etcdctl_just_works(version: str, make_members: Make) -> None:
+def test_the_etcdctl_wrapper_works_with_and_without_flags(version: str, make_members: Make) -> None:
     (member,) = make_members(version)
     member.start()
-    here, folder = member.host.client_url, member.host.paths.pki_dir
-    pair = f"{folder}/etcdctl-etcd-client"
-    flags = [f"--cacert={folder}/ca.crt", f"--cert={pair}.crt", f"--key={pair}.key"]
-    env = {"ETCDCTL_CACERT": f"{folder}/ca.crt", "ETCDCTL_CERT": f"{pair}.crt", "ETCDCTL_KEY": f"{pair}.key"}
-    for args, given in (
+    client_url, pki_dir = member.host.client_url, member.host.paths.pki_dir
+    pair = f"{pki_dir}/etcdctl-etcd-client"
+    flags = [f"--cacert={pki_dir}/ca.crt", f"--cert={pair}.crt", f"--key={pair}.key"]
+    env = {"ETCDCTL_CACERT": f"{pki_dir}/ca.crt", "ETCDCTL_CERT": f"{pair}.crt", "ETCDCTL_KEY": f"{pair}.key"}
+    for args, environ in (
         ([], {}),
-        (["--endpoints", here], {}),
-        ([f"--endpoints={here}", *flags], {}),
+        (["--endpoints", client_url], {}),
+        ([f"--endpoints={client_url}", *flags], {}),
         (flags, {}),
         ([], env),
-        ([], {**env, "ETCDCTL_ENDPOINTS": here}),
-        ([], {"ETCDCTL_ENDPOINTS": here, "ETCDCTL_API": "3"}),
+        ([], {**env, "ETCDCTL_ENDPOINTS": client_url}),
+        ([], {"ETCDCTL_ENDPOINTS": client_url, "ETCDCTL_API": "3"}),
     ):
-        done = member.etcdctl(*args, "endpoint", "health", **given)
-        assert done.returncode == 0, (args, given, done.stderr)
-        assert "unrecognized" not in done.stderr
+        process = member.etcdctl(*args, "endpoint", "health", **environ)
+        assert process.returncode == 0, (args, environ, process.stderr)
+        assert "unrecognized" not in process.stderr
     assert member.etcdctl("put", "--", "--cacert", "x").returncode == 0
     assert member.etcdctl("get", "", "--prefix").stdout == "--cacert\nx\n"
 
@@ -83,7 +85,7 @@ def test_old_tls_is_refused(make_members: Make) -> None:
     assert b"protocol version" in old.stderr
 
 
-def test_supervisor_keeps_a_member_running(make_members: Make) -> None:
+def test_supervisor_restarts_a_killed_member(make_members: Make) -> None:
     supervisord = pytest.importorskip("supervisor.supervisord", reason="NOT RUN: supervisor is not installed")
     assert supervisord
     (member,) = make_members()
@@ -117,5 +119,5 @@ def _pid(conf: str) -> int:
     import sys
 
     words = [sys.executable, "-m", "supervisor.supervisorctl", "-c", conf, "pid", "etcd"]
-    out = subprocess.run(words, capture_output=True, text=True, check=False).stdout.strip()
-    return int(out) if out.isdigit() else 0
+    output = subprocess.run(words, capture_output=True, text=True, check=False).stdout.strip()
+    return int(output) if output.isdigit() else 0

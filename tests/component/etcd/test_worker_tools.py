@@ -12,11 +12,11 @@ from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snap
 pytestmark = pytest.mark.component
 
 
-def test_tools_are_unpacked_once_and_again_when_they_have_decayed(etcd_release_dir: Path, tmp_path: Path) -> None:
+def test_tools_are_unpacked_again_only_if_they_are_damaged(etcd_release_dir: Path, tmp_path: Path) -> None:
     release = ReleaseSpec(NEWEST_ETCD_VERSIONS["3.6"], str(etcd_release_dir), None, tmp_path)
     tools = ensure_local_etcd_binaries(release)
-    said = subprocess.run([tools.etcdutl, "version"], capture_output=True, text=True, check=True).stdout
-    assert f"etcdutl version: {tools.version}" in said
+    output = subprocess.run([tools.etcdutl, "version"], capture_output=True, text=True, check=True).stdout
+    assert f"etcdutl version: {tools.version}" in output
     before = tools.etcd.stat().st_ino
     assert ensure_local_etcd_binaries(release) == tools
     assert tools.etcd.stat().st_ino == before
@@ -40,7 +40,7 @@ def test_tools_are_unpacked_once_and_again_when_they_have_decayed(etcd_release_d
         ("?", "3.6.10"),
     ],
 )
-def test_the_tools_of_the_snapshots_own_minor(snapshot: str, tool: str) -> None:
+def test_a_snapshot_is_read_with_the_tools_of_its_minor_version(snapshot: str, tool: str) -> None:
     release = ReleaseSpec("3.6.10", "official", "ab", Path("/cache"))
     assert release_for_snapshot(release, snapshot).version == tool
     assert release_for_snapshot(release, snapshot).sha256 == ("ab" if tool == "3.6.10" else None)

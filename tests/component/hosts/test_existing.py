@@ -30,21 +30,21 @@ snapshot-count: 5000
 @pytest.fixture
 def host(tmp_path: Path) -> Host:
     """A host with the data of two timelines; its state file names the newer one."""
-    data, ours = tmp_path / "etcd", tmp_path / "ours"
+    data, own_dir = tmp_path / "etcd", tmp_path / "ours"
     for name in (OLD, NEW):
         (data / name / "member/wal").mkdir(parents=True)
         (data / name / "member/wal/0.wal").write_text(name)
-    ours.mkdir()
-    (ours / "timeline.env").write_text(f"TIMELINE={NEW}\nHELD=\nETCD_DATA_DIR={data}/{NEW}\n")
-    paths = replace(etcd_specs.paths(), data_dir=str(data), record_dir=str(ours))
+    own_dir.mkdir()
+    (own_dir / "timeline.env").write_text(f"TIMELINE={NEW}\nHELD=\nETCD_DATA_DIR={data}/{NEW}\n")
+    paths = replace(etcd_specs.paths(), data_dir=str(data), record_dir=str(own_dir))
     ssh = etcd_specs.LOCAL.model_copy(update={"sudo": "none"})
     return etcd_specs.host(existing="etcd.service", paths=paths, ssh=ssh)
 
 
 def test_settings_are_read_from_variables_and_flags(host: Host) -> None:
     words = "ETCD_NAME=a PATH=/bin /usr/bin/etcd --data-dir=/x=y --name b --client-cert-auth --snapshot-count 5 -v2"
-    found = Shell(host).run(f"printf '%s\\n' {words} | etcd_settings").text.splitlines()
-    assert found == [
+    settings = Shell(host).run(f"printf '%s\\n' {words} | etcd_settings").text.splitlines()
+    assert settings == [
         "ETCD_NAME=a", "ETCD_DATA_DIR=/x=y", "ETCD_NAME=b", "ETCD_CLIENT_CERT_AUTH=true", "ETCD_SNAPSHOT_COUNT=5",
         "ETCD_V2=true",
     ]  # fmt: skip
@@ -53,8 +53,8 @@ def test_settings_are_read_from_variables_and_flags(host: Host) -> None:
 def test_settings_are_read_from_a_configuration_file(host: Host, tmp_path: Path) -> None:
     (tmp_path / "etcd.yml").write_text(CONFIGURATION)
     words = f"ETCD_NAME=unused /usr/bin/etcd --config-file {tmp_path}/etcd.yml"
-    found = Shell(host).run(f"printf '%s\\n' {words} | etcd_settings").text.splitlines()
-    assert found == [
+    settings = Shell(host).run(f"printf '%s\\n' {words} | etcd_settings").text.splitlines()
+    assert settings == [
         "ETCD_NAME=db", "ETCD_LISTEN_CLIENT_URLS=https://10.0.0.21:2379,http://[::1]:2379", "ETCD_CERT_FILE=/a.pem",
         "ETCD_CLIENT_CERT_AUTH=true", "ETCD_PEER_CERT_FILE=/b.pem", "ETCD_SNAPSHOT_COUNT=5000",
     ]  # fmt: skip
@@ -78,15 +78,15 @@ def test_data_moves_into_its_timeline_however_often_that_is_interrupted(host: Ho
     Shell(host).run("etcd_place")
     assert (member / "wal/0.wal").read_text() == NEW
     assert member.readlink() == Path(f"{NEW}/member")
-    (kept,) = [one for one in data.glob("2*/member/wal/0.wal") if one.read_text() == OLD]
+    (kept,) = [path for path in data.glob("2*/member/wal/0.wal") if path.read_text() == OLD]
     assert (kept.parents[2].name == OLD) is (interrupted != "not named")
     assert not (data / ".member").is_symlink()
 
 
-@pytest.mark.parametrize(("change", "why"), [("HELD=yes", "held for a restore"), ("ETCD_DATA_DIR=/gone", "missing")])
-def test_a_member_does_not_start_on_other_data(host: Host, change: str, why: str) -> None:
+@pytest.mark.parametrize(("change", "reason"), [("HELD=yes", "held for a restore"), ("ETCD_DATA_DIR=/gone", "missing")])
+def test_a_member_does_not_start_on_other_data(host: Host, change: str, reason: str) -> None:
     with Path(host.paths.state_file).open("a") as file:
         file.write(f"{change}\n")
-    with pytest.raises(CommandFailed, match=why):
+    with pytest.raises(CommandFailed, match=reason):
         Shell(host).run("etcd_place")
     assert not (Path(host.paths.data_dir) / "member").exists()

@@ -74,7 +74,7 @@ def changed(text: str) -> Iterator[str]:
 
 def _document(text: str) -> Any:
     with suppress(ValueError):
-        return found if isinstance(found := json.loads(text), dict | list) else None
+        return document if isinstance(document := json.loads(text), dict | list) else None
     return None
 
 
@@ -93,8 +93,8 @@ def _in_line(line: str) -> Iterator[str]:
     key, *fields = line.split("\t")
     name, equals, value = line.partition("=")
     if fields:
-        for number, one in enumerate(fields):
-            news = islice(_in_field(one), 0, None, 41 if key == "content" else 1)  # of files, a part is enough
+        for number, field_text in enumerate(fields):
+            news = islice(_in_field(field_text), 0, None, 41 if key == "content" else 1)  # of files, a part is enough
             yield from ("\t".join([key, *fields[:number], new, *fields[number + 1 :]]) for new in news)
     elif equals:
         yield from (f"{name}={new}" for new in (value + EVIL, *TEXTS))
@@ -142,14 +142,16 @@ class Wire:
         script = b"".join(pieces).split(b"\n", 2)[2].decode(errors="replace")
         key = Sent(shell.host.name, re.sub(r"[0-9a-f]{32}|\d{9,}", "N", script))
         if not self.replay:
-            done = self.real(shell, entry, command, sent, timeout)
-            self.recorded[key] = ProcessResult(done.code, done.stdout.split(mark, 2)[2], done.stderr)
-            return done
+            real_result = self.real(shell, entry, command, sent, timeout)
+            self.recorded[key] = ProcessResult(
+                real_result.code, real_result.stdout.split(mark, 2)[2], real_result.stderr
+            )
+            return real_result
         if ":>$P" in script:
             self.suspects.add(script)
-        found = self.recorded.get(key, ProcessResult(self.otherwise, b"", b""))
-        stdout = self.lie[1].encode() if self.lie and self.lie[0] == key else found.stdout
-        return ProcessResult(found.code, mark * 2 + stdout, found.stderr)
+        result = self.recorded.get(key, ProcessResult(self.otherwise, b"", b""))
+        stdout = self.lie[1].encode() if self.lie and self.lie[0] == key else result.stdout
+        return ProcessResult(result.code, mark * 2 + stdout, result.stderr)
 
     def lies(self, step: int) -> Iterator[None]:
         """Replace one value in the reports of the bad host each time.
@@ -168,12 +170,12 @@ class Wire:
 def members(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LoopbackCluster]:
     """Three members with a snapshot, and data from before a restore."""
     environ = {"PREFECT_API_URL": "", "PREFECT_HOME": str(tmp_path_factory.mktemp("prefect"))}
-    with loopback(etcd_release_dir, VERSIONS[0], environ) as made:
-        made.run("snapshot-backup")
-        made.run("disaster-restore", "--snapshot", "latest", "--again", "--confirm", "demo")
-        made.run("snapshot-backup")
-        made.run("verify-snapshots")
-        yield made
+    with loopback(etcd_release_dir, VERSIONS[0], environ) as cluster:
+        cluster.run("snapshot-backup")
+        cluster.run("disaster-restore", "--snapshot", "latest", "--again", "--confirm", "demo")
+        cluster.run("snapshot-backup")
+        cluster.run("verify-snapshots")
+        yield cluster
 
 
 @pytest.fixture
@@ -181,14 +183,14 @@ def wire(members: LoopbackCluster, monkeypatch: pytest.MonkeyPatch) -> Wire:
     for name, value in members.environ.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("HOME", str(members.root))
-    made = Wire(Shell._send)
-    monkeypatch.setattr(Shell, "_send", lambda shell, *args: made.send(shell, *args))
-    return made
+    recorder = Wire(Shell._send)
+    monkeypatch.setattr(Shell, "_send", lambda shell, *args: recorder.send(shell, *args))
+    return recorder
 
 
 def executed(scripts: Iterable[str]) -> list[str]:
     """Run scripts without any program, as a user without rights; returns those that execute the hostile text."""
-    found = []
+    executed_scripts = []
     user = NOBODY if os.geteuid() == 0 else ()
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         directory, canary = Path(name), Path(name, "canary")
@@ -203,32 +205,32 @@ def executed(scripts: Iterable[str]) -> list[str]:
                 )  # fmt: skip
             if canary.exists():
                 canary.unlink()
-                found.append(script)
-    return found
+                executed_scripts.append(script)
+    return executed_scripts
 
 
 def test_the_hostile_text_is_executed_where_it_is_not_quoted() -> None:
     """Otherwise, the next tests would show nothing."""
-    scripts = [f"{PATH_IS_SET}false; exit 1\necho {one}\n" for one in (EVIL, f'"{EVIL}"', f"'{EVIL}'")]
+    scripts = [f"{PATH_IS_SET}false; exit 1\necho {word}\n" for word in (EVIL, f'"{EVIL}"', f"'{EVIL}'")]
     assert executed(scripts) == scripts
     assert executed([f"{PATH_IS_SET}echo {shlex.quote(EVIL)}\n"]) == []
 
 
-def read_locks(spec: Cluster, shell: Shell, facts: HostFacts) -> Any:
-    seen, errors = read_lock_owners([shell.host])
+def read_locks(cluster: Cluster, shell: Shell, facts: HostFacts) -> Any:
+    owners, errors = read_lock_owners([shell.host])
     raise_if_errors(errors)
-    return seen
+    return owners
 
 
 READERS: dict[str, Callable[[Cluster, Shell, HostFacts], Any]] = {
-    "facts": lambda spec, shell, facts: read_host_facts(shell, member_fact_query(spec, shell.host)),
-    "members": lambda spec, shell, facts: (
+    "facts": lambda cluster, shell, facts: read_host_facts(shell, member_fact_query(cluster, shell.host)),
+    "members": lambda cluster, shell, facts: (
         get_view_via_etcdctl(shell),
         get_status_via_etcdctl(shell),
         get_hash_via_etcdctl(shell, 2, 5.0),
     ),
     "locks": read_locks,
-    "preflight": lambda spec, shell, facts: run_host_probe(shell, ProbeQuery.for_host(spec, shell.host, facts)),
+    "preflight": lambda cluster, shell, facts: run_host_probe(shell, ProbeQuery.for_host(cluster, shell.host, facts)),
 }
 
 
@@ -237,31 +239,31 @@ def strings(value: Any) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict):
-        yield from (text for pair in value.items() for one in pair for text in strings(one))
+        yield from (text for pair in value.items() for element in pair for text in strings(element))
     elif isinstance(value, tuple | list | frozenset):
-        yield from (text for one in value for text in strings(one))
+        yield from (text for element in value for text in strings(element))
     elif hasattr(value, "__dataclass_fields__"):
         yield from strings(vars(value))
 
 
 @pytest.mark.parametrize("name", READERS)
 def test_each_value_is_valid_or_refused(members: LoopbackCluster, wire: Wire, name: str) -> None:
-    spec, shell, refused = members.cluster, Shell(members.cluster.host(BAD)), 0
-    facts = read_host_facts(shell, member_fact_query(spec, shell.host))
+    cluster, shell, refused = members.cluster, Shell(members.cluster.host(BAD)), 0
+    facts = read_host_facts(shell, member_fact_query(cluster, shell.host))
     wire.recorded.clear()
     lock, _ = acquire_cluster_lock([shell.host], new_lock_owner("run", "a-flow", "demo"))
     try:
         wire.recorded.clear()
-        READERS[name](spec, shell, facts)
+        READERS[name](cluster, shell, facts)
     finally:
         lock.release()
     for _ in wire.lies(7):
         try:
-            found = READERS[name](spec, shell, facts)
+            result = READERS[name](cluster, shell, facts)
         except EtcdFlowsError as error:
             assert error.host == BAD, error  # noqa: PT017 - some values are accepted
-            found, refused = str(error), refused + 1
-        assert all(replace_control_chars(text) == text for text in strings(found)), wire.lie
+            result, refused = str(error), refused + 1
+        assert all(replace_control_chars(text) == text for text in strings(result)), wire.lie
     assert refused or name == "locks"  # an owner that can't be read is called unknown
 
 
@@ -294,20 +296,20 @@ def apply_steps(plan: Plan, cluster: Cluster) -> Iterator[EtcdFlowsError]:
     lock = ClusterLock(cluster.hosts, new_lock_owner("run", plan.flow, cluster.name))
     for host in cluster.hosts:
         lock.guard(host)._holding.set()
-    materials = RunContext(
+    context = RunContext(
         cluster, lock, Outcome(plan), fetch_etcd_releases(cluster, plan), load_ca(cluster.pki, with_key=True)
     )
     for step in plan.steps:
         host = cluster.host(step.host)
         if isinstance(step.action, HostAction):
             try:
-                step.action.apply(Shell(host, lock.guard(host)), host, materials)
+                step.action.apply(Shell(host, lock.guard(host)), host, context)
             except EtcdFlowsError as error:
                 yield error
 
 
 @pytest.mark.parametrize("options", FLOWS, ids=lambda options: options.flow.name)
-def test_no_flow_executes_or_prints_it(
+def test_no_flow_executes_or_prints_hostile_text(
     members: LoopbackCluster, wire: Wire, options: FlowOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module = options.flow.module_name

@@ -15,9 +15,11 @@ from tests.support.ssh.sshd import Sshd
 pytestmark = pytest.mark.component
 
 
-def test_one_host(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_writes_a_cluster_file_only_after_the_host_key_is_confirmed(
+    sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
-    known = tmp_path / ".ssh/known_hosts"
+    known_hosts = tmp_path / ".ssh/known_hosts"
     monkeypatch.setenv("HOME", str(tmp_path))
     config = tmp_path / "config"
     config.write_text(f"Host node-1\n  HostName {sshd.address}\n  Port {sshd.port}\n  User ops\n")
@@ -33,17 +35,17 @@ def test_one_host(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     refused = init(f"{tmp_path}/backups\nn\n")
     assert refused.exit_code == 1
     assert "SHA256:" in refused.output
-    assert not known.exists()
+    assert not known_hosts.exists()
     assert not (tmp_path / "prod-a.yaml").exists()
 
-    done = init(f"{tmp_path}/backups\ny\ny\n")
-    assert "etcd-flows bootstrap-cluster prod-a.yaml --plan" in done.output, done.output
-    assert known.read_text().split()[:3] == [sshd.entry, *sshd.public().split()]
-    spec = load_cluster("prod-a").cluster
-    (host,) = spec.hosts
+    result = init(f"{tmp_path}/backups\ny\ny\n")
+    assert "etcd-flows bootstrap-cluster prod-a.yaml --plan" in result.output, result.output
+    assert known_hosts.read_text().split()[:3] == [sshd.entry, *sshd.public().split()]
+    cluster = load_cluster("prod-a").cluster
+    (host,) = cluster.hosts
     assert (host.name, host.address, host.ssh.user, host.ssh.port) == ("node-1", sshd.address, "ops", sshd.port)
-    assert spec.snapshots.schedule
-    assert [store.directory for store in spec.snapshots.stores] == [tmp_path / "backups"]
+    assert cluster.snapshots.schedule
+    assert [store.directory for store in cluster.snapshots.stores] == [tmp_path / "backups"]
     assert "exists already" in init("\n").output
 
 
@@ -70,7 +72,9 @@ def test_one_host(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     ],
     ids=["the same login", "different logins"],
 )
-def test_render(logins: dict[str, SshConfigEntry], expected: list[str], tmp_path: Path) -> None:
+def test_the_rendered_cluster_file_has_the_answers(
+    logins: dict[str, SshConfigEntry], expected: list[str], tmp_path: Path
+) -> None:
     text = render_cluster_file("prod-a", logins, "s3://backups/etcd/")
     for line in expected:
         assert line in text

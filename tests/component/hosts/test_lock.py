@@ -102,7 +102,7 @@ def wait_for(path: Path) -> None:
         time.sleep(0.01)
 
 
-def test_taken_and_released_without_a_trace(hosts: list[Host]) -> None:
+def test_a_released_lock_leaves_no_files(hosts: list[Host]) -> None:
     record = Path(hosts[0].paths.record_dir)
     record.mkdir(parents=True)
     (record / "release.json").touch()
@@ -114,7 +114,7 @@ def test_taken_and_released_without_a_trace(hosts: list[Host]) -> None:
     assert not any(Path(host.paths.record_dir).exists() for host in hosts[1:])
 
 
-def test_a_second_run_is_told_who_holds_it_until_that_one_is_killed(
+def test_a_second_run_is_refused_with_the_owner_until_that_is_killed(
     hosts: list[Host], other: Callable[..., Run]
 ) -> None:
     run = other()
@@ -160,7 +160,7 @@ def test_a_command_that_does_not_end_keeps_others_out(
     take(hosts).release()
 
 
-def test_what_a_command_leaves_running_does_not_keep_the_lock(hosts: list[Host]) -> None:
+def test_background_processes_of_a_command_do_not_keep_the_lock(hosts: list[Host]) -> None:
     held = take(hosts)
     pid = Shell(hosts[0], held.guard(hosts[0])).run("sleep 60 >/dev/null 2>&1 & echo $!").text
     held.release()
@@ -215,7 +215,7 @@ def test_threads_that_are_left_over_change_nothing_after_the_release(hosts: list
 
 def test_a_run_waits_for_a_backup(hosts: list[Host], monkeypatch: pytest.MonkeyPatch) -> None:
     """Backups and restores start at full hours. A refused restore has to be planned and approved once more."""
-    said: list[str] = []
+    messages: list[str] = []
     backup = take(hosts, "run-1", "snapshot-backup")
     with pytest.raises(LockHeld, match="snapshot-backup"):
         take(hosts, "run-2", "snapshot-backup")
@@ -224,22 +224,22 @@ def test_a_run_waits_for_a_backup(hosts: list[Host], monkeypatch: pytest.MonkeyP
         take(hosts)
     monkeypatch.setattr(lock, "BACKUP_LOCK_WAIT_SECONDS", 60.0)
     threading.Timer(3.0, backup.release).start()
-    held, _ = acquire_cluster_lock(hosts, new_lock_owner("run-3", "a-flow", "prod-a"), on_waiting=said.append)
-    assert said == ["waiting until snapshot-backup releases the cluster's lock"]
+    held, _ = acquire_cluster_lock(hosts, new_lock_owner("run-3", "a-flow", "prod-a"), on_waiting=messages.append)
+    assert messages == ["waiting until snapshot-backup releases the cluster's lock"]
     held.release()
 
 
 @pytest.mark.parametrize("same", [True, False])
-def test_of_runs_that_start_together_one_gets_it(hosts: list[Host], same: bool) -> None:
+def test_exactly_one_of_simultaneous_runs_gets_the_lock(hosts: list[Host], same: bool) -> None:
     """Also if they lock different hosts, because some hosts were unreachable for some runs."""
-    order = [hosts, hosts[::-1], hosts[1:], hosts[:2], hosts[::2]]
+    host_lists = [hosts, hosts[::-1], hosts[1:], hosts[:2], hosts[::2]]
     for count in (2, 20):
         start = threading.Barrier(count)
 
         def run(number: int, start: threading.Barrier = start) -> ClusterLock | None:
             start.wait()
             try:
-                return take(hosts if same else order[number % 5], f"run-{number}")
+                return take(hosts if same else host_lists[number % 5], f"run-{number}")
             except LockHeld:
                 return None
 
@@ -249,7 +249,7 @@ def test_of_runs_that_start_together_one_gets_it(hosts: list[Host], same: bool) 
         winners[0].release()
 
 
-def test_all_or_none(hosts: list[Host]) -> None:
+def test_no_host_stays_locked_if_one_cannot_be_locked(hosts: list[Host]) -> None:
     record = Path(hosts[1].paths.record_dir)
     record.parent.mkdir(parents=True)
     record.write_text("in the way")
@@ -270,7 +270,7 @@ def sshd(tmp_path: Path) -> Iterator[Sshd]:
 
 
 @pytest.mark.parametrize("how", ["restarted", "cut off"])
-def test_a_host_may_be_away_for_a_while(
+def test_the_lock_survives_a_short_outage_of_a_host(
     sshd: Sshd, hosts: list[Host], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     """The run goes on as soon as the host is back, unless another one has had it."""

@@ -23,14 +23,14 @@ from tests.support.ssh.sshd import Sshd, keygen
 pytestmark = pytest.mark.component
 
 
-def say(host: Host) -> str:
+def run_echo(host: Host) -> str:
     with open_shell(host) as shell:
         return shell.run("echo hello").text
 
 
-def refused(host: Host, kind: type[EtcdFlowsError], *words: str) -> EtcdFlowsError:
+def assert_refused(host: Host, kind: type[EtcdFlowsError], *words: str) -> EtcdFlowsError:
     with pytest.raises(kind) as caught:
-        say(host)
+        run_echo(host)
     text = str(caught.value)
     for word in words:
         assert word in text
@@ -40,47 +40,51 @@ def refused(host: Host, kind: type[EtcdFlowsError], *words: str) -> EtcdFlowsErr
     return caught.value
 
 
-def test_key(sshd: Sshd) -> None:
-    assert say(sshd.host()) == "hello"
+def test_login_with_a_key_succeeds(sshd: Sshd) -> None:
+    assert run_echo(sshd.host()) == "hello"
 
 
-def test_wrong_key_names_what_was_tried(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_refused_login_names_the_methods_that_were_tried(sshd: Sshd, tmp_path: Path) -> None:
     other = keygen(tmp_path / "other")
-    refused(sshd.host(key=other), AccessDenied, "login as", str(other), "authorized_keys", f"127.0.0.1:{sshd.port}")
+    assert_refused(
+        sshd.host(key=other), AccessDenied, "login as", str(other), "authorized_keys", f"127.0.0.1:{sshd.port}"
+    )
 
 
-def test_no_way_to_log_in(sshd: Sshd) -> None:
-    refused(sshd.host(key=None), AccessDenied, "no key, agent or password")
+def test_login_without_any_method_is_refused(sshd: Sshd) -> None:
+    assert_refused(sshd.host(key=None), AccessDenied, "no key, agent or password")
 
 
 @pytest.mark.parametrize("kind", ["ed25519", "rsa", "ecdsa"])
-def test_passphrase_key(sshd: Sshd, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_encrypted_key_works_only_with_its_passphrase(
+    sshd: Sshd, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     key = keygen(tmp_path / "locked", kind, "open sesame")
     (sshd.directory / "authorized").write_text(Path(f"{key}.pub").read_text())
     monkeypatch.setenv("KEY_PASSPHRASE", "open sesame")
-    assert say(sshd.host(key=key, key_passphrase=SecretRef("env", "KEY_PASSPHRASE"))) == "hello"
-    refused(sshd.host(key=key), InputError, "protected by a passphrase", "key_passphrase")
+    assert run_echo(sshd.host(key=key, key_passphrase=SecretRef("env", "KEY_PASSPHRASE"))) == "hello"
+    assert_refused(sshd.host(key=key), InputError, "protected by a passphrase", "key_passphrase")
     monkeypatch.setenv("KEY_PASSPHRASE", "wrong-secret")
     # Another Ssh than before, or the pool would hand out the connection that is open.
     wrong = sshd.host(key=key, key_passphrase=SecretRef("env", "KEY_PASSPHRASE"), connect_timeout=4.0)
-    error = refused(wrong, InputError, "does not open")
+    error = assert_refused(wrong, InputError, "does not open")
     assert "wrong-secret" not in str(error)
 
 
-def test_key_files_that_cannot_be_used(sshd: Sshd, tmp_path: Path) -> None:
-    refused(sshd.host(key=tmp_path / "none"), InputError, "does not exist")
+def test_unusable_key_files_are_reported(sshd: Sshd, tmp_path: Path) -> None:
+    assert_refused(sshd.host(key=tmp_path / "none"), InputError, "does not exist")
     (tmp_path / "junk").write_text("not a key")
     (tmp_path / "junk").chmod(0o600)
-    refused(sshd.host(key=tmp_path / "junk"), InputError, "not a usable private key")
+    assert_refused(sshd.host(key=tmp_path / "junk"), InputError, "not a usable private key")
     (tmp_path / "directory").mkdir(mode=0o700)
-    refused(sshd.host(key=tmp_path / "directory"), InputError, "cannot be read")
+    assert_refused(sshd.host(key=tmp_path / "directory"), InputError, "cannot be read")
     keygen(tmp_path / "open").chmod(0o640)
-    refused(sshd.host(key=tmp_path / "open"), InputError, "other users can access", "chmod 600")
+    assert_refused(sshd.host(key=tmp_path / "open"), InputError, "other users can access", "chmod 600")
 
 
 def test_unknown_host_key_is_refused_with_its_fingerprint(make_sshd: Callable[..., Sshd]) -> None:
     sshd = make_sshd()
-    error = refused(sshd.host(), AccessDenied, "SHA256:", "known_hosts", "host_key", "accept-new", sshd.public())
+    error = assert_refused(sshd.host(), AccessDenied, "SHA256:", "known_hosts", "host_key", "accept-new", sshd.public())
     assert error.state == "nothing was sent to the host"
     assert not (sshd.directory / "known_hosts").exists()
 
@@ -88,20 +92,20 @@ def test_unknown_host_key_is_refused_with_its_fingerprint(make_sshd: Callable[..
 def test_changed_host_key_is_refused(make_sshd: Callable[..., Sshd], tmp_path: Path) -> None:
     sshd = make_sshd()
     other = keygen(tmp_path / "impostor")
-    known = sshd.directory / "known_hosts"
-    known.write_text(f"{sshd.entry} {Path(f'{other}.pub').read_text()}")
+    known_hosts = sshd.directory / "known_hosts"
+    known_hosts.write_text(f"{sshd.entry} {Path(f'{other}.pub').read_text()}")
     for policy in ("known_hosts", "accept-new"):
-        error = refused(sshd.host(host_keys=policy), AccessDenied, "received", "expected", "ssh-keygen -R")
+        error = assert_refused(sshd.host(host_keys=policy), AccessDenied, "received", "expected", "ssh-keygen -R")
         assert str(error).count("SHA256:") == 2
-    assert len(known.read_text().splitlines()) == 1
+    assert len(known_hosts.read_text().splitlines()) == 1
 
 
-def test_pinned_key(make_sshd: Callable[..., Sshd], tmp_path: Path) -> None:
+def test_only_the_pinned_host_key_is_accepted(make_sshd: Callable[..., Sshd], tmp_path: Path) -> None:
     sshd = make_sshd()
-    assert say(sshd.host(host_key=sshd.public())) == "hello"
-    assert say(sshd.host(host_key=sshd.public("rsa") + " a comment")) == "hello"
+    assert run_echo(sshd.host(host_key=sshd.public())) == "hello"
+    assert run_echo(sshd.host(host_key=sshd.public("rsa") + " a comment")) == "hello"
     other = keygen(tmp_path / "impostor")
-    refused(sshd.host(host_key=Path(f"{other}.pub").read_text()), AccessDenied, "ssh.host_key", "expected")
+    assert_refused(sshd.host(host_key=Path(f"{other}.pub").read_text()), AccessDenied, "ssh.host_key", "expected")
 
 
 def test_a_weak_host_key_is_refused_even_if_it_is_pinned(make_sshd: Callable[..., Sshd]) -> None:
@@ -110,108 +114,108 @@ def test_a_weak_host_key_is_refused_even_if_it_is_pinned(make_sshd: Callable[...
     command = ["ssh-keygen", "-q", "-t", "rsa", "-b", "1024", "-N", "", "-f", str(sshd.directory / "host_rsa")]
     subprocess.run(command, input=b"y\n", stdout=subprocess.DEVNULL, check=True)
     sshd.start()
-    refused(sshd.host(host_key=sshd.public("rsa")), AccessDenied, "has only 1024 bits")
+    assert_refused(sshd.host(host_key=sshd.public("rsa")), AccessDenied, "has only 1024 bits")
 
 
 @pytest.mark.parametrize("kinds", [("ed25519",), ("rsa",), ("ecdsa",), ("rsa", "ecdsa"), ("ecdsa", "ed25519")])
 def test_the_host_is_asked_for_a_key_that_is_known(make_sshd: Callable[..., Sshd], kinds: tuple[str, ...]) -> None:
     sshd = make_sshd(key_types=("ed25519", "rsa", "ecdsa"))
     sshd.trust(*kinds)
-    assert say(sshd.host()) == "hello"
+    assert run_echo(sshd.host()) == "hello"
 
 
 def test_a_known_type_that_the_host_lacks_does_not_hide_the_one_it_has(make_sshd: Callable[..., Sshd]) -> None:
     sshd = make_sshd(key_types=("ed25519", "ecdsa"))
     extra = keygen(sshd.directory / "gone", "rsa")
-    known = sshd.trust("ecdsa")
-    known.write_text(f"{sshd.entry} {Path(f'{extra}.pub').read_text()}{known.read_text()}")
-    assert say(sshd.host()) == "hello"
+    known_hosts = sshd.trust("ecdsa")
+    known_hosts.write_text(f"{sshd.entry} {Path(f'{extra}.pub').read_text()}{known_hosts.read_text()}")
+    assert run_echo(sshd.host()) == "hello"
 
 
-def test_first_use_is_remembered_once(make_sshd: Callable[..., Sshd]) -> None:
+def test_a_new_host_key_is_stored_once(make_sshd: Callable[..., Sshd]) -> None:
     sshd = make_sshd()
-    known = sshd.directory / "new" / "known_hosts"
-    hosts = [sshd.host(host_keys="accept-new", known_hosts=known, connect_timeout=5.0 + n) for n in range(4)]
-    threads = [threading.Thread(target=say, args=(host,)) for host in hosts]
+    known_hosts = sshd.directory / "new" / "known_hosts"
+    hosts = [sshd.host(host_keys="accept-new", known_hosts=known_hosts, connect_timeout=5.0 + n) for n in range(4)]
+    threads = [threading.Thread(target=run_echo, args=(host,)) for host in hosts]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(30)
-    assert known.read_text() == f"{sshd.entry} {sshd.public()}\n"
-    assert stat.S_IMODE(known.stat().st_mode) == 0o600
-    assert say(sshd.host(known_hosts=known)) == "hello"
+    assert known_hosts.read_text() == f"{sshd.entry} {sshd.public()}\n"
+    assert stat.S_IMODE(known_hosts.stat().st_mode) == 0o600
+    assert run_echo(sshd.host(known_hosts=known_hosts)) == "hello"
 
 
-def test_ipv6(make_sshd: Callable[..., Sshd]) -> None:
+def test_login_over_ipv6_succeeds(make_sshd: Callable[..., Sshd]) -> None:
     try:
         port = free_port("::1")
     except OSError:
         pytest.skip("no IPv6 loopback")
     sshd = make_sshd(address="::1", port=port)
     sshd.trust()
-    assert say(sshd.host()) == "hello"
-    refused(sshd.host(known_hosts=Path("/nonexistent")), AccessDenied, f"[::1]:{port}")
+    assert run_echo(sshd.host()) == "hello"
+    assert_refused(sshd.host(known_hosts=Path("/nonexistent")), AccessDenied, f"[::1]:{port}")
 
 
-def test_jump_host(make_sshd: Callable[..., Sshd]) -> None:
+def test_login_through_one_or_two_jump_hosts_succeeds(make_sshd: Callable[..., Sshd]) -> None:
     inner, outer, first = make_sshd("inner"), make_sshd("outer"), make_sshd("first")
     inner.trust()
     jump = outer.jump()
-    assert say(inner.host(jump=jump)) == "hello"
-    assert say(inner.host(jump=jump.replace(jump=first.jump()))) == "hello"
+    assert run_echo(inner.host(jump=jump)) == "hello"
+    assert run_echo(inner.host(jump=jump.replace(jump=first.jump()))) == "hello"
     assert "Accepted publickey" in (first.directory / "log").read_text()
 
 
 def test_jump_host_is_verified_too(make_sshd: Callable[..., Sshd]) -> None:
     inner, outer = make_sshd("inner"), make_sshd("outer")
     inner.trust()
-    error = refused(inner.host(jump=outer.jump(host_key=inner.public())), AccessDenied, "not the expected one")
+    error = assert_refused(inner.host(jump=outer.jump(host_key=inner.public())), AccessDenied, "not the expected one")
     assert "jump host" in str(error)
-    refused(inner.host(jump=outer.jump(host_key=None)), AccessDenied, "the host key of the jump host")
+    assert_refused(inner.host(jump=outer.jump(host_key=None)), AccessDenied, "the host key of the jump host")
 
 
-def test_jump_host_that_does_not_forward(make_sshd: Callable[..., Sshd]) -> None:
+def test_a_jump_host_that_does_not_forward_is_reported(make_sshd: Callable[..., Sshd]) -> None:
     inner, outer = make_sshd("inner"), make_sshd("outer", options=("AllowTcpForwarding no",))
     inner.trust()
-    refused(inner.host(jump=outer.jump()), AccessDenied, "AllowTcpForwarding")
+    assert_refused(inner.host(jump=outer.jump()), AccessDenied, "AllowTcpForwarding")
 
 
-def test_host_behind_the_jump_host_is_down(make_sshd: Callable[..., Sshd]) -> None:
+def test_an_unreachable_host_behind_a_jump_host_is_reported(make_sshd: Callable[..., Sshd]) -> None:
     inner, outer = make_sshd("inner"), make_sshd("outer")
     inner.trust()
     inner.stop()
-    refused(inner.host(jump=outer.jump()), HostUnreachable, "jump host")
+    assert_refused(inner.host(jump=outer.jump()), HostUnreachable, "jump host")
 
 
-def test_nothing_listens(sshd: Sshd) -> None:
+def test_a_closed_port_is_reported(sshd: Sshd) -> None:
     sshd.stop()
-    refused(sshd.host(), HostUnreachable, "connection refused", str(sshd.port))
+    assert_refused(sshd.host(), HostUnreachable, "connection refused", str(sshd.port))
 
 
-def test_name_that_does_not_resolve(sshd: Sshd) -> None:
-    refused(sshd.host(address="no-such-host.invalid"), HostUnreachable, "no-such-host.invalid", "resolved")
+def test_a_name_that_does_not_resolve_is_reported(sshd: Sshd) -> None:
+    assert_refused(sshd.host(address="no-such-host.invalid"), HostUnreachable, "no-such-host.invalid", "resolved")
 
 
-def test_something_that_is_no_sshd(sshd: Sshd) -> None:
+def test_a_server_that_is_not_sshd_is_reported(sshd: Sshd) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        refused(
+        assert_refused(
             sshd.host(port=silent.getsockname()[1], connect_timeout=1.0),
             HostUnreachable,
             "the port is open, but sent no SSH banner",
         )
 
 
-def test_no_common_algorithm(make_sshd: Callable[..., Sshd]) -> None:
+def test_a_host_without_a_common_algorithm_is_reported(make_sshd: Callable[..., Sshd]) -> None:
     sshd = make_sshd(options=("Ciphers chacha20-poly1305@openssh.com",))
     sshd.trust()
-    refused(sshd.host(), AccessDenied, "no common algorithm", "sshd_config")
+    assert_refused(sshd.host(), AccessDenied, "no common algorithm", "sshd_config")
 
 
-def test_settings_of_the_user_are_not_read(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_users_ssh_configuration_is_not_read(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / ".ssh").mkdir()
     (tmp_path / ".ssh/config").write_text("Host *\n  Port 1\n  Hostname 192.0.2.1\n  ProxyCommand false\n")
     (tmp_path / ".fabric.yaml").write_text("port: 1\nrun: {dry: true}\n")
     (tmp_path / ".invoke.yaml").write_text("run: {dry: true}\n")
     monkeypatch.setenv("HOME", str(tmp_path))
     assert os.environ["HOME"] == str(tmp_path)
-    assert say(sshd.host()) == "hello"
+    assert run_echo(sshd.host()) == "hello"

@@ -32,14 +32,14 @@ def wait_for(condition: Callable[[], object], seconds: float = 10.0) -> None:
         time.sleep(0.1)
 
 
-def look(host: Host, *stat: str, contents: tuple[str, ...] = (), **changes: str) -> HostFacts:
+def gather_facts(host: Host, *stat: str, contents: tuple[str, ...] = (), **changes: str) -> HostFacts:
     query = FactQuery.for_host(host, user="daemon", stat=stat, contents=contents)
     with open_shell(host) as shell:
         return read_host_facts(shell, replace(query, **changes))  # type: ignore[arg-type]
 
 
-def test_host(sshd: Sshd) -> None:
-    facts = look(sshd.host())
+def test_host_facts_match_this_machine(sshd: Sshd) -> None:
+    facts = gather_facts(sshd.host())
     assert facts.host == "etcd-01"
     assert facts.hostname == platform.node()
     assert facts.machine == platform.machine()
@@ -52,15 +52,15 @@ def test_host(sshd: Sshd) -> None:
     assert facts.missing_tools == ()
 
 
-def test_clock_is_right_within_its_own_error(sshd: Sshd) -> None:
-    look(sshd.host())
-    facts = look(sshd.host())
+def test_the_clock_offset_is_within_its_error_bound(sshd: Sshd) -> None:
+    gather_facts(sshd.host())
+    facts = gather_facts(sshd.host())
     assert facts.clock_offset is not None
     assert abs(facts.clock_offset) <= facts.clock_error + 0.005
     assert facts.clock_error < 2
 
 
-def test_files(tmp_path: Path) -> None:
+def test_files_are_reported_with_kind_mode_owner_and_checksum(tmp_path: Path) -> None:
     odd = tmp_path / "an 'odd'\tname $(touch x)"
     odd.write_bytes(b"\0\xff\n")
     odd.chmod(0o640)
@@ -69,7 +69,7 @@ def test_files(tmp_path: Path) -> None:
     absent = f"{tmp_path}/no/such/file"
     below_a_file = f"{odd}/x"
     stat = (f"{tmp_path}/link", f"{tmp_path}/deep", absent, below_a_file, "/dev/null", "/etc/passwd")
-    facts = look(local_host(), *stat, contents=(str(odd),))
+    facts = gather_facts(local_host(), *stat, contents=(str(odd),))
     fact = facts.file(str(odd))
     assert (fact.kind, fact.mode, fact.size, fact.content) == ("file", 0o640, 3, b"\0\xff\n")
     assert fact.sha256 == hashlib.sha256(b"\0\xff\n").hexdigest()
@@ -85,7 +85,7 @@ def test_files(tmp_path: Path) -> None:
 def test_a_program_is_hashed_like_a_small_file(sshd: Sshd, tmp_path: Path) -> None:
     large = tmp_path / "etcd"
     large.write_bytes(os.urandom(1 << 20) * 3)
-    fact = look(sshd.host(), str(large)).file(str(large))
+    fact = gather_facts(sshd.host(), str(large)).file(str(large))
     assert (fact.size, fact.sha256) == (3 << 20, hashlib.sha256(large.read_bytes()).hexdigest())
 
 
@@ -94,17 +94,17 @@ def test_a_program_is_read_again_when_it_has_changed(tmp_path: Path) -> None:
     program.write_bytes(b"old")
     stamp = subprocess.run(["stat", "-c", "%d:%i:%.9Z", program], capture_output=True, text=True, check=True).stdout
     programs.write_text(f"={stamp.strip()} {'ab' * 32}\n")
-    seen = [look(local_host(), str(program), programs=str(programs)).file(str(program)).sha256]
+    checksums = [gather_facts(local_host(), str(program), programs=str(programs)).file(str(program)).sha256]
     program.write_bytes(b"new")
-    seen.append(look(local_host(), str(program), programs=str(programs)).file(str(program)).sha256)
-    assert seen == ["ab" * 32, hashlib.sha256(b"new").hexdigest()]
+    checksums.append(gather_facts(local_host(), str(program), programs=str(programs)).file(str(program)).sha256)
+    assert checksums == ["ab" * 32, hashlib.sha256(b"new").hexdigest()]
 
 
-def test_data_dir(tmp_path: Path) -> None:
+def test_a_data_dir_is_classified_by_its_contents(tmp_path: Path) -> None:
     data = tmp_path / "data"
 
     def kind() -> tuple[str, tuple[str, ...]]:
-        fact = look(local_host(), data_dir=str(data)).data_dir
+        fact = gather_facts(local_host(), data_dir=str(data)).data_dir
         assert fact.free_bytes
         return fact.kind, fact.entries
 
@@ -118,40 +118,46 @@ def test_data_dir(tmp_path: Path) -> None:
     assert kind() == ("foreign", (".hidden\nname",))
     (data / "member").mkdir()
     assert kind()[0] == "etcd"
-    fact = look(local_host(), data_dir=str(data)).data_dir
+    fact = gather_facts(local_host(), data_dir=str(data)).data_dir
     assert (fact.mode, fact.owner, fact.mount_point) == (0o700, data.owner(), False)
-    assert look(local_host(), data_dir="/proc").data_dir.mount_point
-    assert look(local_host(), data_dir="/etc/passwd").data_dir.kind == "foreign"
+    assert gather_facts(local_host(), data_dir="/proc").data_dir.mount_point
+    assert gather_facts(local_host(), data_dir="/etc/passwd").data_dir.kind == "foreign"
 
 
-def test_data_directories_and_the_one_in_use(tmp_path: Path) -> None:
+def test_all_data_directories_are_listed_with_the_one_in_use(tmp_path: Path) -> None:
     """After a system was reinstalled, there is no state file: the newest data that was not replaced is used."""
     host = local_host(str(tmp_path))
     data, state = Path(host.paths.data_dir), Path(host.paths.state_file)
-    there = {"1": ["timeline.json", "member/wal/0.wal"], "2": ["timeline.json", "member/wal/0.wal", "start-empty"]}
-    there |= {"3": ["timeline.json", "replaced"], "4": ["prepared.json"], ".5.part": ["snapshot.db"]}
-    for name, files in there.items():
+    files_by_dir = {
+        "1": ["timeline.json", "member/wal/0.wal"],
+        "2": ["timeline.json", "member/wal/0.wal", "start-empty"],
+    }
+    files_by_dir |= {"3": ["timeline.json", "replaced"], "4": ["prepared.json"], ".5.part": ["snapshot.db"]}
+    for name, files in files_by_dir.items():
         for file in files:
             (data / name / file).parent.mkdir(parents=True, exist_ok=True)
             (data / name / file).write_text(name)
-    seen = look(host).data_dir
-    assert (seen.path, seen.kind, seen.has_wal) == (str(data / "2"), "etcd", True)
-    found = {Path(one.path).name: (one.log, one.prepared, one.start_empty, one.replaced) for one in seen.all}
-    assert found == {
+    data_dir = gather_facts(host).data_dir
+    assert (data_dir.path, data_dir.kind, data_dir.has_wal) == (str(data / "2"), "etcd", True)
+    flags_by_dir = {
+        Path(directory.path).name: (directory.log, directory.prepared, directory.start_empty, directory.replaced)
+        for directory in data_dir.all
+    }
+    assert flags_by_dir == {
         "1": (True, False, False, False),
         "2": (True, False, True, False),
         "3": (False, False, False, True),
         "4": (False, True, False, False),
         ".5.part": (False, True, False, False),
     }
-    assert [one.record for one in seen.all] == ["", "1", "2", "3", "4"]
+    assert [directory.record for directory in data_dir.all] == ["", "1", "2", "3", "4"]
     state.parent.mkdir(parents=True, exist_ok=True)
     state.write_text(f"ETCD_DATA_DIR='{data}/1'\n")
-    facts = look(host)
+    facts = gather_facts(host)
     assert (facts.data_dir.path, facts.state) == (str(data / "1"), state.read_text().rstrip())
 
 
-def test_what_cannot_be_seen_is_not_absent(tmp_path: Path) -> None:
+def test_an_inaccessible_path_raises_access_denied(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o000)
     host = local_host()
@@ -164,30 +170,30 @@ def test_what_cannot_be_seen_is_not_absent(tmp_path: Path) -> None:
     for parent in tmp_path.parents:
         if parent.stat().st_uid == os.getuid() and parent not in (Path("/"), Path("/tmp")):
             parent.chmod(parent.stat().st_mode | 0o011)
-    for wanted in (
+    for arguments in (
         query,
         replace(query, stat=frozenset(), data_dir=f"{closed}/data"),
         replace(query, data_dir=str(closed)),
     ):
-        done = subprocess.run(
-            ["sh", "-c", build_facts_script(wanted)],
+        process = subprocess.run(
+            ["sh", "-c", build_facts_script(arguments)],
             capture_output=True,
             check=True,
             user="nobody",
             env={"PATH": "/usr/bin:/bin"},
         )
         with pytest.raises(AccessDenied, match="can't be read without root"):
-            parse_host_facts(wanted, done.stdout)
+            parse_host_facts(arguments, process.stdout)
 
 
-def test_etcd_version_and_missing_tools(tmp_path: Path) -> None:
+def test_the_etcd_version_and_missing_tools_are_reported(tmp_path: Path) -> None:
     binary = tmp_path / "etcd"
     binary.write_text("#!/bin/sh\necho 'etcd Version: 3.6.16'\necho 'Git SHA: x'\n")
-    assert look(local_host(), etcd=str(binary)).etcd_version is None
+    assert gather_facts(local_host(), etcd=str(binary)).etcd_version is None
     binary.chmod(0o755)
-    assert look(local_host(), etcd=str(binary)).etcd_version == "3.6.16"
+    assert gather_facts(local_host(), etcd=str(binary)).etcd_version == "3.6.16"
     binary.write_text("#!/bin/sh\nexit 1\n")
-    assert look(local_host(), etcd=str(binary)).etcd_version is None
+    assert gather_facts(local_host(), etcd=str(binary)).etcd_version is None
 
 
 @pytest.fixture
@@ -216,25 +222,28 @@ def assert_answers_as_supervisorctl(host: Host) -> None:
     """Our client, for the commands of our scripts; without the time that the process has run."""
     configuration = ("-c", f"{host.paths.prefix}/etc/supervisord.conf")
     for command in ("pid", "pid etcd", "status etcd", "status nobody", "start etcd", "stop nobody"):
-        ours, theirs = (
+        our_result, supervisorctl_result = (
             subprocess.run([*program, *configuration, *command.split()], capture_output=True, text=True, check=False)
             for program in (supervisorctl_command(host), (supervisor_program_path(host, "supervisorctl"),))
         )
-        assert ours.stdout.partition("uptime")[0].split() == theirs.stdout.partition("uptime")[0].split()
-        assert ours.returncode == theirs.returncode, command
+        assert (
+            our_result.stdout.partition("uptime")[0].split()
+            == supervisorctl_result.stdout.partition("uptime")[0].split()
+        )
+        assert our_result.returncode == supervisorctl_result.returncode, command
 
 
-def test_supervisor(supervised: Host) -> None:
+def test_the_state_of_a_supervised_member_is_reported(supervised: Host) -> None:
     services = get_service_manager(supervised)
-    assert not look(local_host("/nowhere")).service.known
+    assert not gather_facts(local_host("/nowhere")).service.known
     with open_shell(supervised) as shell:
-        assert look(supervised).service.active == "inactive"
+        assert gather_facts(supervised).service.active == "inactive"
         assert shell.run(services.status()).text == "inactive 0 0"
         shell.run(services.stop())
         shell.run(services.start_no_block())
         shell.run(services.start_no_block())
-        wait_for(lambda: look(supervised).service.active == "active")
-        service = look(supervised).service
+        wait_for(lambda: gather_facts(supervised).service.active == "active")
+        service = gather_facts(supervised).service
         assert service.running
         assert (service.known, service.enabled) == (True, True)
         assert shell.run(services.status()).text == f"active {service.main_pid} 0"
@@ -242,13 +251,13 @@ def test_supervisor(supervised: Host) -> None:
         assert service.exe_replaced is False
         assert_answers_as_supervisorctl(supervised)
         shell.run(services.restart(), timeout=90)
-        again = look(supervised).service
+        again = gather_facts(supervised).service
         assert again.running
         assert again.main_pid != service.main_pid
         conf = Path(supervised.paths.prefix) / "etc/supervisord.conf"
         conf.write_text(conf.read_text().replace("GOMAXPROCS=2", "GOMAXPROCS=3"))
         shell.run(services.restart(), timeout=90)
-        assert look(supervised).service.environ == {"ETCD_NAME": "m1", "GOMAXPROCS": "3"}
+        assert gather_facts(supervised).service.environ == {"ETCD_NAME": "m1", "GOMAXPROCS": "3"}
         shell.run(services.stop(), timeout=90)
-        assert not look(supervised).service.running
+        assert not gather_facts(supervised).service.running
         shell.run(services.stop(), timeout=90)

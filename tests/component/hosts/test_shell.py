@@ -39,12 +39,12 @@ def names_in(directory: Path) -> list[str]:
 
 
 def processes(words: str) -> list[int]:
-    found = []
+    pids = []
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError):
             if entry.name.isdigit() and words.encode() in (entry / "cmdline").read_bytes().replace(b"\0", b" "):
-                found.append(int(entry.name))
-    return found
+                pids.append(int(entry.name))
+    return pids
 
 
 def wait_for(condition: Callable[[], object], seconds: float = 25.0) -> None:
@@ -54,7 +54,7 @@ def wait_for(condition: Callable[[], object], seconds: float = 25.0) -> None:
         time.sleep(0.02)
 
 
-def test_output_is_what_was_written(shell: Shell) -> None:
+def test_output_and_exit_code_are_returned_unchanged(shell: Shell) -> None:
     output = shell.run("echo complaint >&2; cat; exit 7", stdin=[EVERY_BYTE], check=False)
     assert (output.code, output.stdout, output.stderr) == (7, EVERY_BYTE, "complaint\n")
 
@@ -77,7 +77,7 @@ def test_a_host_can_not_write_to_the_terminal(shell: Shell) -> None:
     assert "\033" not in str(caught.value)
 
 
-def test_data_follows_the_script_exactly(shell: Shell) -> None:
+def test_stdin_data_reaches_the_script_unchanged(shell: Shell) -> None:
     output = shell.run('a=$(head -c 3); b=$(head -c 4); echo "$b$a"; cat', stdin=[b"abc", b"defg", b"rest"])
     assert output.stdout == b"defgabc\nrest"
 
@@ -95,7 +95,7 @@ def test_new_files_are_private(shell: Shell) -> None:
     assert shell.run("umask").text == "0077"
 
 
-def test_text_of_the_script_may_be_anything(shell: Shell) -> None:
+def test_a_script_may_contain_any_text(shell: Shell) -> None:
     text = "größe 'quoted' \"twice\" \\ back $dollar `tick` !bang"
     assert shell.run(f"cat <<'EOF'\n{text}\nEOF\n\n\n").text == text
 
@@ -124,7 +124,7 @@ def test_timeout_leaves_no_orphan(shell: Shell) -> None:
     wait_for(lambda: not processes("31.4159"))
 
 
-def test_write_files(shell: Shell, tmp_path: Path) -> None:
+def test_files_are_written_with_their_content_and_mode(shell: Shell, tmp_path: Path) -> None:
     names = ["plain", "it's $(odd) 'name'", "-dash", "new/dir/file"]
     files = [FileWrite(f"{tmp_path}/d/{name}", EVERY_BYTE + name.encode(), 0o640) for name in names]
     shell.write_files([*files, FileWrite(f"{tmp_path}/d/empty", b"", 0o600)])
@@ -165,12 +165,12 @@ def test_owner_that_does_not_exist_leaves_nothing(shell: Shell, tmp_path: Path) 
 
 def test_content_and_script_are_never_in_a_command_line(shell: Shell, tmp_path: Path) -> None:
     canary = "canary-4711"
-    seen: list[int] = []
+    matching_pids: list[int] = []
     stop = threading.Event()
 
     def watch() -> None:
         while not stop.is_set():
-            seen.extend(processes(canary))
+            matching_pids.extend(processes(canary))
 
     watcher = threading.Thread(target=watch)
     watcher.start()
@@ -181,10 +181,10 @@ def test_content_and_script_are_never_in_a_command_line(shell: Shell, tmp_path: 
     finally:
         stop.set()
         watcher.join()
-    assert seen == []
+    assert matching_pids == []
 
 
-def test_connection_cut_in_the_middle_of_a_file(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_connection_cut_during_a_write_leaves_no_partial_file(sshd: Sshd, tmp_path: Path) -> None:
     target = tmp_path / "d" / "file"
     target.parent.mkdir()
     target.write_text("old")
@@ -230,7 +230,7 @@ def test_connection_cut_between_commands_is_opened_again(sshd: Sshd) -> None:
         assert shell.run("echo $PPID").text != first
 
 
-def test_connection_cut_during_a_command(sshd: Sshd) -> None:
+def test_a_connection_cut_during_a_command_is_a_transient_error(sshd: Sshd) -> None:
     with open_shell(sshd.host()) as shell:
         shell.run("true")
         started = time.monotonic()
@@ -243,7 +243,7 @@ def test_connection_cut_during_a_command(sshd: Sshd) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-def test_what_a_cut_connection_leaves_ends_at_its_deadline(sshd: Sshd) -> None:
+def test_a_command_ends_at_its_deadline_after_its_connection_was_cut(sshd: Sshd) -> None:
     with open_shell(sshd.host()) as shell:
         shell.run("true")
         with pytest.raises(TransientHostError):
@@ -251,7 +251,7 @@ def test_what_a_cut_connection_leaves_ends_at_its_deadline(sshd: Sshd) -> None:
     wait_for(lambda: not processes("21.003"), 6)
 
 
-def test_server_that_hangs_between_commands(sshd: Sshd) -> None:
+def test_the_shell_recovers_from_a_server_that_hung_between_commands(sshd: Sshd) -> None:
     with open_shell(sshd.host(connect_timeout=2.0)) as shell:
         shell.run("true")
         sshd.cut(signal.SIGSTOP)
@@ -260,7 +260,7 @@ def test_server_that_hangs_between_commands(sshd: Sshd) -> None:
         assert time.monotonic() - started < 30
 
 
-def test_server_that_hangs_during_a_command(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_that_hangs_during_a_command_is_a_transient_error(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tasks.ssh.shell.TIMEOUT_GRACE_SECONDS", 1.0)
     monkeypatch.setattr("tasks.ssh.runner._RESPONSE_SECONDS", 1.0)
     with open_shell(sshd.host()) as shell:
@@ -286,7 +286,7 @@ def test_a_command_that_hangs_is_not_repeated(
     assert not is_transient_host_error(caught.value)
 
 
-def test_everything_can_be_closed_and_used_again(sshd: Sshd) -> None:
+def test_a_shell_reconnects_after_all_connections_were_closed(sshd: Sshd) -> None:
     with open_shell(sshd.host()) as shell:
         shell.run("true")
         close_all_connections()
@@ -294,25 +294,25 @@ def test_everything_can_be_closed_and_used_again(sshd: Sshd) -> None:
         assert shell.run("echo back").text == "back"
 
 
-def test_one_connection_one_session_shared_by_threads(make_sshd: Callable[..., Sshd]) -> None:
+def test_threads_share_one_connection_and_one_session(make_sshd: Callable[..., Sshd]) -> None:
     sshd = make_sshd(options=("MaxSessions 1",))
     sshd.trust()
-    said: list[str] = []
+    outputs: list[str] = []
 
     def work(number: int) -> None:
         with open_shell(sshd.host()) as shell:
-            said.extend(shell.run(f"echo {number}.{turn}").text for turn in range(5))
+            outputs.extend(shell.run(f"echo {number}.{turn}").text for turn in range(5))
 
     threads = [threading.Thread(target=work, args=(number,)) for number in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
-    assert sorted(said) == sorted(f"{number}.{turn}" for number in range(8) for turn in range(5))
+    assert sorted(outputs) == sorted(f"{number}.{turn}" for number in range(8) for turn in range(5))
     assert (sshd.directory / "log").read_text().count("Accepted publickey") == 1
 
 
-def test_a_connection_that_moved_much_is_renewed(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_connection_is_renewed_after_its_byte_limit(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "RECONNECT_AFTER_BYTES", 1 << 20)
     with open_shell(sshd.host()) as shell:
         shell.run("cat >/dev/null", stdin=[bytes(2 << 20)])
@@ -328,7 +328,7 @@ def test_noise_of_the_login_shell_is_not_output(sshd: Sshd, tmp_path: Path) -> N
         assert shell.run("echo only this").stdout == b"only this\n"
 
 
-def test_login_that_cannot_run_commands(sshd: Sshd) -> None:
+def test_a_login_that_cannot_run_commands_is_reported(sshd: Sshd) -> None:
     authorized = sshd.directory / "authorized"
     authorized.write_text(f'command="echo This account is not available." {authorized.read_text()}')
     with open_shell(sshd.host()) as shell, pytest.raises(CommandFailed, match="could not start a script"):
@@ -377,7 +377,7 @@ def with_password(host: Host) -> Host:
 
 
 @pytest.mark.parametrize("nopasswd", [False, True])
-def test_sudo_password_is_taken_or_thrown_away(sudo_host: Host, tmp_path: Path, nopasswd: bool) -> None:
+def test_the_sudo_password_never_reaches_the_script(sudo_host: Host, tmp_path: Path, nopasswd: bool) -> None:
     if nopasswd:
         (tmp_path / "nopasswd").touch()
     with open_shell(with_password(sudo_host)) as shell:
@@ -388,7 +388,7 @@ def test_sudo_password_is_taken_or_thrown_away(sudo_host: Host, tmp_path: Path, 
     assert "s3cret" not in log
 
 
-def test_sudo_without_a_password(sudo_host: Host, tmp_path: Path) -> None:
+def test_sudo_without_a_password_works_only_if_none_is_required(sudo_host: Host, tmp_path: Path) -> None:
     with open_shell(sudo_host) as shell:
         with pytest.raises(AccessDenied, match="none is configured") as caught:
             shell.run("true")
@@ -397,7 +397,9 @@ def test_sudo_without_a_password(sudo_host: Host, tmp_path: Path) -> None:
         assert shell.run("echo yes").text == "yes"
 
 
-def test_wrong_sudo_password(sudo_host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wrong_sudo_password_is_tried_once_and_not_printed(
+    sudo_host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SUDO_SECRET", "guess")
     with open_shell(with_password(sudo_host)) as shell, pytest.raises(AccessDenied) as caught:
         shell.run("true", stdin=[bytes(8 << 20)])

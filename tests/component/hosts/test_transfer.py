@@ -60,7 +60,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         sizes.append(end - offset)
         return end
 
-    monkeypatch.setattr(transfer._Upload, "_range", counted)
+    monkeypatch.setattr(transfer._Upload, "_send_range", counted)
     return sizes
 
 
@@ -77,7 +77,9 @@ def part_of(target: Path, content: bytes) -> Path:
     return target.with_name(f".{target.name}.etcd-flows-{hashlib.sha256(content).hexdigest()[:8]}")
 
 
-def test_push_and_pull(shell: Shell, source: Path, content: bytes, tmp_path: Path, sent: list[int]) -> None:
+def test_a_file_is_pushed_privately_and_pulled_unchanged(
+    shell: Shell, source: Path, content: bytes, tmp_path: Path, sent: list[int]
+) -> None:
     target = tmp_path / "new dir" / "it's here"
     for _ in range(2):
         push(shell, source, target)
@@ -96,7 +98,7 @@ def lines(size: int) -> bytes:
 
 
 @pytest.mark.parametrize("packer", ["zstd", "gzip"])
-def test_what_packs_well_is_packed_on_its_way_and_still_resumed_anywhere(
+def test_compressible_data_is_compressed_and_resumes_at_any_offset(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, packer: str, sent: list[int]
 ) -> None:
     monkeypatch.setattr(transfer, "TRANSFER_CODECS", (packer,))
@@ -117,7 +119,7 @@ def test_what_packs_well_is_packed_on_its_way_and_still_resumed_anywhere(
     assert 0 < sum(travelled) < SIZE / 5
 
 
-def test_what_does_not_pack_well_goes_as_it_is(
+def test_incompressible_data_is_sent_uncompressed(
     shell: Shell, source: Path, content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer, "compress_for_transfer", lambda *_: pytest.fail("it was packed"))
@@ -127,7 +129,9 @@ def test_what_does_not_pack_well_goes_as_it_is(
 
 
 @pytest.mark.parametrize("size", [0, 2 * MIB])
-def test_sizes_at_the_edges(shell: Shell, tmp_path: Path, size: int, sent: list[int]) -> None:
+def test_files_at_range_boundaries_are_transferred_completely(
+    shell: Shell, tmp_path: Path, size: int, sent: list[int]
+) -> None:
     source, target = tmp_path / "source", tmp_path / "there"
     source.write_bytes(os.urandom(size))
     push(shell, source, target)
@@ -135,7 +139,7 @@ def test_sizes_at_the_edges(shell: Shell, tmp_path: Path, size: int, sent: list[
     assert target.read_bytes() == b"".join(pull_file(shell, str(target))) == source.read_bytes()
 
 
-def test_a_later_call_goes_on_and_clears_what_is_of_no_use(
+def test_a_later_push_resumes_and_removes_stale_partial_files(
     shell: Shell, source: Path, content: bytes, tmp_path: Path, sent: list[int]
 ) -> None:
     target = tmp_path / "there"
@@ -157,7 +161,9 @@ def test_a_damaged_beginning_is_sent_again(
     assert target.read_bytes() == content
 
 
-def test_what_can_not_become_right_is_refused(shell: Shell, source: Path, tmp_path: Path) -> None:
+def test_a_checksum_mismatch_is_an_error_and_deletes_the_partial_copy(
+    shell: Shell, source: Path, tmp_path: Path
+) -> None:
     target = tmp_path / "there"
     with pytest.raises(HostError, match="different SHA-256") as caught:
         push_file(shell, source, str(target), sha256="0" * 64)
@@ -165,7 +171,7 @@ def test_what_can_not_become_right_is_refused(shell: Shell, source: Path, tmp_pa
     assert not [name for name in names(tmp_path) if "there" in name]
 
 
-def test_wrong_paths(shell: Shell, source: Path, tmp_path: Path) -> None:
+def test_missing_and_relative_paths_are_errors(shell: Shell, source: Path, tmp_path: Path) -> None:
     for remote in ("there", "/there/"):
         with pytest.raises(InputError):
             push_file(shell, source, remote, sha256="0" * 64)
@@ -175,7 +181,7 @@ def test_wrong_paths(shell: Shell, source: Path, tmp_path: Path) -> None:
         list(pull_file(shell, str(tmp_path / "none")))
 
 
-def test_a_file_that_changes_while_it_is_pulled(shell: Shell, source: Path) -> None:
+def test_a_file_that_changes_while_it_is_pulled_is_an_error(shell: Shell, source: Path) -> None:
     pieces = pull_file(shell, str(source))
     next(pieces)
     with source.open("r+b") as file:
@@ -229,15 +235,15 @@ def test_a_cut_connection_is_resumed_in_both_directions(
         assert (sshd.directory / "log").read_text().count("Accepted publickey") >= 2
         assert sum(sent) <= len(content)
 
-        got = bytearray()
-        cutter = cut_when(sshd, lambda: len(got) >= 3 * MIB, lambda: len(got) >= 11 * MIB)
+        received = bytearray()
+        cutter = cut_when(sshd, lambda: len(received) >= 3 * MIB, lambda: len(received) >= 11 * MIB)
         for piece in pull_file(shell, str(target)):
-            got += piece
+            received += piece
         cutter.join()
-        assert bytes(got) == content
+        assert bytes(received) == content
 
 
-def test_connections_are_renewed_before_they_have_moved_much(
+def test_connections_are_renewed_during_a_large_transfer(
     sshd: Sshd, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "RECONNECT_AFTER_BYTES", MIB + MIB // 2)
@@ -246,7 +252,7 @@ def test_connections_are_renewed_before_they_have_moved_much(
     assert (sshd.directory / "log").read_text().count("Accepted publickey") == 2  # after two of four
 
 
-def test_a_host_that_stays_away_is_given_up(sshd: Sshd, source: Path, tmp_path: Path) -> None:
+def test_a_transfer_fails_if_the_host_stays_unreachable(sshd: Sshd, source: Path, tmp_path: Path) -> None:
     with open_shell(sshd.host()) as shell:
         pieces = pull_file(shell, str(source))
         next(pieces)

@@ -53,23 +53,25 @@ def ask(path: Path) -> str:
         return client.makefile().read()
 
 
-def test_bytes_pass_both_ways_and_a_broken_connection_is_made_anew(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
-    wanted = hashlib.sha256(DATA).hexdigest()
-    with digests() as there, open_ssh_tunnel(sshd.host(), "127.0.0.1", there) as path:
+def test_bytes_pass_both_ways_and_a_broken_connection_is_reopened(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = hashlib.sha256(DATA).hexdigest()
+    with digests() as port, open_ssh_tunnel(sshd.host(), "127.0.0.1", port) as path:
         assert path.parent.stat().st_mode & 0o077 == 0, "other users could connect"
-        assert ask(path) == wanted
+        assert ask(path) == expected
         sshd.cut()
         with contextlib.suppress(OSError):  # it may not have been noticed yet
             ask(path)
-        assert ask(path) == wanted
+        assert ask(path) == expected
         monkeypatch.setattr(module, "RECONNECT_AFTER_BYTES", 1 << 20)
         before = len(sshd.children())
-        assert ask(path) == wanted
+        assert ask(path) == expected
         assert len(sshd.children()) > before, "what has moved much gets no new streams"
     assert not path.exists()
 
 
-def test_where_it_leads_nowhere_is_said_at_once(sshd: Sshd, make_sshd: Callable[..., Sshd]) -> None:
+def test_an_unreachable_destination_is_reported_when_the_tunnel_is_opened(
+    sshd: Sshd, make_sshd: Callable[..., Sshd]
+) -> None:
     with (
         pytest.raises(HostUnreachable, match="does not forward connections to"),
         open_ssh_tunnel(sshd.host(), "127.0.0.1", free_port()),
@@ -77,6 +79,6 @@ def test_where_it_leads_nowhere_is_said_at_once(sshd: Sshd, make_sshd: Callable[
         pass
     strict = make_sshd("strict", options=("AllowTcpForwarding no",))
     strict.trust()
-    with digests() as there, pytest.raises(AccessDenied) as caught, open_ssh_tunnel(strict.host(), "127.0.0.1", there):
+    with digests() as port, pytest.raises(AccessDenied) as caught, open_ssh_tunnel(strict.host(), "127.0.0.1", port):
         pass
     assert "AllowTcpForwarding" in (caught.value.remedy or "")

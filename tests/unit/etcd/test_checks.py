@@ -34,17 +34,17 @@ CLUSTER = replace(specs.cluster(), source=None)
         (950, 300, "error", "etcd-flows maintain-cluster prod-a"),
     ],
 )
-def test_a_full_database_gets_more_space_and_a_fragmented_one_less(
+def test_a_full_database_is_advised_a_higher_quota_and_a_fragmented_one_maintenance(
     size: int, used: int, level: str, remedy: str
 ) -> None:
     name = CLUSTER.hosts[0].name
     status = MemberStatus(name, "", "1", "1", "c", "3.6.16", size * MIB, used * MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     findings = member_health_findings(CLUSTER, {name: ClusterView(status, (), ())}, {})
-    assert [(one.level, one.remedy) for one in findings if one.check == "database"] == [(level, remedy)]
+    assert [(finding.level, finding.remedy) for finding in findings if finding.check == "database"] == [(level, remedy)]
 
 
 @pytest.mark.parametrize(
-    ("versions", "said"),
+    ("versions", "message"),
     [
         (("3.5.36", "3.5.9"), "etcd 3.5.9: data may be corrupted"),
         (("3.8.0",), "etcd 3.8.0 is unknown to this version of etcd-flows"),
@@ -52,7 +52,7 @@ def test_a_full_database_gets_more_space_and_a_fragmented_one_less(
     ],
 )
 def test_the_oldest_version_counts_and_an_unknown_one_does_not_end_the_check(
-    versions: tuple[str, ...], said: str
+    versions: tuple[str, ...], message: str
 ) -> None:
     statuses = {
         host.name: MemberStatus(host.name, "", "1", "1", "c", version, MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
@@ -61,10 +61,10 @@ def test_the_oldest_version_counts_and_an_unknown_one_does_not_end_the_check(
     findings = member_health_findings(
         CLUSTER, {name: ClusterView(status, (), ()) for name, status in statuses.items()}, {}
     )
-    assert next(one.text for one in findings if one.check == "version").startswith(said)
+    assert next(finding.text for finding in findings if finding.check == "version").startswith(message)
 
 
-def test_certificates_that_end_with_their_ca_are_not_renewed_but_the_ca_is() -> None:
+def test_certificates_that_expire_with_their_ca_are_advised_a_ca_rotation() -> None:
     expiry = datetime.now(UTC) - timedelta(days=1)
     finding = first_expiry_finding(CLUSTER, "etcd-01", {"apiserver-etcd-client": expiry, "ca": expiry}, "trust")
     assert finding.remedy == "replace it: etcd-flows rotate-ca prod-a --stage trust --plan"
@@ -72,8 +72,8 @@ def test_certificates_that_end_with_their_ca_are_not_renewed_but_the_ca_is() -> 
 
 def test_a_member_that_refuses_its_hash_does_not_end_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     """Authentication is enabled, and its user is missing."""
-    why = CommandFailed("etcdserver: user name not found", host="etcd-01", remedy="create the user")
-    monkeypatch.setattr("tasks.checks.data.get_member_hashes", Mock(side_effect=why))
+    error = CommandFailed("etcdserver: user name not found", host="etcd-01", remedy="create the user")
+    monkeypatch.setattr("tasks.checks.data.get_member_hashes", Mock(side_effect=error))
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     views = {host.name: ClusterView(status, (), ()) for host in CLUSTER.hosts}
     (finding,) = data_findings(HealthInspection(CLUSTER, None, views, {}, {}, Advice("none", "healthy")), deep=False)
@@ -82,8 +82,8 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(monkeypatch: pyte
 
 def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
     """Some releases report it only to users with the role root."""
-    said = "Failed to get the status of endpoint https://10.0.0.11:2379 (etcdserver: user name not found)"
-    shell = Mock(host=CLUSTER.hosts[0], run=Mock(return_value=ScriptOutput(1, b"", said, 0.1)))
+    message = "Failed to get the status of endpoint https://10.0.0.11:2379 (etcdserver: user name not found)"
+    shell = Mock(host=CLUSTER.hosts[0], run=Mock(return_value=ScriptOutput(1, b"", message, 0.1)))
     with pytest.raises(CommandFailed) as refused:
         get_view_via_etcdctl(shell)
     assert "create users with the role root" in (refused.value.remedy or "")
@@ -93,19 +93,19 @@ def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
     assert advise_on_refused_status(CLUSTER, {"etcd-01": CommandFailed("no response")}) is None
 
 
-def test_corrupt_data_come_before_a_full_database() -> None:
+def test_a_corrupt_alarm_takes_precedence_over_a_full_database() -> None:
     name = CLUSTER.hosts[0].name
     status = MemberStatus(name, "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     findings = member_health_findings(
         CLUSTER, {name: ClusterView(status, (), ("memberID:1 alarm:CORRUPT", "alarm:NOSPACE"))}, {}
     )
-    (remedy,) = (one.remedy for one in findings if one.check == "alarms")
+    (remedy,) = (finding.remedy for finding in findings if finding.check == "alarms")
     assert "do not clear the alarm" in remedy
     assert "bootstrap-cluster" not in remedy
 
 
 @pytest.mark.parametrize(
-    ("backup", "level", "said"),
+    ("backup", "level", "message"),
     [
         (
             NewestBackup("2026", 60, verified=True, data_position=(NOW.number, 4000)),
@@ -125,8 +125,8 @@ def test_corrupt_data_come_before_a_full_database() -> None:
     ],
 )
 def test_backups_are_compared_with_the_schedule_and_the_members(
-    backup: NewestBackup | None, level: str, said: str
+    backup: NewestBackup | None, level: str, message: str
 ) -> None:
     finding = newest_backup_finding(CLUSTER, backup, (NOW.number, 5000))
-    assert (finding.level, said in finding.text) == (level, True), finding
+    assert (finding.level, message in finding.text) == (level, True), finding
     assert ("disaster-restore prod-a --snapshot 2026 --plan" in finding.remedy) == (level == "error")

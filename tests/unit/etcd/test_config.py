@@ -24,8 +24,8 @@ ETCDADM_ORDER = [
 
 
 def env(version: str = "3.6.16", member: object = None, **changes: object) -> dict[str, str]:
-    one = member or specs.host()
-    return parse_env_file(render_etcd_env(specs.cluster(one, version=version, **changes), one))  # type: ignore[arg-type]
+    host = member or specs.host()
+    return parse_env_file(render_etcd_env(specs.cluster(host, version=version, **changes), host))  # type: ignore[arg-type]
 
 
 def test_etcdadms_settings_come_first_in_its_order() -> None:
@@ -34,43 +34,43 @@ def test_etcdadms_settings_come_first_in_its_order() -> None:
     assert names[: len(ETCDADM_ORDER)] == ETCDADM_ORDER
 
 
-def test_a_member_of_three() -> None:
+def test_a_member_gets_its_own_name_and_urls() -> None:
     cluster = specs.cluster()
-    got = parse_env_file(render_etcd_env(cluster, cluster.hosts[1]))
-    assert got["ETCD_NAME"] == "etcd-02"
-    assert got["ETCD_LISTEN_CLIENT_URLS"] == "https://10.0.0.12:2379,https://127.0.0.1:2379"
-    assert got["ETCD_LISTEN_PEER_URLS"] == "https://10.0.0.12:2380"
-    assert got["ETCD_LISTEN_METRICS_URLS"] == "http://127.0.0.1:2381"
-    assert got["ETCD_CLIENT_CERT_AUTH"] == got["ETCD_PEER_CLIENT_CERT_AUTH"] == "true"
-    assert "ETCD_SNAPSHOT_COUNT" not in got
-    assert "GOMAXPROCS" not in got
+    settings = parse_env_file(render_etcd_env(cluster, cluster.hosts[1]))
+    assert settings["ETCD_NAME"] == "etcd-02"
+    assert settings["ETCD_LISTEN_CLIENT_URLS"] == "https://10.0.0.12:2379,https://127.0.0.1:2379"
+    assert settings["ETCD_LISTEN_PEER_URLS"] == "https://10.0.0.12:2380"
+    assert settings["ETCD_LISTEN_METRICS_URLS"] == "http://127.0.0.1:2381"
+    assert settings["ETCD_CLIENT_CERT_AUTH"] == settings["ETCD_PEER_CLIENT_CERT_AUTH"] == "true"
+    assert "ETCD_SNAPSHOT_COUNT" not in settings
+    assert "GOMAXPROCS" not in settings
 
 
-def test_two_networks() -> None:
+def test_clients_and_peers_can_use_separate_networks() -> None:
     member = specs.host(peer_address="10.9.0.11", peer_listen_address="10.9.0.11", listen_address="0.0.0.0")
-    got = env(member=member)
-    assert got["ETCD_LISTEN_CLIENT_URLS"] == "https://0.0.0.0:2379"
-    assert got["ETCD_LISTEN_PEER_URLS"] == "https://10.9.0.11:2380"
-    assert got["ETCD_INITIAL_ADVERTISE_PEER_URLS"] == "https://10.9.0.11:2380"
-    assert got["ETCD_ADVERTISE_CLIENT_URLS"] == "https://10.0.0.11:2379"
+    settings = env(member=member)
+    assert settings["ETCD_LISTEN_CLIENT_URLS"] == "https://0.0.0.0:2379"
+    assert settings["ETCD_LISTEN_PEER_URLS"] == "https://10.9.0.11:2380"
+    assert settings["ETCD_INITIAL_ADVERTISE_PEER_URLS"] == "https://10.9.0.11:2380"
+    assert settings["ETCD_ADVERTISE_CLIENT_URLS"] == "https://10.0.0.11:2379"
 
 
 def test_ipv6_is_bracketed() -> None:
-    got = env(member=specs.host(address="fd00::11"))
-    assert got["ETCD_LISTEN_CLIENT_URLS"] == "https://[fd00::11]:2379,https://127.0.0.1:2379"
-    assert got["ETCD_INITIAL_ADVERTISE_PEER_URLS"] == "https://[fd00::11]:2380"
+    settings = env(member=specs.host(address="fd00::11"))
+    assert settings["ETCD_LISTEN_CLIENT_URLS"] == "https://[fd00::11]:2379,https://127.0.0.1:2379"
+    assert settings["ETCD_INITIAL_ADVERTISE_PEER_URLS"] == "https://[fd00::11]:2380"
     assert (
         env(member=specs.host(address="fd00::1", listen_address="::"))["ETCD_LISTEN_CLIENT_URLS"] == "https://[::]:2379"
     )
 
 
 def test_a_loopback_member_listens_once() -> None:
-    got = env(member=specs.host(address="127.0.0.3"))
-    assert got["ETCD_LISTEN_CLIENT_URLS"] == "https://127.0.0.3:2379"
-    assert got["ETCD_LISTEN_METRICS_URLS"] == "http://127.0.0.3:2381"
+    settings = env(member=specs.host(address="127.0.0.3"))
+    assert settings["ETCD_LISTEN_CLIENT_URLS"] == "https://127.0.0.3:2379"
+    assert settings["ETCD_LISTEN_METRICS_URLS"] == "http://127.0.0.3:2381"
 
 
-def test_old_versions_are_not_told_what_they_do_not_know() -> None:
+def test_old_versions_get_no_unsupported_settings() -> None:
     old = env("3.5.1")
     assert "ETCD_TLS_MIN_VERSION" not in old
     assert "ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED" not in old
@@ -79,8 +79,8 @@ def test_old_versions_are_not_told_what_they_do_not_know() -> None:
 
 
 def test_extra_settings_come_last() -> None:
-    got = env(extra={"ETCD_MAX_REQUEST_BYTES": "3000000"})
-    assert list(got.items())[-1] == ("ETCD_MAX_REQUEST_BYTES", "3000000")
+    settings = env(extra={"ETCD_MAX_REQUEST_BYTES": "3000000"})
+    assert list(settings.items())[-1] == ("ETCD_MAX_REQUEST_BYTES", "3000000")
 
 
 @pytest.mark.parametrize(
@@ -96,15 +96,15 @@ def test_settings_that_would_stop_etcd_are_reported(version: str, name: str, sen
     assert sentence in problems[0]
 
 
-def test_tls13_cannot_be_had_before_3_5_8() -> None:
+def test_tls13_is_refused_before_3_5_8() -> None:
     assert unsupported_setting_errors(specs.cluster(version="3.5.7", tls_min_version="TLS1.3"))
     assert not unsupported_setting_errors(specs.cluster(version="3.5.8", tls_min_version="TLS1.3"))
 
 
-def test_files_owners_and_modes() -> None:
+def test_config_files_have_the_expected_owners_and_modes() -> None:
     cluster = specs.cluster()
     files = {file.path: file for file in render_config_files(cluster, cluster.hosts[0])}
-    assert {path: (f"{f.mode:04o}", f.owner, f.group) for path, f in files.items()} == {
+    assert {path: (f"{file.mode:04o}", file.owner, file.group) for path, file in files.items()} == {
         "/etc/etcd/etcd.env": ("0640", "root", "etcd"),
         "/etc/etcd/etcdctl.env": ("0600", "root", "root"),
         "/usr/local/bin/etcdctl": ("0755", "root", "root"),
@@ -114,14 +114,14 @@ def test_files_owners_and_modes() -> None:
 
 def test_supervised_members_get_no_unit_and_no_owner() -> None:
     member = specs.host(service="supervisor", paths=specs.paths("/tmp/demo"))
-    files = {f.path: f for f in render_config_files(specs.cluster(member), member)}
+    files = {file.path: file for file in render_config_files(specs.cluster(member), member)}
     assert set(files) == {
         "/tmp/demo/etc/etcd/etcd.env",
         "/tmp/demo/etc/etcd/etcdctl.env",
         "/tmp/demo/usr/local/bin/etcdctl",
         "/tmp/demo/etc/supervisord.conf",
     }
-    assert {(f.owner, f.group) for f in files.values()} == {("", "")}
+    assert {(file.owner, file.group) for file in files.values()} == {("", "")}
 
 
 def test_the_wrapper_never_overwrites_the_program() -> None:
@@ -132,17 +132,17 @@ def test_the_wrapper_never_overwrites_the_program() -> None:
         render_config_files(specs.cluster(member), member)
 
 
-def test_same_input_same_bytes() -> None:
+def test_the_same_cluster_file_renders_the_same_bytes() -> None:
     cluster = specs.cluster()
-    one, other = (render_config_files(cluster, host) for host in cluster.hosts[:1] * 2)
-    assert one == other
+    first, second = (render_config_files(cluster, host) for host in cluster.hosts[:1] * 2)
+    assert first == second
 
 
-def test_metrics_are_shown_on_loopback_and_where_told() -> None:
-    told = specs.host(metrics_address="10.9.0.11", metrics_scheme="https")
-    got = env(member=told, metrics="extensive")
-    assert got["ETCD_LISTEN_METRICS_URLS"] == "http://127.0.0.1:2381,https://10.9.0.11:2381"
-    assert got["ETCD_METRICS"] == "extensive"
+def test_metrics_are_served_on_loopback_and_the_configured_address() -> None:
+    member = specs.host(metrics_address="10.9.0.11", metrics_scheme="https")
+    settings = env(member=member, metrics="extensive")
+    assert settings["ETCD_LISTEN_METRICS_URLS"] == "http://127.0.0.1:2381,https://10.9.0.11:2381"
+    assert settings["ETCD_METRICS"] == "extensive"
     loopback = specs.host(address="127.0.0.3", metrics_address="127.0.0.3")
     assert env(member=loopback)["ETCD_LISTEN_METRICS_URLS"] == "http://127.0.0.3:2381"
     assert "ETCD_METRICS" not in env()

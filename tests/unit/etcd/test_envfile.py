@@ -19,22 +19,24 @@ VALUES = st.text(
 
 
 @given(st.dictionaries(NAMES, VALUES))
-def test_what_is_written_is_read_again(values: dict[str, str]) -> None:
+def test_rendered_values_are_parsed_unchanged(values: dict[str, str]) -> None:
     assert parse_env_file(render_env_file(values.items())) == values
 
 
 @settings(max_examples=40)
 @given(st.lists(VALUES, min_size=1, max_size=30))
-def test_a_real_shell_reads_the_same(values: list[str]) -> None:
+def test_a_real_shell_reads_the_rendered_values(values: list[str]) -> None:
     named = {f"ETCD_X{n}": value for n, value in enumerate(values)}
     script = "set -a\n" + render_env_file(named.items()) + "env -0\n"
-    out = subprocess.run(["sh"], input=script.encode(), capture_output=True, check=True, env={"PATH": "/usr/bin:/bin"})
-    pairs = (entry.decode().partition("=") for entry in out.stdout.split(b"\0") if entry)
+    process = subprocess.run(
+        ["sh"], input=script.encode(), capture_output=True, check=True, env={"PATH": "/usr/bin:/bin"}
+    )
+    pairs = (entry.decode().partition("=") for entry in process.stdout.split(b"\0") if entry)
     assert {name: value for name, _, value in pairs if name.startswith("ETCD_X")} == named
 
 
 @given(st.text(alphabet=" \t\n\r'\"\\$`#;=Aa1_", max_size=60))
-def test_any_text_can_be_read(text: str) -> None:
+def test_parsing_never_raises(text: str) -> None:
     parse_env_file(text)
 
 
@@ -61,7 +63,7 @@ def test_any_text_can_be_read(text: str) -> None:
         ("export A=b\n", {}),
     ],
 )
-def test_systemds_rules(text: str, expected: dict[str, str]) -> None:
+def test_quotes_escapes_and_comments_are_parsed_as_systemd_does(text: str, expected: dict[str, str]) -> None:
     assert parse_env_file(text) == expected
 
 

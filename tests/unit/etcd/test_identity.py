@@ -11,7 +11,7 @@ from tests.support.hosts.simulation import bare
 CLUSTER = specs.cluster()
 
 
-def test_only_one_running_system_is_one_machine() -> None:
+def test_hosts_are_one_machine_only_if_they_share_the_running_system() -> None:
     """Clones share the machine-id, containers of one kernel the boot id; demo members share all but their files."""
 
     def collide(*boots: str, cluster: object = CLUSTER) -> list[str | None]:
@@ -22,5 +22,5 @@ def test_only_one_running_system_is_one_machine() -> None:
     assert collide("a pid:[1]", "b pid:[1]", "a pid:[1]") == ["etcd-03"]
     assert collide("a pid:[1]", "a pid:[2]", "a pid:[3]") == []
     assert collide("", "", "") == [], "unknown is not equal"
-    demo = [replace(h, service="supervisor", paths=specs.paths(f"/demo/{h.name}")) for h in CLUSTER.hosts]
+    demo = [replace(host, service="supervisor", paths=specs.paths(f"/demo/{host.name}")) for host in CLUSTER.hosts]
     assert collide("a", "a", "a", cluster=replace(CLUSTER, hosts=tuple(demo))) == []

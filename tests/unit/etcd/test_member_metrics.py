@@ -29,7 +29,7 @@ etcd_debugging_lease_revoked_total 2
 """
 
 
-def test_what_a_member_writes() -> None:
+def test_latencies_watchers_and_leases_are_parsed_from_the_metrics() -> None:
     """A few slow messages, or too few messages, say nothing about the timeouts that the network needs."""
     assert parse_member_metrics(TEXT) == MemberMetrics(0.064, 0.0512, 1200, 3, 10)
     assert parse_member_metrics("") == MemberMetrics(None, None, 0, 0, 0)
@@ -45,7 +45,7 @@ def test_what_a_member_writes() -> None:
         (MemberMetrics(0.004, 0.001, 5, 2, 1), ["watchers"]),
     ],
 )
-def test_what_is_told(vitals: MemberMetrics, checks: list[str]) -> None:
-    found = list(member_metrics_findings(specs.cluster(), {"etcd-01": vitals}))
-    assert [each.check for each in found] == checks
-    assert all(each.remedy for each in found if each.level != "ok")
+def test_slow_disks_networks_and_watchers_are_reported_with_a_remedy(vitals: MemberMetrics, checks: list[str]) -> None:
+    findings = list(member_metrics_findings(specs.cluster(), {"etcd-01": vitals}))
+    assert [finding.check for finding in findings] == checks
+    assert all(finding.remedy for finding in findings if finding.level != "ok")

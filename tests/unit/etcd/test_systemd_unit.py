@@ -21,43 +21,47 @@ def unit(**changes: str) -> dict[str, str]:
     return {**parser["Unit"], **parser["Service"]}
 
 
-def test_readiness_may_take_for_ever_and_priority_is_high() -> None:
-    got = unit()
-    assert got["TimeoutStartSec"] == "infinity"
-    assert got["Type"] == "notify"
-    assert got["User"] == got["Group"] == "etcd"
-    assert (got["Nice"], got["IOSchedulingClass"], got["IOSchedulingPriority"]) == ("-10", "best-effort", "0")
-    assert {"network-online.target", "time-sync.target"} <= set(got["After"].split())
-    assert got["Conflicts"] == "etcd-member.service etcd2.service"
+def test_the_unit_has_no_start_timeout_and_a_high_priority() -> None:
+    settings = unit()
+    assert settings["TimeoutStartSec"] == "infinity"
+    assert settings["Type"] == "notify"
+    assert settings["User"] == settings["Group"] == "etcd"
+    assert (settings["Nice"], settings["IOSchedulingClass"], settings["IOSchedulingPriority"]) == (
+        "-10",
+        "best-effort",
+        "0",
+    )
+    assert {"network-online.target", "time-sync.target"} <= set(settings["After"].split())
+    assert settings["Conflicts"] == "etcd-member.service etcd2.service"
 
 
 def test_only_the_data_dir_is_writable() -> None:
-    got = unit(data_dir="/srv/etcd data")
-    assert got["ProtectSystem"] == "strict"
-    assert got["ReadWritePaths"] == got["RequiresMountsFor"] == '"/srv/etcd data"'
+    settings = unit(data_dir="/srv/etcd data")
+    assert settings["ProtectSystem"] == "strict"
+    assert settings["ReadWritePaths"] == settings["RequiresMountsFor"] == '"/srv/etcd data"'
 
 
 @pytest.mark.parametrize(
     ("data_dir", "tmp", "home"),
     [("/var/lib/etcd", "yes", "yes"), ("/var/tmp/etcd", "no", "yes"), ("/home/etcd/data", "yes", "no")],
 )
-def test_protection_makes_way_for_unusual_places(data_dir: str, tmp: str, home: str) -> None:
-    got = unit(data_dir=data_dir)
-    assert (got["PrivateTmp"], got["ProtectHome"]) == (tmp, home)
+def test_hardening_is_relaxed_for_data_in_home_or_tmp(data_dir: str, tmp: str, home: str) -> None:
+    settings = unit(data_dir=data_dir)
+    assert (settings["PrivateTmp"], settings["ProtectHome"]) == (tmp, home)
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="NOT RUN: there is no systemd-analyze here")
-def test_systemd_finds_nothing_wrong_with_it(tmp_path: Path) -> None:
+def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
     member = specs.host(paths=replace(specs.paths(), install_dir="/bin", data_dir="/var/lib/etcd"))
     text = render_etcd_unit(specs.cluster(member, user="root"), member).replace(
         "ExecStart=/bin/etcd", "ExecStart=/bin/true"
     )
     file = tmp_path / "etcd.service"
     file.write_text(text)
-    out = subprocess.run(
+    process = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", str(file)], capture_output=True, text=True, check=False
     )
-    assert [line for line in out.stderr.splitlines() if "etcd.service" in line] == []
+    assert [line for line in process.stderr.splitlines() if "etcd.service" in line] == []
 
 
 def test_supervisor_command_survives_odd_paths() -> None:
@@ -96,14 +100,14 @@ def call(tmp_path: Path) -> Callable[..., list[str]]:
     (Path(places.pki_dir) / "etcdctl-etcd-client.key").touch()
 
     def run(*args: str, **env: str) -> list[str]:
-        out = subprocess.run(
+        process = subprocess.run(
             ["sh", str(wrapper), *args],
             capture_output=True,
             text=True,
             check=True,
             env={"PATH": "/usr/bin:/bin", **env},
         )
-        return [line.replace(places.pki_dir, "PKI") for line in out.stdout.splitlines()]
+        return [line.replace(places.pki_dir, "PKI") for line in process.stdout.splitlines()]
 
     return run
 

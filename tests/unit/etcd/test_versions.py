@@ -16,7 +16,7 @@ def test_the_default_is_the_newest_3_6() -> None:
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_newest_of_each_line_has_no_known_faults(version: str) -> None:
+def test_the_newest_patch_releases_have_no_known_bugs(version: str) -> None:
     assert version_features(version).known_bugs == ()
     assert version_features(version).tls_min_version
     assert version_features(version).bump_revision
@@ -34,7 +34,7 @@ def test_newest_of_each_line_has_no_known_faults(version: str) -> None:
         ("3.7.3", ["ETCD_FEATURE_GATES"]),
     ],
 )
-def test_corruption_checks_by_version(version: str, names: list[str]) -> None:
+def test_each_version_gets_the_corruption_checks_that_it_supports(version: str, names: list[str]) -> None:
     assert [name for name, _ in version_features(version).corruption_checks] == names
 
 
@@ -47,7 +47,7 @@ def test_corruption_checks_by_version(version: str, names: list[str]) -> None:
         ("v2_api", "3.6.0", "3.5.35"),
     ],
 )
-def test_feature_borders(feature: str, without: str, having: str) -> None:
+def test_features_start_and_end_at_the_documented_versions(feature: str, without: str, having: str) -> None:
     assert not getattr(version_features(without), feature)
     assert getattr(version_features(having), feature)
 
@@ -64,9 +64,9 @@ def test_feature_borders(feature: str, without: str, having: str) -> None:
         ("3.7.4", "3.6.17", ""),
     ],
 )
-def test_which_upgrades_are_possible(before: str, after: str, problem: str) -> None:
-    assert problem in (found := direct_upgrade_error(before, after))
-    assert bool(problem) == bool(found)
+def test_only_supported_direct_upgrades_are_allowed(before: str, after: str, problem: str) -> None:
+    assert problem in (error := direct_upgrade_error(before, after))
+    assert bool(problem) == bool(error)
 
 
 @pytest.mark.parametrize(
@@ -81,18 +81,20 @@ def test_which_upgrades_are_possible(before: str, after: str, problem: str) -> N
         ("3.7.1", "3.7.4", ("3.7.4",)),
     ],
 )
-def test_the_way_to_a_version(before: str, after: str, path: tuple[str, ...]) -> None:
+def test_the_upgrade_path_includes_the_required_intermediate_versions(
+    before: str, after: str, path: tuple[str, ...]
+) -> None:
     assert compute_upgrade_path(before, after) == path
 
 
 @pytest.mark.parametrize("before", ["3.5.36", "3.6.10", "3.6.17"])
-def test_a_version_that_may_not_start_is_no_target(before: str) -> None:
+def test_an_upgrade_to_a_version_that_may_not_start_is_refused(before: str) -> None:
     with pytest.raises(Refused, match=r"etcd 3\.7\.3: .*may fail to start") as caught:
         compute_upgrade_path(before, "3.7.3")
     assert caught.value.remedy == 'set `version: "3.7.4"` below `etcd` in the cluster file'
 
 
-def test_bad_versions_are_noted_with_a_source() -> None:
+def test_known_bugs_name_their_source() -> None:
     assert any("13766" in note for note in version_features("3.5.1").known_bugs)
     assert not any("13766" in note for note in version_features("3.5.3").known_bugs)
     assert any("20650" in note for note in version_features("3.6.4").known_bugs)
@@ -100,17 +102,17 @@ def test_bad_versions_are_noted_with_a_source() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "3", "3.6", "3.6.x", "latest", "3.6.16 ", "３.6.1", "3.6.1\n", "99999.1.1"])
-def test_what_is_no_version(text: str) -> None:
+def test_malformed_versions_are_refused(text: str) -> None:
     with pytest.raises(InputError):
         parse_version(text)
 
 
-def test_prefix_and_prerelease() -> None:
+def test_a_v_prefix_and_a_prerelease_suffix_are_accepted() -> None:
     assert parse_version("v3.7.0-rc.0") == (3, 7, 0)
     assert version_features("v3.6.16").version == "3.6.16"
 
 
 @pytest.mark.parametrize("version", ["3.4.34", "3.8.0", "2.3.8"])
-def test_other_lines_are_refused_with_the_supported_ones(version: str) -> None:
+def test_unsupported_minor_versions_are_refused_with_the_supported_ones(version: str) -> None:
     with pytest.raises(InputError, match=r"3\.5, 3\.6, 3\.7"):
         version_features(version)

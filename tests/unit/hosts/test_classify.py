@@ -66,34 +66,36 @@ CASES: list[tuple[BaseException, type[EtcdFlowsError], str]] = [
 
 
 @pytest.mark.parametrize(("error", "kind", "words"), CASES, ids=lambda value: str(value)[:40])
-def test_table(error: BaseException, kind: type[EtcdFlowsError], words: str) -> None:
-    found = classify_ssh_error(error, TARGET)
-    assert type(found) is kind
-    assert words in found.message
-    assert "10.0.0.2:22" in found.message
-    assert (found.host, bool(found.remedy), bool(found.state)) == ("etcd-02", True, True)
-    assert is_transient_host_error(found) is (issubclass(kind, TransientHostError) and kind is not CommandTimeout)
-    assert str(pickle.loads(pickle.dumps(found))) == str(found)  # noqa: S301 - made one line up
+def test_each_connection_error_gets_its_type_and_names_the_endpoint(
+    error: BaseException, kind: type[EtcdFlowsError], words: str
+) -> None:
+    classified = classify_ssh_error(error, TARGET)
+    assert type(classified) is kind
+    assert words in classified.message
+    assert "10.0.0.2:22" in classified.message
+    assert (classified.host, bool(classified.remedy), bool(classified.state)) == ("etcd-02", True, True)
+    assert is_transient_host_error(classified) is (issubclass(kind, TransientHostError) and kind is not CommandTimeout)
+    assert str(pickle.loads(pickle.dumps(classified))) == str(classified)  # noqa: S301 - made one line up
 
 
-def test_state_says_whether_anything_may_have_run() -> None:
+def test_the_error_states_whether_a_command_may_have_run() -> None:
     assert "may have run" in str(classify_ssh_error(EOFError(), TARGET, running=True).state)
     assert classify_ssh_error(EOFError(), TARGET).state == "nothing was run on the host"
 
 
-def test_ours_pass_through() -> None:
-    mine = InputError("x")
-    assert classify_ssh_error(mine, TARGET) is mine
+def test_our_own_errors_are_returned_unchanged() -> None:
+    own_error = InputError("x")
+    assert classify_ssh_error(own_error, TARGET) is own_error
 
 
-def test_several_are_transient_only_if_all_are() -> None:
+def test_multiple_errors_are_transient_only_if_all_are() -> None:
     passing, lasting = HostUnreachable("a"), AccessDenied("b")
     assert is_transient_host_error(MultipleErrors("x", [passing, passing]))
     assert not is_transient_host_error(MultipleErrors("x", [passing, lasting]))
     assert not is_transient_host_error(ValueError("bug"))
 
 
-def test_retrying() -> None:
+def test_transient_errors_are_retried_until_the_call_succeeds() -> None:
     calls: list[int] = []
 
     def flaky() -> str:
@@ -109,7 +111,7 @@ def test_retrying() -> None:
 @pytest.mark.parametrize(
     ("error", "expected"), [(HostUnreachable("down"), 3), (AccessDenied("no"), 1), (KeyError(), 1)]
 )
-def test_retrying_gives_up(error: Exception, expected: int) -> None:
+def test_retries_end_after_a_permanent_error_or_the_last_attempt(error: Exception, expected: int) -> None:
     calls: list[int] = []
 
     def failing() -> None:
@@ -138,16 +140,18 @@ SUDO_SAYS = [
 ]
 
 
-@pytest.mark.parametrize(("said", "kind", "remedy"), SUDO_SAYS)
-def test_sudo(said: str, kind: type[EtcdFlowsError], remedy: str) -> None:
-    found = script_not_started_error(local_host(), 1, said + "\n", sudo=True, password=False)
-    assert type(found) is kind
-    assert remedy in str(found.remedy)
-    assert said.splitlines()[0] in found.message
-    assert not is_transient_host_error(found)
+@pytest.mark.parametrize(("stderr", "kind", "remedy"), SUDO_SAYS)
+def test_each_refusal_of_sudo_is_quoted_and_gets_its_remedy(
+    stderr: str, kind: type[EtcdFlowsError], remedy: str
+) -> None:
+    classified = script_not_started_error(local_host(), 1, stderr + "\n", sudo=True, password=False)
+    assert type(classified) is kind
+    assert remedy in str(classified.remedy)
+    assert stderr.splitlines()[0] in classified.message
+    assert not is_transient_host_error(classified)
 
 
-def test_not_started_without_sudo() -> None:
+def test_an_incomplete_script_is_transient_and_a_missing_program_is_not() -> None:
     assert is_transient_host_error(script_not_started_error(local_host(), 97, "", sudo=False, password=False))
     assert (
         type(script_not_started_error(local_host(), 127, "sh: timeout: not found", sudo=False, password=False))

@@ -16,7 +16,7 @@ Failed to start etcd.service - etcd member etcd-01 of cluster prod-a.
 etcd.service: Scheduled restart job, restart counter is at 3."""
 
 
-def said(level: str, msg: str, **more: str) -> str:
+def etcd_log_line(level: str, msg: str, **more: str) -> str:
     return json.dumps({"level": level, "msg": msg, **more})
 
 
@@ -25,10 +25,10 @@ def said(level: str, msg: str, **more: str) -> str:
     [
         (["etcd.service: Failed to execute /opt/bin/etcd: Permission denied"], "Failed to execute /opt/bin/etcd: Perm"),
         (
-            [said("warn", "slow"), said("fatal", "discovery failed", error="address in use")],
+            [etcd_log_line("warn", "slow"), etcd_log_line("fatal", "discovery failed", error="address in use")],
             "discovery failed: address",
         ),
-        ([said("fatal", "no space left"), said("error", "and then")], "no space left"),
+        ([etcd_log_line("fatal", "no space left"), etcd_log_line("error", "and then")], "no space left"),
         (["panic: freepages: failed to get all reachable pages", "goroutine 1 [running]:"], "panic: freepages"),
         (
             ["etcd.service: A process of this unit has been killed by the OOM killer."],
@@ -40,7 +40,7 @@ def said(level: str, msg: str, **more: str) -> str:
             "etcd was skipped because",
         ),
         (
-            [said("fatal", "open peer.key: permission denied"), 'avc:  denied  { read } for comm="etcd"'],
+            [etcd_log_line("fatal", "open peer.key: permission denied"), 'avc:  denied  { read } for comm="etcd"'],
             'open peer.key: permission denied: avc:  denied  { read } for comm="etcd"',
         ),
         (
@@ -54,22 +54,25 @@ def said(level: str, msg: str, **more: str) -> str:
             ],
             "Failed to load environment files: No such file",
         ),
-        ([said("warn", "simple token is not cryptographically signed")], "it logged nothing"),
+        ([etcd_log_line("warn", "simple token is not cryptographically signed")], "it logged nothing"),
         ([], "it logged nothing; systemd's result is exit-code, exit status 203"),
     ],
 )
-def test_the_line_that_tells(lines: list[str], reason: str) -> None:
+def test_the_most_severe_log_line_is_the_reason(lines: list[str], reason: str) -> None:
     report = "\n".join([LOADED, "", *lines, NOISE])
     assert explain_service_failure(report).startswith(reason)
 
 
-def test_what_was_before_a_clean_stop_is_over() -> None:
-    old = said("fatal", "an old story")
-    log = f"{old}\netcd.service: Deactivated successfully.\nStarting etcd.service...\n{said('warn', 'no leader')}"
+def test_errors_before_a_clean_stop_are_ignored() -> None:
+    old = etcd_log_line("fatal", "an old story")
+    log = (
+        f"{old}\netcd.service: Deactivated successfully.\nStarting "
+        f"etcd.service...\n{etcd_log_line('warn', 'no leader')}"
+    )
     assert explain_service_failure(f"{LOADED}\n\n{log}") == "no leader"
 
 
-def test_the_unit_itself() -> None:
+def test_masked_invalid_and_overridden_units_are_explained() -> None:
     assert "masked" in explain_service_failure("LoadState=masked\nActiveState=inactive\n\nan old line: not found")
     bad = 'LoadState=bad-setting\nLoadError=org.freedesktop.systemd1.BadUnitSetting "Unit has a bad setting."\n\n'
     assert "Unit has a bad setting" in explain_service_failure(bad)
@@ -81,5 +84,5 @@ def test_the_unit_itself() -> None:
     )
 
 
-def test_a_client_is_asked_where_the_service_says_nothing() -> None:
+def test_the_client_error_is_used_if_the_service_logged_nothing() -> None:
     assert explain_service_failure(f"\n\n{NOISE}", "context deadline exceeded") == "context deadline exceeded"

@@ -15,7 +15,7 @@ def test_content_is_neither_in_the_script_nor_in_the_repr() -> None:
 
 
 @pytest.mark.parametrize("path", ["relative", "/", "/a/", "/a/../b", "/a//b", "/a\nb", "", "/a/."])
-def test_paths_that_are_refused(path: str) -> None:
+def test_relative_and_malformed_paths_are_refused(path: str) -> None:
     with pytest.raises(InputError):
         build_write_files_script([FileWrite(path, b"", 0o600)])
 

@@ -46,7 +46,7 @@ def output(*more: str, without: str = "\0") -> bytes:
     return "\n".join([*(line for line in BASE if not line.startswith(without)), *more]).encode()
 
 
-def test_everything() -> None:
+def test_all_facts_are_parsed_from_complete_output() -> None:
     more = (f"service_systemd\t{blob(UNIT)}", f"service_environ\t{blob('ETCD_NAME=a=b' + chr(10) + 'GOMAXPROCS=2')}")
     program = f"service_program\t{blob('/opt/bin/etcd (deleted)')}"
     facts = parse_host_facts(QUERY, output(*more, program), began=1000.0, ended=1000.4)
@@ -55,8 +55,8 @@ def test_everything() -> None:
     assert (facts.memory_bytes, facts.missing_tools) == (2048 * 1024, ("tar",))
     assert facts.clock_offset == pytest.approx(0.4)
     assert facts.clock_error == pytest.approx(0.1)
-    a, b = facts.file("/a"), facts.file("/b")
-    assert (a.kind, a.mode, a.owner, a.group, a.size, a.sha256, a.content) == (
+    file_a, file_b = facts.file("/a"), facts.file("/b")
+    assert (file_a.kind, file_a.mode, file_a.owner, file_a.group, file_a.size, file_a.sha256, file_a.content) == (
         "file",
         0o640,
         "root",
@@ -65,7 +65,7 @@ def test_everything() -> None:
         "ff",
         b"abc",
     )
-    assert not b.present
+    assert not file_b.present
     data = facts.data_dir
     assert (data.kind, data.owner, data.mode, data.free_bytes, data.entries) == (
         "etcd",
@@ -99,25 +99,25 @@ def test_settings_with_which_no_etcd_runs_are_refused(setting: str, valid: bool)
         parse_host_facts(QUERY, output(unit, f"service_environ\t{blob(setting)}"))
 
 
-def test_no_unit_and_no_answer() -> None:
+def test_a_missing_unit_and_an_unmeasured_clock_are_unknown() -> None:
     assert not parse_host_facts(QUERY, output()).service.known
     assert not parse_host_facts(QUERY, output(f"service_systemd\t{blob('LoadState=not-found')}")).service.known
     assert parse_host_facts(QUERY, output(), began=5, ended=5).clock_offset is None
 
 
 @pytest.mark.parametrize("state", ["disabled", "static", "masked", ""])
-def test_only_enabled_is_enabled(state: str) -> None:
+def test_only_enabled_unit_states_count_as_enabled(state: str) -> None:
     unit = blob(f"LoadState=loaded\nUnitFileState={state}\n")
     assert not parse_host_facts(QUERY, output(f"service_systemd\t{unit}")).service.enabled
 
 
 @pytest.mark.parametrize("missing", ["begin", "end", "data_dir", "file\t0", "file\t1"])
-def test_what_is_missing_is_damage_not_absence(missing: str) -> None:
+def test_output_with_missing_lines_is_reported_as_damaged(missing: str) -> None:
     with pytest.raises(CommandFailed, match="damaged"):
         parse_host_facts(QUERY, output(without=missing))
 
 
-def test_what_was_denied_is_not_absence() -> None:
+def test_an_unreadable_path_raises_access_denied() -> None:
     with pytest.raises(AccessDenied, match="/b can't be read"):
         parse_host_facts(QUERY, output("denied\t1", without="file\t1"))
     with pytest.raises(AccessDenied, match="/var/lib/etcd"):
@@ -125,7 +125,7 @@ def test_what_was_denied_is_not_absence() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "active", "pid"),
+    ("status_line", "active", "pid"),
     [
         ("etcd                             RUNNING   pid 4242, uptime 0:00:05", "active", 4242),
         ("etcd                             STARTING  ", "activating", 0),
@@ -135,9 +135,9 @@ def test_what_was_denied_is_not_absence() -> None:
         ("unix:///x/s.sock no such file", "inactive", 0),
     ],
 )
-def test_supervisor(said: str, active: str, pid: int) -> None:
+def test_supervisor_states_are_translated_to_those_of_systemd(status_line: str, active: str, pid: int) -> None:
     query = FactQuery("h", QUERY.stat, QUERY.contents, "/d", "/e", "u", "supervisor", ("ctl", "/x/conf"))
-    service = parse_host_facts(query, output(f"service_supervisor\t{blob(said)}")).service
+    service = parse_host_facts(query, output(f"service_supervisor\t{blob(status_line)}")).service
     assert (service.known, service.active, service.main_pid) == (True, active, pid)
 
 
@@ -159,5 +159,5 @@ def test_private_keys_are_never_fetched() -> None:
 def test_paths_are_quoted() -> None:
     query = FactQuery("h", frozenset({"/a'; rm -rf /; '"}), frozenset(), "/d d", "/e", "u", "systemd")
     script = build_facts_script(query)
-    assert "look_file 0 stat '/a'\"'\"'; rm -rf /; '\"'\"''\n" in script
-    assert "look_data_dir '/d d' ''\n" in script
+    assert "report_file 0 stat '/a'\"'\"'; rm -rf /; '\"'\"''\n" in script
+    assert "report_data_dir '/d d' ''\n" in script

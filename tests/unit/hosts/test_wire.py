@@ -43,26 +43,26 @@ def joined(pieces: Iterable[bytes]) -> bytes:
 
 
 def test_nothing_of_the_script_is_in_the_command_line() -> None:
-    one = scripts.build_remote_command("m", 60, sudo=True, sudo_password=True)
-    assert one == scripts.build_remote_command("m", 60, sudo=True, sudo_password=True)
-    assert "sudo -k -S -p '' -- timeout -k 5 60.000 " in one
+    command = scripts.build_remote_command("m", 60, sudo=True, sudo_password=True)
+    assert command == scripts.build_remote_command("m", 60, sudo=True, sudo_password=True)
+    assert "sudo -k -S -p '' -- timeout -k 5 60.000 " in command
     assert "sudo -n -- " in scripts.build_remote_command("m", 60, sudo=True, sudo_password=False)
     assert "sudo" not in scripts.build_remote_command("m", 60, sudo=False, sudo_password=False)
-    assert "\\" not in one, "fish and csh treat it differently inside quotes"
+    assert "\\" not in command, "fish and csh treat it differently inside quotes"
 
 
 @pytest.mark.parametrize("login_shell", ["sh", "bash", "dash", "csh", "tcsh", "fish", "zsh"])
-def test_any_login_shell_passes_it_on(login_shell: str) -> None:
+def test_any_login_shell_runs_the_script(login_shell: str) -> None:
     shell = shutil.which(login_shell)
     if shell is None:
         pytest.skip(f"no {login_shell} here")
     command = scripts.build_remote_command("mark", 10, sudo=False, sudo_password=False)
     data = joined(scripts.build_script_stdin("mark", "cat; exit 4", [b"x\0y"], b"not needed"))
-    done = subprocess.run([shell, "-c", command], input=data, capture_output=True, check=False)
-    assert (done.returncode, scripts.extract_script_output("mark", done.stdout)) == (4, b"x\0y")
+    process = subprocess.run([shell, "-c", command], input=data, capture_output=True, check=False)
+    assert (process.returncode, scripts.extract_script_output("mark", process.stdout)) == (4, b"x\0y")
 
 
-def test_what_a_profile_exports_changes_nothing(tmp_path: Path) -> None:
+def test_variables_exported_by_a_profile_do_not_affect_scripts(tmp_path: Path) -> None:
     """Options after operands, sizes in blocks, and variables that etcdctl does not take next to flags."""
     (tmp_path / "one").write_text("x" * 5000)
     exported = {"POSIXLY_CORRECT": "1", "BLOCK_SIZE": "1M", "ETCDCTL_ENDPOINTS": "https://other:2379", "KEPT": "kept"}
@@ -70,11 +70,11 @@ def test_what_a_profile_exports_changes_nothing(tmp_path: Path) -> None:
     payload = joined(scripts.build_script_stdin("mark", script, [], None))
     command = scripts.build_remote_command("mark", 10, sudo=False, sudo_password=False)
     environ = {"PATH": os.environ["PATH"], **exported}
-    done = subprocess.run(["sh", "-c", command], input=payload, capture_output=True, env=environ, cwd=tmp_path)
-    found = scripts.extract_script_output("mark", done.stdout)
-    assert found is not None
-    assert done.returncode == 0, done.stderr
-    blocks, *rest = found.split()
+    process = subprocess.run(["sh", "-c", command], input=payload, capture_output=True, env=environ, cwd=tmp_path)
+    output = scripts.extract_script_output("mark", process.stdout)
+    assert output is not None
+    assert process.returncode == 0, process.stderr
+    blocks, *rest = output.split()
     assert int(blocks) >= 4, "KiB"
     assert rest == [b"one", b"0", b"kept"]
 
@@ -83,34 +83,34 @@ def test_what_a_profile_exports_changes_nothing(tmp_path: Path) -> None:
 @given(
     st.binary(max_size=300), st.text(alphabet=st.characters(exclude_characters="\0\n\r", codec="utf-8"), max_size=40)
 )
-def test_data_and_text_survive(data: bytes, text: str) -> None:
+def test_stdin_data_and_variables_arrive_unchanged(data: bytes, text: str) -> None:
     command = scripts.build_remote_command("mark", 10, sudo=False, sudo_password=False)
     payload = joined(
         scripts.build_script_stdin("mark", f"{scripts.shell_assignments(t=text)}printf '%s|' \"$t\"; cat", [data], None)
     )
-    done = subprocess.run(["sh", "-c", command], input=payload, capture_output=True, check=True)
-    assert scripts.extract_script_output("mark", done.stdout) == text.encode() + b"|" + data
+    process = subprocess.run(["sh", "-c", command], input=payload, capture_output=True, check=True)
+    assert scripts.extract_script_output("mark", process.stdout) == text.encode() + b"|" + data
 
 
 @settings(max_examples=25)
 @given(st.data())
-def test_a_script_that_was_cut_does_not_run(data: st.DataObject) -> None:
+def test_a_truncated_script_does_not_run(data: st.DataObject) -> None:
     whole = joined(scripts.build_script_stdin("mark", "echo ran\n", [], None))
     part = whole[: data.draw(st.integers(0, len(whole) - 1))]
     command = scripts.build_remote_command("mark", 10, sudo=False, sudo_password=False)
-    done = subprocess.run(["sh", "-c", command], input=part, capture_output=True, check=False)
-    assert done.returncode == scripts.EXIT_SCRIPT_INCOMPLETE
-    assert scripts.extract_script_output("mark", done.stdout) is None
+    process = subprocess.run(["sh", "-c", command], input=part, capture_output=True, check=False)
+    assert process.returncode == scripts.EXIT_SCRIPT_INCOMPLETE
+    assert scripts.extract_script_output("mark", process.stdout) is None
 
 
-def test_data_may_come_from_files_and_is_cut_in_pieces() -> None:
+def test_data_from_files_and_bytes_is_sent_in_chunks() -> None:
     big = bytes(3 * scripts.STDIN_CHUNK_BYTES + 1)
     pieces = list(scripts.build_script_stdin("m", "", [io.BytesIO(big), big, bytearray(b"z")], None))
     assert max(map(len, pieces)) <= scripts.STDIN_CHUNK_BYTES
     assert b"".join(pieces).endswith(big + big + b"z")
 
 
-def test_the_password_comes_first_and_only_there() -> None:
+def test_the_sudo_password_is_sent_first_and_only_once() -> None:
     data = joined(scripts.build_script_stdin("m", "true", [], b"pa ss"))
     assert data.startswith(b"pa ss\nm\n")
     assert data.count(b"pa ss") == 1
@@ -121,13 +121,13 @@ def test_the_password_comes_first_and_only_there() -> None:
     )
 
 
-def test_noise_before_the_mark_is_dropped() -> None:
+def test_output_before_the_marker_is_dropped() -> None:
     assert scripts.extract_script_output("m", b"Welcome\nm\nm\nout\nm\n") == b"out\nm\n"
     assert scripts.extract_script_output("m", b"Welcome\nm\n") is None
     assert scripts.extract_script_output("m", b"Welcome\n") is None
 
 
-def test_what_cannot_be_sent() -> None:
+def test_a_script_with_a_nul_byte_is_refused() -> None:
     with pytest.raises(InputError):
         scripts.build_script_stdin("m", "a\0b", [], None)
 

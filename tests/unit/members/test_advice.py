@@ -59,25 +59,31 @@ REPLACE = "replace-member prod-a etcd-03 --confirm prod-a"
         ("new new new", NONE, "bootstrap", "bootstrap-cluster prod-a --plan"),
     ],
 )
-def test_what_to_do_next(conditions: str, backup: NewestBackup | None, action: str, command: str) -> None:
-    given = advise_next_step(make_cluster_state(*conditions.split()), backup)  # type: ignore[arg-type]
-    assert (given.action, given.command) == (action, f"etcd-flows {command}" if command else ""), given.headline
+def test_each_cluster_state_gets_the_expected_action_and_command(
+    conditions: str, backup: NewestBackup | None, action: str, command: str
+) -> None:
+    next_step = advise_next_step(make_cluster_state(*conditions.split()), backup)  # type: ignore[arg-type]
+    assert (next_step.action, next_step.command) == (action, f"etcd-flows {command}" if command else ""), (
+        next_step.headline
+    )
 
 
 def test_a_login_that_all_hosts_refuse_is_explained_once() -> None:
-    said = advise_next_step(make_cluster_state("denied", "denied", "denied")).headline
-    assert said == "etcd-01: login as ops was refused (also etcd-02, etcd-03). What to do: check ssh.user."
+    headline = advise_next_step(make_cluster_state("denied", "denied", "denied")).headline
+    assert headline == "etcd-01: login as ops was refused (also etcd-02, etcd-03). What to do: check ssh.user."
 
 
 def test_members_that_the_cluster_file_lacks_are_added_to_it_first() -> None:
-    given = advise_next_step(make_cluster_state("runs", "runs", "runs", listed=4))
-    assert (given.action, "etcd-09" in given.headline) == ("fix", True), given
+    next_step = advise_next_step(make_cluster_state("runs", "runs", "runs", listed=4))
+    assert (next_step.action, "etcd-09" in next_step.headline) == ("fix", True), next_step
 
 
-def test_only_if_the_missing_hosts_are_lost_their_data_is_given_up() -> None:
-    said = advise_next_step(make_cluster_state("runs", "off", "off")).headline
-    assert said.startswith("QUORUM LOST: 2 of 3 hosts unreachable. Bring etcd-02, etcd-03 back")
-    assert "Only if that is impossible, run: etcd-flows disaster-restore prod-a --dead etcd-02 --dead etcd-03" in said
+def test_a_restore_without_unreachable_hosts_is_advised_only_as_a_last_resort() -> None:
+    headline = advise_next_step(make_cluster_state("runs", "off", "off")).headline
+    assert headline.startswith("QUORUM LOST: 2 of 3 hosts unreachable. Bring etcd-02, etcd-03 back")
+    assert (
+        "Only if that is impossible, run: etcd-flows disaster-restore prod-a --dead etcd-02 --dead etcd-03" in headline
+    )
 
 
 @pytest.mark.parametrize(
@@ -88,38 +94,38 @@ def test_only_if_the_missing_hosts_are_lost_their_data_is_given_up() -> None:
         ("corrupt", "NOSPACE", f"etcd-flows {REPLACE}"),
     ],
 )
-def test_a_full_database(last: Condition, alarm: str, command: str) -> None:
+def test_an_alarm_gets_the_command_that_clears_it(last: Condition, alarm: str, command: str) -> None:
     assert (
         advise_next_step(make_cluster_state("runs", "runs", last, alarms=[f"memberID:{0xA0} alarm:{alarm}"])).command
         == command
     )
 
 
-def refuses(around: ClusterState, given: advice.Advice, monkeypatch: pytest.MonkeyPatch) -> None:
+def refuses(state: ClusterState, next_step: advice.Advice, monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the error of the flow that the advice names, if it refuses this."""
     monkeypatch.setattr(checks, "blocked_peer_errors", lambda *_: ())
     monkeypatch.setattr(checks, "advise_from_live_state", advise_next_step)
-    if given.action == "start":
-        assert not plan_start_stopped_members(around).empty
-    elif given.action == "replace":
-        flow, _, name, *_ = given.command.split()[1:]
-        assert not plan_join_of(around, name, flow).empty
-    elif "disaster-restore" in given.text:
-        dead = tuple(re.findall(r"--dead (\S+)", given.text))
+    if next_step.action == "start":
+        assert not plan_start_stopped_members(state).empty
+    elif next_step.action == "replace":
+        flow, _, name, *_ = next_step.command.split()[1:]
+        assert not plan_join_of(state, name, flow).empty
+    elif "disaster-restore" in next_step.text:
+        dead = tuple(re.findall(r"--dead (\S+)", next_step.text))
         accept = ("old-members-off",)  # it asks whether these are off
-        source = "/data" if "--from-data-dir" in given.text else ""
-        checks.check_restore_allowed(around, RestoreRequest(SnapshotChoice(data_dir=source), accept, dead))
+        source = "/data" if "--from-data-dir" in next_step.text else ""
+        checks.check_restore_allowed(state, RestoreRequest(SnapshotChoice(data_dir=source), accept, dead))
 
 
 def test_no_command_refuses_what_is_advised(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor is a restore advised while a majority of the hosts serves."""
     for conditions in itertools.combinations_with_replacement(get_args(Condition), len(HOSTS)):
-        around = make_cluster_state(*conditions)
-        given = advise_next_step(around, BACKUP)
+        state = make_cluster_state(*conditions)
+        next_step = advise_next_step(state, BACKUP)
         try:
-            refuses(around, given, monkeypatch)
+            refuses(state, next_step, monkeypatch)
         except Exception as error:
-            raise AssertionError(f"{' '.join(conditions)}: {given.text}") from error
-        if rules.majority_timeline(around.observed):
-            assert "disaster-restore" not in given.text, (conditions, given.text)
-        assert given.command or given.action in ("none", "fix", "respond"), (conditions, given)
+            raise AssertionError(f"{' '.join(conditions)}: {next_step.text}") from error
+        if rules.majority_timeline(state.observed):
+            assert "disaster-restore" not in next_step.text, (conditions, next_step.text)
+        assert next_step.command or next_step.action in ("none", "fix", "respond"), (conditions, next_step)

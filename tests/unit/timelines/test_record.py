@@ -32,12 +32,12 @@ from tests.support.config import etcd_specs as specs
 
 NUMBER = 20261222001830
 SOURCE = TimelineSource("snapshot", "20261221T000000Z-6f3a9c1e", 20261201000000, 4711)
-MADE = new_timeline(specs.cluster(), NUMBER, "uuid-1", "token", SOURCE, reason="a 'bad' write: $(x)")
-STATE = StateFile(NUMBER, '/srv/my "disk"/$(x)/`y`', MADE.initial_cluster, "token", True, "/srv/my 'disk'", True)
+TIMELINE = new_timeline(specs.cluster(), NUMBER, "uuid-1", "token", SOURCE, reason="a 'bad' write: $(x)")
+STATE = StateFile(NUMBER, '/srv/my "disk"/$(x)/`y`', TIMELINE.initial_cluster, "token", True, "/srv/my 'disk'", True)
 
 
-def test_what_is_written_is_read_again() -> None:
-    assert parse_timeline(MADE.to_bytes().decode()) == MADE
+def test_records_and_state_files_are_parsed_as_written() -> None:
+    assert parse_timeline(TIMELINE.to_bytes().decode()) == TIMELINE
     assert parse_state_file(STATE.to_bytes().decode()) == STATE
     assert parse_state_file(replace(STATE, held=False, joins=False, data_mount="").to_bytes().decode()) != STATE
 
@@ -46,10 +46,10 @@ def test_a_shell_reads_the_state_file_as_systemd_does(tmp_path: Path) -> None:
     file = tmp_path / "timeline.env"
     file.write_bytes(STATE.to_bytes())
     script = f"set -eua; . {shlex.quote(str(file))}; exec env -0"
-    done = subprocess.run(["env", "-i", "/bin/sh", "-c", script], capture_output=True, text=True, check=True)
-    read = dict(line.split("=", 1) for line in done.stdout.split("\0") if line)
-    wanted = parse_env_file(STATE.to_bytes().decode())
-    assert {name: read[name] for name in wanted} == wanted
+    process = subprocess.run(["env", "-i", "/bin/sh", "-c", script], capture_output=True, text=True, check=True)
+    read = dict(line.split("=", 1) for line in process.stdout.split("\0") if line)
+    expected = parse_env_file(STATE.to_bytes().decode())
+    assert {name: read[name] for name in expected} == expected
 
 
 #: Values that root of a member could write: for a shell, for a terminal, to fill the memory, and of other types.
@@ -62,11 +62,11 @@ TEXT, WORDS = {"requested_by", "reason", "name"}, {"cluster", "uuid", "token", "
 def test_a_hostile_record_is_unknown(of: type[Any]) -> None:
     for name in (field.name for field in fields(of)):
         for value in HOSTILE:
-            record = json.loads(MADE.to_bytes())
+            record = json.loads(TIMELINE.to_bytes())
             (record if of is Timeline else record["source"])[name] = value
             allowed = (name in TEXT and value in ("$(reboot)", "1")) or (name in WORDS and value == "1")
             assert (parse_timeline(json.dumps(record)) is not None) == allowed, (name, value)
-    for text in ("", "{", "[]", json.dumps({"number": NUMBER}), MADE.to_bytes().decode()[:-9]):
+    for text in ("", "{", "[]", json.dumps({"number": NUMBER}), TIMELINE.to_bytes().decode()[:-9]):
         assert parse_timeline(text) is None
 
 
@@ -94,7 +94,7 @@ def test_a_new_number_is_higher_than_all_others_unless_a_clock_was_wrong() -> No
 
 
 @pytest.mark.parametrize(
-    ("held", "there", "said", "left"),
+    ("held", "files_before", "message", "files_after"),
     [
         ("yes", ["member/wal/0.wal"], "held for a restore", None),
         ("", ["member/snap/db"], f"the data of timeline {NUMBER} is missing", None),
@@ -105,22 +105,22 @@ def test_a_new_number_is_higher_than_all_others_unless_a_clock_was_wrong() -> No
     ],
 )
 def test_a_member_starts_only_on_its_own_data(
-    tmp_path: Path, held: str, there: list[str] | None, said: str, left: list[str] | None
+    tmp_path: Path, held: str, files_before: list[str] | None, message: str, files_after: list[str] | None
 ) -> None:
     data = tmp_path / "my data"
-    for name in there or ():
+    for name in files_before or ():
         (data / name).parent.mkdir(parents=True, exist_ok=True)
         (data / name).touch()
     state = {"TIMELINE": str(NUMBER), "HELD": held, "ETCD_DATA_DIR": str(data)}
-    done = subprocess.run(
+    process = subprocess.run(
         ["sh", "-c", start_guard_script(specs.host())],
         env=os.environ | state,
         capture_output=True,
         text=True,
         check=False,
     )
-    assert (done.returncode != 0) == bool(said), done.stderr
-    if said:
-        assert said in json.loads(done.stderr)["msg"]
+    assert (process.returncode != 0) == bool(message), process.stderr
+    if message:
+        assert message in json.loads(process.stderr)["msg"]
     else:
-        assert sorted(path.name for path in data.iterdir()) == sorted(left or ())
+        assert sorted(path.name for path in data.iterdir()) == sorted(files_after or ())

@@ -27,8 +27,8 @@ EVERYTHING = ",".join([*model.FAULTS, "old-disk", "clone", "store", "late"])
     ],
 )
 def test_no_order_of_events_loses_data_or_gets_stuck(hosts: int, faults: str, budget: tuple[int, ...]) -> None:
-    said = model.explore(model.first_state(hosts, budget), frozenset(faults.split(",")), 600)
-    assert said.startswith("all ")
+    result = model.explore(model.first_state(hosts, budget), frozenset(faults.split(",")), 600)
+    assert result.startswith("all ")
 
 
 class Rule(NamedTuple):
@@ -136,16 +136,16 @@ RULES = [
     "rule",
     [pytest.param(rule, id=rule.what, marks=[pytest.mark.extended] * rule.slow) for rule in RULES],
 )
-def test_each_rule_is_needed(rule: Rule, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_model_finds_a_violation_without_each_rule(rule: Rule, monkeypatch: pytest.MonkeyPatch) -> None:
     for function, code, without in filter(None, ((rule.function, rule.code, rule.without), rule.also)):
-        source, module, found = (
+        source, module, namespace = (
             textwrap.dedent(inspect.getsource(function)),
             inspect.getmodule(function),
             dict[str, Any](),
         )
         assert source.count(code) == 1
         assert module
-        exec(source.replace(code, without), module.__dict__, found)  # noqa: S102
-        monkeypatch.setattr(module, function.__name__, found[function.__name__])
+        exec(source.replace(code, without), module.__dict__, namespace)  # noqa: S102
+        monkeypatch.setattr(module, function.__name__, namespace[function.__name__])
     with pytest.raises(model.InvariantViolation):
         model.explore(model.first_state(rule.hosts, rule.budget), frozenset(rule.faults.split(",")), 600)
