@@ -30,7 +30,7 @@ from tasks.ssh.shell import FileWrite, open_shell
 
 
 def publish_metrics(
-    spec: Cluster, *updates: MetricUpdate, stores: Mapping[str, SnapshotStore] | None = None, look: bool = True
+    cluster: Cluster, *updates: MetricUpdate, stores: Mapping[str, SnapshotStore] | None = None, look: bool = True
 ) -> str:
     """Publish metrics for Prometheus, if the cluster file says where.
 
@@ -40,27 +40,27 @@ def publish_metrics(
     Returns:
         Why metrics could not be written; empty if they were.
     """
-    if spec.monitoring is None or not spec.monitoring.exports_flow_metrics:
+    if cluster.monitoring is None or not cluster.monitoring.exports_flow_metrics:
         return ""
     try:
-        found = [*updates, configured_limit_metrics(spec, datetime.now(UTC))]
-        if look and spec.snapshots.stores:
-            found += _stores(spec, stores)
-        publish_metric_updates(spec, found, lambda text: emit("warning", text))
+        all_updates = [*updates, configured_limit_metrics(cluster, datetime.now(UTC))]
+        if look and cluster.snapshots.stores:
+            all_updates += _read_store_metrics(cluster, stores)
+        publish_metric_updates(cluster, all_updates, lambda text: emit("warning", text))
     except Exception as error:  # noqa: BLE001 - metrics must never fail a backup
-        words = error.message if isinstance(error, EtcdFlowsError) else f"{type(error).__name__}: {error}"
-        emit("warning", f"the result of this run is not reported to Prometheus: {words}")
-        return words
+        reason = error.message if isinstance(error, EtcdFlowsError) else f"{type(error).__name__}: {error}"
+        emit("warning", f"the result of this run is not reported to Prometheus: {reason}")
+        return reason
     return ""
 
 
-def publish_host_metrics(spec: Cluster, names: Collection[str]) -> None:
+def publish_host_metrics(cluster: Cluster, names: Collection[str]) -> None:
     """Publish current metrics about certificates and free space of hosts, so that alerts about them end immediately."""
-    if spec.monitoring is None or not spec.monitoring.exports_flow_metrics:
+    if cluster.monitoring is None or not cluster.monitoring.exports_flow_metrics:
         return
-    changed = spec.with_only_hosts(names)
+    changed_cluster = cluster.with_only_hosts(names)
     try:
-        facts, now = gather_certificate_facts(changed), datetime.now(UTC)
+        facts, now = gather_certificate_facts(changed_cluster), datetime.now(UTC)
     except EtcdFlowsError as error:
         emit(
             "warning",
@@ -69,61 +69,68 @@ def publish_host_metrics(spec: Cluster, names: Collection[str]) -> None:
         )
         return
     updates = (
-        member_host_metrics(h.name, now, host_cert_expiries(h, facts[h.name]), facts[h.name]) for h in changed.hosts
+        member_host_metrics(host.name, now, host_cert_expiries(host, facts[host.name]), facts[host.name])
+        for host in changed_cluster.hosts
     )
-    publish_metrics(spec, *updates, look=False)
+    publish_metrics(cluster, *updates, look=False)
 
 
-def update_prometheus_targets(spec: Cluster) -> None:
+def update_prometheus_targets(cluster: Cluster) -> None:
     """Update Prometheus's targets after members or addresses have changed.
 
     On the monitoring host, only the targets file is written, which Prometheus reads again without a reload. If that
     fails, or if alert rules depend on the change (heartbeat_ms), a warning names the command to run.
     """
-    if spec.monitoring is None:
+    if cluster.monitoring is None:
         return
-    if spec.monitoring_host is None:
-        command = spec.command("monitoring")
+    if cluster.monitoring_host is None:
+        command = cluster.command("monitoring")
         emit("info", f"to update targets and alert rules in your own Prometheus: {command}")
         return
-    command = spec.command("enable-monitoring")
-    wanted = {
-        f"{PROMETHEUS.clusters_dir}/{name}": text.encode() for name, text in render_prometheus_files(spec).items()
+    command = cluster.command("enable-monitoring")
+    contents_by_path = {
+        f"{PROMETHEUS.clusters_dir}/{name}": text.encode() for name, text in render_prometheus_files(cluster).items()
     }
-    path, rules = (f"{PROMETHEUS.clusters_dir}/etcd-{spec.name}.{kind}.yml" for kind in ("targets", "rules"))
+    targets_path, rules_path = (
+        f"{PROMETHEUS.clusters_dir}/etcd-{cluster.name}.{kind}.yml" for kind in ("targets", "rules")
+    )
     try:
-        with open_shell(spec.monitoring_host.host) as shell:
-            script = f"if [ -e {path} ]; then cat {path} | sha256sum; cat {rules} | sha256sum; fi\n"
-            seen = shell.run(script, what="reading Prometheus's targets").text.split()[::2]
-            if not seen:
-                emit("info", f"{spec.name} is not monitored yet; to start monitoring it: {command}")
+        with open_shell(cluster.monitoring_host.host) as shell:
+            script = (
+                f"if [ -e {targets_path} ]; then cat {targets_path} | sha256sum; cat {rules_path} | sha256sum; fi\n"
+            )
+            checksums = shell.run(script, what="reading Prometheus's targets").text.split()[::2]
+            if not checksums:
+                emit("info", f"{cluster.name} is not monitored yet; to start monitoring it: {command}")
                 return
-            if seen[1] != hashlib.sha256(wanted[rules]).hexdigest():
+            if checksums[1] != hashlib.sha256(contents_by_path[rules_path]).hexdigest():
                 emit("warning", f"Prometheus still has alert rules from the previous cluster file; run `{command}`")
-            if seen[0] == hashlib.sha256(wanted[path]).hexdigest():
+            if checksums[0] == hashlib.sha256(contents_by_path[targets_path]).hexdigest():
                 return
-            shell.write_files([FileWrite(path, wanted[path], 0o644)])
+            shell.write_files([FileWrite(targets_path, contents_by_path[targets_path], 0o644)])
     except EtcdFlowsError as error:
         emit("warning", f"Prometheus's targets could not be updated: {error.message}; run `{command}`")
         return
-    emit("info", f"Prometheus scrapes the members in the cluster file: {', '.join(host.name for host in spec.hosts)}")
+    emit(
+        "info", f"Prometheus scrapes the members in the cluster file: {', '.join(host.name for host in cluster.hosts)}"
+    )
 
 
-def _stores(spec: Cluster, stores: Mapping[str, SnapshotStore] | None) -> Iterator[MetricUpdate]:
+def _read_store_metrics(cluster: Cluster, stores: Mapping[str, SnapshotStore] | None) -> Iterator[MetricUpdate]:
     """Metrics about all stores, and about the last recorded drill."""
     try:
         with (
-            nullcontext(read_repository(spec, stores, load_trusted_public_keys(spec)))
+            nullcontext(read_repository(cluster, stores, load_trusted_public_keys(cluster)))
             if stores
-            else open_repository(spec) as library
+            else open_repository(cluster) as repository
         ):
             now = datetime.now(UTC)
     except EtcdFlowsError as error:
         emit("warning", f"no metrics about the stores: {error.message}")
-        yield from (unreadable_store_metrics(store.name) for store in spec.snapshots.stores)
+        yield from (unreadable_store_metrics(store.name) for store in cluster.snapshots.stores)
         return
-    yield from (store_metrics(catalog, now) for catalog in library.catalogs)
-    yield from (unreadable_store_metrics(name) for name in library.failed)
-    drilled = last_drill_metrics(library.catalogs)
-    if drilled is not None:
-        yield drilled
+    yield from (store_metrics(catalog, now) for catalog in repository.catalogs)
+    yield from (unreadable_store_metrics(name) for name in repository.failed)
+    drill_metrics = last_drill_metrics(repository.catalogs)
+    if drill_metrics is not None:
+        yield drill_metrics

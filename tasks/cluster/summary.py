@@ -51,53 +51,57 @@ class ClusterOverview:
     certificate_days: float | None = None
     attention: list[str] = field(default_factory=list)
 
-    def add_members(self, spec: Cluster, statuses: Collection[MemberStatus], ends: Iterable[datetime]) -> None:
+    def add_members(self, cluster: Cluster, statuses: Collection[MemberStatus], expiries: Iterable[datetime]) -> None:
         """Add what the members say.
 
         Args:
             statuses: Of the members that responded.
-            ends: When their certificates expire.
+            expiries: When their certificates expire.
         """
-        self.members, self.responding = len(spec.members), len(statuses)
+        self.members, self.responding = len(cluster.members), len(statuses)
         if not statuses:
             return
-        most = max(statuses, key=lambda one: one.db_bytes)
-        led = any(one.leader_id != "0" for one in statuses)
-        alarms = sorted({said for one in statuses for said in one.errors})
-        whole = self.responding == self.members and not alarms
-        self.state = "no quorum" if not led else "healthy" if whole else "degraded"
-        self.version = " to ".join(sorted({one.version for one in statuses}))
-        self.db_bytes, self.quota_bytes = most.db_bytes, get_quota_bytes(spec, most)
-        self.certificate_days = min(((end - datetime.now(UTC)).total_seconds() / 86400 for end in ends), default=None)
+        largest = max(statuses, key=lambda status: status.db_bytes)
+        has_leader = any(status.leader_id != "0" for status in statuses)
+        alarms = sorted({alarm for status in statuses for alarm in status.errors})
+        is_healthy = self.responding == self.members and not alarms
+        self.state = "no quorum" if not has_leader else "healthy" if is_healthy else "degraded"
+        self.version = " to ".join(sorted({status.version for status in statuses}))
+        self.db_bytes, self.quota_bytes = largest.db_bytes, get_quota_bytes(cluster, largest)
+        self.certificate_days = min(
+            ((expiry - datetime.now(UTC)).total_seconds() / 86400 for expiry in expiries), default=None
+        )
         self.attention += alarms
-        if most.db_bytes > QUOTA_WARNING_RATIO * self.quota_bytes:
+        if largest.db_bytes > QUOTA_WARNING_RATIO * self.quota_bytes:
             self.attention.append("the database is nearly full")
         if self.certificate_days is not None and self.certificate_days < CERTIFICATE_WARNING_DAYS:
             self.attention.append(f"a certificate expires in {plural(max(0, int(self.certificate_days)), 'day')}")
 
-    def add_backups(self, spec: Cluster) -> None:
+    def add_backups(self, cluster: Cluster) -> None:
         """Add what the stores have.
 
         Raises:
             EtcdFlowsError: There is no backup, or no store can be read.
         """
-        if not spec.snapshots.stores:
+        if not cluster.snapshots.stores:
             self.attention.append("there are no backups: the cluster file has no store")
             return
         now = time.time()
-        with open_repository(spec) as library:
-            self.attention += [error.message for error in library.failed.values()]
-            offer_snapshots_in_forms(library.catalogs)
-            latest = find_latest_stored_state(library.catalogs)
-            drill = last_drill_metrics(library.catalogs)
+        with open_repository(cluster) as repository:
+            self.attention += [error.message for error in repository.failed.values()]
+            offer_snapshots_in_forms(repository.catalogs)
+            latest = find_latest_stored_state(repository.catalogs)
+            drill = last_drill_metrics(repository.catalogs)
         self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
         self.lost_seconds = now - latest.as_of
-        if self.backup_seconds > max_backup_age_seconds(spec):
+        if self.backup_seconds > max_backup_age_seconds(cluster):
             self.attention.append("the newest backup is too old")
-        known = {one.name.removeprefix("etcd_flows_drill_"): one.value for one in drill.samples} if drill else {}
-        if "succeeded_timestamp_seconds" in known:
-            self.drill_seconds_ago = now - known["succeeded_timestamp_seconds"]
-            self.drill_seconds = known["duration_seconds"]
+        drill_values = (
+            {sample.name.removeprefix("etcd_flows_drill_"): sample.value for sample in drill.samples} if drill else {}
+        )
+        if "succeeded_timestamp_seconds" in drill_values:
+            self.drill_seconds_ago = now - drill_values["succeeded_timestamp_seconds"]
+            self.drill_seconds = drill_values["duration_seconds"]
 
     @property
     def cells(self) -> dict[str, str]:
@@ -106,7 +110,7 @@ class ClusterOverview:
         drill = "never"
         if self.drill_seconds_ago is not None and self.drill_seconds is not None:
             drill = f"{format_age(self.drill_seconds_ago)}, {format_duration(self.drill_seconds)}"
-        full = (
+        usage = (
             self.db_bytes
             and self.quota_bytes
             and f"{format_size(self.db_bytes)}, {self.db_bytes / self.quota_bytes:.0%}"
@@ -115,7 +119,7 @@ class ClusterOverview:
             "cluster": self.cluster,
             "state": self.state + responding,
             "etcd": self.version or "-",
-            "data, quota": full or "-",
+            "data, quota": usage or "-",
             "last backup": "-"
             if self.backup_seconds is None
             else f"{format_age(self.backup_seconds)}, {self.backup_level}",
@@ -125,14 +129,16 @@ class ClusterOverview:
         }
 
 
-def publish_overview(spec: Cluster, found: ClusterOverview) -> None:
+def publish_overview(cluster: Cluster, overview: ClusterOverview) -> None:
     """Update the cluster's line on the page with all clusters in Prefect's UI."""
     run = current_run()
     if not run.url:
         return
     try:
-        found.add_backups(spec)
+        overview.add_backups(cluster)
     except EtcdFlowsError as error:
-        found.attention.append(error.message)
-    attention = "; ".join(found.attention) or "-"
-    run.publish_line(spec.name, {**found.cells, "needs attention": attention, "checked": f"{datetime.now(UTC):%F %R}"})
+        overview.attention.append(error.message)
+    attention = "; ".join(overview.attention) or "-"
+    run.publish_line(
+        cluster.name, {**overview.cells, "needs attention": attention, "checked": f"{datetime.now(UTC):%F %R}"}
+    )

@@ -45,8 +45,8 @@ from tasks.ssh.tunnel import open_ssh_tunnel
 WAVE_PAUSE_SECONDS = 3.0
 
 #: If fewer than one in this many selected keys of the snapshot are written, they are read one by one, not in ranges.
-_SPARSE = 8
-_REMEMBERED = 100
+_SPARSE_RATIO = 8
+_MAX_LISTED_KEYS = 100
 
 
 @dataclass
@@ -70,7 +70,7 @@ class KeyWriteProgress:
 
     def record_unwritten(self, key: bytes, why: str) -> None:
         """Record why a key does not have the planned value; only the first keys are kept."""
-        if len(self.first_left) < _REMEMBERED:
+        if len(self.first_left) < _MAX_LISTED_KEYS:
             self.first_left.append((key, why))
 
 
@@ -80,7 +80,7 @@ def apply_key_plan(
     live: MemberClients,
     limits: TransactionLimits,
     *,
-    before_each: Callable[[KeyWriteProgress], None] = lambda applied: None,
+    before_each: Callable[[KeyWriteProgress], None] = lambda progress: None,
     pause: float = WAVE_PAUSE_SECONDS,
 ) -> KeyWriteProgress:
     """Apply a plan, owners before their dependents, then verify that the written keys still exist.
@@ -93,82 +93,100 @@ def apply_key_plan(
         SnapshotError: A value in the snapshot differs from the plan.
         EtcdFlowsError: The cluster failed; ``state`` reports the progress.
     """
-    applied = KeyWriteProgress()
+    progress = KeyWriteProgress()
     kinds: dict[bytes, KeyWriteKind] = {}
     try:
         for wave in range(max(plan.waves.values(), default=0) + 1):
-            before = sum(applied.done.values())
-            for batch in batch_writes(_claimed(_writes(plan, snapshot, kinds, wave), live, applied), limits):
-                before_each(applied)
-                _apply_batch(batch, kinds, live, applied)
+            written_before = sum(progress.done.values())
+            for batch in batch_writes(
+                _skip_unclaimed_volumes(_iter_wave_writes(plan, snapshot, kinds, wave), live, progress), limits
+            ):
+                before_each(progress)
+                _apply_batch(batch, kinds, live, progress)
                 for write in batch:
                     del kinds[write.key]
-            if plan.waves and sum(applied.done.values()) > before:
+            if plan.waves and sum(progress.done.values()) > written_before:
                 time.sleep(pause)
-        _read_back(plan, live, limits, applied)
+        _count_lost_keys(plan, live, limits, progress)
     except EtcdFlowsError as error:
-        written = sum(applied.done.values())
-        known = "" if error.state in (None, error.usual_state, InputError.usual_state) else f"{error.state}; "
-        done = f"{applied.processed} of {plural(plan.write_count, 'key')} processed"
-        error.state = f"{known}{done}; this run has changed {written}"
+        written = sum(progress.done.values())
+        earlier_state = "" if error.state in (None, error.usual_state, InputError.usual_state) else f"{error.state}; "
+        processed = f"{progress.processed} of {plural(plan.write_count, 'key')} processed"
+        error.state = f"{earlier_state}{processed}; this run has changed {written}"
         if not isinstance(error, SnapshotError):  # this error needs a new plan
             error.command = f"restore-keys with the same options and --apply {plan.short}"
         raise
-    return applied
+    return progress
 
 
-def _read_back(plan: SavedKeyPlan, live: MemberClients, limits: TransactionLimits, applied: KeyWriteProgress) -> None:
+def _count_lost_keys(
+    plan: SavedKeyPlan, live: MemberClients, limits: TransactionLimits, progress: KeyWriteProgress
+) -> None:
     """Find keys that were written and have been deleted since."""
-    puts = (todo.key for todo in plan.iter_writes() if todo.sha256 and todo.key not in applied.unwritten)
+    puts = (
+        planned_write.key
+        for planned_write in plan.iter_writes()
+        if planned_write.sha256 and planned_write.key not in progress.unwritten
+    )
     while keys := list(islice(puts, limits.operations)):
-        for key, found in zip(keys, live.call_with_failover(methodcaller("read", keys, keys_only=True)), strict=True):
-            if found is None:
-                applied.lost += 1
-                applied.record_unwritten(key, "deleted again after it was written")
+        for key, item in zip(keys, live.call_with_failover(methodcaller("read", keys, keys_only=True)), strict=True):
+            if item is None:
+                progress.lost += 1
+                progress.record_unwritten(key, "deleted again after it was written")
 
 
-def _writes(
+def _iter_wave_writes(
     plan: SavedKeyPlan, snapshot: Keyspace, kinds: dict[bytes, KeyWriteKind], wave: int
 ) -> Iterator[ConditionalWrite]:
     """The writes of one wave, with their values; plan and snapshot are both read in the order of the keys."""
     if wave:
-        puts = sum(1 for other in plan.waves.values() if other == wave)
+        put_count = sum(1 for key_wave in plan.waves.values() if key_wave == wave)
     else:
-        puts = plan.counts["add"][0] + plan.counts["overwrite"][0] - len(plan.waves)
-    in_snapshot = sum(keys for what, (keys, _) in plan.counts.items() if what not in ("delete", "extra"))
-    few = puts * _SPARSE < in_snapshot
+        put_count = plan.counts["add"][0] + plan.counts["overwrite"][0] - len(plan.waves)
+    snapshot_key_count = sum(keys for outcome, (keys, _) in plan.counts.items() if outcome not in ("delete", "extra"))
+    is_sparse = put_count * _SPARSE_RATIO < snapshot_key_count
     spans = (
-        (single_key_range(todo.key) for todo in _lines(plan, wave) if todo.sha256) if few else iter(plan.header.spans)
+        (
+            single_key_range(planned_write.key)
+            for planned_write in _iter_planned_writes(plan, wave)
+            if planned_write.sha256
+        )
+        if is_sparse
+        else iter(plan.header.spans)
     )
     values = snapshot.items(spans)
-    for todo in _lines(plan, wave):
-        kinds[todo.key] = todo.what
-        yield ConditionalWrite(todo.key, todo.seen, _value(todo, values) if todo.sha256 else None)
+    for planned_write in _iter_planned_writes(plan, wave):
+        kinds[planned_write.key] = planned_write.what
+        yield ConditionalWrite(
+            planned_write.key,
+            planned_write.seen,
+            _read_planned_value(planned_write, values) if planned_write.sha256 else None,
+        )
 
 
-def _claimed(
-    writes: Iterator[ConditionalWrite], live: MemberClients, applied: KeyWriteProgress
+def _skip_unclaimed_volumes(
+    writes: Iterator[ConditionalWrite], live: MemberClients, progress: KeyWriteProgress
 ) -> Iterator[ConditionalWrite]:
     """The same writes without volumes whose claim does not exist now: Kubernetes would delete their disks."""
     for write in writes:
         claim = parse_volume_claim(write.key, write.value) if write.value else None
-        if claim is None or is_volume_safe_to_write(claim, live.get, applied.unwritten):
+        if claim is None or is_volume_safe_to_write(claim, live.get, progress.unwritten):
             yield write
             continue
-        applied.left += 1
-        applied.unwritten.add(write.key)
-        applied.record_unwritten(write.key, "its claim does not exist: Kubernetes would delete the volume's disk")
+        progress.left += 1
+        progress.unwritten.add(write.key)
+        progress.record_unwritten(write.key, "its claim does not exist: Kubernetes would delete the volume's disk")
 
 
-def _lines(plan: SavedKeyPlan, wave: int) -> Iterator[PlannedWrite]:
-    return (todo for todo in plan.iter_writes() if plan.waves.get(todo.key, 0) == wave)
+def _iter_planned_writes(plan: SavedKeyPlan, wave: int) -> Iterator[PlannedWrite]:
+    return (planned_write for planned_write in plan.iter_writes() if plan.waves.get(planned_write.key, 0) == wave)
 
 
-def _value(todo: PlannedWrite, values: Iterator[KeyValue]) -> bytes:
+def _read_planned_value(planned_write: PlannedWrite, values: Iterator[KeyValue]) -> bytes:
     """The snapshot's value of a planned key; keys before it that are not in the plan are skipped."""
-    found = next((item.value for item in values if item.key >= todo.key), b"")
-    if hashlib.sha256(found).hexdigest() == todo.sha256:
-        return found
+    value = next((item.value for item in values if item.key >= planned_write.key), b"")
+    if hashlib.sha256(value).hexdigest() == planned_write.sha256:
+        return value
     raise SnapshotError(
         "the snapshot differs from the one that the plan was created from",
         remedy="create a new plan: compare with the snapshot again",
@@ -176,7 +194,7 @@ def _value(todo: PlannedWrite, values: Iterator[KeyValue]) -> bytes:
 
 
 def _apply_batch(
-    batch: Sequence[ConditionalWrite], kinds: dict[bytes, KeyWriteKind], live: MemberClients, applied: KeyWriteProgress
+    batch: Sequence[ConditionalWrite], kinds: dict[bytes, KeyWriteKind], live: MemberClients, progress: KeyWriteProgress
 ) -> None:
     """Write a batch in one transaction, without keys that were changed since; split it if it is too large."""
     pending = list(batch)
@@ -186,45 +204,51 @@ def _apply_batch(
         except RequestTooLarge:
             if len(pending) > 1:
                 middle = len(pending) // 2
-                _apply_batch(pending[:middle], kinds, live, applied)
+                _apply_batch(pending[:middle], kinds, live, progress)
                 pending = pending[middle:]
                 continue
-            applied.too_large += 1
-            applied.unwritten.add(pending[0].key)
-            applied.record_unwritten(pending[0].key, "its value exceeds the cluster's limit (max-request-bytes)")
+            progress.too_large += 1
+            progress.unwritten.add(pending[0].key)
+            progress.record_unwritten(pending[0].key, "its value exceeds the cluster's limit (max-request-bytes)")
             return
         if written:
             for write in pending:
-                applied.done[kinds[write.key]] += 1
+                progress.done[kinds[write.key]] += 1
             return
-        pending = _still_open(pending, live, applied)
+        pending = _drop_changed_keys(pending, live, progress)
 
 
-def _still_open(
-    writes: Sequence[ConditionalWrite], live: MemberClients, applied: KeyWriteProgress
+def _drop_changed_keys(
+    writes: Sequence[ConditionalWrite], live: MemberClients, progress: KeyWriteProgress
 ) -> list[ConditionalWrite]:
     """Count keys that were changed since the plan was created, and return the writes that have to be tried again."""
     planned = {write.key: write for write in writes}
-    found = dict(zip(planned, live.call_with_failover(methodcaller("read", [*planned], keys_only=True)), strict=True))
-    changed = [
-        key for key, now in found.items() if (now.mod_revision if now else 0) != planned[key].expected_mod_revision
+    current_items = dict(
+        zip(planned, live.call_with_failover(methodcaller("read", [*planned], keys_only=True)), strict=True)
+    )
+    changed_keys = [
+        key
+        for key, current in current_items.items()
+        if (current.mod_revision if current else 0) != planned[key].expected_mod_revision
     ]
     # Values of unchanged keys are not read: a transaction may delete 128 large ones, too many for one response.
-    if compared := [key for key in changed if found[key] and planned[key].value is not None]:
-        found |= zip(compared, live.call_with_failover(methodcaller("read", compared)), strict=True)
-    for key in changed:
-        now = found[key]
-        if (now.value if now else None) == planned[key].value:
-            applied.already += 1
+    if keys_to_compare := [key for key in changed_keys if current_items[key] and planned[key].value is not None]:
+        current_items |= zip(
+            keys_to_compare, live.call_with_failover(methodcaller("read", keys_to_compare)), strict=True
+        )
+    for key in changed_keys:
+        current = current_items[key]
+        if (current.value if current else None) == planned[key].value:
+            progress.already += 1
         else:
-            applied.left += 1
-            applied.unwritten.add(key)
-            applied.record_unwritten(key, f"{'changed' if now else 'deleted'} since the plan was created")
-    return [write for key, write in planned.items() if key not in changed]
+            progress.left += 1
+            progress.unwritten.add(key)
+            progress.record_unwritten(key, f"{'changed' if current else 'deleted'} since the plan was created")
+    return [write for key, write in planned.items() if key not in changed_keys]
 
 
 #: Bytes per key that a transaction needs in addition to keys and values: revisions, tags, lengths.
-_EACH = 96
+_WRITE_OVERHEAD_BYTES = 96
 
 
 @dataclass(frozen=True)
@@ -239,15 +263,15 @@ class TransactionLimits:
 def transaction_limits(settings: EtcdSettings) -> TransactionLimits:
     """The limits for a cluster: lower than the defaults if its settings are lower, but never higher."""
     extra = settings.extra
-    usual = TransactionLimits()
-    operations = int(extra.get("ETCD_MAX_TXN_OPS", usual.operations))
-    size = int(extra.get("ETCD_MAX_REQUEST_BYTES", 3 * usual.bytes // 2))
-    return TransactionLimits(max(1, min(usual.operations, operations)), min(usual.bytes, 2 * size // 3))
+    defaults = TransactionLimits()
+    operations = int(extra.get("ETCD_MAX_TXN_OPS", defaults.operations))
+    size = int(extra.get("ETCD_MAX_REQUEST_BYTES", 3 * defaults.bytes // 2))
+    return TransactionLimits(max(1, min(defaults.operations, operations)), min(defaults.bytes, 2 * size // 3))
 
 
 def write_size_bytes(write: ConditionalWrite) -> int:
     """Bytes that a write needs in a transaction: its key is compared and written."""
-    return 2 * len(write.key) + len(write.value or b"") + _EACH
+    return 2 * len(write.key) + len(write.value or b"") + _WRITE_OVERHEAD_BYTES
 
 
 def batch_writes(
@@ -257,12 +281,12 @@ def batch_writes(
     batch: list[ConditionalWrite] = []
     size = 0
     for write in writes:
-        more = write_size_bytes(write)
-        if batch and (len(batch) >= limits.operations or size + more > limits.bytes):
+        write_bytes = write_size_bytes(write)
+        if batch and (len(batch) >= limits.operations or size + write_bytes > limits.bytes):
             yield tuple(batch)
             batch, size = [], 0
         batch.append(write)
-        size += more
+        size += write_bytes
     if batch:
         yield tuple(batch)
 
@@ -294,20 +318,20 @@ class MemberClients:
             TransientHostError: No member responded in time.
             HostError: A member refused the request.
         """
-        end = time.monotonic() + self._patience
+        deadline = time.monotonic() + self._patience
         while True:
             try:
                 return request(self._clients[0])
             except TransientHostError:
-                if time.monotonic() > end:
+                if time.monotonic() > deadline:
                     raise
             self._clients.append(self._clients.pop(0))
             time.sleep(0.2)
 
     def get(self, key: bytes) -> bytes | None:
         """The value of a key; None if the key does not exist."""
-        found = self.call_with_failover(lambda client: client.get(key))
-        return found.value if found else None
+        item = self.call_with_failover(lambda client: client.get(key))
+        return item.value if item else None
 
     def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool = False) -> KeyPage:
         """See :meth:`tasks.etcd.client.EtcdClient.page`."""
@@ -317,13 +341,13 @@ class MemberClients:
         """All keys at the current revision; readable until the cluster compacts it."""
         return Keyspace("now", self.page(b"", None, 1, 0).revision, self.page)
 
-    def keyspace_at(self, wanted: str) -> Keyspace | None:
-        """All keys at an earlier revision; None if the cluster has compacted it, or if ``wanted`` is a time.
+    def keyspace_at(self, target: str) -> Keyspace | None:
+        """All keys at an earlier revision; None if the cluster has compacted it, or if ``target`` is a time.
 
         Raises:
             InputError: The cluster has not reached that revision yet.
         """
-        revision = parse_recovery_target(wanted).revision
+        revision = parse_recovery_target(target).revision
         if not revision:
             return None
         newest = self.call_with_failover(lambda client: client.newest_revision())
@@ -352,31 +376,33 @@ def connect_to_members(cluster: Cluster) -> Iterator[MemberClients]:
     files = get_operator_client_files(cluster)
     sources = find_snapshot_sources(cluster, files)
     with ExitStack() as stack:
-        clients, failed = list[EtcdClient](), list[EtcdFlowsError]()
+        clients, errors = list[EtcdClient](), list[EtcdFlowsError]()
         for name in (choice.name for choice in sources.choices):
             try:
-                near = sources.way == "stream"
+                is_direct = sources.way == "stream"
                 url, socket = (
-                    (cluster.member(name).client_url, None) if near else _through_host(cluster.host(name), stack)
+                    (cluster.member(name).client_url, None)
+                    if is_direct
+                    else _open_member_tunnel(cluster.host(name), stack)
                 )
             except EtcdFlowsError as error:
-                failed.append(error)
+                errors.append(error)
                 continue
-            made = connect_etcd(url, files.ca, files.cert, files.key, host=name, through=socket)
-            clients.append(stack.enter_context(made))
+            client = connect_etcd(url, files.ca, files.cert, files.key, host=name, through=socket)
+            clients.append(stack.enter_context(client))
         if not clients:
             raise HostUnreachable(
-                f"the cluster's keys can't be reached from here: {sources.why}; through SSH: {failed[0].host}: "
-                f"{failed[0].message}",
+                f"the cluster's keys can't be reached from here: {sources.why}; through SSH: {errors[0].host}: "
+                f"{errors[0].message}",
                 state="nothing was changed",
                 remedy="use a machine that can reach the members' client ports and has the operator's certificate, "
                 "or let sshd on the members forward (AllowTcpForwarding)",
             )
-        read = next(status for status in sources.statuses if status.name == sources.choices[0].name)
-        yield MemberClients(clients, read.cluster_id)
+        first_status = next(status for status in sources.statuses if status.name == sources.choices[0].name)
+        yield MemberClients(clients, first_status.cluster_id)
 
 
-def _through_host(host: Host, stack: ExitStack) -> tuple[str, Path | None]:
+def _open_member_tunnel(host: Host, stack: ExitStack) -> tuple[str, Path | None]:
     """The member's URL as its host reaches it, and the socket that leads there; None if its host is this machine."""
     running = shell_for_running_member(Shell(host)).host
     local = host.connection == "local"

@@ -47,8 +47,8 @@ from tasks.keys.volumes import VolumeTracker, volume_deletion_errors
 from tasks.output.units import plural, replace_unprintable
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
-_OLD_KEY = "old-encryption-key"  # for --accept
-_DEPTH = 3  # levels in the table of prefixes: for Kubernetes, one row per resource and namespace
+_OLD_ENCRYPTION_KEY = "old-encryption-key"  # for --accept
+_PREFIX_DEPTH = 3  # levels in the table of prefixes: for Kubernetes, one row per resource and namespace
 
 
 @dataclass(frozen=True)
@@ -80,23 +80,23 @@ class _Tally:
     done: list[ListedKeyChange] = field(default_factory=list)
     left: list[ListedKeyChange] = field(default_factory=list)
 
-    def add(self, noted: ListedKeyChange) -> None:
-        keys, size = self.counts[noted.what]
-        then, now = noted.change.old_bytes, noted.change.new_bytes
-        of_it = now if noted.what in ("delete", "extra") or then is None else then
-        self.counts[noted.what] = (keys + 1, size + (of_it or 0))
-        kept = self.done if noted.what in KEY_WRITE_KINDS else self.left
-        if noted.what != "unchanged" and len(kept) < self.show:
-            kept.append(noted)
+    def add(self, listed_change: ListedKeyChange) -> None:
+        keys, size = self.counts[listed_change.what]
+        old_item, current_bytes = listed_change.change.old_bytes, listed_change.change.new_bytes
+        value_bytes = current_bytes if listed_change.what in ("delete", "extra") or old_item is None else old_item
+        self.counts[listed_change.what] = (keys + 1, size + (value_bytes or 0))
+        listed_changes = self.done if listed_change.what in KEY_WRITE_KINDS else self.left
+        if listed_change.what != "unchanged" and len(listed_changes) < self.show:
+            listed_changes.append(listed_change)
 
 
 def compare_keyspaces(
     snapshot: Keyspace,
-    now: Keyspace,
+    current: Keyspace,
     selection: KeySelection,
-    rules: KeyRestorePolicy,
+    policy: KeyRestorePolicy,
     header: KeyPlanHeader,
-    folder: Path,
+    directory: Path,
     *,
     get: Callable[[bytes], bytes | None],
     undo: ChangesToUndo | None = None,
@@ -115,26 +115,31 @@ def compare_keyspaces(
         SnapshotError: The snapshot can't be read.
         InputError: The plan can't be written.
     """
-    tally, tree, watcher = _Tally(show), ChangesByPrefix(b"", _DEPTH), KubernetesImpact(selection.registry)
-    with open_key_plan_writer(folder, header) as writer:
-        for pair in pair_by_key(snapshot.items(selection.ranges_to_read), now.items(selection.ranges_to_read)):
+    tally, tree, impact = _Tally(show), ChangesByPrefix(b"", _PREFIX_DEPTH), KubernetesImpact(selection.registry)
+    with open_key_plan_writer(directory, header) as writer:
+        for pair in pair_by_key(snapshot.items(selection.ranges_to_read), current.items(selection.ranges_to_read)):
             change = KeyDiff.from_pair(pair)
             if change.key not in selection:
                 continue
-            then, what = pair[0], decide_key_outcome(pair, rules, undo.was_changed_again(pair) if undo else None)
-            replaces = rules.delete_extra and not undo
-            if then and what == "add" and not (replaces or selection.is_named(then.key)):
-                what = "controlled" if watcher.has_live_controller(then, snapshot, get) else what
-            tally.add(ListedKeyChange(change, what))
-            watcher.record_key(pair, what)
-            if wanted := plan_key_write(pair, what):
-                writer.add(wanted)
-                tree.add(change.key, what)
-        reasons = watcher.disk_loss_errors(get, selection, header)
-        raise_if_errors(reasons if _OLD_KEY in rules.accept else [*reasons, *watcher.old_encryption_key_errors(now)])
-        revisions = (snapshot.revision, now.revision)
-        notes = (*snapshot.notes, *watcher.warnings(get))
-        plan = writer.finish(tally.counts, notes, revisions, folder, watcher.assign_waves())
+            old_item, outcome = (
+                pair[0],
+                decide_key_outcome(pair, policy, undo.was_changed_again(pair) if undo else None),
+            )
+            replaces = policy.delete_extra and not undo
+            if old_item and outcome == "add" and not (replaces or selection.is_named(old_item.key)):
+                outcome = "controlled" if impact.has_live_controller(old_item, snapshot, get) else outcome
+            tally.add(ListedKeyChange(change, outcome))
+            impact.record_key(pair, outcome)
+            if write := plan_key_write(pair, outcome):
+                writer.add(write)
+                tree.add(change.key, outcome)
+        reasons = impact.disk_loss_errors(get, selection, header)
+        raise_if_errors(
+            reasons if _OLD_ENCRYPTION_KEY in policy.accept else [*reasons, *impact.old_encryption_key_errors(current)]
+        )
+        revisions = (snapshot.revision, current.revision)
+        notes = (*snapshot.notes, *impact.warnings(get))
+        plan = writer.finish(tally.counts, notes, revisions, directory, impact.assign_waves())
     return KeyComparison(plan, tree, (*tally.done, *tally.left))
 
 
@@ -166,13 +171,13 @@ def key_to_json(key: bytes) -> KeyJson:
 
 
 #: Maximum number of UIDs of unchanged objects to keep in memory; other owners are looked up in the cluster.
-_MOST = 100_000
+_MAX_TRACKED_UIDS = 100_000
 
 #: Objects that are replaced by others when they are missing; others may contain data, such as claims and Secrets.
-_REPLACED = frozenset({"pods", "jobs", "replicasets", "replicationcontrollers"})
+_REPLACEABLE_RESOURCES = frozenset({"pods", "jobs", "replicasets", "replicationcontrollers"})
 
 #: Maximum depth of ownership; Kubernetes' own objects have at most four levels (CronJob, Job, Pod, its claims).
-_LEVELS = 12
+_MAX_OWNER_DEPTH = 12
 
 #: Kubernetes' garbage collector never forgets the UID of an owner that was deleted (absentOwnerCache); seen on 1.37.2.
 RESTART_CONTROLLERS_WARNING = (
@@ -197,34 +202,42 @@ class KubernetesImpact:
     _controllers: dict[str, bool] = field(default_factory=dict)  # whether they exist, by UID
     _terminating: dict[bytes, int] = field(default_factory=dict)  # when; 0 for volumes, which don't record it
 
-    def record_key(self, pair: OldAndNewKey, what: KeyOutcome) -> None:
+    def record_key(self, pair: OldAndNewKey, outcome: KeyOutcome) -> None:
         """Process one key and what was decided about it."""
-        then, now = pair
-        self.disks.record_key(pair, what)
-        if then is not None and what in ("add", "overwrite"):
-            self._put(then)
-            self.loses_lease += bool(then.lease or (now is not None and now.lease))
-        elif now is not None and what != "delete" and len(self._there) < _MOST:
-            self._there.add(parse_kubernetes_metadata(now.value).uid)
-        if then and (what == "terminating" or (what == "unchanged" and b"/persistentvolumeclaims/" in then.key)):
-            was, found = parse_kubernetes_metadata(then.value), parse_kubernetes_metadata(now.value if now else b"")
-            if now is None or found.uid != was.uid or found.terminating:
-                self._terminating[then.key] = was.terminating
+        old_item, current_item = pair
+        self.disks.record_key(pair, outcome)
+        if old_item is not None and outcome in ("add", "overwrite"):
+            self._put(old_item)
+            self.loses_lease += bool(old_item.lease or (current_item is not None and current_item.lease))
+        elif current_item is not None and outcome != "delete" and len(self._there) < _MAX_TRACKED_UIDS:
+            self._there.add(parse_kubernetes_metadata(current_item.value).uid)
+        if old_item and (
+            outcome == "terminating" or (outcome == "unchanged" and b"/persistentvolumeclaims/" in old_item.key)
+        ):
+            old_metadata, metadata = (
+                parse_kubernetes_metadata(old_item.value),
+                parse_kubernetes_metadata(current_item.value if current_item else b""),
+            )
+            if current_item is None or metadata.uid != old_metadata.uid or metadata.terminating:
+                self._terminating[old_item.key] = old_metadata.terminating
 
     def _put(self, item: KeyValue) -> None:
-        found = parse_kubernetes_metadata(item.value)
-        if found.encrypted:
-            self._sealed[item.key] = found.encrypted
-        self._there.add(found.uid)
-        if found.owners:
-            self._owned[item.key] = found
+        metadata = parse_kubernetes_metadata(item.value)
+        if metadata.encrypted:
+            self._sealed[item.key] = metadata.encrypted
+        self._there.add(metadata.uid)
+        if metadata.owners:
+            self._owned[item.key] = metadata
         claim = self.disks.volumes.get(item.key)
-        if before := (*(owner.uid for owner in found.owners), *([claim.uid] if claim and claim.key else ())):
-            self._follows[item.key] = (found.uid, before)
-        place = parse_kubernetes_key(item.key, self.registry)
-        if place is not None and place.namespace:
-            self._namespaces.setdefault(place.namespace, item.key)
-        elif place is not None and place.resource == "namespaces":
+        if predecessor_uids := (
+            *(owner.uid for owner in metadata.owners),
+            *([claim.uid] if claim and claim.key else ()),
+        ):
+            self._follows[item.key] = (metadata.uid, predecessor_uids)
+        object_name = parse_kubernetes_key(item.key, self.registry)
+        if object_name is not None and object_name.namespace:
+            self._namespaces.setdefault(object_name.namespace, item.key)
+        elif object_name is not None and object_name.resource == "namespaces":
             self._put_back.add(item.key)
 
     def assign_waves(self) -> dict[bytes, int]:
@@ -234,20 +247,20 @@ class KubernetesImpact:
         token's Secret has its ServiceAccount) or be owners: they are written after objects that certainly have no
         owner, and before objects whose owner may be encrypted. Encrypted volumes come last.
         """
-        hidden = [key for key, claim in self.disks.volumes.items() if not claim.key]
-        unknown = 1 if self._sealed else 0
+        unreadable_volumes = [key for key, claim in self.disks.volumes.items() if not claim.key]
+        unknown_level = 1 if self._sealed else 0
         levels = dict.fromkeys(self._there, 0)
-        for _ in range(_LEVELS):
+        for _ in range(_MAX_OWNER_DEPTH):
             before = dict(levels)
-            for uid, others in self._follows.values():
-                levels[uid] = 1 + max(before.get(other, unknown) for other in others)
+            for uid, predecessor_uids in self._follows.values():
+                levels[uid] = 1 + max(before.get(predecessor, unknown_level) for predecessor in predecessor_uids)
             if levels == before:
                 break
-        found_levels = {key: levels[uid] for key, (uid, _) in self._follows.items()}
-        found_levels |= dict.fromkeys(self._sealed, unknown)
-        found_levels |= dict.fromkeys(hidden, 1 + max(found_levels.values(), default=0))
-        dense = {level: wave for wave, level in enumerate(sorted({0, *found_levels.values()}))}
-        return {key: dense[level] for key, level in found_levels.items()}
+        levels_by_key = {key: levels[uid] for key, (uid, _) in self._follows.items()}
+        levels_by_key |= dict.fromkeys(self._sealed, unknown_level)
+        levels_by_key |= dict.fromkeys(unreadable_volumes, 1 + max(levels_by_key.values(), default=0))
+        wave_by_level = {level: wave for wave, level in enumerate(sorted({0, *levels_by_key.values()}))}
+        return {key: wave_by_level[level] for key, level in levels_by_key.items()}
 
     def disk_loss_errors(
         self, get: Callable[[bytes], bytes | None], selection: KeySelection, header: KeyPlanHeader
@@ -276,26 +289,26 @@ class KubernetesImpact:
 
     def warnings(self, get: Callable[[bytes], bytes | None]) -> tuple[str, ...]:
         """Warnings to show with the plan."""
-        said = [self._about_terminating(), self._about_encryption()]
-        said += [self._about_owners(get), self._about_namespaces(get)]
+        texts = [self._about_terminating(), self._about_encryption()]
+        texts += [self._about_owners(get), self._about_namespaces(get)]
         if self._owned:
-            said.append(RESTART_CONTROLLERS_WARNING)
+            texts.append(RESTART_CONTROLLERS_WARNING)
         if self.loses_lease:
-            said.append(
+            texts.append(
                 f"restored without their lease: {plural(self.loses_lease, 'key')}; keys without a lease do not expire"
             )
-        return tuple(text for text in said if text)
+        return tuple(text for text in texts if text)
 
     def _about_terminating(self) -> str:
         if not self._terminating:
             return ""
         example, times = next(iter(self._terminating)), self._terminating.values()
-        way_out = f"; `{format_command('history', format_key(example))}` lists the changes"
+        hint = f"; `{format_command('history', format_key(example))}` lists the changes"
         if min(times) > max(times) - 60 > 0:  # otherwise, the state before all of them may be far too old for most
-            way_out = f": --from '{self._before_deletion(self._terminating)}'"
+            hint = f": --from '{self._before_deletion(self._terminating)}'"
         return (
             f"not restored, because Kubernetes was already deleting them: {plural(len(self._terminating), 'object')}, "
-            f"for example {format_key(example)}. To restore them, use the state before that{way_out}"
+            f"for example {format_key(example)}. To restore them, use the state before that{hint}"
         )
 
     def _before_deletion(self, keys: Iterable[bytes]) -> str:
@@ -312,23 +325,28 @@ class KubernetesImpact:
             "objects, it is unknown whether their owners exist, and whether Kubernetes was already deleting them"
         )
 
-    def old_encryption_key_errors(self, now: Keyspace) -> Iterator[Refused]:
+    def old_encryption_key_errors(self, keyspace: Keyspace) -> Iterator[Refused]:
         """Refuse values whose encryption key no current object uses: the API servers may no longer have it.
 
         A single value that an API server can't decrypt makes it fail to list all objects of that resource (GetList in
         k8s.io/apiserver: pkg/storage/etcd3/store.go).
         """
-        objects = ((parse_kubernetes_key(key, self.registry), sealed) for key, sealed in self._sealed.items())
-        for resource, sealed in sorted({(place.resource, sealed) for place, sealed in objects if place}):
-            current = now.items(map(prefix_key_range, resource_key_prefixes(resource, self.registry)))
-            used = (parse_kubernetes_metadata(item.value).encrypted for item in current)
-            first = next(used, sealed)
-            if first != sealed and sealed not in used:
+        objects = (
+            (parse_kubernetes_key(key, self.registry), encryption_key) for key, encryption_key in self._sealed.items()
+        )
+        for resource, encryption_key in sorted(
+            {(object_name.resource, encryption_key) for object_name, encryption_key in objects if object_name}
+        ):
+            current = keyspace.items(map(prefix_key_range, resource_key_prefixes(resource, self.registry)))
+            used_keys = (parse_kubernetes_metadata(item.value).encrypted for item in current)
+            first = next(used_keys, encryption_key)
+            if first != encryption_key and encryption_key not in used_keys:
                 yield Refused(
-                    f"{resource} to be restored are encrypted with {sealed}, which none of the current {resource} "
+                    f"{resource} to be restored are encrypted with {encryption_key}, which none of the "
+                    f"current {resource} "
                     f"uses. If the API servers no longer have this key, they will be unable to list any {resource}",
                     remedy="make sure that the EncryptionConfiguration of all API servers has this key; then add "
-                    f"--accept {_OLD_KEY}",
+                    f"--accept {_OLD_ENCRYPTION_KEY}",
                 )
 
     def _about_owners(self, get: Callable[[bytes], bytes | None]) -> str:
@@ -353,17 +371,17 @@ class KubernetesImpact:
     def _orphans(self, get: Callable[[bytes], bytes | None]) -> list[tuple[OwnerReference, bytes]]:
         """Objects whose owners don't exist, or will be deleted for that reason; each with one owner."""
         exists: dict[str, bool] = {}
-        for key, found in self._owned.items():
-            for owner in found.owners:
+        for key, metadata in self._owned.items():
+            for owner in metadata.owners:
                 if owner.uid not in exists:
                     exists[owner.uid] = owner.uid in self._there or self._exists(owner, key, get)
         orphans: dict[bytes, OwnerReference] = {}
-        for _ in range(_LEVELS):
+        for _ in range(_MAX_OWNER_DEPTH):
             before = len(orphans)
-            for key, found in self._owned.items():
-                if key not in orphans and not any(exists[owner.uid] for owner in found.owners):
-                    orphans[key] = found.owners[0]
-                    exists[found.uid] = False
+            for key, metadata in self._owned.items():
+                if key not in orphans and not any(exists[owner.uid] for owner in metadata.owners):
+                    orphans[key] = metadata.owners[0]
+                    exists[metadata.uid] = False
             if len(orphans) == before:
                 break
         return [(owner, key) for key, owner in orphans.items()]
@@ -375,31 +393,40 @@ class KubernetesImpact:
             if candidate in self._sealed:
                 return True
             value = get(candidate)
-            if value is not None and ((found := parse_kubernetes_metadata(value)).uid == owner.uid or found.encrypted):
+            if value is not None and (
+                (metadata := parse_kubernetes_metadata(value)).uid == owner.uid or metadata.encrypted
+            ):
                 return True
         return not candidates
 
     def _keys_of(self, owner: OwnerReference, key: bytes) -> tuple[bytes, ...]:
         """Possible keys of an object's owner; none if the object is not below the API server's prefix."""
-        place = parse_kubernetes_key(key, self.registry)
-        return candidate_object_keys(owner.kind, owner.api, place.namespace, owner.name, self.registry) if place else ()
+        object_name = parse_kubernetes_key(key, self.registry)
+        return (
+            candidate_object_keys(owner.kind, owner.api, object_name.namespace, owner.name, self.registry)
+            if object_name
+            else ()
+        )
 
     def has_live_controller(self, item: KeyValue, old: Keyspace, get: Callable[[bytes], bytes | None]) -> bool:
         """Whether a Pod, Job or ReplicaSet of the snapshot has a controller now, or its controller has one.
 
         What belonged to such a Pod, for example its CiliumEndpoint, is left out together with it.
         """
-        owners, place = parse_kubernetes_metadata(item.value).owners, parse_kubernetes_key(item.key, self.registry)
-        if place and place.resource not in _REPLACED:
+        owners, object_name = (
+            parse_kubernetes_metadata(item.value).owners,
+            parse_kubernetes_key(item.key, self.registry),
+        )
+        if object_name and object_name.resource not in _REPLACEABLE_RESOURCES:
             pods = [owner for owner in owners if (owner.kind, owner.api) == ("Pod", "v1")]
-            gone = (self._keys_of(pod, item.key) for pod in pods if not self._exists(pod, item.key, get))
+            missing_pod_keys = (self._keys_of(pod, item.key) for pod in pods if not self._exists(pod, item.key, get))
             return any(
                 self.has_live_controller(pod, old, get)
-                for keys in gone
+                for keys in missing_pod_keys
                 for pod in old.items(map(single_key_range, keys))
             )
         owner = next((owner for owner in owners if owner.controller), None)
-        if owner is None or place is None:
+        if owner is None or object_name is None:
             return False
         if owner.uid not in self._controllers:
             self._controllers[owner.uid] = False  # while it is looked up: two objects may own each other
@@ -407,16 +434,17 @@ class KubernetesImpact:
             self._controllers[owner.uid] = any(
                 parse_kubernetes_metadata(get(key) or b"").uid == owner.uid for key in keys
             ) or any(
-                parse_kubernetes_metadata(found.value).uid == owner.uid and self.has_live_controller(found, old, get)
-                for found in old.items(map(single_key_range, keys))
+                parse_kubernetes_metadata(metadata.value).uid == owner.uid
+                and self.has_live_controller(metadata, old, get)
+                for metadata in old.items(map(single_key_range, keys))
             )
         return self._controllers[owner.uid]
 
     def _about_namespaces(self, get: Callable[[bytes], bytes | None]) -> str:
-        gone = sorted(name for name in self._namespaces if not self._namespace_there(name, get))
-        if not gone:
+        missing_names = sorted(name for name in self._namespaces if not self._namespace_there(name, get))
+        if not missing_names:
             return ""
-        names = ", ".join(gone[:5]) + (", ..." if len(gone) > 5 else "")
+        names = ", ".join(missing_names[:5]) + (", ..." if len(missing_names) > 5 else "")
         return (
             f"the namespace of some objects does not exist and is not restored: {replace_unprintable(names)}; "
             "select it too"

@@ -59,18 +59,18 @@ class _CollectedChanges:
     unwatched: list[tuple[float, float]] = field(default_factory=list)
     ranges: list[tuple[int, int]] = field(default_factory=list)  # known changes: after a revision, until another one
 
-    def add(self, changes: SegmentContents, end: int, chosen: KeySelection) -> None:
+    def add(self, changes: SegmentContents, end: int, selection: KeySelection) -> None:
         """Add the changes of the selected keys up to a revision."""
         self.marks += [mark for mark in changes.marks if mark[1] <= end]
         self.unwatched += changes.unwatched
         for name, record in changes.records:
             pair = parse_stored_key_value(record)
-            if pair.key in chosen and parse_record_revision(name) <= end:
+            if pair.key in selection and parse_record_revision(name) <= end:
                 self.records[parse_record_revision(name), pair.key] = pair
 
 
 def read_key_history(
-    cluster: Cluster, live: MemberClients, chosen: KeySelection, since: RecoveryTarget, warn: Callable[[str], None]
+    cluster: Cluster, live: MemberClients, selection: KeySelection, since: RecoveryTarget, warn: Callable[[str], None]
 ) -> KeyHistory:
     """All known versions of the selected keys.
 
@@ -81,33 +81,41 @@ def read_key_history(
     Raises:
         EtcdFlowsError: No member responds.
     """
-    now, first = _CollectedChanges(), max(since.revision, 1)
-    for span in chosen.ranges_to_read:
+    current_changes, first = _CollectedChanges(), max(since.revision, 1)
+    for span in selection.ranges_to_read:
         start, changes = live.call_with_failover(
-            lambda client, span=span: client.read_history(_range(span), chosen.__contains__, first)  # type: ignore[misc]
+            lambda client, span=span: client.read_history(_to_etcd_range(span), selection.__contains__, first)  # type: ignore[misc]
         )
         # A compaction also removes the deletions of its own revision.
-        now.ranges.append((start - (start == first), sys.maxsize))
-        now.records |= {(change.revision, change.key): parse_stored_key_value(change.record) for change in changes}
-    if since.revision and all(after < since.revision for after, _ in now.ranges):
-        return KeyHistory([*_versions(now)], now.ranges)
-    found, replaced = {live.cluster_id: now}, ""
+        current_changes.ranges.append((start - (start == first), sys.maxsize))
+        current_changes.records |= {
+            (change.revision, change.key): parse_stored_key_value(change.record) for change in changes
+        }
+    if since.revision and all(after < since.revision for after, _ in current_changes.ranges):
+        return KeyHistory([*_iter_versions(current_changes)], current_changes.ranges)
+    changes_by_cluster, replaced = {live.cluster_id: current_changes}, ""
     if cluster.snapshots.stores:
         try:
-            with open_repository(cluster) as library:
-                _add_stored(found, library, load_decryption_keys(cluster.snapshots), chosen, since, warn)
-                replaced = _newest_state(library, [*found][1:2])
+            with open_repository(cluster) as repository:
+                _add_stored_changes(
+                    changes_by_cluster, repository, load_decryption_keys(cluster.snapshots), selection, since, warn
+                )
+                replaced = _find_newest_state(repository, [*changes_by_cluster][1:2])
         except EtcdFlowsError as error:
             warn(f"stored changes can't be read: {error.message}")
-    versions = [version for one in found.values() for version in _versions(one, before_restore=one is not now)]
-    return KeyHistory(versions, now.ranges, replaced if versions and versions[-1].before_restore else "")
+    versions = [
+        version
+        for collected in changes_by_cluster.values()
+        for version in _iter_versions(collected, before_restore=collected is not current_changes)
+    ]
+    return KeyHistory(versions, current_changes.ranges, replaced if versions and versions[-1].before_restore else "")
 
 
-def _newest_state(library: SnapshotRepository, cluster_ids: Sequence[str]) -> str:
+def _find_newest_state(repository: SnapshotRepository, cluster_ids: Sequence[str]) -> str:
     """The name of the newest stored state of an etcd cluster; empty if there is none."""
     states = (
         extend_entry_to_last_change(entry, catalog.segments)
-        for catalog in library.catalogs
+        for catalog in repository.catalogs
         for entry in catalog.entries
         if entry.manifest.etcd_cluster_id in cluster_ids and not entry.unsound
     )
@@ -115,50 +123,54 @@ def _newest_state(library: SnapshotRepository, cluster_ids: Sequence[str]) -> st
     return newest.name if newest else ""
 
 
-def _range(span: KeyRange) -> tuple[bytes, bytes]:
+def _to_etcd_range(span: KeyRange) -> tuple[bytes, bytes]:
     return span.start or b"\0", span.end or b"\0"
 
 
-def _add_stored(
-    found: dict[str, _CollectedChanges],
-    library: SnapshotRepository,
+def _add_stored_changes(
+    changes_by_cluster: dict[str, _CollectedChanges],
+    repository: SnapshotRepository,
     keys: DecryptionKeys | None,
-    chosen: KeySelection,
+    selection: KeySelection,
     since: RecoveryTarget,
     warn: Callable[[str], None],
 ) -> None:
     """Add the stored changes by etcd's cluster id, which every restore changes. A store may lack some changes."""
-    for store, failure in library.failed.items():
+    for store, failure in repository.failed.items():
         warn(f"store {store} is unavailable: {failure.message}")
     segments = [
-        one
-        for catalog in library.catalogs
-        for one in catalog.segments
-        if one.ended >= since.time and one.until >= since.revision
+        candidate
+        for catalog in repository.catalogs
+        for candidate in catalog.segments
+        if candidate.ended >= since.time and candidate.until >= since.revision
     ]
-    copies, unread = dict[str, list[ChangeSegment]](), list[EtcdFlowsError]()
-    for segment in sorted(segments, key=lambda one: one.ended, reverse=True):
+    copies, read_errors = dict[str, list[ChangeSegment]](), list[EtcdFlowsError]()
+    for segment in sorted(segments, key=lambda candidate: candidate.ended, reverse=True):
         copies.setdefault(segment.key, []).append(segment)
 
     def read(segment: ChangeSegment) -> SegmentContents:
-        *others, last = copies[segment.key]
-        for one in others:
+        *first_copies, last_copy = copies[segment.key]
+        for candidate in first_copies:
             with suppress(EtcdFlowsError):
-                return read_segment(one, library.stores[one.store], keys)
-        return read_segment(last, library.stores[last.store], keys)
+                return read_segment(candidate, repository.stores[candidate.store], keys)
+        return read_segment(last_copy, repository.stores[last_copy.store], keys)
 
-    for cluster_id in dict.fromkeys(same[0].cluster_id for same in copies.values()):
-        history = found.setdefault(cluster_id, _CollectedChanges())
-        ends = dict(iter_current_segments([same[0] for same in copies.values() if same[0].cluster_id == cluster_id]))
+    for cluster_id in dict.fromkeys(segment_copies[0].cluster_id for segment_copies in copies.values()):
+        history = changes_by_cluster.setdefault(cluster_id, _CollectedChanges())
+        ends = dict(
+            iter_current_segments(
+                [segment_copies[0] for segment_copies in copies.values() if segment_copies[0].cluster_id == cluster_id]
+            )
+        )
         for segment, result in prefetch_segments(ends, read):
             end = ends[segment]
             try:
                 changes = result()
             except EtcdFlowsError as error:
-                unread.append(error)
+                read_errors.append(error)
                 history.marks.append((None, min(segment.until, end)))
                 continue
-            history.add(changes, end, chosen)
+            history.add(changes, end, selection)
         stored = [(segment.after, min(segment.until, end)) for segment, end in ends.items()]
         history.marks += [(None, begin) for _, begin in find_revision_gaps(stored)]
         for end, begin in find_revision_gaps([*stored, *history.ranges]):
@@ -167,8 +179,8 @@ def _add_stored(
                 f"still be uploading them. The last stored state before them is 'at revision {end}'"
             )
         history.ranges += stored
-    if unread:
-        warn(f"{plural(len(unread), 'file')} of stored changes can't be read: {unread[0].message}")
+    if read_errors:
+        warn(f"{plural(len(read_errors), 'file')} of stored changes can't be read: {read_errors[0].message}")
 
 
 def find_revision_gaps(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
@@ -178,19 +190,21 @@ def find_revision_gaps(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int,
     return ((end, begin) for end, (begin, _) in zip(ends, ordered[1:], strict=False) if begin > end)
 
 
-def _versions(found: _CollectedChanges, *, before_restore: bool = False) -> Iterator[KeyVersion]:
-    marks = sorted(found.marks, key=lambda mark: (mark[1], mark[0] is None))
-    for (revision, key), pair in sorted(found.records.items(), key=lambda item: item[0], reverse=True):
-        what: KeyEventKind = "created" if pair.create_revision == revision else "changed"
+def _iter_versions(changes: _CollectedChanges, *, before_restore: bool = False) -> Iterator[KeyVersion]:
+    marks = sorted(changes.marks, key=lambda mark: (mark[1], mark[0] is None))
+    for (revision, key), pair in sorted(changes.records.items(), key=lambda item: item[0], reverse=True):
+        event: KeyEventKind = "created" if pair.create_revision == revision else "changed"
         if parse_kubernetes_metadata(pair.value).terminating:
-            what = "terminating"
-        at = _time_of(revision, marks)
-        if at and any(begin < at <= end for begin, end in found.unwatched):
-            at = None
-        yield KeyVersion(revision, key, what if pair.mod_revision else "deleted", at, pair.value, before_restore)
+            event = "terminating"
+        timestamp = _find_revision_time(revision, marks)
+        if timestamp and any(begin < timestamp <= end for begin, end in changes.unwatched):
+            timestamp = None
+        yield KeyVersion(
+            revision, key, event if pair.mod_revision else "deleted", timestamp, pair.value, before_restore
+        )
 
 
-def _time_of(revision: int, marks: Sequence[tuple[float | None, int]]) -> float | None:
+def _find_revision_time(revision: int, marks: Sequence[tuple[float | None, int]]) -> float | None:
     """When a revision was written: the first recorded time at which it, or a later one, was the newest."""
     low = bisect_left(marks, revision, key=lambda mark: mark[1])
     return marks[low][0] if 0 < low < len(marks) or (marks and low == 0 and marks[0][1] == revision) else None

@@ -70,17 +70,17 @@ class Keyspace:
             page = self._page(span.start, span.end, limit)
             yield from page.items
             if page.more and page.items:
-                limit = yield from self._many(_after(page), span.end, next_page_limit(page))
+                limit = yield from self._many(_key_after(page), span.end, next_page_limit(page))
 
     def _many(self, start: bytes, end: bytes | None, limit: int) -> Generator[KeyValue, None, int]:
         """Read a range with more keys than one page; returns the number of keys to request in the next page."""
-        more, outline_limit = True, FIRST_KEYS_ONLY_PAGE
-        while more:
+        has_more, outline_limit = True, FIRST_KEYS_ONLY_PAGE
+        while has_more:
             outline = self._page(start, end, outline_limit, keys_only=True)
             keys = [item.key for item in outline.items]
-            more = outline.more and bool(keys)
-            if more:
-                start = _after(outline)
+            has_more = outline.more and bool(keys)
+            if has_more:
+                start = _key_after(outline)
                 outline_limit = next_page_limit(outline, FIRST_KEYS_ONLY_PAGE, MAX_KEYS_ONLY_PAGE)
             first = 0
             while first < len(keys):
@@ -94,21 +94,21 @@ class Keyspace:
         try:
             return self.ask(start, end, limit, self.revision, keys_only)
         except HostError as error:
-            raise _explained(error, self.name) from error
+            raise _translate_read_error(error, self.name) from error
 
 
-def _after(page: KeyPage) -> bytes:
+def _key_after(page: KeyPage) -> bytes:
     """The first possible key after a page."""
     return page.items[-1].key + b"\0"
 
 
 def next_page_limit(page: KeyPage, least: int = FIRST_PAGE_KEYS, most: int = MAX_PAGE_KEYS) -> int:
     """Number of keys to request in the next page. Pure."""
-    read = sum(len(item.key) + len(item.value) + 64 for item in page.items)
-    return max(least, min(most, TARGET_PAGE_BYTES * len(page.items) // max(read, 1)))
+    page_bytes = sum(len(item.key) + len(item.value) + 64 for item in page.items)
+    return max(least, min(most, TARGET_PAGE_BYTES * len(page.items) // max(page_bytes, 1)))
 
 
-def _explained(error: HostError, name: str) -> HostError | SnapshotError:
+def _translate_read_error(error: HostError, name: str) -> HostError | SnapshotError:
     if "has been compacted" in error.message:
         return TransientHostError(
             f"the cluster compacted revisions while {name} was read",
@@ -131,18 +131,18 @@ OldAndNewKey = tuple[KeyValue | None, KeyValue | None]
 
 def pair_by_key(old: Iterable[KeyValue], new: Iterable[KeyValue]) -> Iterator[OldAndNewKey]:
     """Pair the keys of two sorted sequences; None where one lacks the key. Keeps one key of each in memory."""
-    left, right = iter(old), iter(new)
-    one, other = next(left, None), next(right, None)
-    while one is not None or other is not None:
-        if other is None or (one is not None and one.key < other.key):
-            yield one, None
-            one = next(left, None)
-        elif one is None or other.key < one.key:
-            yield None, other
-            other = next(right, None)
+    old_items, new_items = iter(old), iter(new)
+    old_item, new_item = next(old_items, None), next(new_items, None)
+    while old_item is not None or new_item is not None:
+        if new_item is None or (old_item is not None and old_item.key < new_item.key):
+            yield old_item, None
+            old_item = next(old_items, None)
+        elif old_item is None or new_item.key < old_item.key:
+            yield None, new_item
+            new_item = next(new_items, None)
         else:
-            yield one, other
-            one, other = next(left, None), next(right, None)
+            yield old_item, new_item
+            old_item, new_item = next(old_items, None), next(new_items, None)
 
 
 def classify_key_change(pair: OldAndNewKey) -> KeyChangeKind:
@@ -180,13 +180,14 @@ def open_snapshot_keyspace(
     cluster: Cluster,
     entry: CatalogEntry,
     store: SnapshotStore,
-    where: Path | None = None,
+    scratch_parent: Path | None = None,
     progress: DownloadProgressCallback | None = None,
 ) -> Iterator[Keyspace]:
     """Open the keys of a snapshot while the block runs; afterwards, all its files are removed from this machine.
 
     Args:
-        where: Directory with space for twice the database; by default the system's directory for temporary files.
+        scratch_parent: Directory with space for twice the database; by default the system's directory for temporary
+            files.
 
     Raises:
         StoreError, SnapshotError: The snapshot can't be fetched or is damaged, or this machine lacks disk space or
@@ -196,15 +197,17 @@ def open_snapshot_keyspace(
     """
     manifest = entry.manifest
     tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, manifest.etcd_version))
-    with local_scratch_directory(where, needed=2 * manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES) as place:
+    with local_scratch_directory(
+        scratch_parent, needed=2 * manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
+    ) as scratch_dir:
         fetched = download_snapshot(
-            entry, store, load_decryption_keys(cluster.snapshots), place / "snapshot.db", progress
+            entry, store, load_decryption_keys(cluster.snapshots), scratch_dir / "snapshot.db", progress
         )
         db = fetched.path
         newest = check_database_pages(db, tools).revision
-        restore_temporary_data_dir(db, tools, place / "member", skip_hash_check=not fetched.has_trailer)
+        restore_temporary_data_dir(db, tools, scratch_dir / "member", skip_hash_check=not fetched.has_trailer)
         db.unlink()
-        with run_temporary_member(place / "member", tools) as client:
+        with run_temporary_member(scratch_dir / "member", tools) as client:
             # Leases expire in this member too, which deletes keys; at the snapshot's own revision, these keys still
             # exist. That is the revision of the newest key in the file or, if that key was deleted and compacted since,
             # of the compaction.
@@ -240,15 +243,15 @@ def prefix_key_range(prefix: bytes) -> KeyRange:
 
 def merge_key_ranges(spans: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
     """The same keys as sorted ranges that do not overlap, so that each key is read once."""
-    found: list[KeyRange] = []
+    merged: list[KeyRange] = []
     for span in sorted(spans, key=lambda span: span.start):
-        if not found or (found[-1].end is not None and found[-1].end < span.start):
-            found.append(span)
+        if not merged or (merged[-1].end is not None and merged[-1].end < span.start):
+            merged.append(span)
             continue
-        end = found[-1].end
+        end = merged[-1].end
         if end is not None and (span.end is None or span.end > end):
-            found[-1] = KeyRange(found[-1].start, span.end)
-    return tuple(found)
+            merged[-1] = KeyRange(merged[-1].start, span.end)
+    return tuple(merged)
 
 
 _SEPARATOR = b"/"
@@ -261,15 +264,15 @@ def iter_key_prefixes(key: bytes, base: bytes, depth: int) -> Iterator[bytes]:
     ``/registry/pods/x/y`` is below ``/registry/`` (one element) and ``/registry/pods/`` (two).
     """
     yield base
-    at = len(base)
-    if key[at : at + 1] == _SEPARATOR:
-        at += 1  # a slash at the start, or after a base without one, is not an element
+    offset = len(base)
+    if key[offset : offset + 1] == _SEPARATOR:
+        offset += 1  # a slash at the start, or after a base without one, is not an element
     for _ in range(depth):
-        found = key.find(_SEPARATOR, at)
-        if found < 0:
+        separator_offset = key.find(_SEPARATOR, offset)
+        if separator_offset < 0:
             return
-        at = found + 1
-        yield key[:at]
+        offset = separator_offset + 1
+        yield key[:offset]
 
 
 @dataclass

@@ -32,9 +32,9 @@ _STORED_AS = {
     "ingresses": "ingress",
     "podsecuritypolicies": "podsecuritypolicy",
 }
-_CALLED = {stored: called for called, stored in _STORED_AS.items()}
+_RESOURCE_BY_STORED_NAME = {stored: called for called, stored in _STORED_AS.items()}
 
-_SHORT = {
+_RESOURCE_ALIASES = {
     "po": "pods",
     "svc": "services",
     "ep": "endpoints",
@@ -72,18 +72,18 @@ def parse_kubernetes_key(key: bytes, registry: str = DEFAULT_KUBERNETES_PREFIX) 
     if not key.startswith(head):
         return None
     parts = key[len(head) :].decode(errors="backslashreplace").split("/")
-    resource, rest = _resource(parts)
+    resource, rest = _split_resource(parts)
     if not resource or not all(rest) or len(rest) not in (1, 2):
         return None
     return KubernetesObjectName(resource, rest[0] if len(rest) == 2 else "", rest[-1])
 
 
-def _resource(parts: list[str]) -> tuple[str, list[str]]:
-    if "/".join(parts[:2]) in _CALLED:
-        return _CALLED["/".join(parts[:2])], parts[2:]
+def _split_resource(parts: list[str]) -> tuple[str, list[str]]:
+    if "/".join(parts[:2]) in _RESOURCE_BY_STORED_NAME:
+        return _RESOURCE_BY_STORED_NAME["/".join(parts[:2])], parts[2:]
     if "." in parts[0] and len(parts) > 1:
         return f"{parts[1]}.{parts[0]}", parts[2:]
-    return _CALLED.get(parts[0], parts[0]), parts[1:]
+    return _RESOURCE_BY_STORED_NAME.get(parts[0], parts[0]), parts[1:]
 
 
 def resource_key_prefixes(resource: str, registry: str = DEFAULT_KUBERNETES_PREFIX) -> tuple[bytes, ...]:
@@ -93,14 +93,14 @@ def resource_key_prefixes(resource: str, registry: str = DEFAULT_KUBERNETES_PREF
         resource: ``pods``, ``po``, ``deployments.apps``, ``widgets.example.com``.
     """
     head = normalize_registry_prefix(registry)
-    plural, _, group = _SHORT.get(resource, resource).partition(".")
-    places = []
+    plural, _, group = _RESOURCE_ALIASES.get(resource, resource).partition(".")
+    directories = []
     # Built-in resources are stored without their group. Other groups have a dot, and may end in .k8s.io, too.
     if "." not in group or group.endswith(".k8s.io"):
-        places.append(_STORED_AS.get(plural, plural))
+        directories.append(_STORED_AS.get(plural, plural))
     if "." in group:
-        places.append(f"{group}/{plural}")
-    return tuple(head + place.encode() + b"/" for place in places)
+        directories.append(f"{group}/{plural}")
+    return tuple(head + directory.encode() + b"/" for directory in directories)
 
 
 def candidate_object_keys(
@@ -120,9 +120,9 @@ def candidate_object_keys(
     else:
         plural = f"{word[:-1]}ies" if word.endswith("y") else f"{word}s"
     group = api.rpartition("/")[0]
-    folders = resource_key_prefixes(f"{plural}.{group}" if group else plural, registry)
-    inside = (f"{namespace}/{name}", name) if namespace else (name,)
-    return tuple(folder + path.encode() for folder in folders for path in inside)
+    prefixes = resource_key_prefixes(f"{plural}.{group}" if group else plural, registry)
+    relative_paths = (f"{namespace}/{name}", name) if namespace else (name,)
+    return tuple(prefix + path.encode() for prefix in prefixes for path in relative_paths)
 
 
 def normalize_registry_prefix(registry: str) -> bytes:
@@ -177,17 +177,17 @@ class KubernetesMetadata:
 
 def parse_kubernetes_metadata(value: bytes) -> KubernetesMetadata:
     """The metadata in a value; an empty :class:`KubernetesMetadata` if it is not a Kubernetes object."""
-    if sealed := _ENCRYPTED.match(value):
-        return KubernetesMetadata(encrypted=" ".join(part.decode() for part in sealed.groups() if part))
+    if encryption := _ENCRYPTED.match(value):
+        return KubernetesMetadata(encrypted=" ".join(part.decode() for part in encryption.groups() if part))
     try:
         if value.startswith(KUBERNETES_PROTOBUF_MAGIC):
-            return _from_protobuf(value[len(KUBERNETES_PROTOBUF_MAGIC) :])
-        return _from_json(value) if value[:1] == b"{" else KubernetesMetadata()
+            return _parse_protobuf_metadata(value[len(KUBERNETES_PROTOBUF_MAGIC) :])
+        return _parse_json_metadata(value) if value[:1] == b"{" else KubernetesMetadata()
     except (ValueError, TypeError, AttributeError, IndexError):
         return KubernetesMetadata()  # it only looked like an object
 
 
-def _from_json(value: bytes) -> KubernetesMetadata:
+def _parse_json_metadata(value: bytes) -> KubernetesMetadata:
     metadata = json.loads(value).get("metadata") or {}
     references, fields = metadata.get("ownerReferences") or (), ("kind", "name", "uid", "apiVersion")
     owners = [
@@ -196,16 +196,16 @@ def _from_json(value: bytes) -> KubernetesMetadata:
         )
         for reference in references
     ]
-    owners += _account(metadata.get("annotations") or {})
-    return KubernetesMetadata(str(metadata.get("uid", "")), tuple(owners), terminating=_requested(metadata))
+    owners += _iter_service_account_owner(metadata.get("annotations") or {})
+    return KubernetesMetadata(str(metadata.get("uid", "")), tuple(owners), terminating=_deletion_request_time(metadata))
 
 
-def _account(annotations: Mapping[str, str]) -> Iterator[OwnerReference]:
+def _iter_service_account_owner(annotations: Mapping[str, str]) -> Iterator[OwnerReference]:
     if uid := annotations.get(f"{_ACCOUNT}uid"):
         yield OwnerReference("ServiceAccount", annotations.get(f"{_ACCOUNT}name", ""), uid, "v1")
 
 
-def _requested(metadata: Mapping[str, Any]) -> int:
+def _deletion_request_time(metadata: Mapping[str, Any]) -> int:
     """When the deletion was requested; the timestamp is when the grace period ends.
 
     Source: BeforeDelete in k8s.io/apiserver: registry/rest/delete.go.
@@ -215,20 +215,24 @@ def _requested(metadata: Mapping[str, Any]) -> int:
     return int(datetime.fromisoformat(end).timestamp()) - (metadata.get("deletionGracePeriodSeconds") or 0)
 
 
-def _from_protobuf(unknown: bytes) -> KubernetesMetadata:
+def _parse_protobuf_metadata(unknown: bytes) -> KubernetesMetadata:
     uid, owners, terminating = "", [], 0
     for raw in iter_protobuf_fields(unknown, _RAW):
         for metadata in iter_protobuf_fields(raw, _METADATA):
             uid = next((part.decode() for part in iter_protobuf_fields(metadata, _UID)), uid)
             references = iter_protobuf_fields(metadata, _OWNERS)
-            owners += [OwnerReference(*_texts(part, *_OWNER), controller=_CONTROLLER in part) for part in references]
+            owners += [
+                OwnerReference(*_read_text_fields(part, *_OWNER), controller=_CONTROLLER in part) for part in references
+            ]
             if _ACCOUNT.encode() in metadata:
-                owners += _account(dict(_texts(part, 1, 2) for part in iter_protobuf_fields(metadata, _ANNOTATIONS)))
+                owners += _iter_service_account_owner(
+                    dict(_read_text_fields(part, 1, 2) for part in iter_protobuf_fields(metadata, _ANNOTATIONS))
+                )
             for end in iter_protobuf_fields(metadata, _DELETION):
                 grace = next((read_varint(part, 0)[0] for part in iter_protobuf_fields(metadata, _GRACE)), 0)
                 terminating = parse_protobuf_varints(end).get(1, 0) - grace
     return KubernetesMetadata(uid, tuple(owners), terminating=terminating)
 
 
-def _texts(message: bytes, *fields: int) -> list[str]:
+def _read_text_fields(message: bytes, *fields: int) -> list[str]:
     return [next((part.decode() for part in iter_protobuf_fields(message, field)), "") for field in fields]

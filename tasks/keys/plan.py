@@ -68,27 +68,30 @@ class PlannedWrite:
     size: int  # bytes of the new value; of the current one if the key is deleted
 
 
-def decide_key_outcome(pair: OldAndNewKey, rules: KeyRestorePolicy, again: bool | None = None) -> KeyOutcome:
+def decide_key_outcome(
+    pair: OldAndNewKey, policy: KeyRestorePolicy, was_changed_again: bool | None = None
+) -> KeyOutcome:
     """Decide what happens to one key.
 
     Args:
         pair: The key in the snapshot, and the key now.
-        again: To undo changes, whether the key was changed again since; None to restore the snapshot's state.
+        was_changed_again: To undo changes, whether the key was changed again since; None to restore the snapshot's
+            state.
     """
-    then, now = pair
-    if then is not None and now is not None and then.value == now.value:
+    old_item, current_item = pair
+    if old_item is not None and current_item is not None and old_item.value == current_item.value:
         return "unchanged"
-    if then is not None and (parse_kubernetes_metadata(then.value).terminating or _is_released(then)):
+    if old_item is not None and (parse_kubernetes_metadata(old_item.value).terminating or _is_released(old_item)):
         return "terminating"
-    if not rules.with_leased and any(side is not None and side.lease for side in pair):
+    if not policy.with_leased and any(side is not None and side.lease for side in pair):
         return "leased"
-    if again and rules.on_conflict != "overwrite":
+    if was_changed_again and policy.on_conflict != "overwrite":
         return "conflict"
-    if then is None:
-        return "extra" if again is None and not rules.delete_extra else "delete"
-    if now is None:
+    if old_item is None:
+        return "extra" if was_changed_again is None and not policy.delete_extra else "delete"
+    if current_item is None:
         return "add"
-    return "conflict" if again is None and rules.on_conflict != "overwrite" else "overwrite"
+    return "conflict" if was_changed_again is None and policy.on_conflict != "overwrite" else "overwrite"
 
 
 def _is_released(item: KeyValue) -> bool:
@@ -96,21 +99,23 @@ def _is_released(item: KeyValue) -> bool:
     return claim is not None and claim.released
 
 
-def plan_key_write(pair: OldAndNewKey, what: KeyOutcome) -> PlannedWrite | None:
+def plan_key_write(pair: OldAndNewKey, outcome: KeyOutcome) -> PlannedWrite | None:
     """The write or deletion that follows from a decision; None if the key is left unchanged."""
-    then, now = pair
-    seen = now.mod_revision if now else 0
-    if then is not None and (what == "add" or what == "overwrite"):
-        return PlannedWrite(then.key, what, seen, hashlib.sha256(then.value).hexdigest(), len(then.value))
-    if now is not None and what == "delete":
-        return PlannedWrite(now.key, what, seen, "", len(now.value))
+    old_item, current_item = pair
+    mod_revision = current_item.mod_revision if current_item else 0
+    if old_item is not None and (outcome == "add" or outcome == "overwrite"):
+        return PlannedWrite(
+            old_item.key, outcome, mod_revision, hashlib.sha256(old_item.value).hexdigest(), len(old_item.value)
+        )
+    if current_item is not None and outcome == "delete":
+        return PlannedWrite(current_item.key, outcome, mod_revision, "", len(current_item.value))
     return None
 
 
 #: Raise it with the format, and with every rule that refuses or changes plans: a saved plan may break the new rule.
 _FORMAT = 3
-_SHOWN = 12  # characters of the digest that operators type
-_KEPT = 14 * 86400.0  # seconds for which a plan is kept
+_SHORT_DIGEST_LENGTH = 12  # characters of the digest that operators type
+_RETENTION_SECONDS = 14 * 86400.0  # seconds for which a plan is kept
 
 
 # Plans of restore-keys on the operator's disk: what was decided for each key, without its value.
@@ -148,7 +153,7 @@ class SavedKeyPlan:
     @property
     def short(self) -> str:
         """The digest as operators type it."""
-        return self.digest[:_SHOWN]
+        return self.digest[:_SHORT_DIGEST_LENGTH]
 
     @property
     def write_count(self) -> int:
@@ -160,10 +165,10 @@ class SavedKeyPlan:
         with self.path.open("rb") as file:
             file.readline()
             for line in file:
-                found = json.loads(line)
-                if "key" not in found:
+                record = json.loads(line)
+                if "key" not in record:
                     return
-                yield PlannedWrite(base64.b64decode(found.pop("key")), **found)
+                yield PlannedWrite(base64.b64decode(record.pop("key")), **record)
 
 
 class KeyPlanWriter:
@@ -173,28 +178,31 @@ class KeyPlanWriter:
         self._file = file
         self._header = header
         self._hash = hashlib.sha256()
-        spans = [[_text(span.start), None if span.end is None else _text(span.end)] for span in header.spans]
+        spans = [
+            [_encode_base64(span.start), None if span.end is None else _encode_base64(span.end)]
+            for span in header.spans
+        ]
         self._line({"format": _FORMAT, **asdict(header), "spans": spans})
 
-    def add(self, todo: PlannedWrite) -> None:
+    def add(self, write: PlannedWrite) -> None:
         """Add one key."""
-        self._line({**asdict(todo), "key": _text(todo.key)})
+        self._line({**asdict(write), "key": _encode_base64(write.key)})
 
     def finish(
         self,
         counts: Mapping[KeyOutcome, tuple[int, int]],
         warnings: tuple[str, ...],
         revisions: tuple[int, int],
-        folder: Path,
+        directory: Path,
         waves: Mapping[bytes, int],
     ) -> SavedKeyPlan:
         """Write the last line, sync the file to disk, and rename it so that :func:`load_key_plan` finds it."""
-        later = {_text(key): wave for key, wave in waves.items()}
-        self._line({"counts": dict(counts), "warnings": warnings, "revisions": revisions, "waves": later})
+        encoded_waves = {_encode_base64(key): wave for key, wave in waves.items()}
+        self._line({"counts": dict(counts), "warnings": warnings, "revisions": revisions, "waves": encoded_waves})
         self._file.flush()
         os.fsync(self._file.fileno())
         digest = self._hash.hexdigest()
-        path = folder / f"{digest}.plan"
+        path = directory / f"{digest}.plan"
         Path(self._file.name).replace(path)
         return SavedKeyPlan(self._header, path, digest, counts, warnings, revisions, dict(waves))
 
@@ -210,31 +218,31 @@ def key_plans_dir(settings: PkiSettings) -> Path:
 
 
 @contextmanager
-def open_key_plan_writer(folder: Path, header: KeyPlanHeader) -> Iterator[KeyPlanWriter]:
+def open_key_plan_writer(directory: Path, header: KeyPlanHeader) -> Iterator[KeyPlanWriter]:
     """Write a plan; its file is removed unless the plan was finished. Plans older than two weeks are removed too.
 
     Raises:
         InputError: The plan can't be written to this directory.
     """
     try:
-        make_private_dir(folder)
-        for old in folder.glob("*"):
+        make_private_dir(directory)
+        for old in directory.glob("*"):
             with contextlib.suppress(FileNotFoundError):
-                if time.time() - old.stat().st_mtime > _KEPT:
+                if time.time() - old.stat().st_mtime > _RETENTION_SECONDS:
                     old.unlink()
-        with tempfile.NamedTemporaryFile(dir=folder, suffix=".part", delete=False) as file:
+        with tempfile.NamedTemporaryFile(dir=directory, suffix=".part", delete=False) as file:
             try:
                 yield KeyPlanWriter(file.file, header)  # type: ignore[arg-type]
             finally:
                 Path(file.name).unlink(missing_ok=True)
     except OSError as error:
         raise InputError(
-            f"could not write the plan to {folder}: {error.strerror or error}",
+            f"could not write the plan to {directory}: {error.strerror or error}",
             remedy="free up disk space, or correct the permissions of the directory",
         ) from error
 
 
-def load_key_plan(folder: Path, digest: str) -> SavedKeyPlan:
+def load_key_plan(directory: Path, digest: str) -> SavedKeyPlan:
     """Find the plan that the operator confirmed.
 
     Args:
@@ -243,39 +251,45 @@ def load_key_plan(folder: Path, digest: str) -> SavedKeyPlan:
     Raises:
         InputError: The plan is not on this machine, its file was changed, or another version created it.
     """
-    found = list(folder.glob(f"{digest}*.plan")) if re.fullmatch(rf"[0-9a-f]{{{_SHOWN},64}}", digest) else []
-    if len(found) != 1:
+    paths = (
+        list(directory.glob(f"{digest}*.plan"))
+        if re.fullmatch(rf"[0-9a-f]{{{_SHORT_DIGEST_LENGTH},64}}", digest)
+        else []
+    )
+    if len(paths) != 1:
         raise InputError(
-            f"there is no plan {digest[:64]!r} in {folder}",
+            f"there is no plan {digest[:64]!r} in {directory}",
             remedy="plans are kept for two weeks on the machine that created them: apply this one there (if there are "
             "several workers, repeat the run until the worker on that machine picks it up), or create a new one "
             "without --apply",
         )
     try:
-        return _read(found[0])
+        return _read_plan(paths[0])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise InputError(
-            f"{found[0]} is not a plan, or was modified: {error}",
+            f"{paths[0]} is not a plan, or was modified: {error}",
             remedy="delete it and create a new plan: run the command without --apply",
         ) from error
 
 
-def _read(path: Path) -> SavedKeyPlan:
-    total, first, last = hashlib.sha256(), b"", b""
+def _read_plan(path: Path) -> SavedKeyPlan:
+    digest, first, last = hashlib.sha256(), b"", b""
     with path.open("rb") as file:
         for line in file:
-            total.update(line)
+            digest.update(line)
             first, last = first or line, line
-    if total.hexdigest() != path.stem:
+    if digest.hexdigest() != path.stem:
         raise ValueError("its SHA-256 differs")
     head, tail = json.loads(first), json.loads(last)
     if head.pop("format") != _FORMAT:
         raise InputError(
-            f"plan {path.stem[:_SHOWN]} was created by another version of etcd-flows, with other safety checks",
+            f"plan {path.stem[:_SHORT_DIGEST_LENGTH]} was created by another version of etcd-flows, with "
+            "other safety checks",
             remedy="create a new plan: run the command without --apply",
         )
     spans = tuple(
-        KeyRange(base64.b64decode(a), None if b is None else base64.b64decode(b)) for a, b in head.pop("spans")
+        KeyRange(base64.b64decode(start), None if end is None else base64.b64decode(end))
+        for start, end in head.pop("spans")
     )
     header = KeyPlanHeader(**{**head, "words": tuple(head["words"])}, spans=spans)
     counts: dict[KeyOutcome, tuple[int, int]] = {what: tuple(tail["counts"][what]) for what in KEY_OUTCOMES}
@@ -284,5 +298,5 @@ def _read(path: Path) -> SavedKeyPlan:
     return SavedKeyPlan(header, path, path.stem, counts, tuple(tail["warnings"]), revisions, waves)
 
 
-def _text(raw: bytes) -> str:
+def _encode_base64(raw: bytes) -> str:
     return base64.b64encode(raw).decode()

@@ -15,7 +15,7 @@ from tasks.keys.kubernetes import (
 )
 
 #: Up to this number, keys are read one by one; more of them are read in ranges.
-_SINGLE = 1000
+_MAX_SINGLE_KEYS = 1000
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class KeySelection:
     @property
     def ranges_to_read(self) -> tuple[KeyRange, ...]:
         """The ranges to read; they may contain other keys too."""
-        if self.among is not None and len(self.among) <= _SINGLE:
+        if self.among is not None and len(self.among) <= _MAX_SINGLE_KEYS:
             return tuple(single_key_range(key) for key in sorted(self.among))
         if self.everything:
             return (ALL_KEYS_RANGE,)
@@ -49,8 +49,8 @@ class KeySelection:
             return False
         if self.everything or self.is_named(key):
             return True
-        found = parse_kubernetes_key(key, self.registry) if self.namespaces else None
-        return found is not None and found.namespace in self.namespaces
+        object_name = parse_kubernetes_key(key, self.registry) if self.namespaces else None
+        return object_name is not None and object_name.namespace in self.namespaces
 
 
 def build_key_selection(
@@ -90,15 +90,15 @@ def build_key_selection(
     spans += [prefix_key_range(prefix.encode(errors="surrogateescape")) for prefix in prefixes]
     for resource in resources:
         for directory in resource_key_prefixes(resource, registry):
-            spans += _objects(directory, namespaces, names)
-    everything_in = () if resources else tuple(namespaces)
+            spans += _object_ranges(directory, namespaces, names)
+    whole_namespaces = () if resources else tuple(namespaces)
     if not resources:
         spans += [
-            single_key_range(directory + n.encode())
-            for n in namespaces
+            single_key_range(directory + namespace.encode())
+            for namespace in namespaces
             for directory in resource_key_prefixes("namespaces", registry)
         ]
-    given = {
+    values_by_option = {
         "--key": keys,
         "--prefix": prefixes,
         "--resource": resources,
@@ -106,8 +106,8 @@ def build_key_selection(
         "--name": names,
         "--kubernetes-prefix": () if registry == DEFAULT_KUBERNETES_PREFIX else (registry,),
     }
-    words = tuple(word for option, values in given.items() for value in values for word in (option, value))
-    return KeySelection(merge_key_ranges(spans), everything_in, registry, words)
+    words = tuple(word for option, values in values_by_option.items() for value in values for word in (option, value))
+    return KeySelection(merge_key_ranges(spans), whole_namespaces, registry, words)
 
 
 def select_all_keys(registry: str) -> KeySelection:
@@ -115,8 +115,8 @@ def select_all_keys(registry: str) -> KeySelection:
     return KeySelection((), registry=registry, everything=True)
 
 
-def _objects(directory: bytes, namespaces: Sequence[str], names: Sequence[str]) -> list[KeyRange]:
-    places = [directory + namespace.encode() + b"/" for namespace in namespaces] or [directory]
+def _object_ranges(directory: bytes, namespaces: Sequence[str], names: Sequence[str]) -> list[KeyRange]:
+    prefixes = [directory + namespace.encode() + b"/" for namespace in namespaces] or [directory]
     if not names:
-        return [prefix_key_range(place) for place in places]
-    return [single_key_range(place + name.encode()) for place in places for name in names]
+        return [prefix_key_range(prefix) for prefix in prefixes]
+    return [single_key_range(prefix + name.encode()) for prefix in prefixes for name in names]

@@ -18,7 +18,7 @@ from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 
-def _remedy() -> str:
+def _history_remedy() -> str:
     return f"`{format_command('history', '--prefix', '')}` lists the revisions of all keys"
 
 
@@ -71,10 +71,10 @@ def parse_undo_range(text: str) -> tuple[RecoveryTarget, RecoveryTarget]:
         InputError: The text is neither.
     """
     first, _, last = text.partition("..")
-    return _parse(first), _parse(last or first)
+    return _parse_bound(first), _parse_bound(last or first)
 
 
-def _parse(text: str) -> RecoveryTarget:
+def _parse_bound(text: str) -> RecoveryTarget:
     if text.strip().isdecimal() and int(text):
         return RecoveryTarget(int(text))
     try:
@@ -95,10 +95,12 @@ def find_changes_to_undo(history: KeyHistory, first: RecoveryTarget, last: Recov
     Raises:
         InputError: Nothing was changed, a time can't be assigned to a revision, or not all of these changes are known.
     """
-    current = [one for one in history.versions if not one.before_restore]
-    begin = first.revision or _first_since(current, first.time)
-    end = last.revision or _first_since(current, last.time + 1) - 1  # times are shown without fractions of seconds
-    keys = frozenset(one.key for one in current if begin <= one.revision <= end)
+    current = [version for version in history.versions if not version.before_restore]
+    begin = first.revision or _first_revision_since(current, first.time)
+    end = (
+        last.revision or _first_revision_since(current, last.time + 1) - 1
+    )  # times are shown without fractions of seconds
+    keys = frozenset(version.key for version in current if begin <= version.revision <= end)
     for after, until in find_revision_gaps([(0, begin - 1), *history.known, (end, sys.maxsize)]):
         raise InputError(
             f"the changes of revision {after + 1} to {until} are unknown: the cluster has compacted them, and no store "
@@ -106,17 +108,23 @@ def find_changes_to_undo(history: KeyHistory, first: RecoveryTarget, last: Recov
             remedy=f"compare with the whole state before them: use --from 'at revision {begin - 1}' instead of --undo",
         )
     if not keys:
-        raise InputError("none of the selected keys was changed in these revisions, or at that time", remedy=_remedy())
-    return ChangesToUndo(begin, end, keys, keys & {one.key for one in current if one.revision > end})
+        raise InputError(
+            "none of the selected keys was changed in these revisions, or at that time", remedy=_history_remedy()
+        )
+    return ChangesToUndo(begin, end, keys, keys & {version.key for version in current if version.revision > end})
 
 
-def _first_since(versions: Iterable[KeyVersion], time: float) -> int:
+def _first_revision_since(versions: Iterable[KeyVersion], time: float) -> int:
     """The first revision that was written at or after a time."""
-    before = max((one.revision for one in versions if one.at is not None and one.at < time), default=0)
-    later = min((one for one in versions if one.revision > before), key=lambda one: one.revision, default=None)
+    before = max((version.revision for version in versions if version.at is not None and version.at < time), default=0)
+    later = min(
+        (version for version in versions if version.revision > before),
+        key=lambda version: version.revision,
+        default=None,
+    )
     if later and later.at is None:
         raise InputError(
-            f"the time of revision {later.revision} was not recorded", remedy=f"use revisions: {_remedy()}"
+            f"the time of revision {later.revision} was not recorded", remedy=f"use revisions: {_history_remedy()}"
         )
     return later.revision if later else before + 1
 
@@ -129,10 +137,10 @@ def suggest_undo_range(versions: Iterable[KeyVersion]) -> tuple[int, int] | None
     Args:
         versions: The newest first.
     """
-    seen, run = set[bytes](), list[int]()
-    for version in dropwhile(lambda one: one.what == "created", versions):
-        if version.what == "created" or (version.key in seen and version.what != "terminating"):
+    changed_keys, revisions = set[bytes](), list[int]()
+    for version in dropwhile(lambda version: version.what == "created", versions):
+        if version.what == "created" or (version.key in changed_keys and version.what != "terminating"):
             break
-        seen.add(version.key)
-        run.append(version.revision)
-    return (run[-1], run[0]) if run else None
+        changed_keys.add(version.key)
+        revisions.append(version.revision)
+    return (revisions[-1], revisions[0]) if revisions else None

@@ -40,7 +40,7 @@ _PHASE = {"status": 3, "phase": 1}
 _VOLUME_NAME = {"spec": 2, "volumeName": 3}
 
 #: Stands for the UID of an object that can't be read, but is the same as in the snapshot.
-_SAME = "same"
+_UNCHANGED_UID = "same"
 
 
 @dataclass(frozen=True)
@@ -55,22 +55,22 @@ class VolumeClaimRef:
 
 def parse_volume_claim(key: bytes, value: bytes) -> VolumeClaimRef | None:
     """The claim of a volume; None if it has none, or if the key is not a volume."""
-    place = _VOLUME.fullmatch(key)
-    if not place:
+    match = _VOLUME.fullmatch(key)
+    if not match:
         return None
     try:
-        uid, policy, phase = (_read(value, path) for path in (_CLAIM_UID, _POLICY, _PHASE))
-        path = "/".join(_read(value, part) for part in (_CLAIM_NAMESPACE, _CLAIM_NAME))
+        uid, policy, phase = (_read_text_field(value, path) for path in (_CLAIM_UID, _POLICY, _PHASE))
+        path = "/".join(_read_text_field(value, part) for part in (_CLAIM_NAMESPACE, _CLAIM_NAME))
     except (ValueError, AttributeError):
         return VolumeClaimRef()
     if not uid:
         return None
     deletes = policy not in ("", "Retain")
     released = deletes and phase in ("Released", "Failed")
-    return VolumeClaimRef(b"%bpersistentvolumeclaims/%b" % (place[1], path.encode()), uid, deletes, released)
+    return VolumeClaimRef(b"%bpersistentvolumeclaims/%b" % (match[1], path.encode()), uid, deletes, released)
 
 
-def _read(value: bytes, path: Mapping[str, int]) -> str:
+def _read_text_field(value: bytes, path: Mapping[str, int]) -> str:
     """A text field of an object; empty if it is not set.
 
     Raises:
@@ -78,10 +78,10 @@ def _read(value: bytes, path: Mapping[str, int]) -> str:
         AttributeError: The JSON has another structure than expected.
     """
     if not value.startswith(KUBERNETES_PROTOBUF_MAGIC):
-        found = json.loads(value)
+        node = json.loads(value)
         for name in path:
-            found = found.get(name) or {}
-        return str(found or "")
+            node = node.get(name) or {}
+        return str(node or "")
     messages = [value[len(KUBERNETES_PROTOBUF_MAGIC) :]]
     for number in (2, *path.values()):
         messages = [part for message in messages for part in iter_protobuf_fields(message, number)]
@@ -96,41 +96,49 @@ class VolumeTracker:
     claims: dict[bytes, str] = field(default_factory=dict)  # UIDs of the snapshot's; empty if they will not exist
     _replaced: dict[bytes, bytes] = field(default_factory=dict)
 
-    def record_key(self, pair: OldAndNewKey, what: KeyOutcome) -> None:
+    def record_key(self, pair: OldAndNewKey, outcome: KeyOutcome) -> None:
         """Process one key and what was decided about it."""
-        then, now = pair
-        if then is not None and what in ("add", "overwrite") and (claim := parse_volume_claim(then.key, then.value)):
-            self.volumes[then.key] = claim
-        key = then.key if then else now.key if now else b""
+        old_item, current_item = pair
+        if (
+            old_item is not None
+            and outcome in ("add", "overwrite")
+            and (claim := parse_volume_claim(old_item.key, old_item.value))
+        ):
+            self.volumes[old_item.key] = claim
+        key = old_item.key if old_item else current_item.key if current_item else b""
         if not _CLAIM.fullmatch(key):
             return
-        same = _same_object(pair)
-        if then is not None:
-            stays = same and now is not None and not parse_kubernetes_metadata(now.value).terminating
-            restored = stays or what in ("add", "overwrite")
-            self.claims[key] = (parse_kubernetes_metadata(then.value).uid or _SAME) if restored else ""
-        if now is not None and not same and what in ("overwrite", "delete"):
-            self._replaced[key] = now.value
+        is_same_object = _is_same_object(pair)
+        if old_item is not None:
+            stays = (
+                is_same_object
+                and current_item is not None
+                and not parse_kubernetes_metadata(current_item.value).terminating
+            )
+            restored = stays or outcome in ("add", "overwrite")
+            self.claims[key] = (parse_kubernetes_metadata(old_item.value).uid or _UNCHANGED_UID) if restored else ""
+        if current_item is not None and not is_same_object and outcome in ("overwrite", "delete"):
+            self._replaced[key] = current_item.value
 
     def find_unclaimed_volumes(
-        self, get: Callable[[bytes], bytes | None], chosen: Sequence[KeyRange], deleted: Collection[bytes]
+        self, get: Callable[[bytes], bytes | None], selected_ranges: Sequence[KeyRange], deleted: Collection[bytes]
     ) -> dict[bytes, VolumeClaimRef]:
         """Volumes to write whose disks Kubernetes would delete, because their claims will not exist.
 
         Args:
-            chosen: Ranges of selected keys.
+            selected_ranges: Ranges of selected keys.
             deleted: Objects that Kubernetes will delete again after they are written.
         """
 
         def exists(volume: bytes, claim: VolumeClaimRef) -> bool:
             if not claim.key:  # it may be any claim
                 claims = prefix_key_range(volume.rpartition(b"persistentvolumes/")[0] + b"persistentvolumeclaims/")
-                return all(self.claims.values()) and any(_covers(span, claims) for span in chosen)
+                return all(self.claims.values()) and any(_covers(span, claims) for span in selected_ranges)
             uid = self.claims.get(claim.key)
             if uid is None:
-                found = parse_kubernetes_metadata(get(claim.key) or b"")
-                uid = "" if found.terminating else found.uid
-            return uid in (claim.uid, _SAME) and claim.key not in deleted
+                metadata = parse_kubernetes_metadata(get(claim.key) or b"")
+                uid = "" if metadata.terminating else metadata.uid
+            return uid in (claim.uid, _UNCHANGED_UID) and claim.key not in deleted
 
         return {key: claim for key, claim in self.volumes.items() if claim.deletes and not exists(key, claim)}
 
@@ -139,18 +147,18 @@ class VolumeTracker:
 
         The volume is empty if the claim can't be read.
         """
-        found = {}
+        volumes_by_claim = {}
         for key, value in self._replaced.items():
             try:
-                name = _read(value, _VOLUME_NAME)
+                name = _read_text_field(value, _VOLUME_NAME)
             except (ValueError, AttributeError):
-                found[key] = b""
+                volumes_by_claim[key] = b""
                 continue
             volume = key.rpartition(b"persistentvolumeclaims/")[0] + b"persistentvolumes/" + name.encode()
             claim = parse_volume_claim(volume, get(volume) or b"{}") if name else None
             if claim and claim.deletes and claim.uid in ("", parse_kubernetes_metadata(value).uid):
-                found[key] = volume
-        return found
+                volumes_by_claim[key] = volume
+        return volumes_by_claim
 
 
 def is_volume_safe_to_write(
@@ -161,19 +169,19 @@ def is_volume_safe_to_write(
         return True
     if not claim.key:
         return not any(_CLAIM.fullmatch(key) for key in unwritten)
-    found = parse_kubernetes_metadata(get(claim.key) or b"")
-    stays = found.uid == claim.uid and not found.terminating
-    return stays or bool(found.encrypted and claim.key not in unwritten)
+    metadata = parse_kubernetes_metadata(get(claim.key) or b"")
+    stays = metadata.uid == claim.uid and not metadata.terminating
+    return stays or bool(metadata.encrypted and claim.key not in unwritten)
 
 
 #: Maximum number of claims and volumes that a suggested command lists one by one.
-_NAMED = 10
+_MAX_LISTED_OBJECTS = 10
 
 
 def volume_deletion_errors(
     disks: VolumeTracker,
     get: Callable[[bytes], bytes | None],
-    chosen: Sequence[KeyRange],
+    selected_ranges: Sequence[KeyRange],
     orphans: Mapping[bytes, bytes],
     source: str,
     words: Sequence[str],
@@ -185,67 +193,71 @@ def volume_deletion_errors(
         source: The state to restore claims from, for ``restore-keys --from``.
         words: The options that select keys and set the rules.
     """
-    found = []
-    if unclaimed := disks.find_unclaimed_volumes(get, chosen, orphans):
+    errors = []
+    if unclaimed := disks.find_unclaimed_volumes(get, selected_ranges, orphans):
         volume, claims = next(iter(unclaimed)), unclaimed.values()
         missing = sorted({orphans.get(claim.key, claim.key) for claim in claims})
-        again = [
+        recreated_keys = [
             key for key in missing if key not in orphans.values() and parse_kubernetes_metadata(get(key) or b"").uid
         ]
-        options, restore = _options(again or missing, volume), partial(format_command, "restore-keys", "--from", source)
+        options, restore = (
+            _claim_options(recreated_keys or missing, volume),
+            partial(format_command, "restore-keys", "--from", source),
+        )
         why = "do not exist and are not restored"
-        selected = {claim.key for claim in claims if claim.key and any(claim.key in span for span in chosen)}
+        selected = {claim.key for claim in claims if claim.key and any(claim.key in span for span in selected_ranges)}
         if absent := sorted(selected - disks.claims.keys()):
-            history = format_command("history", *map(_text, absent[:_NAMED]))
+            history = format_command("history", *map(_format_key, absent[:_MAX_LISTED_OBJECTS]))
             remedy = f"first restore the claims from an earlier state; this prints the command: {history}"
-        elif again:
+        elif recreated_keys:
             why = "were deleted or created again since the snapshot"
             remedy = f"restore the old claims first: {restore(*options, '--on-conflict', 'overwrite')}"
         else:
             remedy = f"restore the claims too: {restore(*words, *options)}"
-        found.append(
+        errors.append(
             Refused(
                 f"Kubernetes would delete the disks of {plural(len(unclaimed), 'restored volume')}: their claims "
-                f"{why}. For example {_text(volume)}",
+                f"{why}. For example {_format_key(volume)}",
                 remedy=remedy,
             )
         )
-    if losing := disks.find_replaced_claims(get):
-        names = [volume.rpartition(b"/")[2].decode(errors="replace") for volume in losing.values() if volume]
-        keep = ["kubectl", "patch", "pv", *names[:_NAMED], "-p", _RETAIN]
-        found.append(
+    if replaced_claims := disks.find_replaced_claims(get):
+        names = [volume.rpartition(b"/")[2].decode(errors="replace") for volume in replaced_claims.values() if volume]
+        retain_command = ["kubectl", "patch", "pv", *names[:_MAX_LISTED_OBJECTS], "-p", _RETAIN_PATCH]
+        errors.append(
             Refused(
-                f"Kubernetes would delete the disks of {plural(len(losing), 'volume')} in use: the plan deletes or "
-                f"replaces their claims. For example {_text(next(iter(losing)))}",
-                remedy=f"keep these disks: {shlex.join(keep)}; then run the same command again"
+                f"Kubernetes would delete the disks of {plural(len(replaced_claims), 'volume')} in use: the "
+                "plan deletes or "
+                f"replaces their claims. For example {_format_key(next(iter(replaced_claims)))}",
+                remedy=f"keep these disks: {shlex.join(retain_command)}; then run the same command again"
                 if names
                 else "run it without --delete-extra and --on-conflict overwrite",
             )
         )
-    return found
+    return errors
 
 
-_RETAIN = '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'
+_RETAIN_PATCH = '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'
 
 
-def _options(keys: Sequence[bytes], volume: bytes) -> list[str]:
+def _claim_options(keys: Sequence[bytes], volume: bytes) -> list[str]:
     """Options that select these claims; all claims, if one is unknown or there are many."""
-    if len(keys) > _NAMED or b"" in keys:
-        return ["--prefix", _text(volume.rpartition(b"persistentvolumes/")[0] + b"persistentvolumeclaims/")]
-    return [word for key in keys for word in ("--key", _text(key))]
+    if len(keys) > _MAX_LISTED_OBJECTS or b"" in keys:
+        return ["--prefix", _format_key(volume.rpartition(b"persistentvolumes/")[0] + b"persistentvolumeclaims/")]
+    return [word for key in keys for word in ("--key", _format_key(key))]
 
 
-def _text(key: bytes) -> str:
+def _format_key(key: bytes) -> str:
     return replace_unprintable(key.decode(errors="backslashreplace"))
 
 
-def _same_object(pair: OldAndNewKey) -> bool:
+def _is_same_object(pair: OldAndNewKey) -> bool:
     """Whether the cluster still has the object of the snapshot, perhaps changed; a re-created one has another UID."""
-    then, now = pair
-    if then is None or now is None:
+    old_item, current_item = pair
+    if old_item is None or current_item is None:
         return False
-    uids = {parse_kubernetes_metadata(item.value).uid for item in (then, now)}
-    return len(uids) == 1 and (uids != {""} or then.create_revision == now.create_revision)
+    uids = {parse_kubernetes_metadata(item.value).uid for item in (old_item, current_item)}
+    return len(uids) == 1 and (uids != {""} or old_item.create_revision == current_item.create_revision)
 
 
 def _covers(span: KeyRange, other: KeyRange) -> bool:

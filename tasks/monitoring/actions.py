@@ -25,8 +25,8 @@ from tasks.plans.model import PlainAction, RunContext
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, Shell
 
-_SLACK = 64 << 20  # bytes that must remain free
-_REFUSED = 60  # exit code: the program's own tool rejected the new configuration
+_MIN_FREE_BYTES = 64 << 20  # bytes that must remain free
+_REJECTED_EXIT_CODE = 60  # exit code: the program's own tool rejected the new configuration
 _START_SECONDS = 90.0
 
 _INSTALL_PROGRAM_SCRIPT = load_script(__file__, "install_program.sh")
@@ -41,51 +41,55 @@ class InstallMonitoringProgram(PlainAction):
     version: str
     arch: str
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Install the release in its own directory.
 
         Raises:
             ReleaseError: The tarball was damaged in transfer.
             HostError: The disk is full or read-only, or the installation failed for another reason.
         """
-        local, one = materials.releases[self.name], get_monitoring_program(self.name)
-        size, home = local.tarball.stat().st_size, one.release_dir(self.version)
-        unpacked = sum(info.size for info in local.binaries.values())
-        sums = {name: info.sha256 for name, info in sorted(local.binaries.items())}
-        values = shell_assignments(
-            top=posixpath.dirname(home),
-            home=home,
-            size=str(size),
-            need=str(size + unpacked + _SLACK),
-            sum=local.sha256,
-            strip=str(next(iter(local.binaries.values())).member.count("/")),
-            receipt=json.dumps({"version": local.version, "tarball_sha256": local.sha256, "binaries": sums}),
+        release, program = context.releases[self.name], get_monitoring_program(self.name)
+        tarball_bytes, release_dir = release.tarball.stat().st_size, program.release_dir(self.version)
+        unpacked_bytes = sum(info.size for info in release.binaries.values())
+        checksums = {name: info.sha256 for name, info in sorted(release.binaries.items())}
+        assignments = shell_assignments(
+            top=posixpath.dirname(release_dir),
+            home=release_dir,
+            size=str(tarball_bytes),
+            need=str(tarball_bytes + unpacked_bytes + _MIN_FREE_BYTES),
+            sum=release.sha256,
+            strip=str(next(iter(release.binaries.values())).member.count("/")),
+            receipt=json.dumps({"version": release.version, "tarball_sha256": release.sha256, "binaries": checksums}),
         )
-        programs = shlex.join(posixpath.relpath(one.binary_path(self.version, name), home) for name in sums)
-        what = f"installing {one.title} {self.version}"
-        with local.tarball.open("rb") as tarball:
-            script = f"{values}set -- {programs}\n{_INSTALL_PROGRAM_SCRIPT}"
+        programs = shlex.join(
+            posixpath.relpath(program.binary_path(self.version, name), release_dir) for name in checksums
+        )
+        what = f"installing {program.title} {self.version}"
+        with release.tarball.open("rb") as tarball:
+            script = f"{assignments}set -- {programs}\n{_INSTALL_PROGRAM_SCRIPT}"
             output = shell.run(script, stdin=[tarball], timeout=600.0, check=False, what=what)
         if output.code:
-            raise _not_installed(output.code, output.text or output.stderr, host, one, what)
+            raise _install_error(output.code, output.text or output.stderr, host, program, what)
 
 
-def _not_installed(code: int, said: str, host: Host, one: MonitoringProgram, what: str) -> HostError | ReleaseError:
-    detail = (said.strip().splitlines() or ["no error message"])[0][:300]
+def _install_error(
+    code: int, output_text: str, host: Host, program: MonitoringProgram, what: str
+) -> HostError | ReleaseError:
+    detail = (output_text.strip().splitlines() or ["no error message"])[0][:300]
     state = "the previous installation is unchanged"
-    if code in (43, 44) and "No space left" not in said:
+    if code in (43, 44) and "No space left" not in output_text:
         return ReleaseError(
             f"{what} failed: it was damaged in transfer: {detail}",
             host=host.name,
             state=state,
             remedy="run it again; if it fails again, check that host's disk and memory",
         )
-    full = code == 42 or "No space left" in said
+    is_disk_full = code == 42 or "No space left" in output_text
     return CommandFailed(
-        f"not enough disk space for {one.title}: {detail}" if full else f"{what} failed: {detail}",
+        f"not enough disk space for {program.title}: {detail}" if is_disk_full else f"{what} failed: {detail}",
         host=host.name,
         state=state,
-        remedy="free up disk space in /opt there, then run again" if full else "run it again",
+        remedy="free up disk space in /opt there, then run again" if is_disk_full else "run it again",
     )
 
 
@@ -101,13 +105,13 @@ class MonitoringConfigFile:
 
     def fingerprint(self) -> str:
         """A string that is the same for equal files. Secrets are compared by reference, not by value."""
-        what = hashlib.sha256(self.content).hexdigest() if self.content is not None else str(self.secret)
-        return f"{self.path} {self.mode:o} {self.group} {what}"
+        identity = hashlib.sha256(self.content).hexdigest() if self.content is not None else str(self.secret)
+        return f"{self.path} {self.mode:o} {self.group} {identity}"
 
 
-def secret_config_file(one: MonitoringProgram, path: str, secret: SecretRef) -> MonitoringConfigFile:
+def secret_config_file(program: MonitoringProgram, path: str, secret: SecretRef) -> MonitoringConfigFile:
     """A file with a secret that only root and the program can read."""
-    return MonitoringConfigFile(path, None, 0o640, one.service, secret)
+    return MonitoringConfigFile(path, None, 0o640, program.service, secret)
 
 
 @dataclass(frozen=True)
@@ -132,57 +136,67 @@ class ConfigureMonitoringProgram:
         files = "\0".join(file.fingerprint() for file in self.files)
         return f"configure {self.name} {self.tool} {files} {self.remove} {self.dirs}"
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the new files to a staging directory, check them with the program's tool, then replace the old files.
 
         Raises:
             Refused: The tool rejects them; the program keeps its previous configuration.
             InputError: A secret is not available; nothing was changed.
         """
-        one = get_monitoring_program(self.name)
-        stage = f"{one.config_dir}.etcd-flows-new"
-        places = [(_staged(stage, one, file.path), file) for file in self.files]
-        writes = [FileWrite(at, _content(file), file.mode, "root", file.group) for at, file in places]
-        begin = (
-            f"rm -rf -- {stage}\numask 077\nmkdir -p -- {stage}/clusters\n"
-            f"if [ -d {one.config_dir} ]; then cp -a -- {one.config_dir}/. {stage}/; fi\n"
+        program = get_monitoring_program(self.name)
+        staging_dir = f"{program.config_dir}.etcd-flows-new"
+        staged_files = [(_staged_path(staging_dir, program, file.path), file) for file in self.files]
+        writes = [
+            FileWrite(staged_path, _resolve_content(file), file.mode, "root", file.group)
+            for staged_path, file in staged_files
+        ]
+        setup_script = (
+            f"rm -rf -- {staging_dir}\numask 077\nmkdir -p -- {staging_dir}/clusters\n"
+            f"if [ -d {program.config_dir} ]; then cp -a -- {program.config_dir}/. {staging_dir}/; fi\n"
         )
-        gone = [_staged(stage, one, path) for path in self.remove]
-        ours = [] if one is NODE_EXPORTER else [one.config_dir, one.clusters_dir]  # it has no configuration files
-        begin += f"rm -rf -- {shlex.join(gone)}\n" if gone else ""
-        end = [
-            *_check(one, stage, self),
+        obsolete_paths = [_staged_path(staging_dir, program, path) for path in self.remove]
+        config_dirs = (
+            [] if program is NODE_EXPORTER else [program.config_dir, program.clusters_dir]
+        )  # it has no configuration files
+        setup_script += f"rm -rf -- {shlex.join(obsolete_paths)}\n" if obsolete_paths else ""
+        commands = [
+            *_check_commands(program, staging_dir, self),
             "umask 022",
             *(f"install -d -m 0755 -o {owner} -g {owner} -- {shlex.quote(path)}" for path, owner in self.dirs),
-            f"install -d -m 0755 -- {shlex.join([*ours, MONITORING_STATE_DIR])}",
-            f": >{pending_reload_path(one)}",
-            f"sync -- {pending_reload_path(one)}",
-            *(line for at, file in places for line in _move(at, file.path)),
+            f"install -d -m 0755 -- {shlex.join([*config_dirs, MONITORING_STATE_DIR])}",
+            f": >{pending_reload_path(program)}",
+            f"sync -- {pending_reload_path(program)}",
+            *(line for staged_path, file in staged_files for line in _move_commands(staged_path, file.path)),
             *([f"rm -rf -- {shlex.join(self.remove)}"] if self.remove else []),
-            *([f"sync -- {shlex.join(ours)}"] if ours else []),
-            f"rm -rf -- {stage}",
+            *([f"sync -- {shlex.join(config_dirs)}"] if config_dirs else []),
+            f"rm -rf -- {staging_dir}",
         ]
-        script = "\n".join(["", *end, ""])
+        script = "\n".join(["", *commands, ""])
         try:
-            shell.write_files(writes, before=begin, after=script)
+            shell.write_files(writes, before=setup_script, after=script)
         except CommandFailed as error:
-            _, refused, said = error.message.partition(f"exit code {_REFUSED}: ")
-            if not refused:
+            _, separator, output_text = error.message.partition(f"exit code {_REJECTED_EXIT_CODE}: ")
+            if not separator:
                 raise
             raise Refused(
-                f"{one.title} rejects its new configuration: {said.replace(f'{stage}/', f'{one.config_dir}/')}",
+                f"{program.title} rejects its new configuration: "
+                f"{output_text.replace(f'{staging_dir}/', f'{program.config_dir}/')}",
                 host=host.name,
-                state=f"{one.title} keeps its previous configuration",
+                state=f"{program.title} keeps its previous configuration",
                 remedy="correct the rule file or setting, then run again",
             ) from error
 
 
-def _staged(stage: str, one: MonitoringProgram, path: str) -> str:
-    inside = path.removeprefix(f"{one.config_dir}/")
-    return f"{stage}/{inside}" if inside != path else f"{stage}/.outside/{path.rpartition('/')[2]}"
+def _staged_path(staging_dir: str, program: MonitoringProgram, path: str) -> str:
+    relative_path = path.removeprefix(f"{program.config_dir}/")
+    return (
+        f"{staging_dir}/{relative_path}"
+        if relative_path != path
+        else f"{staging_dir}/.outside/{path.rpartition('/')[2]}"
+    )
 
 
-def _content(file: MonitoringConfigFile) -> bytes:
+def _resolve_content(file: MonitoringConfigFile) -> bytes:
     if file.content is not None:
         return file.content
     if file.secret is None:
@@ -190,26 +204,26 @@ def _content(file: MonitoringConfigFile) -> bytes:
     return resolve_secret(file.secret).reveal().encode()
 
 
-def _check(one: MonitoringProgram, stage: str, action: ConfigureMonitoringProgram) -> list[str]:
+def _check_commands(program: MonitoringProgram, staging_dir: str, action: ConfigureMonitoringProgram) -> list[str]:
     """Commands that check the files with the program's own tool, if it has one; rejected files are deleted."""
-    main = _staged(stage, one, action.main)
+    main_config = _staged_path(staging_dir, program, action.main)
     commands = {
-        PROMETHEUS: f"{action.tool} check config {main}",
-        ALERTMANAGER: f"{action.tool} check-config {main}",
+        PROMETHEUS: f"{action.tool} check config {main_config}",
+        ALERTMANAGER: f"{action.tool} check-config {main_config}",
     }
-    if one not in commands:
+    if program not in commands:
         return []
     # promtool continues after an invalid file, and lists the valid ones too.
-    wrong = "printf '%s\\n' \"$said\" | grep -vE 'SUCCESS|^Checking |^ *FAILED: *$' >&2 || :"
-    refuse = f"rm -rf -- {stage}; {wrong}; exit {_REFUSED}"
-    return [f"said=$({{ {commands[one]}; }} 2>&1 </dev/null) || {{ {refuse}; }}"]
+    print_errors = "printf '%s\\n' \"$said\" | grep -vE 'SUCCESS|^Checking |^ *FAILED: *$' >&2 || :"
+    reject = f"rm -rf -- {staging_dir}; {print_errors}; exit {_REJECTED_EXIT_CODE}"
+    return [f"said=$({{ {commands[program]}; }} 2>&1 </dev/null) || {{ {reject}; }}"]
 
 
-def _move(at: str, path: str) -> list[str]:
+def _move_commands(staged_path: str, path: str) -> list[str]:
     directory = shlex.quote(posixpath.dirname(path))
     return [
         f"[ -d {directory} ] || mkdir -p -- {directory}",
-        f"mv -fT -- {shlex.quote(at)} {shlex.quote(path)}",
+        f"mv -fT -- {shlex.quote(staged_path)} {shlex.quote(path)}",
         f"sync -- {shlex.quote(path)}",
     ]
 
@@ -228,7 +242,7 @@ class RemoveMonitoringPrograms(PlainAction):
     homes: tuple[str, ...]
     folders: tuple[str, ...]
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Stop the programs, then remove their files. Missing units and files are ignored.
 
         Raises:
@@ -266,29 +280,29 @@ class StartOrReloadProgram(PlainAction):
     marker: str
     ready: tuple[str, ...]
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Start, restart or reload the program, and wait until it is ready. The verification step removes its note.
 
         Raises:
             CommandFailed: The program does not start.
         """
-        one = get_monitoring_program(self.name)
+        program = get_monitoring_program(self.name)
         ready = f"{shlex.join(self.ready)} >/dev/null 2>&1 </dev/null" if self.ready else ":"
         values = shell_assignments(
-            unit=one.unit,
+            unit=program.unit,
             marker=self.marker,
-            pending_file=pending_reload_path(one),
+            pending_file=pending_reload_path(program),
             seconds=str(int(_START_SECONDS) - 20),
-            release_prefix=one.release_dir(""),
+            release_prefix=program.release_dir(""),
             home=self.home,
         )
         script = values + UNIT_MARKER_SHELL_FUNCTION + shell_function("is_ready", ready) + _START_PROGRAM_SCRIPT
-        output = shell.run(script, timeout=_START_SECONDS, check=False, what=f"starting {one.title}")
+        output = shell.run(script, timeout=_START_SECONDS, check=False, what=f"starting {program.title}")
         if output.code:
             detail = " | ".join(line for line in output.stderr.splitlines() if line.strip())[:900]
             raise CommandFailed(
-                f"{one.title} does not start: {detail or f'exit code {output.code}'}",
+                f"{program.title} does not start: {detail or f'exit code {output.code}'}",
                 host=host.name,
                 state="its new configuration is installed",
-                remedy=f"see `journalctl -u {one.service}` there (a port may be in use), then run again",
+                remedy=f"see `journalctl -u {program.service}` there (a port may be in use), then run again",
             )

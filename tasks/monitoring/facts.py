@@ -73,25 +73,29 @@ class MonitoringFacts:
     sockets: tuple[ListeningSocket, ...] = ()
 
 
-def monitoring_facts_script(query: FactQuery, watch: MonitoringHost) -> str:
+def monitoring_facts_script(query: FactQuery, monitor: MonitoringHost) -> str:
     """The complete script."""
     calls = [UNIT_MARKER_SHELL_FUNCTION, _FACTS_SCRIPT]
     calls.append(f"look_below {shlex.quote(MONITORING_INSTALL_DIR)}")
-    for one in MONITORING_PROGRAMS:
-        calls += [f"look_unit {one.unit}", f"look_account {one.service}", f"look_below {shlex.quote(one.clusters_dir)}"]
+    for program in MONITORING_PROGRAMS:
+        calls += [
+            f"look_unit {program.unit}",
+            f"look_account {program.service}",
+            f"look_below {shlex.quote(program.clusters_dir)}",
+        ]
     calls.append(f"look_parts {shlex.quote(ALERTMANAGER.clusters_dir)}")
-    calls.append(listening_sockets_script(program_settings(watch, one).port for one in MONITORING_PROGRAMS))
+    calls.append(listening_sockets_script(program_settings(monitor, program).port for program in MONITORING_PROGRAMS))
     return script_for_host(query) + "\n".join([*calls, ""])
 
 
-def gather_monitoring_facts(shell: Shell, query: FactQuery, watch: MonitoringHost) -> MonitoringFacts:
+def gather_monitoring_facts(shell: Shell, query: FactQuery, monitor: MonitoringHost) -> MonitoringFacts:
     """Read the state of the host.
 
     Raises:
         HostError: The host is unreachable, or its output is damaged.
     """
     return parse_monitoring_facts(
-        query, shell.run(monitoring_facts_script(query, watch), what="checking the monitoring host").stdout
+        query, shell.run(monitoring_facts_script(query, monitor), what="checking the monitoring host").stdout
     )
 
 
@@ -108,8 +112,8 @@ def parse_monitoring_facts(query: FactQuery, stdout: bytes) -> MonitoringFacts:
         return MonitoringFacts(
             host,
             {
-                name: _unit(lines.decode_text(states), marker, lines.decode_text(at))
-                for name, states, marker, at in units
+                name: _parse_unit(lines.decode_text(states), marker, lines.decode_text(executable))
+                for name, states, marker, executable in units
             },
             frozenset(name for (name,) in lines.rows("account", 1)),
             frozenset(lines.decode_text(path) for (path,) in lines.rows("below", 1)),
@@ -118,18 +122,18 @@ def parse_monitoring_facts(query: FactQuery, stdout: bytes) -> MonitoringFacts:
         )
 
 
-def _unit(states: str, marker: str, program: str) -> MonitoringUnitFact:
-    found = dict(line.partition("=")[::2] for line in states.splitlines())
+def _parse_unit(states: str, marker: str, program: str) -> MonitoringUnitFact:
+    properties = dict(line.partition("=")[::2] for line in states.splitlines())
     return MonitoringUnitFact(
-        loaded=found.get("LoadState") == "loaded",
-        active=found.get("ActiveState") == "active",
-        enabled=found.get("UnitFileState", "").startswith("enabled"),
-        fragment=found.get("FragmentPath", ""),
+        loaded=properties.get("LoadState") == "loaded",
+        active=properties.get("ActiveState") == "active",
+        enabled=properties.get("UnitFileState", "").startswith("enabled"),
+        fragment=properties.get("FragmentPath", ""),
         marker=marker,
         replaced=program.endswith(" (deleted)"),
     )
 
 
-def program_unit_fact(facts: MonitoringFacts, one: MonitoringProgram) -> MonitoringUnitFact:
+def program_unit_fact(facts: MonitoringFacts, program: MonitoringProgram) -> MonitoringUnitFact:
     """The fact about a program's unit."""
-    return facts.units.get(one.unit, MonitoringUnitFact())
+    return facts.units.get(program.unit, MonitoringUnitFact())

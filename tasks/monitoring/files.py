@@ -52,12 +52,12 @@ CONFIGURABLE_PROGRAMS = (PROMETHEUS, ALERTMANAGER)
 
 
 #: Main configuration files.
-MAIN_CONFIG_PATHS = tuple(one.config_file for one in CONFIGURABLE_PROGRAMS)
+MAIN_CONFIG_PATHS = tuple(program.config_file for program in CONFIGURABLE_PROGRAMS)
 
 
-def has_managed_header(seen: FileFact) -> bool:
+def has_managed_header(file: FileFact) -> bool:
     """Whether etcd-flows wrote the file, according to its header."""
-    return seen.content is not None and b"Written by etcd-flows" in seen.content
+    return file.content is not None and b"Written by etcd-flows" in file.content
 
 
 @dataclass(frozen=True)
@@ -90,8 +90,8 @@ def monitoring_host(cluster: Cluster) -> MonitoringHost:
 
 def prometheus_client_cert_dir(cluster: Cluster) -> str | None:
     """Directory with Prometheus's client certificate, its key and the members' CA; None without TLS."""
-    folder = scrape_tls_dir_name(cluster)
-    return f"{PROMETHEUS.clusters_dir}/{folder}" if folder else None
+    directory = scrape_tls_dir_name(cluster)
+    return f"{PROMETHEUS.clusters_dir}/{directory}" if directory else None
 
 
 def receiver_test_record_path(cluster: Cluster) -> str:
@@ -99,49 +99,49 @@ def receiver_test_record_path(cluster: Cluster) -> str:
     return f"{MONITORING_STATE_DIR}/etcd-{cluster.name}.told"
 
 
-def receiver_test_digest(cluster: Cluster, watch: MonitoringHost, inputs: MonitoringInputs) -> str:
+def receiver_test_digest(cluster: Cluster, monitor: MonitoringHost, inputs: MonitoringInputs) -> str:
     """Content of that file after a successful test. It changes with the receivers and their secrets."""
-    text = hashlib.sha256(json.dumps(alertmanager.build_receiver_configs(cluster, watch), sort_keys=True).encode())
-    for path in sorted(secret.path for secret in alertmanager.receiver_secret_files(cluster, watch)):
-        text.update(f"\0{path}\0{inputs.secrets[path]}".encode())
-    return f"{text.hexdigest()}\n"
+    digest = hashlib.sha256(json.dumps(alertmanager.build_receiver_configs(cluster, monitor), sort_keys=True).encode())
+    for path in sorted(secret.path for secret in alertmanager.receiver_secret_files(cluster, monitor)):
+        digest.update(f"\0{path}\0{inputs.secrets[path]}".encode())
+    return f"{digest.hexdigest()}\n"
 
 
 def monitoring_fact_paths(cluster: Cluster) -> tuple[frozenset[str], frozenset[str]]:
     """Paths to check on the host: (existence and checksum only, content too)."""
-    watch = monitoring_host(cluster)
-    own_rules = dict.fromkeys(map(str, watch.rules), "")  # only the names matter here
-    contents = {*MAIN_CONFIG_PATHS, receiver_test_record_path(cluster)}
-    contents.add(alertmanager.alertmanager_fragment_path(cluster.name))
-    contents |= {
+    monitor = monitoring_host(cluster)
+    own_rules = dict.fromkeys(map(str, monitor.rules), "")  # only the names matter here
+    content_paths = {*MAIN_CONFIG_PATHS, receiver_test_record_path(cluster)}
+    content_paths.add(alertmanager.alertmanager_fragment_path(cluster.name))
+    content_paths |= {
         f"{PROMETHEUS.clusters_dir}/{name}" for name in prometheus.render_all_prometheus_files(cluster, own_rules)
     }
-    stat = {metrics_textfile_path(cluster.name), f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}"}
-    stat |= {secret.path for secret in alertmanager.receiver_secret_files(cluster, watch)}
-    contents |= {one.unit_file for one in MONITORING_PROGRAMS}
-    for one in MONITORING_PROGRAMS:
-        version = program_release(watch, one).version
-        contents.add(one.receipt_path(version))
-        stat |= {
-            pending_reload_path(one),
-            one.data_dir,
-            *(one.binary_path(version, name) for name in one.product.programs),
+    stat_paths = {metrics_textfile_path(cluster.name), f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}"}
+    stat_paths |= {secret.path for secret in alertmanager.receiver_secret_files(cluster, monitor)}
+    content_paths |= {program.unit_file for program in MONITORING_PROGRAMS}
+    for program in MONITORING_PROGRAMS:
+        version = program_release(monitor, program).version
+        content_paths.add(program.receipt_path(version))
+        stat_paths |= {
+            pending_reload_path(program),
+            program.data_dir,
+            *(program.binary_path(version, name) for name in program.product.programs),
         }
-    if client := prometheus_client_cert_dir(cluster):
-        stat.add(f"{client}/client.key")
-        contents |= {f"{client}/{name}" for name in ("client.crt", "ca.crt", WRITING)}
-    return frozenset(stat), frozenset(contents)
+    if cert_dir := prometheus_client_cert_dir(cluster):
+        stat_paths.add(f"{cert_dir}/client.key")
+        content_paths |= {f"{cert_dir}/{name}" for name in ("client.crt", "ca.crt", WRITING)}
+    return frozenset(stat_paths), frozenset(content_paths)
 
 
 def monitoring_fact_query(cluster: Cluster) -> FactQuery:
     """The query for the facts of the monitoring host."""
-    host, (stat, contents) = monitoring_host(cluster).host, monitoring_fact_paths(cluster)
+    host, (stat_paths, content_paths) = monitoring_host(cluster).host, monitoring_fact_paths(cluster)
     etcd, user = f"{host.paths.install_dir}/etcd", PROMETHEUS.service
-    return FactQuery(host.name, stat - contents, contents, PROMETHEUS.data_dir, etcd, user, "systemd")
+    return FactQuery(host.name, stat_paths - content_paths, content_paths, PROMETHEUS.data_dir, etcd, user, "systemd")
 
 
 def render_program_files(
-    cluster: Cluster, one: MonitoringProgram, inputs: MonitoringInputs, parts: Mapping[str, str], ca: bytes | None
+    cluster: Cluster, program: MonitoringProgram, inputs: MonitoringInputs, parts: Mapping[str, str], ca: bytes | None
 ) -> tuple[MonitoringConfigFile, ...]:
     """All files of a program that this run manages.
 
@@ -149,51 +149,51 @@ def render_program_files(
         parts: The parts of Alertmanager's configuration, by path on the host, including this cluster's.
         ca: CA certificate with which Prometheus verifies the members' metrics over https.
     """
-    watch = monitoring_host(cluster)
-    unit = MonitoringConfigFile(one.unit_file, render_monitoring_unit(watch, one).encode())
-    if one is PROMETHEUS:
-        own = prometheus.render_all_prometheus_files(cluster, inputs.own_rules)
-        named = {f"{one.clusters_dir}/{name}": text for name, text in own.items()}
-        named[one.config_file] = prometheus.render_prometheus_config(watch)
-        found = [MonitoringConfigFile(path, text.encode()) for path, text in named.items()]
+    monitor = monitoring_host(cluster)
+    unit = MonitoringConfigFile(program.unit_file, render_monitoring_unit(monitor, program).encode())
+    if program is PROMETHEUS:
+        cluster_files = prometheus.render_all_prometheus_files(cluster, inputs.own_rules)
+        texts_by_path = {f"{program.clusters_dir}/{name}": text for name, text in cluster_files.items()}
+        texts_by_path[program.config_file] = prometheus.render_prometheus_config(monitor)
+        files = [MonitoringConfigFile(path, text.encode()) for path, text in texts_by_path.items()]
         page = importlib.resources.files("tasks.monitoring").joinpath(ALERT_RUNBOOK_FILE).read_bytes()
-        found.append(MonitoringConfigFile(f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}", page))
-        client = prometheus_client_cert_dir(cluster)
-        if client and ca:
-            found.append(MonitoringConfigFile(f"{client}/ca.crt", ca))
-        return (*found, unit)
-    if one is ALERTMANAGER:
+        files.append(MonitoringConfigFile(f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}", page))
+        cert_dir = prometheus_client_cert_dir(cluster)
+        if cert_dir and ca:
+            files.append(MonitoringConfigFile(f"{cert_dir}/ca.crt", ca))
+        return (*files, unit)
+    if program is ALERTMANAGER:
         path = alertmanager.alertmanager_fragment_path(cluster.name)
-        whole = alertmanager.render_alertmanager_config(parts)
-        group = one.service
+        config_text = alertmanager.render_alertmanager_config(parts)
+        group = program.service
         return (
-            *alertmanager.receiver_secret_files(cluster, watch),
+            *alertmanager.receiver_secret_files(cluster, monitor),
             MonitoringConfigFile(path, parts[path].encode(), 0o640, group),
-            MonitoringConfigFile(one.config_file, whole.encode(), 0o640, group),
+            MonitoringConfigFile(program.config_file, config_text.encode(), 0o640, group),
             unit,
         )
     return (unit,)
 
 
-def render_monitoring_unit(watch: MonitoringHost, one: MonitoringProgram) -> str:
+def render_monitoring_unit(monitor: MonitoringHost, program: MonitoringProgram) -> str:
     """The systemd unit. The program has no privileges and can write only to its data directory."""
-    command = " ".join((program_binary_path(watch, one, one.service), *program_arguments(watch, one)))
-    writable = one.data_dir if one is not NODE_EXPORTER else ""
-    reads = TEXTFILE_DIRECTORY if one is NODE_EXPORTER else one.data_dir
+    command = " ".join((program_binary_path(monitor, program, program.service), *program_arguments(monitor, program)))
+    writable_dir = program.data_dir if program is not NODE_EXPORTER else ""
+    required_dir = TEXTFILE_DIRECTORY if program is NODE_EXPORTER else program.data_dir
     # node_exporter does not reload anything.
-    reload = "ExecReload=/bin/kill -HUP $MAINPID\n" if one in RELOADABLE_PROGRAMS else ""
+    reload = "ExecReload=/bin/kill -HUP $MAINPID\n" if program in RELOADABLE_PROGRAMS else ""
     text = f"""# {MANAGED_FILE_HEADER}
 [Unit]
-Description={one.title}, set up by etcd-flows
+Description={program.title}, set up by etcd-flows
 Wants=network-online.target
 After=network-online.target time-sync.target nss-lookup.target
-RequiresMountsFor={reads}
+RequiresMountsFor={required_dir}
 StartLimitIntervalSec=0
 
 [Service]
 Type=exec
-User={one.service}
-Group={one.service}
+User={program.service}
+Group={program.service}
 Environment={UNIT_MARKER_VARIABLE}=
 ExecStart={command}
 {reload}Restart=on-failure
@@ -202,7 +202,7 @@ TimeoutStopSec=60s
 LimitNOFILE=65536
 
 UMask=0027
-{systemd_hardening_settings(writable)}
+{systemd_hardening_settings(writable_dir)}
 [Install]
 WantedBy=multi-user.target
 """
@@ -215,7 +215,7 @@ def parse_unit_marker(unit: str) -> str:
     return unit.partition(f"Environment={UNIT_MARKER_VARIABLE}=")[2].partition("\n")[0]
 
 
-_LARGEST = 1 << 20  # maximum size of an operator's rule file, in bytes
+_MAX_RULE_FILE_BYTES = 1 << 20  # maximum size of an operator's rule file, in bytes
 
 
 def read_monitoring_inputs(cluster: Cluster) -> MonitoringInputs:
@@ -224,27 +224,27 @@ def read_monitoring_inputs(cluster: Cluster) -> MonitoringInputs:
     Raises:
         InputError: A rule file or a secret can't be read; nothing was changed.
     """
-    watch = monitoring_host(cluster)
+    monitor = monitoring_host(cluster)
     secrets = {
         file.path: hashlib.sha256(resolve_secret(file.secret).reveal().encode()).hexdigest()
-        for file in alertmanager.receiver_secret_files(cluster, watch)
+        for file in alertmanager.receiver_secret_files(cluster, monitor)
         if file.secret
     }
     rules = {}
-    for path in watch.rules:
+    for path in monitor.rules:
         try:
             text = path.read_text()
             groups = yaml.safe_load(text)
         except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
             reason = error.strerror if isinstance(error, OSError) else "it is not YAML"
-            raise _unusable(str(path), reason or "unreadable") from error
-        if not isinstance(groups, dict) or "groups" not in groups or len(text) > _LARGEST:
-            raise _unusable(str(path), "it is not a Prometheus rule file")
+            raise _rule_file_error(str(path), reason or "unreadable") from error
+        if not isinstance(groups, dict) or "groups" not in groups or len(text) > _MAX_RULE_FILE_BYTES:
+            raise _rule_file_error(str(path), "it is not a Prometheus rule file")
         rules[str(path)] = text
     return MonitoringInputs(rules, secrets)
 
 
-def _unusable(path: str, reason: str) -> InputError:
+def _rule_file_error(path: str, reason: str) -> InputError:
     return InputError(
         f"the rule file {path} can't be used: {reason}",
         remedy="correct it, or remove it from `monitoring.rules`; `promtool check rules` shows more",
@@ -258,20 +258,22 @@ def plan_prometheus_client_cert(
 
     Prometheus reads the files at each new connection and needs no reload (prometheus/common, config/http_config.go).
     """
-    folder = prometheus_client_cert_dir(cluster)
-    if folder is None or authority is None:
+    directory = prometheus_client_cert_dir(cluster)
+    if directory is None or authority is None:
         return None
     host, pki = monitoring_host(cluster).host, cluster.pki
     name, group = build_common_name(host.name, "-prometheus"), PROMETHEUS.service
     leaf = CertificateSpec("client", name, None, ("client",), (), pki.key_type, pki.leaf_days, 0o640, group)
-    place = replace(host, paths=replace(host.paths, pki_dir=folder))
-    verdict = decide_cert_renewal(
-        place, leaf, facts, authority.trusted or (authority.cert,), datetime.now(UTC), renew_at
+    cert_host = replace(host, paths=replace(host.paths, pki_dir=directory))
+    decision = decide_cert_renewal(
+        cert_host, leaf, facts, authority.trusted or (authority.cert,), datetime.now(UTC), renew_at
     )
-    if isinstance(verdict, CertificateDecision) and verdict.keep:
+    if isinstance(decision, CertificateDecision) and decision.keep:
         return None
     why = (
-        verdict.reason if isinstance(verdict, CertificateDecision) else "another CA has signed it, or it can't be read"
+        decision.reason
+        if isinstance(decision, CertificateDecision)
+        else "another CA has signed it, or it can't be read"
     )
-    action = WriteCertificates(host.name, folder, authority.fingerprint, (leaf,), False, False, (), False)
+    action = WriteCertificates(host.name, directory, authority.fingerprint, (leaf,), False, False, (), False)
     return Step(host.name, "prometheus-client", "issue Prometheus's client certificate", action, why)

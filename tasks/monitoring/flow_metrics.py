@@ -136,35 +136,39 @@ def build_metric_update(
 
 
 def merge_metric_updates(
-    old: Iterable[MetricSample], updates: Iterable[MetricUpdate], subjects: Collection[str]
+    old_samples: Iterable[MetricSample], updates: Iterable[MetricUpdate], subjects: Collection[str]
 ) -> tuple[MetricSample, ...]:
     """The known samples after some updates.
 
     Args:
-        old: The samples last written, possibly by another version.
+        old_samples: The samples last written, possibly by another version.
         subjects: The stores and members in the cluster file; samples of others are removed.
     """
-    known = {
+    samples = {
         (sample.name, sample.labels): sample
-        for sample in old
+        for sample in old_samples
         if sample.name in _GROUPS and (_GROUPS[sample.name] not in MULTI_SUBJECT_GROUPS or sample.subject in subjects)
     }
     for update in updates:
-        if _older(known.values(), update):
+        if _is_outdated(samples.values(), update):
             continue
         if update.whole:
-            of = (update.group, update.subject)
-            known = {key: s for key, s in known.items() if (_GROUPS[s.name], s.subject) != of}
-        known |= {(sample.name, sample.labels): sample for sample in update.samples}
-    return tuple(known.values())
+            updated_subject = (update.group, update.subject)
+            samples = {
+                key: sample
+                for key, sample in samples.items()
+                if (_GROUPS[sample.name], sample.subject) != updated_subject
+            }
+        samples |= {(sample.name, sample.labels): sample for sample in update.samples}
+    return tuple(samples.values())
 
 
-def _older(known: Iterable[MetricSample], update: MetricUpdate) -> bool:
+def _is_outdated(samples: Iterable[MetricSample], update: MetricUpdate) -> bool:
     """Whether the update is about an earlier run than the known one, for example a drill found in a store's records."""
     name = f"{_PREFIX}{update.group}_ended_timestamp_seconds"
-    had = next((sample.value for sample in known if sample.name == name), None)
-    new = next((sample.value for sample in update.samples if sample.name == name), None)
-    return had is not None and new is not None and new < had
+    known_end = next((sample.value for sample in samples if sample.name == name), None)
+    new_end = next((sample.value for sample in update.samples if sample.name == name), None)
+    return known_end is not None and new_end is not None and new_end < known_end
 
 
 #: Maximum age of the newest backup without a schedule, in seconds: one backup a day, and half a day of tolerance.
@@ -181,11 +185,11 @@ def max_backup_age_seconds(cluster: Cluster) -> float:
 
 def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
     """The metrics of a store, according to its catalog (rule 22: not according to the run that uploaded to it)."""
-    regular = [entry for entry in catalog.entries if entry.is_regular_backup]
+    backups = [entry for entry in catalog.entries if entry.is_regular_backup]
     values: dict[str, float | None] = {
         "store_readable": 1,
         "store_read_timestamp_seconds": now.timestamp(),
-        "snapshots": len(regular),
+        "snapshots": len(backups),
         "snapshots_unsound": len(catalog.ignored) + sum(bool(entry.unsound) for entry in catalog.entries),
     }
     if newest := catalog.newest_backup:
@@ -198,10 +202,12 @@ def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
             "snapshot_level": VERIFICATION_LEVELS.index(newest.level),
         }
     # A time in the future was recorded while a clock was wrong.
-    if ends := [end for _, end in find_recovery_windows(catalog) if end <= now.timestamp()]:
-        values["changes_stored_timestamp_seconds"] = max(ends)
-    verified = next((entry for entry in regular if entry.verified), None)
-    values["snapshot_verified_taken_timestamp_seconds"] = verified.taken_at.timestamp() if verified else None
+    if window_ends := [end for _, end in find_recovery_windows(catalog) if end <= now.timestamp()]:
+        values["changes_stored_timestamp_seconds"] = max(window_ends)
+    newest_verified = next((entry for entry in backups if entry.verified), None)
+    values["snapshot_verified_taken_timestamp_seconds"] = (
+        newest_verified.taken_at.timestamp() if newest_verified else None
+    )
     return build_metric_update("store", catalog.store, values)
 
 
@@ -211,12 +217,12 @@ def unreadable_store_metrics(name: str) -> MetricUpdate:
 
 
 def member_host_metrics(
-    name: str, now: datetime, ends: Mapping[str, datetime | None], facts: HostFacts | None = None
+    name: str, now: datetime, expiries: Mapping[str, datetime | None], facts: HostFacts | None = None
 ) -> MetricUpdate:
     """A member's certificates, and the clock and free disk space of its host.
 
     Args:
-        ends: When each certificate expires.
+        expiries: When each certificate expires.
         facts: None if the host can't be observed.
     """
     values: dict[str, float | None] = {"member_seen_timestamp_seconds": now.timestamp()}
@@ -224,49 +230,54 @@ def member_host_metrics(
         values["data_disk_free_bytes"] = facts.data_dir.free_bytes
     if facts and facts.clock_offset is not None:
         values |= {"clock_offset_seconds": facts.clock_offset, "clock_error_seconds": facts.clock_error}
-    known = (_expiry(name, certificate, end) for certificate, end in ends.items() if end is not None)
-    return MetricUpdate("member", name, (*build_metric_update("member", name, values).samples, *known))
+    expiry_samples = (
+        _expiry_sample(name, certificate, expiry) for certificate, expiry in expiries.items() if expiry is not None
+    )
+    return MetricUpdate("member", name, (*build_metric_update("member", name, values).samples, *expiry_samples))
 
 
-def _expiry(member: str, certificate: str, end: datetime) -> MetricSample:
+def _expiry_sample(member: str, certificate: str, expiry: datetime) -> MetricSample:
     labels = (("certificate", certificate), ("member", member))
-    return MetricSample(f"{_PREFIX}certificate_not_after_timestamp_seconds", end.timestamp(), labels)
+    return MetricSample(f"{_PREFIX}certificate_not_after_timestamp_seconds", expiry.timestamp(), labels)
 
 
-def prometheus_cert_metrics(watcher: str, not_after: datetime) -> MetricUpdate:
+def prometheus_cert_metrics(host_name: str, not_after: datetime) -> MetricUpdate:
     """Prometheus's client certificate on the monitoring host.
 
     Apply this update after :func:`member_host_metrics`, which would replace it if the host is also a member's.
     """
-    return MetricUpdate("member", watcher, (_expiry(watcher, "prometheus-client", not_after),), whole=False)
+    return MetricUpdate("member", host_name, (_expiry_sample(host_name, "prometheus-client", not_after),), whole=False)
 
 
 def run_result_metrics(group: Literal["backup", "drill"], ended: datetime, seconds: float | None) -> MetricUpdate:
     """Result of a backup or a drill. ``seconds`` is its duration; None if it failed, even in part, or did not run."""
-    at = ended.timestamp()
+    ended_at = ended.timestamp()
     values: dict[str, float | None] = {f"{group}_success": 0 if seconds is None else 1}
-    values[f"{group}_ended_timestamp_seconds"] = at
+    values[f"{group}_ended_timestamp_seconds"] = ended_at
     if seconds is not None:
-        values |= {f"{group}_succeeded_timestamp_seconds": at, f"{group}_duration_seconds": seconds}
+        values |= {f"{group}_succeeded_timestamp_seconds": ended_at, f"{group}_duration_seconds": seconds}
     return build_metric_update(group, "", values, whole=False)
 
 
 def last_drill_metrics(catalogs: Iterable[Catalog]) -> MetricUpdate | None:
     """The last drill recorded next to the snapshots, wherever it was run; None if there is none."""
     marks = [
-        seen.mark
+        sidecar.mark
         for catalog in catalogs
         for entry in catalog.entries
-        for seen in entry.sidecars
-        if seen.mark and not seen.ignored and seen.mark.kind == "verification" and seen.mark.level == "restored"
+        for sidecar in entry.sidecars
+        if sidecar.mark
+        and not sidecar.ignored
+        and sidecar.mark.kind == "verification"
+        and sidecar.mark.level == "restored"
     ]
     if not marks:
         return None
     last = max(marks, key=lambda mark: mark.at)
-    good = max((mark for mark in marks if mark.ok), key=lambda mark: mark.at, default=None)
+    last_success = max((mark for mark in marks if mark.ok), key=lambda mark: mark.at, default=None)
     values: dict[str, float | None] = {"drill_success": int(last.ok), "drill_ended_timestamp_seconds": last.at}
-    if good is not None:
-        values |= {"drill_succeeded_timestamp_seconds": good.at, "drill_duration_seconds": good.seconds}
+    if last_success is not None:
+        values |= {"drill_succeeded_timestamp_seconds": last_success.at, "drill_duration_seconds": last_success.seconds}
     return build_metric_update("drill", "", values, whole=False)
 
 
@@ -299,29 +310,29 @@ def configured_limit_metrics(cluster: Cluster, now: datetime) -> MetricUpdate:
     return build_metric_update("file", "", values)
 
 
-def metrics_textfile_name(cluster: str) -> str:
+def metrics_textfile_name(cluster_name: str) -> str:
     """Name of a cluster's file in the textfile collector's directory."""
-    return f"etcd_flows_{cluster}.prom"
+    return f"etcd_flows_{cluster_name}.prom"
 
 
-def metrics_textfile_path(cluster: str) -> str:
+def metrics_textfile_path(cluster_name: str) -> str:
     """Path of that file on a monitoring host."""
-    return f"{TEXTFILE_DIRECTORY}/{metrics_textfile_name(cluster)}"
+    return f"{TEXTFILE_DIRECTORY}/{metrics_textfile_name(cluster_name)}"
 
 
-def render_metrics_textfile(cluster: str, samples: Iterable[MetricSample]) -> str:
+def render_metrics_textfile(cluster_name: str, samples: Iterable[MetricSample]) -> str:
     """Text of the file, in a stable order."""
     # Imported here, and in parse(): takes 40 ms, and most backups publish no metrics.
     from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
-    registry, given = CollectorRegistry(), tuple(samples)
+    registry, all_samples = CollectorRegistry(), tuple(samples)
     for family in METRIC_FAMILIES:
-        found = sorted((sample.labels, sample.value) for sample in given if sample.name == family.name)
-        if found:
-            names = [label for label, _ in found[0][0]]
+        series = sorted((sample.labels, sample.value) for sample in all_samples if sample.name == family.name)
+        if series:
+            names = [label for label, _ in series[0][0]]
             gauge = Gauge(family.name, family.help, ["cluster", *names], registry=registry)
-            for labels, value in found:
-                gauge.labels(cluster, *(text for _, text in labels)).set(value)
+            for labels, value in series:
+                gauge.labels(cluster_name, *(text for _, text in labels)).set(value)
     return generate_latest(registry).decode()
 
 
@@ -335,7 +346,9 @@ def parse_metrics_textfile(text: str) -> tuple[MetricSample, ...]:
 
     return tuple(
         MetricSample(
-            sample.name, sample.value, tuple(sorted((k, v) for k, v in sample.labels.items() if k != "cluster"))
+            sample.name,
+            sample.value,
+            tuple(sorted((label, value) for label, value in sample.labels.items() if label != "cluster")),
         )
         for family in text_string_to_metric_families(text)
         for sample in family.samples
@@ -345,45 +358,50 @@ def parse_metrics_textfile(text: str) -> tuple[MetricSample, ...]:
 MetricsWarningCallback = Callable[[str], None]
 
 #: Maximum attempts to change a file on a host that other runs change too; exit code if another run changed it.
-_TRIES, _CHANGED = 5, 75
+_MAX_EDIT_ATTEMPTS, _CHANGED_EXIT_CODE = 5, 75
 
 
-def publish_metric_updates(cluster: Cluster, updates: Iterable[MetricUpdate], tell: MetricsWarningCallback) -> None:
+def publish_metric_updates(
+    cluster: Cluster, updates: Iterable[MetricUpdate], on_warning: MetricsWarningCallback
+) -> None:
     """Update a cluster's metrics file. Does nothing if the cluster file has no place for it.
 
     Args:
         updates: New values; all other values in the file are kept.
-        tell: Called with a warning if the existing file can't be read.
+        on_warning: Called with a warning if the existing file can't be read.
 
     Raises:
         EtcdFlowsError: The file can't be written; it is unchanged.
     """
-    found = tuple(updates)
+    all_updates = tuple(updates)
     if cluster.monitoring is not None and cluster.monitoring.textfile_directory is not None:
-        folder = cluster.monitoring.textfile_directory
+        directory = cluster.monitoring.textfile_directory
         edit_local_file(
-            folder / metrics_textfile_name(cluster.name), lambda text: update_metrics_text(cluster, text, found, tell)
+            directory / metrics_textfile_name(cluster.name),
+            lambda text: update_metrics_text(cluster, text, all_updates, on_warning),
         )
     if cluster.monitoring_host is not None:
         with open_shell(cluster.monitoring_host.host) as shell:
             edit_remote_file(
-                shell, metrics_textfile_path(cluster.name), lambda text: update_metrics_text(cluster, text, found, tell)
+                shell,
+                metrics_textfile_path(cluster.name),
+                lambda text: update_metrics_text(cluster, text, all_updates, on_warning),
             )
 
 
 def update_metrics_text(
-    cluster: Cluster, text: str, updates: tuple[MetricUpdate, ...], tell: MetricsWarningCallback
+    cluster: Cluster, text: str, updates: tuple[MetricUpdate, ...], on_warning: MetricsWarningCallback
 ) -> str:
     """The file's new text."""
     try:
-        old = parse_metrics_textfile(text)
+        old_samples = parse_metrics_textfile(text)
     except ValueError as error:
-        tell(f"the previous metrics can't be read and are discarded: {error}")
-        old = ()
-    subjects = {store.name for store in cluster.snapshots.stores} | {one.name for one in cluster.members}
+        on_warning(f"the previous metrics can't be read and are discarded: {error}")
+        old_samples = ()
+    subjects = {store.name for store in cluster.snapshots.stores} | {member.name for member in cluster.members}
     if cluster.monitoring_host is not None and cluster.hosts[0].metrics_scheme == "https":
         subjects.add(cluster.monitoring_host.host.name)  # it has Prometheus's client certificate
-    return render_metrics_textfile(cluster.name, merge_metric_updates(old, updates, subjects))
+    return render_metrics_textfile(cluster.name, merge_metric_updates(old_samples, updates, subjects))
 
 
 def edit_local_file(path: Path, edit: Callable[[str], str]) -> None:
@@ -417,20 +435,23 @@ def edit_remote_file(shell: Shell, path: str, edit: Callable[[str], str]) -> Non
     Raises:
         CommandFailed: The file can't be written.
     """
-    where, folder = shlex.quote(path), shlex.quote(posixpath.dirname(path))
-    read = f"if [ -e {where} ]; then cat {where}; fi"
-    for _ in range(_TRIES):
-        old = shell.run(f"ls -d {folder} >/dev/null\n{read}", what="reading metrics").stdout
-        new = FileWrite(path, edit(old.decode(errors="replace")).encode(), 0o644)
-        same = f'[ "$({{ {read}; }} | sha256sum)" = "{hashlib.sha256(old).hexdigest()}  -" ] || exit {_CHANGED}\n'
-        done = shell.run(
-            same + build_write_files_script([new]), stdin=[new.content], check=False, what="writing metrics"
+    quoted_path, directory = shlex.quote(path), shlex.quote(posixpath.dirname(path))
+    read_command = f"if [ -e {quoted_path} ]; then cat {quoted_path}; fi"
+    for _ in range(_MAX_EDIT_ATTEMPTS):
+        old_content = shell.run(f"ls -d {directory} >/dev/null\n{read_command}", what="reading metrics").stdout
+        write = FileWrite(path, edit(old_content.decode(errors="replace")).encode(), 0o644)
+        check_unchanged = f'[ "$({{ {read_command}; }} | sha256sum)" = "{hashlib.sha256(old_content).hexdigest()}  -" ] || exit {_CHANGED_EXIT_CODE}\n'
+        output = shell.run(
+            check_unchanged + build_write_files_script([write]),
+            stdin=[write.content],
+            check=False,
+            what="writing metrics",
         )
-        if done.ok:
+        if output.ok:
             return
-        if done.code != _CHANGED:
+        if output.code != _CHANGED_EXIT_CODE:
             raise CommandFailed(
-                f"could not write {path}: {done.stderr.strip()[-300:]}",
+                f"could not write {path}: {output.stderr.strip()[-300:]}",
                 host=shell.host.name,
                 remedy="check the directory's permissions and the host's disk",
             )

@@ -21,9 +21,11 @@ GRAFANA_PROVISIONING_DIR = "grafana/provisioning"
 
 def read_grafana_dashboards() -> dict[str, str]:
     """All dashboards, by file name."""
-    folder = importlib.resources.files("tasks.monitoring").joinpath("dashboards")
-    found = {each.name: each.read_text(encoding="utf-8") for each in folder.iterdir() if each.name.endswith(".json")}
-    return dict(sorted(found.items()))
+    directory = importlib.resources.files("tasks.monitoring").joinpath("dashboards")
+    dashboards = {
+        file.name: file.read_text(encoding="utf-8") for file in directory.iterdir() if file.name.endswith(".json")
+    }
+    return dict(sorted(dashboards.items()))
 
 
 def render_grafana_files(directory: str, prometheus: str | None, interval: str) -> dict[str, str]:
@@ -36,15 +38,15 @@ def render_grafana_files(directory: str, prometheus: str | None, interval: str) 
     Raises:
         InputError: The URL is invalid, or contains a password.
     """
-    found = {f"{_EXPORTED_DASHBOARDS}/{name}": text for name, text in read_grafana_dashboards().items()}
-    found[f"{GRAFANA_PROVISIONING_DIR}/dashboards/etcd-flows.yaml"] = render_dashboard_provider(
+    files = {f"{_EXPORTED_DASHBOARDS}/{name}": text for name, text in read_grafana_dashboards().items()}
+    files[f"{GRAFANA_PROVISIONING_DIR}/dashboards/etcd-flows.yaml"] = render_dashboard_provider(
         f"{directory}/{_EXPORTED_DASHBOARDS}"
     )
     if prometheus is not None:
-        found[f"{GRAFANA_PROVISIONING_DIR}/datasources/{GRAFANA_DATASOURCE_UID}.yaml"] = render_grafana_datasource(
-            _checked(prometheus), interval
+        files[f"{GRAFANA_PROVISIONING_DIR}/datasources/{GRAFANA_DATASOURCE_UID}.yaml"] = render_grafana_datasource(
+            _validate_url(prometheus), interval
         )
-    return found
+    return files
 
 
 def render_dashboard_provider(directory: str) -> str:
@@ -60,7 +62,7 @@ def render_dashboard_provider(directory: str) -> str:
     return render_managed_yaml({"apiVersion": 1, "providers": [entry]}, "Where the dashboards are.")
 
 
-def _checked(url: str) -> str:
+def _validate_url(url: str) -> str:
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise InputError(f"{url!r} is not the URL of a Prometheus", remedy="like http://10.0.0.21:9090")

@@ -21,7 +21,7 @@ from tasks.releases.sources import ReleaseProduct
 _MACHINES = {"amd64": 62, "arm64": 183, "ppc64le": 21, "s390x": 22, "riscv64": 243}
 
 
-def _product(name: str, programs: tuple[str, ...]) -> ReleaseProduct:
+def _define_product(name: str, programs: tuple[str, ...]) -> ReleaseProduct:
     return ReleaseProduct(
         name=name,
         key=f"monitoring.{name}",
@@ -97,9 +97,13 @@ MONITORING_STATE_DIR = "/var/lib/etcd-flows/monitoring"
 #: Environment variable that identifies the unit from which a process was started; still correct after a reboot.
 UNIT_MARKER_VARIABLE = "ETCD_FLOWS_UNIT"
 
-PROMETHEUS = MonitoringProgram(_product("prometheus", ("prometheus", "promtool")), "prometheus", "Prometheus")
-ALERTMANAGER = MonitoringProgram(_product("alertmanager", ("alertmanager", "amtool")), "alertmanager", "Alertmanager")
-NODE_EXPORTER = MonitoringProgram(_product("node_exporter", ("node_exporter",)), "node_exporter", "node_exporter")
+PROMETHEUS = MonitoringProgram(_define_product("prometheus", ("prometheus", "promtool")), "prometheus", "Prometheus")
+ALERTMANAGER = MonitoringProgram(
+    _define_product("alertmanager", ("alertmanager", "amtool")), "alertmanager", "Alertmanager"
+)
+NODE_EXPORTER = MonitoringProgram(
+    _define_product("node_exporter", ("node_exporter",)), "node_exporter", "node_exporter"
+)
 #: In the order of their setup.
 MONITORING_PROGRAMS = (NODE_EXPORTER, ALERTMANAGER, PROMETHEUS)
 
@@ -117,45 +121,45 @@ def render_managed_yaml(data: object, *comments: str) -> str:
 
 def get_monitoring_program(name: str) -> MonitoringProgram:
     """The program with this product name."""
-    return {one.product.name: one for one in MONITORING_PROGRAMS}[name]
+    return {program.product.name: program for program in MONITORING_PROGRAMS}[name]
 
 
-def pending_reload_path(one: MonitoringProgram) -> str:
+def pending_reload_path(program: MonitoringProgram) -> str:
     """Path of the file that exists while the running program has not loaded its current configuration."""
-    return f"{MONITORING_STATE_DIR}/{one.service}.pending"
+    return f"{MONITORING_STATE_DIR}/{program.service}.pending"
 
 
-def program_release(watch: MonitoringHost, one: MonitoringProgram) -> ReleaseSpec:
+def program_release(monitor: MonitoringHost, program: MonitoringProgram) -> ReleaseSpec:
     """Version and source of the program, from the cluster file."""
-    settings = program_settings(watch, one)
+    settings = program_settings(monitor, program)
     return settings.release.for_version(settings.version)
 
 
 _Settings = PrometheusSettings | AlertmanagerSettings | NodeExporterSettings
 
 
-def program_settings(watch: MonitoringHost, one: MonitoringProgram) -> _Settings:
+def program_settings(monitor: MonitoringHost, program: MonitoringProgram) -> _Settings:
     """The program's settings in the cluster file."""
-    settings: _Settings = getattr(watch, one.product.name)
+    settings: _Settings = getattr(monitor, program.product.name)
     return settings
 
 
-def program_binary_path(watch: MonitoringHost, one: MonitoringProgram, name: str) -> str:
+def program_binary_path(monitor: MonitoringHost, program: MonitoringProgram, name: str) -> str:
     """Path of a binary of the program, from the release in the cluster file."""
-    return one.binary_path(program_release(watch, one).version, name)
+    return program.binary_path(program_release(monitor, program).version, name)
 
 
-def program_listen_address(watch: MonitoringHost, one: MonitoringProgram) -> str:
+def program_listen_address(monitor: MonitoringHost, program: MonitoringProgram) -> str:
     """``address:port`` to listen on; always loopback for node_exporter, since Prometheus runs on the same host."""
-    address = "127.0.0.1" if one is NODE_EXPORTER else bracket_ipv6(watch.listen_address)
-    return f"{address}:{program_settings(watch, one).port}"
+    address = "127.0.0.1" if program is NODE_EXPORTER else bracket_ipv6(monitor.listen_address)
+    return f"{address}:{program_settings(monitor, program).port}"
 
 
-def program_local_address(watch: MonitoringHost, one: MonitoringProgram) -> str:
+def program_local_address(monitor: MonitoringHost, program: MonitoringProgram) -> str:
     """``address:port`` for connections from the same host."""
-    address, _, port = program_listen_address(watch, one).rpartition(":")
-    everywhere = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - set in the cluster file
-    return f"{everywhere.get(address, address)}:{port}"
+    address, _, port = program_listen_address(monitor, program).rpartition(":")
+    loopback_by_wildcard = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - set in the cluster file
+    return f"{loopback_by_wildcard.get(address, address)}:{port}"
 
 
 @dataclass(frozen=True)
@@ -174,49 +178,50 @@ class ProgramCli:
         return self.build_command(*command, alertmanager_url=self.url)
 
 
-def get_program_cli(watch: MonitoringHost, one: MonitoringProgram) -> ProgramCli:
+def get_program_cli(monitor: MonitoringHost, program: MonitoringProgram) -> ProgramCli:
     """How to query Prometheus or Alertmanager."""
     return ProgramCli(
-        program_binary_path(watch, one, PROGRAM_CLI_TOOLS[one]), f"http://{program_local_address(watch, one)}"
+        program_binary_path(monitor, program, PROGRAM_CLI_TOOLS[program]),
+        f"http://{program_local_address(monitor, program)}",
     )
 
 
-def program_external_url(watch: MonitoringHost, one: MonitoringProgram) -> str:
+def program_external_url(monitor: MonitoringHost, program: MonitoringProgram) -> str:
     """URL of Prometheus or Alertmanager for users, without a trailing slash; for links in alerts."""
-    given = (watch.prometheus if one is PROMETHEUS else watch.alertmanager).external_url
-    if given:
-        return given.rstrip("/")
-    everywhere = watch.listen_address in ("0.0.0.0", "::")  # noqa: S104 - set in the cluster file
-    address = bracket_ipv6(watch.host.address if everywhere else watch.listen_address)
-    return f"http://{address}:{program_settings(watch, one).port}"
+    configured_url = (monitor.prometheus if program is PROMETHEUS else monitor.alertmanager).external_url
+    if configured_url:
+        return configured_url.rstrip("/")
+    is_wildcard = monitor.listen_address in ("0.0.0.0", "::")  # noqa: S104 - set in the cluster file
+    address = bracket_ipv6(monitor.host.address if is_wildcard else monitor.listen_address)
+    return f"http://{address}:{program_settings(monitor, program).port}"
 
 
 #: Directory that Prometheus serves below ``/user/``, to everyone who can reach it.
 PROMETHEUS_PAGES_DIR = f"{PROMETHEUS.config_dir}/pages"
 
 
-def program_arguments(watch: MonitoringHost, one: MonitoringProgram) -> tuple[str, ...]:
+def program_arguments(monitor: MonitoringHost, program: MonitoringProgram) -> tuple[str, ...]:
     """The command-line arguments of the program."""
-    where: tuple[str, ...] = (f"--web.listen-address={program_listen_address(watch, one)}",)
-    if one is NODE_EXPORTER:
-        only = ("--collector.disable-defaults", "--collector.textfile")
-        return (*only, f"--collector.textfile.directory={TEXTFILE_DIRECTORY}", *where)
-    where += (f"--web.external-url={program_external_url(watch, one)}", "--web.route-prefix=/")
-    if one is ALERTMANAGER:
+    web_options: tuple[str, ...] = (f"--web.listen-address={program_listen_address(monitor, program)}",)
+    if program is NODE_EXPORTER:
+        collector_options = ("--collector.disable-defaults", "--collector.textfile")
+        return (*collector_options, f"--collector.textfile.directory={TEXTFILE_DIRECTORY}", *web_options)
+    web_options += (f"--web.external-url={program_external_url(monitor, program)}", "--web.route-prefix=/")
+    if program is ALERTMANAGER:
         return (
-            f"--config.file={one.config_file}",
-            f"--storage.path={one.data_dir}",
+            f"--config.file={program.config_file}",
+            f"--storage.path={program.data_dir}",
             "--cluster.listen-address=",  # no clustering with other Alertmanagers
             "--enable-feature=receiver-name-in-metrics",  # required to verify receivers with test alerts; since 0.27
-            *where,
+            *web_options,
         )
-    kept = watch.prometheus
-    size = (f"--storage.tsdb.retention.size={kept.retention_size}B",) if kept.retention_size else ()
+    settings = monitor.prometheus
+    size_options = (f"--storage.tsdb.retention.size={settings.retention_size}B",) if settings.retention_size else ()
     return (
-        f"--config.file={one.config_file}",
-        f"--storage.tsdb.path={one.data_dir}",
-        f"--storage.tsdb.retention.time={kept.retention_time}",
+        f"--config.file={program.config_file}",
+        f"--storage.tsdb.path={program.data_dir}",
+        f"--storage.tsdb.retention.time={settings.retention_time}",
         f"--web.user-assets={PROMETHEUS_PAGES_DIR}",
-        *size,
-        *where,
+        *size_options,
+        *web_options,
     )

@@ -22,21 +22,24 @@ from tasks.monitoring.rules import ETCD_SCRAPE_JOB, FLOWS_SCRAPE_JOB, render_ale
 SELF_MONITORING_JOBS = {PROMETHEUS: "prometheus", ALERTMANAGER: "alertmanager", NODE_EXPORTER: FLOWS_SCRAPE_JOB}
 
 
-def render_prometheus_config(watch: MonitoringHost) -> str:
+def render_prometheus_config(monitor: MonitoringHost) -> str:
     """``prometheus.yml``; clusters have their own files."""
     jobs: list[dict[str, Any]] = []
-    for one, job in SELF_MONITORING_JOBS.items():
-        entry: dict[str, Any] = {"job_name": job, "static_configs": [{"targets": [program_local_address(watch, one)]}]}
-        if one is NODE_EXPORTER:
+    for program, job in SELF_MONITORING_JOBS.items():
+        entry: dict[str, Any] = {
+            "job_name": job,
+            "static_configs": [{"targets": [program_local_address(monitor, program)]}],
+        }
+        if program is NODE_EXPORTER:
             entry["honor_labels"] = True  # the flows' metrics have their own cluster label
         else:
             entry["scrape_interval"] = "5s"  # reloads and test alerts are verified by these metrics
         jobs.append(entry)
-    told = {"static_configs": [{"targets": [program_local_address(watch, ALERTMANAGER)]}]}
-    interval = watch.prometheus.interval
+    alertmanager = {"static_configs": [{"targets": [program_local_address(monitor, ALERTMANAGER)]}]}
+    interval = monitor.prometheus.interval
     data = {
         "global": {"scrape_interval": interval, "evaluation_interval": interval},
-        "alerting": {"alertmanagers": [told]},
+        "alerting": {"alertmanagers": [alertmanager]},
         "rule_files": ["clusters/*.rules.yml"],
         "scrape_config_files": ["clusters/*.scrape.yml"],
         "scrape_configs": jobs,
@@ -52,8 +55,10 @@ def render_prometheus_config(watch: MonitoringHost) -> str:
 
 def render_all_prometheus_files(cluster: Cluster, own_rules: Mapping[str, str]) -> dict[str, str]:
     """The files of one cluster, by name; all names start with ``etcd-NAME.``."""
-    own = {f"etcd-{cluster.name}.own-{number}.rules.yml": text for number, text in enumerate(own_rules.values(), 1)}
-    return {**render_prometheus_files(cluster), **own}
+    rule_files = {
+        f"etcd-{cluster.name}.own-{number}.rules.yml": text for number, text in enumerate(own_rules.values(), 1)
+    }
+    return {**render_prometheus_files(cluster), **rule_files}
 
 
 #: Oldest Prometheus version with ``scrape_config_files`` (changelog of Prometheus, 2.43).
@@ -80,7 +85,7 @@ def render_prometheus_files(cluster: Cluster) -> dict[str, str]:
     name = f"etcd-{cluster.name}"
     return {
         f"{name}.rules.yml": render_alert_rules(cluster),
-        f"{name}.scrape.yml": _scrape(cluster, name),
+        f"{name}.scrape.yml": _render_scrape_config(cluster, name),
         f"{name}.targets.yml": render_managed_yaml(
             scrape_target_groups(cluster), f"The members of etcd cluster {cluster.name}."
         ),
@@ -93,16 +98,16 @@ def scrape_tls_dir_name(cluster: Cluster) -> str | None:
     return f"etcd-{cluster.name}.tls" if over_tls else None
 
 
-def _scrape(cluster: Cluster, name: str) -> str:
+def _render_scrape_config(cluster: Cluster, name: str) -> str:
     job: dict[str, object] = {"job_name": name, "scheme": cluster.members[0].metrics_scheme}
-    folder = scrape_tls_dir_name(cluster)
-    if folder:
-        pair = {"cert_file": f"{folder}/client.crt", "key_file": f"{folder}/client.key"}
-        job["tls_config"] = {"ca_file": f"{folder}/ca.crt", **pair}
+    tls_dir = scrape_tls_dir_name(cluster)
+    if tls_dir:
+        client_cert = {"cert_file": f"{tls_dir}/client.crt", "key_file": f"{tls_dir}/client.key"}
+        job["tls_config"] = {"ca_file": f"{tls_dir}/ca.crt", **client_cert}
     job["file_sd_configs"] = [{"files": [f"{name}.targets.yml"]}]
     jobs = [job, *flow_metrics_scrape_jobs(cluster, name)]
-    what = "The job" if len(jobs) == 1 else "The jobs"
-    return render_managed_yaml({"scrape_configs": jobs}, f"{what} of etcd cluster {cluster.name}.")
+    subject = "The job" if len(jobs) == 1 else "The jobs"
+    return render_managed_yaml({"scrape_configs": jobs}, f"{subject} of etcd cluster {cluster.name}.")
 
 
 def flow_metrics_scrape_jobs(cluster: Cluster, name: str) -> list[dict[str, Any]]:
@@ -111,14 +116,14 @@ def flow_metrics_scrape_jobs(cluster: Cluster, name: str) -> list[dict[str, Any]
     if settings is None or settings.textfile_directory is None or settings.host is not None:
         return []
     labels = {"job": FLOWS_SCRAPE_JOB, "cluster": cluster.name}
-    ours = {"source_labels": ["cluster", "__name__"], "regex": f"{re.escape(cluster.name)};etcd_flows_.+"}
+    own_metrics = {"source_labels": ["cluster", "__name__"], "regex": f"{re.escape(cluster.name)};etcd_flows_.+"}
     return [
         {
             "job_name": f"{name}-flows",
             "honor_labels": True,
             "params": {"collect[]": ["textfile"]},
             "static_configs": [{"targets": [settings.textfile_target], "labels": labels}],
-            "metric_relabel_configs": [{**ours, "action": "keep"}],
+            "metric_relabel_configs": [{**own_metrics, "action": "keep"}],
         }
     ]
 

@@ -34,9 +34,9 @@ _SECONDS = {"s": 1, "m": 60, "h": 3600}
 _DAY = 86400
 
 
-def promql_selector(cluster: str, *matchers: str, job: str = ETCD_SCRAPE_JOB) -> str:
+def promql_selector(cluster_name: str, *matchers: str, job: str = ETCD_SCRAPE_JOB) -> str:
     """Label selector, with braces, for the series of a cluster's members. Cluster names need no escaping in PromQL."""
-    return "{" + ", ".join((f'job="{job}"', f'cluster="{cluster}"', *matchers)) + "}"
+    return "{" + ", ".join((f'job="{job}"', f'cluster="{cluster_name}"', *matchers)) + "}"
 
 
 def alert_runbook_url(cluster: Cluster) -> str:
@@ -73,7 +73,7 @@ def build_alert_rule_groups(cluster: Cluster) -> list[dict[str, Any]]:
         "EtcdChangesNeverStored": continuous,
         "EtcdDrillSlow": cluster.drill.rto_seconds is not None,
     }
-    values = _values(cluster)
+    values = _placeholder_values(cluster)
     return [
         {
             "name": f"etcd-{cluster.name}-{group}",
@@ -81,26 +81,31 @@ def build_alert_rule_groups(cluster: Cluster) -> list[dict[str, Any]]:
                 rule
                 for template in templates
                 if applies.get(template["alert"], True)
-                for rule in _rules(cluster, template, values)
+                for rule in _build_rules(cluster, template, values)
             ],
         }
-        for group, templates in _templates().items()
+        for group, templates in _load_templates().items()
         if applies.get(group, True)
     ]
 
 
 @cache
-def _templates() -> dict[str, list[dict[str, Any]]]:
-    found: dict[str, list[dict[str, Any]]] = yaml.safe_load(
+def _load_templates() -> dict[str, list[dict[str, Any]]]:
+    templates: dict[str, list[dict[str, Any]]] = yaml.safe_load(
         importlib.resources.files("tasks.monitoring").joinpath("rules.yaml").read_text()
     )
-    return found
+    return templates
 
 
-def _values(cluster: Cluster) -> dict[str, object]:
+def _placeholder_values(cluster: Cluster) -> dict[str, object]:
     """The values of the placeholders in ``rules.yaml``."""
-    name, pki, backups, rto = cluster.name, cluster.pki, max_backup_age_seconds(cluster), cluster.drill.rto_seconds or 0
-    drills = cluster.monitoring.alerts.drill_age.total_seconds() if cluster.monitoring else 0
+    name, pki, backup_age, rto = (
+        cluster.name,
+        cluster.pki,
+        max_backup_age_seconds(cluster),
+        cluster.drill.rto_seconds or 0,
+    )
+    drill_age = cluster.monitoring.alerts.drill_age.total_seconds() if cluster.monitoring else 0
     return {
         "etcd": promql_selector(name).strip("{}"),
         "flows": promql_selector(name, job=FLOWS_SCRAPE_JOB).strip("{}"),
@@ -109,13 +114,13 @@ def _values(cluster: Cluster) -> dict[str, object]:
         "spare": (len(cluster.members) - 1) // 2,
         # etcd's tuning guide: a heartbeat of 0.5 to 1.5 times the round trip. Longer round trips may cause elections.
         "round_trip": f"{1.5 * cluster.etcd.heartbeat_ms / 1000:g}",
-        "backup_age": f"{backups:.0f}",
-        "backup_age_critical": f"{3 * backups:.0f}",
-        "backup_age_minutes": max(1, round(backups / 60)),
-        "backup_age_words": format_duration(backups),
+        "backup_age": f"{backup_age:.0f}",
+        "backup_age_critical": f"{3 * backup_age:.0f}",
+        "backup_age_minutes": max(1, round(backup_age / 60)),
+        "backup_age_words": format_duration(backup_age),
         "tolerated": f"{CLOCK_SKEW_TOLERANCE.total_seconds():.0f}",
-        "drill_age": f"{drills:.0f}",
-        "drill_age_words": format_duration(drills),
+        "drill_age": f"{drill_age:.0f}",
+        "drill_age_words": format_duration(drill_age),
         "rto": f"{rto:g}",
         "rto_words": format_duration(rto),
         # The same limits as in check-cluster; shorter if certificates are issued for a short time.
@@ -131,32 +136,34 @@ def _values(cluster: Cluster) -> dict[str, object]:
     }
 
 
-def _rules(cluster: Cluster, template: Mapping[str, Any], values: Mapping[str, object]) -> Iterator[dict[str, Any]]:
+def _build_rules(
+    cluster: Cluster, template: Mapping[str, Any], values: Mapping[str, object]
+) -> Iterator[dict[str, Any]]:
     """The rules of an alert, one for each severity."""
 
-    def filled(text: object, **more: object) -> str:
-        return re.sub(r"<(\w+)>", lambda found: str({**values, **more}[found[1]]), str(text))
+    def fill_placeholders(text: object, **extra_values: object) -> str:
+        return re.sub(r"<(\w+)>", lambda match: str({**values, **extra_values}[match[1]]), str(text))
 
     severities = template["severity"]
     patience = cluster.monitoring.alerts.patience if cluster.monitoring else 1.0
     for severity, limit in severities.items() if isinstance(severities, dict) else [(severities, "")]:
-        held, labels = filled(template["for"]), {"severity": severity}
+        duration, labels = fill_placeholders(template["for"]), {"severity": severity}
         if "<etcd>" in template["expr"]:
             # All alerts name the member in the same label. It is empty, and so dropped, in alerts about clusters.
             labels["member"] = "{{ $labels.instance }}"
         yield {
             "alert": template["alert"],
-            "expr": filled(template["expr"], limit=filled(limit)),
-            "for": held if patience == 1 else _times(held, patience),
+            "expr": fill_placeholders(template["expr"], limit=fill_placeholders(limit)),
+            "for": duration if patience == 1 else _scale_duration(duration, patience),
             "labels": labels,
             "annotations": {
-                "summary": filled(template["summary"]),
-                "description": filled(template["description"]),
+                "summary": fill_placeholders(template["summary"]),
+                "description": fill_placeholders(template["description"]),
                 "runbook_url": f"{alert_runbook_url(cluster)}#{template['alert'].lower()}",
             },
         }
 
 
-def _times(held: str, patience: float) -> str:
+def _scale_duration(duration: str, patience: float) -> str:
     """A duration multiplied by ``patience``, in whole milliseconds in Prometheus's notation."""
-    return f"{round(int(held[:-1]) * _SECONDS[held[-1]] * patience * 1000)}ms"
+    return f"{round(int(duration[:-1]) * _SECONDS[duration[-1]] * patience * 1000)}ms"

@@ -18,7 +18,7 @@ from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import Refused
 from tasks.monitoring.programs import MONITORING_PROGRAMS, MonitoringProgram, program_settings
 
-_KEYS = ("cluster", "routes", "receivers", "settings")
+_FRAGMENT_KEYS = ("cluster", "routes", "receivers", "settings")
 
 
 def parse_alertmanager_fragment(path: str, text: str) -> dict[str, Any]:
@@ -28,9 +28,9 @@ def parse_alertmanager_fragment(path: str, text: str) -> dict[str, Any]:
         Refused: etcd-flows did not write it, or it was changed.
     """
     try:
-        read = json.loads(text)
-        if isinstance(read, dict) and all(key in read for key in _KEYS):
-            return read
+        fragment = json.loads(text)
+        if isinstance(fragment, dict) and all(key in fragment for key in _FRAGMENT_KEYS):
+            return fragment
     except ValueError:
         pass
     raise Refused(
@@ -39,58 +39,66 @@ def parse_alertmanager_fragment(path: str, text: str) -> dict[str, Any]:
     )
 
 
-def shared_host_settings(watch: MonitoringHost) -> dict[str, str]:
+def shared_host_settings(monitor: MonitoringHost) -> dict[str, str]:
     """The host settings in a cluster's file, for its part."""
-    programs = [(one.product.name, program_settings(watch, one)) for one in MONITORING_PROGRAMS]
+    programs = [(program.product.name, program_settings(monitor, program)) for program in MONITORING_PROGRAMS]
     return {
-        "listen_address": watch.listen_address,
-        "retention": f"{watch.prometheus.retention_time} {watch.prometheus.retention_size or ''}".strip(),
-        "interval": watch.prometheus.interval,
+        "listen_address": monitor.listen_address,
+        "retention": f"{monitor.prometheus.retention_time} {monitor.prometheus.retention_size or ''}".strip(),
+        "interval": monitor.prometheus.interval,
         **{name: f"{settings.version} on {settings.port}" for name, settings in programs},
     }
 
 
 def with_newest_program_versions(
-    cluster: Cluster, watch: MonitoringHost, parts: Mapping[str, str], installed: Collection[str]
+    cluster: Cluster, monitor: MonitoringHost, parts: Mapping[str, str], installed: Collection[str]
 ) -> Cluster:
     """The cluster with the versions that will run on the host, given all clusters' parts and the installed releases."""
-    others = [parse_alertmanager_fragment(path, text) for path, text in sorted(parts.items())]
-    found = watch
-    for one in MONITORING_PROGRAMS:
-        version = _newest(watch, one, [read for read in others if read["cluster"] != cluster.name], installed)
-        settings: Any = program_settings(watch, one).replace(version=version)
-        found = replace(found, **{one.product.name: settings})
-    return replace(cluster, monitoring_host=found)
+    fragments = [parse_alertmanager_fragment(path, text) for path, text in sorted(parts.items())]
+    updated_monitor = monitor
+    for program in MONITORING_PROGRAMS:
+        version = _newest_version(
+            monitor, program, [fragment for fragment in fragments if fragment["cluster"] != cluster.name], installed
+        )
+        settings: Any = program_settings(monitor, program).replace(version=version)
+        updated_monitor = replace(updated_monitor, **{program.product.name: settings})
+    return replace(cluster, monitoring_host=updated_monitor)
 
 
-def _newest(
-    watch: MonitoringHost, one: MonitoringProgram, others: list[dict[str, Any]], installed: Collection[str]
+def _newest_version(
+    monitor: MonitoringHost, program: MonitoringProgram, fragments: list[dict[str, Any]], installed: Collection[str]
 ) -> str:
-    found = program_settings(watch, one).version
-    for read in others:
-        version = str(read["settings"].get(one.product.name, "")).partition(" ")[0]
-        if version and one.release_dir(version) in installed and Version(version) > Version(found):
-            found = version
-    return found
+    newest = program_settings(monitor, program).version
+    for fragment in fragments:
+        version = str(fragment["settings"].get(program.product.name, "")).partition(" ")[0]
+        if version and program.release_dir(version) in installed and Version(version) > Version(newest):
+            newest = version
+    return newest
 
 
 def shared_host_conflict_notes(
-    cluster: Cluster, watch: MonitoringHost, kept: MonitoringHost, parts: Mapping[str, str]
+    cluster: Cluster, monitor: MonitoringHost, effective_monitor: MonitoringHost, parts: Mapping[str, str]
 ) -> tuple[str, ...]:
-    """Notes about kept versions, and other clusters' settings that differ from this cluster's file (``watch``)."""
-    lines = [
-        f"{one.title} {program_settings(kept, one).version} is kept, since another cluster monitored here requires it; "
-        f"this cluster file has {program_settings(watch, one).version}"
-        for one in MONITORING_PROGRAMS
-        if program_settings(kept, one).version != program_settings(watch, one).version
+    """Notes about kept versions, and other clusters' settings that differ from this cluster's file (``monitor``)."""
+    notes = [
+        f"{program.title} {program_settings(effective_monitor, program).version} is kept, since another "
+        "cluster monitored here requires it; "
+        f"this cluster file has {program_settings(monitor, program).version}"
+        for program in MONITORING_PROGRAMS
+        if program_settings(effective_monitor, program).version != program_settings(monitor, program).version
     ]
-    wanted = shared_host_settings(watch)
+    own_settings = shared_host_settings(monitor)
     for path, text in sorted(parts.items()):
-        read = parse_alertmanager_fragment(path, text)
-        said = {key: value for key, value in sorted(read["settings"].items()) if wanted.get(key, value) != value}
-        if read["cluster"] != cluster.name and (differing := [f"{key} {value}" for key, value in said.items()]):
-            lines.append(
-                f"the file of {read['cluster']}, which is also monitored here, has different settings for this host: "
+        fragment = parse_alertmanager_fragment(path, text)
+        other_settings = {
+            key: value for key, value in sorted(fragment["settings"].items()) if own_settings.get(key, value) != value
+        }
+        if fragment["cluster"] != cluster.name and (
+            differing := [f"{key} {value}" for key, value in other_settings.items()]
+        ):
+            notes.append(
+                f"the file of {fragment['cluster']}, which is also monitored here, has different settings for "
+                "this host: "
                 f"{', '.join(differing)}. The newest version is used; other settings come from {cluster.name}'s file"
             )
-    return tuple(lines)
+    return tuple(notes)

@@ -29,10 +29,10 @@ from tasks.ssh.scripts import FileWrite
 from tasks.ssh.shell import Shell
 from tasks.ssh.tunnel import open_http_client_via_host
 
-_PAUSE = 2.0  # seconds between two checks
-_SCRAPED_SECONDS = 120.0  # a target is scraped within one interval; a busy host takes longer
-_DELIVERY_SECONDS = 90.0
-_RELOADED = {
+_POLL_SECONDS = 2.0  # seconds between two checks
+_SCRAPE_TIMEOUT_SECONDS = 120.0  # a target is scraped within one interval; a busy host takes longer
+_DELIVERY_TIMEOUT_SECONDS = 90.0
+_RELOAD_METRICS = {
     SELF_MONITORING_JOBS[PROMETHEUS]: "prometheus_config_last_reload_success_timestamp_seconds",
     SELF_MONITORING_JOBS[ALERTMANAGER]: "alertmanager_config_last_reload_success_timestamp_seconds",
 }
@@ -59,35 +59,35 @@ class ScrapeTarget:
 
 
 #: Maximum seconds until Prometheus scrapes changed targets (discovery manager, ``updatert``).
-_DISCOVERED = 5
+_DISCOVERY_SECONDS = 5
 
 
-def scrape_targets_query(cluster: str, since: float = 0) -> str:
+def scrape_targets_query(cluster_name: str, since: float = 0) -> str:
     """The PromQL expression for :func:`parse_scrape_targets`.
 
     Args:
         since: Unix time of Prometheus's last reload. Members not scraped since then are left out, since an older value
             may be from a previous address.
     """
-    up = f"up{promql_selector(cluster)}"
-    return f"({up} and timestamp({up}) > {since + _DISCOVERED:.0f})" if since else up
+    up = f"up{promql_selector(cluster_name)}"
+    return f"({up} and timestamp({up}) > {since + _DISCOVERY_SECONDS:.0f})" if since else up
 
 
 def parse_scrape_targets(
     members: Sequence[tuple[str, str]], samples: Sequence[PromqlSample]
 ) -> tuple[ScrapeTarget, ...]:
     """All members, and whether Prometheus gets their metrics. Pure."""
-    seen = {one.labels.get("instance"): one.value for one in samples}
+    up_by_member = {sample.labels.get("instance"): sample.value for sample in samples}
 
     def state(name: str) -> str:
-        value = seen.get(name)
+        value = up_by_member.get(name)
         return "unknown" if value is None else "up" if value == 1 else "down"
 
     return tuple(ScrapeTarget(name, url, state(name)) for name, url in members)
 
 
 #: Written by each run; shows that Prometheus scrapes the node_exporter that publishes the flows' metrics.
-_WRITTEN = "etcd_flows_written_timestamp_seconds"
+_WRITTEN_METRIC = "etcd_flows_written_timestamp_seconds"
 
 
 def scrape_problems(
@@ -99,21 +99,29 @@ def scrape_problems(
         since: Unix time of each program's last start or reload, by job, according to the host's clock.
         written: Unix time that this run wrote to the flows' metrics; 0 if it wrote none.
     """
-    found = []
+    problems = []
     for job in SELF_MONITORING_JOBS.values():
-        mine = [one for one in samples if one.labels.get("job") == job]
-        if not any(one.labels.get("__name__") == "up" and one.value == 1 for one in mine):
-            found.append(f"the job {job} is not scraped")
-        elif job in _RELOADED and not any(
-            one.labels.get("__name__") == _RELOADED[job] and one.value >= since.get(job, 0) for one in mine
+        job_samples = [sample for sample in samples if sample.labels.get("job") == job]
+        if not any(sample.labels.get("__name__") == "up" and sample.value == 1 for sample in job_samples):
+            problems.append(f"the job {job} is not scraped")
+        elif job in _RELOAD_METRICS and not any(
+            sample.labels.get("__name__") == _RELOAD_METRICS[job] and sample.value >= since.get(job, 0)
+            for sample in job_samples
         ):
-            found.append(f"{job} has not loaded its new configuration")
-    if written and not any(one.labels.get("__name__") == _WRITTEN and one.value >= int(written) for one in samples):
-        found.append("metrics from the flows do not arrive: Prometheus may be scraping a different node_exporter")
-    members = [one for one in samples if one.labels.get("job") == ETCD_SCRAPE_JOB]
-    bad = [one for one in parse_scrape_targets(action.members, members) if one.state != "up"]
-    said = {"down": "can't scrape", "unknown": "has not yet scraped"}
-    return (*found, *(f"Prometheus {said[one.state]} {one.member} at {one.url}/metrics" for one in bad))
+            problems.append(f"{job} has not loaded its new configuration")
+    if written and not any(
+        sample.labels.get("__name__") == _WRITTEN_METRIC and sample.value >= int(written) for sample in samples
+    ):
+        problems.append("metrics from the flows do not arrive: Prometheus may be scraping a different node_exporter")
+    member_samples = [sample for sample in samples if sample.labels.get("job") == ETCD_SCRAPE_JOB]
+    unscraped_targets = [
+        sample for sample in parse_scrape_targets(action.members, member_samples) if sample.state != "up"
+    ]
+    verbs = {"down": "can't scrape", "unknown": "has not yet scraped"}
+    return (
+        *problems,
+        *(f"Prometheus {verbs[sample.state]} {sample.member} at {sample.url}/metrics" for sample in unscraped_targets),
+    )
 
 
 @dataclass(frozen=True)
@@ -125,32 +133,32 @@ class VerifyScrapeTargets(PlainAction):
     prometheus: ProgramCli
     notes: tuple[str, ...]
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Wait until everything is verified, then remove the notes.
 
         Raises:
             CommandFailed: The verification timed out.
         """
-        jobs, names = "|".join(SELF_MONITORING_JOBS.values()), "|".join(("up", *_RELOADED.values()))
-        since, written = _since(shell, self), 0.0
+        jobs, names = "|".join(SELF_MONITORING_JOBS.values()), "|".join(("up", *_RELOAD_METRICS.values()))
+        reload_times, written = _read_reload_times(shell, self), 0.0
         if self.members:
             written = time.time()
-            update = configured_limit_metrics(materials.cluster, datetime.fromtimestamp(written, UTC))
+            update = configured_limit_metrics(context.cluster, datetime.fromtimestamp(written, UTC))
             path = metrics_textfile_path(self.cluster)
             edit_remote_file(
-                shell, path, lambda text: update_metrics_text(materials.cluster, text, (update,), lambda _: None)
+                shell, path, lambda text: update_metrics_text(context.cluster, text, (update,), lambda _: None)
             )
         # One selector for the programs: `or` ignores names when it compares labels, and would drop a second metric.
         expr = f'{{__name__=~"{names}", job=~"{jobs}"}} or '
-        expr += scrape_targets_query(self.cluster, since.get(SELF_MONITORING_JOBS[PROMETHEUS], 0))
-        expr += f" or {_WRITTEN}{promql_selector(self.cluster, job=FLOWS_SCRAPE_JOB)}"
-        left = poll_until_no_problems(
-            _SCRAPED_SECONDS,
-            lambda: scrape_problems(self, query_prometheus(shell, self.prometheus, expr), since, written),
+        expr += scrape_targets_query(self.cluster, reload_times.get(SELF_MONITORING_JOBS[PROMETHEUS], 0))
+        expr += f" or {_WRITTEN_METRIC}{promql_selector(self.cluster, job=FLOWS_SCRAPE_JOB)}"
+        problems = poll_until_no_problems(
+            _SCRAPE_TIMEOUT_SECONDS,
+            lambda: scrape_problems(self, query_prometheus(shell, self.prometheus, expr), reload_times, written),
         )
-        if left:
+        if problems:
             raise CommandFailed(
-                "verification failed: " + "; ".join(left),
+                "verification failed: " + "; ".join(problems),
                 host=shell.host.name,
                 state="Prometheus and Alertmanager are running and configured",
                 remedy="members: make sure that they serve metrics on that address "
@@ -160,52 +168,65 @@ class VerifyScrapeTargets(PlainAction):
         shell.run(f"rm -f -- {shlex.join(self.notes)}\n", what="recording the verification")
 
 
-def _since(shell: Shell, action: VerifyScrapeTargets) -> dict[str, float]:
+def _read_reload_times(shell: Shell, action: VerifyScrapeTargets) -> dict[str, float]:
     """When each program was last started or reloaded, from its note. Programs without a note were not changed."""
-    script = "".join(f"stat -c '%n %Y' -- {shlex.quote(note)} 2>/dev/null || true\n" for note in action.notes)
-    read = dict(line.rsplit(" ", 1) for line in shell.run(script, what="reading notes").text.splitlines())
-    names = {note.rpartition("/")[2].partition(".")[0]: float(at) for note, at in read.items()}
-    return {job: names[one.service] for one, job in SELF_MONITORING_JOBS.items() if one.service in names}
+    script = "".join(f"stat -c '%n %Y' -- {shlex.quote(path)} 2>/dev/null || true\n" for path in action.notes)
+    times_by_path = dict(line.rsplit(" ", 1) for line in shell.run(script, what="reading notes").text.splitlines())
+    times_by_service = {
+        path.rpartition("/")[2].partition(".")[0]: float(timestamp) for path, timestamp in times_by_path.items()
+    }
+    return {
+        job: times_by_service[program.service]
+        for program, job in SELF_MONITORING_JOBS.items()
+        if program.service in times_by_service
+    }
 
 
-def poll_until_no_problems(seconds: float, look: Callable[[], tuple[str, ...]]) -> tuple[str, ...]:
+def poll_until_no_problems(seconds: float, find_problems: Callable[[], tuple[str, ...]]) -> tuple[str, ...]:
     """Poll until nothing is missing; returns what is still missing after the timeout."""
-    end = time.monotonic() + seconds
-    while left := look():
-        if time.monotonic() >= end:
-            return left
-        time.sleep(_PAUSE)
+    deadline = time.monotonic() + seconds
+    while problems := find_problems():
+        if time.monotonic() >= deadline:
+            return problems
+        time.sleep(_POLL_SECONDS)
     return ()
 
 
-_TRIED = "alertmanager_notification_requests_total"
-_FAILED = "alertmanager_notification_requests_failed_total"
-_GIVEN_UP = "alertmanager_notifications_failed_total"
-_COUNTERS = (_TRIED, _FAILED, _GIVEN_UP)
-_OFTEN = 4  # failed attempts, some seconds apart, after which the test has failed
+_REQUESTS_METRIC = "alertmanager_notification_requests_total"
+_FAILED_REQUESTS_METRIC = "alertmanager_notification_requests_failed_total"
+_GIVEN_UP_METRIC = "alertmanager_notifications_failed_total"
+_COUNTERS = (_REQUESTS_METRIC, _FAILED_REQUESTS_METRIC, _GIVEN_UP_METRIC)
+_MAX_FAILED_REQUESTS = 4  # failed attempts, some seconds apart, after which the test has failed
 _Counts = Mapping[tuple[str, str], float]
 
 
-def _counts(samples: Sequence[PromqlSample]) -> _Counts:
-    return {(one.labels.get("__name__", ""), one.labels.get("receiver_name", "")): one.value for one in samples}
+def _parse_counters(samples: Sequence[PromqlSample]) -> _Counts:
+    return {
+        (sample.labels.get("__name__", ""), sample.labels.get("receiver_name", "")): sample.value for sample in samples
+    }
 
 
-def _more(counter: str, receiver: str, before: _Counts, now: _Counts) -> float:
+def _counter_increase(counter: str, receiver: str, before: _Counts, now: _Counts) -> float:
     return now.get((counter, receiver), 0) - before.get((counter, receiver), 0)
 
 
-def _judged(receiver: str, before: _Counts, now: _Counts) -> bool:
+def _has_test_ended(receiver: str, before: _Counts, now: _Counts) -> bool:
     """Whether the test has a result: accepted, permanently rejected, or failed repeatedly."""
-    given_up = _more(_GIVEN_UP, receiver, before, now) > 0 or _more(_FAILED, receiver, before, now) >= _OFTEN
-    return given_up or _taken(receiver, before, now)
+    given_up = (
+        _counter_increase(_GIVEN_UP_METRIC, receiver, before, now) > 0
+        or _counter_increase(_FAILED_REQUESTS_METRIC, receiver, before, now) >= _MAX_FAILED_REQUESTS
+    )
+    return given_up or _is_delivered(receiver, before, now)
 
 
-def _taken(receiver: str, before: _Counts, now: _Counts) -> bool:
+def _is_delivered(receiver: str, before: _Counts, now: _Counts) -> bool:
     """Whether a request succeeded: there were more requests than failed ones."""
-    return _more(_TRIED, receiver, before, now) > _more(_FAILED, receiver, before, now)
+    return _counter_increase(_REQUESTS_METRIC, receiver, before, now) > _counter_increase(
+        _FAILED_REQUESTS_METRIC, receiver, before, now
+    )
 
 
-def _test_alert(action: VerifyAlertReceivers, receiver: str) -> str:
+def _test_alert_command(action: VerifyAlertReceivers, receiver: str) -> str:
     words = [*action.alertmanager.amtool_command("alert", "add"), f"alertname={TEST_ALERT_NAME}"]
     words += [f"cluster={action.cluster}", f"{TEST_ALERT_LABEL}={receiver}", "severity=info"]
     words += [
@@ -218,7 +239,7 @@ def _test_alert(action: VerifyAlertReceivers, receiver: str) -> str:
     )
 
 
-def _not_delivered(shell: Shell, receiver: str, *, tried: bool) -> CommandFailed:
+def _delivery_error(shell: Shell, receiver: str, *, tried: bool) -> CommandFailed:
     how = "Alertmanager did not send it in time"
     if tried:
         how = "Alertmanager could not reach the receiver, or the receiver refused the alert"
@@ -248,7 +269,7 @@ class VerifyAlertReceivers(PlainAction):
     record: str
     proven: str
 
-    def apply(self, shell: Shell, host: Host, materials: RunContext) -> None:
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Send a separate test alert to each receiver, and wait until it is accepted.
 
         Alertmanager counts requests and failed requests per receiver; Prometheus scrapes these counters.
@@ -256,22 +277,26 @@ class VerifyAlertReceivers(PlainAction):
         Raises:
             CommandFailed: A receiver did not accept its test alert.
         """
-        names = "|".join(full for _, full in self.receivers)
-        counted = "|".join(_COUNTERS)
-        expr = f'sum by (__name__, receiver_name) ({{__name__=~"{counted}", receiver_name=~"{names}"}})'
-        before = _counts(query_prometheus(shell, self.prometheus, expr))
-        shell.run("".join(_test_alert(self, name) for name, _ in self.receivers), what="sending test alerts")
+        names = "|".join(qualified_name for _, qualified_name in self.receivers)
+        counter_names = "|".join(_COUNTERS)
+        expr = f'sum by (__name__, receiver_name) ({{__name__=~"{counter_names}", receiver_name=~"{names}"}})'
+        before = _parse_counters(query_prometheus(shell, self.prometheus, expr))
+        shell.run("".join(_test_alert_command(self, name) for name, _ in self.receivers), what="sending test alerts")
 
-        def left() -> tuple[str, ...]:
-            now = _counts(query_prometheus(shell, self.prometheus, expr))
-            return tuple(name for name, full in self.receivers if not _judged(full, before, now))
+        def list_pending_receivers() -> tuple[str, ...]:
+            now = _parse_counters(query_prometheus(shell, self.prometheus, expr))
+            return tuple(
+                name for name, qualified_name in self.receivers if not _has_test_ended(qualified_name, before, now)
+            )
 
-        poll_until_no_problems(_DELIVERY_SECONDS, left)
-        now = _counts(query_prometheus(shell, self.prometheus, expr))
+        poll_until_no_problems(_DELIVERY_TIMEOUT_SECONDS, list_pending_receivers)
+        now = _parse_counters(query_prometheus(shell, self.prometheus, expr))
         errors = [
-            _not_delivered(shell, name, tried=_more(_FAILED, full, before, now) > 0)
-            for name, full in self.receivers
-            if not _taken(full, before, now)
+            _delivery_error(
+                shell, name, tried=_counter_increase(_FAILED_REQUESTS_METRIC, qualified_name, before, now) > 0
+            )
+            for name, qualified_name in self.receivers
+            if not _is_delivered(qualified_name, before, now)
         ]
         raise_if_errors(errors, "test alerts did not arrive")
         shell.write_files([FileWrite(self.record, self.proven.encode(), 0o644)])
@@ -279,8 +304,8 @@ class VerifyAlertReceivers(PlainAction):
 
 HEALTH_OK = "healthy"
 HEALTH_NO_RESPONSE = "no response"
-_TIMEOUT = 10.0
-_PATHS = ("health", "livez", "readyz")
+_HEALTH_TIMEOUT_SECONDS = 10.0
+_HEALTH_PATHS = ("health", "livez", "readyz")
 
 
 # Query the members' health from the monitoring host, over SSH: the responses that probes and load balancers there get.
@@ -289,44 +314,50 @@ _PATHS = ("health", "livez", "readyz")
 # ``/livez`` and ``/readyz`` exist only in newer versions (etcd.io/docs, operations guide, monitoring).
 
 
-def summarize_health_responses(answers: Mapping[str, tuple[int, str]]) -> str:
+def summarize_health_responses(responses: Mapping[str, tuple[int, str]]) -> str:
     """Summary of a member's responses: :data:`HEALTH_OK`, or the failed endpoints with their reasons. Pure.
 
     Versions before 3.5.11 have no ``/livez`` and ``/readyz``.
     """
-    known = {path: answer for path, answer in answers.items() if answer[0] != 404 or path == "health"}
-    bad = [f"/{path}: {_reason(text) or status}" for path, (status, text) in known.items() if status != 200]
-    return "; ".join(bad) or HEALTH_OK
+    supported = {path: response for path, response in responses.items() if response[0] != 404 or path == "health"}
+    failures = [
+        f"/{path}: {_parse_reason(text) or status}" for path, (status, text) in supported.items() if status != 200
+    ]
+    return "; ".join(failures) or HEALTH_OK
 
 
-def _reason(text: str) -> str:
+def _parse_reason(text: str) -> str:
     try:
         return str(json.loads(text)["reason"])
     except (ValueError, LookupError, TypeError):
         return " ".join(text.split())[:200]
 
 
-def probe_health_endpoints(cluster: Cluster, watcher: Host, files: ClientCertPaths) -> dict[str, str | None]:
+def probe_health_endpoints(cluster: Cluster, monitor_host: Host, files: ClientCertPaths) -> dict[str, str | None]:
     """The health of each member, by name; None if the host's sshd does not allow forwarding."""
-    return {host.name: _health(host, watcher, files) for host in cluster.hosts}
+    return {host.name: _probe_member(host, monitor_host, files) for host in cluster.hosts}
 
 
-def _health(host: Host, watcher: Host, files: ClientCertPaths) -> str | None:
+def _probe_member(host: Host, monitor_host: Host, files: ClientCertPaths) -> str | None:
     import httpx
 
     url = host.scrape_url
     try:
-        verify = _trust(files) if url.startswith("https:") else False  # member certificates are valid for loopback, too
-        with open_http_client_via_host(watcher, url, verify, _TIMEOUT) as client:
-            answers = {path: client.get(f"/{path}") for path in _PATHS}
+        verify = (
+            _create_ssl_context(files) if url.startswith("https:") else False
+        )  # member certificates are valid for loopback, too
+        with open_http_client_via_host(monitor_host, url, verify, _HEALTH_TIMEOUT_SECONDS) as client:
+            responses = {path: client.get(f"/{path}") for path in _HEALTH_PATHS}
     except AccessDenied:
         return None
     except (HostUnreachable, httpx.TransportError, OSError) as error:
         return f"{HEALTH_NO_RESPONSE} ({type(error).__name__})"
-    return summarize_health_responses({path: (answer.status_code, answer.text) for path, answer in answers.items()})
+    return summarize_health_responses(
+        {path: (response.status_code, response.text) for path, response in responses.items()}
+    )
 
 
-def _trust(files: ClientCertPaths) -> ssl.SSLContext:
+def _create_ssl_context(files: ClientCertPaths) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=str(files.ca))
     context.load_cert_chain(files.cert, files.key)
     return context
@@ -346,17 +377,18 @@ def query_prometheus(shell: Shell, prometheus: ProgramCli, expr: str) -> tuple[P
     Raises:
         CommandFailed: Prometheus does not respond.
     """
-    words = shlex.join([*prometheus.build_command("query", "instant"), "-o", "json", prometheus.url, expr])
-    output = shell.run(f"{words} </dev/null\n", what="querying Prometheus")
+    command = shlex.join([*prometheus.build_command("query", "instant"), "-o", "json", prometheus.url, expr])
+    output = shell.run(f"{command} </dev/null\n", what="querying Prometheus")
     try:
         rows = json.loads(output.stdout or b"[]")
         return tuple(
-            PromqlSample({str(k): str(v) for k, v in row["metric"].items()}, float(row["value"][1])) for row in rows
+            PromqlSample({str(label): str(value) for label, value in row["metric"].items()}, float(row["value"][1]))
+            for row in rows
         )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         raise CommandFailed(
             "unexpected response from Prometheus",
             host=shell.host.name,
             state="nothing was changed",
-            remedy=f"run `{words}` there and check its output",
+            remedy=f"run `{command}` there and check its output",
         ) from error

@@ -31,7 +31,7 @@ def preflight_findings(
     cluster: Cluster,
     facts: Mapping[str, HostFacts],
     probes: Mapping[str, HostProbe],
-    knocks: Mapping[str, Sequence[ConnectionResult]],
+    connections: Mapping[str, Sequence[ConnectionResult]],
     errors: Mapping[str, EtcdFlowsError],
 ) -> Iterator[Finding]:
     """Findings about all hosts, including those that could not be checked."""
@@ -40,13 +40,13 @@ def preflight_findings(
             error = errors[host.name]
             yield Finding("error", REACHABLE_CHECK, error.message, host.name, error.remedy or "")
         elif host.name in probes:
-            seen, probe = facts[host.name], probes[host.name]
-            yield from machine_findings(cluster, host, seen, probe)
-            yield from host_disk_findings(cluster, host, seen, probe)
-            yield from port_and_address_findings(host, seen, probe)
+            host_facts, probe = facts[host.name], probes[host.name]
+            yield from machine_findings(cluster, host, host_facts, probe)
+            yield from host_disk_findings(cluster, host, host_facts, probe)
+            yield from port_and_address_findings(host, host_facts, probe)
     yield from clock_skew_findings(cluster, facts, probes)
     yield from name_resolution_findings(cluster, probes)
-    yield from connectivity_findings(cluster, knocks)
+    yield from connectivity_findings(cluster, connections)
 
 
 #: Seconds that a clock may differ from the others (etcd's peer prober warns from 1 s; half of it allows for drift).
@@ -68,17 +68,17 @@ GIB, MIB = 1 << 30, 1 << 20
 
 def machine_findings(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     """Checks of one host, except for disks and network."""
-    yield _cpu(host, facts)
-    yield _memory(cluster, host, facts)
-    yield _architecture(cluster, host, facts)
-    yield _sudo(host, probe)
-    yield _tools(host, facts)
+    yield _cpu_finding(host, facts)
+    yield _memory_finding(cluster, host, facts)
+    yield _architecture_finding(cluster, host, facts)
+    yield _sudo_finding(host, probe)
+    yield _tools_finding(host, facts)
     if host.service == "systemd":
-        yield _systemd(host, facts)
-    yield _os(host, facts, probe)
+        yield _systemd_finding(host, facts)
+    yield _os_finding(host, facts, probe)
 
 
-def _cpu(host: Host, facts: HostFacts) -> Finding:
+def _cpu_finding(host: Host, facts: HostFacts) -> Finding:
     if facts.cpus < 1:
         return Finding("warning", "cpu", "the number of CPUs is unknown", host.name)
     if facts.cpus < RECOMMENDED_CPUS:
@@ -87,7 +87,7 @@ def _cpu(host: Host, facts: HostFacts) -> Finding:
     return Finding("ok", "cpu", f"{facts.cpus} CPUs", host.name)
 
 
-def _memory(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
+def _memory_finding(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
     total = facts.memory_bytes
     if total < 1:
         return Finding("warning", "memory", "the amount of memory is unknown", host.name)
@@ -102,7 +102,7 @@ def _memory(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
     return Finding("ok", "memory", text, host.name)
 
 
-def _architecture(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
+def _architecture_finding(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
     # A mirror or a directory may contain custom builds.
     if cluster.release.source == "official" and facts.arch not in OFFICIAL_ARCHITECTURES:
         text = f"{facts.machine or 'unknown'}: etcd is released only for {', '.join(OFFICIAL_ARCHITECTURES)}"
@@ -111,7 +111,7 @@ def _architecture(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
     return Finding("ok", "architecture", facts.arch, host.name)
 
 
-def _sudo(host: Host, probe: HostProbe) -> Finding:
+def _sudo_finding(host: Host, probe: HostProbe) -> Finding:
     if probe.root:
         return Finding(
             "ok", "sudo", f"{host.ssh.user} can become root" if host.ssh.user != "root" else "root", host.name
@@ -122,14 +122,14 @@ def _sudo(host: Host, probe: HostProbe) -> Finding:
     return Finding("error", "sudo", text, host.name, "set ssh.sudo: auto, or ssh.user: root")
 
 
-def _tools(host: Host, facts: HostFacts) -> Finding:
+def _tools_finding(host: Host, facts: HostFacts) -> Finding:
     if facts.missing_tools:
         text = f"missing: {', '.join(facts.missing_tools)}"
         return Finding("error", "tools", text, host.name, "install coreutils, tar, gzip and systemd there")
     return Finding("ok", "tools", "all installed", host.name)
 
 
-def _systemd(host: Host, facts: HostFacts) -> Finding:
+def _systemd_finding(host: Host, facts: HostFacts) -> Finding:
     if facts.systemd is None:
         text = "systemd is not running there"
         return Finding("error", "systemd", text, host.name, "use a host with systemd")
@@ -141,7 +141,7 @@ def _systemd(host: Host, facts: HostFacts) -> Finding:
     return Finding("ok", "systemd", f"systemd {facts.systemd}", host.name)
 
 
-def _os(host: Host, facts: HostFacts, probe: HostProbe) -> Finding:
+def _os_finding(host: Host, facts: HostFacts, probe: HostProbe) -> Finding:
     if not facts.os_id:
         return Finding("warning", "os", "no /etc/os-release: the operating system is unknown", host.name)
     selinux = f", SELinux {probe.selinux}" if probe.selinux != "off" else ""
@@ -152,39 +152,41 @@ def clock_skew_findings(
     cluster: Cluster, facts: Mapping[str, HostFacts], probes: Mapping[str, HostProbe]
 ) -> Iterator[Finding]:
     """Compare each clock with the median of all hosts' clocks, and the median with the worker's clock."""
-    known = {name: seen for name, seen in facts.items() if seen.clock_offset is not None}
+    facts_with_clock = {name: host_facts for name, host_facts in facts.items() if host_facts.clock_offset is not None}
     # Two hosts have no majority, so the worker's clock is added as the third.
-    votes = [seen.clock_offset or 0.0 for seen in known.values()]
-    middle = median(votes if len(votes) > 2 else [*votes, 0.0])
-    for name, seen in facts.items():
-        if name not in known:
+    offsets = [host_facts.clock_offset or 0.0 for host_facts in facts_with_clock.values()]
+    median_offset = median(offsets if len(offsets) > 2 else [*offsets, 0.0])
+    for name, host_facts in facts.items():
+        if name not in facts_with_clock:
             yield Finding("warning", "clock", "its clock could not be read", name)
             continue
         # Members on the worker itself use its clock; its time service is not checked.
         probe = probes.get(name) if cluster.host(name).connection != "local" else None
-        yield _clock(name, (seen.clock_offset or 0.0) - middle, seen.clock_error, probe)
-    away = abs(middle) - max((seen.clock_error for seen in known.values()), default=0.0)
-    if len(votes) > 2 and away > CLOCK_WARNING_SECONDS:
-        side = "behind" if middle > 0 else "ahead of"
-        text = f"the clock of this machine is {abs(middle):.1f} s {side} that of the hosts"
+        yield _clock_finding(name, (host_facts.clock_offset or 0.0) - median_offset, host_facts.clock_error, probe)
+    worker_skew = abs(median_offset) - max(
+        (host_facts.clock_error for host_facts in facts_with_clock.values()), default=0.0
+    )
+    if len(offsets) > 2 and worker_skew > CLOCK_WARNING_SECONDS:
+        side = "behind" if median_offset > 0 else "ahead of"
+        text = f"the clock of this machine is {abs(median_offset):.1f} s {side} that of the hosts"
         yield Finding(
             "warning", "clock", text, None, "certificates use this machine's time: synchronize it with a time server"
         )
 
 
-def _clock(name: str, off: float, error: float, probe: HostProbe | None) -> Finding:
-    sure = abs(off) - error
+def _clock_finding(name: str, offset: float, error: float, probe: HostProbe | None) -> Finding:
+    min_skew = abs(offset) - error
     remedy = "synchronize all hosts with the same time servers (chrony, systemd-timesyncd), then run again"
-    if sure > CLOCK_WARNING_SECONDS:
-        text = f"{abs(off):.1f} s {'ahead of' if off > 0 else 'behind'} the others (accurate to {error:.2f} s)"
-        return Finding("error" if sure > CLOCK_ERROR_SECONDS else "warning", "clock", text, name, remedy)
+    if min_skew > CLOCK_WARNING_SECONDS:
+        text = f"{abs(offset):.1f} s {'ahead of' if offset > 0 else 'behind'} the others (accurate to {error:.2f} s)"
+        return Finding("error" if min_skew > CLOCK_ERROR_SECONDS else "warning", "clock", text, name, remedy)
     if error > CLOCK_WARNING_SECONDS:
         text = f"could be measured only to within {error:.1f} s: the connection is too slow"
         return Finding("warning", "clock", text, name, "check the time service on the host")
     if probe is not None and not probe.container and not probe.timesync:
         text = "correct now, but no time service is running there"
         return Finding("warning", "clock", text, name, "install and start chrony or systemd-timesyncd")
-    return Finding("ok", "clock", f"within {abs(off):.2f} s of the others (accurate to {error:.2f} s)", name)
+    return Finding("ok", "clock", f"within {abs(offset):.2f} s of the others (accurate to {error:.2f} s)", name)
 
 
 #: etcd's tuning guide: the 99th percentile of WAL fsyncs should be below 10 ms.
@@ -197,22 +199,22 @@ MIN_INSTALL_FREE_BYTES = 160 << 20
 
 def host_disk_findings(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     """Checks of one host's disks."""
-    yield _room(cluster, host, facts)
-    yield from _install_room(cluster, host, facts, probe)
-    yield _speed(cluster, host, facts, probe)
-    yield _data_dir(host, facts)
+    yield _data_space_finding(cluster, host, facts)
+    yield from _install_space_findings(cluster, host, facts, probe)
+    yield _disk_speed_finding(cluster, host, facts, probe)
+    yield _data_dir_finding(host, facts)
     yield from package_purge_findings(host.paths.data_dir, facts)
-    yield from _paths(host, probe)
+    yield from _path_findings(host, probe)
 
 
-def _room(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
+def _data_space_finding(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
     """Free space for the database at its maximum size, and for the second copy that a defragmentation writes."""
-    free, data = facts.data_dir.free_bytes, host.paths.data_dir
+    free, data_dir = facts.data_dir.free_bytes, host.paths.data_dir
     if free is None:
-        return Finding("warning", "disk-space", f"free space for {data} is unknown", host.name)
+        return Finding("warning", "disk-space", f"free space for {data_dir} is unknown", host.name)
     quota = cluster.etcd.quota
-    text = f"{free / GIB:.1f} GiB free for {data}" if free >= GIB else f"{free / MIB:.0f} MiB free for {data}"
-    more = f"use a larger disk for {data}, or lower etcd.quota"
+    text = f"{free / GIB:.1f} GiB free for {data_dir}" if free >= GIB else f"{free / MIB:.0f} MiB free for {data_dir}"
+    remedy = f"use a larger disk for {data_dir}, or lower etcd.quota"
     if free < MIN_DATA_FREE_BYTES:
         # Only a warning for an existing member: the change to be made may be the one that frees up space.
         level: FindingLevel = "warning" if facts.data_dir.kind == "etcd" else "error"
@@ -227,14 +229,14 @@ def _room(cluster: Cluster, host: Host, facts: HostFacts) -> Finding:
         return Finding("ok", "disk-space", text, host.name)  # the used part of the quota is not known here
     if free < quota:
         text += f", less than etcd.quota ({quota / GIB:.1f} GiB): a full disk stops the member before the quota does"
-        return Finding("warning", "disk-space", text, host.name, more)
+        return Finding("warning", "disk-space", text, host.name, remedy)
     if free < 2 * quota:
         text += f", less than twice etcd.quota ({quota / GIB:.1f} GiB): a defragmentation writes a second copy"
-        return Finding("warning", "disk-space", text, host.name, more)
+        return Finding("warning", "disk-space", text, host.name, remedy)
     return Finding("ok", "disk-space", text, host.name)
 
 
-def _install_room(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
+def _install_space_findings(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     path = host.paths.install_dir
     free = probe.paths[path].free_bytes
     if facts.etcd_version == cluster.release.version:
@@ -251,38 +253,38 @@ def percentile(samples: Sequence[float], share: float) -> float:
     return sorted(samples)[max(0, math.ceil(share * len(samples)) - 1)]
 
 
-def _speed(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Finding:
+def _disk_speed_finding(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Finding:
     """Compare the measured fsync times with etcd's guide and with the timeouts of the cluster.
 
     A leader that waits for its disk sends no heartbeats. Above ``heartbeat_ms`` followers miss some; above half of
     ``election_ms``, two slow writes in a row end its leadership.
     """
-    samples, data = probe.fsync_ms, host.paths.data_dir
+    samples, data_dir = probe.fsync_ms, host.paths.data_dir
     if facts.service.running or facts.data_dir.kind == "etcd":
         text = "not measured, in order not to disturb a member; see its metric etcd_disk_wal_fsync_duration_seconds"
         return Finding("warning", "disk-speed", text, host.name)
     if not samples:
         why = "no file could be created there" if probe.fsync_failed else "nothing was measured"
-        return Finding("warning", "disk-speed", f"could not be measured at {data}: {why}", host.name)
-    worst = percentile(samples, 0.99)
-    text = f"fsync p99 {worst:.1f} ms, median {percentile(samples, 0.5):.1f} ms ({len(samples)} writes) at {data}"
-    remedy = f"put {data} on a local SSD that nothing else writes to (etcd's hardware guide)"
+        return Finding("warning", "disk-speed", f"could not be measured at {data_dir}: {why}", host.name)
+    p99 = percentile(samples, 0.99)
+    text = f"fsync p99 {p99:.1f} ms, median {percentile(samples, 0.5):.1f} ms ({len(samples)} writes) at {data_dir}"
+    remedy = f"put {data_dir} on a local SSD that nothing else writes to (etcd's hardware guide)"
     # In a short measurement, one slow write may be a coincidence; two are not.
-    again = sorted(samples)[-2] if len(samples) > 1 else samples[0]
-    if min(worst, again) > cluster.etcd.election_ms / 2:
+    second_slowest = sorted(samples)[-2] if len(samples) > 1 else samples[0]
+    if min(p99, second_slowest) > cluster.etcd.election_ms / 2:
         text += f"; above half of etcd.election_ms ({cluster.etcd.election_ms}): the leader would change constantly"
         return Finding("error", "disk-speed", text, host.name, remedy)
-    if worst > cluster.etcd.heartbeat_ms:
+    if p99 > cluster.etcd.heartbeat_ms:
         text += f"; above etcd.heartbeat_ms ({cluster.etcd.heartbeat_ms}): expect leader changes under load"
         return Finding("warning", "disk-speed", text, host.name, remedy)
-    if worst > RECOMMENDED_FSYNC_P99_MS:
+    if p99 > RECOMMENDED_FSYNC_P99_MS:
         return Finding(
             "warning", "disk-speed", f"{text}; etcd's guide: below {RECOMMENDED_FSYNC_P99_MS:g} ms", host.name, remedy
         )
     return Finding("ok", "disk-speed", text, host.name)
 
 
-def _data_dir(host: Host, facts: HostFacts) -> Finding:
+def _data_dir_finding(host: Host, facts: HostFacts) -> Finding:
     data, path = facts.data_dir, host.paths.data_dir
     if data.kind == "foreign":
         text = f"{path} contains files that are not etcd's: {', '.join(data.entries)}"
@@ -292,43 +294,45 @@ def _data_dir(host: Host, facts: HostFacts) -> Finding:
     return Finding("ok", "data-dir", f"{path} {words[data.kind]}", host.name)
 
 
-def _paths(host: Host, probe: HostProbe) -> Iterator[Finding]:
+def _path_findings(host: Host, probe: HostProbe) -> Iterator[Finding]:
     """One finding for each filesystem that is not writable, not one for each path on it."""
-    closed: dict[tuple[str, str], list[str]] = {}
-    for path, seen in probe.paths.items():
-        if obstacle := _obstacle(seen):
-            closed.setdefault(obstacle, []).append(path)
-    found = [
+    paths_by_obstacle: dict[tuple[str, str], list[str]] = {}
+    for path, path_probe in probe.paths.items():
+        if obstacle := _find_write_obstacle(path_probe):
+            paths_by_obstacle.setdefault(obstacle, []).append(path)
+    findings = [
         Finding("error", "paths", f"{', '.join(paths)}: {why}", host.name, remedy)
-        for (why, remedy), paths in closed.items()
+        for (why, remedy), paths in paths_by_obstacle.items()
     ]
     install = probe.paths[host.paths.install_dir]
     if "noexec" in install.options:
         text = f"{host.paths.install_dir}: {install.mount} is mounted noexec, so etcd can't be started from there"
         remedy = f"remount {install.mount} with exec, or set install_dir"
-        found.append(Finding("error", "paths", text, host.name, remedy))
-    if not found:
-        found.append(Finding("ok", "paths", "all are writable", host.name))
-    yield from found
+        findings.append(Finding("error", "paths", text, host.name, remedy))
+    if not findings:
+        findings.append(Finding("ok", "paths", "all are writable", host.name))
+    yield from findings
 
 
-_AFTER_ERROR = (
+_DISK_ERROR_REMEDY = (
     "if the disk became read-only after an error (see `dmesg`), unmount it, run fsck and mount it again, or reboot; if "
     "it is broken, replace the host"
 )
 
 
-def _obstacle(seen: PathProbe) -> tuple[str, str] | None:
+def _find_write_obstacle(probe: PathProbe) -> tuple[str, str] | None:
     """Why nothing can be written there, and the remedy; None if it is writable."""
-    other = "or choose another directory in the cluster file"
-    if not seen.directory:
-        return f"{seen.near} is not a directory", f"move it away, {other}"
-    if "ro" in seen.options:
-        remedy = f"{_AFTER_ERROR}. Otherwise: `mount -o remount,rw {seen.mount}` (and see /etc/fstab), {other}"
-        return f"{seen.mount} is mounted read-only", remedy
-    if not seen.writable:
-        remedy = f"check its owner, mode and attributes (lsattr), {other}; {_AFTER_ERROR}"
-        return f"nothing can be created in {seen.near}", remedy
+    alternative = "or choose another directory in the cluster file"
+    if not probe.directory:
+        return f"{probe.near} is not a directory", f"move it away, {alternative}"
+    if "ro" in probe.options:
+        remedy = (
+            f"{_DISK_ERROR_REMEDY}. Otherwise: `mount -o remount,rw {probe.mount}` (and see /etc/fstab), {alternative}"
+        )
+        return f"{probe.mount} is mounted read-only", remedy
+    if not probe.writable:
+        remedy = f"check its owner, mode and attributes (lsattr), {alternative}; {_DISK_ERROR_REMEDY}"
+        return f"nothing can be created in {probe.near}", remedy
     return None
 
 
@@ -338,23 +342,23 @@ def validate_waiver_names(names: Iterable[str]) -> frozenset[str]:
     Raises:
         InputError: There is no check with one of these names.
     """
-    wanted = tuple(names)
-    wrong = [name for name in wanted if name not in WAIVABLE_CHECKS]
-    if REACHABLE_CHECK in wrong:
+    waiver_names = tuple(names)
+    unknown_names = [name for name in waiver_names if name not in WAIVABLE_CHECKS]
+    if REACHABLE_CHECK in unknown_names:
         raise InputError(
             "an unreachable host can't be waived",
             remedy="find out why it does not respond. If it is permanently lost, put a new machine in its place "
             f"and run `{format_command('check-cluster')}`, which shows how to rebuild the member; a "
             "host that was never a member can be deleted from the cluster file",
         )
-    if wrong:
-        near = difflib.get_close_matches(wrong[0].lower(), WAIVABLE_CHECKS, 1)
-        hint = f"did you mean {near[0]}? " if near else ""
+    if unknown_names:
+        suggestions = difflib.get_close_matches(unknown_names[0].lower(), WAIVABLE_CHECKS, 1)
+        hint = f"did you mean {suggestions[0]}? " if suggestions else ""
         raise InputError(
-            f"there is no check {', '.join(repr(name) for name in wrong)} to waive",
+            f"there is no check {', '.join(repr(name) for name in unknown_names)} to waive",
             remedy=f"{hint}Checks are: {', '.join(WAIVABLE_CHECKS)}",
         )
-    return frozenset(wanted)
+    return frozenset(waiver_names)
 
 
 def apply_waivers(findings: Iterable[Finding], names: Iterable[str]) -> tuple[Finding, ...]:

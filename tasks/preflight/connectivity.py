@@ -54,24 +54,24 @@ class ConnectionResult:
 def list_member_ports(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[MemberPort, ...]:
     """The peer and client ports of all members."""
 
-    def listens(host: Host, setting: str, url: str) -> bool:
+    def is_listening(host: Host, setting: str, url: str) -> bool:
         # A running member does not listen yet on an address that is new in the cluster file.
         service = facts[host.name].service
         return service.running and (service.environ or {}).get(setting, url) == url
 
-    found = []
+    ports = []
     for host in cluster.with_only_hosts(facts).hosts:
-        peer = listens(host, "ETCD_INITIAL_ADVERTISE_PEER_URLS", host.peer_url)
-        client = listens(host, "ETCD_ADVERTISE_CLIENT_URLS", host.client_url)
-        found.append(MemberPort(host.name, "peer", host.peer_address, host.peer_port, peer))
-        found.append(MemberPort(host.name, "client", host.address, host.client_port, client))
-    return tuple(found)
+        peer = is_listening(host, "ETCD_INITIAL_ADVERTISE_PEER_URLS", host.peer_url)
+        client = is_listening(host, "ETCD_ADVERTISE_CLIENT_URLS", host.client_url)
+        ports.append(MemberPort(host.name, "peer", host.peer_address, host.peer_port, peer))
+        ports.append(MemberPort(host.name, "client", host.address, host.client_port, client))
+    return tuple(ports)
 
 
-def connectivity_script(wanted: tuple[MemberPort, ...]) -> str:
+def connectivity_script(targets: tuple[MemberPort, ...]) -> str:
     """The script that tests all connections in parallel."""
     calls = []
-    for number, target in enumerate(wanted):
+    for number, target in enumerate(targets):
         words = [
             number,
             target.address,
@@ -83,32 +83,37 @@ def connectivity_script(wanted: tuple[MemberPort, ...]) -> str:
     return "\n".join([_FUNCTIONS, *calls, "wait", ""])
 
 
-def probe_connections(shell: Shell, wanted: tuple[MemberPort, ...]) -> tuple[ConnectionResult, ...]:
+def probe_connections(shell: Shell, targets: tuple[MemberPort, ...]) -> tuple[ConnectionResult, ...]:
     """Test the connections from one host to other members.
 
     Raises:
         HostError: The test could not be run on the host.
     """
-    output = shell.run(connectivity_script(wanted), timeout=30.0, what="connecting to the other members")
-    return parse_connection_results(shell.host, wanted, output.stdout)
+    output = shell.run(connectivity_script(targets), timeout=30.0, what="connecting to the other members")
+    return parse_connection_results(shell.host, targets, output.stdout)
 
 
-def parse_connection_results(host: Host, wanted: tuple[MemberPort, ...], stdout: bytes) -> tuple[ConnectionResult, ...]:
+def parse_connection_results(
+    host: Host, targets: tuple[MemberPort, ...], stdout: bytes
+) -> tuple[ConnectionResult, ...]:
     """Parse the output of the script."""
     with translate_parse_errors(host.name):
         lines = FactLines(stdout)
-        found = {int(number): (int(code), lines.decode_text(said)) for number, code, said in lines.rows("knock", 3)}
+        attempts = {
+            int(number): (int(code), lines.decode_text(output_text))
+            for number, code, output_text in lines.rows("knock", 3)
+        }
     return tuple(
-        classify_connection_attempt(host.name, target, *found[number])
-        if number in found
+        classify_connection_attempt(host.name, target, *attempts[number])
+        if number in attempts
         else ConnectionResult(host.name, target, "unknown")
-        for number, target in enumerate(wanted)
+        for number, target in enumerate(targets)
     )
 
 
-def classify_connection_attempt(source: str, target: MemberPort, code: int, said: str) -> ConnectionResult:
+def classify_connection_attempt(source: str, target: MemberPort, code: int, output_text: str) -> ConnectionResult:
     """Interpret the result of bash's ``/dev/tcp``, with the messages of strerror(3) and gai_strerror(3)."""
-    words: tuple[tuple[str, ConnectionOutcome], ...] = (
+    outcomes_by_text: tuple[tuple[str, ConnectionOutcome], ...] = (
         ("connection refused", "refused" if target.is_listening else "connected"),
         ("connection timed out", "timeout"),
         ("no route to host", "no-route"),
@@ -118,6 +123,10 @@ def classify_connection_attempt(source: str, target: MemberPort, code: int, said
         ("no address associated", "unresolved"),
         ("", "timeout" if code in (124, 137) else "failed"),
     )
-    outcome = "connected" if code == 0 else next(outcome for text, outcome in words if text in said.lower())
-    took = said.rpartition("microseconds ")[2].strip() if outcome == "connected" else ""
-    return ConnectionResult(source, target, outcome, int(took) / 1000 if took.isdigit() else None, said.strip())
+    outcome = (
+        "connected" if code == 0 else next(outcome for text, outcome in outcomes_by_text if text in output_text.lower())
+    )
+    microseconds = output_text.rpartition("microseconds ")[2].strip() if outcome == "connected" else ""
+    return ConnectionResult(
+        source, target, outcome, int(microseconds) / 1000 if microseconds.isdigit() else None, output_text.strip()
+    )

@@ -16,9 +16,9 @@ from tasks.preflight.probe import PORT_KINDS, HostProbe, ListeningSocket, listen
 
 #: Maximum election timeout that etcd accepts (50 s, etcd's tuning guide).
 ELECTION_MAX_MS = 50_000
-_KIND = {"peer": "peers", "client": "clients"}
-_KEY = {"peer": "peer_listen_address", "client": "listen_address"}
-_WHY = {
+_PORT_USERS = {"peer": "peers", "client": "clients"}
+_LISTEN_SETTINGS = {"peer": "peer_listen_address", "client": "listen_address"}
+_FAILURE_TEXTS = {
     "refused": "refused: etcd has just stopped, or a firewall rejects it",
     "timeout": "no response: a firewall or a route drops it",
     "no-route": "no route to it, or a firewall rejects it",
@@ -29,38 +29,38 @@ _WHY = {
 
 def port_and_address_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     """Checks of one host that don't depend on the others."""
-    yield from _ports(host, facts, probe)
-    yield from _addresses(host, probe)
+    yield from _port_findings(host, facts, probe)
+    yield from _address_findings(host, probe)
 
 
-def _bound(host: Host) -> list[tuple[str, str, int]]:
+def _list_listen_addresses(host: Host) -> list[tuple[str, str, int]]:
     """All addresses on which etcd will listen: purpose, address, port."""
-    found = [(_KIND[kind], *listen_address_and_port(host, kind)) for kind in PORT_KINDS]
+    listeners = [(_PORT_USERS[kind], *listen_address_and_port(host, kind)) for kind in PORT_KINDS]
     metrics = dict.fromkeys((host.loopback_address, host.metrics_address or host.loopback_address))
     return [
-        *found,
+        *listeners,
         ("clients on the host", host.loopback_address, host.client_port),
         *(("metrics", address, host.metrics_port) for address in metrics),
     ]
 
 
-def _ports(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
+def _port_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
     if probe.sockets is None:
         yield Finding("warning", "ports", "/proc/net/tcp can't be read, so ports in use are unknown", host.name)
         return
-    taken: dict[ListeningSocket, list[str]] = {}
-    for what, address, port in _bound(host):
+    purposes_by_socket: dict[ListeningSocket, list[str]] = {}
+    for purpose, address, port in _list_listen_addresses(host):
         for socket in probe.sockets:
-            if socket.conflicts_with(address, port) and not _etcds(facts, socket):
-                taken.setdefault(socket, []).append(what)
-    if not taken:
+            if socket.conflicts_with(address, port) and not _is_member_socket(facts, socket):
+                purposes_by_socket.setdefault(socket, []).append(purpose)
+    if not purposes_by_socket:
         ports = ", ".join(str(port) for port in (host.client_port, host.peer_port, host.metrics_port))
         state = "used by the member" if facts.service.running else "free"
         yield Finding("ok", "ports", f"{ports}: {state}", host.name)
-    for socket in taken:
-        where = f"{bracket_ipv6(socket.address)}:{socket.port}"
-        text = f"{where} is in use by {socket.holder}"
-        remedy = f"set {_port_key(host, socket.port)} for {host.name} to a free port"
+    for socket in purposes_by_socket:
+        endpoint = f"{bracket_ipv6(socket.address)}:{socket.port}"
+        text = f"{endpoint} is in use by {socket.holder}"
+        remedy = f"set {_port_setting(host, socket.port)} for {host.name} to a free port"
         if socket.program == "etcd":
             remedy += ", or use another host; leave that etcd running, others may depend on it"
         elif socket.unit.endswith(".service"):
@@ -68,7 +68,7 @@ def _ports(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
         yield Finding("error", "ports", text, host.name, remedy)
 
 
-def _etcds(facts: HostFacts, socket: ListeningSocket) -> bool:
+def _is_member_socket(facts: HostFacts, socket: ListeningSocket) -> bool:
     """Whether the socket is the member's own. If a member runs, a socket with an unknown owner counts as its own.
 
     If systemd was about to restart the member when the facts were read, it may be running now as another process.
@@ -78,42 +78,55 @@ def _etcds(facts: HostFacts, socket: ListeningSocket) -> bool:
     return facts.service.running and socket.pid in (facts.service.main_pid, 0)
 
 
-def _port_key(host: Host, port: int) -> str:
+def _port_setting(host: Host, port: int) -> str:
     return {host.client_port: "client_port", host.peer_port: "peer_port"}.get(port, "metrics_port")
 
 
-def _addresses(host: Host, probe: HostProbe) -> Iterator[Finding]:
+def _address_findings(host: Host, probe: HostProbe) -> Iterator[Finding]:
     if probe.addresses is None:
         yield Finding("warning", "addresses", "the host's own addresses are unknown", host.name)
         return
-    own = {ipaddress.ip_address(address) for address in probe.addresses}
-    wrong: dict[str, list[str]] = {}
-    bound = [(_KEY[kind], listen_address_and_port(host, kind)[0]) for kind in PORT_KINDS]
+    own_addresses = {ipaddress.ip_address(address) for address in probe.addresses}
+    settings_by_address: dict[str, list[str]] = {}
+    bound = [(_LISTEN_SETTINGS[kind], listen_address_and_port(host, kind)[0]) for kind in PORT_KINDS]
     if host.metrics_address:
         bound.append(("metrics_address", host.metrics_address))
     for key, text in bound:
         address = ipaddress.ip_address(text)
-        if not (address.is_unspecified or address.is_loopback or address in own):
-            wrong.setdefault(str(address), []).append(key)
-    for text, keys in wrong.items():
-        has = ", ".join(sorted(probe.addresses - {"127.0.0.1", "::1"})[:6]) or "none"
+        if not (address.is_unspecified or address.is_loopback or address in own_addresses):
+            settings_by_address.setdefault(str(address), []).append(key)
+    for text, keys in settings_by_address.items():
+        listed_addresses = ", ".join(sorted(probe.addresses - {"127.0.0.1", "::1"})[:6]) or "none"
         remedy = f"correct `address`, or set {' and '.join(keys)}, for {host.name}"
-        yield Finding("error", "addresses", f"{text} is not an address of this host (it has {has})", host.name, remedy)
-    if not wrong:
+        yield Finding(
+            "error",
+            "addresses",
+            f"{text} is not an address of this host (it has {listed_addresses})",
+            host.name,
+            remedy,
+        )
+    if not settings_by_address:
         yield Finding("ok", "addresses", "all are on the host", host.name)
 
 
 def name_resolution_findings(cluster: Cluster, probes: Mapping[str, HostProbe]) -> Iterator[Finding]:
     """Whether every host resolves the names of all members correctly."""
     for name, probe in probes.items():
-        found = [finding for host in cluster.hosts for finding in _names_of(host, name, probe, probes)]
-        used = {a for host in cluster.hosts for a in (host.address, host.peer_address) if not is_ip_address(a)}
-        if used and not found:
-            found.append(Finding("ok", "names", f"{', '.join(sorted(used))}: correct", name))
-        yield from found
+        findings = [finding for host in cluster.hosts for finding in _host_name_findings(host, name, probe, probes)]
+        member_names = {
+            address
+            for host in cluster.hosts
+            for address in (host.address, host.peer_address)
+            if not is_ip_address(address)
+        }
+        if member_names and not findings:
+            findings.append(Finding("ok", "names", f"{', '.join(sorted(member_names))}: correct", name))
+        yield from findings
 
 
-def _names_of(host: Host, source: str, probe: HostProbe, probes: Mapping[str, HostProbe]) -> Iterator[Finding]:
+def _host_name_findings(
+    host: Host, source: str, probe: HostProbe, probes: Mapping[str, HostProbe]
+) -> Iterator[Finding]:
     for name in dict.fromkeys((host.peer_address, host.address)):
         if is_ip_address(name):
             continue
@@ -126,93 +139,123 @@ def _names_of(host: Host, source: str, probe: HostProbe, probes: Mapping[str, Ho
             why = "the resolver did not respond in time" if lookup.code in (124, 137) else "unknown there"
             yield Finding("error", "names", f"{name} ({host.name}) does not resolve: {why}", source, remedy)
         else:
-            yield from _wrong(host, name, lookup.addresses, source, probes, remedy)
+            yield from _resolved_address_findings(host, name, lookup.addresses, source, probes, remedy)
 
 
-def _wrong(
+def _resolved_address_findings(
     host: Host, name: str, addresses: Sequence[str], source: str, probes: Mapping[str, HostProbe], remedy: str
 ) -> Iterator[Finding]:
-    found = [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
-    said = f"{name} resolves to {', '.join(addresses)}"
-    if any(address.is_loopback for address in found):
+    resolved = [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
+    resolution = f"{name} resolves to {', '.join(addresses)}"
+    if any(address.is_loopback for address in resolved):
         if source != host.name:
-            text = f"{said}: that is this host itself, not {host.name}"
+            text = f"{resolution}: that is this host itself, not {host.name}"
             yield Finding("error", "names", text, source, remedy)
         elif host.service == "systemd":
-            text = f"{said}: other hosts would get a different address"
+            text = f"{resolution}: other hosts would get a different address"
             remedy = f"remove {name} from the line with that loopback address in /etc/hosts"
             yield Finding("warning", "names", text, source, remedy)
         return
-    there = probes[host.name].addresses if host.name in probes else None
-    if there is not None and not {str(address) for address in found} & there:
-        text = f"{said}, which is not an address of {host.name} (NAT, or the wrong machine)"
+    host_addresses = probes[host.name].addresses if host.name in probes else None
+    if host_addresses is not None and not {str(address) for address in resolved} & host_addresses:
+        text = f"{resolution}, which is not an address of {host.name} (NAT, or the wrong machine)"
         yield Finding("warning", "names", text, source, remedy)
 
 
-def connectivity_findings(cluster: Cluster, knocks: Mapping[str, Sequence[ConnectionResult]]) -> Iterator[Finding]:
+def connectivity_findings(cluster: Cluster, connections: Mapping[str, Sequence[ConnectionResult]]) -> Iterator[Finding]:
     """Check which members reach each other. Peer ports must be reachable; a blocked client port may be intended."""
     if len(cluster.hosts) < 2:
         return
-    reached = {knock.target for tried in knocks.values() for knock in tried if knock.outcome == "connected"}
+    reached = {
+        connection.target
+        for attempts in connections.values()
+        for connection in attempts
+        if connection.outcome == "connected"
+    }
     for host in cluster.hosts:
-        if host.name in knocks:
-            yield from _from(cluster, host, knocks[host.name], reached)
-    yield from _round_trips(cluster, [knock for tried in knocks.values() for knock in tried])
+        if host.name in connections:
+            yield from _source_findings(cluster, host, connections[host.name], reached)
+    yield from _round_trip_findings(
+        cluster, [connection for attempts in connections.values() for connection in attempts]
+    )
 
 
-def _from(
-    cluster: Cluster, host: Host, knocks: Sequence[ConnectionResult], reached: Collection[MemberPort]
+def _source_findings(
+    cluster: Cluster, host: Host, connections: Sequence[ConnectionResult], reached: Collection[MemberPort]
 ) -> Iterator[Finding]:
     # Members on the worker itself share one machine, so nothing can block their connections.
-    others = [o for o in cluster.hosts if o != host and not (o.connection == host.connection == "local")]
-    found = []
-    for other in others:
-        tried = [knock for knock in knocks if knock.target.host == other.name]
-        failed = [knock for knock in tried if knock.outcome not in ("connected", "unknown")]
-        unknown = [kind for kind in PORT_KINDS if kind not in {k.target.kind for k in tried if k.outcome != "unknown"}]
+    other_hosts = [
+        candidate
+        for candidate in cluster.hosts
+        if candidate != host and not (candidate.connection == host.connection == "local")
+    ]
+    findings = []
+    for other_host in other_hosts:
+        attempts = [connection for connection in connections if connection.target.host == other_host.name]
+        failed = [connection for connection in attempts if connection.outcome not in ("connected", "unknown")]
+        unknown = [
+            kind
+            for kind in PORT_KINDS
+            if kind not in {attempt.target.kind for attempt in attempts if attempt.outcome != "unknown"}
+        ]
         if failed:
-            found.append(_unreached(host, other, failed, reached))
+            findings.append(_unreachable_finding(host, other_host, failed, reached))
         if unknown:
-            ports = " and ".join(_KIND[kind] for kind in unknown)
-            text = f"whether it reaches {other.name}'s port for {ports} is unknown"
-            remedy = f"this needs bash on {host.name}, and a response from {other.name}"
-            found.append(Finding("warning", "connectivity", text, host.name, remedy))
-    if others and not found:
-        slowest = max((knock.ms for knock in knocks if knock.ms is not None), default=None)
-        took = f", in {slowest:.1f} ms at most" if slowest is not None else ""
-        found.append(Finding("ok", "connectivity", f"reaches {plural(len(others), 'other member')}{took}", host.name))
-    yield from found
+            ports = " and ".join(_PORT_USERS[kind] for kind in unknown)
+            text = f"whether it reaches {other_host.name}'s port for {ports} is unknown"
+            remedy = f"this needs bash on {host.name}, and a response from {other_host.name}"
+            findings.append(Finding("warning", "connectivity", text, host.name, remedy))
+    if other_hosts and not findings:
+        slowest = max((connection.ms for connection in connections if connection.ms is not None), default=None)
+        timing = f", in {slowest:.1f} ms at most" if slowest is not None else ""
+        findings.append(
+            Finding("ok", "connectivity", f"reaches {plural(len(other_hosts), 'other member')}{timing}", host.name)
+        )
+    yield from findings
 
 
-def _unreached(host: Host, other: Host, failed: Sequence[ConnectionResult], reached: Collection[MemberPort]) -> Finding:
-    reasons = dict.fromkeys(_WHY[knock.outcome] for knock in failed)
-    where = " and ".join(f"{knock.target.address_and_port} ({_KIND[knock.target.kind]})" for knock in failed)
-    text = f"does not reach {other.name} at {where}: {'; '.join(reasons)}"
-    if any(knock.outcome == "failed" for knock in failed):
+def _unreachable_finding(
+    host: Host, other_host: Host, failed: Sequence[ConnectionResult], reached: Collection[MemberPort]
+) -> Finding:
+    reasons = dict.fromkeys(_FAILURE_TEXTS[connection.outcome] for connection in failed)
+    endpoints = " and ".join(
+        f"{connection.target.address_and_port} ({_PORT_USERS[connection.target.kind]})" for connection in failed
+    )
+    text = f"does not reach {other_host.name} at {endpoints}: {'; '.join(reasons)}"
+    if any(connection.outcome == "failed" for connection in failed):
         text += f" ({failed[-1].output[:120]})"
     # Only a running etcd is reported as `refused`. If it refuses all, it has stopped, and the next start reports why.
-    blocked = [knock for knock in failed if knock.outcome != "refused" or knock.target in reached]
-    peer = any(knock.target.kind == "peer" for knock in blocked)
-    ports = ", ".join(str(knock.target.port) for knock in failed)
-    remedy = f"allow TCP port {ports} from {host.name} to {other.name}, or correct the addresses of {other.name}"
+    blocked = [connection for connection in failed if connection.outcome != "refused" or connection.target in reached]
+    is_peer_blocked = any(connection.target.kind == "peer" for connection in blocked)
+    ports = ", ".join(str(connection.target.port) for connection in failed)
+    remedy = (
+        f"allow TCP port {ports} from {host.name} to {other_host.name}, or correct the addresses of {other_host.name}"
+    )
     if not blocked:
-        remedy = f"if etcd is still running on {other.name}, {remedy}"
-    return Finding("error" if peer else "warning", "connectivity", text, host.name, remedy)
+        remedy = f"if etcd is still running on {other_host.name}, {remedy}"
+    return Finding("error" if is_peer_blocked else "warning", "connectivity", text, host.name, remedy)
 
 
-def _round_trips(cluster: Cluster, knocks: Sequence[ConnectionResult]) -> Iterator[Finding]:
+def _round_trip_findings(cluster: Cluster, connections: Sequence[ConnectionResult]) -> Iterator[Finding]:
     """Compare the slowest peer round trip with the timeouts: heartbeat 1, election 10 round trips (tuning guide)."""
-    timed = [(knock.ms, knock) for knock in knocks if knock.ms is not None and knock.target.kind == "peer"]
+    timed = [
+        (connection.ms, connection)
+        for connection in connections
+        if connection.ms is not None and connection.target.kind == "peer"
+    ]
     if not timed:
         return
-    ms, knock = max(timed, key=lambda pair: pair[0])
+    ms, connection = max(timed, key=lambda pair: pair[0])
     heartbeat, election = cluster.etcd.heartbeat_ms, cluster.etcd.election_ms
     if ms <= heartbeat and 10 * ms <= election:
         return
-    wanted = max(heartbeat, math.ceil(ms / 50) * 50)
+    suggested_heartbeat = max(heartbeat, math.ceil(ms / 50) * 50)
     text = (
-        f"a round trip from {knock.source} to {knock.target.host} takes {ms:.0f} ms; etcd.heartbeat_ms is "
+        f"a round trip from {connection.source} to {connection.target.host} takes {ms:.0f} ms; etcd.heartbeat_ms is "
         f"{heartbeat}, etcd.election_ms {election}: the leader may change even when nothing is wrong"
     )
-    remedy = f"set etcd.heartbeat_ms: {wanted}, etcd.election_ms: {min(10 * wanted, ELECTION_MAX_MS)}"
+    remedy = (
+        f"set etcd.heartbeat_ms: {suggested_heartbeat}, etcd.election_ms: "
+        f"{min(10 * suggested_heartbeat, ELECTION_MAX_MS)}"
+    )
     yield Finding("warning", "connectivity", text, None, remedy)

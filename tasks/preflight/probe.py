@@ -36,7 +36,10 @@ class ProbeQuery:
     def for_host(cls, cluster: Cluster, host: Host, facts: HostFacts) -> ProbeQuery:
         """The query for a host. It contains nothing that could disturb a running member."""
         names = {
-            name for each in cluster.hosts for name in (each.address, each.peer_address) if not is_ip_address(name)
+            name
+            for member in cluster.hosts
+            for name in (member.address, member.peer_address)
+            if not is_ip_address(name)
         }
         return cls(
             host,
@@ -70,34 +73,34 @@ def listen_address_and_port(host: Host, kind: PortKind) -> tuple[str, int]:
 def host_probe_script(query: ProbeQuery) -> str:
     """The script for a query."""
     calls = [
-        f"look_ports {' '.join(_hex(port) for port in query.ports)}",
+        f"look_ports {' '.join(_format_hex_port(port) for port in query.ports)}",
         "look_addresses",
     ]
-    beside = [
+    parallel_calls = [
         f"look_paths {shlex.join(query.paths)}",
         "look_rest",
         *(f"look_name {n} {shlex.quote(name)}" for n, name in enumerate(query.names)),
     ]
     if query.measure_fsync:
-        beside.append(_measuring(query.host))
-    return "\n".join([_FUNCTIONS, *calls, *(f"{call} &" for call in beside), "wait", "plain end yes", ""])
+        parallel_calls.append(_fsync_probe_call(query.host))
+    return "\n".join([_FUNCTIONS, *calls, *(f"{call} &" for call in parallel_calls), "wait", "plain end yes", ""])
 
 
 def listening_sockets_script(ports: Iterable[int]) -> str:
     """A script that only reads which processes listen on these ports; :func:`parse_listening_sockets` parses its
     output.
     """
-    return f"(\n{_FUNCTIONS}\nlook_ports {' '.join(map(_hex, ports))}\n)\n"
+    return f"(\n{_FUNCTIONS}\nlook_ports {' '.join(map(_format_hex_port, ports))}\n)\n"
 
 
-def _measuring(host: Host) -> str:
+def _fsync_probe_call(host: Host) -> str:
     return (
         f"look_fsync {shlex.quote(host.paths.data_dir)} {FSYNC_PROBE_SECONDS * 100:.0f} "
         f"{FSYNC_PROBE_MAX_SECONDS * 100:.0f}"
     )
 
 
-def _hex(port: int) -> str:
+def _format_hex_port(port: int) -> str:
     return f"{port:04X}"
 
 
@@ -127,9 +130,9 @@ def parse_host_probe(query: ProbeQuery, stdout: bytes) -> HostProbe:
             host=query.host.name,
             root=lines.first("uid") == "0",
             sockets=parse_listening_sockets(lines, query.big_endian) if lines.first("sockets") else None,
-            addresses=_addresses(lines) if lines.first("addresses") else None,
-            paths=_paths(lines, query.paths),
-            names=_names(lines, query.names),
+            addresses=_parse_addresses(lines) if lines.first("addresses") else None,
+            paths=_parse_paths(lines, query.paths),
+            names=_parse_name_lookups(lines, query.names),
             fsync_ms=None if times is None else [float(word) * 1000 for word in times.split()],
             fsync_failed=lines.first("fsync_failed") or "",
             timesync=None if synced is None else bool(synced),
@@ -141,14 +144,14 @@ def parse_host_probe(query: ProbeQuery, stdout: bytes) -> HostProbe:
 def parse_listening_sockets(lines: FactLines, big_endian: bool) -> tuple[ListeningSocket, ...]:
     """The listening sockets in the output."""
     holders = {row[0]: row[1:] for row in lines.rows("holder", 4)}
-    found = []
+    sockets = []
     for address, port, inode in lines.rows("socket", 3):
         pid, program, unit = holders.get(inode, ["0", "", ""])
-        where = parse_proc_net_address(address, big_endian)
-        found.append(
-            ListeningSocket(where, int(port, 16), int(pid), lines.decode_text(program), lines.decode_text(unit))
+        ip_address = parse_proc_net_address(address, big_endian)
+        sockets.append(
+            ListeningSocket(ip_address, int(port, 16), int(pid), lines.decode_text(program), lines.decode_text(unit))
         )
-    return tuple(found)
+    return tuple(sockets)
 
 
 def parse_proc_net_address(text: str, big_endian: bool) -> str:
@@ -161,38 +164,38 @@ def parse_proc_net_address(text: str, big_endian: bool) -> str:
     return str(mapped or address)
 
 
-def _addresses(lines: FactLines) -> frozenset[str]:
-    found: list[str | bytes] = [row[0] for row in lines.rows("address", 1)]
-    found += [bytes.fromhex(row[0]) for row in lines.rows("address6", 1)]
-    return frozenset(str(ipaddress.ip_address(one)) for one in found)
+def _parse_addresses(lines: FactLines) -> frozenset[str]:
+    addresses: list[str | bytes] = [row[0] for row in lines.rows("address", 1)]
+    addresses += [bytes.fromhex(row[0]) for row in lines.rows("address6", 1)]
+    return frozenset(str(ipaddress.ip_address(address)) for address in addresses)
 
 
-def _paths(lines: FactLines, paths: tuple[str, ...]) -> dict[str, PathProbe]:
-    near = lines.first_text("near").splitlines()
+def _parse_paths(lines: FactLines, paths: tuple[str, ...]) -> dict[str, PathProbe]:
+    existing_paths = lines.first_text("near").splitlines()
     disks = [line.split(None, 1) for line in lines.first_text("disks").splitlines()[1:]]
     options = {point: frozenset(text.split(",")) for point, text in lines.rows("mount", 2)}
-    found = {}
+    probes = {}
     for number, kind, write in lines.rows("path", 3):
         free, mount = disks[int(number)] if len(disks) == len(paths) else ("", "")
-        found[paths[int(number)]] = PathProbe(
-            near[int(number)],
+        probes[paths[int(number)]] = PathProbe(
+            existing_paths[int(number)],
             kind == "dir",
             write == "yes",
             mount,
             options.get(mount, frozenset()),
             int(free) if free.isdigit() else None,
         )
-    if len(found) != len(paths):
+    if len(probes) != len(paths):
         raise ValueError("a path is missing")
-    return found
+    return probes
 
 
-def _names(lines: FactLines, names: tuple[str, ...]) -> dict[str, NameLookup]:
-    found = {}
+def _parse_name_lookups(lines: FactLines, names: tuple[str, ...]) -> dict[str, NameLookup]:
+    lookups = {}
     for number, code, text in lines.rows("name", 3):
         addresses = dict.fromkeys(line.split()[0] for line in lines.decode_text(text).splitlines() if line.strip())
-        found[names[int(number)]] = NameLookup(tuple(addresses), int(code))
-    return found
+        lookups[names[int(number)]] = NameLookup(tuple(addresses), int(code))
+    return lookups
 
 
 PortKind = Literal["peer", "client"]
@@ -219,9 +222,9 @@ class ListeningSocket:
         """Whether it prevents another program from listening there."""
         if self.port != port:
             return False
-        one, other = ipaddress.ip_address(address), ipaddress.ip_address(self.address.partition("%")[0])
+        new_address, own_address = ipaddress.ip_address(address), ipaddress.ip_address(self.address.partition("%")[0])
         # A socket on :: also accepts IPv4, unless configured otherwise (ipv6(7), IPV6_V6ONLY).
-        return one == other or one.is_unspecified or other.is_unspecified
+        return new_address == own_address or new_address.is_unspecified or own_address.is_unspecified
 
 
 @dataclass(frozen=True)

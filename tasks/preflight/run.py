@@ -38,24 +38,28 @@ def run_preflight_checks(
     if cluster.is_externally_managed:
         return ()
     emit("phase", "check the hosts before anything is changed")
-    queries = {name: ProbeQuery.for_host(cluster, cluster.host(name), seen) for name, seen in facts.items()}
-    probes, unasked = collect_task_results({name: probe_host.submit(query) for name, query in queries.items()})
-    knocks = _knock(cluster, facts)
-    findings = apply_waivers(preflight_findings(cluster, facts, probes, knocks, {**errors, **unasked}), waive)
+    queries = {name: ProbeQuery.for_host(cluster, cluster.host(name), host_facts) for name, host_facts in facts.items()}
+    probes, probe_errors = collect_task_results({name: probe_host.submit(query) for name, query in queries.items()})
+    connections = _probe_all_connections(cluster, facts)
+    findings = apply_waivers(preflight_findings(cluster, facts, probes, connections, {**errors, **probe_errors}), waive)
     publish_findings("preflight", cluster.name, findings, f"Preflight of {cluster.name}")
     return findings
 
 
 def log_preflight_findings(cluster: Cluster, findings: tuple[Finding, ...]) -> None:
     """Show all findings except those that are ok."""
-    told = [finding for finding in findings if finding.level != "ok"]
-    good = len(findings) - len(told)
-    if not told:
-        emit("info", f"preflight: {plural(good, 'check')}, all passed")
+    problems = [finding for finding in findings if finding.level != "ok"]
+    passed_count = len(findings) - len(problems)
+    if not problems:
+        emit("info", f"preflight: {plural(passed_count, 'check')}, all passed")
         return
-    table = tables.format_text_table(findings_table(told), indent="   ")
-    advice = format_remedies(cluster.name, [finding for finding in told if finding.level != "error"])
-    lines = [f"preflight: {plural(good, 'check')} passed; review these:", table, *(f" {line}" for line in advice)]
+    table = tables.format_text_table(findings_table(problems), indent="   ")
+    remedies = format_remedies(cluster.name, [finding for finding in problems if finding.level != "error"])
+    lines = [
+        f"preflight: {plural(passed_count, 'check')} passed; review these:",
+        table,
+        *(f" {line}" for line in remedies),
+    ]
     emit("warning", "\n".join(lines))
 
 
@@ -76,29 +80,33 @@ def blocked_peer_errors(cluster: Cluster, facts: Mapping[str, HostFacts], member
     Args:
         member: Consider only its connections; empty for those between all members.
     """
-    knocks = {
-        name: [one for one in tried if one.outcome == "connected" or member in ("", name, one.target.host)]
-        for name, tried in _knock(cluster, facts).items()
+    connections = {
+        name: [
+            attempt
+            for attempt in attempts
+            if attempt.outcome == "connected" or member in ("", name, attempt.target.host)
+        ]
+        for name, attempts in _probe_all_connections(cluster, facts).items()
     }
     return [
         Refused(
-            found.text,
-            host=found.host,
+            finding.text,
+            host=finding.host,
             state="nothing was changed",
-            remedy=f"{found.remedy}; if etcd can connect nevertheless, add --accept blocked-peers",
+            remedy=f"{finding.remedy}; if etcd can connect nevertheless, add --accept blocked-peers",
         )
-        for found in connectivity_findings(cluster, knocks)
-        if found.level == "error"
+        for finding in connectivity_findings(cluster, connections)
+        if finding.level == "error"
     ]
 
 
-def _knock(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, tuple[ConnectionResult, ...]]:
+def _probe_all_connections(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, tuple[ConnectionResult, ...]]:
     """Let every host connect to all others, in parallel. If a host fails to try, it has no results."""
-    wanted = list_member_ports(cluster, facts)
+    ports = list_member_ports(cluster, facts)
     futures = {}
     for host in cluster.with_only_hosts(facts).hosts:
-        others = tuple(target for target in wanted if target.host != host.name)
-        if others:
-            futures[host.name] = probe_member_connectivity.submit(host, others)
-    found, _ = collect_task_results(futures)
-    return {name: found.get(name, ()) for name in facts}
+        targets = tuple(target for target in ports if target.host != host.name)
+        if targets:
+            futures[host.name] = probe_member_connectivity.submit(host, targets)
+    results, _ = collect_task_results(futures)
+    return {name: results.get(name, ()) for name in facts}

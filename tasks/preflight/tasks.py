@@ -18,7 +18,7 @@ def probe_host(query: ProbeQuery) -> HostProbe:
 
 
 @task("reach-members", "reach-from-{host.name}", is_transient_host_error)
-def probe_member_connectivity(host: Host, wanted: tuple[MemberPort, ...]) -> tuple[ConnectionResult, ...]:
+def probe_member_connectivity(host: Host, targets: tuple[MemberPort, ...]) -> tuple[ConnectionResult, ...]:
     """Test the connections from one host to the other members."""
     with open_shell(host) as shell:
-        return probe_connections(shell, wanted)
+        return probe_connections(shell, targets)

@@ -42,15 +42,15 @@ MANY = {b"/many/%05d" % number: b"value %d " % number + b"x" * 200 for number in
 
 @pytest.fixture(scope="module")
 def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
-    made = create_seeded_cluster(tmp_path_factory.mktemp("keys"), etcd_release_dir)
-    with made.client() as client:
+    seeded_cluster = create_seeded_cluster(tmp_path_factory.mktemp("keys"), etcd_release_dir)
+    with seeded_cluster.client() as client:
         for key, value in MANY.items():
             client.put(key, value)
         client.put(b"/large", os.urandom(1_500_000))
         for number in range(4):
             client.put(b"/rather/%d" % number, os.urandom(400_000))
-    yield made
-    made.member.stop()
+    yield seeded_cluster
+    seeded_cluster.member.stop()
 
 
 @dataclass
@@ -72,7 +72,7 @@ class Sides:
             ),
             key_plans_dir(self.spec.pki),
             get=lambda key: (
-                found.value if (found := self.live.call_with_failover(lambda client: client.get(key))) else None
+                item.value if (item := self.live.call_with_failover(lambda client: client.get(key))) else None
             ),
         )
 
@@ -80,9 +80,9 @@ class Sides:
 @contextmanager
 def both(house: SeededCluster, snapshot: str) -> Iterator[Sides]:
     spec = load_cluster(house.file).cluster
-    with open_repository(spec) as library:
-        entry = find_snapshot(library.catalogs, snapshot)
-        store = library.stores[entry.store]
+    with open_repository(spec) as repository:
+        entry = find_snapshot(repository.catalogs, snapshot)
+        store = repository.stores[entry.store]
         with open_snapshot_keyspace(spec, entry, store, house.root) as space, connect_to_members(spec) as cluster:
             yield Sides(spec, space, cluster)
 
@@ -94,8 +94,8 @@ def snapshot(house: SeededCluster) -> str:
 
 @pytest.fixture(scope="module")
 def opened_sides(house: SeededCluster, snapshot: str) -> Iterator[Sides]:
-    with both(house, snapshot) as found:
-        yield found
+    with both(house, snapshot) as sides:
+        yield sides
 
 
 @pytest.fixture
@@ -116,16 +116,16 @@ def test_what_was_deleted_comes_back_and_nothing_else_is_touched(house: SeededCl
         client.put(b"/registry/configmaps/shop/settings", b"newer")
         client.put(b"/registry/pods/shop/web-9", b"newest")
         before = client.status().revision
-        whole = sides.plan(build_key_selection(namespaces=["shop"])).plan
-        counts = {what: keys for what, (keys, _) in whole.counts.items() if keys}
+        namespace_plan = sides.plan(build_key_selection(namespaces=["shop"])).plan
+        counts = {what: keys for what, (keys, _) in namespace_plan.counts.items() if keys}
         assert counts == {"controlled": 3, "unchanged": 6, "conflict": 1, "extra": 1}, "their ReplicaSet still exists"
         chosen = build_key_selection(resources=["pods", "configmaps"], namespaces=["shop"])
-        found = sides.plan(chosen)
+        comparison = sides.plan(chosen)
         assert client.status().revision == before, "a dry run writes nothing"
-        counts = {what: keys for what, (keys, _) in found.plan.counts.items() if keys}
+        counts = {what: keys for what, (keys, _) in comparison.plan.counts.items() if keys}
         assert counts == {"add": 3, "conflict": 1, "extra": 1}
-        assert any("all owners exist or are restored" in text for text in found.plan.warnings)
-        applied = apply_key_plan(found.plan, sides.snapshot, sides.live, TransactionLimits())
+        assert any("all owners exist or are restored" in text for text in comparison.plan.warnings)
+        applied = apply_key_plan(comparison.plan, sides.snapshot, sides.live, TransactionLimits())
         assert applied.done == {"add": 3, "overwrite": 0, "delete": 0}
         assert client.status().revision == before + 1, "one transaction"
         for pod in PODS:
@@ -179,7 +179,7 @@ def test_a_writer_at_the_same_time_always_wins(house: SeededCluster, sides: Side
     assert {key for key, _ in applied.first_left} <= set(written)
 
 
-def test_killed_between_batches_and_run_again(house: SeededCluster, sides: Sides) -> None:
+def test_a_run_killed_between_batches_is_completed_by_the_next(house: SeededCluster, sides: Sides) -> None:
     keys = 64
     with house.client() as client:
         raw(client).delete_prefix(b"/many/")
@@ -192,8 +192,8 @@ def test_killed_between_batches_and_run_again(house: SeededCluster, sides: Sides
         client.put(b"/many/00999", b"somebody else, in the meantime")
     halfway = sides.plan(build_key_selection(prefixes=["/many/"])).plan
     assert (halfway.counts["unchanged"][0], halfway.counts["add"][0]) == (keys, 999 - keys)
-    again = subprocess.run([*words, "-1"], cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
-    assert again.stdout.split() == [str(999 - keys), str(keys), "1"], again.stderr
+    second_run = subprocess.run([*words, "-1"], cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
+    assert second_run.stdout.split() == [str(999 - keys), str(keys), "1"], second_run.stderr
     with house.client() as client:
         now = {item.key: item.value for item in client.get_prefix(b"/many/")}
     assert now == {**MANY, b"/many/00999": b"somebody else, in the meantime"}
@@ -207,10 +207,12 @@ def garbage_collector(house: SeededCluster) -> Iterator[None]:
     def collect() -> None:
         with house.client() as client:
             while not stop.wait(0.01):
-                found = [(item.key, parse_kubernetes_metadata(item.value)) for item in client.get_prefix(b"/registry/")]
-                there = {value.uid for _, value in found}
-                for key, value in found:
-                    if value.owners and there.isdisjoint(owner.uid for owner in value.owners):
+                objects = [
+                    (item.key, parse_kubernetes_metadata(item.value)) for item in client.get_prefix(b"/registry/")
+                ]
+                existing_uids = {value.uid for _, value in objects}
+                for key, value in objects:
+                    if value.owners and existing_uids.isdisjoint(owner.uid for owner in value.owners):
                         raw(client).delete(key)
 
     thread = threading.Thread(target=collect)
@@ -235,15 +237,15 @@ def test_dependents_survive_the_garbage_collector(house: SeededCluster, sides: S
     with house.client() as client:
         for key, value in everything.items():
             client.put(key, value)
-        with both(house, house.back_up()) as then:
+        with both(house, house.back_up()) as earlier_sides:
             raw(client).delete_prefix(prefix)
-            plan = then.plan(build_key_selection(prefixes=[prefix.decode()])).plan
+            plan = earlier_sides.plan(build_key_selection(prefixes=[prefix.decode()])).plan
             unordered = replace(plan, waves={})
             with garbage_collector(house):
                 careless = apply_key_plan(
                     unordered,
-                    then.snapshot,
-                    then.live,
+                    earlier_sides.snapshot,
+                    earlier_sides.live,
                     TransactionLimits(operations=10),
                     before_each=lambda _: time.sleep(0.05),
                 )
@@ -252,22 +254,24 @@ def test_dependents_survive_the_garbage_collector(house: SeededCluster, sides: S
             # The first collector has ended: it would go on deleting the orphans that it had listed.
             raw(client).delete_prefix(prefix)
             with garbage_collector(house):
-                applied = apply_key_plan(plan, then.snapshot, then.live, TransactionLimits(operations=10), pause=0.3)
+                applied = apply_key_plan(
+                    plan, earlier_sides.snapshot, earlier_sides.live, TransactionLimits(operations=10), pause=0.3
+                )
                 assert (applied.done["add"], applied.lost) == (len(everything), 0)
             assert {item.key: item.value for item in client.get_prefix(prefix)} == everything
         raw(client).delete_prefix(prefix)
 
 
-def test_keys_with_leases(house: SeededCluster, sides: Sides) -> None:
+def test_leased_keys_are_restored_only_on_request(house: SeededCluster, sides: Sides) -> None:
     with house.client() as client:
         raw(client).delete(LEASED)
         lock = b"/registry/leases/held"
         house.keep_leased(lock, "a lock that somebody holds now")
         chosen = build_key_selection(prefixes=["/registry/"])
         careful = KeyRestorePolicy("overwrite", delete_extra=True)
-        left = sides.plan(chosen, careful)
-        assert {noted.change.key for noted in left.noted if noted.what == "leased"} == {LEASED, lock}
-        assert left.plan.write_count == 0
+        comparison = sides.plan(chosen, careful)
+        assert {noted.change.key for noted in comparison.noted if noted.what == "leased"} == {LEASED, lock}
+        assert comparison.plan.write_count == 0
         brave = sides.plan(chosen, KeyRestorePolicy(with_leased=True)).plan
         assert any("restored without their lease: 1 key" in text for text in brave.warnings)
         apply_key_plan(brave, sides.snapshot, sides.live, TransactionLimits())
@@ -277,7 +281,7 @@ def test_keys_with_leases(house: SeededCluster, sides: Sides) -> None:
         raw(client).delete(lock)
 
 
-def test_values_as_large_as_etcd_takes(house: SeededCluster, sides: Sides) -> None:
+def test_the_largest_values_that_etcd_accepts_are_restored(house: SeededCluster, sides: Sides) -> None:
     with house.client() as client:
         before = client.hash_kv().revision
         raw(client).delete(b"/large")
@@ -293,7 +297,7 @@ def test_values_as_large_as_etcd_takes(house: SeededCluster, sides: Sides) -> No
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_pages_and_writes_in_every_supported_etcd(version: str, make_members: Callable[..., list[Member]]) -> None:
+def test_pages_and_writes_work_in_every_supported_etcd(version: str, make_members: Callable[..., list[Member]]) -> None:
     (member,) = make_members(version)
     member.start()
     with member.client() as client:
@@ -302,11 +306,11 @@ def test_pages_and_writes_in_every_supported_etcd(version: str, make_members: Ca
             client.write_if(most)
         assert client.write_if(most[:128])
         assert not client.write_if(most[:128])
-        *asked, missing = client.read([*(write.key for write in most[:127]), b"/nowhere"])
-        found = [item for item in asked if item]
-        assert ([item.value for item in found], missing) == ([b"x"] * 127, None)
-        assert client.read([b"/most/000"], keys_only=True) == (replace(found[0], value=b""),)
-        assert client.write_if([ConditionalWrite(b"/most/000", found[0].mod_revision, None)])
+        *read_items, missing = client.read([*(write.key for write in most[:127]), b"/nowhere"])
+        items = [item for item in read_items if item]
+        assert ([item.value for item in items], missing) == ([b"x"] * 127, None)
+        assert client.read([b"/most/000"], keys_only=True) == (replace(items[0], value=b""),)
+        assert client.write_if([ConditionalWrite(b"/most/000", items[0].mod_revision, None)])
         now = client.page(b"", None, 2)
         assert ([item.key for item in now.items], now.more) == ([b"/most/001", b"/most/002"], True)
         before = client.page(b"/most/", b"/most/001", 9, revision=now.revision - 1)
@@ -317,7 +321,7 @@ def test_pages_and_writes_in_every_supported_etcd(version: str, make_members: Ca
             list(space.items([ALL_KEYS_RANGE]))
 
 
-def test_a_member_that_dies_in_the_middle_is_skipped_commands(
+def test_a_member_that_dies_during_the_writes_is_skipped(
     sides: Sides, make_members: Callable[..., list[Member]]
 ) -> None:
     """Into an empty cluster of three: the member that the writes go through is killed, another one takes over."""
@@ -350,13 +354,13 @@ class Runs:
         self._file = str(house.file)
 
     def __call__(self, *words: str, code: int = 0) -> Any:
-        done = invoke(["restore-keys", self._file, *words, "--json"])
-        assert done.exit_code == code, (done.output, done.exc_info)
-        return assert_as_published("restore-keys", done.stdout)
+        result = invoke(["restore-keys", self._file, *words, "--json"])
+        assert result.exit_code == code, (result.output, result.exc_info)
+        return assert_as_published("restore-keys", result.stdout)
 
 
 @pytest.mark.slow
-def test_the_flow_from_dry_run_to_report(house: SeededCluster, snapshot: str, sides: Sides) -> None:
+def test_the_flow_compares_applies_and_reports(house: SeededCluster, snapshot: str, sides: Sides) -> None:
     run = Runs(house)
     pods = ("--from", snapshot[:16], "--resource", "pods", "--namespace", "shop")
     with house.client() as client:
@@ -384,8 +388,8 @@ def test_the_flow_from_dry_run_to_report(house: SeededCluster, snapshot: str, si
         ]
         safety = next(entry for entry in entries(house.store) if entry.id == written["safety_snapshot"])
         assert safety.kind == "safety"
-        again = run(*confirmed, code=1)
-        assert (again["done"]["add"], again["already"], again["left"]) == (0, 1, 1)
+        second_run = run(*confirmed, code=1)
+        assert (second_run["done"]["add"], second_run["already"], second_run["left"]) == (0, 1, 1)
         run(*confirmed, "--key", "/x", code=2)
 
 
@@ -403,6 +407,6 @@ def test_a_plan_can_be_applied_after_the_cluster_has_compacted_the_old_values(ho
         assert house.member.etcdctl("compact", str(client.newest_revision())).returncode == 0
         written = run("--apply", planned["plan"], "--confirm", "prod-a")
         assert written["done"]["add"] == 1
-        found = client.get(b"/deleted")
-        assert found is not None
-        assert found.value == b"value"
+        item = client.get(b"/deleted")
+        assert item is not None
+        assert item.value == b"value"

@@ -48,11 +48,11 @@ class Accident:
 
     def state(self, count: int) -> State:
         """The keys after a number of transactions."""
-        found: State = {}
+        values: State = {}
         for change in self.history[:count]:
-            found |= {key: value for key, value in change.items() if value is not None}
-            found = {key: value for key, value in found.items() if change.get(key, value) is not None}
-        return found
+            values |= {key: value for key, value in change.items() if value is not None}
+            values = {key: value for key, value in values.items() if change.get(key, value) is not None}
+        return values
 
     def changed(self, first: int, last: int) -> set[str]:
         """The keys that these transactions have written or deleted."""
@@ -92,18 +92,20 @@ def write(client: EtcdClient, change: Change) -> int:
 
 @pytest.fixture(scope="module")
 def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
-    made = create_seeded_cluster(tmp_path_factory.mktemp("undo"), etcd_release_dir)
-    yield made
-    made.member.stop()
+    seeded_cluster = create_seeded_cluster(tmp_path_factory.mktemp("undo"), etcd_release_dir)
+    yield seeded_cluster
+    seeded_cluster.member.stop()
 
 
 @settings(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None, max_examples=100
 )
 @given(accidents(), st.booleans(), st.booleans())
-def test_any_accident_in_any_history(house: SeededCluster, accident: Accident, overwrite: bool, named: bool) -> None:
-    spec = load_cluster(house.file).cluster
-    with connect_to_members(spec) as members:
+def test_any_accident_in_any_history_is_undone(
+    house: SeededCluster, accident: Accident, overwrite: bool, named: bool
+) -> None:
+    cluster = load_cluster(house.file).cluster
+    with connect_to_members(cluster) as members:
 
         def keys() -> State:
             with house.client() as client:
@@ -123,31 +125,31 @@ def test_any_accident_in_any_history(house: SeededCluster, accident: Accident, o
 
 def undo(house: SeededCluster, members: MemberClients, revisions: str, *, overwrite: bool, named: bool) -> None:
     """As the flow does it, without a run."""
-    spec, selection = (
+    cluster, selection = (
         load_cluster(house.file).cluster,
         build_key_selection(prefixes=["/undo/"]) if named else select_all_keys("/registry"),
     )
-    found = read_changes_to_undo(spec, selection, revisions)
-    selection = replace(selection, among=found.keys)
-    snapshot = members.keyspace_at(found.before)
+    changes = read_changes_to_undo(cluster, selection, revisions)
+    selection = replace(selection, among=changes.keys)
+    snapshot = members.keyspace_at(changes.before)
     assert snapshot
     compared = compare_keyspaces(
         snapshot,
         members.current_keyspace(),
         selection,
         KeyRestorePolicy("overwrite" if overwrite else "skip"),
-        KeyPlanHeader("prod-a", members.cluster_id, snapshot.name, (), selection.ranges_to_read, str(found)),
-        key_plans_dir(spec.pki),
+        KeyPlanHeader("prod-a", members.cluster_id, snapshot.name, (), selection.ranges_to_read, str(changes)),
+        key_plans_dir(cluster.pki),
         get=members.get,
-        undo=found,
+        undo=changes,
     )
     apply_key_plan(compared.plan, snapshot, members, TransactionLimits())
 
 
 def run(*words: str) -> str:
-    done = invoke(words)
-    assert done.exit_code == 0, (done.output, done.exc_info)
-    return done.stdout
+    result = invoke(words)
+    assert result.exit_code == 0, (result.output, result.exc_info)
+    return result.stdout
 
 
 def run_printed(house: SeededCluster, prefix: str) -> str:
@@ -159,7 +161,7 @@ def run_printed(house: SeededCluster, prefix: str) -> str:
     return listed
 
 
-def test_the_command_that_history_prints(house: SeededCluster) -> None:
+def test_the_command_that_history_prints_undoes_the_change(house: SeededCluster) -> None:
     """Two mistakes in a row: a wrong value, and a deleted key."""
     before = {b"/config/shop/db_url": b"good", b"/config/shop/other": b"kept", b"/config/shop/replicas": b"3"}
     with house.client() as client:
@@ -183,7 +185,7 @@ def followed(house: SeededCluster) -> Iterator[None]:
     SegmentWriter({"local": house.store}, None, KEY, house.root / "waiting").write(changes)
 
 
-def test_what_a_restore_of_the_cluster_has_deleted(house: SeededCluster) -> None:
+def test_keys_deleted_by_a_cluster_restore_can_be_restored(house: SeededCluster) -> None:
     """The newest state before the restore counts, not one before an earlier deletion."""
     saved, host = house.root / "before.db", house.member.host
     with house.client() as client:
@@ -206,16 +208,16 @@ def test_what_a_restore_of_the_cluster_has_deleted(house: SeededCluster) -> None
         assert {item.key: item.value for item in client.get_prefix(b"svc/")} == {b"svc/url": b"new"}
 
 
-def test_an_accident_that_the_cluster_has_compacted(house: SeededCluster) -> None:
+def test_a_compacted_accident_is_undone_from_stored_changes(house: SeededCluster) -> None:
     """Its changes are stored, and the values before it."""
     file = str(house.file)
     with house.client() as client:
         client.put(b"/compacted/a", b"good")
         with followed(house):
-            wrong = client.put(b"/compacted/a", b"wrong")
+            accident_revision = client.put(b"/compacted/a", b"wrong")
             client.put(b"/compacted/b", b"later")
         house.member.etcdctl("compact", str(client.newest_revision()))
-        planned = json.loads(run("restore-keys", file, "--undo", str(wrong), "--json"))
+        planned = json.loads(run("restore-keys", file, "--undo", str(accident_revision), "--json"))
         run("restore-keys", file, "--apply", planned["plan"], "--confirm", "prod-a")
         assert {item.key: item.value for item in client.get_prefix(b"/compacted/")} == {
             b"/compacted/a": b"good",

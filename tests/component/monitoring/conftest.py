@@ -25,5 +25,7 @@ def told(
     server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ScrapedCluster]:
     """Nothing has run yet but the bootstrap."""
-    with scraped_loopback_cluster(server, etcd_release_dir, tmp_path_factory.mktemp("prometheus"), _MORE) as made:
-        yield made
+    with scraped_loopback_cluster(
+        server, etcd_release_dir, tmp_path_factory.mktemp("prometheus"), _MORE
+    ) as scraped_cluster:
+        yield scraped_cluster

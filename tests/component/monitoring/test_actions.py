@@ -31,9 +31,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MonitoringProgram, "config_dir", property(lambda self: f"{tmp_path}/etc/{self.service}"))
 
 
-def release(path: Path, one: MonitoringProgram, top: str) -> CachedRelease:
+def release(path: Path, monitoring_program: MonitoringProgram, top: str) -> CachedRelease:
     """A release with its programs below ``top`` in the tarball, which are not executable there."""
-    names = [f"{top}{name}" for name in one.product.programs]
+    names = [f"{top}{name}" for name in monitoring_program.product.programs]
     with tarfile.open(path, "w:gz") as archive:
         for name in (*names, f"{top}LICENSE"):
             info = tarfile.TarInfo(name)
@@ -43,22 +43,22 @@ def release(path: Path, one: MonitoringProgram, top: str) -> CachedRelease:
     return CachedRelease("1.2.3", "amd64", path, hashlib.sha256(path.read_bytes()).hexdigest(), inside)
 
 
-def install(one: MonitoringProgram, local: CachedRelease) -> None:
-    materials = cast(RunContext, type("M", (), {"releases": {one.product.name: local}}))
+def install(monitoring_program: MonitoringProgram, local: CachedRelease) -> None:
+    context = cast(RunContext, type("M", (), {"releases": {monitoring_program.product.name: local}}))
     host = local_host()
-    InstallMonitoringProgram(one.product.name, "1.2.3", "amd64").apply(Shell(host), host, materials)
+    InstallMonitoringProgram(monitoring_program.product.name, "1.2.3", "amd64").apply(Shell(host), host, context)
 
 
 @pytest.mark.parametrize("top", ["x-1/", "./", ""])
 def test_programs_are_where_their_units_start_them(tmp_path: Path, top: str) -> None:
-    one = PROMETHEUS
-    local = release(tmp_path / "release.tar.gz", one, top)
+    monitoring_program = PROMETHEUS
+    local = release(tmp_path / "release.tar.gz", monitoring_program, top)
     for _ in range(2):
-        install(one, local)
-    for name in one.product.programs:
-        assert Path(one.binary_path("1.2.3", name)).stat().st_mode & 0o777 == 0o755
-    assert local.sha256 in Path(one.receipt_path("1.2.3")).read_text()
-    assert [path.name for path in (tmp_path / "opt").iterdir()] == [f"{one.product.name}-1.2.3"]
+        install(monitoring_program, local)
+    for name in monitoring_program.product.programs:
+        assert Path(monitoring_program.binary_path("1.2.3", name)).stat().st_mode & 0o777 == 0o755
+    assert local.sha256 in Path(monitoring_program.receipt_path("1.2.3")).read_text()
+    assert [path.name for path in (tmp_path / "opt").iterdir()] == [f"{monitoring_program.product.name}-1.2.3"]
 
 
 def test_a_damaged_release_is_not_installed(tmp_path: Path) -> None:

@@ -54,9 +54,11 @@ def told(
     server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ScrapedCluster]:
     """Nothing has run yet but the bootstrap."""
-    folder = tmp_path_factory.mktemp("prometheus")
-    with scraped_loopback_cluster(server, etcd_release_dir, folder, _MORE, settings=_SETTINGS, limits=_LIMITS) as made:
-        yield made
+    directory = tmp_path_factory.mktemp("prometheus")
+    with scraped_loopback_cluster(
+        server, etcd_release_dir, directory, _MORE, settings=_SETTINGS, limits=_LIMITS
+    ) as scraped_cluster:
+        yield scraped_cluster
 
 
 def is_critical(told: ScrapedCluster, alert: str) -> bool:
@@ -64,7 +66,7 @@ def is_critical(told: ScrapedCluster, alert: str) -> bool:
     return bool(told.prometheus.query(f'ALERTS{{alertname="{alert}", severity="critical", alertstate="firing"}}'))
 
 
-def test_changes_are_not_stored_and_drills_do_not_run(told: ScrapedCluster) -> None:
+def test_remedies_end_the_alerts_about_unstored_changes_and_missing_drills(told: ScrapedCluster) -> None:
     """Never, and no more since the worker died."""
     members = told.members
     members.run("snapshot-backup")
@@ -78,7 +80,7 @@ def test_changes_are_not_stored_and_drills_do_not_run(told: ScrapedCluster) -> N
     wait_until_resolved(told, "EtcdDrillTooOld")
 
 
-def test_a_member_with_other_data(told: ScrapedCluster) -> None:
+def test_the_remedy_repairs_a_member_with_different_data(told: ScrapedCluster) -> None:
     """A value is changed in its file; etcd's periodic check finds it."""
     members, (first, damaged, _) = told.members, NAMES
     members.ctl(damaged, "put precious good-value")
@@ -97,9 +99,9 @@ def test_a_member_with_other_data(told: ScrapedCluster) -> None:
         return is_critical(told, "EtcdCorrupt")
 
     told.prometheus.eventually(refused, 60)
-    found = members.run("check-cluster", code=1)
-    assert f"{damaged} has corrupt data (alarm CORRUPT); the cluster refuses writes" in found["headline"]
-    advised = found["command"].split()
+    report = members.run("check-cluster", code=1)
+    assert f"{damaged} has corrupt data (alarm CORRUPT); the cluster refuses writes" in report["headline"]
+    advised = report["command"].split()
     assert advised[1:] == ["replace-member", str(members.file), damaged, "--confirm", "demo"], advised
     members.run("replace-member", *advised[3:])
     wait_until_resolved(told, "EtcdCorrupt")
@@ -107,7 +109,7 @@ def test_a_member_with_other_data(told: ScrapedCluster) -> None:
     assert "good-value" in members.ctl(damaged, "get precious --consistency=s")
 
 
-def test_all_members_are_reset_to_an_old_image(told: ScrapedCluster) -> None:
+def test_the_remedy_repairs_members_reset_to_an_old_image(told: ScrapedCluster) -> None:
     members, images = told.members, told.folder / "images"
     where = {name: data_dir(members, name) for name in NAMES}
 
@@ -130,14 +132,16 @@ def test_all_members_are_reset_to_an_old_image(told: ScrapedCluster) -> None:
     while_stopped(reset)
     assert "written" not in members.ctl(NAMES[0], "get written/ --prefix")
     wait_until_firing(told, "EtcdDataLost")
-    (found,) = [one for one in members.run("check-cluster", code=1)["findings"] if one["check"] == "backups"]
-    assert "it has newer data than the members" in found["text"]
+    (backup_finding,) = [
+        finding for finding in members.run("check-cluster", code=1)["findings"] if finding["check"] == "backups"
+    ]
+    assert "it has newer data than the members" in backup_finding["text"]
     members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
     assert members.ctl(NAMES[0], "get written/ --prefix --keys-only").count("written/") == 11
     wait_until_resolved(told, "EtcdDataLost")
 
 
-def test_a_database_near_its_quota(told: ScrapedCluster) -> None:
+def test_the_remedy_ends_the_alert_about_a_nearly_full_database(told: ScrapedCluster) -> None:
     members, value = told.members, told.members.root / "value"
     growing = ("EtcdDatabaseGrowsFast", "EtcdQuotaUsedSoon")
     value.write_bytes(b"x" * _MIB)
@@ -152,8 +156,10 @@ def test_a_database_near_its_quota(told: ScrapedCluster) -> None:
 
     told.prometheus.eventually(nearly_full, 120)
     wait_until_firing(told, *growing)
-    found = [one for one in members.run("check-cluster", code=1)["findings"] if one["check"] == "database"]
-    assert all("raise etcd.quota" in one["remedy"] for one in found), found
+    findings = [
+        finding for finding in members.run("check-cluster", code=1)["findings"] if finding["check"] == "database"
+    ]
+    assert all("raise etcd.quota" in finding["remedy"] for finding in findings), findings
     members.file.write_text(members.file.read_text().replace("quota: 64MiB", "quota: 1GiB"))
     members.run("bootstrap-cluster")
     wait_until_resolved(told, "EtcdQuotaNearlyUsed", *growing)
@@ -176,7 +182,7 @@ def small_disk(told: ScrapedCluster) -> Iterator[Path]:
         subprocess.run(["umount", "-l", data], check=True)
 
 
-def test_a_disk_with_data_of_replaced_members(told: ScrapedCluster, small_disk: Path) -> None:
+def test_the_remedy_frees_a_disk_with_data_of_replaced_members(told: ScrapedCluster, small_disk: Path) -> None:
     """Another program takes the space; a member that was replaced twice has left its data."""
     members, name = told.members, NAMES[2]
     advised = members.run("check-cluster", code=1)["command"].split()
@@ -185,10 +191,10 @@ def test_a_disk_with_data_of_replaced_members(told: ScrapedCluster, small_disk: 
     demo.kill_processes_under(members.root / name)
     shutil.rmtree(data_dir(members, name) / "member/snap")
     members.run("replace-member", *advised[3:])
-    with (small_disk / "other").open("wb") as other:
-        os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(small_disk).free - 1000 * _MIB)
-    found = members.run("check-cluster")["findings"]
-    assert [one["level"] for one in found if one["check"] == "disk"].count("warning") == 1
+    with (small_disk / "other").open("wb") as filler:
+        os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(small_disk).free - 1000 * _MIB)
+    findings = members.run("check-cluster")["findings"]
+    assert [finding["level"] for finding in findings if finding["check"] == "disk"].count("warning") == 1
     told.prometheus.eventually(lambda: is_critical(told, "EtcdDiskFull"), 60)
     members.run("snapshot-backup")
     members.run("restore-drill")

@@ -23,21 +23,21 @@ pytestmark = pytest.mark.component
 
 def value(told: ScrapedCluster, name: str, labels: str = "") -> float | None:
     """What Prometheus knows now."""
-    found = told.prometheus.query(f'etcd_flows_{name}{{job="flows", cluster="demo"{labels}}}')
-    return float(found[0]["value"][1]) if found else None
+    series = told.prometheus.query(f'etcd_flows_{name}{{job="flows", cluster="demo"{labels}}}')
+    return float(series[0]["value"][1]) if series else None
 
 
 def assert_heard(server: PrefectServer, event: str, word: str) -> None:
     """Prefect has got the event, with the word in its payload."""
 
     def heard() -> bool:
-        found: Any = query_api(server, "/events/filter", {"filter": {"event": {"name": [event]}}})
-        return any(word in json.dumps(one["payload"]) for one in found["events"])
+        response: Any = query_api(server, "/events/filter", {"filter": {"event": {"name": [event]}}})
+        return any(word in json.dumps(event_record["payload"]) for event_record in response["events"])
 
     wait_until(f"{event} with {word}", heard, 20)
 
 
-def test_a_backup_a_check_and_a_drill_are_told(told: ScrapedCluster) -> None:
+def test_a_backup_a_check_and_a_drill_publish_metrics(told: ScrapedCluster) -> None:
     members, server = told.members, told.prometheus
     backup = members.run("snapshot-backup", code=0)
     manifest = backup["stores"]["local"]
@@ -65,10 +65,10 @@ def test_a_backup_a_check_and_a_drill_are_told(told: ScrapedCluster) -> None:
     with members.following():
         server.eventually(lambda: value(told, "changes_stored_timestamp_seconds", local) is not None, 90)
     days = server.query("min by (certificate) (etcd_flows_certificate_not_after_timestamp_seconds - time()) / 86400")
-    left = {series["metric"]["certificate"]: float(series["value"][1]) for series in days}
-    assert left["ca"] == pytest.approx(3650, abs=2)
-    assert {name: round(number / 10) for name, number in left.items() if name != "ca"}.keys() >= {"server", "peer"}
-    assert left["server"] == pytest.approx(365, abs=2)
+    days_left = {series["metric"]["certificate"]: float(series["value"][1]) for series in days}
+    assert days_left["ca"] == pytest.approx(3650, abs=2)
+    assert {name: round(number / 10) for name, number in days_left.items() if name != "ca"}.keys() >= {"server", "peer"}
+    assert days_left["server"] == pytest.approx(365, abs=2)
 
 
 OF_RESTORES = "etcd_flows_restore_"
@@ -100,23 +100,23 @@ def load(told: ScrapedCluster) -> None:
 
 def values(told: ScrapedCluster, expr: str) -> dict[str, float]:
     """What Prometheus gives for a panel's query, by member."""
-    return {found["metric"].get("instance", ""): float(found["value"][1]) for found in told.prometheus.query(expr)}
+    return {series["metric"].get("instance", ""): float(series["value"][1]) for series in told.prometheus.query(expr)}
 
 
 def panel(title: str) -> str:
     """The only query of a panel."""
-    (found,) = (each.expr for each in list_panel_queries(CHOSEN) if each.panel == title)
-    return found
+    (expression,) = (query.expr for query in list_panel_queries(CHOSEN) if query.panel == title)
+    return expression
 
 
 def empty(told: ScrapedCluster, queries: list[PanelQuery]) -> set[str]:
     """Panels that one of these queries leaves empty, asked as Grafana asks them, until none is or a minute is over."""
     server = told.prometheus
 
-    def answer(each: PanelQuery, times: dict[str, str]) -> list[dict[str, Any]]:
-        if each.instant:
-            return server.query(each.expr)
-        series: list[dict[str, Any]] = server.get("query_range", query=each.expr, **times)["result"]
+    def answer(query: PanelQuery, times: dict[str, str]) -> list[dict[str, Any]]:
+        if query.instant:
+            return server.query(query.expr)
+        series: list[dict[str, Any]] = server.get("query_range", query=query.expr, **times)["result"]
         return series
 
     def numbers(series: dict[str, Any]) -> bool:
@@ -126,9 +126,11 @@ def empty(told: ScrapedCluster, queries: list[PanelQuery]) -> set[str]:
     while True:
         now = time.time()
         times = {"start": f"{now - 5}", "end": f"{now}", "step": "1"}
-        left = {each.panel for each in queries if not any(map(numbers, answer(each, times)))} - EMPTY_BY_DESIGN
-        if not left or time.monotonic() > end:
-            return left
+        empty_panels = {
+            query.panel for query in queries if not any(map(numbers, answer(query, times)))
+        } - EMPTY_BY_DESIGN
+        if not empty_panels or time.monotonic() > end:
+            return empty_panels
         time.sleep(1)
 
 
@@ -140,23 +142,23 @@ def test_no_panel_of_the_dashboards_is_empty(told: ScrapedCluster) -> None:
     for name, label, series in choices(CHOSEN):
         offered = server.get(f"label/{label}/values", **{"match[]": series})
         assert offered == {"cluster": ["demo"], "instance": list(NAMES)}[label], name
-    queries = [each for each in list_panel_queries(CHOSEN) if OF_RESTORES not in each.expr]
+    queries = [query for query in list_panel_queries(CHOSEN) if OF_RESTORES not in query.expr]
     assert not empty(told, queries)
     assert len(queries) > 100
 
 
 def test_dashboards_show_what_etcd_says(told: ScrapedCluster) -> None:
     members, server = told.members, told.prometheus
-    said = {name: json.loads(members.ctl(name, "endpoint status -w json"))[0]["Status"] for name in NAMES}
-    (leader,) = (name for name in NAMES if said[name]["header"]["member_id"] == said[name]["leader"])
+    statuses = {name: json.loads(members.ctl(name, "endpoint status -w json"))[0]["Status"] for name in NAMES}
+    (leader,) = (name for name in NAMES if statuses[name]["header"]["member_id"] == statuses[name]["leader"])
     counted = members.ctl("etcd-01", "get '' --from-key --count-only -w fields")
     keys = float(counted.rpartition('"Count" : ')[2])
-    revision = {name: float(said[name]["header"]["revision"]) for name in NAMES}
+    revision = {name: float(statuses[name]["header"]["revision"]) for name in NAMES}
     server.eventually(lambda: values(told, panel("etcd-cluster: Revision")) == revision, 60)
     assert values(told, panel("etcd-cluster: Leader")) == {leader: 1}
     assert values(told, panel("etcd-cluster: Keys")) == dict.fromkeys(NAMES, keys)
-    assert values(told, panel("etcd-cluster: In use")) == {name: said[name]["dbSizeInUse"] for name in NAMES}
-    size = max(said[name]["dbSize"] for name in NAMES)
+    assert values(told, panel("etcd-cluster: In use")) == {name: statuses[name]["dbSizeInUse"] for name in NAMES}
+    size = max(statuses[name]["dbSize"] for name in NAMES)
     quota = told.members.cluster.etcd.quota
     assert values(told, panel("etcd-cluster: Quota used"))[""] == pytest.approx(size / quota)
     assert values(told, panel("etcd-cluster: Members down")) == {"": 0}
@@ -164,25 +166,25 @@ def test_dashboards_show_what_etcd_says(told: ScrapedCluster) -> None:
 
 
 def test_the_file_follows_prometheus_s_conventions(told: ScrapedCluster) -> None:
-    done = subprocess.run(
+    process = subprocess.run(
         [program("promtool"), "check", "metrics"],
         input=told.file.read_bytes(),
         capture_output=True,
         check=False,
         timeout=60,
     )
-    assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
+    assert (process.returncode, process.stdout, process.stderr) == (0, b"", b"")
 
 
 def test_nothing_is_scraped_twice_or_of_others(told: ScrapedCluster) -> None:
-    other = told.file.with_name("etcd_flows_other.prom")
-    other.write_text('etcd_flows_backup_success{cluster="other"} 0\n')
+    other_file = told.file.with_name("etcd_flows_other.prom")
+    other_file.write_text('etcd_flows_backup_success{cluster="other"} 0\n')
     try:
         time.sleep(3)
         assert len(told.prometheus.query("etcd_flows_backup_success")) == 1
         assert not told.prometheus.query('{__name__=~"node_.*"}')
     finally:
-        other.unlink()
+        other_file.unlink()
 
 
 def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(told: ScrapedCluster) -> None:
@@ -203,7 +205,7 @@ def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(told: ScrapedCluste
 def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(told: ScrapedCluster) -> None:
     members, server = told.members, told.prometheus
     taken = value(told, "snapshot_taken_timestamp_seconds")
-    good = value(told, "backup_succeeded_timestamp_seconds")
+    last_success = value(told, "backup_succeeded_timestamp_seconds")
     backups = members.root / "backups"
     away = backups.rename(members.root / "away")
     backups.write_text("no directory any more")
@@ -213,7 +215,7 @@ def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(told: ScrapedC
         server.eventually(lambda: ("EtcdBackupFailed", "firing") in server.alerts(), 60)
         assert value(told, "store_readable") == 0
         assert value(told, "snapshot_taken_timestamp_seconds") == taken
-        assert value(told, "backup_succeeded_timestamp_seconds") == good
+        assert value(told, "backup_succeeded_timestamp_seconds") == last_success
     finally:
         backups.unlink()
         away.rename(backups)
@@ -222,9 +224,9 @@ def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(told: ScrapedC
     assert value(told, "backup_success") == 0, "only a good backup ends that"
 
 
-def test_a_good_backup_is_good_although_prometheus_can_t_be_told(told: ScrapedCluster) -> None:
-    folder = told.file.parent
-    away = folder.rename(folder.with_name("moved"))
+def test_a_backup_succeeds_although_its_metrics_cannot_be_written(told: ScrapedCluster) -> None:
+    directory = told.file.parent
+    away = directory.rename(directory.with_name("moved"))
     try:
         backup = told.members.run("snapshot-backup", code=0)
         assert re.search("could not write .*: No such file", backup["metrics_error"])
@@ -232,21 +234,21 @@ def test_a_good_backup_is_good_although_prometheus_can_t_be_told(told: ScrapedCl
         findings = told.members.run("check-cluster")["findings"]
         assert [finding["level"] for finding in findings if finding["check"] == "metrics"] == ["warning"]
     finally:
-        away.rename(folder)
+        away.rename(directory)
 
 
 @pytest.mark.extended  # tests/unit/monitoring/test_flow_metrics.py has what a restore tells
-def test_a_restore_is_told_and_its_panels_show_it(told: ScrapedCluster) -> None:
+def test_a_restore_publishes_metrics_that_its_panels_show(told: ScrapedCluster) -> None:
     members, server = told.members, told.prometheus
-    queries = [each for each in list_panel_queries(CHOSEN) if OF_RESTORES in each.expr]
+    queries = [query for query in list_panel_queries(CHOSEN) if OF_RESTORES in query.expr]
     assert len(queries) == 5
-    assert all(not server.query(each.expr) for each in queries)
+    assert all(not server.query(query.expr) for query in queries)
     members.run("snapshot-backup")
     restored = members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
     server.eventually(lambda: value(told, "restore_success") == 1, 60)
     assert not empty(told, queries)
-    shown = {each.panel: server.query(each.expr)[0]["value"][1] for each in queries}
+    values_by_panel = {query.panel: server.query(query.expr)[0]["value"][1] for query in queries}
     written = restored["seconds_until_writable"]
-    assert float(shown["etcd-backup: Until writable"]) == pytest.approx(written, abs=0.001)
+    assert float(values_by_panel["etcd-backup: Until writable"]) == pytest.approx(written, abs=0.001)
     proven = restored["seconds_until_verified"]
-    assert float(shown["etcd-backup: Until verified"]) == pytest.approx(proven, abs=0.001)
+    assert float(values_by_panel["etcd-backup: Until verified"]) == pytest.approx(proven, abs=0.001)

@@ -35,32 +35,32 @@ ALL_WAYS = """receivers: [
 def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The files of a host on which two clusters are watched."""
     root = tmp_path_factory.mktemp("host")
-    found = None
+    directory_match = None
     for name in ("prod-a", "prod-b"):
         spec = watched(ALL_WAYS, name=name)
         refs = receiver_secret_files(spec, monitoring_host(spec))
-        sums = {one.path: hashlib.sha256(str(one.secret).encode()).hexdigest() for one in refs}
-        found = settled(spec, MonitoringInputs({}, sums), found)
-    assert found is not None
-    for path, fact in found.files.items():
+        sums = {ref.path: hashlib.sha256(str(ref.secret).encode()).hexdigest() for ref in refs}
+        directory_match = settled(spec, MonitoringInputs({}, sums), directory_match)
+    assert directory_match is not None
+    for path, fact in directory_match.files.items():
         if path.startswith("/etc/") and fact.kind == "file":
             (root / path[1:]).parent.mkdir(parents=True, exist_ok=True)
             (root / path[1:]).write_bytes(fact.content or b"")
     return root
 
 
-def test_prometheus_accepts_it(host: Path) -> None:
+def test_prometheus_accepts_its_configuration(host: Path) -> None:
     argv = [str(program("promtool")), "check", "config", str(host / "etc/prometheus/prometheus.yml")]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "2 rule files found" in done.stdout
+    process = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert "2 rule files found" in process.stdout
 
 
-def test_alertmanager_accepts_it(host: Path) -> None:
+def test_alertmanager_accepts_its_configuration(host: Path) -> None:
     argv = [str(program("amtool")), "check-config", str(host / "etc/alertmanager/alertmanager.yml")]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "15 receivers" in done.stdout
+    process = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert "15 receivers" in process.stdout
 
 
 @pytest.mark.parametrize(
@@ -74,11 +74,11 @@ def test_alertmanager_accepts_it(host: Path) -> None:
         ("cluster=other severity=critical", {"nobody"}),
     ],
 )
-def test_who_is_told(host: Path, labels: str, told: set[str]) -> None:
+def test_alerts_are_routed_to_the_matching_receivers(host: Path, labels: str, told: set[str]) -> None:
     config = f"--config.file={host / 'etc/alertmanager/alertmanager.yml'}"
     argv = [str(program("amtool")), "config", "routes", "test", config, *labels.split()]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
-    assert {name.removeprefix("etcd-prod-a-") for name in done.stdout.strip().split(",")} == told
+    process = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
+    assert {name.removeprefix("etcd-prod-a-") for name in process.stdout.strip().split(",")} == told
 
 
 def test_alert_rules_of_the_previous_cluster_file_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,9 +86,9 @@ def test_alert_rules_of_the_previous_cluster_file_are_reported(tmp_path: Path, m
     program_here = replace(PROMETHEUS, service=f"..{tmp_path}")
     monkeypatch.setattr(metrics, "PROMETHEUS", program_here)
     spec = watched()
-    watch = monitoring_host(spec)
-    here = replace(watch.host, connection="local", ssh=watch.host.ssh.replace(sudo="none"))
-    spec = replace(spec, monitoring_host=replace(watch, host=here))
+    monitor = monitoring_host(spec)
+    local_host = replace(monitor.host, connection="local", ssh=monitor.host.ssh.replace(sudo="none"))
+    spec = replace(spec, monitoring_host=replace(monitor, host=local_host))
     Path(program_here.clusters_dir).mkdir()
     for name, text in render_prometheus_files(spec).items():
         (Path(program_here.clusters_dir) / name).write_text(text)
@@ -97,6 +97,6 @@ def test_alert_rules_of_the_previous_cluster_file_are_reported(tmp_path: Path, m
         metrics.update_prometheus_targets(spec)
         assert not events
         metrics.update_prometheus_targets(replace(spec, etcd=spec.etcd.replace(heartbeat_ms=500)))
-    (told,) = events
-    assert told.kind == "warning"
-    assert "run `etcd-flows enable-monitoring" in told.text
+    (event,) = events
+    assert event.kind == "warning"
+    assert "run `etcd-flows enable-monitoring" in event.text

@@ -26,11 +26,11 @@ def read_back(manifest: dict[str, Any]) -> Any:
 def test_manifests_are_what_the_operator_expects(tmp_path: Path) -> None:
     file, out = tmp_path / "cluster.yaml", tmp_path / "out"
     file.write_text(MINIMAL + "monitoring: {metrics: {scheme: https}, textfile_directory: /srv}\n")
-    done = invoke(["monitoring", str(file), str(out), "--for", "prometheus-operator"])
-    assert done.exit_code == 0, done.output
+    result = invoke(["monitoring", str(file), str(out), "--for", "prometheus-operator"])
+    assert result.exit_code == 0, result.output
     manifests = list(yaml.safe_load_all((out / "etcd-prod-a.yaml").read_text()))
-    assert [one["kind"] for one in manifests] == ["PrometheusRule", "ScrapeConfig", "ScrapeConfig"]
-    for one in manifests:
-        assert read_back(one) == one
+    assert [manifest["kind"] for manifest in manifests] == ["PrometheusRule", "ScrapeConfig", "ScrapeConfig"]
+    for manifest in manifests:
+        assert read_back(manifest) == manifest
     manifests[1]["spec"]["tlsConfig"]["cert_file"] = "/x"
     assert read_back(manifests[1]) != manifests[1], "an unknown key has to be noticed"

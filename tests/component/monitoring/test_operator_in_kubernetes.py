@@ -50,22 +50,22 @@ MONITORING = "/namespaces/monitoring"
 
 def program(name: str) -> str:
     """Where it is; the test is not run without it."""
-    found = shutil.which(name)
-    if found is None:
+    path = shutil.which(name)
+    if path is None:
         pytest.skip(f"{NOT_RUN}{name} is not in PATH")
-    return found
+    return path
 
 
 @pytest.fixture(scope="module")
 def members(etcd_release_dir: Path) -> Iterator[LoopbackCluster]:
-    with loopback(etcd_release_dir, VERSIONS[0], {}) as made:
-        content = yaml.safe_load(made.file.read_text())
+    with loopback(etcd_release_dir, VERSIONS[0], {}) as loopback_cluster:
+        content = yaml.safe_load(loopback_cluster.file.read_text())
         for number, host in enumerate(content["hosts"], 100):  # over TLS at an address of its own
             host["metrics_address"] = f"{host['address'].rpartition('.')[0]}.{number}"
         content["monitoring"] = {"metrics": {"scheme": "https"}}
-        made.file.write_text(yaml.safe_dump(content))
-        made.run("bootstrap-cluster")
-        yield made
+        loopback_cluster.file.write_text(yaml.safe_dump(content))
+        loopback_cluster.run("bootstrap-cluster")
+        yield loopback_cluster
 
 
 def export(members: LoopbackCluster, directory: Path, *words: str) -> str:
@@ -99,7 +99,12 @@ def operator(api: ApiServer, directory: Path) -> Iterator[Path]:
 
     def served() -> bool:
         versions = (api.client.get(f"/apis/monitoring.coreos.com/{version}") for version in ("v1", "v1alpha1"))
-        kinds = {one["kind"] for answer in versions if answer.is_success for one in answer.json()["resources"]}
+        kinds = {
+            api_resource["kind"]
+            for response in versions
+            if response.is_success
+            for api_resource in response.json()["resources"]
+        }
         return len(kinds) >= len(files)
 
     wait_until("the API server has the operator's kinds", served, 60)
@@ -111,8 +116,8 @@ def operator(api: ApiServer, directory: Path) -> Iterator[Path]:
     }
     (directory / "kubeconfig").write_text(yaml.safe_dump(config))
     environ = {**os.environ, "KUBECONFIG": str(directory / "kubeconfig")}
-    with log.open("wb") as said:
-        process = subprocess.Popen(argv, env=environ, stdout=said, stderr=said)
+    with log.open("wb") as log_file:
+        process = subprocess.Popen(argv, env=environ, stdout=log_file, stderr=log_file)
     try:
         yield log
     finally:
@@ -122,10 +127,10 @@ def operator(api: ApiServer, directory: Path) -> Iterator[Path]:
 
 def written(api: ApiServer) -> str:
     """The configuration; empty as long as there is none."""
-    answer = api.client.get(f"/api/v1{MONITORING}/secrets/prometheus-stack")
+    response = api.client.get(f"/api/v1{MONITORING}/secrets/prometheus-stack")
     return (
-        gzip.decompress(base64.b64decode(answer.json()["data"]["prometheus.yaml.gz"])).decode()
-        if answer.is_success
+        gzip.decompress(base64.b64decode(response.json()["data"]["prometheus.yaml.gz"])).decode()
+        if response.is_success
         else ""
     )
 
@@ -135,13 +140,13 @@ def unpacked(api: ApiServer, directory: Path) -> str:
     config = written(api)
     (directory / "certs").mkdir()
     (directory / "rules").mkdir()
-    for found in api.client.get(f"/api/v1{MONITORING}/secrets").raise_for_status().json()["items"]:
-        if "tls-assets" in found["metadata"]["name"]:
-            for name, content in found.get("data", {}).items():
+    for kubernetes_object in api.client.get(f"/api/v1{MONITORING}/secrets").raise_for_status().json()["items"]:
+        if "tls-assets" in kubernetes_object["metadata"]["name"]:
+            for name, content in kubernetes_object.get("data", {}).items():
                 (directory / "certs" / name).write_bytes(base64.b64decode(content))
-    for found in api.client.get(f"/api/v1{MONITORING}/configmaps").raise_for_status().json()["items"]:
-        if "rulefiles" in found["metadata"]["name"]:
-            for name, content in found["data"].items():
+    for kubernetes_object in api.client.get(f"/api/v1{MONITORING}/configmaps").raise_for_status().json()["items"]:
+        if "rulefiles" in kubernetes_object["metadata"]["name"]:
+            for name, content in kubernetes_object["data"].items():
                 (directory / "rules" / name).write_text(content)
     return config.replace("/etc/prometheus/certs", str(directory / "certs")).replace(
         "/etc/prometheus/rules/prometheus-stack-rulefiles-0", str(directory / "rules")
@@ -151,7 +156,7 @@ def unpacked(api: ApiServer, directory: Path) -> str:
 def assert_watched(server: Prometheus) -> None:
     """All members are up under their names, and no rule fails."""
     up = 'up{job="etcd", cluster="demo"} == 1'
-    server.eventually(lambda: {each["metric"]["instance"] for each in server.query(up)} == set(NAMES), 60)
+    server.eventually(lambda: {series["metric"]["instance"] for series in server.query(up)} == set(NAMES), 60)
     rules = [rule for group in server.get("rules")["groups"] for rule in group["rules"]]
     assert "EtcdQuorumLost" in {rule["name"] for rule in rules}
     server.eventually(lambda: {rule["health"] for g in server.get("rules")["groups"] for rule in g["rules"]} == {"ok"})
@@ -163,14 +168,18 @@ def test_the_operator_sets_up_scraping_and_rules(members: LoopbackCluster, tmp_p
     export(members, files, "--for", "prometheus-operator", "--release", "stack")
     with api_server(members, tmp_path) as api, operator(api, tmp_path) as log:
         api.client.post("/api/v1/namespaces", json={"metadata": {"name": "monitoring"}}).raise_for_status()
-        manifests = [each for file in sorted(files.glob("*.yaml")) for each in yaml.safe_load_all(file.read_text())]
-        assert {"PrometheusRule", "ScrapeConfig", "Secret", "ConfigMap"} == {each["kind"] for each in manifests}
-        said = subprocess.run([programs.program("prometheus"), "--version"], capture_output=True, text=True, check=True)
-        version = (said.stdout + said.stderr).split("version ")[1].split("+")[0].split()[0]
-        ours = {**PROMETHEUS, "spec": {**PROMETHEUS["spec"], "version": f"v{version}"}}
-        for manifest in [*manifests, ours]:
-            answer = api.client.post(resource(manifest), json=manifest, params={"fieldValidation": "Strict"})
-            assert answer.is_success, answer.text
+        manifests = [
+            document for file in sorted(files.glob("*.yaml")) for document in yaml.safe_load_all(file.read_text())
+        ]
+        assert {"PrometheusRule", "ScrapeConfig", "Secret", "ConfigMap"} == {document["kind"] for document in manifests}
+        version_output = subprocess.run(
+            [programs.program("prometheus"), "--version"], capture_output=True, text=True, check=True
+        )
+        version = (version_output.stdout + version_output.stderr).split("version ")[1].split("+")[0].split()[0]
+        prometheus_manifest = {**PROMETHEUS, "spec": {**PROMETHEUS["spec"], "version": f"v{version}"}}
+        for manifest in [*manifests, prometheus_manifest]:
+            response = api.client.post(resource(manifest), json=manifest, params={"fieldValidation": "Strict"})
+            assert response.is_success, response.text
         wait_until(f"the operator writes the configuration; {log}", lambda: "etcd-demo" in written(api), 120)
         config = unpacked(api, prometheus_folder)
     with prometheus(prometheus_folder, config) as server:

@@ -45,9 +45,9 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     for member in members:
         member.start(ready=False)
     cluster = replace(members[0].cluster, monitoring=MonitoringSettings())
-    folder = root / "prometheus"
-    write_changed_files(folder / "etcd", render_prometheus_files(cluster))
-    tls = folder / "etcd" / str(scrape_tls_dir_name(cluster))
+    directory = root / "prometheus"
+    write_changed_files(directory / "etcd", render_prometheus_files(cluster))
+    tls = directory / "etcd" / str(scrape_tls_dir_name(cluster))
     tls.mkdir()
     pki = Path(members[0].host.paths.pki_dir)
     shutil.copy(pki / "ca.crt", tls / "ca.crt")
@@ -61,8 +61,8 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     try:
         for member in members:
             member.wait()
-        with prometheus(folder, yaml.safe_dump(config)) as server:
-            yield Watched(cluster, members, server, folder)
+        with prometheus(directory, yaml.safe_dump(config)) as server:
+            yield Watched(cluster, members, server, directory)
     finally:
         for member in members:
             member.stop()
@@ -81,14 +81,16 @@ def test_all_members_are_up_under_their_labels(watched: Watched) -> None:
 
 def test_real_members_have_every_metric_that_a_rule_asks_for(watched: Watched) -> None:
     server = watched.server
-    asked = {
+    queried_metrics = {
         name
         for group in build_alert_rule_groups(watched.cluster)
         for rule in group["rules"]
         for name in re.findall(r"([a-z][a-z_]+)\{", rule["expr"])
     }
-    assert len(asked) > 12
-    server.eventually(lambda: all(len({s["metric"]["instance"] for s in server.query(n)}) == 3 for n in asked - EVENTS))
+    assert len(queried_metrics) > 12
+    server.eventually(
+        lambda: all(len({s["metric"]["instance"] for s in server.query(n)}) == 3 for n in queried_metrics - EVENTS)
+    )
     for group in server.get("rules")["groups"]:
         assert {rule["health"] for rule in group["rules"]} <= {"ok", "unknown"}, group
     server.eventually(lambda: not server.alerts())  # the first look at the rules can come before the first scrape

@@ -45,13 +45,13 @@ def told(
     server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ScrapedCluster]:
     """Its certificates and its CA end soon, as if they were old."""
-    folder = tmp_path_factory.mktemp("prometheus")
+    directory = tmp_path_factory.mktemp("prometheus")
     short = {"./operator}": "./operator, leaf_days: 20, ca_days: 100}"}
-    with scraped_loopback_cluster(server, etcd_release_dir, folder, _AT_ONCE, short) as made:
-        yield made
+    with scraped_loopback_cluster(server, etcd_release_dir, directory, _AT_ONCE, short) as scraped_cluster:
+        yield scraped_cluster
 
 
-def test_nobody_has_looked_and_certificates_end(told: ScrapedCluster) -> None:
+def test_remedies_end_the_alerts_about_missing_checks_and_expiring_certificates(told: ScrapedCluster) -> None:
     members = told.members
     wait_until_firing(told, "EtcdFlowsSilent")
     members.run("check-cluster")
@@ -64,7 +64,7 @@ def test_nobody_has_looked_and_certificates_end(told: ScrapedCluster) -> None:
     wait_until_resolved(told, "EtcdCaEnds")
 
 
-def test_backups_and_drills(told: ScrapedCluster) -> None:
+def test_remedies_end_the_alerts_about_backups_and_drills(told: ScrapedCluster) -> None:
     members = told.members
     members.run("snapshot-backup")
     wait_until_resolved(told, "EtcdBackupMissing")
@@ -85,13 +85,13 @@ def test_backups_and_drills(told: ScrapedCluster) -> None:
     wait_until_resolved(told, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
 
 
-def test_a_backup_of_the_future(told: ScrapedCluster) -> None:
+def test_the_remedy_ends_the_alert_about_a_backup_dated_in_the_future(told: ScrapedCluster) -> None:
     """Taken while a clock was wrong, of the same cluster."""
     members = told.members
     members.run("snapshot-backup")
-    with open_repository(members.cluster) as library:
-        (store,), (catalog,) = library.stores.values(), library.catalogs
-        wrong = add_stored_snapshot(
+    with open_repository(members.cluster) as repository:
+        (store,), (catalog,) = repository.stores.values(), repository.catalogs
+        future_snapshot = add_stored_snapshot(
             store,
             datetime.now(UTC) + timedelta(hours=2),
             key=ensure_signing_key(members.cluster),
@@ -103,11 +103,11 @@ def test_a_backup_of_the_future(told: ScrapedCluster) -> None:
     members.run("check-cluster")
     wait_until_firing(told, "EtcdBackupOfFuture")
     members.run("snapshot-backup")
-    members.run("prune-snapshots", "--remove", wrong.id)
+    members.run("prune-snapshots", "--remove", future_snapshot.id)
     wait_until_resolved(told, "EtcdBackupOfFuture")
 
 
-def test_members_that_are_down(told: ScrapedCluster) -> None:
+def test_the_remedy_starts_members_that_are_down(told: ScrapedCluster) -> None:
     """One, then the majority: followed is what check-cluster says."""
     members = told.members
     for names, alert in ((NAMES[:1], "EtcdMemberDown"), (NAMES[:2], "EtcdQuorumLost")):
@@ -120,7 +120,7 @@ def test_members_that_are_down(told: ScrapedCluster) -> None:
         wait_until_resolved(told, alert)
 
 
-def test_a_member_without_its_data(told: ScrapedCluster) -> None:
+def test_the_remedy_replaces_a_member_without_its_data(told: ScrapedCluster) -> None:
     """Replaced as check-cluster says; then removed, and added again."""
     members, name = told.members, NAMES[2]
     demo.kill_processes_under(members.root / name)
@@ -135,16 +135,16 @@ def test_a_member_without_its_data(told: ScrapedCluster) -> None:
     wait_until_resolved(told, "EtcdMemberDown")
 
 
-def test_targets_that_are_gone(told: ScrapedCluster) -> None:
-    folder = told.folder / "etcd"
-    (targets,) = folder.glob("*targets*")
+def test_the_remedy_restores_missing_targets(told: ScrapedCluster) -> None:
+    directory = told.folder / "etcd"
+    (targets,) = directory.glob("*targets*")
     targets.unlink()
     wait_until_firing(told, "EtcdNotWatched")
-    write_changed_files(folder, render_prometheus_files(told.members.cluster))
+    write_changed_files(directory, render_prometheus_files(told.members.cluster))
     wait_until_resolved(told, "EtcdNotWatched")
 
 
-def test_a_database_of_free_pages(told: ScrapedCluster) -> None:
+def test_the_remedy_defragments_a_database_of_free_pages(told: ScrapedCluster) -> None:
     members = told.members
     value = members.root / "value"
     value.write_bytes(b"x" * _MIB)
@@ -164,7 +164,7 @@ def test_a_database_of_free_pages(told: ScrapedCluster) -> None:
     wait_until_resolved(told, "EtcdFragmented")
 
 
-def test_a_drill_that_takes_too_long(told: ScrapedCluster) -> None:
+def test_a_drill_that_takes_too_long_fires_an_alert(told: ScrapedCluster) -> None:
     """The database has grown; the maximum lies between what a drill took before and what it takes since."""
     members, value = told.members, told.members.root / "value"
 

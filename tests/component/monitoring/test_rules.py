@@ -45,8 +45,8 @@ def promtool(*words: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=400)
 
 
-def written(folder: Path) -> Path:
-    path = folder / "etcd-prod-a.rules.yml"
+def written(directory: Path) -> Path:
+    path = directory / "etcd-prod-a.rules.yml"
     path.write_text(render_alert_rules(CLUSTER))
     return path
 
@@ -63,8 +63,8 @@ def question(case: AlertCase) -> dict[str, Any]:
     questions = [firing(case, case.at, case.count)]
     if case.not_at is not None:
         questions.append(firing(case, case.not_at, 0))
-    given = [{"series": name, "values": values} for name, values in (series | case.series).items()]
-    return {"name": case.alert, "interval": "1m", "input_series": given, "promql_expr_test": questions}
+    input_series = [{"series": name, "values": values} for name, values in (series | case.series).items()]
+    return {"name": case.alert, "interval": "1m", "input_series": input_series, "promql_expr_test": questions}
 
 
 def test_each_alert_fires_when_it_should_and_not_before(tmp_path: Path) -> None:
@@ -78,29 +78,29 @@ def test_each_alert_fires_when_it_should_and_not_before(tmp_path: Path) -> None:
         tests = [question(case) for case in CASES if case.alert == alert]
         files.append(tmp_path / f"{alert}.yml")
         files[-1].write_text(yaml.safe_dump({"rule_files": [f"{alert}.rules.yml"], "tests": tests}))
-    done = promtool("test", "rules", *files)
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = promtool("test", "rules", *files)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
 def test_a_member_that_returns_counts_as_connected(tmp_path: Path) -> None:
     """Probes of it failed for ten minutes, 0.24 a second as measured on loopback."""
-    here, peer = (f'job="etcd", cluster="prod-a", instance="etcd-0{number}"' for number in (1, 3))
-    given = {
-        f'etcd_network_peer_round_trip_time_seconds_count{{{here}, To="e03"}}': "0+1x39 43+3.6x39 184+1x60",
+    member_labels, peer = (f'job="etcd", cluster="prod-a", instance="etcd-0{number}"' for number in (1, 3))
+    input_series = {
+        f'etcd_network_peer_round_trip_time_seconds_count{{{member_labels}, To="e03"}}': "0+1x39 43+3.6x39 184+1x60",
         f'etcd_server_id{{{peer}, server_id="e03"}}': "1x39 stale _x38 1x60",
     }
     alerts = 'count(ALERTS{alertname="EtcdPeerDisconnected", alertstate="%s"})'
-    asked = [
+    expectations = [
         {"expr": alerts % "pending", "eval_time": "20m15s", "exp_samples": [{"labels": "{}", "value": 1}]},
         *({"expr": alerts % "firing", "eval_time": f"{at}s", "exp_samples": []} for at in range(1200, 1500, 15)),
     ]
-    series = [{"series": name, "values": values} for name, values in given.items()]
-    returned = {"interval": "15s", "input_series": series, "promql_expr_test": asked}
+    series = [{"series": name, "values": values} for name, values in input_series.items()]
+    returned = {"interval": "15s", "input_series": series, "promql_expr_test": expectations}
     path = tmp_path / "test.yml"
     content = {"rule_files": [written(tmp_path).name], "evaluation_interval": "15s", "tests": [returned]}
     path.write_text(yaml.safe_dump(content))
-    done = promtool("test", "rules", path)
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = promtool("test", "rules", path)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
 def test_none_fires_in_a_healthy_cluster(tmp_path: Path) -> None:
@@ -111,38 +111,44 @@ def test_none_fires_in_a_healthy_cluster(tmp_path: Path) -> None:
     well = {"name": "healthy", "interval": "1m", "input_series": quiet, "promql_expr_test": nothing}
     path = tmp_path / "test.yml"
     path.write_text(yaml.safe_dump({"rule_files": [written(tmp_path).name], "tests": [well]}))
-    done = promtool("test", "rules", path)
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = promtool("test", "rules", path)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
 def test_rules_of_etcd_s_own_mixin_see_one_cluster_of_three(tmp_path: Path) -> None:
     """They aggregate `without (instance)` over jobs named like etcd: a label more, and each member is a cluster."""
     quiet = [{"series": name, "values": values} for name, values in healthy_series().items()]
-    one = [{"labels": '{job="etcd", cluster="prod-a"}', "value": 3}]
-    seen = {"expr": 'count without (instance) (up{job=~".*etcd.*"})', "eval_time": "5m", "exp_samples": one}
+    expected_samples = [{"labels": '{job="etcd", cluster="prod-a"}', "value": 3}]
+    expression_test = {
+        "expr": 'count without (instance) (up{job=~".*etcd.*"})',
+        "eval_time": "5m",
+        "exp_samples": expected_samples,
+    }
     path = tmp_path / "test.yml"
-    path.write_text(yaml.safe_dump({"tests": [{"interval": "1m", "input_series": quiet, "promql_expr_test": [seen]}]}))
-    done = promtool("test", "rules", path)
-    assert done.returncode == 0, done.stdout + done.stderr
+    path.write_text(
+        yaml.safe_dump({"tests": [{"interval": "1m", "input_series": quiet, "promql_expr_test": [expression_test]}]})
+    )
+    process = promtool("test", "rules", path)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
 def test_every_alert_has_a_case_and_a_text() -> None:
-    known = {
+    alert_names = {
         (rule["alert"], rule["labels"]["severity"])
         for group in build_alert_rule_groups(CLUSTER)
         for rule in group["rules"]
     }
-    assert {(case.alert, case.severity) for case in CASES} == known
+    assert {(case.alert, case.severity) for case in CASES} == alert_names
     headings = re.findall(r"^## (\w+)$", ALERTS.read_text(), re.MULTILINE)
-    assert sorted(headings) == sorted({alert for alert, _ in known})
+    assert sorted(headings) == sorted({alert for alert, _ in alert_names})
 
 
 def test_it_passes_prometheus_s_lint(tmp_path: Path) -> None:
-    done = promtool("check", "rules", "--lint=all", "--lint-fatal", written(tmp_path))
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = promtool("check", "rules", "--lint=all", "--lint-fatal", written(tmp_path))
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
-def test_an_alert_tells_numbers_and_where_to_read_on(tmp_path: Path) -> None:
+def test_an_alert_has_numbers_and_a_link_to_its_runbook(tmp_path: Path) -> None:
     (case,) = (case for case in CASES if (case.alert, case.severity) == ("EtcdQuotaNearlyUsed", "warning"))
     labels = {"severity": "warning", "job": "etcd", "cluster": "prod-a", "member": "etcd-01", "instance": "etcd-01"}
     annotations = {
@@ -152,12 +158,12 @@ def test_an_alert_tells_numbers_and_where_to_read_on(tmp_path: Path) -> None:
     }
     expected = {"exp_labels": labels, "exp_annotations": annotations}
     below = {"exp_labels": labels | {"severity": "info"}, "exp_annotations": annotations}
-    asked = question(case) | {
+    expectations = question(case) | {
         "promql_expr_test": [],
         "alert_rule_test": [{"eval_time": "6m", "alertname": case.alert, "exp_alerts": [below, expected]}],
     }
     written(tmp_path)
     path = tmp_path / "test.yml"
-    path.write_text(yaml.safe_dump({"rule_files": ["etcd-prod-a.rules.yml"], "tests": [asked]}))
-    done = promtool("test", "rules", path)
-    assert done.returncode == 0, done.stdout + done.stderr
+    path.write_text(yaml.safe_dump({"rule_files": ["etcd-prod-a.rules.yml"], "tests": [expectations]}))
+    process = promtool("test", "rules", path)
+    assert process.returncode == 0, process.stdout + process.stderr

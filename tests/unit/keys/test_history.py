@@ -17,9 +17,9 @@ from tasks.keys.history import (
     KeyEventKind,
     KeyHistory,
     KeyVersion,
-    _add_stored,
+    _add_stored_changes,
     _CollectedChanges,
-    _versions,
+    _iter_versions,
     read_key_history,
 )
 from tasks.keys.selection import build_key_selection
@@ -72,7 +72,7 @@ def test_undoing_the_newest_changes_is_suggested(
 ) -> None:
     versions = [KeyVersion(number, key, what, None, b"") for number, key, what in reversed(changes)]
     commands = suggest_undo_commands(KeyHistory(versions), build_key_selection(prefixes=[""]))
-    assert [undo.command.partition("--undo ")[2] for undo in commands] == [f"{found} --prefix ''" for found in undone]
+    assert [undo.command.partition("--undo ")[2] for undo in commands] == [f"{undo} --prefix ''" for undo in undone]
 
 
 TIMES = {50: 500.9, 45: 450.0, 40: 400.0, 30: None, 20: 200.0}
@@ -102,7 +102,7 @@ def test_an_accident_is_given_by_revisions_or_times(text: str, undone: str) -> N
         ("yesterday", "neither a revision nor a time"),
     ],
 )
-def test_an_accident_that_is_unknown(text: str, why: str) -> None:
+def test_an_unknown_range_of_changes_is_refused(text: str, why: str) -> None:
     with pytest.raises(InputError, match=why):
         find_changes_to_undo(TIMED, *parse_undo_range(text))
 
@@ -124,8 +124,8 @@ def test_the_printed_commands_have_the_prefix_of_the_api_server() -> None:
 def test_objects_that_kubernetes_is_deleting_are_shown() -> None:
     changes = {1: kv(NAMESPACE, protobuf_object("s", "u1")), 5: kv(NAMESPACE, protobuf_object("s", "u1", deleted=9))}
     changes[6] = kv(NAMESPACE, changed=0)
-    found = _CollectedChanges({(revision, NAMESPACE): pair for revision, pair in changes.items()})
-    assert [version.what for version in _versions(found)] == ["deleted", "terminating", "created"]
+    collected = _CollectedChanges({(revision, NAMESPACE): pair for revision, pair in changes.items()})
+    assert [version.what for version in _iter_versions(collected)] == ["deleted", "terminating", "created"]
 
 
 def test_what_one_store_lacks_is_read_from_another(tmp_path: Path) -> None:
@@ -146,30 +146,34 @@ def test_what_one_store_lacks_is_read_from_another(tmp_path: Path) -> None:
     stores["local"].put(encode_segment(first, None, KEY)[0], b"rotten")
     stores["offsite"].put(encode_segment(damaged, None, KEY)[0], b"rotten")
     catalogs = tuple(map(catalog_of, stores.values()))
-    library = SnapshotRepository(Mock(), stores, catalogs, {"third": StoreError("it does not respond")})
-    found, said = {restored: _CollectedChanges()}, list[str]()
-    found[restored].records[1001, b"k"] = kv(b"k", changed=1001)
-    old = found.setdefault(LINEAGE, _CollectedChanges())
+    repository = SnapshotRepository(Mock(), stores, catalogs, {"third": StoreError("it does not respond")})
+    changes_by_cluster, warnings = {restored: _CollectedChanges()}, list[str]()
+    changes_by_cluster[restored].records[1001, b"k"] = kv(b"k", changed=1001)
+    old = changes_by_cluster.setdefault(LINEAGE, _CollectedChanges())
     old.records[105, b"k"] = kv(b"k", changed=105)  # the cluster still had it
-    _add_stored(found, library, None, build_key_selection(["k"]), DAY, said.append)
-    versions = {version.revision: version.at for one in found.values() for version in _versions(one)}
+    _add_stored_changes(changes_by_cluster, repository, None, build_key_selection(["k"]), DAY, warnings.append)
+    versions = {
+        version.revision: version.at
+        for collected in changes_by_cluster.values()
+        for version in _iter_versions(collected)
+    }
     assert list(versions) == [1001, 108, 107, 105, 104, 103, 102, 101]
     assert [revision for revision, at in versions.items() if at is None] == [105], "its time is in the damaged file"
-    assert [text.partition(":")[0] for text in said] == [
+    assert [text.partition(":")[0] for text in warnings] == [
         "store third is unavailable",
         "1 file of stored changes can't be read",
     ]
 
 
-def test_changes_that_were_compacted_before_they_were_stored(tmp_path: Path) -> None:
+def test_changes_compacted_before_they_were_stored_are_reported_as_a_gap(tmp_path: Path) -> None:
     """A deletion may be among them. Of those that the cluster still has, the times are unknown."""
-    store, said = DirectoryStore("local", tmp_path, "prod-a"), list[str]()
+    store, warnings = DirectoryStore("local", tmp_path, "prod-a"), list[str]()
     add(store, changes(100, 110, NOW), changes(200, 210, NOW + 30 * MINUTE))
     now = _CollectedChanges({(150, b"k"): kv(b"k", changed=150)}, ranges=[(119, sys.maxsize)])
-    library = SnapshotRepository(Mock(), {"local": store}, (catalog_of(store),), {})
-    _add_stored({LINEAGE: now}, library, None, build_key_selection(["k"]), DAY, said.append)
-    assert [version.revision for version in _versions(now) if version.at is None] == [150]
-    (text,) = said
+    repository = SnapshotRepository(Mock(), {"local": store}, (catalog_of(store),), {})
+    _add_stored_changes({LINEAGE: now}, repository, None, build_key_selection(["k"]), DAY, warnings.append)
+    assert [version.revision for version in _iter_versions(now) if version.at is None] == [150]
+    (text,) = warnings
     assert "between revisions 110 and 120 are not in any store; continuous-backup may still be uploading them" in text
     assert "The last stored state before them is 'at revision 110'" in text
 
@@ -177,19 +181,22 @@ def test_changes_that_were_compacted_before_they_were_stored(tmp_path: Path) -> 
 def test_without_the_secrets_of_a_store_the_clusters_own_versions_are_listed() -> None:
     keys = "access_key: 'env:NOT_SET_HERE', secret_key: 'env:NOT_SET_HERE'"
     spec = cluster(f"{MINIMAL}snapshots: {{stores: [{{name: offsite, s3: {{bucket: backups, {keys}}}}}]}}")
-    client, said = Mock(), list[str]()
-    client.history = lambda keys, wanted, _first=1: (1, [KeyChange(7, b"k", put(7), False, 0)] if wanted(b"k") else [])
+    client, warnings = Mock(), list[str]()
+    client.history = lambda keys, is_selected, _first=1: (
+        1,
+        [KeyChange(7, b"k", put(7), False, 0)] if is_selected(b"k") else [],
+    )
     versions = read_key_history(
-        spec, MemberClients([client], "c1"), build_key_selection(["k"]), DAY, said.append
+        spec, MemberClients([client], "c1"), build_key_selection(["k"]), DAY, warnings.append
     ).versions
     assert [(version.revision, version.what) for version in versions] == [(7, "changed")]
-    assert "NOT_SET_HERE" in said[0]
+    assert "NOT_SET_HERE" in warnings[0]
 
 
 def test_a_plan_says_what_may_be_removed_before_it_is_applied(tmp_path: Path) -> None:
     store, spec = DirectoryStore("local", tmp_path, "prod-a"), etcd_specs.cluster()
-    made = add_stored_snapshot(store, revision_min=10, revision_max=10)
-    assert f"snapshots pin {spec.name} {made.id}" in snapshot_expiry_notes(spec, only(store))[0]
+    snapshot = add_stored_snapshot(store, revision_min=10, revision_max=10)
+    assert f"snapshots pin {spec.name} {snapshot.id}" in snapshot_expiry_notes(spec, only(store))[0]
     add(store, changes(10, 20, NOW))
     state = extend_entry_to_last_change(only(store), catalog_of(store).segments)
     assert "apply this plan before 2026-12-01 14:" in snapshot_expiry_notes(spec, state)[0]

@@ -36,7 +36,7 @@ KEYS = {
 
 
 @pytest.mark.parametrize(("key", "expected"), KEYS.items(), ids=lambda value: getattr(value, "resource", None))
-def test_keys_are_called_as_kubectl_does(key: bytes, expected: KubernetesObjectName) -> None:
+def test_keys_are_named_as_in_kubectl(key: bytes, expected: KubernetesObjectName) -> None:
     assert parse_kubernetes_key(key) == expected
     assert parse_kubernetes_key(key.replace(b"/registry", b"/kubernetes.io"), "/kubernetes.io/") == expected
     chosen = build_key_selection(
@@ -45,23 +45,23 @@ def test_keys_are_called_as_kubectl_does(key: bytes, expected: KubernetesObjectN
         names=[expected.name],
     )
     assert key in chosen
-    assert [other for other in KEYS if other in chosen] == [key]
+    assert [other_key for other_key in KEYS if other_key in chosen] == [key]
 
 
 @pytest.mark.parametrize(
     "key", [b"compact_rev_key", b"/registry", b"/registry/", b"/registry/pods/", b"/other/pods/a/b"]
 )
-def test_what_is_no_object(key: bytes) -> None:
+def test_other_keys_are_not_kubernetes_objects(key: bytes) -> None:
     assert parse_kubernetes_key(key) is None
 
 
 @given(st.binary(max_size=40))
-def test_any_key_can_be_asked(tail: bytes) -> None:
+def test_any_key_is_parsed_without_an_error(tail: bytes) -> None:
     parse_kubernetes_key(tail)
     parse_kubernetes_key(b"/registry/" + tail)
 
 
-def test_where_resources_are_kept() -> None:
+def test_resources_map_to_their_key_prefixes() -> None:
     assert resource_key_prefixes("po") == (b"/registry/pods/",)
     assert resource_key_prefixes("deployments.apps") == (b"/registry/deployments/",)
     assert resource_key_prefixes("leases.coordination.k8s.io") == (
@@ -73,7 +73,7 @@ def test_where_resources_are_kept() -> None:
     assert b"/registry/apiextensions.k8s.io/customresourcedefinitions/" in resource_key_prefixes("crd")
 
 
-def test_selections() -> None:
+def test_selections_contain_exactly_the_chosen_keys() -> None:
     both = build_key_selection(resources=["pods", "cm"], namespaces=["a", "b"])
     assert both.spans == tuple(
         prefix_key_range(b"/registry/%s/%s/" % pair)
@@ -83,7 +83,7 @@ def test_selections() -> None:
     assert everything_in.ranges_to_read == (single_key_range(b"/other"), prefix_key_range(b"/registry/"))
     inside = [key for key in (*KEYS, b"/other", b"/registry/pods/shopping/x") if key in everything_in]
     assert inside == [
-        key for key, found in KEYS.items() if found.namespace == "shop" or key.endswith(b"namespaces/shop")
+        key for key, object_name in KEYS.items() if object_name.namespace == "shop" or key.endswith(b"namespaces/shop")
     ] + [b"/other"]
     assert build_key_selection(prefixes=[""]).spans == (prefix_key_range(b""),)
     assert build_key_selection(prefixes=["/a", "/a/b"]).spans == (prefix_key_range(b"/a"),)
@@ -94,7 +94,7 @@ def test_selections() -> None:
     [{}, {"names": ["x"]}, {"resources": ["pods"], "namespaces": ["a/b"]}, {"resources": [""]}],
     ids=["nothing", "name-alone", "slash", "empty"],
 )
-def test_choices_that_make_no_sense(words: dict[str, list[str]]) -> None:
+def test_invalid_selections_are_refused(words: dict[str, list[str]]) -> None:
     with pytest.raises(InputError):
         build_key_selection(**words)  # type: ignore[arg-type]
 
@@ -114,7 +114,7 @@ def test_owners_and_deletions_are_found(make: object) -> None:
     assert parse_kubernetes_metadata(make("web-1", "u", deleted=1_797_775_200)).terminating == 1_797_775_200  # type: ignore[operator]
 
 
-def test_encrypted_values_are_told_with_their_key() -> None:
+def test_encrypted_values_report_their_encryption_key() -> None:
     assert parse_kubernetes_metadata(b"k8s:enc:aescbc:v1:key1:\x00\x01\x02").encrypted == "aescbc key1"
     assert parse_kubernetes_metadata(b"k8s:enc:kms:v2:vault:\x0a\x01").encrypted == "kms vault"
     assert parse_kubernetes_metadata(b"k8s:enc:secretbox:v1:\xff\xff").encrypted == "secretbox"
@@ -122,6 +122,6 @@ def test_encrypted_values_are_told_with_their_key() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_any_value_can_be_looked_at(tail: bytes) -> None:
+def test_any_value_is_parsed_without_an_error(tail: bytes) -> None:
     for head in (b"", b"k8s\0", b"{", b"k8s:enc:", b'{"metadata":'):
         parse_kubernetes_metadata(head + tail)

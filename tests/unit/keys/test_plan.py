@@ -39,11 +39,11 @@ calm = hypothesis_settings(suppress_health_check=[HealthCheck.function_scoped_fi
 
 
 def planned(
-    old: Model, now: Model, folder: Path, rules: KeyRestorePolicy = PLAIN, chosen: KeySelection = EVERYTHING
+    old: Model, now: Model, directory: Path, rules: KeyRestorePolicy = PLAIN, chosen: KeySelection = EVERYTHING
 ) -> KeyComparison:
     header = replace(HEADER, spans=chosen.ranges_to_read)
     return compare_keyspaces(
-        then(old), now.live().current_keyspace(), chosen, rules, header, folder, get=now.values.get
+        then(old), now.live().current_keyspace(), chosen, rules, header, directory, get=now.values.get
     )
 
 
@@ -55,7 +55,7 @@ small = st.builds(TransactionLimits, st.integers(1, 4), st.integers(100, 500))
 
 @calm
 @given(spaces, spaces, st.sets(keys), rules, small)
-def test_a_plan_carried_out_leads_to_what_its_rules_say(
+def test_an_applied_plan_gives_the_state_that_its_policy_describes(
     tmp_path: Path,
     old: dict[bytes, bytes],
     now: dict[bytes, bytes],
@@ -79,8 +79,8 @@ def test_a_plan_carried_out_leads_to_what_its_rules_say(
     assert (sum(applied.done.values()), applied.already, applied.left) == (compared.plan.write_count, 0, 0)
     assert sum(keys for keys, _ in compared.plan.counts.values()) == len(old.keys() | now.keys())
     assert not any(item.lease for key, item in cluster.data.items() if now.get(key) != expected[key])
-    again = planned(snapshot, cluster, tmp_path, wanted)
-    assert again.plan.write_count == 0, "a second dry run finds nothing to do"
+    second_comparison = planned(snapshot, cluster, tmp_path, wanted)
+    assert second_comparison.plan.write_count == 0, "a second dry run finds nothing to do"
     repeated = apply_key_plan(compared.plan, then(snapshot), cluster.live(), limits)
     assert (sum(repeated.done.values()), repeated.already, repeated.left) == (0, compared.plan.write_count, 0)
 
@@ -120,9 +120,9 @@ def test_what_others_write_meanwhile_stays(
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=50), st.binary(max_size=900)), max_size=60), small)
 def test_batches_keep_to_the_limits(pairs: list[tuple[bytes, bytes]], limits: TransactionLimits) -> None:
     writes = [ConditionalWrite(key, 0, value) for key, value in pairs]
-    made = list(batch_writes(writes, limits))
-    assert [write for batch in made for write in batch] == writes
-    for batch in made:
+    batches = list(batch_writes(writes, limits))
+    assert [write for batch in batches for write in batch] == writes
+    for batch in batches:
         assert len(batch) <= limits.operations
         assert len(batch) == 1 or sum(map(write_size_bytes, batch)) <= limits.bytes
 
@@ -135,7 +135,7 @@ def test_limits_follow_the_cluster_file() -> None:
 
 
 @pytest.mark.parametrize("refusal", [Model.refusal, "grpc: received message larger than max (5000196 vs. 2097152)"])
-def test_what_is_too_large_is_left_and_said(refusal: str, tmp_path: Path) -> None:
+def test_an_oversized_value_is_skipped_and_reported(refusal: str, tmp_path: Path) -> None:
     snapshot = of({b"/a": b"1", b"/b": bytes(2000), b"/c": b"3"})
     cluster = Model(largest=500, refusal=refusal)
     plan = planned(snapshot, cluster, tmp_path).plan
@@ -144,16 +144,16 @@ def test_what_is_too_large_is_left_and_said(refusal: str, tmp_path: Path) -> Non
     assert (applied.done["add"], applied.too_large, applied.first_left[0][0]) == (2, 1, b"/b")
 
 
-def test_a_write_whose_answer_was_lost_is_not_taken_for_another_s(tmp_path: Path) -> None:
+def test_a_write_whose_response_was_lost_is_not_a_conflict(tmp_path: Path) -> None:
     snapshot, cluster = of({b"/a": b"1", b"/b": b"2"}), Model()
     plan = planned(snapshot, cluster, tmp_path).plan
     write_if, lost = cluster.write_if, [True]
 
     def unheard(writes: Sequence[ConditionalWrite]) -> bool:
-        answer = write_if(writes)
+        response = write_if(writes)
         if lost.pop() if lost else False:
             raise TransientHostError("no response within 5 s")
-        return answer
+        return response
 
     cluster.write_if = unheard  # type: ignore[method-assign]
     applied = apply_key_plan(plan, then(snapshot), MemberClients([cluster], "c1", patience=5), TransactionLimits())  # type: ignore[list-item]
@@ -169,7 +169,7 @@ def test_values_that_are_deleted_are_not_read(tmp_path: Path) -> None:
     assert (applied.done["delete"], applied.left, cluster.sent) == (1, 1, [])
 
 
-def test_a_failure_says_how_far_it_was(tmp_path: Path) -> None:
+def test_a_failure_reports_the_progress(tmp_path: Path) -> None:
     snapshot, cluster = of({b"/%d" % number: b"x" for number in range(6)}), Model()
     plan = planned(snapshot, cluster, tmp_path).plan
 
@@ -186,9 +186,9 @@ def test_a_failure_says_how_far_it_was(tmp_path: Path) -> None:
 
 def test_another_snapshot_is_noticed(tmp_path: Path) -> None:
     plan = planned(of({b"/a": b"1", b"/b": b"2"}), Model(), tmp_path).plan
-    for other in ({b"/a": b"1", b"/b": b"3"}, {b"/a": b"1"}):
+    for other_data in ({b"/a": b"1", b"/b": b"3"}, {b"/a": b"1"}):
         with pytest.raises(SnapshotError, match="differs from the one"):
-            apply_key_plan(plan, then(of(other)), Model().live(), TransactionLimits())
+            apply_key_plan(plan, then(of(other_data)), Model().live(), TransactionLimits())
 
 
 @pytest.mark.parametrize("many", [3, 300], ids=["with-all-around", "one-by-one"])
@@ -216,25 +216,28 @@ def test_leases_on_either_side_keep_a_key_from_being_touched() -> None:
 
 
 def test_a_plan_is_found_by_its_digest_and_only_unchanged(tmp_path: Path) -> None:
-    made = planned(of({b"/a\xff": b"1"}), of({b"/z": b"2"}), tmp_path, KeyRestorePolicy(delete_extra=True)).plan
-    same = planned(of({b"/a\xff": b"1"}), of({b"/z": b"2"}), tmp_path, KeyRestorePolicy(delete_extra=True)).plan
-    assert same.digest == made.digest, "the same dry run twice is the same plan"
-    for digest in (made.short, made.digest):
-        found = load_key_plan(tmp_path, digest)
-        assert found == made
-        assert [(todo.key, todo.what) for todo in found.iter_writes()] == [(b"/a\xff", "add"), (b"/z", "delete")]
-    assert made.path.stat().st_mode & 0o777 == 0o600
-    for wrong in ("", made.digest[:6], "0" * 12, "*" * 12, "../../" + made.short):
+    plan = planned(of({b"/a\xff": b"1"}), of({b"/z": b"2"}), tmp_path, KeyRestorePolicy(delete_extra=True)).plan
+    equal_plan = planned(of({b"/a\xff": b"1"}), of({b"/z": b"2"}), tmp_path, KeyRestorePolicy(delete_extra=True)).plan
+    assert equal_plan.digest == plan.digest, "the same dry run twice is the same plan"
+    for digest in (plan.short, plan.digest):
+        loaded_plan = load_key_plan(tmp_path, digest)
+        assert loaded_plan == plan
+        assert [(write.key, write.what) for write in loaded_plan.iter_writes()] == [
+            (b"/a\xff", "add"),
+            (b"/z", "delete"),
+        ]
+    assert plan.path.stat().st_mode & 0o777 == 0o600
+    for invalid_digest in ("", plan.digest[:6], "0" * 12, "*" * 12, "../../" + plan.short):
         with pytest.raises(InputError, match="no plan") as missing:
-            load_key_plan(tmp_path, wrong)
+            load_key_plan(tmp_path, invalid_digest)
         assert "several workers" in (missing.value.remedy or ""), "in the UI, nobody can choose the machine"
-    made.path.write_bytes(made.path.read_bytes().replace(b'"add"', b'"del"'))
+    plan.path.write_bytes(plan.path.read_bytes().replace(b'"add"', b'"del"'))
     with pytest.raises(InputError, match="was changed"):
-        load_key_plan(tmp_path, made.short)
+        load_key_plan(tmp_path, plan.short)
     old = time.time() - 15 * 86400
-    os.utime(made.path, (old, old))
+    os.utime(plan.path, (old, old))
     planned(of({}), of({}), tmp_path)
-    assert not made.path.exists(), "old plans go"
+    assert not plan.path.exists(), "old plans go"
 
 
 UID = "8d0f6f6e-0000-4000-8000-00000000000"
@@ -327,7 +330,7 @@ UID = "8d0f6f6e-0000-4000-8000-00000000000"
         "plain",
     ],
 )
-def test_warnings_for_kubernetes(
+def test_the_plan_warns_about_missing_owners_and_namespaces(
     old: dict[bytes, bytes], now: dict[bytes, bytes], said: list[str], unsaid: list[str], tmp_path: Path
 ) -> None:
     warnings = "\n".join(planned(of(old), of(now), tmp_path).plan.warnings)
@@ -352,15 +355,15 @@ def test_owners_are_written_before_their_dependents(tmp_path: Path) -> None:
     )
     assert (applied.done["add"], applied.lost) == (5, 0)
     assert "restart kube-controller-manager" in str(KeysWrittenReport.from_progress(plan, applied, RestoreKeys()))
-    order = sorted(now.data, key=lambda key: now.data[key].mod_revision)
-    assert order[-1] == b"/registry/a/s/pod"
-    assert order.index(b"/registry/c/s/deploy") < order.index(b"/registry/b/s/rs")
+    written_keys = sorted(now.data, key=lambda key: now.data[key].mod_revision)
+    assert written_keys[-1] == b"/registry/a/s/pod"
+    assert written_keys.index(b"/registry/c/s/deploy") < written_keys.index(b"/registry/b/s/rs")
     assert planned(of({b"/plain": b"x"}), Model(), tmp_path).plan.waves == {}
     waves = planned(of({**encrypted, b"/registry/serviceaccounts/s/ci": deployment}), Model(), tmp_path).plan.waves
     assert waves == dict.fromkeys(encrypted, 1), "it may be the account's token"
 
 
-def test_lost_leases_are_said(tmp_path: Path) -> None:
+def test_lost_leases_are_reported(tmp_path: Path) -> None:
     plan = planned(of({b"/a": b"1"}, {b"/a"}), Model(), tmp_path, KeyRestorePolicy(with_leased=True)).plan
     assert "restored without their lease: 1 key" in plan.warnings[0]
 
@@ -390,8 +393,8 @@ def test_objects_that_were_being_deleted_are_not_restored(make: Any, present: st
     way_out = "shop. To restore them, use the state before that: --from 'at 2026-12-20 13:59:59 UTC'"
     assert any(way_out in text for text in plan.warnings) == (present != "u1")
     old.put(b"/registry/persistentvolumeclaims/lab/old", make("old", "u3", deleted=1_797_000_000))
-    said = "\n".join(planned(old, now, tmp_path, everything).plan.warnings)
-    assert ("--from" in said) == (present == "u1"), "the state before both may be far too old for one"
+    warnings = "\n".join(planned(old, now, tmp_path, everything).plan.warnings)
+    assert ("--from" in warnings) == (present == "u1"), "the state before both may be far too old for one"
 
 
 @pytest.mark.parametrize("make", [protobuf_object, json_object])

@@ -52,15 +52,15 @@ def test_ranges_are_read_once_and_in_order(data: dict[bytes, bytes], chosen: lis
 @given(spaces, spaces)
 def test_a_merge_finds_what_a_dictionary_finds(old: dict[bytes, bytes], new: dict[bytes, bytes]) -> None:
     pairs = pair_by_key(space(old).items([ALL_KEYS_RANGE]), space(new).items([ALL_KEYS_RANGE]))
-    found = [KeyDiff.from_pair(pair) for pair in pairs]
+    diffs = [KeyDiff.from_pair(pair) for pair in pairs]
     by_kind = {
         "added": new.keys() - old.keys(),
         "removed": old.keys() - new.keys(),
         "changed": {key for key in old.keys() & new.keys() if old[key] != new[key]},
     }
     for what, expected in by_kind.items():
-        assert {change.key for change in found if change.what == what} == expected
-    assert [change.key for change in found] == sorted(old.keys() | new.keys())
+        assert {change.key for change in diffs if change.what == what} == expected
+    assert [change.key for change in diffs] == sorted(old.keys() | new.keys())
 
 
 @calm
@@ -74,13 +74,19 @@ def test_counts_of_a_tree_add_up(data: dict[bytes, bytes], base: bytes, depth: i
     assert contents.total.bytes == sum(len(key) + len(value) for key, value in inside.items())
     for prefix, weight in contents.tree.items():
         assert weight.keys == sum(key.startswith(prefix) for key in inside)
-        deeper = [other for other in contents.tree if other != prefix and other.startswith(prefix)]
-        children = [one for one in deeper if not any(one != o and one.startswith(o) for o in deeper)]
+        deeper = [
+            other_prefix for other_prefix in contents.tree if other_prefix != prefix and other_prefix.startswith(prefix)
+        ]
+        children = [
+            deeper_prefix
+            for deeper_prefix in deeper
+            if not any(deeper_prefix != candidate and deeper_prefix.startswith(candidate) for candidate in deeper)
+        ]
         assert sum(contents.tree[child].keys for child in children) <= weight.keys
     assert [length for length, _, _ in contents.largest] == sorted(map(len, inside.values()), reverse=True)[:10]
 
 
-def test_prefixes() -> None:
+def test_changes_are_counted_below_each_prefix() -> None:
     key = b"/registry/pods/shop/web-1"
     assert list(iter_key_prefixes(key, b"", 2)) == [b"", b"/registry/", b"/registry/pods/"]
     assert list(iter_key_prefixes(key, b"/registry/", 1)) == [b"/registry/", b"/registry/pods/"]
@@ -97,16 +103,16 @@ def test_pages_shrink_for_large_values_and_grow_for_small_ones() -> None:
     large = KeyPage(tuple(kv(b"%d" % n, bytes(1 << 20)) for n in range(16)), True, 1)
     small = KeyPage(tuple(kv(b"%d" % n, b"x") for n in range(16)), True, 1)
     assert (next_page_limit(large), next_page_limit(small)) == (FIRST_PAGE_KEYS, MAX_PAGE_KEYS)
-    asked = InMemoryKeySpace({b"%04d" % number: bytes(100_000) for number in range(300)})
-    assert sum(1 for _ in Keyspace("test", 1, asked).items([ALL_KEYS_RANGE])) == 300
-    assert asked.largest <= 3 << 20
+    keyspace = InMemoryKeySpace({b"%04d" % number: bytes(100_000) for number in range(300)})
+    assert sum(1 for _ in Keyspace("test", 1, keyspace).items([ALL_KEYS_RANGE])) == 300
+    assert keyspace.largest <= 3 << 20
 
 
-def test_a_member_counts_few_keys_beside_those_that_are_read() -> None:
+def test_a_member_counts_few_keys_in_addition_to_those_that_are_read() -> None:
     data = {b"%06d" % number: b"x" for number in range(40_000)}
-    asked = InMemoryKeySpace(data)
-    assert [item.key for item in Keyspace("test", 1, asked).items([ALL_KEYS_RANGE])] == sorted(data)
-    assert asked.counted < 6 * len(data)
+    keyspace = InMemoryKeySpace(data)
+    assert [item.key for item in Keyspace("test", 1, keyspace).items([ALL_KEYS_RANGE])] == sorted(data)
+    assert keyspace.counted < 6 * len(data)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +124,7 @@ def test_a_member_counts_few_keys_beside_those_that_are_read() -> None:
     ],
     ids=["compacted", "auth", "other"],
 )
-def test_why_it_can_not_be_read(said: str, kind: type[Exception]) -> None:
+def test_read_errors_are_translated(said: str, kind: type[Exception]) -> None:
     def refuse(start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
         raise HostError(said)
 
@@ -126,7 +132,7 @@ def test_why_it_can_not_be_read(said: str, kind: type[Exception]) -> None:
         list(Keyspace("now", 1, refuse).items([ALL_KEYS_RANGE]))
 
 
-def test_a_key_made_again_is_told_apart() -> None:
-    again = KeyDiff.from_pair((kv(b"k", b"a", created=3), kv(b"k", b"b", created=9)))
-    assert (again.what, again.recreated) == ("changed", True)
+def test_a_recreated_key_is_recognized() -> None:
+    recreated = KeyDiff.from_pair((kv(b"k", b"a", created=3), kv(b"k", b"b", created=9)))
+    assert (recreated.what, recreated.recreated) == ("changed", True)
     assert classify_key_change((kv(b"k", b"a", changed=3), kv(b"k", b"a", changed=9))) == "unchanged"

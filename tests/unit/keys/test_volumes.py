@@ -29,10 +29,10 @@ VOLUMES, BOTH = build_key_selection(resources=["pv"]), build_key_selection(resou
 
 
 def planned(
-    old: Model, now: Model, folder: Path, chosen: KeySelection = BOTH, rules: KeyRestorePolicy = PLAIN
+    old: Model, now: Model, directory: Path, chosen: KeySelection = BOTH, rules: KeyRestorePolicy = PLAIN
 ) -> KeyComparison:
     header, get = replace(HEADER, spans=chosen.ranges_to_read), now.values.get
-    return compare_keyspaces(then(old), now.live().current_keyspace(), chosen, rules, header, folder, get=get)
+    return compare_keyspaces(then(old), now.live().current_keyspace(), chosen, rules, header, directory, get=get)
 
 
 class Watched(Model):
@@ -180,7 +180,7 @@ def test_claims_that_the_snapshot_lacks_are_restored_from_an_earlier_state(tmp_p
     assert f"prints the command: etcd-flows history prod-a {PVC.decode()}" in str(caught.value)
 
 
-def test_the_claim_may_vanish_after_the_plan_was_made(tmp_path: Path) -> None:
+def test_a_volume_is_skipped_if_its_claim_vanishes_after_planning(tmp_path: Path) -> None:
     """For instance because a StatefulSet creates it again before the plan is applied."""
     old, now = of(OLD), Model()
     plan = planned(old, now, tmp_path).plan
@@ -199,5 +199,5 @@ def test_disks_in_use_keep_their_claims(old: dict[bytes, bytes], rules: KeyResto
     with pytest.raises(Refused, match="1 volume in use") as caught:
         planned(of(old), of(RECREATED), tmp_path, rules=rules)
     assert "kubectl patch pv pv-2 -p " in str(caught.value)
-    kept = {**RECREATED, b"/registry/persistentvolumes/pv-2": volume("pv-2", "shop/data-0", "u2", "Retain")}
-    assert planned(of(old), of(kept), tmp_path, rules=rules).plan.write_count
+    retained = {**RECREATED, b"/registry/persistentvolumes/pv-2": volume("pv-2", "shop/data-0", "u2", "Retain")}
+    assert planned(of(old), of(retained), tmp_path, rules=rules).plan.write_count

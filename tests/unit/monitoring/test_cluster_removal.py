@@ -18,12 +18,12 @@ from tests.support.monitoring.plans import settled, watched
 MAIN = "/etc/prometheus/prometheus.yml"
 
 
-def test_a_cluster_leaves_and_the_other_stays_as_it_is() -> None:
-    one, two = watched(), watched("receivers: [{name: b, webhook: {url: 'http://b/'}}]", name="prod-b")
-    host = settled(two, host=settled(one))
+def test_removing_a_cluster_leaves_the_other_unchanged() -> None:
+    first, second = watched(), watched("receivers: [{name: b, webhook: {url: 'http://b/'}}]", name="prod-b")
+    host = settled(second, host=settled(first))
     host.put("/var/lib/node_exporter/textfile/etcd_flows_prod-a.prom", b"x 1\n")
     before = {path: fact for path, fact in host.files.items() if "prod-b" in path}
-    steps = [step.name for step in host.leave(one)]
+    steps = [step.name for step in host.leave(first)]
     assert steps == [
         "prometheus-config",
         "alertmanager-config",
@@ -33,24 +33,24 @@ def test_a_cluster_leaves_and_the_other_stays_as_it_is() -> None:
     ]
     assert not [path for path in host.files if "prod-a" in path]
     assert {path: fact for path, fact in host.files.items() if "prod-b" in path} == before
-    whole = yaml.safe_load(host.files["/etc/alertmanager/alertmanager.yml"].content or b"")
-    assert [told["name"] for told in whole["receivers"]] == ["nobody", "etcd-prod-b-b"]
-    assert host.plan(two).empty
-    assert host.leave(one) == []
+    config = yaml.safe_load(host.files["/etc/alertmanager/alertmanager.yml"].content or b"")
+    assert [receiver["name"] for receiver in config["receivers"]] == ["nobody", "etcd-prod-b-b"]
+    assert host.plan(second).empty
+    assert host.leave(first) == []
 
 
-def test_the_last_cluster_takes_the_programs_with_it_but_not_what_they_have_gathered() -> None:
-    spec = watched()
-    host = settled(spec)
-    (step,) = host.leave(spec)
+def test_removing_the_last_cluster_removes_the_programs_and_keeps_their_data() -> None:
+    cluster = watched()
+    host = settled(cluster)
+    (step,) = host.leave(cluster)
     assert "Prometheus" in step.summary
     assert host.units == {}
     assert not [path for path, fact in host.files.items() if fact.kind == "file"]
-    assert host.leave(spec) == []
-    settled(spec, host=host)
+    assert host.leave(cluster) == []
+    settled(cluster, host=host)
 
 
-def test_what_is_not_ours_stays_when_the_last_cluster_leaves() -> None:
+def test_a_foreign_configuration_is_kept_when_the_last_cluster_is_removed() -> None:
     host = settled(watched())
     host.put(MAIN, b"# theirs\n")
     host.leave(watched())

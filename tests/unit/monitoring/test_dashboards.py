@@ -15,11 +15,11 @@ BOARDS = boards()
 VALUES = {"cluster": "a", "member": "m", "__rate_interval": "1m"}
 
 
-def test_what_is_shipped_is_what_the_code_makes() -> None:
+def test_shipped_dashboards_equal_the_generated_ones() -> None:
     assert read_grafana_dashboards() == dict(sorted(files().items())), "run `make dashboards`"
 
 
-def test_there_are_four_that_lead_to_each_other() -> None:
+def test_the_four_dashboards_link_to_each_other() -> None:
     assert sorted(BOARDS) == ["etcd-backup", "etcd-cluster", "etcd-latency", "etcd-member"]
     for name, board in BOARDS.items():
         assert board["uid"] == name
@@ -30,9 +30,9 @@ def test_there_are_four_that_lead_to_each_other() -> None:
 
 @pytest.mark.parametrize("name", BOARDS)
 def test_every_panel_says_what_it_shows_and_why_it_is_empty(name: str) -> None:
-    shown = panels(BOARDS[name])
+    board_panels = panels(BOARDS[name])
     assert len({panel["id"] for panel in BOARDS[name]["panels"]}) == len(BOARDS[name]["panels"])
-    for panel in shown:
+    for panel in board_panels:
         defaults = panel["fieldConfig"]["defaults"]
         assert panel["title"], panel
         assert panel["description"].endswith("."), panel["title"]
@@ -41,7 +41,7 @@ def test_every_panel_says_what_it_shows_and_why_it_is_empty(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", BOARDS)
-def test_no_panel_lies_over_another(name: str) -> None:
+def test_no_panels_overlap(name: str) -> None:
     taken: dict[tuple[int, int], str] = {}
     for panel in BOARDS[name]["panels"]:
         place = panel["gridPos"]
@@ -52,7 +52,7 @@ def test_no_panel_lies_over_another(name: str) -> None:
                 taken[x, y] = panel["title"]
 
 
-def test_all_ask_the_chosen_prometheus_about_the_chosen_cluster() -> None:
+def test_all_queries_use_the_selected_data_source_and_cluster() -> None:
     source = {"type": "prometheus", "uid": "${datasource}"}
     for board in BOARDS.values():
         variables = {variable["name"] for variable in board["templating"]["list"]}
@@ -67,6 +67,6 @@ def test_all_ask_the_chosen_prometheus_about_the_chosen_cluster() -> None:
                 assert choosers or target["expr"].startswith("vector("), target["expr"]
 
 
-def test_all_that_the_flows_tell_is_shown_somewhere() -> None:
-    told = set(re.findall(r"etcd_flows_\w+", " ".join(each.expr for each in list_panel_queries(VALUES))))
-    assert told == {family.name for family in METRIC_FAMILIES}
+def test_every_flow_metric_is_shown_in_a_panel() -> None:
+    queried_metrics = set(re.findall(r"etcd_flows_\w+", " ".join(query.expr for query in list_panel_queries(VALUES))))
+    assert queried_metrics == {family.name for family in METRIC_FAMILIES}

@@ -24,9 +24,9 @@ def run(tmp_path: Path, text: str, *words: str) -> Result:
     return invoke(["monitoring", str(file), str(tmp_path / "out"), *words])
 
 
-def test_three_files_that_find_each_other(tmp_path: Path) -> None:
-    done = run(tmp_path, MINIMAL + OVER_TLS)
-    assert done.exit_code == 0, done.output
+def test_three_files_are_written_that_refer_to_each_other(tmp_path: Path) -> None:
+    result = run(tmp_path, MINIMAL + OVER_TLS)
+    assert result.exit_code == 0, result.output
     out = tmp_path / "out"
     assert sorted(path.name for path in out.iterdir()) == [
         "alertmanager",
@@ -43,23 +43,23 @@ def test_three_files_that_find_each_other(tmp_path: Path) -> None:
     assert job["tls_config"]["ca_file"] == "etcd-prod-a.tls/ca.crt"
     targets = yaml.safe_load((out / "etcd-prod-a.targets.yml").read_text())
     assert [target["targets"] for target in targets] == [[f"10.0.0.1{n}:2381"] for n in (1, 2, 3)]
-    assert f"rule_files: [{out}/*.rules.yml]" in done.output
-    assert f"client.key in {out}/etcd-prod-a.tls" in done.output
+    assert f"rule_files: [{out}/*.rules.yml]" in result.output
+    assert f"client.key in {out}/etcd-prod-a.tls" in result.output
     assert "https://wiki.example.com/alerts#etcdnoleader" in (out / "etcd-prod-a.rules.yml").read_text()
 
 
-def test_only_what_differs_is_written_and_nobody_else_s(tmp_path: Path) -> None:
+def test_only_changed_files_of_this_cluster_are_written(tmp_path: Path) -> None:
     assert run(tmp_path, MINIMAL + "monitoring: {}\n").exit_code == 0
-    other = tmp_path / "out" / "etcd-other.rules.yml"
-    other.write_text("theirs")
-    again = run(tmp_path, MINIMAL + "monitoring: {}\n", "--json")
-    assert assert_as_published("monitoring", again.output)["changed"] == []
-    more = MINIMAL + "  - {name: etcd-04, address: 10.0.0.14}\nmonitoring: {}\n"
-    assert assert_as_published("monitoring", run(tmp_path, more, "--json").output)["changed"] == [
+    other_file = tmp_path / "out" / "etcd-other.rules.yml"
+    other_file.write_text("theirs")
+    second_result = run(tmp_path, MINIMAL + "monitoring: {}\n", "--json")
+    assert assert_as_published("monitoring", second_result.output)["changed"] == []
+    larger_cluster_text = MINIMAL + "  - {name: etcd-04, address: 10.0.0.14}\nmonitoring: {}\n"
+    assert assert_as_published("monitoring", run(tmp_path, larger_cluster_text, "--json").output)["changed"] == [
         "etcd-prod-a.rules.yml",
         "etcd-prod-a.targets.yml",
     ]
-    assert other.read_text() == "theirs"
+    assert other_file.read_text() == "theirs"
 
 
 def test_patience_stretches_how_long_an_alert_waits_and_nothing_else(tmp_path: Path) -> None:
@@ -76,15 +76,19 @@ def test_patience_stretches_how_long_an_alert_waits_and_nothing_else(tmp_path: P
 
 def test_grafana_finds_the_dashboards_and_prometheus(tmp_path: Path) -> None:
     url = "http://10.0.0.21:9090"
-    done = run(tmp_path, MINIMAL + "monitoring: {}\n", "--prometheus-url", url)
-    assert done.exit_code == 0, done.output
+    result = run(tmp_path, MINIMAL + "monitoring: {}\n", "--prometheus-url", url)
+    assert result.exit_code == 0, result.output
     grafana = tmp_path / "out/grafana"
     (provider,) = yaml.safe_load((grafana / "provisioning/dashboards/etcd-flows.yaml").read_text())["providers"]
-    found = {path.name: json.loads(path.read_text())["uid"] for path in Path(provider["options"]["path"]).iterdir()}
-    assert found == {f"{uid}.json": uid for uid in ("etcd-backup", "etcd-cluster", "etcd-latency", "etcd-member")}
+    uids_by_file = {
+        path.name: json.loads(path.read_text())["uid"] for path in Path(provider["options"]["path"]).iterdir()
+    }
+    assert uids_by_file == {
+        f"{uid}.json": uid for uid in ("etcd-backup", "etcd-cluster", "etcd-latency", "etcd-member")
+    }
     (source,) = yaml.safe_load((grafana / "provisioning/datasources/etcd-flows.yaml").read_text())["datasources"]
     assert (source["type"], source["url"]) == ("prometheus", url)
-    assert f"the files in {grafana}/provisioning" in done.output
+    assert f"the files in {grafana}/provisioning" in result.output
 
 
 def test_without_prometheus_s_url_its_data_source_is_left_to_grafana(tmp_path: Path) -> None:
@@ -93,24 +97,24 @@ def test_without_prometheus_s_url_its_data_source_is_left_to_grafana(tmp_path: P
 
 
 @pytest.mark.parametrize("url", ["10.0.0.21:9090", "ftp://10.0.0.21", "http://", "http://ops:secret@10.0.0.21:9090"])
-def test_a_url_that_is_none_or_would_show_a_password_is_refused(tmp_path: Path, url: str) -> None:
-    done = run(tmp_path, MINIMAL + "monitoring: {}\n", "--prometheus-url", url)
-    assert done.exit_code == 2
-    assert "secret" not in done.output
+def test_an_invalid_url_or_one_with_a_password_is_refused(tmp_path: Path, url: str) -> None:
+    result = run(tmp_path, MINIMAL + "monitoring: {}\n", "--prometheus-url", url)
+    assert result.exit_code == 2
+    assert "secret" not in result.output
     assert not (tmp_path / "out").exists()
 
 
 def test_a_cluster_without_the_section_is_refused(tmp_path: Path) -> None:
-    done = run(tmp_path, MINIMAL)
-    assert done.exit_code == 2
-    assert "no `monitoring` section" in done.output
+    result = run(tmp_path, MINIMAL)
+    assert result.exit_code == 2
+    assert "no `monitoring` section" in result.output
     assert not (tmp_path / "out").exists()
 
 
-def keys(folder: Path) -> dict[str, int]:
+def keys(directory: Path) -> dict[str, int]:
     """Files with a private key below a folder, and their permissions."""
-    files = [path for path in folder.rglob("*") if path.is_file() and "PRIVATE KEY" in path.read_text()]
-    return {str(path.relative_to(folder)): path.stat().st_mode & 0o777 for path in files}
+    files = [path for path in directory.rglob("*") if path.is_file() and "PRIVATE KEY" in path.read_text()]
+    return {str(path.relative_to(directory)): path.stat().st_mode & 0o777 for path in files}
 
 
 @pytest.mark.parametrize(
@@ -124,11 +128,11 @@ def test_the_client_s_key_is_in_one_file_that_others_can_t_read(tmp_path: Path, 
     state = tmp_path / "state"
     create_ca(PkiSettings(state_dir=state), "prod-a", datetime.now(UTC))
     text = MINIMAL + OVER_TLS + f"pki: {{state_dir: {state}}}\n"
-    done = run(tmp_path, text, "--for", target)
-    assert done.exit_code == 0, done.output
-    assert "PRIVATE KEY" not in done.output
+    result = run(tmp_path, text, "--for", target)
+    assert result.exit_code == 0, result.output
+    assert "PRIVATE KEY" not in result.output
     assert keys(tmp_path / "out") == {secret: 0o600}
     (tmp_path / "out" / secret).chmod(0o644)
-    again = run(tmp_path, text, "--for", target, "--json")
-    assert assert_as_published("monitoring", again.output)["changed"] == [secret], "the certificate is kept"
+    second_result = run(tmp_path, text, "--for", target, "--json")
+    assert assert_as_published("monitoring", second_result.output)["changed"] == [secret], "the certificate is kept"
     assert keys(tmp_path / "out") == {secret: 0o600}

@@ -53,7 +53,7 @@ def store(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore("local", tmp_path / "backups", "prod-a")
 
 
-def told(update: MetricUpdate | None) -> dict[str, float]:
+def values_by_name(update: MetricUpdate | None) -> dict[str, float]:
     assert update is not None
     return {sample.name.removeprefix("etcd_flows_"): sample.value for sample in update.samples}
 
@@ -66,30 +66,30 @@ def cluster(**changes: Any) -> Cluster:
     return replace(plain, snapshots=stored, monitoring=MonitoringSettings(**changes))
 
 
-def test_a_store_is_judged_by_the_newest_sound_backup_that_it_lists(store: DirectoryStore) -> None:
+def test_store_metrics_describe_the_newest_valid_backup(store: DirectoryStore) -> None:
     add_stored_snapshot(store, NOW - 3 * HOUR, level="opened")
-    good = add_stored_snapshot(store, NOW - 2 * HOUR, pages=8)
+    valid_backup = add_stored_snapshot(store, NOW - 2 * HOUR, pages=8)
     add_stored_snapshot(store, NOW - HOUR, key=STRANGER)  # forged
     add_stored_snapshot(store, NOW - HOUR, 1, bad="a page is torn")
     add_stored_snapshot(store, NOW, kind="safety")  # before a restore: no backup of the schedule
     store.put("manifests/20261124T150000Z-00000009.json", b"noise")
-    found = told(store_metrics(catalog_of(store), NOW + HOUR))
-    assert found == {
+    metrics = values_by_name(store_metrics(catalog_of(store), NOW + HOUR))
+    assert metrics == {
         "store_readable": 1,
         "store_read_timestamp_seconds": (NOW + HOUR).timestamp(),
         "snapshots": 2,
         "snapshots_unsound": 3,
         "snapshot_taken_timestamp_seconds": (NOW - 2 * HOUR).timestamp(),
         "snapshot_revision": 1000,
-        "snapshot_database_bytes": good.db_bytes,
-        "snapshot_stored_bytes": good.object_bytes,
+        "snapshot_database_bytes": valid_backup.db_bytes,
+        "snapshot_stored_bytes": valid_backup.object_bytes,
         "snapshot_level": 1,
         "snapshot_verified_taken_timestamp_seconds": (NOW - 3 * HOUR).timestamp(),
     }
 
 
-def test_an_empty_store_is_told_as_that(store: DirectoryStore) -> None:
-    assert told(store_metrics(catalog_of(store), NOW)) == {
+def test_an_empty_store_reports_no_snapshots(store: DirectoryStore) -> None:
+    assert values_by_name(store_metrics(catalog_of(store), NOW)) == {
         "store_readable": 1,
         "store_read_timestamp_seconds": NOW.timestamp(),
         "snapshots": 0,
@@ -103,10 +103,10 @@ def test_changes_are_stored_again_after_a_rollback(store: DirectoryStore) -> Non
         base = snapshot(store, NOW - began * MINUTE, 100, etcd_cluster_id=lineage)
         start = NOW - began * MINUTE
         add(store, changes(100, 150, start, lineage=f"{lineage}.{base}", ended=(start + minutes * MINUTE).timestamp()))
-    assert told(store_metrics(catalog_of(store), NOW))["changes_stored_timestamp_seconds"] == NOW.timestamp()
+    assert values_by_name(store_metrics(catalog_of(store), NOW))["changes_stored_timestamp_seconds"] == NOW.timestamp()
 
 
-def test_what_a_store_no_longer_has_is_no_longer_told(store: DirectoryStore, tmp_path: Path) -> None:
+def test_metrics_of_removed_snapshots_are_dropped(store: DirectoryStore, tmp_path: Path) -> None:
     add_stored_snapshot(store, NOW, level="restored")
     before = merge_metric_updates((), [store_metrics(catalog_of(store), NOW)], {"local"})
     assert MetricSample("etcd_flows_snapshot_level", 3, STORE) in before
@@ -116,7 +116,7 @@ def test_what_a_store_no_longer_has_is_no_longer_told(store: DirectoryStore, tmp
     assert not [sample for sample in after if sample.name.startswith("etcd_flows_snapshot_")]
 
 
-def test_a_store_that_can_t_be_read_keeps_what_was_known_and_its_time(store: DirectoryStore) -> None:
+def test_an_unreadable_store_keeps_its_last_values_and_their_time(store: DirectoryStore) -> None:
     add_stored_snapshot(store, NOW)
     before = merge_metric_updates((), [store_metrics(catalog_of(store), NOW)], {"local"})
     after = merge_metric_updates(before, [unreadable_store_metrics("local")], {"local"})
@@ -124,30 +124,30 @@ def test_a_store_that_can_t_be_read_keeps_what_was_known_and_its_time(store: Dir
     assert set(after) - set(before) == {MetricSample("etcd_flows_store_readable", 0, STORE)}
 
 
-def test_a_failed_run_keeps_when_the_last_good_one_was() -> None:
-    known = merge_metric_updates(
+def test_a_failed_run_keeps_the_time_of_the_last_success() -> None:
+    samples = merge_metric_updates(
         (), [run_result_metrics("backup", NOW, 4.5), run_result_metrics("drill", NOW, 9.0)], ()
     )
-    known = merge_metric_updates(known, [run_result_metrics("backup", NOW + HOUR, None)], ())
-    found = {sample.name.removeprefix("etcd_flows_"): sample.value for sample in known}
-    assert (found["backup_success"], found["drill_success"]) == (0, 1)
-    assert found["backup_ended_timestamp_seconds"] == (NOW + HOUR).timestamp()
-    assert found["backup_succeeded_timestamp_seconds"] == NOW.timestamp()
-    assert found["backup_duration_seconds"] == 4.5
+    samples = merge_metric_updates(samples, [run_result_metrics("backup", NOW + HOUR, None)], ())
+    metrics = {sample.name.removeprefix("etcd_flows_"): sample.value for sample in samples}
+    assert (metrics["backup_success"], metrics["drill_success"]) == (0, 1)
+    assert metrics["backup_ended_timestamp_seconds"] == (NOW + HOUR).timestamp()
+    assert metrics["backup_succeeded_timestamp_seconds"] == NOW.timestamp()
+    assert metrics["backup_duration_seconds"] == 4.5
 
 
-def test_a_restore_that_failed_says_nothing_of_an_earlier_one_s_time() -> None:
-    known = merge_metric_updates((), [restore_result_metrics(NOW, good=True, writable=8.0, proven=9.0)], ())
-    known = merge_metric_updates(
-        known, [restore_result_metrics(NOW + HOUR, good=False, writable=None, proven=None)], ()
+def test_a_failed_restore_drops_the_durations_of_an_earlier_one() -> None:
+    samples = merge_metric_updates((), [restore_result_metrics(NOW, good=True, writable=8.0, proven=9.0)], ())
+    samples = merge_metric_updates(
+        samples, [restore_result_metrics(NOW + HOUR, good=False, writable=None, proven=None)], ()
     )
-    assert {sample.name for sample in known} == {
+    assert {sample.name for sample in samples} == {
         "etcd_flows_restore_success",
         "etcd_flows_restore_ended_timestamp_seconds",
     }
 
 
-def test_drills_held_elsewhere_are_found_in_the_stores(store: DirectoryStore) -> None:
+def test_drills_run_elsewhere_are_found_in_the_stores(store: DirectoryStore) -> None:
     assert last_drill_metrics([catalog_of(store)]) is None
     manifest = add_stored_snapshot(store, NOW)
     write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW, seconds=12.0), KEY)
@@ -155,48 +155,52 @@ def test_drills_held_elsewhere_are_found_in_the_stores(store: DirectoryStore) ->
     write_sidecar(
         store, make_verification_sidecar(manifest, "restored", NOW + 2 * HOUR, seconds=1.0), STRANGER
     )  # forged
-    found = last_drill_metrics([catalog_of(store)])
-    assert told(found) == {
+    metrics = last_drill_metrics([catalog_of(store)])
+    assert values_by_name(metrics) == {
         "drill_success": 0,
         "drill_ended_timestamp_seconds": (NOW + HOUR).timestamp(),
         "drill_succeeded_timestamp_seconds": NOW.timestamp(),
         "drill_duration_seconds": 12.0,
     }
-    assert found is not None
+    assert metrics is not None
     own = run_result_metrics("drill", NOW + 3 * HOUR, None)  # could not be held, so no store knows of it
-    assert set(merge_metric_updates((), [own, found], ())) == set(own.samples)
-    assert set(found.samples) <= set(
-        merge_metric_updates(run_result_metrics("drill", NOW - HOUR, 3.0).samples, [found], ())
+    assert set(merge_metric_updates((), [own, metrics], ())) == set(own.samples)
+    assert set(metrics.samples) <= set(
+        merge_metric_updates(run_result_metrics("drill", NOW - HOUR, 3.0).samples, [metrics], ())
     )
 
 
-def test_stores_and_members_that_are_gone_are_not_told_of() -> None:
+def test_metrics_of_removed_stores_and_members_are_dropped() -> None:
     old = (
         build_metric_update("store", "former", {"snapshots": 2}),
         build_metric_update("member", "etcd-09", {"clock_offset_seconds": 1.0}),
     )
-    known = merge_metric_updates((), [*old, run_result_metrics("backup", NOW, 1.0)], {"former", "etcd-09"})
-    assert {sample.subject for sample in known} == {"", "former", "etcd-09"}
-    assert {sample.subject for sample in merge_metric_updates(known, (), {"local", "etcd-01"})} == {""}
+    samples = merge_metric_updates((), [*old, run_result_metrics("backup", NOW, 1.0)], {"former", "etcd-09"})
+    assert {sample.subject for sample in samples} == {"", "former", "etcd-09"}
+    assert {sample.subject for sample in merge_metric_updates(samples, (), {"local", "etcd-01"})} == {""}
 
 
 @pytest.mark.parametrize(
     ("schedule", "told_age", "hours"),
     [("0 */6 * * *", None, 9), ("0 3 * * 1-5", None, 108), (None, None, 36), ("0 */6 * * *", "2h", 2)],
 )
-def test_how_old_the_newest_backup_may_be(schedule: str | None, told_age: str | None, hours: float) -> None:
+def test_the_maximum_backup_age_follows_the_cluster_file(
+    schedule: str | None, told_age: str | None, hours: float
+) -> None:
     plain = cluster(alerts={"backup_age": told_age})
     assert max_backup_age_seconds(replace(plain, snapshots=plain.snapshots.replace(schedule=schedule))) == hours * 3600
 
 
-def test_the_cluster_file_s_aims_are_told() -> None:
-    assert told(configured_limit_metrics(replace(cluster(), drill=DrillSettings(rto=timedelta(minutes=15))), NOW)) == {
+def test_limits_in_the_cluster_file_are_published() -> None:
+    assert values_by_name(
+        configured_limit_metrics(replace(cluster(), drill=DrillSettings(rto=timedelta(minutes=15))), NOW)
+    ) == {
         "rto_target_seconds": 900,
         "backup_age_limit_seconds": 9 * 3600,
         "drill_age_limit_seconds": 35 * 86400,
         "written_timestamp_seconds": NOW.timestamp(),
     }
-    assert "rto_target_seconds" not in told(configured_limit_metrics(cluster(), NOW))
+    assert "rto_target_seconds" not in values_by_name(configured_limit_metrics(cluster(), NOW))
 
 
 _MANY = {"store": "local", "member": "etcd-01"}
@@ -233,7 +237,7 @@ def test_times_are_not_rounded() -> None:
     assert sample.value == at.timestamp()
 
 
-def test_the_file_is_whole_readable_for_others_and_changed_by_one_at_a_time(tmp_path: Path) -> None:
+def test_the_local_file_is_complete_world_readable_and_edited_under_a_lock(tmp_path: Path) -> None:
     spec = cluster(textfile_directory=tmp_path)
     many = spec.snapshots.replace(stores=tuple(StoreSettings(name=f"s{n}", directory=Path("/srv")) for n in range(8)))
     spec = replace(spec, snapshots=many)
@@ -253,7 +257,7 @@ def test_the_file_is_whole_readable_for_others_and_changed_by_one_at_a_time(tmp_
     }
 
 
-def test_a_file_that_is_none_is_begun_anew_and_that_is_said(tmp_path: Path) -> None:
+def test_an_invalid_file_is_replaced_with_a_warning(tmp_path: Path) -> None:
     file = tmp_path / "etcd_flows_prod-a.prom"
     file.write_bytes(b"etcd_flows_snapshots{\xff\n")
     words: list[str] = []
@@ -262,7 +266,7 @@ def test_a_file_that_is_none_is_begun_anew_and_that_is_said(tmp_path: Path) -> N
     assert len(parse_metrics_textfile(file.read_text())) == 4
 
 
-def test_a_directory_that_is_not_there_is_not_made(tmp_path: Path) -> None:
+def test_a_missing_directory_is_not_created(tmp_path: Path) -> None:
     with pytest.raises(EtcdFlowsError, match=r"could not write .*: No such file") as caught:
         publish_metric_updates(
             cluster(textfile_directory=tmp_path / "typo"), [run_result_metrics("backup", NOW, 1.0)], pytest.fail
@@ -271,13 +275,13 @@ def test_a_directory_that_is_not_there_is_not_made(tmp_path: Path) -> None:
     assert not (tmp_path / "typo").exists()
 
 
-def test_without_a_place_nothing_is_written() -> None:
+def test_nothing_is_written_without_a_configured_directory() -> None:
     publish_metric_updates(etcd_specs.cluster(), [run_result_metrics("backup", NOW, 1.0)], pytest.fail)
     publish_metric_updates(cluster(), [run_result_metrics("backup", NOW, 1.0)], pytest.fail)
 
 
-def test_on_a_host_it_is_changed_by_one_at_a_time(tmp_path: Path) -> None:
-    here = replace(etcd_specs.host("watcher"), ssh=etcd_specs.LOCAL.replace(sudo="none"))
+def test_concurrent_edits_of_the_remote_file_are_not_lost(tmp_path: Path) -> None:
+    local_host = replace(etcd_specs.host("watcher"), ssh=etcd_specs.LOCAL.replace(sudo="none"))
     file = tmp_path / "etcd_flows_prod-a.prom"
     meddled: list[str] = []
 
@@ -288,12 +292,12 @@ def test_on_a_host_it_is_changed_by_one_at_a_time(tmp_path: Path) -> None:
         return text + "ours\n"
 
     try:
-        with open_shell(here) as shell:
+        with open_shell(local_host) as shell:
             edit_remote_file(shell, str(file), edit)
         assert meddled == ["", "another run was quicker\n"]
         assert file.read_text() == "another run was quicker\nours\n"
         assert file.stat().st_mode & 0o777 == 0o644
-        with open_shell(here) as shell, pytest.raises(EtcdFlowsError):
+        with open_shell(local_host) as shell, pytest.raises(EtcdFlowsError):
             edit_remote_file(shell, str(tmp_path / "typo" / "x.prom"), lambda text: text)
         assert not (tmp_path / "typo").exists()
     finally:

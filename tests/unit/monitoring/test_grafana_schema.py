@@ -19,14 +19,14 @@ BOARDS = boards()
 
 
 @pytest.mark.parametrize("name", BOARDS)
-def test_a_dashboard_is_what_grafana_takes(name: str) -> None:
-    found = [f"{list(error.absolute_path)}: {error.message[:300]}" for error in KEEPS.iter_errors(BOARDS[name])]
-    assert found == []
+def test_each_dashboard_matches_the_schema_of_grafana(name: str) -> None:
+    errors = [f"{list(error.absolute_path)}: {error.message[:300]}" for error in KEEPS.iter_errors(BOARDS[name])]
+    assert errors == []
 
 
 def _first(board: dict[str, Any], kind: str) -> dict[str, Any]:
-    found: dict[str, Any] = next(panel for panel in panels(board) if panel["type"] == kind)
-    return found
+    first_panel: dict[str, Any] = next(panel for panel in panels(board) if panel["type"] == kind)
+    return first_panel
 
 
 Spoil = Callable[[dict[str, Any]], object]
@@ -45,7 +45,7 @@ SPOILED: dict[str, Spoil] = {
 
 
 @pytest.mark.parametrize("what", SPOILED)
-def test_what_it_does_not_take_is_noticed(what: str) -> None:
+def test_the_schema_rejects_invalid_dashboards(what: str) -> None:
     board = copy.deepcopy(BOARDS["etcd-cluster"])
     assert KEEPS.is_valid(board)
     SPOILED[what](board)

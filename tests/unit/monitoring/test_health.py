@@ -22,7 +22,9 @@ GOOD = {"health": (200, '{"health":"true","reason":""}'), "livez": (200, "ok"), 
         ({"health": (404, "")}, "/health: 404"),
     ],
 )
-def test_one_bad_answer_is_enough_and_is_quoted(answers: dict[str, tuple[int, str]], words: str) -> None:
+def test_one_failed_endpoint_is_unhealthy_and_its_reason_is_quoted(
+    answers: dict[str, tuple[int, str]], words: str
+) -> None:
     assert summarize_health_responses(GOOD | answers).startswith(words)
 
 
@@ -30,7 +32,7 @@ def test_one_bad_answer_is_enough_and_is_quoted(answers: dict[str, tuple[int, st
     ("state", "health", "code"),
     [("up", HEALTH_OK, 0), ("up", None, 0), ("up", "/health: RAFT NO LEADER", 1), ("down", HEALTH_OK, 1)],
 )
-def test_a_member_that_is_scraped_and_ill_is_not_good(state: str, health: str | None, code: int) -> None:
+def test_an_unscraped_or_unhealthy_member_gives_exit_code_1(state: str, health: str | None, code: int) -> None:
     targets = (ScrapeTarget("a", "http://a:2381", "up", HEALTH_OK), ScrapeTarget("b", "http://b:2381", state, health))
     plan = PlanModel.from_plan(Plan("enable-monitoring", "a", ()))
     assert MonitoringReport(plan=plan, applied=False, host="monitor", targets=targets).exit_code == code

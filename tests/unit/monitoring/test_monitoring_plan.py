@@ -37,8 +37,10 @@ def secrets(text: bytes = b"env:TOKEN") -> MonitoringInputs:
     return MonitoringInputs({}, {TOKEN: hashlib.sha256(text).hexdigest()})
 
 
-def names(host: SimulatedMonitoringHost, spec: Cluster, inputs: MonitoringInputs | None = None) -> list[str]:
-    return [step.name for step in host.plan(spec, inputs).steps]
+def names(
+    host: SimulatedMonitoringHost, monitored_cluster: Cluster, inputs: MonitoringInputs | None = None
+) -> list[str]:
+    return [step.name for step in host.plan(monitored_cluster, inputs).steps]
 
 
 def test_a_new_host_is_installed_configured_started_verified_and_tested_in_this_order() -> None:
@@ -55,7 +57,7 @@ def test_a_new_host_is_installed_configured_started_verified_and_tested_in_this_
     assert plan.hosts == ("10.0.0.21",)
 
 
-def test_from_nothing_to_nothing_to_do() -> None:
+def test_one_run_sets_up_a_new_host_and_its_plan_shows_no_secret() -> None:
     plan = SimulatedMonitoringHost().plan(watched(HOOK), secrets())
     assert "TOKEN" not in str([step.summary for step in plan.steps])
     settled(watched(HOOK), secrets())
@@ -81,42 +83,44 @@ def test_from_nothing_to_nothing_to_do() -> None:
     ],
 )
 def test_a_port_in_use_is_refused_with_the_process_that_uses_it(socket: ListeningSocket, words: str) -> None:
-    spec = watched()
-    found = monitoring_setup_errors(spec, replace(SimulatedMonitoringHost().facts(spec), sockets=(socket,)), None)
-    assert [words in str(each) for each in found] == ([True] if words else [])
+    monitored_cluster = watched()
+    errors = monitoring_setup_errors(
+        monitored_cluster, replace(SimulatedMonitoringHost().facts(monitored_cluster), sockets=(socket,)), None
+    )
+    assert [words in str(error) for error in errors] == ([True] if words else [])
 
 
 def test_links_in_alerts_lead_to_where_people_reach_prometheus() -> None:
-    spec = watched("prometheus: {external_url: 'https://p.example.com/etcd/'}, alertmanager: {port: 9999}")
-    watch = monitoring_host(spec)
-    flags = program_arguments(watch, PROMETHEUS)
+    monitored_cluster = watched("prometheus: {external_url: 'https://p.example.com/etcd/'}, alertmanager: {port: 9999}")
+    monitor = monitoring_host(monitored_cluster)
+    flags = program_arguments(monitor, PROMETHEUS)
     assert {"--web.external-url=https://p.example.com/etcd", "--web.route-prefix=/"} <= set(flags)
-    assert "--web.external-url=http://127.0.0.1:9999" in program_arguments(watch, ALERTMANAGER)
+    assert "--web.external-url=http://127.0.0.1:9999" in program_arguments(monitor, ALERTMANAGER)
     (page,) = (
         file.content
-        for file in render_program_files(spec, PROMETHEUS, MonitoringInputs({}, {}), {}, None)
+        for file in render_program_files(monitored_cluster, PROMETHEUS, MonitoringInputs({}, {}), {}, None)
         if "pages" in file.path
     )
-    for group in build_alert_rule_groups(spec):
+    for group in build_alert_rule_groups(monitored_cluster):
         for rule in group["rules"]:
             url, _, place = rule["annotations"]["runbook_url"].partition("#")
             assert url == "https://p.example.com/etcd/user/alerts.html"
             assert f'id="{place}"'.encode() in (page or b"")
 
 
-def test_cut_off_after_any_step_the_next_run_ends_in_the_same_place() -> None:
-    spec, inputs = watched(HOOK), secrets()
-    whole = settled(spec, inputs)
-    for done in range(len(SimulatedMonitoringHost().plan(spec, inputs).steps)):
+def test_a_run_interrupted_after_any_step_is_completed_by_the_next() -> None:
+    monitored_cluster, inputs = watched(HOOK), secrets()
+    uninterrupted_host = settled(monitored_cluster, inputs)
+    for step_count in range(len(SimulatedMonitoringHost().plan(monitored_cluster, inputs).steps)):
         host = SimulatedMonitoringHost()
-        for step in host.plan(spec, inputs).steps[:done]:
+        for step in host.plan(monitored_cluster, inputs).steps[:step_count]:
             host.carry_out(step)
-        plan = host.plan(spec, inputs)
-        assert not plan.empty, done
+        plan = host.plan(monitored_cluster, inputs)
+        assert not plan.empty, step_count
         for step in plan.steps:
             host.carry_out(step)
-        assert host.plan(spec, inputs).empty, done
-        assert (host.files, host.units) == (whole.files, whole.units), done
+        assert host.plan(monitored_cluster, inputs).empty, step_count
+        assert (host.files, host.units) == (uninterrupted_host.files, uninterrupted_host.units), step_count
 
 
 def test_a_changed_interval_reloads_and_a_changed_argument_restarts() -> None:
@@ -133,32 +137,36 @@ def test_a_changed_interval_reloads_and_a_changed_argument_restarts() -> None:
 
 def test_a_member_added_to_the_file_becomes_a_target() -> None:
     host = settled(watched())
-    more = MINIMAL + "  - {name: etcd-04, address: 10.0.0.14}\nmonitoring: {host: {machine: 10.0.0.21}}\n"
-    plan = host.plan(cluster(more))
+    larger_cluster_text = (
+        MINIMAL + "  - {name: etcd-04, address: 10.0.0.14}\nmonitoring: {host: {machine: 10.0.0.21}}\n"
+    )
+    plan = host.plan(cluster(larger_cluster_text))
     (config,) = [step.action for step in plan.steps if isinstance(step.action, ConfigureMonitoringProgram)]
     (targets,) = [file for file in config.files if file.path.endswith("targets.yml")]
     assert b"10.0.0.14:2381" in (targets.content or b"")
     assert plan.steps[-1].summary == "verify that Prometheus gets metrics from every member"
 
 
-def test_another_version_is_installed_beside_and_then_run() -> None:
+def test_another_version_is_installed_next_to_the_old_one_and_started() -> None:
     host = settled(watched())
-    found = names(host, watched("alertmanager: {version: 0.34.0}"))
-    assert found == ["alertmanager-release", "alertmanager-config", "alertmanager-run", "targets"]
+    step_names = names(host, watched("alertmanager: {version: 0.34.0}"))
+    assert step_names == ["alertmanager-release", "alertmanager-config", "alertmanager-run", "targets"]
 
 
 def test_a_program_that_was_tampered_with_is_installed_again() -> None:
-    spec = watched()
-    host = settled(spec)
-    host.put(f"{PROMETHEUS.release_dir(monitoring_host(spec).prometheus.version)}/promtool", b"other", 0o755)
-    assert names(host, spec) == ["prometheus-release", "prometheus-run", "targets"]
+    monitored_cluster = watched()
+    host = settled(monitored_cluster)
+    host.put(
+        f"{PROMETHEUS.release_dir(monitoring_host(monitored_cluster).prometheus.version)}/promtool", b"other", 0o755
+    )
+    assert names(host, monitored_cluster) == ["prometheus-release", "prometheus-run", "targets"]
 
 
-def test_a_program_that_stopped_is_started_and_proven() -> None:
-    spec = watched()
-    host = settled(spec)
+def test_a_stopped_program_is_started_and_verified() -> None:
+    monitored_cluster = watched()
+    host = settled(monitored_cluster)
     host.units[PROMETHEUS.unit] = replace(host.units[PROMETHEUS.unit], active=False, marker="")
-    assert names(host, spec) == ["prometheus-run", "targets"]
+    assert names(host, monitored_cluster) == ["prometheus-run", "targets"]
 
 
 def test_only_changed_receivers_get_a_test_alert() -> None:
@@ -173,24 +181,24 @@ def test_only_changed_receivers_get_a_test_alert() -> None:
 
 
 def test_two_clusters_share_a_host_and_leave_each_other_alone() -> None:
-    one, two = watched(HOOK), watched("receivers: [{name: b, webhook: {url: 'http://b/'}}]", name="prod-b")
-    host = settled(one, secrets())
+    first, second = watched(HOOK), watched("receivers: [{name: b, webhook: {url: 'http://b/'}}]", name="prod-b")
+    host = settled(first, secrets())
     before = {path: fact for path, fact in host.files.items() if "prod-a" in path}
-    settled(two, host=host)
+    settled(second, host=host)
     assert {path: fact for path, fact in host.files.items() if "prod-a" in path} == before
-    assert host.plan(one, secrets()).empty
-    whole = yaml.safe_load(host.files["/etc/alertmanager/alertmanager.yml"].content or b"")
-    assert [one["name"] for one in whole["receivers"]] == ["nobody", "etcd-prod-a-ops", "etcd-prod-b-b"]
+    assert host.plan(first, secrets()).empty
+    config = yaml.safe_load(host.files["/etc/alertmanager/alertmanager.yml"].content or b"")
+    assert [first["name"] for first in config["receivers"]] == ["nobody", "etcd-prod-a-ops", "etcd-prod-b-b"]
 
 
-def test_what_the_other_cluster_wants_otherwise_is_said() -> None:
+def test_different_settings_of_another_cluster_are_noted() -> None:
     host = settled(watched(name="prod-b"))
     note, *_ = host.plan(watched("prometheus: {retention_time: 90d}")).notes
     assert "prod-b" in note
     assert "retention 30d" in note
 
 
-def test_files_that_are_not_wanted_any_more_go_and_nobody_else_s() -> None:
+def test_only_obsolete_files_of_this_cluster_are_removed() -> None:
     host = settled(watched())
     clusters = PROMETHEUS.clusters_dir
     for name in ("etcd-prod-a.own-1.rules.yml", "etcd-prod-ab.own-1.rules.yml", "etcd-prod-a.tls"):
@@ -203,47 +211,49 @@ def test_files_that_are_not_wanted_any_more_go_and_nobody_else_s() -> None:
     ("severity", "pattern"),
     [("info", "info|warning|critical"), ("warning", "warning|critical"), ("critical", "critical")],
 )
-def test_routes_by_severity(severity: str, pattern: str) -> None:
-    spec = watched(f"receivers: [{{name: a, severity: {severity}, webhook: {{url: 'http://x/'}}}}]")
-    test, told = json.loads(alertmanager.render_alertmanager_fragment(spec, monitoring_host(spec)))["routes"]
-    assert f'severity=~"{pattern}"' in told["matchers"]
-    assert told["continue"] is True
+def test_alerts_are_routed_by_severity(severity: str, pattern: str) -> None:
+    monitored_cluster = watched(f"receivers: [{{name: a, severity: {severity}, webhook: {{url: 'http://x/'}}}}]")
+    test, alert_route = json.loads(
+        alertmanager.render_alertmanager_fragment(monitored_cluster, monitoring_host(monitored_cluster))
+    )["routes"]
+    assert f'severity=~"{pattern}"' in alert_route["matchers"]
+    assert alert_route["continue"] is True
     assert "continue" not in test
 
 
 def test_secrets_are_files_and_never_text() -> None:
-    spec = watched(
+    monitored_cluster = watched(
         "receivers: [{name: a, slack: {url: env:S, channel: '#x'}}, {name: b, email: {to: a@b.c, sender: d@e.f, "
         "server: 'm:25', user: u, password: env:P}}, {name: c, webhook: {secret_url: env:H}}]"
     )
-    part = alertmanager.render_alertmanager_fragment(spec, monitoring_host(spec))
-    for secret in alertmanager.receiver_secret_files(spec, monitoring_host(spec)):
+    part = alertmanager.render_alertmanager_fragment(monitored_cluster, monitoring_host(monitored_cluster))
+    for secret in alertmanager.receiver_secret_files(monitored_cluster, monitoring_host(monitored_cluster)):
         assert secret.path in part
-    assert len(alertmanager.receiver_secret_files(spec, monitoring_host(spec))) == 3
+    assert len(alertmanager.receiver_secret_files(monitored_cluster, monitoring_host(monitored_cluster))) == 3
     assert not {f"env:{name}" for name in "SPH"} & set(part.split('"'))
 
 
-def test_a_part_that_somebody_changed_is_refused() -> None:
+def test_a_modified_part_is_refused() -> None:
     host = settled(watched(HOOK), secrets())
     host.put("/etc/alertmanager/clusters/etcd-x.json", b"{}")
     with pytest.raises(Refused, match="was not written by etcd-flows"):
         host.plan(watched(HOOK), secrets())
 
 
-def test_what_is_not_ours_is_not_touched() -> None:
-    host, spec = settled(watched()), watched()
-    assert monitoring_setup_errors(spec, host.facts(spec), None) == ()
+def test_foreign_units_and_configurations_are_refused() -> None:
+    host, monitored_cluster = settled(watched()), watched()
+    assert monitoring_setup_errors(monitored_cluster, host.facts(monitored_cluster), None) == ()
     host.units[PROMETHEUS.unit] = MonitoringUnitFact(True, True, True, "/lib/systemd/system/prometheus.service")
     host.put("/etc/alertmanager/alertmanager.yml", b"route: {}\n")
-    found = monitoring_setup_errors(spec, host.facts(spec), None)
-    assert [str(one).splitlines()[0] for one in found] == [
+    errors = monitoring_setup_errors(monitored_cluster, host.facts(monitored_cluster), None)
+    assert [str(error).splitlines()[0] for error in errors] == [
         "10.0.0.21: prometheus.service (/lib/systemd/system/prometheus.service) already exists, and etcd-flows did not "
         "create it",
         "10.0.0.21: /etc/alertmanager/alertmanager.yml already exists, and etcd-flows did not create it",
     ]
 
 
-def test_of_two_versions_the_newer_stays_until_no_file_wants_it() -> None:
+def test_the_newer_version_is_kept_until_no_cluster_requires_it() -> None:
     older, newer = watched("prometheus: {version: 3.5.3}"), watched("prometheus: {version: 3.10.0}", name="prod-b")
     host = settled(older)
     settled(newer, host=host)
@@ -256,7 +266,7 @@ def test_of_two_versions_the_newer_stays_until_no_file_wants_it() -> None:
     assert host.plan(older).empty
 
 
-def test_a_newer_version_that_never_arrived_holds_nobody_up() -> None:
+def test_a_newer_version_that_was_never_installed_is_ignored() -> None:
     older, newer = watched("prometheus: {version: 3.5.3}"), watched("prometheus: {version: 3.10.0}", name="prod-b")
     host = settled(older)
     for step in host.plan(newer).steps:
@@ -267,23 +277,26 @@ def test_a_newer_version_that_never_arrived_holds_nobody_up() -> None:
 
 
 def test_metrics_over_https_need_the_operator_s_ca() -> None:
-    spec = watched(metrics="https")
-    (refusal,) = monitoring_setup_errors(spec, SimulatedMonitoringHost().facts(spec), None)
+    monitored_cluster = watched(metrics="https")
+    (refusal,) = monitoring_setup_errors(monitored_cluster, SimulatedMonitoringHost().facts(monitored_cluster), None)
     assert "there is no CA" in str(refusal)
 
 
 def test_prometheus_gets_its_own_client_certificate_and_a_half_written_one_is_replaced(tmp_path: Path) -> None:
     monitoring = "monitoring: {host: {machine: 10.0.0.21}, metrics: {scheme: https}}\n"
-    spec, host = cluster(f"{MINIMAL}pki: {{state_dir: {tmp_path}/state}}\n{monitoring}"), SimulatedMonitoringHost()
-    authority, now = create_ca(spec.pki, spec.name, datetime.now(UTC)), datetime.now(UTC)
-    step = plan_prometheus_client_cert(spec, host.facts(spec).host, authority)
+    monitored_cluster, host = (
+        cluster(f"{MINIMAL}pki: {{state_dir: {tmp_path}/state}}\n{monitoring}"),
+        SimulatedMonitoringHost(),
+    )
+    authority, now = create_ca(monitored_cluster.pki, monitored_cluster.name, datetime.now(UTC)), datetime.now(UTC)
+    step = plan_prometheus_client_cert(monitored_cluster, host.facts(monitored_cluster).host, authority)
     assert step is not None
     assert isinstance(step.action, WriteCertificates)
     written = written_by(step.action, authority, [(leaf, authority.issue(leaf, now)) for leaf in step.action.leaves])
-    for done, file in enumerate(written, 1):
+    for written_count, file in enumerate(written, 1):
         host.put(file.path, file.content, file.mode, file.group)
-        again = plan_prometheus_client_cert(spec, host.facts(spec).host, authority)
-        assert (again is None) == (done == len(written)), file.path
+        next_step = plan_prometheus_client_cert(monitored_cluster, host.facts(monitored_cluster).host, authority)
+        assert (next_step is None) == (written_count == len(written)), file.path
     key = "/etc/prometheus/clusters/etcd-prod-a.tls/client.key"
     assert (host.files[key].mode, host.files[key].group) == (0o640, "prometheus")
 
@@ -293,13 +306,13 @@ def test_without_a_monitoring_host_there_is_nothing_to_plan() -> None:
         monitoring_host(cluster(MINIMAL + "monitoring: {}\n"))
 
 
-def test_an_address_for_all_is_reached_on_loopback() -> None:
-    spec = cluster(MINIMAL + "monitoring: {host: {machine: local, listen_address: '::'}}\n")
-    watch = monitoring_host(spec)
-    assert "--web.listen-address=[::]:9090" in program_arguments(watch, PROMETHEUS)
+def test_a_wildcard_address_is_reached_on_loopback() -> None:
+    monitored_cluster = cluster(MINIMAL + "monitoring: {host: {machine: local, listen_address: '::'}}\n")
+    monitor = monitoring_host(monitored_cluster)
+    assert "--web.listen-address=[::]:9090" in program_arguments(monitor, PROMETHEUS)
     (config,) = [
         s.action
-        for s in SimulatedMonitoringHost().plan(spec).steps
+        for s in SimulatedMonitoringHost().plan(monitored_cluster).steps
         if isinstance(s.action, ConfigureMonitoringProgram) and s.action.name == "prometheus"
     ]
     (main,) = [file for file in config.files if file.path.endswith("prometheus.yml")]

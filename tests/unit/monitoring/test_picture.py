@@ -14,21 +14,21 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 def drawn(values: Mapping[str, Series]) -> Xml.Element:
     """A picture with one panel."""
-    one = panel("etcd-latency", "Syncs of the log", "a", lambda expr, legend: values)
-    return Xml.fromstring(draw([one], "<a> & b", BEGIN, END))  # noqa: S314 - made just now
+    latency_panel = panel("etcd-latency", "Syncs of the log", "a", lambda expr, legend: values)
+    return Xml.fromstring(draw([latency_panel], "<a> & b", BEGIN, END))  # noqa: S314 - made just now
 
 
-def test_every_panel_asks_about_the_cluster_with_nothing_left_open() -> None:
+def test_every_panel_queries_the_cluster_without_placeholders() -> None:
     for board, title in PANELS:
-        asked: list[str] = []
-        panel(board, title, "prod-a", lambda expr, legend, seen=asked: seen.append(expr) or {})  # type: ignore[misc]
-        assert asked
-        assert all('cluster="prod-a"' in expr and "$" not in expr for expr in asked)
+        queries: list[str] = []
+        panel(board, title, "prod-a", lambda expr, legend, recorded=queries: recorded.append(expr) or {})  # type: ignore[misc]
+        assert queries
+        assert all('cluster="prod-a"' in expr and "$" not in expr for expr in queries)
 
 
 def test_a_line_is_broken_where_nothing_is_known_and_stays_in_its_panel() -> None:
-    known = [*range(0, 100, 2), *range(160, 240, 2)]
-    root = drawn({"m1 <p99>": [(BEGIN + at, 0.0123) for at in known], "m2": []})
+    timestamps = [*range(0, 100, 2), *range(160, 240, 2)]
+    root = drawn({"m1 <p99>": [(BEGIN + at, 0.0123) for at in timestamps], "m2": []})
     lines = [line.attrib["points"].split() for line in root.iter(f"{SVG}polyline")]
     assert [len(line) for line in lines] == [50, 40]
     for line in lines:
@@ -42,7 +42,7 @@ def test_a_line_is_broken_where_nothing_is_known_and_stays_in_its_panel() -> Non
     assert "2 lines, such as etcd-01 to 6cf114cf1472a51" in [text.text for text in crowded.iter(f"{SVG}text")]
 
 
-def test_without_anything_there_is_still_a_picture() -> None:
+def test_a_picture_is_drawn_without_data() -> None:
     assert not list(drawn({}).iter(f"{SVG}polyline"))
     (line,) = drawn({"m1": [(BEGIN, 0.0), (BEGIN + 2, 0.0)]}).iter(f"{SVG}polyline")
     assert len({point.partition(",")[2] for point in line.attrib["points"].split()}) == 1, "nothing is a flat line"

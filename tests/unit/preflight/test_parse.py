@@ -40,12 +40,12 @@ def b64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def output(*more: str) -> bytes:
+def output(*extra_lines: str) -> bytes:
     count = len(QUERY.paths)
     rows = [f"path\t{number}\tdir\tyes" for number in range(count)]
     rows += [f"near\t{b64(chr(10).join(['/'] * count))}", "mount\t/\trw,relatime", "uid\t0", "end\tyes"]
     rows.append(f"disks\t{b64('Avail Mounted on' + chr(10) + chr(10).join(['1000 /'] * count))}")
-    return "\n".join([*rows, *more, ""]).encode()
+    return "\n".join([*rows, *extra_lines, ""]).encode()
 
 
 def test_least_output_leaves_the_rest_unknown() -> None:
@@ -56,7 +56,7 @@ def test_least_output_leaves_the_rest_unknown() -> None:
     assert probe.root
 
 
-def test_everything() -> None:
+def test_complete_output_is_parsed() -> None:
     holder = f"holder\t4711\t12\t{b64('nginx')}\t{b64('nginx.service')}"
     probe = parse_host_probe(
         QUERY,
@@ -80,24 +80,24 @@ def test_everything() -> None:
     assert (probe.timesync, probe.container, probe.selinux) == (True, True, "enforcing")
 
 
-def test_byte_orders() -> None:
+def test_addresses_are_parsed_in_both_byte_orders() -> None:
     assert parse_proc_net_address("0100007F", big_endian=False) == "127.0.0.1"
     assert parse_proc_net_address("7F000001", big_endian=True) == "127.0.0.1"
     assert parse_proc_net_address("980100FD000018000000000011000000", big_endian=False) == "fd00:198:18::11"
 
 
 @given(st.integers(0, 5000))
-def test_cut_output_is_an_error_or_the_whole(cut: int) -> None:
-    whole = output("fsync\t 0.001")
+def test_truncated_output_is_never_taken_for_a_partial_result(cut: int) -> None:
+    complete_output = output("fsync\t 0.001")
     try:
-        probe = parse_host_probe(QUERY, whole[:cut])
+        probe = parse_host_probe(QUERY, complete_output[:cut])
     except HostError:
         return
     assert isinstance(probe, HostProbe)
     assert len(probe.paths) == len(QUERY.paths)
 
 
-def test_damaged_output() -> None:
+def test_damaged_output_is_an_error() -> None:
     with pytest.raises(CommandFailed):
         parse_host_probe(QUERY, output("sockets\tknown", "socket\tnonsense"))
     with pytest.raises(CommandFailed):
@@ -118,33 +118,35 @@ BASH: list[tuple[int, str, ConnectionOutcome]] = [
 
 
 @pytest.mark.parametrize(("code", "said", "outcome"), BASH)
-def test_bash(code: int, said: str, outcome: ConnectionOutcome) -> None:
-    knock = classify_connection_attempt("etcd-01", replace(TARGET, is_listening=True), code, said)
-    assert knock.outcome == outcome
-    assert knock.ms == (0.412 if outcome == "connected" else None)
+def test_messages_of_bash_are_classified(code: int, said: str, outcome: ConnectionOutcome) -> None:
+    result = classify_connection_attempt("etcd-01", replace(TARGET, is_listening=True), code, said)
+    assert result.outcome == outcome
+    assert result.ms == (0.412 if outcome == "connected" else None)
     if outcome != "refused":
-        assert classify_connection_attempt("etcd-01", TARGET, code, said) == replace(knock, target=TARGET)
+        assert classify_connection_attempt("etcd-01", TARGET, code, said) == replace(result, target=TARGET)
 
 
 def test_where_no_member_runs_a_refusal_shows_that_the_host_is_reached() -> None:
     listener = socket.create_server(("127.0.0.1", 0))
     port = listener.getsockname()[1]
-    here = replace(TARGET, address="127.0.0.1", port=port)
+    local_target = replace(TARGET, address="127.0.0.1", port=port)
 
     def knock(target: MemberPort) -> ConnectionResult:
-        done = subprocess.run(["sh", "-c", connectivity_script((target,))], capture_output=True, timeout=30, check=True)
-        return parse_knocks(HOST, (target,), done.stdout)[0]
+        process = subprocess.run(
+            ["sh", "-c", connectivity_script((target,))], capture_output=True, timeout=30, check=True
+        )
+        return parse_knocks(HOST, (target,), process.stdout)[0]
 
-    assert knock(replace(here, is_listening=True)).outcome == "connected"
+    assert knock(replace(local_target, is_listening=True)).outcome == "connected"
     listener.close()
-    assert knock(replace(here, is_listening=True)).outcome == "refused"
-    refused = knock(here)
+    assert knock(replace(local_target, is_listening=True)).outcome == "refused"
+    refused = knock(local_target)
     assert refused.outcome == "connected"
     assert refused.ms
 
 
 def test_without_bash_nothing_is_known() -> None:
-    assert [knock.outcome for knock in parse_knocks(HOST, (TARGET,), b"")] == ["unknown"]
+    assert [result.outcome for result in parse_knocks(HOST, (TARGET,), b"")] == ["unknown"]
 
 
 def test_scripts_quote_what_they_are_given() -> None:
