@@ -31,10 +31,10 @@ def _run_stage(stage: Stage, context: RunContext) -> None:
     for phase in stage.phases:
         try:
             run_phase(phase, context)
-        except LockLost:
-            raise
         except EtcdFlowsError as error:
             if stage.on_failure is None:
+                raise
+            if isinstance(error, LockLost) and not stage.on_failure.only_warns:
                 raise
             stage.on_failure.run(context, PhaseFailure(phase, error))
             return
@@ -90,4 +90,4 @@ def warn_and_continue(consequence: str, cluster: Cluster, flow: str) -> Recovery
     def warn(context: RunContext, failure: PhaseFailure) -> None:
         emit("warning", f"{consequence}: {failure.error.message}; run: {cluster.command(flow)}")
 
-    return Recovery("the run continues with a warning", warn)
+    return Recovery("the run continues with a warning", warn, only_warns=True)

@@ -140,10 +140,12 @@ class Recovery(NamedTuple):
         summary: For the plan; it follows the words "if this fails:".
         run: If it returns, the rest of the stage is skipped, and the next stage starts. Otherwise it raises the error
             that ends the run, which says in which state the cluster is.
+        only_warns: Whether it does nothing but warn. Only such a recovery is used after the lock was lost.
     """
 
     summary: str
     run: Callable[[RunContext, PhaseFailure], None]
+    only_warns: bool = False
 
 
 class Stage:
@@ -151,7 +153,7 @@ class Stage:
 
     Args:
         title: What is true while these phases run, for the plan and its diagram.
-        on_failure: None to end the run with the error. It is not used once the cluster's lock is lost.
+        on_failure: None to end the run with the error. Nothing is recovered once the cluster's lock is lost.
         on_success: Called after the last phase, or after ``on_failure`` has recovered.
         replan: Called after that. The stages that it returns replace all later ones, which were only a forecast.
     """
