@@ -114,20 +114,28 @@ def loopback(
         first: Replacements in the cluster file that apply only to the bootstrap.
         settings: Lines to add to sections of the cluster file, by section name.
     """
+    with bare_loopback_hosts(mirror, version, environ) as loopback_cluster:
+        text = loopback_cluster.file.read_text() + more
+        for section, lines in (settings or {}).items():
+            text = text.replace(f"\n{section}:\n", f"\n{section}:\n{lines}", 1)
+        first_text = text
+        for later, before in (first or {}).items():
+            first_text = first_text.replace(later, before)
+        loopback_cluster.file.write_text(first_text)
+        loopback_cluster.run("bootstrap-cluster")
+        loopback_cluster.file.write_text(text)
+        yield loopback_cluster
+
+
+@contextmanager
+def bare_loopback_hosts(mirror: Path, version: str, environ: dict[str, str]) -> Iterator[LoopbackCluster]:
+    """Write the file of a cluster that does not exist yet; stop and delete all that is there after the block."""
     root = Path(tempfile.mkdtemp(prefix="efl-loop-", dir="/tmp"))
     try:
         loopback_cluster = LoopbackCluster(root, environ)
         text = demo.render_demo_cluster_file(root, version)
-        text = text.replace("source: ./release", f"source: {shlex.quote(str(mirror))}") + more
-        for section, lines in (settings or {}).items():
-            text = text.replace(f"\n{section}:\n", f"\n{section}:\n{lines}", 1)
-        begun = text
-        for later, before in (first or {}).items():
-            begun = begun.replace(later, before)
-        loopback_cluster.file.write_text(begun)
+        loopback_cluster.file.write_text(text.replace("source: ./release", f"source: {shlex.quote(str(mirror))}"))
         (root / "backups").mkdir()
-        loopback_cluster.run("bootstrap-cluster")
-        loopback_cluster.file.write_text(text)
         yield loopback_cluster
     finally:
         demo.stop_processes_under(root)

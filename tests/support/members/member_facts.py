@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Literal
 
 from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.cluster import Host
+from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable
 from tasks.etcd.data_dirs import build_state_file
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
@@ -19,10 +19,18 @@ from tests.support.hosts.simulation import bare
 
 CLUSTER = replace(specs.cluster(), source=None)
 HOSTS = CLUSTER.hosts
-OLD, NOW = (
-    new_timeline(CLUSTER, number, "uuid-1", f"token-{number}", TimelineSource(kind))  # type: ignore[arg-type]
-    for number, kind in ((20261201000000, "empty"), (20261222001830, "snapshot"))
-)
+
+
+def make_timelines(cluster: Cluster) -> tuple[Timeline, Timeline]:
+    """The cluster's first timeline, and the current one, which a restore has created."""
+    first, current = 20261201000000, 20261222001830
+    return (
+        new_timeline(cluster, first, "uuid-1", f"token-{first}", TimelineSource("empty")),
+        new_timeline(cluster, current, "uuid-1", f"token-{current}", TimelineSource("snapshot")),
+    )
+
+
+OLD, NOW = make_timelines(CLUSTER)
 
 Condition = Literal[
     "runs",  # with the others, if they are a quorum
@@ -64,16 +72,17 @@ def member(host: Host, *, running: bool = True, timeline: Timeline = NOW, **chan
     return replace(bare_facts, state=state, data_dir=data, service=service, etcd_version="3.6.16", etcd_user=True)
 
 
-def facts_in(host: Host, condition: Condition) -> HostFacts | EtcdFlowsError:
+def facts_in(host: Host, condition: Condition, cluster: Cluster = CLUSTER) -> HostFacts | EtcdFlowsError:
     """A host in a condition."""
-    running, stopped = member(host), member(host, running=False)
-    held = build_state_file(host, stopped, NOW, held=True).to_bytes().decode()
+    first, current = make_timelines(cluster)
+    running, stopped = member(host, timeline=current), member(host, running=False, timeline=current)
+    held = build_state_file(host, stopped, current, held=True).to_bytes().decode()
     prepared = DataDir(
-        timeline_data_dir(host, NOW.number), prepared=True, record=NOW.for_member(host.name).to_bytes().decode()
+        timeline_data_dir(host, current.number), prepared=True, record=current.for_member(host.name).to_bytes().decode()
     )
-    old = member(host, running=False, timeline=OLD)
+    old = member(host, running=False, timeline=first)
     restored = replace(old.data_dir, all=(*old.data_dir.all, prepared))
-    empty = member(host, running=False, log=False)
+    empty = member(host, running=False, timeline=current, log=False)
     unmanaged = replace(running.data_dir, path=host.paths.data_dir, all=(DataDir(host.paths.data_dir, log=True),))
     own = {"ETCD_NAME": host.name, "ETCD_DATA_DIR": host.paths.data_dir, "ETCD_CLIENT_CERT_AUTH": "true"}
     own |= {"ETCD_LISTEN_PEER_URLS": host.peer_url, "ETCD_LISTEN_CLIENT_URLS": host.client_url}
@@ -109,22 +118,22 @@ def facts_in(host: Host, condition: Condition) -> HostFacts | EtcdFlowsError:
 
 
 def make_cluster_views(
-    conditions: Sequence[Condition], alarms: Sequence[str] = (), listed: int = 3
+    conditions: Sequence[Condition], alarms: Sequence[str] = (), listed: int = 0, cluster: Cluster = CLUSTER
 ) -> Mapping[str, ClusterView]:
     """What the members with a quorum report; the first one is the leader.
 
     Args:
         listed: Number of members, if there are others than those in the cluster file.
     """
-    names = [host.name for host in HOSTS]
+    names = [host.name for host in cluster.hosts]
     up = [n for n, condition in enumerate(conditions) if condition in ("runs", "corrupt", "deleted", "by hand")]
     members = [
         MemberListEntry(f"a{n}", host.name, (host.peer_url,), (host.client_url,), False)
-        for n, (host, condition) in enumerate(zip(HOSTS, conditions, strict=True))
+        for n, (host, condition) in enumerate(zip(cluster.hosts, conditions, strict=True))
         if condition != "removed"
     ]
     unknown = MemberListEntry("b9", "etcd-09", ("https://x:2380",), ("https://x:2379",), False)
-    members += [unknown] * (listed - len(HOSTS))
+    members += [unknown] * (listed - len(cluster.hosts))
     if 2 * len(up) <= len(members):
         return {}
     all_alarms = (*alarms, *(f"memberID:{int(f'a{n}', 16)} alarm:CORRUPT" for n in up if conditions[n] == "corrupt"))
@@ -135,10 +144,18 @@ def make_cluster_views(
 
 
 def make_cluster_state(
-    *conditions: Condition, alarms: Sequence[str] = (), listed: int = 3, dead: Sequence[str] = ()
+    *conditions: Condition,
+    alarms: Sequence[str] = (),
+    listed: int = 0,
+    dead: Sequence[str] = (),
+    cluster: Cluster = CLUSTER,
 ) -> ClusterState:
     """A cluster whose hosts are in these conditions."""
-    observed = {host.name: facts_in(host, condition) for host, condition in zip(HOSTS, conditions, strict=True)}
+    observed = {
+        host.name: facts_in(host, condition, cluster) for host, condition in zip(cluster.hosts, conditions, strict=True)
+    }
     errors = {name: outcome for name, outcome in observed.items() if isinstance(outcome, EtcdFlowsError)}
     facts = {name: outcome for name, outcome in observed.items() if isinstance(outcome, HostFacts)}
-    return build_cluster_state(CLUSTER, facts, errors, make_cluster_views(conditions, alarms, listed), dead=dead)
+    return build_cluster_state(
+        cluster, facts, errors, make_cluster_views(conditions, alarms, listed, cluster), dead=dead
+    )

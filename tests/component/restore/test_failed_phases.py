@@ -1,0 +1,199 @@
+"""A failure at each phase of a restore leaves real members in the state that the error and the docs describe."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from deployments.cli.commands.demo import stop_processes_under
+from flows.bootstrap_cluster import bootstrap_cluster
+from flows.declarations.backups import DisasterRestore
+from flows.declarations.clusters import BootstrapCluster
+from flows.disaster_restore import disaster_restore
+from flows.reports.restore import RestoreReport
+from tasks.cluster.inspect import inspect_cluster
+from tasks.errors import CommandFailed, EtcdFlowsError, LockLost
+from tasks.restore.hooks import pending_hook_names
+from tests.lab.releases import VERSIONS
+from tests.support.etcd.loopback import NAMES, LoopbackCluster, loopback
+from tests.support.interruptions.failing_step import failing_step
+
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
+extended = pytest.mark.extended
+
+FIRST, SECOND, THIRD = NAMES
+HOOKS = """\
+restore:
+  before_stop: [{{name: stop-app, command: "echo stop >>{log}"}}]
+  after_verification: [{{name: start-app, command: "echo start >>{log}"}}]
+"""
+
+
+@dataclass
+class Scene:
+    """A cluster whose key ``data`` is ``previous``, and ``restored`` in its snapshot."""
+
+    members: LoopbackCluster
+    snapshot: str
+    hook_log: Path
+    previous_timeline: int = 0
+
+    def reset(self) -> None:
+        """Make the members' current data the previous data of the next restore."""
+        self.members.ctl(FIRST, "put data previous")
+        self.hook_log.write_text("")
+        self.previous_timeline = inspect_cluster(self.members.cluster).current_timeline_number
+
+    def restore(self, *, named: bool = True) -> RestoreReport:
+        options = DisasterRestore(snapshot=self.snapshot if named else "", confirm="demo", again=True)
+        return disaster_restore(str(self.members.file), options)
+
+    def fail_restore(
+        self, point: str, error_class: type[EtcdFlowsError] = CommandFailed, *, named: bool = True
+    ) -> EtcdFlowsError:
+        with failing_step(point, error_class), pytest.raises(error_class, match="injected failure") as failure:
+            self.restore(named=named)
+        return failure.value
+
+    def bootstrap(self) -> None:
+        bootstrap_cluster(str(self.members.file), BootstrapCluster())
+
+    def member_states(self) -> list[str]:
+        """For each member: ``held``, ``stopped``, or the data that it runs on, ``previous`` or ``restored``."""
+        states = []
+        for host in inspect_cluster(self.members.cluster).observed.hosts:
+            if host.etcd:
+                data = "previous" if host.etcd == self.previous_timeline else "restored"
+                states.append(f"{data}, but held" if host.held else data)
+            else:
+                states.append("held" if host.held else "stopped")
+        return states
+
+    def assert_serves(self, data: str) -> None:
+        assert self.member_states() == [data] * 3
+        assert [self.members.ctl(name, "get data --print-value-only").strip() for name in NAMES] == [data] * 3
+
+    def hooks(self) -> tuple[list[str], tuple[str, ...]]:
+        """What the hooks have done, and those that the hosts have noted as still to be run."""
+        state = inspect_cluster(self.members.cluster)
+        return self.hook_log.read_text().split(), pending_hook_names(state.facts, state.cluster)
+
+
+@pytest.fixture(scope="module")
+def shared_scene(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+    hook_log = tmp_path_factory.mktemp("hooks") / "log"
+    with loopback(etcd_release_dir, VERSIONS[0], {}, HOOKS.format(log=hook_log)) as members:
+        members.ctl(FIRST, "put data restored")
+        yield Scene(members, members.run("snapshot-backup")["snapshot"], hook_log)
+
+
+@pytest.fixture
+def scene(shared_scene: Scene) -> Scene:
+    shared_scene.reset()
+    return shared_scene
+
+
+@pytest.mark.parametrize(
+    "point",
+    [
+        pytest.param("safety-snapshot", marks=extended),
+        pytest.param(f"{SECOND}/config", marks=extended),
+        pytest.param(f"{SECOND}/unpack", marks=extended),
+        "trial-start",
+    ],
+)
+def test_a_failed_preparation_stops_no_member_and_no_client(scene: Scene, point: str) -> None:
+    Path(scene.members.cluster.host(SECOND).paths.etcdctl_env).unlink(missing_ok=True)  # something to configure
+    pids = scene.members.pids()
+    error = scene.fail_restore(point)
+    assert (error.state, error.command) == ("no member was stopped", "")
+    assert scene.members.pids() == pids
+    assert scene.hooks() == ([], ())
+    scene.bootstrap()  # writes that file again, for etcdctl
+    scene.assert_serves("previous")
+
+
+@pytest.mark.parametrize(
+    ("point", "hook_log"),
+    [pytest.param("hook-stop-app", ["start"], marks=extended), (f"{SECOND}/hold", ["stop", "start"])],
+)
+def test_a_failure_before_the_commit_starts_members_and_clients_on_the_previous_data(
+    scene: Scene, point: str, hook_log: list[str]
+) -> None:
+    error = scene.fail_restore(point)
+    assert (error.state, error.command) == ("the members run on their previous data", "")
+    scene.assert_serves("previous")
+    assert scene.hooks() == (hook_log, ())
+
+
+@extended
+def test_a_failed_check_for_newer_data_starts_the_members_on_the_previous_data(scene: Scene) -> None:
+    for name in (SECOND, THIRD):  # without a quorum and a named source, the newest data is restored
+        stop_processes_under(scene.members.root / name)
+    error = scene.fail_restore("compare", named=False)
+    assert error.state == "the members run on their previous data"
+    assert scene.member_states() == ["previous"] * 3
+    assert scene.hooks() == (["stop", "start"], ())
+    scene.bootstrap()  # waits for the quorum
+    scene.assert_serves("previous")
+
+
+@pytest.mark.parametrize(
+    ("point", "member_states"),
+    [
+        pytest.param(f"{FIRST}/start", ["stopped", "held", "held"], marks=extended),
+        (f"{SECOND}/switch", ["restored", "held", "held"]),
+        pytest.param(f"{THIRD}/switch", ["restored", "restored", "held"], marks=extended),
+        pytest.param("verify", ["restored"] * 3, marks=extended),
+    ],
+)
+def test_a_failure_after_the_commit_rolls_nothing_back_and_bootstrap_finishes(
+    scene: Scene, point: str, member_states: list[str]
+) -> None:
+    error = scene.fail_restore(point)
+    assert error.state == "the restored data may be in use; some members may not have been started"
+    assert error.command == scene.members.cluster.command("bootstrap-cluster")
+    assert scene.member_states() == member_states
+    assert scene.hooks() == (["stop"], ("start-app",))
+    scene.bootstrap()
+    scene.assert_serves("restored")
+    assert scene.hooks() == (["stop", "start"], ())
+
+
+@extended
+def test_a_failed_hook_after_the_verification_is_reported_and_stays_pending(scene: Scene) -> None:
+    with failing_step("hook-start-app"):
+        report = scene.restore()
+    assert (report.exit_code, [*report.hooks_failed]) == (1, ["start-app"])
+    scene.assert_serves("restored")
+    assert scene.hooks() == (["stop"], ("start-app",))
+    scene.bootstrap()
+    assert scene.hooks() == (["stop", "start"], ())
+
+
+@pytest.mark.parametrize("error_class", [CommandFailed, pytest.param(LockLost, marks=extended)])
+def test_a_failed_final_backup_only_warns(scene: Scene, error_class: type[EtcdFlowsError]) -> None:
+    with failing_step("back-up", error_class) as events:
+        report = scene.restore()
+    command = scene.members.cluster.command("snapshot-backup")
+    warnings = [event.text for event in events if event.kind == "warning"]
+    assert f"no backup was taken after the restore: injected failure; run: {command}" in warnings
+    assert (report.exit_code, bool(report.safety_snapshot)) == (0, True)
+    scene.assert_serves("restored")
+    assert scene.hooks() == (["stop", "start"], ())
+
+
+@extended
+def test_members_that_were_held_before_this_run_stay_held_until_a_restore_succeeds(scene: Scene) -> None:
+    scene.fail_restore(f"{FIRST}/switch", LockLost)
+    assert scene.member_states() == ["held"] * 3
+    error = scene.fail_restore(f"{SECOND}/hold")
+    assert error.state == f"the members stay stopped, since {', '.join(NAMES)} was already held by an earlier restore"
+    assert error.command == scene.members.cluster.command("check-cluster")
+    assert scene.member_states() == ["held"] * 3
+    assert scene.hooks() == (["stop", "stop"], ("start-app",))
+    scene.restore()
+    scene.assert_serves("restored")

@@ -1,0 +1,1 @@
+"""Plans for tests and for the docs."""

@@ -1,0 +1,62 @@
+"""Restores of clusters whose hosts are in given conditions, ready to be planned."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster, RestoreHook, RestoreHooks
+from tasks.config.snapshots import StoreSettings
+from tasks.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
+from tasks.restore.source import RestoreSource
+from tasks.timelines import rules
+from tasks.timelines.record import TimelineSource, new_timeline
+from tests.support.config import etcd_specs
+from tests.support.members.member_facts import NOW, Condition, make_cluster_state
+
+SNAPSHOT = "20261224T143000Z-6f3a9c1e"
+#: Number of the timeline that these restores create.
+RESTORED_TIMELINE = 20261225000000
+#: Hosts in these conditions can't be read, and are declared lost.
+LOST: tuple[Condition, ...] = ("off", "denied")
+
+
+def make_cluster(members: int = 3, *, hooks: bool = False) -> Cluster:
+    """A cluster with one store; its hooks stop and start a client on the machine ``app``."""
+    hosts = (etcd_specs.host(f"etcd-0{n}", f"10.0.0.1{n}") for n in range(1, members + 1))
+    cluster = etcd_specs.cluster(*hosts)
+    store = StoreSettings.model_construct(name="local", directory=Path("backups"))
+    cluster = replace(cluster, snapshots=cluster.snapshots.replace(stores=(store,)))
+    if not hooks:
+        return cluster
+    machine = etcd_specs.host("app", "10.0.0.21")
+    stop, start = (RestoreHook(f"{verb}-app", machine, f"systemctl {verb} app", 60.0) for verb in ("stop", "start"))
+    return replace(cluster, restore=RestoreHooks((stop,), (start,)))
+
+
+def make_state(*conditions: Condition, hooks: bool = False) -> ClusterState:
+    """A cluster with one host in each of these conditions; those that can't be read are declared lost."""
+    cluster = make_cluster(len(conditions), hooks=hooks)
+    lost_hosts = [host.name for host, condition in zip(cluster.hosts, conditions, strict=True) if condition in LOST]
+    return make_cluster_state(*conditions, dead=lost_hosts, cluster=cluster)
+
+
+def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bool = False) -> Restore:
+    """The restore of a small snapshot, at revision 100 of the hosts' newest timeline.
+
+    Args:
+        named: Whether the operator has named the snapshot; otherwise it is restored as the newest data.
+    """
+    source_timeline = rules.newest_data_version(state.observed)[0] or NOW.number
+    source = RestoreSource(SNAPSHOT, None, 20512, "a" * 64, True, 100, 20, 1.0, timeline=source_timeline)
+    members = state.cluster
+    if rules.has_split_brain_risk(state.observed):
+        members = members.with_only_hosts(state.facts)
+    origin = TimelineSource("snapshot", SNAPSHOT, source.timeline, source.revision)
+    timeline = new_timeline(members, RESTORED_TIMELINE, "uuid-1", "token", origin)
+    data = RestoredData(timeline, source, "a" * 64, 20512, True, 100, 20, 1_000_000_000, lost_hosts=state.lost_hosts)
+    choice = SnapshotChoice(SNAPSHOT if named else "")
+    request = RestoreRequest(choice, lost_hosts=state.lost_hosts, creates_cluster=creates_cluster)
+    data = replace(data, creates_cluster=creates_cluster)
+    return Restore(state, request, data, Path("snapshot.db"), needs_safety_snapshot=state.quorum is not None)

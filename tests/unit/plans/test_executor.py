@@ -1,0 +1,143 @@
+"""The executor, with phases that run scripts under a real lock."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from tasks.errors import CommandFailed, LockLost
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.plans.executor import run_phases, run_stages, stop_with_state, warn_and_continue
+from tasks.plans.model import Outcome, PhaseFailure, Recovery, RunContext, Stage, Step, make_plan
+from tasks.plans.phases import ClusterPhase
+from tests.support.plans.local_hosts import LocalHosts
+
+
+@pytest.fixture
+def context(hosts: LocalHosts) -> Iterator[RunContext]:
+    with hosts.lock() as locked:
+        yield RunContext(hosts.cluster, locked.lock, Outcome(make_plan("a-flow", "prod-a", ())))
+
+
+def wait_for(file: str) -> str:
+    """A script that fails unless a file appears within 30 seconds."""
+    return f"timeout 30 sh -c 'until [ -e {file} ]; do sleep 0.02; done'"
+
+
+def test_hosts_run_in_parallel_and_the_next_phase_waits_for_all(hosts: LocalHosts, context: RunContext) -> None:
+    fast = hosts.phase("fast", f"touch fast; {wait_for('slow')}", hosts="a")
+    slow = hosts.phase("slow", f"touch slow; {wait_for('fast')}; sleep 0.3", hosts="b")
+    run_phases([replace(fast, steps=fast.steps + slow.steps), hosts.phase("next")], context)
+    assert sorted(hosts.log[:2]) == ["fast", "slow"]
+    assert hosts.log[2:] == ["next"]
+
+
+def test_a_failure_without_a_recovery_ends_the_run(hosts: LocalHosts, context: RunContext) -> None:
+    with pytest.raises(CommandFailed):
+        run_stages([Stage(hosts.phase("first"), hosts.phase("fails", "false")), Stage(hosts.phase("never"))], context)
+    assert hosts.log == ["first"]
+
+
+def test_a_recovery_that_returns_skips_the_rest_of_its_stage_only(hosts: LocalHosts, context: RunContext) -> None:
+    def recover(context: RunContext, failure: PhaseFailure) -> None:
+        run_phases([hosts.phase(f"recover-{failure.phase.name}-on-{failure.error.host}")], context)
+
+    stage = Stage(
+        hosts.phase("stop", "false", hosts="b"),
+        hosts.phase("skipped"),
+        on_failure=Recovery("recover", recover),
+        on_success=lambda context: run_phases([hosts.phase("success")], context),
+    )
+    run_stages([stage, Stage(hosts.phase("next"))], context)
+    assert hosts.log == ["recover-stop-on-b", "success", "next"]
+
+
+def test_a_recovery_that_raises_ends_the_run_with_its_state(hosts: LocalHosts, context: RunContext) -> None:
+    successes = list[RunContext]()
+    stage = Stage(hosts.phase("fails", "false"), on_failure=stop_with_state("all is well"), on_success=successes.append)
+    with pytest.raises(CommandFailed) as failure:
+        run_stages([stage, Stage(hosts.phase("never"))], context)
+    assert failure.value.state == "all is well"
+    assert (hosts.log, successes) == ([], [])
+
+
+@pytest.mark.parametrize("phase_hosts", ["a", "ab"])
+def test_nothing_is_recovered_or_undone_after_the_lock_is_lost(
+    hosts: LocalHosts, context: RunContext, phase_hosts: str
+) -> None:
+    failures = list[PhaseFailure]()
+    phase = replace(hosts.phase("change", hosts=phase_hosts), undo=hosts.phase("undo").steps)
+    hosts.lose_lock()
+    with pytest.raises(LockLost):
+        run_stages([Stage(phase, on_failure=Recovery("recover", lambda _, failure: failures.append(failure)))], context)
+    assert (hosts.log, failures) == ([], [])
+
+
+def test_an_optional_last_stage_only_warns_even_if_the_lock_is_lost(hosts: LocalHosts, context: RunContext) -> None:
+    events = list[ProgressEvent]()
+    optional = Stage(
+        hosts.phase("back-up"), on_failure=warn_and_continue("no backup", hosts.cluster, "snapshot-backup")
+    )
+    hosts.lose_lock()
+    with subscribe_to_progress(events.append):
+        run_stages([optional], context)
+    (warning,) = [event.text for event in events if event.kind == "warning"]
+    assert warning.startswith("no backup: this run has lost the cluster's lock")
+    assert warning.endswith("run: etcd-flows snapshot-backup prod-a")
+    with pytest.raises(LockLost):
+        run_stages([optional, Stage(hosts.phase("never"))], context)
+    assert hosts.log == []
+
+
+def test_a_failed_phase_is_undone_before_the_run_ends(hosts: LocalHosts, context: RunContext) -> None:
+    with pytest.raises(CommandFailed) as failure:
+        run_phases([replace(hosts.phase("change", "false"), undo=hosts.phase("undo").steps)], context)
+    assert hosts.log == ["undo"]
+    assert str(failure.value.state).startswith("a has its previous settings again")
+
+
+def test_replanned_stages_replace_the_forecast(hosts: LocalHosts, context: RunContext) -> None:
+    first = Stage(hosts.phase("first"), replan=lambda _: [Stage(hosts.phase(f"after-{hosts.log[-1]}"))])
+    run_stages([first, Stage(hosts.phase("forecast"))], context)
+    assert hosts.log == ["first", "after-first"]
+
+
+@pytest.mark.parametrize("slow", ["copy", "trial"])
+def test_the_next_phase_waits_for_two_that_run_together(hosts: LocalHosts, context: RunContext, slow: str) -> None:
+    scripts = {"copy": f"touch copy; {wait_for('trial')}", "trial": f"touch trial; {wait_for('copy')}"}
+    scripts[slow] += "; sleep 0.3"
+    copy = replace(hosts.phase("copy", scripts["copy"]), meanwhile=hosts.phase("trial", scripts["trial"], hosts="b"))
+    run_phases([copy, hosts.phase("next")], context)
+    assert sorted(hosts.log[:2]) == ["copy", "trial"]
+    assert hosts.log[2:] == ["next"]
+
+
+def test_a_phase_fails_with_the_one_beside_it_after_its_hosts_have_ended(
+    hosts: LocalHosts, context: RunContext
+) -> None:
+    def fail(context: RunContext) -> None:
+        raise CommandFailed("the data is damaged")
+
+    trial = ClusterPhase("trial", "trial", (Step("", "trial", "try"),), fail)
+    with pytest.raises(CommandFailed, match="the data is damaged"):
+        run_phases([replace(hosts.phase("copy", "sleep 0.3"), meanwhile=trial), hosts.phase("never")], context)
+    assert hosts.log == ["copy"]
+
+
+def test_the_outage_lasts_until_the_first_success_of_its_last_milestone(hosts: LocalHosts, context: RunContext) -> None:
+    ignore = Recovery("continue", lambda *_: None)
+    stages = [
+        Stage(hosts.phase("stop", milestone="stopped")),
+        Stage(hosts.phase("start-1", "false", milestone="writable"), on_failure=ignore),
+        Stage(hosts.phase("start-2", milestone="writable"), hosts.phase("start-3", milestone="writable")),
+        Stage(hosts.phase("verify", "false", milestone="verified"), on_failure=ignore),
+    ]
+    run_stages(stages, context)
+    outcome, records = context.outcome, context.outcome.records
+    assert [record.succeeded for record in records] == [True, False, True, True, False]
+    assert [name for name, _ in outcome.timings] == ["stop", "start-2", "start-3"]
+    assert outcome.seconds_between("stopped", "writable") == records[2].ended - records[0].started
+    assert outcome.has_started("verified")
+    assert outcome.seconds_between("stopped", "verified") is None

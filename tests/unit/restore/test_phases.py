@@ -1,0 +1,262 @@
+"""The stages and phases of a restore: exactly, for typical clusters, and as properties, for all conditions of hosts."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import get_args
+
+import pytest
+from hypothesis import assume, given
+from hypothesis import strategies as st
+
+from flows.disaster_restore import plan_restore
+from tasks.cluster.state import ClusterState
+from tasks.errors import CommandFailed
+from tasks.etcd.actions import StartMember
+from tasks.etcd.data_dirs import StopAndHoldMember, WriteStateFile
+from tasks.plans.model import NoLock, Outcome, PhaseFailure, Plan, RunContext, Stage, Step
+from tasks.restore.hooks import RunHook
+from tasks.restore.model import Restore
+from tasks.restore.unpack import UnpackSnapshot
+from tasks.timelines import rules
+from tests.support.members.member_facts import Condition
+from tests.support.plans.examples import plan_example_bootstrap_from_snapshot, plan_example_restore
+from tests.support.plans.outline import outline_plan
+from tests.support.restore.restores import RESTORED_TIMELINE, make_restore, make_state
+
+ALL = "etcd-01 etcd-02 etcd-03"
+STOP = "-- on failure: the run stops; no member was stopped"
+ROLL_BACK = "-- on failure: the members are started on their previous data"
+FINISH = "-- on failure: the restore is finished without hosts that have stopped responding, if they are a minority"
+WARN = "-- on failure: the run continues with a warning"
+
+
+def test_a_named_snapshot_is_restored_by_stopping_all_members_then_starting_them_one_by_one() -> None:
+    assert outline_plan(plan_example_restore()) == [
+        "safety-snapshot",
+        f"install-etcd {ALL}",
+        f"copy-data {ALL} & trial-start",
+        STOP,
+        "run-stop-hooks app",
+        f"stop-member {ALL}",
+        ROLL_BACK,
+        "start-member etcd-01",
+        "start-member etcd-02",
+        "start-member etcd-03",
+        f"verify-data {ALL}",
+        "run-start-hooks app",
+        FINISH,
+        "back-up",
+        WARN,
+    ]
+
+
+def test_the_newest_data_is_compared_with_the_member_that_ran_until_it_was_stopped() -> None:
+    restore = make_restore(make_state("emptied", "runs", "new"), named=False)
+    assert outline_plan(plan_restore(restore)) == [
+        f"install-etcd {ALL}",
+        f"copy-data {ALL} & trial-start",
+        STOP,
+        "stop-member etcd-01 etcd-02",
+        "check-revision etcd-02",
+        ROLL_BACK,
+        "start-member etcd-01",
+        "start-member etcd-02",
+        "start-member etcd-03",
+        f"verify-data {ALL}",
+        FINISH,
+        "back-up",
+        WARN,
+    ]
+
+
+def test_a_lost_host_is_in_no_phase() -> None:
+    assert outline_plan(plan_restore(make_restore(make_state("off", "stopped", "stopped")))) == [
+        "install-etcd etcd-02 etcd-03",
+        "copy-data etcd-02 etcd-03 & trial-start",
+        STOP,
+        "stop-member etcd-02 etcd-03",
+        ROLL_BACK,
+        "start-member etcd-02",
+        "start-member etcd-03",
+        "verify-data etcd-02 etcd-03",
+        FINISH,
+        "back-up",
+        WARN,
+    ]
+
+
+def test_the_data_of_another_tool_is_recorded_before_its_members_are_stopped() -> None:
+    assert outline_plan(plan_restore(make_restore(make_state("by hand", "by hand", "by hand")))) == [
+        "safety-snapshot",
+        f"install-etcd {ALL}",
+        f"record-timeline {ALL}",
+        f"assign-data {ALL}",
+        f"copy-data {ALL} & trial-start",
+        STOP,
+        f"stop-member {ALL}",
+        ROLL_BACK,
+        "start-member etcd-01",
+        "start-member etcd-02",
+        "start-member etcd-03",
+        f"verify-data {ALL}",
+        FINISH,
+        "back-up",
+        WARN,
+    ]
+
+
+def test_a_cluster_from_a_snapshot_has_no_outage_stage() -> None:
+    assert outline_plan(plan_example_bootstrap_from_snapshot()) == [
+        f"install-etcd {ALL}",
+        f"copy-data {ALL} & trial-start",
+        "-- on failure: the run stops; no member was started",
+        "start-member etcd-01",
+        "start-member etcd-02",
+        "start-member etcd-03",
+        f"verify-data {ALL}",
+        FINISH,
+    ]
+
+
+def test_no_hold_is_lifted_if_a_member_was_held_before_this_run() -> None:
+    restore = make_restore(make_state("runs", "held", "stopped"))
+    plan = plan_restore(restore)
+    outage = plan.stages[1]
+    context = RunContext(restore.cluster, NoLock(plan), Outcome(plan))
+    assert outage.on_failure
+    assert outage.on_failure.summary == "the members stay stopped, since etcd-02 was already held by an earlier restore"
+    with pytest.raises(CommandFailed) as failure:
+        outage.on_failure.run(context, PhaseFailure(outage.phases[0], CommandFailed("no")))
+    assert context.outcome.records == []
+    assert failure.value.state == outage.on_failure.summary
+    assert failure.value.command == "etcd-flows check-cluster prod-a"
+
+
+# --- properties -------------------------------------------------------------------------------------------------------
+
+CONDITIONS: tuple[Condition, ...] = get_args(Condition)
+#: A host in one of these conditions has to be corrected before any restore.
+REFUSED: tuple[Condition, ...] = ("unmounted", "foreign")
+USABLE = tuple(condition for condition in CONDITIONS if condition not in REFUSED)
+
+
+def can_be_restored(state: ClusterState) -> bool:
+    """Whether a host responds, all others are declared lost, and none of those is known to serve clients."""
+    has_obstacles = bool(state.blocking_errors.keys() - {*state.lost_hosts} or state.unmounted)
+    return bool(state.facts) and not has_obstacles and all(host.reach != "cut" for host in state.observed.hosts)
+
+
+def is_switch(step: Step) -> bool:
+    return isinstance(step.action, WriteStateFile) and step.action.state.timeline == RESTORED_TIMELINE
+
+
+def steps_of(stages: Sequence[Stage]) -> tuple[Step, ...]:
+    return Plan("", "", tuple(stages)).steps
+
+
+def commit_stage_index(plan: Plan) -> int:
+    return next(n for n, stage in enumerate(plan.stages) if any(map(is_switch, steps_of([stage]))))
+
+
+def assert_all_are_held_before_the_commit_stage(plan: Plan, state: ClusterState) -> None:
+    earlier_steps = steps_of(plan.stages[: commit_stage_index(plan)])
+    held = {step.host for step in earlier_steps if isinstance(step.action, StopAndHoldMember)}
+    can_run = {host.name for host in state.observed.hosts if host.reach == "on" and (host.runs or host.etcd)}
+    assert held == can_run
+
+
+def assert_the_previous_data_stays_current_before_the_commit_stage(plan: Plan, state: ClusterState) -> None:
+    """No earlier step starts a member or changes its timeline, and nothing rolls back from the first switch on."""
+    commit = commit_stage_index(plan)
+    for step in steps_of(plan.stages[:commit]):
+        assert not isinstance(step.action, StartMember)
+        if isinstance(step.action, WriteStateFile) and state.facts[step.host].state:
+            assert step.action.state.timeline == state.member(step.host).runs
+    assert is_switch(plan.stages[commit].phases[0].steps[0])
+    recoveries = [line for line in outline_plan(Plan("", "", plan.stages[commit:])) if line.startswith("--")]
+    assert recoveries == [FINISH, WARN]
+
+
+def assert_members_start_one_per_phase(plan: Plan, state: ClusterState) -> None:
+    starts = [phase for phase in plan.phases if any(isinstance(step.action, StartMember) for step in phase.steps)]
+    assert sorted(phase.hosts for phase in starts) == [(name,) for name in sorted(state.facts)]
+    assert not any(phase.meanwhile for phase in starts)
+
+
+def assert_the_trial_start_ends_before_any_hook_or_hold(plan: Plan) -> None:
+    rows = [phase for stage in plan.stages for phase in stage.phases]
+    trial = next(n for n, phase in enumerate(rows) if phase.meanwhile and phase.meanwhile.task == "trial-start")
+    steps_until_then = [step for phase in rows[: trial + 1] for step in phase.steps]
+    assert not any(isinstance(step.action, RunHook | StopAndHoldMember) for step in steps_until_then)
+
+
+def steps_of_the_rules(restore: Restore) -> list[tuple[str, str]]:
+    """What the rules prescribe, without the holds of hosts that have no state file: those can't start etcd anyway."""
+    state, source = restore.state, (restore.data.source.timeline, restore.data.source.revision)
+    attempt = rules.RestoreAttempt(RESTORED_TIMELINE, source, named=restore.request.choice.is_explicit, free=True)
+    all_members = not rules.has_split_brain_risk(state.observed)
+    start = rules.state_at_restore_start(state.observed._replace(store=(source,)), attempt, all_members=all_members)
+    steps, _ = rules.sequence(start, lambda view: rules.next_restore_step(view, attempt))
+    return [(step.what, step.host.name) for step in steps if step.what != "hold" or step.host.runs]
+
+
+def steps_in_the_words_of_the_rules(plan: Plan, state: ClusterState) -> Iterator[tuple[str, str]]:
+    """The steps that change a host's timelines; the rules know no others, such as installing or waiting.
+
+    The rules change one host at a time, while the plan prepares, and then holds and stops, all hosts in parallel. Such
+    a phase is read host by host, in the order of its steps. So the order of its hosts is compared only as it is shown;
+    the order of phases, and of the steps of each host, is compared as it is run.
+
+    The plan holds and stops in one idempotent step. The rules omit the part that a host does not need.
+    """
+    switch_words = itertools.chain(["commit"], itertools.repeat("switch"))
+    for step in plan.steps:
+        if isinstance(step.action, UnpackSnapshot):
+            yield "prepare", step.host
+        elif isinstance(step.action, StopAndHoldMember):
+            if not state.member(step.host).held:
+                yield "hold", step.host
+            if state.member(step.host).etcd:
+                yield "stop", step.host
+        elif is_switch(step):
+            yield next(switch_words), step.host
+        elif isinstance(step.action, StartMember):
+            yield "start", step.host
+
+
+def assert_safe_plans(state: ClusterState) -> None:
+    """Check the restore of a named snapshot, and that of the newest data."""
+    for named in (True, False):
+        restore = make_restore(state, named=named)
+        plan = plan_restore(restore)
+        assert_all_are_held_before_the_commit_stage(plan, state)
+        assert_the_previous_data_stays_current_before_the_commit_stage(plan, state)
+        assert_members_start_one_per_phase(plan, state)
+        assert_the_trial_start_ends_before_any_hook_or_hold(plan)
+        assert list(steps_in_the_words_of_the_rules(plan, state)) == steps_of_the_rules(restore)
+
+
+@pytest.mark.parametrize("members", [1, 3, pytest.param(5, marks=[pytest.mark.extended, pytest.mark.timeout(3600)])])
+def test_every_combination_of_conditions_is_restored_safely_and_as_the_rules_say(members: int) -> None:
+    combinations = list(itertools.combinations_with_replacement(USABLE, members))
+    checked = 0
+    for conditions in combinations:
+        state = make_state(*conditions, hooks=True)
+        if not can_be_restored(state):
+            continue
+        try:
+            assert_safe_plans(state)
+        except Exception as error:
+            error.add_note(f"the hosts: {conditions}")
+            raise
+        checked += 1
+    assert checked > 0.8 * len(combinations)
+
+
+@given(st.sampled_from([3, 5]).flatmap(lambda n: st.lists(st.sampled_from(USABLE), min_size=n, max_size=n)))
+def test_hosts_in_any_order_are_restored_safely_and_as_the_rules_say(conditions: list[Condition]) -> None:
+    state = make_state(*conditions, hooks=True)
+    assume(can_be_restored(state))
+    assert_safe_plans(state)

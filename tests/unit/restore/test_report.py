@@ -1,0 +1,64 @@
+"""What a restore reports, as text and as Markdown."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from flows.reports.common import MemberModel, PhaseTiming, PlanModel
+from flows.reports.restore import RestoredTimeline, RestoreReport
+from tasks.output.markdown import format_markdown
+from tasks.output.plain import format_plain
+from tests.support.plans.examples import plan_example_restore
+from tests.support.restore.restores import SNAPSHOT, make_restore, make_state
+
+UNDO = "etcd-flows disaster-restore prod-a --snapshot 20261225T000000Z-0a0a0a0a --plan"
+
+
+def make_report(**changes: object) -> RestoreReport:
+    state = make_state("runs", "runs", "runs")
+    timeline = replace(make_restore(state).data.timeline, requested_by="J. Doe", reason="a bad write")
+    report = RestoreReport(
+        plan=PlanModel.from_plan(plan_example_restore()),
+        applied=True,
+        restored=RestoredTimeline.from_timeline(timeline),
+        members=[MemberModel.from_status(status) for status in state.statuses.values()],
+        phases=[PhaseTiming(phase="stop and hold all members", seconds=3.3)],
+        seconds_until_writable=20.5,
+        seconds_until_verified=29.0,
+        undo=UNDO,
+    )
+    return report.model_copy(update=changes)
+
+
+def test_the_text_starts_with_the_restored_data_and_ends_with_the_command_that_undoes_it() -> None:
+    report = make_report()
+    text = format_plain(report.render())
+    assert text.startswith(f"prod-a: restored from {SNAPSHOT}, revision 100\n")
+    assert "clients could write 20.5 s after the members were stopped; verified after 29.0 s" in text
+    assert text.endswith(UNDO)
+    assert report.exit_code == 0
+
+
+def test_the_markdown_has_the_members_the_phases_and_who_has_asked_why() -> None:
+    report = make_report()
+    markdown = format_markdown([*report.render(), *report.render_details()])
+    assert "| etcd-01 |" in markdown
+    assert "| stop and hold all members | 3.3 |" in markdown
+    assert "requested by J. Doe: a bad write" in markdown
+    assert f"\n{UNDO}\n```" in markdown
+
+
+def test_a_failed_hook_is_reported_with_the_command_that_runs_it_again() -> None:
+    report = make_report(hooks_failed={"start-app": "on app: exit code 1"})
+    text = format_plain(report.render())
+    assert "hook start-app FAILED on app: exit code 1" in text
+    assert "etcd-flows bootstrap-cluster prod-a" in text
+    assert report.exit_code == 1
+
+
+def test_a_host_that_has_missed_the_restore_is_reported_with_the_command_that_advises() -> None:
+    report = make_report(missing=["etcd-03"])
+    text = format_plain(report.render())
+    assert "etcd-03 stopped responding, and lacks the restored data" in text
+    assert "etcd-flows check-cluster prod-a" in text
+    assert report.exit_code == 1
