@@ -150,7 +150,7 @@ class KeysComparedReport(KeysReport):
                 current_bytes=listed.change.new_bytes,
                 recreated=listed.change.recreated,
             )
-            for listed in comparison.noted
+            for listed in comparison.listed_changes
         ]
         command = cluster.command("restore-keys", "--apply", comparison.plan.short, "--confirm", cluster.name)
         return cls(**_common_fields(comparison.plan, options), prefixes=prefixes, keys=keys, apply_command=command)
@@ -238,7 +238,7 @@ class KeysWrittenReport(KeysReport):
             left=progress.left,
             too_large=progress.too_large,
             lost=progress.lost,
-            keys_left=[UnrestoredKey(**key_to_json(key), why=why) for key, why in progress.first_left],
+            keys_left=[UnrestoredKey(**key_to_json(key), why=why) for key, why in progress.unwritten_reasons],
         )
 
     @property

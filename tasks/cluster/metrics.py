@@ -30,12 +30,16 @@ from tasks.ssh.shell import FileWrite, open_shell
 
 
 def publish_metrics(
-    cluster: Cluster, *updates: MetricUpdate, stores: Mapping[str, SnapshotStore] | None = None, look: bool = True
+    cluster: Cluster,
+    *updates: MetricUpdate,
+    stores: Mapping[str, SnapshotStore] | None = None,
+    read_stores: bool = True,
 ) -> str:
     """Publish metrics for Prometheus, if the cluster file says where.
 
     Args:
-        look: Whether to read the stores. Metrics about backups are based on what the stores list (rule 22).
+        stores: The stores by name, if the caller has opened them already.
+        read_stores: Whether to read the stores. Metrics about backups are based on what the stores list (rule 22).
 
     Returns:
         Why metrics could not be written; empty if they were.
@@ -44,7 +48,7 @@ def publish_metrics(
         return ""
     try:
         all_updates = [*updates, configured_limit_metrics(cluster, datetime.now(UTC))]
-        if look and cluster.snapshots.stores:
+        if read_stores and cluster.snapshots.stores:
             all_updates += _read_store_metrics(cluster, stores)
         publish_metric_updates(cluster, all_updates, lambda text: emit("warning", text))
     except Exception as error:  # noqa: BLE001 - metrics must never fail a backup
@@ -72,7 +76,7 @@ def publish_host_metrics(cluster: Cluster, names: Collection[str]) -> None:
         member_host_metrics(host.name, now, host_cert_expiries(host, facts[host.name]), facts[host.name])
         for host in changed_cluster.hosts
     )
-    publish_metrics(cluster, *updates, look=False)
+    publish_metrics(cluster, *updates, read_stores=False)
 
 
 def update_prometheus_targets(cluster: Cluster) -> None:

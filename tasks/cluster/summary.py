@@ -27,7 +27,7 @@ ClusterHealth = Literal["healthy", "degraded", "no quorum", "unknown"]
 
 @dataclass
 class ClusterOverview:
-    """A cluster now. None: unknown, or there is none, as `attention` says.
+    """The current state of a cluster. A field is None if it is unknown or does not apply; ``attention`` says why.
 
     Args:
         backup_seconds, drill_seconds_ago: Age of the newest backup, and of the last drill that succeeded.
@@ -52,7 +52,7 @@ class ClusterOverview:
     attention: list[str] = field(default_factory=list)
 
     def add_members(self, cluster: Cluster, statuses: Collection[MemberStatus], expiries: Iterable[datetime]) -> None:
-        """Add what the members say.
+        """Add state, version, database size and certificate expiry, as the members report them.
 
         Args:
             statuses: Of the members that responded.
@@ -65,7 +65,10 @@ class ClusterOverview:
         has_leader = any(status.leader_id != "0" for status in statuses)
         alarms = sorted({alarm for status in statuses for alarm in status.errors})
         is_healthy = self.responding == self.members and not alarms
-        self.state = "no quorum" if not has_leader else "healthy" if is_healthy else "degraded"
+        if not has_leader:
+            self.state = "no quorum"
+        else:
+            self.state = "healthy" if is_healthy else "degraded"
         self.version = " to ".join(sorted({status.version for status in statuses}))
         self.db_bytes, self.quota_bytes = largest.db_bytes, get_quota_bytes(cluster, largest)
         self.certificate_days = min(
@@ -78,7 +81,7 @@ class ClusterOverview:
             self.attention.append(f"a certificate expires in {plural(max(0, int(self.certificate_days)), 'day')}")
 
     def add_backups(self, cluster: Cluster) -> None:
-        """Add what the stores have.
+        """Read the stores, and add the age of the newest backup and of the last drill.
 
         Raises:
             EtcdFlowsError: There is no backup, or no store can be read.
@@ -110,19 +113,16 @@ class ClusterOverview:
         drill = "never"
         if self.drill_seconds_ago is not None and self.drill_seconds is not None:
             drill = f"{format_age(self.drill_seconds_ago)}, {format_duration(self.drill_seconds)}"
-        usage = (
-            self.db_bytes
-            and self.quota_bytes
-            and f"{format_size(self.db_bytes)}, {self.db_bytes / self.quota_bytes:.0%}"
-        )
+        usage = "-"
+        if self.db_bytes and self.quota_bytes:
+            usage = f"{format_size(self.db_bytes)}, {self.db_bytes / self.quota_bytes:.0%}"
+        backup = "-" if self.backup_seconds is None else f"{format_age(self.backup_seconds)}, {self.backup_level}"
         return {
             "cluster": self.cluster,
             "state": self.state + responding,
             "etcd": self.version or "-",
-            "data, quota": usage or "-",
-            "last backup": "-"
-            if self.backup_seconds is None
-            else f"{format_age(self.backup_seconds)}, {self.backup_level}",
+            "data, quota": usage,
+            "last backup": backup,
             "at risk": "-" if self.lost_seconds is None else format_age(self.lost_seconds),
             "last drill, took": drill,
             "certificate": "-" if self.certificate_days is None else f"{self.certificate_days:.0f} d",

@@ -67,7 +67,9 @@ def check_conflicts(comparison: KeyComparison, policy: KeyRestorePolicy) -> None
     conflict_count, _ = comparison.plan.counts["conflict"]
     if not conflict_count or policy.on_conflict != "fail":
         return
-    examples = ", ".join(format_key(listed.change.key) for listed in comparison.noted if listed.what == "conflict")
+    examples = ", ".join(
+        format_key(listed.change.key) for listed in comparison.listed_changes if listed.what == "conflict"
+    )
     snapshot_name = comparison.plan.header.snapshot
     raise Refused(
         f"{plural(conflict_count, 'selected key')} with a different value than in {snapshot_name}: {examples}",

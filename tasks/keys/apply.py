@@ -61,7 +61,7 @@ class KeyWriteProgress:
     lost: int = 0  # keys that were written, but no longer existed at the end of the run
     unwritten: set[bytes] = field(default_factory=set, repr=False)  # keys counted in `left` and `too_large`
     # The first keys of `left`, `too_large` and `lost`, with reasons.
-    first_left: list[tuple[bytes, str]] = field(default_factory=list)
+    unwritten_reasons: list[tuple[bytes, str]] = field(default_factory=list)
 
     @property
     def processed(self) -> int:
@@ -70,8 +70,8 @@ class KeyWriteProgress:
 
     def record_unwritten(self, key: bytes, why: str) -> None:
         """Record why a key does not have the planned value; only the first keys are kept."""
-        if len(self.first_left) < _MAX_LISTED_KEYS:
-            self.first_left.append((key, why))
+        if len(self.unwritten_reasons) < _MAX_LISTED_KEYS:
+            self.unwritten_reasons.append((key, why))
 
 
 def apply_key_plan(
@@ -159,7 +159,7 @@ def _iter_wave_writes(
         kinds[planned_write.key] = planned_write.what
         yield ConditionalWrite(
             planned_write.key,
-            planned_write.seen,
+            planned_write.mod_revision,
             _read_planned_value(planned_write, values) if planned_write.sha256 else None,
         )
 
@@ -301,13 +301,15 @@ class MemberClients:
     """Clients of the members; the first one is the best to read from.
 
     Args:
-        patience: Seconds for which a request is retried.
+        retry_seconds: Seconds for which a request is retried.
     """
 
-    def __init__(self, clients: list[EtcdClient], cluster_id: str, patience: float = REQUEST_RETRY_SECONDS) -> None:
+    def __init__(
+        self, clients: list[EtcdClient], cluster_id: str, retry_seconds: float = REQUEST_RETRY_SECONDS
+    ) -> None:
         self._clients = clients
         self.cluster_id = cluster_id
-        self._patience = patience
+        self._retry_seconds = retry_seconds
 
     def call_with_failover(self, request: Callable[[EtcdClient], T]) -> T:
         """Send a request to one member; if it does not respond, to the next one.
@@ -318,7 +320,7 @@ class MemberClients:
             TransientHostError: No member responded in time.
             HostError: A member refused the request.
         """
-        deadline = time.monotonic() + self._patience
+        deadline = time.monotonic() + self._retry_seconds
         while True:
             try:
                 return request(self._clients[0])

@@ -66,7 +66,7 @@ class KeyComparison:
     plan: SavedKeyPlan
     tree: ChangesByPrefix
     # The first keys that will be changed, then the first that differ but are left unchanged.
-    noted: tuple[ListedKeyChange, ...]
+    listed_changes: tuple[ListedKeyChange, ...]
 
     def with_warnings(self, warnings: Iterable[str]) -> KeyComparison:
         """The same comparison, shown with these warnings; the saved file keeps its own."""
@@ -74,19 +74,19 @@ class KeyComparison:
 
 
 @dataclass
-class _Tally:
-    show: int
+class _OutcomeCounter:
+    max_listed: int
     counts: dict[KeyOutcome, tuple[int, int]] = field(default_factory=lambda: dict.fromkeys(KEY_OUTCOMES, (0, 0)))
-    done: list[ListedKeyChange] = field(default_factory=list)
-    left: list[ListedKeyChange] = field(default_factory=list)
+    written: list[ListedKeyChange] = field(default_factory=list)
+    skipped: list[ListedKeyChange] = field(default_factory=list)
 
     def add(self, listed_change: ListedKeyChange) -> None:
         keys, size = self.counts[listed_change.what]
         old_item, current_bytes = listed_change.change.old_bytes, listed_change.change.new_bytes
         value_bytes = current_bytes if listed_change.what in ("delete", "extra") or old_item is None else old_item
         self.counts[listed_change.what] = (keys + 1, size + (value_bytes or 0))
-        listed_changes = self.done if listed_change.what in KEY_WRITE_KINDS else self.left
-        if listed_change.what != "unchanged" and len(listed_changes) < self.show:
+        listed_changes = self.written if listed_change.what in KEY_WRITE_KINDS else self.skipped
+        if listed_change.what != "unchanged" and len(listed_changes) < self.max_listed:
             listed_changes.append(listed_change)
 
 
@@ -115,7 +115,11 @@ def compare_keyspaces(
         SnapshotError: The snapshot can't be read.
         InputError: The plan can't be written.
     """
-    tally, tree, impact = _Tally(show), ChangesByPrefix(b"", _PREFIX_DEPTH), KubernetesImpact(selection.registry)
+    tally, tree, impact = (
+        _OutcomeCounter(show),
+        ChangesByPrefix(b"", _PREFIX_DEPTH),
+        KubernetesImpact(selection.registry),
+    )
     with open_key_plan_writer(directory, header) as writer:
         for pair in pair_by_key(snapshot.items(selection.ranges_to_read), current.items(selection.ranges_to_read)):
             change = KeyDiff.from_pair(pair)
@@ -140,7 +144,7 @@ def compare_keyspaces(
         revisions = (snapshot.revision, current.revision)
         notes = (*snapshot.notes, *impact.warnings(get))
         plan = writer.finish(tally.counts, notes, revisions, directory, impact.assign_waves())
-    return KeyComparison(plan, tree, (*tally.done, *tally.left))
+    return KeyComparison(plan, tree, (*tally.written, *tally.skipped))
 
 
 class KeyJson(TypedDict):
@@ -193,12 +197,12 @@ class KubernetesImpact:
     registry: str = DEFAULT_KUBERNETES_PREFIX
     loses_lease: int = 0
     disks: VolumeTracker = field(default_factory=VolumeTracker)
-    _there: set[str] = field(default_factory=set)
+    _existing_uids: set[str] = field(default_factory=set)
     _owned: dict[bytes, KubernetesMetadata] = field(default_factory=dict)
-    _follows: dict[bytes, tuple[str, tuple[str, ...]]] = field(default_factory=dict)
-    _sealed: dict[bytes, str] = field(default_factory=dict)  # encrypted objects, with the names of their keys
+    _predecessors: dict[bytes, tuple[str, tuple[str, ...]]] = field(default_factory=dict)
+    _encrypted: dict[bytes, str] = field(default_factory=dict)  # encrypted objects, with the names of their keys
     _namespaces: dict[str, bytes] = field(default_factory=dict)
-    _put_back: set[bytes] = field(default_factory=set)
+    _restored_namespace_keys: set[bytes] = field(default_factory=set)
     _controllers: dict[str, bool] = field(default_factory=dict)  # whether they exist, by UID
     _terminating: dict[bytes, int] = field(default_factory=dict)  # when; 0 for volumes, which don't record it
 
@@ -207,10 +211,10 @@ class KubernetesImpact:
         old_item, current_item = pair
         self.disks.record_key(pair, outcome)
         if old_item is not None and outcome in ("add", "overwrite"):
-            self._put(old_item)
+            self._record_write(old_item)
             self.loses_lease += bool(old_item.lease or (current_item is not None and current_item.lease))
-        elif current_item is not None and outcome != "delete" and len(self._there) < _MAX_TRACKED_UIDS:
-            self._there.add(parse_kubernetes_metadata(current_item.value).uid)
+        elif current_item is not None and outcome != "delete" and len(self._existing_uids) < _MAX_TRACKED_UIDS:
+            self._existing_uids.add(parse_kubernetes_metadata(current_item.value).uid)
         if old_item and (
             outcome == "terminating" or (outcome == "unchanged" and b"/persistentvolumeclaims/" in old_item.key)
         ):
@@ -221,11 +225,11 @@ class KubernetesImpact:
             if current_item is None or metadata.uid != old_metadata.uid or metadata.terminating:
                 self._terminating[old_item.key] = old_metadata.terminating
 
-    def _put(self, item: KeyValue) -> None:
+    def _record_write(self, item: KeyValue) -> None:
         metadata = parse_kubernetes_metadata(item.value)
         if metadata.encrypted:
-            self._sealed[item.key] = metadata.encrypted
-        self._there.add(metadata.uid)
+            self._encrypted[item.key] = metadata.encrypted
+        self._existing_uids.add(metadata.uid)
         if metadata.owners:
             self._owned[item.key] = metadata
         claim = self.disks.volumes.get(item.key)
@@ -233,12 +237,12 @@ class KubernetesImpact:
             *(owner.uid for owner in metadata.owners),
             *([claim.uid] if claim and claim.key else ()),
         ):
-            self._follows[item.key] = (metadata.uid, predecessor_uids)
+            self._predecessors[item.key] = (metadata.uid, predecessor_uids)
         object_name = parse_kubernetes_key(item.key, self.registry)
         if object_name is not None and object_name.namespace:
             self._namespaces.setdefault(object_name.namespace, item.key)
         elif object_name is not None and object_name.resource == "namespaces":
-            self._put_back.add(item.key)
+            self._restored_namespace_keys.add(item.key)
 
     def assign_waves(self) -> dict[bytes, int]:
         """The wave in which each dependent object is written: 1 for dependents of objects without owners, and so on.
@@ -248,16 +252,16 @@ class KubernetesImpact:
         owner, and before objects whose owner may be encrypted. Encrypted volumes come last.
         """
         unreadable_volumes = [key for key, claim in self.disks.volumes.items() if not claim.key]
-        unknown_level = 1 if self._sealed else 0
-        levels = dict.fromkeys(self._there, 0)
+        unknown_level = 1 if self._encrypted else 0
+        levels = dict.fromkeys(self._existing_uids, 0)
         for _ in range(_MAX_OWNER_DEPTH):
             before = dict(levels)
-            for uid, predecessor_uids in self._follows.values():
+            for uid, predecessor_uids in self._predecessors.values():
                 levels[uid] = 1 + max(before.get(predecessor, unknown_level) for predecessor in predecessor_uids)
             if levels == before:
                 break
-        levels_by_key = {key: levels[uid] for key, (uid, _) in self._follows.items()}
-        levels_by_key |= dict.fromkeys(self._sealed, unknown_level)
+        levels_by_key = {key: levels[uid] for key, (uid, _) in self._predecessors.items()}
+        levels_by_key |= dict.fromkeys(self._encrypted, unknown_level)
         levels_by_key |= dict.fromkeys(unreadable_volumes, 1 + max(levels_by_key.values(), default=0))
         wave_by_level = {level: wave for wave, level in enumerate(sorted({0, *levels_by_key.values()}))}
         return {key: wave_by_level[level] for key, level in levels_by_key.items()}
@@ -279,18 +283,18 @@ class KubernetesImpact:
                 )
             ]
         orphans = {}
-        for owner, key in self._orphans(get) if self.disks.volumes else ():
-            orphans[key] = next(iter(self._keys_of(owner, key)), key)
+        for owner, key in self._find_orphans(get) if self.disks.volumes else ():
+            orphans[key] = next(iter(self._owner_keys(owner, key)), key)
         deleted = [key for key in claims if key in self._terminating]
-        source = self._before_deletion(deleted) if deleted else header.snapshot
+        source = self._format_time_before_deletion(deleted) if deleted else header.snapshot
         return volume_deletion_errors(
             self.disks, get, selection.spans, orphans, source, () if header.undo else header.words
         )
 
     def warnings(self, get: Callable[[bytes], bytes | None]) -> tuple[str, ...]:
         """Warnings to show with the plan."""
-        texts = [self._about_terminating(), self._about_encryption()]
-        texts += [self._about_owners(get), self._about_namespaces(get)]
+        texts = [self._terminating_warning(), self._encryption_warning()]
+        texts += [self._owners_warning(get), self._namespaces_warning(get)]
         if self._owned:
             texts.append(RESTART_CONTROLLERS_WARNING)
         if self.loses_lease:
@@ -299,28 +303,28 @@ class KubernetesImpact:
             )
         return tuple(text for text in texts if text)
 
-    def _about_terminating(self) -> str:
+    def _terminating_warning(self) -> str:
         if not self._terminating:
             return ""
         example, times = next(iter(self._terminating)), self._terminating.values()
         hint = f"; `{format_command('history', format_key(example))}` lists the changes"
         if min(times) > max(times) - 60 > 0:  # otherwise, the state before all of them may be far too old for most
-            hint = f": --from '{self._before_deletion(self._terminating)}'"
+            hint = f": --from '{self._format_time_before_deletion(self._terminating)}'"
         return (
             f"not restored, because Kubernetes was already deleting them: {plural(len(self._terminating), 'object')}, "
             f"for example {format_key(example)}. To restore them, use the state before that{hint}"
         )
 
-    def _before_deletion(self, keys: Iterable[bytes]) -> str:
+    def _format_time_before_deletion(self, keys: Iterable[bytes]) -> str:
         """The state before any of these objects was marked for deletion, as a value for ``--from``."""
         return f"at {RecoveryTarget(time=min(self._terminating[key] for key in keys) - 1)}"
 
-    def _about_encryption(self) -> str:
-        if not self._sealed:
+    def _encryption_warning(self) -> str:
+        if not self._encrypted:
             return ""
-        keys = ", ".join(sorted(set(self._sealed.values())))
+        keys = ", ".join(sorted(set(self._encrypted.values())))
         return (
-            f"encrypted at rest: {plural(len(self._sealed), 'value')} ({keys}). Without the key in its "
+            f"encrypted at rest: {plural(len(self._encrypted), 'value')} ({keys}). Without the key in its "
             "EncryptionConfiguration, the API server could not list any object of the same resource. For these "
             "objects, it is unknown whether their owners exist, and whether Kubernetes was already deleting them"
         )
@@ -332,7 +336,8 @@ class KubernetesImpact:
         k8s.io/apiserver: pkg/storage/etcd3/store.go).
         """
         objects = (
-            (parse_kubernetes_key(key, self.registry), encryption_key) for key, encryption_key in self._sealed.items()
+            (parse_kubernetes_key(key, self.registry), encryption_key)
+            for key, encryption_key in self._encrypted.items()
         )
         for resource, encryption_key in sorted(
             {(object_name.resource, encryption_key) for object_name, encryption_key in objects if object_name}
@@ -349,11 +354,11 @@ class KubernetesImpact:
                     f"--accept {_OLD_ENCRYPTION_KEY}",
                 )
 
-    def _about_owners(self, get: Callable[[bytes], bytes | None]) -> str:
+    def _owners_warning(self, get: Callable[[bytes], bytes | None]) -> str:
         if not self._owned:
             return ""
         text = f"{plural(len(self._owned), 'object')} with owners"
-        if orphans := self._orphans(get):
+        if orphans := self._find_orphans(get):
             owner, key = orphans[0]
             text += (
                 f". Kubernetes will delete {len(orphans)} of them again, because their owner does not exist with the "
@@ -368,13 +373,13 @@ class KubernetesImpact:
             )
         return text if orphans else f"{text}; all owners exist or are restored"
 
-    def _orphans(self, get: Callable[[bytes], bytes | None]) -> list[tuple[OwnerReference, bytes]]:
+    def _find_orphans(self, get: Callable[[bytes], bytes | None]) -> list[tuple[OwnerReference, bytes]]:
         """Objects whose owners don't exist, or will be deleted for that reason; each with one owner."""
         exists: dict[str, bool] = {}
         for key, metadata in self._owned.items():
             for owner in metadata.owners:
                 if owner.uid not in exists:
-                    exists[owner.uid] = owner.uid in self._there or self._exists(owner, key, get)
+                    exists[owner.uid] = owner.uid in self._existing_uids or self._has_owner(owner, key, get)
         orphans: dict[bytes, OwnerReference] = {}
         for _ in range(_MAX_OWNER_DEPTH):
             before = len(orphans)
@@ -386,11 +391,11 @@ class KubernetesImpact:
                 break
         return [(owner, key) for key, owner in orphans.items()]
 
-    def _exists(self, owner: OwnerReference, key: bytes, get: Callable[[bytes], bytes | None]) -> bool:
+    def _has_owner(self, owner: OwnerReference, key: bytes, get: Callable[[bytes], bytes | None]) -> bool:
         """Whether an owner exists in the cluster or is restored; encrypted objects can only be compared by name."""
-        candidates = self._keys_of(owner, key)
+        candidates = self._owner_keys(owner, key)
         for candidate in candidates:
-            if candidate in self._sealed:
+            if candidate in self._encrypted:
                 return True
             value = get(candidate)
             if value is not None and (
@@ -399,7 +404,7 @@ class KubernetesImpact:
                 return True
         return not candidates
 
-    def _keys_of(self, owner: OwnerReference, key: bytes) -> tuple[bytes, ...]:
+    def _owner_keys(self, owner: OwnerReference, key: bytes) -> tuple[bytes, ...]:
         """Possible keys of an object's owner; none if the object is not below the API server's prefix."""
         object_name = parse_kubernetes_key(key, self.registry)
         return (
@@ -419,7 +424,9 @@ class KubernetesImpact:
         )
         if object_name and object_name.resource not in _REPLACEABLE_RESOURCES:
             pods = [owner for owner in owners if (owner.kind, owner.api) == ("Pod", "v1")]
-            missing_pod_keys = (self._keys_of(pod, item.key) for pod in pods if not self._exists(pod, item.key, get))
+            missing_pod_keys = (
+                self._owner_keys(pod, item.key) for pod in pods if not self._has_owner(pod, item.key, get)
+            )
             return any(
                 self.has_live_controller(pod, old, get)
                 for keys in missing_pod_keys
@@ -430,7 +437,7 @@ class KubernetesImpact:
             return False
         if owner.uid not in self._controllers:
             self._controllers[owner.uid] = False  # while it is looked up: two objects may own each other
-            keys = self._keys_of(owner, item.key)
+            keys = self._owner_keys(owner, item.key)
             self._controllers[owner.uid] = any(
                 parse_kubernetes_metadata(get(key) or b"").uid == owner.uid for key in keys
             ) or any(
@@ -440,8 +447,8 @@ class KubernetesImpact:
             )
         return self._controllers[owner.uid]
 
-    def _about_namespaces(self, get: Callable[[bytes], bytes | None]) -> str:
-        missing_names = sorted(name for name in self._namespaces if not self._namespace_there(name, get))
+    def _namespaces_warning(self, get: Callable[[bytes], bytes | None]) -> str:
+        missing_names = sorted(name for name in self._namespaces if not self._has_namespace(name, get))
         if not missing_names:
             return ""
         names = ", ".join(missing_names[:5]) + (", ..." if len(missing_names) > 5 else "")
@@ -450,6 +457,8 @@ class KubernetesImpact:
             "select it too"
         )
 
-    def _namespace_there(self, name: str, get: Callable[[bytes], bytes | None]) -> bool:
+    def _has_namespace(self, name: str, get: Callable[[bytes], bytes | None]) -> bool:
         keys = [directory + name.encode() for directory in resource_key_prefixes("namespaces", self.registry)]
-        return any(key in self._put_back or key in self._terminating or get(key) is not None for key in keys)
+        return any(
+            key in self._restored_namespace_keys or key in self._terminating or get(key) is not None for key in keys
+        )

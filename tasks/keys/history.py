@@ -46,7 +46,9 @@ class KeyHistory:
     """The known versions of some keys."""
 
     versions: Sequence[KeyVersion]  # the newest first; those from before a restore come last
-    known: Sequence[tuple[int, int]] = ()  # all changes since the last restore after a revision, until another one
+    # Ranges of revisions since the last restore of which all changes are known: the first is excluded, the last
+    # included.
+    known: Sequence[tuple[int, int]] = ()
     replaced: str = ""  # the newest stored state from before the last restore; empty if none of the keys is in it
 
 

@@ -53,7 +53,7 @@ class Keyspace:
 
     name: str  # a snapshot's id, or ``now``
     revision: int  # never 0
-    ask: PageReader = field(repr=False)
+    read_page: PageReader = field(repr=False)
     notes: tuple[str, ...] = ()  # shown before it is restored
     endpoint: str = ""  # of the temporary member that serves a snapshot
 
@@ -67,16 +67,16 @@ class Keyspace:
         """
         limit = FIRST_PAGE_KEYS
         for span in spans:
-            page = self._page(span.start, span.end, limit)
+            page = self._read_page(span.start, span.end, limit)
             yield from page.items
             if page.more and page.items:
-                limit = yield from self._many(_key_after(page), span.end, next_page_limit(page))
+                limit = yield from self._read_long_range(_key_after(page), span.end, next_page_limit(page))
 
-    def _many(self, start: bytes, end: bytes | None, limit: int) -> Generator[KeyValue, None, int]:
+    def _read_long_range(self, start: bytes, end: bytes | None, limit: int) -> Generator[KeyValue, None, int]:
         """Read a range with more keys than one page; returns the number of keys to request in the next page."""
         has_more, outline_limit = True, FIRST_KEYS_ONLY_PAGE
         while has_more:
-            outline = self._page(start, end, outline_limit, keys_only=True)
+            outline = self._read_page(start, end, outline_limit, keys_only=True)
             keys = [item.key for item in outline.items]
             has_more = outline.more and bool(keys)
             if has_more:
@@ -85,14 +85,14 @@ class Keyspace:
             first = 0
             while first < len(keys):
                 last = min(first + limit, len(keys)) - 1
-                page = self._page(keys[first], keys[last] + b"\0", limit)
+                page = self._read_page(keys[first], keys[last] + b"\0", limit)
                 yield from page.items
                 first, limit = last + 1, next_page_limit(page)
         return limit
 
-    def _page(self, start: bytes, end: bytes | None, limit: int, *, keys_only: bool = False) -> KeyPage:
+    def _read_page(self, start: bytes, end: bytes | None, limit: int, *, keys_only: bool = False) -> KeyPage:
         try:
-            return self.ask(start, end, limit, self.revision, keys_only)
+            return self.read_page(start, end, limit, self.revision, keys_only)
         except HostError as error:
             raise _translate_read_error(error, self.name) from error
 
@@ -323,7 +323,7 @@ class ChangesByPrefix:
     depth: int
     tree: dict[bytes, Counter[str]] = field(default_factory=dict)
 
-    def add(self, key: bytes, what: str) -> None:
+    def add(self, key: bytes, kind: str) -> None:
         """Count a change."""
         for prefix in iter_key_prefixes(key, self.base, self.depth):
-            self.tree.setdefault(prefix, Counter())[what] += 1
+            self.tree.setdefault(prefix, Counter())[kind] += 1

@@ -63,7 +63,7 @@ class PlannedWrite:
 
     key: bytes
     what: KeyWriteKind
-    seen: int  # revision of its last change, 0 if it did not exist; if that has changed, the key is not written
+    mod_revision: int  # of its last change, 0 if it did not exist; if that has changed, the key is not written
     sha256: str  # of the new value; empty if the key is deleted
     size: int  # bytes of the new value; of the current one if the key is deleted
 
@@ -113,7 +113,7 @@ def plan_key_write(pair: OldAndNewKey, outcome: KeyOutcome) -> PlannedWrite | No
 
 
 #: Raise it with the format, and with every rule that refuses or changes plans: a saved plan may break the new rule.
-_FORMAT = 3
+_FORMAT = 4
 _SHORT_DIGEST_LENGTH = 12  # characters of the digest that operators type
 _RETENTION_SECONDS = 14 * 86400.0  # seconds for which a plan is kept
 
@@ -158,7 +158,7 @@ class SavedKeyPlan:
     @property
     def write_count(self) -> int:
         """Number of keys to write or delete."""
-        return sum(self.counts[what][0] for what in ("add", "overwrite", "delete"))
+        return sum(self.counts[outcome][0] for outcome in KEY_WRITE_KINDS)
 
     def iter_writes(self) -> Iterator[PlannedWrite]:
         """The planned changes, in the order of the keys."""
@@ -182,11 +182,11 @@ class KeyPlanWriter:
             [_encode_base64(span.start), None if span.end is None else _encode_base64(span.end)]
             for span in header.spans
         ]
-        self._line({"format": _FORMAT, **asdict(header), "spans": spans})
+        self._write_line({"format": _FORMAT, **asdict(header), "spans": spans})
 
     def add(self, write: PlannedWrite) -> None:
         """Add one key."""
-        self._line({**asdict(write), "key": _encode_base64(write.key)})
+        self._write_line({**asdict(write), "key": _encode_base64(write.key)})
 
     def finish(
         self,
@@ -198,7 +198,7 @@ class KeyPlanWriter:
     ) -> SavedKeyPlan:
         """Write the last line, sync the file to disk, and rename it so that :func:`load_key_plan` finds it."""
         encoded_waves = {_encode_base64(key): wave for key, wave in waves.items()}
-        self._line({"counts": dict(counts), "warnings": warnings, "revisions": revisions, "waves": encoded_waves})
+        self._write_line({"counts": dict(counts), "warnings": warnings, "revisions": revisions, "waves": encoded_waves})
         self._file.flush()
         os.fsync(self._file.fileno())
         digest = self._hash.hexdigest()
@@ -206,7 +206,7 @@ class KeyPlanWriter:
         Path(self._file.name).replace(path)
         return SavedKeyPlan(self._header, path, digest, counts, warnings, revisions, dict(waves))
 
-    def _line(self, content: Mapping[str, Any]) -> None:
+    def _write_line(self, content: Mapping[str, Any]) -> None:
         line = json.dumps(content, sort_keys=True).encode() + b"\n"
         self._hash.update(line)
         self._file.write(line)
@@ -292,7 +292,7 @@ def _read_plan(path: Path) -> SavedKeyPlan:
         for start, end in head.pop("spans")
     )
     header = KeyPlanHeader(**{**head, "words": tuple(head["words"])}, spans=spans)
-    counts: dict[KeyOutcome, tuple[int, int]] = {what: tuple(tail["counts"][what]) for what in KEY_OUTCOMES}
+    counts: dict[KeyOutcome, tuple[int, int]] = {outcome: tuple(tail["counts"][outcome]) for outcome in KEY_OUTCOMES}
     revisions = (int(tail["revisions"][0]), int(tail["revisions"][1]))
     waves = {base64.b64decode(key): int(wave) for key, wave in tail["waves"].items()}
     return SavedKeyPlan(header, path, path.stem, counts, tuple(tail["warnings"]), revisions, waves)

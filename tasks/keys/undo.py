@@ -29,7 +29,7 @@ class ChangesToUndo:
     first: int  # revision
     last: int
     keys: frozenset[bytes] = field(repr=False)  # that were changed in these revisions
-    again: frozenset[bytes] = field(repr=False)  # those of them that were changed again since
+    changed_again: frozenset[bytes] = field(repr=False)  # those of them that were changed again since
     cluster_id: str = ""  # etcd's: other clusters, from before a restore, may have the same revisions
     notes: tuple[str, ...] = ()  # what is unknown about these changes
 
@@ -41,7 +41,9 @@ class ChangesToUndo:
     def was_changed_again(self, pair: OldAndNewKey) -> bool:
         """Whether a key was changed after these changes, according to its history or its state now."""
         _, now = pair
-        return bool(now and now.mod_revision > self.last) or any(item and item.key in self.again for item in pair)
+        return bool(now and now.mod_revision > self.last) or any(
+            item and item.key in self.changed_again for item in pair
+        )
 
     def __str__(self) -> str:
         return str(self.first) if self.first == self.last else f"{self.first}..{self.last}"

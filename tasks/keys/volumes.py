@@ -260,5 +260,5 @@ def _is_same_object(pair: OldAndNewKey) -> bool:
     return len(uids) == 1 and (uids != {""} or old_item.create_revision == current_item.create_revision)
 
 
-def _covers(span: KeyRange, other: KeyRange) -> bool:
-    return other.start in span and (span.end is None or (other.end is not None and other.end <= span.end))
+def _covers(span: KeyRange, inner: KeyRange) -> bool:
+    return inner.start in span and (span.end is None or (inner.end is not None and inner.end <= span.end))

@@ -233,14 +233,14 @@ class RemoveMonitoringPrograms(PlainAction):
     """Stop programs and remove the files that etcd-flows installed for them.
 
     Args:
-        homes: Glob patterns of release directories.
-        folders: Directories to remove if they are empty, in this order.
+        release_dirs: Glob patterns of release directories.
+        empty_dirs: Directories to remove if they are empty, in this order.
     """
 
     units: tuple[str, ...]
     paths: tuple[str, ...]
-    homes: tuple[str, ...]
-    folders: tuple[str, ...]
+    release_dirs: tuple[str, ...]
+    empty_dirs: tuple[str, ...]
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Stop the programs, then remove their files. Missing units and files are ignored.
@@ -249,18 +249,16 @@ class RemoveMonitoringPrograms(PlainAction):
             CommandFailed: A program does not stop, or a file can't be removed.
         """
         units = shlex.join(self.units)
-        stop = (
-            f"""
+        stop = ""
+        if units:
+            stop = f"""
 for unit in {units}; do
   systemctl -q disable --now "$unit" 2>/dev/null || ! systemctl -q is-active "$unit"
 done
 """
-            if units
-            else ""
-        )
-        script = f"""{stop}rm -rf -- {shlex.join(self.paths)} {" ".join(self.homes)}
+        script = f"""{stop}rm -rf -- {shlex.join(self.paths)} {" ".join(self.release_dirs)}
 systemctl daemon-reload
-rmdir --ignore-fail-on-non-empty -- {shlex.join(self.folders)} 2>/dev/null || true
+rmdir --ignore-fail-on-non-empty -- {shlex.join(self.empty_dirs)} 2>/dev/null || true
 """
         shell.run(script, timeout=_START_SECONDS, what="removing monitoring")
 
@@ -270,18 +268,19 @@ class StartOrReloadProgram(PlainAction):
     """Start, reload or restart a program so that it runs with its current configuration.
 
     Args:
-        home: Directory of its release; other versions are removed.
-        marker: Value of :data:`MARKER` in the process's environment if it was started from the current unit.
+        release_dir: Directory of its release; other versions are removed.
+        marker: Value of ``ETCD_FLOWS_UNIT`` in the process's environment if it was started from the current unit.
         ready: Command that succeeds once the program is ready; empty if there is none.
     """
 
     name: str
-    home: str
+    release_dir: str
     marker: str
     ready: tuple[str, ...]
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Start, restart or reload the program, and wait until it is ready. The verification step removes its note.
+        """Start, restart or reload the program, and wait until it is ready. The verification step removes its marker of
+        a pending reload.
 
         Raises:
             CommandFailed: The program does not start.
@@ -294,7 +293,7 @@ class StartOrReloadProgram(PlainAction):
             pending_file=pending_reload_path(program),
             seconds=str(int(_START_SECONDS) - 20),
             release_prefix=program.release_dir(""),
-            home=self.home,
+            home=self.release_dir,
         )
         script = values + UNIT_MARKER_SHELL_FUNCTION + shell_function("is_ready", ready) + _START_PROGRAM_SCRIPT
         output = shell.run(script, timeout=_START_SECONDS, check=False, what=f"starting {program.title}")

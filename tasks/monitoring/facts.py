@@ -74,7 +74,7 @@ class MonitoringFacts:
 
 
 def monitoring_facts_script(query: FactQuery, monitor: MonitoringHost) -> str:
-    """The complete script."""
+    """Build the shell script whose output :func:`parse_monitoring_facts` reads."""
     calls = [UNIT_MARKER_SHELL_FUNCTION, _FACTS_SCRIPT]
     calls.append(f"look_below {shlex.quote(MONITORING_INSTALL_DIR)}")
     for program in MONITORING_PROGRAMS:

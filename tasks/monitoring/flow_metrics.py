@@ -39,7 +39,7 @@ MULTI_SUBJECT_GROUPS = ("store", "member")
 
 @dataclass(frozen=True)
 class MetricFamily:
-    """One metric."""
+    """Name and help text of a metric."""
 
     name: str
     group: MetricGroup
@@ -117,22 +117,22 @@ class MetricUpdate:
     Args:
         group: Group of all samples.
         subject: Name of the store or member; empty for other groups.
-        whole: Whether the samples replace everything known about the subject, or only the same metrics.
+        replaces_all: Whether the samples replace everything known about the subject, or only the same metrics.
     """
 
     group: MetricGroup
     subject: str
     samples: tuple[MetricSample, ...]
-    whole: bool = True
+    replaces_all: bool = True
 
 
 def build_metric_update(
-    group: MetricGroup, subject: str, values: dict[str, float | None], *, whole: bool = True
+    group: MetricGroup, subject: str, values: dict[str, float | None], *, replaces_all: bool = True
 ) -> MetricUpdate:
     """Create an update from values by metric name (without the prefix). Values that are None are left out."""
     labels: MetricLabels = ((group, subject),) if group in MULTI_SUBJECT_GROUPS else ()
     samples = tuple(MetricSample(_PREFIX + name, value, labels) for name, value in values.items() if value is not None)
-    return MetricUpdate(group, subject, samples, whole)
+    return MetricUpdate(group, subject, samples, replaces_all)
 
 
 def merge_metric_updates(
@@ -152,7 +152,7 @@ def merge_metric_updates(
     for update in updates:
         if _is_outdated(samples.values(), update):
             continue
-        if update.whole:
+        if update.replaces_all:
             updated_subject = (update.group, update.subject)
             samples = {
                 key: sample
@@ -213,7 +213,7 @@ def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
 
 def unreadable_store_metrics(name: str) -> MetricUpdate:
     """Record that a store could not be read. Its earlier values are kept, with the time of the last successful read."""
-    return build_metric_update("store", name, {"store_readable": 0}, whole=False)
+    return build_metric_update("store", name, {"store_readable": 0}, replaces_all=False)
 
 
 def member_host_metrics(
@@ -246,7 +246,9 @@ def prometheus_cert_metrics(host_name: str, not_after: datetime) -> MetricUpdate
 
     Apply this update after :func:`member_host_metrics`, which would replace it if the host is also a member's.
     """
-    return MetricUpdate("member", host_name, (_expiry_sample(host_name, "prometheus-client", not_after),), whole=False)
+    return MetricUpdate(
+        "member", host_name, (_expiry_sample(host_name, "prometheus-client", not_after),), replaces_all=False
+    )
 
 
 def run_result_metrics(group: Literal["backup", "drill"], ended: datetime, seconds: float | None) -> MetricUpdate:
@@ -256,7 +258,7 @@ def run_result_metrics(group: Literal["backup", "drill"], ended: datetime, secon
     values[f"{group}_ended_timestamp_seconds"] = ended_at
     if seconds is not None:
         values |= {f"{group}_succeeded_timestamp_seconds": ended_at, f"{group}_duration_seconds": seconds}
-    return build_metric_update(group, "", values, whole=False)
+    return build_metric_update(group, "", values, replaces_all=False)
 
 
 def last_drill_metrics(catalogs: Iterable[Catalog]) -> MetricUpdate | None:
@@ -278,23 +280,23 @@ def last_drill_metrics(catalogs: Iterable[Catalog]) -> MetricUpdate | None:
     values: dict[str, float | None] = {"drill_success": int(last.ok), "drill_ended_timestamp_seconds": last.at}
     if last_success is not None:
         values |= {"drill_succeeded_timestamp_seconds": last_success.at, "drill_duration_seconds": last_success.seconds}
-    return build_metric_update("drill", "", values, whole=False)
+    return build_metric_update("drill", "", values, replaces_all=False)
 
 
 def restore_result_metrics(
-    ended: datetime, *, good: bool, writable: float | None, proven: float | None
+    ended: datetime, *, succeeded: bool, writable: float | None, verified: float | None
 ) -> MetricUpdate:
     """The result of a disaster-restore.
 
     Args:
         writable: Seconds from the first stop until clients could write; None if this run did not get that far.
-        proven: Seconds from the first stop until the cluster was verified; None if this run did not get that far.
+        verified: Seconds from the first stop until the cluster was verified; None if this run did not get that far.
     """
     values: dict[str, float | None] = {
-        "restore_success": int(good),
+        "restore_success": int(succeeded),
         "restore_ended_timestamp_seconds": ended.timestamp(),
         "restore_writable_seconds": writable,
-        "restore_proven_seconds": proven,
+        "restore_proven_seconds": verified,
     }
     return build_metric_update("restore", "", values)
 
@@ -322,7 +324,7 @@ def metrics_textfile_path(cluster_name: str) -> str:
 
 def render_metrics_textfile(cluster_name: str, samples: Iterable[MetricSample]) -> str:
     """Text of the file, in a stable order."""
-    # Imported here, and in parse(): takes 40 ms, and most backups publish no metrics.
+    # Imported here, and in parse_metrics_textfile(): takes 40 ms, and most backups publish no metrics.
     from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
     registry, all_samples = CollectorRegistry(), tuple(samples)
@@ -392,7 +394,7 @@ def publish_metric_updates(
 def update_metrics_text(
     cluster: Cluster, text: str, updates: tuple[MetricUpdate, ...], on_warning: MetricsWarningCallback
 ) -> str:
-    """The file's new text."""
+    """Apply updates to the text of a metrics file; an unreadable text is discarded, with a call of ``on_warning``."""
     try:
         old_samples = parse_metrics_textfile(text)
     except ValueError as error:

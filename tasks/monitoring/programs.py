@@ -36,7 +36,7 @@ def _define_product(name: str, programs: tuple[str, ...]) -> ReleaseProduct:
 
 @dataclass(frozen=True, eq=False)
 class MonitoringProgram:
-    """One program.
+    """Prometheus, Alertmanager or node_exporter, and its paths on a monitoring host.
 
     Args:
         service: Name of its unit (without the suffix), its system user and its directories.
@@ -92,7 +92,7 @@ class MonitoringProgram:
 
 #: Directory of all releases that etcd-flows installs on the monitoring host.
 MONITORING_INSTALL_DIR = "/opt/etcd-flows"
-#: Directory of notes about the programs.
+#: Directory of the files that record pending reloads and tested receivers.
 MONITORING_STATE_DIR = "/var/lib/etcd-flows/monitoring"
 #: Environment variable that identifies the unit from which a process was started; still correct after a reboot.
 UNIT_MARKER_VARIABLE = "ETCD_FLOWS_UNIT"

@@ -72,15 +72,12 @@ def render_prometheus_files(cluster: Cluster) -> dict[str, str]:
         InputError: The cluster file has no monitoring section.
     """
     if cluster.monitoring is None:
+        remedy = "add `monitoring: {}`, "
+        if cluster.hosts:
+            remedy += f"run `{cluster.command('bootstrap-cluster')}` so that the members serve metrics, "
         raise InputError(
             f"{cluster.name} is not monitored: its cluster file has no `monitoring` section",
-            remedy="add `monitoring: {}`, "
-            + (
-                f"run `{cluster.command('bootstrap-cluster')}` so that the members serve metrics, "
-                if cluster.hosts
-                else ""
-            )
-            + "then run this again",
+            remedy=f"{remedy}then run this again",
         )
     name = f"etcd-{cluster.name}"
     return {

@@ -43,15 +43,13 @@ def alert_runbook_url(cluster: Cluster) -> str:
     """Path or URL of the runbook."""
     if cluster.monitoring and cluster.monitoring.runbooks:
         return cluster.monitoring.runbooks
-    return (
-        f"{program_external_url(cluster.monitoring_host, PROMETHEUS)}/user/{ALERT_RUNBOOK_FILE}"
-        if cluster.monitoring_host
-        else "docs/alerts.md"
-    )
+    if cluster.monitoring_host:
+        return f"{program_external_url(cluster.monitoring_host, PROMETHEUS)}/user/{ALERT_RUNBOOK_FILE}"
+    return "docs/alerts.md"
 
 
 def render_alert_rules(cluster: Cluster) -> str:
-    """The rule file."""
+    """Render the cluster's rule file for Prometheus, as YAML."""
     return render_managed_yaml(
         {"groups": build_alert_rule_groups(cluster)}, f"Alerts about etcd cluster {cluster.name}."
     )

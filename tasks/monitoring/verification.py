@@ -93,7 +93,7 @@ _WRITTEN_METRIC = "etcd_flows_written_timestamp_seconds"
 def scrape_problems(
     action: VerifyScrapeTargets, samples: Sequence[PromqlSample], since: Mapping[str, float], written: float
 ) -> tuple[str, ...]:
-    """The problems found, as text; empty if everything is verified. Pure.
+    """Return what is not verified yet, one sentence each; empty if everything is. Pure.
 
     Args:
         since: Unix time of each program's last start or reload, by job, according to the host's clock.
@@ -126,15 +126,20 @@ def scrape_problems(
 
 @dataclass(frozen=True)
 class VerifyScrapeTargets(PlainAction):
-    """Verify that Prometheus has loaded its configuration and gets metrics from all members, given by name and URL."""
+    """Verify that Prometheus has loaded its configuration and gets metrics from all members.
+
+    Args:
+        members: Name and metrics URL of each.
+        reload_markers: Paths of the files that mark a pending reload; they are removed after the verification.
+    """
 
     cluster: str
     members: tuple[tuple[str, str], ...]
     prometheus: ProgramCli
-    notes: tuple[str, ...]
+    reload_markers: tuple[str, ...]
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Wait until everything is verified, then remove the notes.
+        """Wait until everything is verified, then remove the markers of pending reloads.
 
         Raises:
             CommandFailed: The verification timed out.
@@ -165,12 +170,12 @@ class VerifyScrapeTargets(PlainAction):
                 f"(`{format_command('bootstrap-cluster')}`) and that no firewall "
                 "blocks the monitoring host. Other problems: see journalctl on that host. Then run again",
             )
-        shell.run(f"rm -f -- {shlex.join(self.notes)}\n", what="recording the verification")
+        shell.run(f"rm -f -- {shlex.join(self.reload_markers)}\n", what="recording the verification")
 
 
 def _read_reload_times(shell: Shell, action: VerifyScrapeTargets) -> dict[str, float]:
-    """When each program was last started or reloaded, from its note. Programs without a note were not changed."""
-    script = "".join(f"stat -c '%n %Y' -- {shlex.quote(path)} 2>/dev/null || true\n" for path in action.notes)
+    """When each program was last started or reloaded, by job, from its marker. Programs without one were not changed."""
+    script = "".join(f"stat -c '%n %Y' -- {shlex.quote(path)} 2>/dev/null || true\n" for path in action.reload_markers)
     times_by_path = dict(line.rsplit(" ", 1) for line in shell.run(script, what="reading notes").text.splitlines())
     times_by_service = {
         path.rpartition("/")[2].partition(".")[0]: float(timestamp) for path, timestamp in times_by_path.items()
@@ -183,7 +188,7 @@ def _read_reload_times(shell: Shell, action: VerifyScrapeTargets) -> dict[str, f
 
 
 def poll_until_no_problems(seconds: float, find_problems: Callable[[], tuple[str, ...]]) -> tuple[str, ...]:
-    """Poll until nothing is missing; returns what is still missing after the timeout."""
+    """Call ``find_problems`` until it returns none, for at most these seconds; returns the remaining problems."""
     deadline = time.monotonic() + seconds
     while problems := find_problems():
         if time.monotonic() >= deadline:
@@ -259,7 +264,7 @@ class VerifyAlertReceivers(PlainAction):
     Args:
         receivers: Name in the cluster file, and name in Alertmanager.
         record: File that records the successful test.
-        proven: Content of that file after the test.
+        digest: Content of that file after the test.
     """
 
     cluster: str
@@ -267,7 +272,7 @@ class VerifyAlertReceivers(PlainAction):
     prometheus: ProgramCli
     alertmanager: ProgramCli
     record: str
-    proven: str
+    digest: str
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Send a separate test alert to each receiver, and wait until it is accepted.
@@ -299,7 +304,7 @@ class VerifyAlertReceivers(PlainAction):
             if not _is_delivered(qualified_name, before, now)
         ]
         raise_if_errors(errors, "test alerts did not arrive")
-        shell.write_files([FileWrite(self.record, self.proven.encode(), 0o644)])
+        shell.write_files([FileWrite(self.record, self.digest.encode(), 0o644)])
 
 
 HEALTH_OK = "healthy"

@@ -5,11 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from tasks.findings import Finding
-from tasks.output import tables
 from tasks.output.blocks import Block
 from tasks.output.markdown import format_markdown
-from tasks.output.tables import format_narrow_table, join_markdown, markdown_bullets
+from tasks.output.tables import join_markdown, markdown_bullets
 from tasks.run import current_run
 
 
@@ -27,15 +25,6 @@ def publish_table(name: str, cluster: str, table: str, description: str, notes: 
     In Markdown: Prefect's own tables hide what does not fit into the view, and all rows after the tenth.
     """
     publish_markdown(artifact_key(name, cluster), join_markdown(table, markdown_bullets(notes)), description)
-
-
-def publish_findings(name: str, cluster: str, found: Iterable[Finding], description: str, advice: str = "") -> None:
-    """Publish findings, and how to fix them, as an artifact of the run; ``advice`` is what to do first."""
-    seen = tuple(found)
-    remedies = (line.strip() for line in (advice, *tables.format_remedies(cluster, seen)) if line)
-    publish_table(
-        name, cluster, format_narrow_table(tables.findings_table(seen, every="all hosts")), description, remedies
-    )
 
 
 def artifact_key(name: str, cluster: str) -> str:

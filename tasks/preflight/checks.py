@@ -324,7 +324,7 @@ def _find_write_obstacle(probe: PathProbe) -> tuple[str, str] | None:
     """Why nothing can be written there, and the remedy; None if it is writable."""
     alternative = "or choose another directory in the cluster file"
     if not probe.directory:
-        return f"{probe.near} is not a directory", f"move it away, {alternative}"
+        return f"{probe.existing_path} is not a directory", f"move it away, {alternative}"
     if "ro" in probe.options:
         remedy = (
             f"{_DISK_ERROR_REMEDY}. Otherwise: `mount -o remount,rw {probe.mount}` (and see /etc/fstab), {alternative}"
@@ -332,7 +332,7 @@ def _find_write_obstacle(probe: PathProbe) -> tuple[str, str] | None:
         return f"{probe.mount} is mounted read-only", remedy
     if not probe.writable:
         remedy = f"check its owner, mode and attributes (lsattr), {alternative}; {_DISK_ERROR_REMEDY}"
-        return f"nothing can be created in {probe.near}", remedy
+        return f"nothing can be created in {probe.existing_path}", remedy
     return None
 
 

@@ -71,7 +71,7 @@ def listen_address_and_port(host: Host, kind: PortKind) -> tuple[str, int]:
 
 
 def host_probe_script(query: ProbeQuery) -> str:
-    """The script for a query."""
+    """Build the shell script whose output :func:`parse_host_probe` reads."""
     calls = [
         f"look_ports {' '.join(_format_hex_port(port) for port in query.ports)}",
         "look_addresses",
@@ -87,9 +87,7 @@ def host_probe_script(query: ProbeQuery) -> str:
 
 
 def listening_sockets_script(ports: Iterable[int]) -> str:
-    """A script that only reads which processes listen on these ports; :func:`parse_listening_sockets` parses its
-    output.
-    """
+    """Build a script that lists who listens on these ports, for :func:`parse_listening_sockets`."""
     return f"(\n{_FUNCTIONS}\nlook_ports {' '.join(map(_format_hex_port, ports))}\n)\n"
 
 
@@ -105,7 +103,7 @@ def _format_hex_port(port: int) -> str:
 
 
 def run_host_probe(shell: Shell, query: ProbeQuery) -> HostProbe:
-    """Check a host.
+    """Read ports in use, addresses, paths, name lookups and fsync times from a host, in one round trip.
 
     Raises:
         HostError: The host is unreachable, or did not respond in time.
@@ -231,7 +229,7 @@ class ListeningSocket:
 class PathProbe:
     """A path that will be written to, checked at the path itself or its nearest existing parent."""
 
-    near: str  # the existing path, with links resolved
+    existing_path: str  # with links resolved
     directory: bool
     writable: bool
     mount: str

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
@@ -9,10 +10,11 @@ from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
-from tasks.output import tables
-from tasks.output.artifacts import publish_findings
+from tasks.output.artifacts import publish_blocks
+from tasks.output.blocks import Notes
+from tasks.output.findings import findings_table, format_remedies
+from tasks.output.plain import format_plain
 from tasks.output.progress import emit
-from tasks.output.tables import findings_table, format_remedies
 from tasks.output.units import plural
 from tasks.plans.model import Plan
 from tasks.preflight.checks import apply_waivers, preflight_errors, preflight_findings, waived_check_notes
@@ -32,6 +34,11 @@ def run_preflight_checks(
 
     There are none if another tool has set up etcd.
 
+    Args:
+        facts: Of the hosts that respond, by name.
+        errors: Of the other hosts; each becomes a finding.
+        waive: Names of the checks whose errors are accepted.
+
     Raises:
         InputError: ``waive`` names an unknown check.
     """
@@ -42,7 +49,8 @@ def run_preflight_checks(
     probes, probe_errors = collect_task_results({name: probe_host.submit(query) for name, query in queries.items()})
     connections = _probe_all_connections(cluster, facts)
     findings = apply_waivers(preflight_findings(cluster, facts, probes, connections, {**errors, **probe_errors}), waive)
-    publish_findings("preflight", cluster.name, findings, f"Preflight of {cluster.name}")
+    blocks = (findings_table(findings, every="all hosts"), Notes(format_remedies(cluster.name, findings)))
+    publish_blocks("preflight", cluster.name, blocks, f"Preflight of {cluster.name}")
     return findings
 
 
@@ -53,7 +61,7 @@ def log_preflight_findings(cluster: Cluster, findings: tuple[Finding, ...]) -> N
     if not problems:
         emit("info", f"preflight: {plural(passed_count, 'check')}, all passed")
         return
-    table = tables.format_text_table(findings_table(problems), indent="   ")
+    table = textwrap.indent(format_plain([findings_table(problems)]), "   ")
     remedies = format_remedies(cluster.name, [finding for finding in problems if finding.level != "error"])
     lines = [
         f"preflight: {plural(passed_count, 'check')} passed; review these:",

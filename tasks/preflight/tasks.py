@@ -10,14 +10,14 @@ from tasks.ssh.errors import is_transient_host_error
 from tasks.ssh.shell import open_shell
 
 
-@task("probe-host", "probe-{query.host.name}", is_transient_host_error)
+@task("probe-host", "probe {query.host.name}", is_transient_host_error)
 def probe_host(query: ProbeQuery) -> HostProbe:
     """Check one host before anything is changed there."""
     with open_shell(query.host) as shell:
         return run_host_probe(shell, query)
 
 
-@task("reach-members", "reach-from-{host.name}", is_transient_host_error)
+@task("reach-members", "connect from {host.name}", is_transient_host_error)
 def probe_member_connectivity(host: Host, targets: tuple[MemberPort, ...]) -> tuple[ConnectionResult, ...]:
     """Test the connections from one host to the other members."""
     with open_shell(host) as shell:

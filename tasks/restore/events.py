@@ -58,5 +58,7 @@ def _publish_outage_metrics(context: RunContext, *, succeeded: bool) -> None:
         return
     until_writable = outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE)
     until_verified = outcome.seconds_between(Milestone.STOPPED, Milestone.VERIFIED)
-    update = restore_result_metrics(datetime.now(UTC), good=succeeded, writable=until_writable, proven=until_verified)
-    publish_metrics(context.cluster, update, look=False)
+    update = restore_result_metrics(
+        datetime.now(UTC), succeeded=succeeded, writable=until_writable, verified=until_verified
+    )
+    publish_metrics(context.cluster, update, read_stores=False)

@@ -13,19 +13,19 @@ pytestmark = pytest.mark.component
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
+def seeded(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
     seeded_cluster = create_seeded_cluster(tmp_path_factory.mktemp("keys"), etcd_release_dir)
     yield seeded_cluster
     seeded_cluster.member.stop()
 
 
 @pytest.fixture(scope="module")
-def first(house: SeededCluster) -> str:
-    return house.back_up()
+def first(seeded: SeededCluster) -> str:
+    return seeded.back_up()
 
 
-def test_the_tree_counts_every_key(house: SeededCluster, first: str) -> None:
-    document = house.json("browse", first)
+def test_the_tree_counts_every_key(seeded: SeededCluster, first: str) -> None:
+    document = seeded.json("browse", first)
     assert document["keys"] == len(DATA) + 1
     assert document["bytes"] == sum(len(key) + len(value) for key, value in {**DATA, LEASED: b"happened"}.items())
     tree = {node["prefix"]: node["keys"] for node in document["tree"]}
@@ -35,7 +35,7 @@ def test_the_tree_counts_every_key(house: SeededCluster, first: str) -> None:
     assert [entry for entry in document["largest"] if "key_base64" in entry], (
         "a key that is no text can be told exactly"
     )
-    shop = house.json("browse", "latest", "/registry/configmaps/", "--depth", "1")
+    shop = seeded.json("browse", "latest", "/registry/configmaps/", "--depth", "1")
     assert [(node["prefix"], node["keys"]) for node in shop["tree"]] == [
         ("/registry/configmaps/", 2),
         ("/registry/configmaps/kube-system/", 1),
@@ -43,22 +43,22 @@ def test_the_tree_counts_every_key(house: SeededCluster, first: str) -> None:
     ]
 
 
-def test_the_text_output_shows_the_tree(house: SeededCluster, first: str) -> None:
-    output = house.snapshots("browse", first).stdout
+def test_the_text_output_shows_the_tree(seeded: SeededCluster, first: str) -> None:
+    output = seeded.snapshots("browse", first).stdout
     for expected in ("13 keys", "/registry/pods/", "/registry/secrets/shop/token"):
         assert expected in output
     assert "spec of" not in output
     assert "happened" not in output
-    assert house.snapshots("browse", first, "/nothing/there").stdout.count("\n") == 1
-    assert house.snapshots("browse", "2020").exit_code == 2
+    assert seeded.snapshots("browse", first, "/nothing/there").stdout.count("\n") == 1
+    assert seeded.snapshots("browse", "2020").exit_code == 2
 
 
 def test_etcdctl_reads_a_snapshot_while_the_cluster_is_down(
-    house: SeededCluster, first: str, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    seeded: SeededCluster, first: str, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "of another cluster")
-    house.member.stop()
+    seeded.member.stop()
     etcdctl_args = ("--", "get", "--prefix", "/registry/pods/", "--keys-only")
-    assert house.snapshots("etcdctl", first, *etcdctl_args).exit_code == 0
+    assert seeded.snapshots("etcdctl", first, *etcdctl_args).exit_code == 0
     assert capfd.readouterr().out.split() == [key.decode() for key in PODS]
-    assert house.snapshots("etcdctl", first, "--", "no-such-command").exit_code == 1
+    assert seeded.snapshots("etcdctl", first, "--", "no-such-command").exit_code == 1

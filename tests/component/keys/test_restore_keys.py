@@ -41,7 +41,7 @@ MANY = {b"/many/%05d" % number: b"value %d " % number + b"x" * 200 for number in
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
+def seeded(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
     seeded_cluster = create_seeded_cluster(tmp_path_factory.mktemp("keys"), etcd_release_dir)
     with seeded_cluster.client() as client:
         for key, value in MANY.items():
@@ -57,7 +57,7 @@ def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> I
 class Sides:
     """A snapshot that is open, and the cluster."""
 
-    spec: Cluster
+    cluster: Cluster
     snapshot: Keyspace
     live: MemberClients
 
@@ -70,7 +70,7 @@ class Sides:
             KeyPlanHeader(
                 "prod-a", self.live.cluster_id, self.snapshot.name, selection.words, selection.ranges_to_read
             ),
-            key_plans_dir(self.spec.pki),
+            key_plans_dir(self.cluster.pki),
             get=lambda key: (
                 item.value if (item := self.live.call_with_failover(lambda client: client.get(key))) else None
             ),
@@ -78,23 +78,26 @@ class Sides:
 
 
 @contextmanager
-def both(house: SeededCluster, snapshot: str) -> Iterator[Sides]:
-    spec = load_cluster(house.file).cluster
-    with open_repository(spec) as repository:
+def both(seeded: SeededCluster, snapshot: str) -> Iterator[Sides]:
+    cluster = load_cluster(seeded.file).cluster
+    with open_repository(cluster) as repository:
         entry = find_snapshot(repository.catalogs, snapshot)
         store = repository.stores[entry.store]
-        with open_snapshot_keyspace(spec, entry, store, house.root) as space, connect_to_members(spec) as cluster:
-            yield Sides(spec, space, cluster)
+        with (
+            open_snapshot_keyspace(cluster, entry, store, seeded.root) as space,
+            connect_to_members(cluster) as members,
+        ):
+            yield Sides(cluster, space, members)
 
 
 @pytest.fixture(scope="module")
-def snapshot(house: SeededCluster) -> str:
-    return house.back_up()
+def snapshot(seeded: SeededCluster) -> str:
+    return seeded.back_up()
 
 
 @pytest.fixture(scope="module")
-def opened_sides(house: SeededCluster, snapshot: str) -> Iterator[Sides]:
-    with both(house, snapshot) as sides:
+def opened_sides(seeded: SeededCluster, snapshot: str) -> Iterator[Sides]:
+    with both(seeded, snapshot) as sides:
         yield sides
 
 
@@ -109,20 +112,20 @@ def sides(opened_sides: Sides) -> Iterator[Sides]:
     assert opened_sides.plan(everything, rules).plan.write_count == 0
 
 
-def test_what_was_deleted_comes_back_and_nothing_else_is_touched(house: SeededCluster, sides: Sides) -> None:
-    with house.client() as client:
+def test_what_was_deleted_comes_back_and_nothing_else_is_touched(seeded: SeededCluster, sides: Sides) -> None:
+    with seeded.client() as client:
         for pod in PODS:
             raw(client).delete(pod)
         client.put(b"/registry/configmaps/shop/settings", b"newer")
         client.put(b"/registry/pods/shop/web-9", b"newest")
         before = client.status().revision
         namespace_plan = sides.plan(build_key_selection(namespaces=["shop"])).plan
-        counts = {what: keys for what, (keys, _) in namespace_plan.counts.items() if keys}
+        counts = {outcome: keys for outcome, (keys, _) in namespace_plan.counts.items() if keys}
         assert counts == {"controlled": 3, "unchanged": 6, "conflict": 1, "extra": 1}, "their ReplicaSet still exists"
         chosen = build_key_selection(resources=["pods", "configmaps"], namespaces=["shop"])
         comparison = sides.plan(chosen)
         assert client.status().revision == before, "a dry run writes nothing"
-        counts = {what: keys for what, (keys, _) in comparison.plan.counts.items() if keys}
+        counts = {outcome: keys for outcome, (keys, _) in comparison.plan.counts.items() if keys}
         assert counts == {"add": 3, "conflict": 1, "extra": 1}
         assert any("all owners exist or are restored" in text for text in comparison.plan.warnings)
         applied = apply_key_plan(comparison.plan, sides.snapshot, sides.live, TransactionLimits())
@@ -136,7 +139,7 @@ def test_what_was_deleted_comes_back_and_nothing_else_is_touched(house: SeededCl
         assert settings is not None
         assert settings.value == b"newer"
         wider = sides.plan(chosen, KeyRestorePolicy("overwrite", delete_extra=True))
-        assert [(noted.change.key[-5:], noted.what) for noted in wider.noted] == [
+        assert [(listed.change.key[-5:], listed.what) for listed in wider.listed_changes] == [
             (b"tings", "overwrite"),
             (b"web-9", "delete"),
         ]
@@ -144,9 +147,9 @@ def test_what_was_deleted_comes_back_and_nothing_else_is_touched(house: SeededCl
         assert client.get(b"/registry/pods/shop/web-9") is None
 
 
-def test_a_writer_at_the_same_time_always_wins(house: SeededCluster, sides: Sides) -> None:
+def test_a_writer_at_the_same_time_always_wins(seeded: SeededCluster, sides: Sides) -> None:
     """Every key that it has written since the dry run has its value at the end; all others have the snapshot's."""
-    with house.client() as client:
+    with seeded.client() as client:
         raw(client).delete_prefix(b"/many/")
         for key in list(MANY)[::2]:
             client.put(key, b"before the dry run")
@@ -156,7 +159,7 @@ def test_a_writer_at_the_same_time_always_wins(house: SeededCluster, sides: Side
     stop, going = threading.Event(), threading.Event()
 
     def writer() -> None:
-        with house.client() as own:
+        with seeded.client() as own:
             for key in reversed(MANY):
                 if stop.is_set():
                     return
@@ -173,39 +176,39 @@ def test_a_writer_at_the_same_time_always_wins(house: SeededCluster, sides: Side
     assert applied.processed == len(MANY)
     assert applied.left >= 1
     assert applied.left + sum(applied.done.values()) == len(MANY)
-    with house.client() as client:
+    with seeded.client() as client:
         now = {item.key: item.value for item in client.get_prefix(b"/many/")}
     assert now == {**MANY, **dict.fromkeys(written, b"theirs")}
-    assert {key for key, _ in applied.first_left} <= set(written)
+    assert {key for key, _ in applied.unwritten_reasons} <= set(written)
 
 
-def test_a_run_killed_between_batches_is_completed_by_the_next(house: SeededCluster, sides: Sides) -> None:
+def test_a_run_killed_between_batches_is_completed_by_the_next(seeded: SeededCluster, sides: Sides) -> None:
     keys = 64
-    with house.client() as client:
+    with seeded.client() as client:
         raw(client).delete_prefix(b"/many/")
     plan = sides.plan(build_key_selection(prefixes=["/many/"])).plan
-    words = [sys.executable, "-m", "tests.support.keys.killed_between_batches", str(house.file), plan.short, "32"]
+    words = [sys.executable, "-m", "tests.support.keys.killed_between_batches", str(seeded.file), plan.short, "32"]
     killed = subprocess.run([*words, str(keys)], cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
     assert killed.returncode == -signal.SIGKILL, killed.stderr
-    with house.client() as client:
+    with seeded.client() as client:
         assert len(client.get_prefix(b"/many/")) == keys
         client.put(b"/many/00999", b"somebody else, in the meantime")
     halfway = sides.plan(build_key_selection(prefixes=["/many/"])).plan
     assert (halfway.counts["unchanged"][0], halfway.counts["add"][0]) == (keys, 999 - keys)
     second_run = subprocess.run([*words, "-1"], cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
     assert second_run.stdout.split() == [str(999 - keys), str(keys), "1"], second_run.stderr
-    with house.client() as client:
+    with seeded.client() as client:
         now = {item.key: item.value for item in client.get_prefix(b"/many/")}
     assert now == {**MANY, b"/many/00999": b"somebody else, in the meantime"}
 
 
 @contextmanager
-def garbage_collector(house: SeededCluster) -> Iterator[None]:
+def garbage_collector(seeded: SeededCluster) -> Iterator[None]:
     """Delete, as Kubernetes does, every object whose owners do not exist."""
     stop = threading.Event()
 
     def collect() -> None:
-        with house.client() as client:
+        with seeded.client() as client:
             while not stop.wait(0.01):
                 objects = [
                     (item.key, parse_kubernetes_metadata(item.value)) for item in client.get_prefix(b"/registry/")
@@ -224,7 +227,7 @@ def garbage_collector(house: SeededCluster) -> Iterator[None]:
         thread.join()
 
 
-def test_dependents_survive_the_garbage_collector(house: SeededCluster, sides: Sides) -> None:
+def test_dependents_survive_the_garbage_collector(seeded: SeededCluster, sides: Sides) -> None:
     """Four levels, restored in a cluster where owners are missed at once; their keys sort before their owners'."""
     prefix = b"/registry/owned/"
     owner = {prefix + b"z": protobuf_object("z", "z-uid")}
@@ -234,14 +237,14 @@ def test_dependents_survive_the_garbage_collector(house: SeededCluster, sides: S
     }
     third = {prefix + b"a": protobuf_object("a", "a-uid", ("B", "b7", "b-uid-7"))}
     everything = {**owner, **first, **second, **third}
-    with house.client() as client:
+    with seeded.client() as client:
         for key, value in everything.items():
             client.put(key, value)
-        with both(house, house.back_up()) as earlier_sides:
+        with both(seeded, seeded.back_up()) as earlier_sides:
             raw(client).delete_prefix(prefix)
             plan = earlier_sides.plan(build_key_selection(prefixes=[prefix.decode()])).plan
             unordered = replace(plan, waves={})
-            with garbage_collector(house):
+            with garbage_collector(seeded):
                 careless = apply_key_plan(
                     unordered,
                     earlier_sides.snapshot,
@@ -250,10 +253,10 @@ def test_dependents_survive_the_garbage_collector(house: SeededCluster, sides: S
                     before_each=lambda _: time.sleep(0.05),
                 )
                 assert careless.lost > 0, "in the order of their keys, most are deleted again, and that is reported"
-                assert "deleted again" in careless.first_left[0][1]
+                assert "deleted again" in careless.unwritten_reasons[0][1]
             # The first collector has ended: it would go on deleting the orphans that it had listed.
             raw(client).delete_prefix(prefix)
-            with garbage_collector(house):
+            with garbage_collector(seeded):
                 applied = apply_key_plan(
                     plan, earlier_sides.snapshot, earlier_sides.live, TransactionLimits(operations=10), pause=0.3
                 )
@@ -262,15 +265,15 @@ def test_dependents_survive_the_garbage_collector(house: SeededCluster, sides: S
         raw(client).delete_prefix(prefix)
 
 
-def test_leased_keys_are_restored_only_on_request(house: SeededCluster, sides: Sides) -> None:
-    with house.client() as client:
+def test_leased_keys_are_restored_only_on_request(seeded: SeededCluster, sides: Sides) -> None:
+    with seeded.client() as client:
         raw(client).delete(LEASED)
         lock = b"/registry/leases/held"
-        house.keep_leased(lock, "a lock that somebody holds now")
+        seeded.keep_leased(lock, "a lock that somebody holds now")
         chosen = build_key_selection(prefixes=["/registry/"])
         careful = KeyRestorePolicy("overwrite", delete_extra=True)
         comparison = sides.plan(chosen, careful)
-        assert {noted.change.key for noted in comparison.noted if noted.what == "leased"} == {LEASED, lock}
+        assert {listed.change.key for listed in comparison.listed_changes if listed.what == "leased"} == {LEASED, lock}
         assert comparison.plan.write_count == 0
         brave = sides.plan(chosen, KeyRestorePolicy(with_leased=True)).plan
         assert any("restored without their lease: 1 key" in text for text in brave.warnings)
@@ -281,8 +284,8 @@ def test_leased_keys_are_restored_only_on_request(house: SeededCluster, sides: S
         raw(client).delete(lock)
 
 
-def test_the_largest_values_that_etcd_accepts_are_restored(house: SeededCluster, sides: Sides) -> None:
-    with house.client() as client:
+def test_the_largest_values_that_etcd_accepts_are_restored(seeded: SeededCluster, sides: Sides) -> None:
+    with seeded.client() as client:
         before = client.hash_kv().revision
         raw(client).delete(b"/large")
         raw(client).delete_prefix(b"/rather/")
@@ -331,7 +334,7 @@ def test_a_member_that_dies_during_the_writes_is_skipped(
     for member in members:
         member.wait()
     with members[0].client() as first, members[1].client() as second, members[2].client() as third:
-        target = Sides(sides.spec, sides.snapshot, MemberClients([first, second, third], "c1"))
+        target = Sides(sides.cluster, sides.snapshot, MemberClients([first, second, third], "c1"))
         plan = target.plan(build_key_selection(prefixes=["/many/"])).plan
         assert plan.counts["add"][0] == len(MANY)
         killed: list[int] = []
@@ -350,8 +353,8 @@ def test_a_member_that_dies_during_the_writes_is_skipped(
 class Runs:
     """``etcd-flows restore-keys`` of this cluster, in this process."""
 
-    def __init__(self, house: SeededCluster) -> None:
-        self._file = str(house.file)
+    def __init__(self, seeded: SeededCluster) -> None:
+        self._file = str(seeded.file)
 
     def __call__(self, *words: str, code: int = 0) -> Any:
         result = invoke(["restore-keys", self._file, *words, "--json"])
@@ -360,17 +363,17 @@ class Runs:
 
 
 @pytest.mark.slow
-def test_the_flow_compares_applies_and_reports(house: SeededCluster, snapshot: str, sides: Sides) -> None:
-    run = Runs(house)
+def test_the_flow_compares_applies_and_reports(seeded: SeededCluster, snapshot: str, sides: Sides) -> None:
+    run = Runs(seeded)
     pods = ("--from", snapshot[:16], "--resource", "pods", "--namespace", "shop")
-    with house.client() as client:
+    with seeded.client() as client:
         for pod in PODS:
             raw(client).delete(pod)
         client.put(PODS[2], b"another")
         refused = run(*pods, "--on-conflict", "fail", code=3)
         assert PODS[2].decode() in refused["errors"][0]["message"]
         planned = run(*pods)
-        assert {what: count["keys"] for what, count in planned["counts"].items() if count["keys"]} == {
+        assert {outcome: count["keys"] for outcome, count in planned["counts"].items() if count["keys"]} == {
             "add": 2,
             "conflict": 1,
         }
@@ -386,7 +389,7 @@ def test_the_flow_compares_applies_and_reports(house: SeededCluster, snapshot: s
             b"somebody was faster",
             b"another",
         ]
-        safety = next(entry for entry in entries(house.store) if entry.id == written["safety_snapshot"])
+        safety = next(entry for entry in entries(seeded.store) if entry.id == written["safety_snapshot"])
         assert safety.kind == "safety"
         second_run = run(*confirmed, code=1)
         assert (second_run["done"]["add"], second_run["already"], second_run["left"]) == (0, 1, 1)
@@ -394,17 +397,17 @@ def test_the_flow_compares_applies_and_reports(house: SeededCluster, snapshot: s
 
 
 @pytest.mark.slow
-def test_a_plan_can_be_applied_after_the_cluster_has_compacted_the_old_values(house: SeededCluster) -> None:
-    run = Runs(house)
-    with house.client() as client:
+def test_a_plan_can_be_applied_after_the_cluster_has_compacted_the_old_values(seeded: SeededCluster) -> None:
+    run = Runs(seeded)
+    with seeded.client() as client:
         revision = client.put(b"/deleted", b"value")
         raw(client).delete(b"/deleted")
         choice = ("--from", f"at revision {revision}", "--key", "/deleted")
         planned = run(*choice)
-        taken = len(entries(house.store))
+        taken = len(entries(seeded.store))
         assert run(*choice)["warnings"] == planned["warnings"] == []
-        assert len(entries(house.store)) == taken, "one snapshot is enough"
-        assert house.member.etcdctl("compact", str(client.newest_revision())).returncode == 0
+        assert len(entries(seeded.store)) == taken, "one snapshot is enough"
+        assert seeded.member.etcdctl("compact", str(client.newest_revision())).returncode == 0
         written = run("--apply", planned["plan"], "--confirm", "prod-a")
         assert written["done"]["add"] == 1
         item = client.get(b"/deleted")

@@ -91,7 +91,7 @@ def write(client: EtcdClient, change: Change) -> int:
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
+def seeded(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> Iterator[SeededCluster]:
     seeded_cluster = create_seeded_cluster(tmp_path_factory.mktemp("undo"), etcd_release_dir)
     yield seeded_cluster
     seeded_cluster.member.stop()
@@ -102,16 +102,16 @@ def house(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> I
 )
 @given(accidents(), st.booleans(), st.booleans())
 def test_any_accident_in_any_history_is_undone(
-    house: SeededCluster, accident: Accident, overwrite: bool, named: bool
+    seeded: SeededCluster, accident: Accident, overwrite: bool, named: bool
 ) -> None:
-    cluster = load_cluster(house.file).cluster
+    cluster = load_cluster(seeded.file).cluster
     with connect_to_members(cluster) as members:
 
         def keys() -> State:
-            with house.client() as client:
+            with seeded.client() as client:
                 return {item.key.decode()[6:]: item.value.decode() for item in client.get_prefix(b"/undo/")}
 
-        with house.client() as client:
+        with seeded.client() as client:
             raw(client).delete_prefix("/undo/")
             revisions = [client.newest_revision()]
             for change in accident.history:
@@ -119,14 +119,14 @@ def test_any_accident_in_any_history_is_undone(
         assert keys() == accident.state(len(accident.history))
         first, last = revisions[accident.first] + 1, revisions[accident.last + 1]
         if first <= last:  # otherwise, there were only deletions of keys that did not exist
-            undo(house, members, f"{first}..{last}", overwrite=overwrite, named=named)
+            undo(seeded, members, f"{first}..{last}", overwrite=overwrite, named=named)
         assert keys() == accident.undone(overwrite=overwrite)
 
 
-def undo(house: SeededCluster, members: MemberClients, revisions: str, *, overwrite: bool, named: bool) -> None:
+def undo(seeded: SeededCluster, members: MemberClients, revisions: str, *, overwrite: bool, named: bool) -> None:
     """As the flow does it, without a run."""
     cluster, selection = (
-        load_cluster(house.file).cluster,
+        load_cluster(seeded.file).cluster,
         build_key_selection(prefixes=["/undo/"]) if named else select_all_keys("/registry"),
     )
     changes = read_changes_to_undo(cluster, selection, revisions)
@@ -152,71 +152,75 @@ def run(*words: str) -> str:
     return result.stdout
 
 
-def run_printed(house: SeededCluster, prefix: str) -> str:
+def run_printed(seeded: SeededCluster, prefix: str) -> str:
     """Run the only command that ``history`` prints, and apply its plan; returns the list before it."""
-    file = str(house.file)
+    file = str(seeded.file)
     listed, command = run("history", file, "--prefix", prefix).split("etcd-flows ")
     planned = json.loads(run(*shlex.split(command), "--json"))
     run("restore-keys", file, "--apply", planned["plan"], "--confirm", "prod-a")
     return listed
 
 
-def test_the_command_that_history_prints_undoes_the_change(house: SeededCluster) -> None:
+def test_the_command_that_history_prints_undoes_the_change(seeded: SeededCluster) -> None:
     """Two mistakes in a row: a wrong value, and a deleted key."""
     before = {b"/config/shop/db_url": b"good", b"/config/shop/other": b"kept", b"/config/shop/replicas": b"3"}
-    with house.client() as client:
+    with seeded.client() as client:
         for key, value in before.items():
             client.put(key, value)
         client.put(b"/config/shop/db_url", b"wrong")
         raw(client).delete(b"/config/shop/replicas")
-        run_printed(house, "/config/")
+        run_printed(seeded, "/config/")
         assert {item.key: item.value for item in client.get_prefix(b"/config/shop/")} == before
 
 
 @contextmanager
-def followed(house: SeededCluster) -> Iterator[None]:
+def followed(seeded: SeededCluster) -> Iterator[None]:
     """Take a snapshot, and store the changes after it."""
-    with house.client() as client:
-        lineage, after, began = f"{client.status().cluster_id}.{house.back_up()}", client.newest_revision(), time.time()
+    with seeded.client() as client:
+        lineage, after, began = (
+            f"{client.status().cluster_id}.{seeded.back_up()}",
+            client.newest_revision(),
+            time.time(),
+        )
         with ChangeWatcher(client, lineage, after, began) as follower:
             yield
             changes = follower.next_segment()
             assert changes
-    SegmentWriter({"local": house.store}, None, KEY, house.root / "waiting").write(changes)
+    SegmentWriter({"local": seeded.store}, None, KEY, seeded.root / "waiting").write(changes)
 
 
-def test_keys_deleted_by_a_cluster_restore_can_be_restored(house: SeededCluster) -> None:
+def test_keys_deleted_by_a_cluster_restore_can_be_restored(seeded: SeededCluster) -> None:
     """The newest state before the restore counts, not one before an earlier deletion."""
-    saved, host = house.root / "before.db", house.member.host
-    with house.client() as client:
+    saved, host = seeded.root / "before.db", seeded.member.host
+    with seeded.client() as client:
         save(client, saved)
-        with followed(house):
+        with followed(seeded):
             client.put(b"svc/url", b"old")
             client.put(b"svc/tmp", b"x")
             raw(client).delete(b"svc/tmp")
             client.put(b"svc/url", b"new")
-    house.member.stop()
+    seeded.member.stop()
     shutil.rmtree(host.paths.data_dir)
     peer = ("--initial-cluster", f"{host.name}={host.peer_url}", "--initial-advertise-peer-urls", host.peer_url)
     words = ("--data-dir", host.paths.data_dir, "--name", host.name, "--initial-cluster-token", "restored", *peer)
     etcdutl = Path(host.paths.install_dir) / "etcdutl"
     subprocess.run([etcdutl, "snapshot", "restore", saved, *words], check=True, capture_output=True)
-    house.member.start()
-    listed = run_printed(house, "svc/")
+    seeded.member.start()
+    listed = run_printed(seeded, "svc/")
     assert "(before a restore)" in listed
-    with house.client() as client:
+    with seeded.client() as client:
         assert {item.key: item.value for item in client.get_prefix(b"svc/")} == {b"svc/url": b"new"}
 
 
-def test_a_compacted_accident_is_undone_from_stored_changes(house: SeededCluster) -> None:
+def test_a_compacted_accident_is_undone_from_stored_changes(seeded: SeededCluster) -> None:
     """Its changes are stored, and the values before it."""
-    file = str(house.file)
-    with house.client() as client:
+    file = str(seeded.file)
+    with seeded.client() as client:
         client.put(b"/compacted/a", b"good")
-        with followed(house):
+        with followed(seeded):
             accident_revision = client.put(b"/compacted/a", b"wrong")
             client.put(b"/compacted/b", b"later")
-        house.member.etcdctl("compact", str(client.newest_revision()))
+        seeded.member.etcdctl("compact", str(client.newest_revision()))
         planned = json.loads(run("restore-keys", file, "--undo", str(accident_revision), "--json"))
         run("restore-keys", file, "--apply", planned["plan"], "--confirm", "prod-a")
         assert {item.key: item.value for item in client.get_prefix(b"/compacted/")} == {

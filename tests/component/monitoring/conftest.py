@@ -21,7 +21,7 @@ monitoring:
 
 
 @pytest.fixture(scope="module")
-def told(
+def scraped(
     server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ScrapedCluster]:
     """Nothing has run yet but the bootstrap."""

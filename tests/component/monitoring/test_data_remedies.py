@@ -50,7 +50,7 @@ _LIMITS = {
 
 
 @pytest.fixture(scope="module")
-def told(
+def scraped(
     server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ScrapedCluster]:
     """Nothing has run yet but the bootstrap."""
@@ -61,28 +61,28 @@ def told(
         yield scraped_cluster
 
 
-def is_critical(told: ScrapedCluster, alert: str) -> bool:
+def is_critical(scraped: ScrapedCluster, alert: str) -> bool:
     """Whether it fires with that severity."""
-    return bool(told.prometheus.query(f'ALERTS{{alertname="{alert}", severity="critical", alertstate="firing"}}'))
+    return bool(scraped.prometheus.query(f'ALERTS{{alertname="{alert}", severity="critical", alertstate="firing"}}'))
 
 
-def test_remedies_end_the_alerts_about_unstored_changes_and_missing_drills(told: ScrapedCluster) -> None:
+def test_remedies_end_the_alerts_about_unstored_changes_and_missing_drills(scraped: ScrapedCluster) -> None:
     """Never, and no more since the worker died."""
-    members = told.members
+    members = scraped.members
     members.run("snapshot-backup")
     members.run("restore-drill")
     for alert in ("EtcdChangesNeverStored", "EtcdChangesNotStored"):
-        wait_until_firing(told, alert)
+        wait_until_firing(scraped, alert)
         with members.following():
-            wait_until_resolved(told, alert)
-    wait_until_firing(told, "EtcdDrillTooOld")
+            wait_until_resolved(scraped, alert)
+    wait_until_firing(scraped, "EtcdDrillTooOld")
     members.run("restore-drill")
-    wait_until_resolved(told, "EtcdDrillTooOld")
+    wait_until_resolved(scraped, "EtcdDrillTooOld")
 
 
-def test_the_remedy_repairs_a_member_with_different_data(told: ScrapedCluster) -> None:
+def test_the_remedy_repairs_a_member_with_different_data(scraped: ScrapedCluster) -> None:
     """A value is changed in its file; etcd's periodic check finds it."""
-    members, (first, damaged, _) = told.members, NAMES
+    members, (first, damaged, _) = scraped.members, NAMES
     members.ctl(damaged, "put precious good-value")
     members.ctl(damaged, "get precious")
     time.sleep(1)  # ten times as long as etcd collects writes before it commits them to the file
@@ -96,21 +96,21 @@ def test_the_remedy_repairs_a_member_with_different_data(told: ScrapedCluster) -
     def refused() -> bool:
         with contextlib.suppress(subprocess.CalledProcessError):
             members.ctl(first, "put other x")
-        return is_critical(told, "EtcdCorrupt")
+        return is_critical(scraped, "EtcdCorrupt")
 
-    told.prometheus.eventually(refused, 60)
+    scraped.prometheus.eventually(refused, 60)
     report = members.run("check-cluster", code=1)
     assert f"{damaged} has corrupt data (alarm CORRUPT); the cluster refuses writes" in report["headline"]
     advised = report["command"].split()
     assert advised[1:] == ["replace-member", str(members.file), damaged, "--confirm", "demo"], advised
     members.run("replace-member", *advised[3:])
-    wait_until_resolved(told, "EtcdCorrupt")
+    wait_until_resolved(scraped, "EtcdCorrupt")
     members.ctl(first, "put other y")
     assert "good-value" in members.ctl(damaged, "get precious --consistency=s")
 
 
-def test_the_remedy_repairs_members_reset_to_an_old_image(told: ScrapedCluster) -> None:
-    members, images = told.members, told.folder / "images"
+def test_the_remedy_repairs_members_reset_to_an_old_image(scraped: ScrapedCluster) -> None:
+    members, images = scraped.members, scraped.folder / "images"
     where = {name: data_dir(members, name) for name in NAMES}
 
     def reset(path: Path, image: Path) -> None:
@@ -131,18 +131,18 @@ def test_the_remedy_repairs_members_reset_to_an_old_image(told: ScrapedCluster) 
     time.sleep(5)  # Prometheus has to see the new revision
     while_stopped(reset)
     assert "written" not in members.ctl(NAMES[0], "get written/ --prefix")
-    wait_until_firing(told, "EtcdDataLost")
+    wait_until_firing(scraped, "EtcdDataLost")
     (backup_finding,) = [
         finding for finding in members.run("check-cluster", code=1)["findings"] if finding["check"] == "backups"
     ]
     assert "it has newer data than the members" in backup_finding["text"]
     members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
     assert members.ctl(NAMES[0], "get written/ --prefix --keys-only").count("written/") == 11
-    wait_until_resolved(told, "EtcdDataLost")
+    wait_until_resolved(scraped, "EtcdDataLost")
 
 
-def test_the_remedy_ends_the_alert_about_a_nearly_full_database(told: ScrapedCluster) -> None:
-    members, value = told.members, told.members.root / "value"
+def test_the_remedy_ends_the_alert_about_a_nearly_full_database(scraped: ScrapedCluster) -> None:
+    members, value = scraped.members, scraped.members.root / "value"
     growing = ("EtcdDatabaseGrowsFast", "EtcdQuotaUsedSoon")
     value.write_bytes(b"x" * _MIB)
     for number in range(52):
@@ -152,24 +152,24 @@ def test_the_remedy_ends_the_alert_about_a_nearly_full_database(told: ScrapedClu
     def nearly_full() -> bool:  # slowly, since Prometheus needs seconds to notice
         members.ctl(NAMES[0], f"put large/{time.time()} <{value}")
         time.sleep(0.3)
-        return is_critical(told, "EtcdQuotaNearlyUsed")
+        return is_critical(scraped, "EtcdQuotaNearlyUsed")
 
-    told.prometheus.eventually(nearly_full, 120)
-    wait_until_firing(told, *growing)
+    scraped.prometheus.eventually(nearly_full, 120)
+    wait_until_firing(scraped, *growing)
     findings = [
         finding for finding in members.run("check-cluster", code=1)["findings"] if finding["check"] == "database"
     ]
     assert all("raise etcd.quota" in finding["remedy"] for finding in findings), findings
     members.file.write_text(members.file.read_text().replace("quota: 64MiB", "quota: 1GiB"))
     members.run("bootstrap-cluster")
-    wait_until_resolved(told, "EtcdQuotaNearlyUsed", *growing)
+    wait_until_resolved(scraped, "EtcdQuotaNearlyUsed", *growing)
     assert members.run("maintain-cluster", "--largest")["largest"][0]["prefix"] == "large/"
 
 
 @pytest.fixture
-def small_disk(told: ScrapedCluster) -> Iterator[Path]:
+def small_disk(scraped: ScrapedCluster) -> Iterator[Path]:
     """An empty one, mounted where the last member has its data; that member is lost in the end."""
-    members, name = told.members, NAMES[2]
+    members, name = scraped.members, NAMES[2]
     demo.kill_processes_under(members.root / name)
     data = Path(members.cluster.host(name).paths.data_dir)
     options = f"mode=700,size={1400 * _MIB}"
@@ -182,9 +182,9 @@ def small_disk(told: ScrapedCluster) -> Iterator[Path]:
         subprocess.run(["umount", "-l", data], check=True)
 
 
-def test_the_remedy_frees_a_disk_with_data_of_replaced_members(told: ScrapedCluster, small_disk: Path) -> None:
+def test_the_remedy_frees_a_disk_with_data_of_replaced_members(scraped: ScrapedCluster, small_disk: Path) -> None:
     """Another program takes the space; a member that was replaced twice has left its data."""
-    members, name = told.members, NAMES[2]
+    members, name = scraped.members, NAMES[2]
     advised = members.run("check-cluster", code=1)["command"].split()
     assert advised[1:] == ["replace-member", str(members.file), name, "--confirm", "demo"], advised
     members.run("replace-member", *advised[3:])
@@ -195,9 +195,9 @@ def test_the_remedy_frees_a_disk_with_data_of_replaced_members(told: ScrapedClus
         os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(small_disk).free - 1000 * _MIB)
     findings = members.run("check-cluster")["findings"]
     assert [finding["level"] for finding in findings if finding["check"] == "disk"].count("warning") == 1
-    told.prometheus.eventually(lambda: is_critical(told, "EtcdDiskFull"), 60)
+    scraped.prometheus.eventually(lambda: is_critical(scraped, "EtcdDiskFull"), 60)
     members.run("snapshot-backup")
     members.run("restore-drill")
     assert "`--keep 0` removes it" in members.run("prune-data-dirs", "--plan")["plan"]["notes"][-1]
     members.run("prune-data-dirs", "--keep", "0", "--confirm", "demo")
-    wait_until_resolved(told, "EtcdDiskFull")
+    wait_until_resolved(scraped, "EtcdDiskFull")

@@ -21,9 +21,9 @@ from tests.support.prefect.server import PrefectServer, query_api
 pytestmark = pytest.mark.component
 
 
-def value(told: ScrapedCluster, name: str, labels: str = "") -> float | None:
+def value(scraped: ScrapedCluster, name: str, labels: str = "") -> float | None:
     """What Prometheus knows now."""
-    series = told.prometheus.query(f'etcd_flows_{name}{{job="flows", cluster="demo"{labels}}}')
+    series = scraped.prometheus.query(f'etcd_flows_{name}{{job="flows", cluster="demo"{labels}}}')
     return float(series[0]["value"][1]) if series else None
 
 
@@ -37,33 +37,33 @@ def assert_heard(server: PrefectServer, event: str, word: str) -> None:
     wait_until(f"{event} with {word}", heard, 20)
 
 
-def test_a_backup_a_check_and_a_drill_publish_metrics(told: ScrapedCluster) -> None:
-    members, server = told.members, told.prometheus
+def test_a_backup_a_check_and_a_drill_publish_metrics(scraped: ScrapedCluster) -> None:
+    members, server = scraped.members, scraped.prometheus
     backup = members.run("snapshot-backup", code=0)
     manifest = backup["stores"]["local"]
     assert backup["metrics_error"] == ""
-    assert_heard(told.recorder, "etcd-flows.snapshot.completed", backup["snapshot"])
-    server.eventually(lambda: value(told, "backup_success") == 1)
+    assert_heard(scraped.recorder, "etcd-flows.snapshot.completed", backup["snapshot"])
+    server.eventually(lambda: value(scraped, "backup_success") == 1)
     local = ', store="local"'
-    assert value(told, "snapshots", local) == 1
-    assert value(told, "snapshot_taken_timestamp_seconds", local) == manifest["started"]
-    assert value(told, "snapshot_revision", local) == manifest["revision_min"]
-    assert value(told, "snapshot_database_bytes", local) == manifest["db_bytes"]
-    assert value(told, "snapshot_level", local) == 1
-    assert value(told, "drill_success") is None
+    assert value(scraped, "snapshots", local) == 1
+    assert value(scraped, "snapshot_taken_timestamp_seconds", local) == manifest["started"]
+    assert value(scraped, "snapshot_revision", local) == manifest["revision_min"]
+    assert value(scraped, "snapshot_database_bytes", local) == manifest["db_bytes"]
+    assert value(scraped, "snapshot_level", local) == 1
+    assert value(scraped, "drill_success") is None
     members.run("check-cluster")
     drilled = members.run("restore-drill")
-    assert_heard(told.recorder, "etcd-flows.drill.completed", backup["snapshot"])
-    server.eventually(lambda: value(told, "snapshot_level", local) == 3)
-    assert value(told, "drill_duration_seconds") == pytest.approx(drilled["seconds"], abs=0.001)
-    assert value(told, "snapshot_verified_taken_timestamp_seconds", local) == manifest["started"]
-    assert value(told, "rto_target_seconds") == 300
+    assert_heard(scraped.recorder, "etcd-flows.drill.completed", backup["snapshot"])
+    server.eventually(lambda: value(scraped, "snapshot_level", local) == 3)
+    assert value(scraped, "drill_duration_seconds") == pytest.approx(drilled["seconds"], abs=0.001)
+    assert value(scraped, "snapshot_verified_taken_timestamp_seconds", local) == manifest["started"]
+    assert value(scraped, "rto_target_seconds") == 300
     for member in ("etcd-01", "etcd-02", "etcd-03"):
-        offset = value(told, "clock_offset_seconds", f', member="{member}"')
+        offset = value(scraped, "clock_offset_seconds", f', member="{member}"')
         assert offset is not None
         assert abs(offset) < 5
     with members.following():
-        server.eventually(lambda: value(told, "changes_stored_timestamp_seconds", local) is not None, 90)
+        server.eventually(lambda: value(scraped, "changes_stored_timestamp_seconds", local) is not None, 90)
     days = server.query("min by (certificate) (etcd_flows_certificate_not_after_timestamp_seconds - time()) / 86400")
     days_left = {series["metric"]["certificate"]: float(series["value"][1]) for series in days}
     assert days_left["ca"] == pytest.approx(3650, abs=2)
@@ -82,9 +82,9 @@ EMPTY_BY_DESIGN = {
 CHOSEN = {"cluster": "demo", "member": "etcd-0[123]", "__rate_interval": "2m"}
 
 
-def load(told: ScrapedCluster) -> None:
+def load(scraped: ScrapedCluster) -> None:
     """All kinds of requests for some seconds, one defragmentation and one snapshot."""
-    members = told.members
+    members = scraped.members
     for number in range(30):
         members.ctl(NAMES[number % 3], f"put /dashboards/{number} {'x' * 1000}")
         time.sleep(0.1)
@@ -98,9 +98,11 @@ def load(told: ScrapedCluster) -> None:
         members.ctl("etcd-02", command)
 
 
-def values(told: ScrapedCluster, expr: str) -> dict[str, float]:
+def values(scraped: ScrapedCluster, expr: str) -> dict[str, float]:
     """What Prometheus gives for a panel's query, by member."""
-    return {series["metric"].get("instance", ""): float(series["value"][1]) for series in told.prometheus.query(expr)}
+    return {
+        series["metric"].get("instance", ""): float(series["value"][1]) for series in scraped.prometheus.query(expr)
+    }
 
 
 def panel(title: str) -> str:
@@ -109,9 +111,9 @@ def panel(title: str) -> str:
     return expression
 
 
-def empty(told: ScrapedCluster, queries: list[PanelQuery]) -> set[str]:
+def empty(scraped: ScrapedCluster, queries: list[PanelQuery]) -> set[str]:
     """Panels that one of these queries leaves empty, asked as Grafana asks them, until none is or a minute is over."""
-    server = told.prometheus
+    server = scraped.prometheus
 
     def answer(query: PanelQuery, times: dict[str, str]) -> list[dict[str, Any]]:
         if query.instant:
@@ -134,41 +136,41 @@ def empty(told: ScrapedCluster, queries: list[PanelQuery]) -> set[str]:
         time.sleep(1)
 
 
-def test_no_panel_of_the_dashboards_is_empty(told: ScrapedCluster) -> None:
-    server = told.prometheus
+def test_no_panel_of_the_dashboards_is_empty(scraped: ScrapedCluster) -> None:
+    server = scraped.prometheus
     up = 'count(up{job="etcd"} == 1) == 3'  # Prometheus finds its targets some seconds after its start
     server.eventually(lambda: bool(server.query(up)), 60)
-    load(told)
+    load(scraped)
     for name, label, series in choices(CHOSEN):
         offered = server.get(f"label/{label}/values", **{"match[]": series})
         assert offered == {"cluster": ["demo"], "instance": list(NAMES)}[label], name
     queries = [query for query in list_panel_queries(CHOSEN) if OF_RESTORES not in query.expr]
-    assert not empty(told, queries)
+    assert not empty(scraped, queries)
     assert len(queries) > 100
 
 
-def test_dashboards_show_what_etcd_says(told: ScrapedCluster) -> None:
-    members, server = told.members, told.prometheus
+def test_dashboards_show_what_etcd_says(scraped: ScrapedCluster) -> None:
+    members, server = scraped.members, scraped.prometheus
     statuses = {name: json.loads(members.ctl(name, "endpoint status -w json"))[0]["Status"] for name in NAMES}
     (leader,) = (name for name in NAMES if statuses[name]["header"]["member_id"] == statuses[name]["leader"])
     counted = members.ctl("etcd-01", "get '' --from-key --count-only -w fields")
     keys = float(counted.rpartition('"Count" : ')[2])
     revision = {name: float(statuses[name]["header"]["revision"]) for name in NAMES}
-    server.eventually(lambda: values(told, panel("etcd-cluster: Revision")) == revision, 60)
-    assert values(told, panel("etcd-cluster: Leader")) == {leader: 1}
-    assert values(told, panel("etcd-cluster: Keys")) == dict.fromkeys(NAMES, keys)
-    assert values(told, panel("etcd-cluster: In use")) == {name: statuses[name]["dbSizeInUse"] for name in NAMES}
+    server.eventually(lambda: values(scraped, panel("etcd-cluster: Revision")) == revision, 60)
+    assert values(scraped, panel("etcd-cluster: Leader")) == {leader: 1}
+    assert values(scraped, panel("etcd-cluster: Keys")) == dict.fromkeys(NAMES, keys)
+    assert values(scraped, panel("etcd-cluster: In use")) == {name: statuses[name]["dbSizeInUse"] for name in NAMES}
     size = max(statuses[name]["dbSize"] for name in NAMES)
-    quota = told.members.cluster.etcd.quota
-    assert values(told, panel("etcd-cluster: Quota used"))[""] == pytest.approx(size / quota)
-    assert values(told, panel("etcd-cluster: Members down")) == {"": 0}
-    assert values(told, panel("etcd-cluster: Failures tolerated")) == {"": 1}
+    quota = scraped.members.cluster.etcd.quota
+    assert values(scraped, panel("etcd-cluster: Quota used"))[""] == pytest.approx(size / quota)
+    assert values(scraped, panel("etcd-cluster: Members down")) == {"": 0}
+    assert values(scraped, panel("etcd-cluster: Failures tolerated")) == {"": 1}
 
 
-def test_the_file_follows_prometheus_s_conventions(told: ScrapedCluster) -> None:
+def test_the_file_follows_prometheus_s_conventions(scraped: ScrapedCluster) -> None:
     process = subprocess.run(
         [program("promtool"), "check", "metrics"],
-        input=told.file.read_bytes(),
+        input=scraped.file.read_bytes(),
         capture_output=True,
         check=False,
         timeout=60,
@@ -176,19 +178,19 @@ def test_the_file_follows_prometheus_s_conventions(told: ScrapedCluster) -> None
     assert (process.returncode, process.stdout, process.stderr) == (0, b"", b"")
 
 
-def test_nothing_is_scraped_twice_or_of_others(told: ScrapedCluster) -> None:
-    other_file = told.file.with_name("etcd_flows_other.prom")
+def test_nothing_is_scraped_twice_or_of_others(scraped: ScrapedCluster) -> None:
+    other_file = scraped.file.with_name("etcd_flows_other.prom")
     other_file.write_text('etcd_flows_backup_success{cluster="other"} 0\n')
     try:
         time.sleep(3)
-        assert len(told.prometheus.query("etcd_flows_backup_success")) == 1
-        assert not told.prometheus.query('{__name__=~"node_.*"}')
+        assert len(scraped.prometheus.query("etcd_flows_backup_success")) == 1
+        assert not scraped.prometheus.query('{__name__=~"node_.*"}')
     finally:
         other_file.unlink()
 
 
-def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(told: ScrapedCluster) -> None:
-    server = told.prometheus
+def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(scraped: ScrapedCluster) -> None:
+    server = scraped.prometheus
     old = ("EtcdBackupTooOld", "firing")
     server.eventually(lambda: old in server.alerts(), MAX_BACKUP_AGE_SECONDS + 60)
     (alert,) = (
@@ -198,55 +200,55 @@ def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(told: ScrapedCluste
     )
     assert alert["store"] == "local"
     assert "store local was taken" in alert["description"]
-    told.members.run("snapshot-backup")
+    scraped.members.run("snapshot-backup")
     server.eventually(lambda: not any(name == "EtcdBackupTooOld" for name, _ in server.alerts()), 60)
 
 
-def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(told: ScrapedCluster) -> None:
-    members, server = told.members, told.prometheus
-    taken = value(told, "snapshot_taken_timestamp_seconds")
-    last_success = value(told, "backup_succeeded_timestamp_seconds")
+def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(scraped: ScrapedCluster) -> None:
+    members, server = scraped.members, scraped.prometheus
+    taken = value(scraped, "snapshot_taken_timestamp_seconds")
+    last_success = value(scraped, "backup_succeeded_timestamp_seconds")
     backups = members.root / "backups"
     away = backups.rename(members.root / "away")
     backups.write_text("no directory any more")
     try:
         members.run("snapshot-backup", code=1)
-        assert_heard(told.recorder, "etcd-flows.snapshot.failed", "local")
+        assert_heard(scraped.recorder, "etcd-flows.snapshot.failed", "local")
         server.eventually(lambda: ("EtcdBackupFailed", "firing") in server.alerts(), 60)
-        assert value(told, "store_readable") == 0
-        assert value(told, "snapshot_taken_timestamp_seconds") == taken
-        assert value(told, "backup_succeeded_timestamp_seconds") == last_success
+        assert value(scraped, "store_readable") == 0
+        assert value(scraped, "snapshot_taken_timestamp_seconds") == taken
+        assert value(scraped, "backup_succeeded_timestamp_seconds") == last_success
     finally:
         backups.unlink()
         away.rename(backups)
     members.run("prune-snapshots")
-    server.eventually(lambda: value(told, "store_readable") == 1, 60)
-    assert value(told, "backup_success") == 0, "only a good backup ends that"
+    server.eventually(lambda: value(scraped, "store_readable") == 1, 60)
+    assert value(scraped, "backup_success") == 0, "only a good backup ends that"
 
 
-def test_a_backup_succeeds_although_its_metrics_cannot_be_written(told: ScrapedCluster) -> None:
-    directory = told.file.parent
+def test_a_backup_succeeds_although_its_metrics_cannot_be_written(scraped: ScrapedCluster) -> None:
+    directory = scraped.file.parent
     away = directory.rename(directory.with_name("moved"))
     try:
-        backup = told.members.run("snapshot-backup", code=0)
+        backup = scraped.members.run("snapshot-backup", code=0)
         assert re.search("could not write .*: No such file", backup["metrics_error"])
         assert "the result of this run is not reported to Prometheus" in backup["stderr"]
-        findings = told.members.run("check-cluster")["findings"]
+        findings = scraped.members.run("check-cluster")["findings"]
         assert [finding["level"] for finding in findings if finding["check"] == "metrics"] == ["warning"]
     finally:
         away.rename(directory)
 
 
 @pytest.mark.extended  # tests/unit/monitoring/test_flow_metrics.py has what a restore tells
-def test_a_restore_publishes_metrics_that_its_panels_show(told: ScrapedCluster) -> None:
-    members, server = told.members, told.prometheus
+def test_a_restore_publishes_metrics_that_its_panels_show(scraped: ScrapedCluster) -> None:
+    members, server = scraped.members, scraped.prometheus
     queries = [query for query in list_panel_queries(CHOSEN) if OF_RESTORES in query.expr]
     assert len(queries) == 5
     assert all(not server.query(query.expr) for query in queries)
     members.run("snapshot-backup")
     restored = members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
-    server.eventually(lambda: value(told, "restore_success") == 1, 60)
-    assert not empty(told, queries)
+    server.eventually(lambda: value(scraped, "restore_success") == 1, 60)
+    assert not empty(scraped, queries)
     values_by_panel = {query.panel: server.query(query.expr)[0]["value"][1] for query in queries}
     written = restored["seconds_until_writable"]
     assert float(values_by_panel["etcd-backup: Until writable"]) == pytest.approx(written, abs=0.001)

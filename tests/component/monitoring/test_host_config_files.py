@@ -35,14 +35,14 @@ ALL_WAYS = """receivers: [
 def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The files of a host on which two clusters are watched."""
     root = tmp_path_factory.mktemp("host")
-    directory_match = None
+    simulated_host = None
     for name in ("prod-a", "prod-b"):
-        spec = watched(ALL_WAYS, name=name)
-        refs = receiver_secret_files(spec, monitoring_host(spec))
+        cluster = watched(ALL_WAYS, name=name)
+        refs = receiver_secret_files(cluster, monitoring_host(cluster))
         sums = {ref.path: hashlib.sha256(str(ref.secret).encode()).hexdigest() for ref in refs}
-        directory_match = settled(spec, MonitoringInputs({}, sums), directory_match)
-    assert directory_match is not None
-    for path, fact in directory_match.files.items():
+        simulated_host = settled(cluster, MonitoringInputs({}, sums), simulated_host)
+    assert simulated_host is not None
+    for path, fact in simulated_host.files.items():
         if path.startswith("/etc/") and fact.kind == "file":
             (root / path[1:]).parent.mkdir(parents=True, exist_ok=True)
             (root / path[1:]).write_bytes(fact.content or b"")
@@ -64,7 +64,7 @@ def test_alertmanager_accepts_its_configuration(host: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("labels", "told"),
+    ("labels", "receivers"),
     [
         ("cluster=prod-a severity=critical", {"chat", "mail", "hook", "open", "duty", "genie"}),
         ("cluster=prod-a severity=none alertname=EtcdWatchdog", {"alive"}),
@@ -74,29 +74,29 @@ def test_alertmanager_accepts_its_configuration(host: Path) -> None:
         ("cluster=other severity=critical", {"nobody"}),
     ],
 )
-def test_alerts_are_routed_to_the_matching_receivers(host: Path, labels: str, told: set[str]) -> None:
+def test_alerts_are_routed_to_the_matching_receivers(host: Path, labels: str, receivers: set[str]) -> None:
     config = f"--config.file={host / 'etc/alertmanager/alertmanager.yml'}"
     argv = [str(program("amtool")), "config", "routes", "test", config, *labels.split()]
     process = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
-    assert {name.removeprefix("etcd-prod-a-") for name in process.stdout.strip().split(",")} == told
+    assert {name.removeprefix("etcd-prod-a-") for name in process.stdout.strip().split(",")} == receivers
 
 
 def test_alert_rules_of_the_previous_cluster_file_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A new heartbeat changes the limit of EtcdPeersSlow, which only enable-monitoring brings to Prometheus."""
     program_here = replace(PROMETHEUS, service=f"..{tmp_path}")
     monkeypatch.setattr(metrics, "PROMETHEUS", program_here)
-    spec = watched()
-    monitor = monitoring_host(spec)
+    cluster = watched()
+    monitor = monitoring_host(cluster)
     local_host = replace(monitor.host, connection="local", ssh=monitor.host.ssh.replace(sudo="none"))
-    spec = replace(spec, monitoring_host=replace(monitor, host=local_host))
+    cluster = replace(cluster, monitoring_host=replace(monitor, host=local_host))
     Path(program_here.clusters_dir).mkdir()
-    for name, text in render_prometheus_files(spec).items():
+    for name, text in render_prometheus_files(cluster).items():
         (Path(program_here.clusters_dir) / name).write_text(text)
     events: list[ProgressEvent] = []
     with subscribe_to_progress(events.append):
-        metrics.update_prometheus_targets(spec)
+        metrics.update_prometheus_targets(cluster)
         assert not events
-        metrics.update_prometheus_targets(replace(spec, etcd=spec.etcd.replace(heartbeat_ms=500)))
+        metrics.update_prometheus_targets(replace(cluster, etcd=cluster.etcd.replace(heartbeat_ms=500)))
     (event,) = events
     assert event.kind == "warning"
     assert "run `etcd-flows enable-monitoring" in event.text

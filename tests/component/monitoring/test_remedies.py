@@ -41,7 +41,7 @@ _MIB = 1 << 20
 
 
 @pytest.fixture(scope="module")
-def told(
+def scraped(
     server: PrefectServer, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ScrapedCluster]:
     """Its certificates and its CA end soon, as if they were old."""
@@ -51,43 +51,43 @@ def told(
         yield scraped_cluster
 
 
-def test_remedies_end_the_alerts_about_missing_checks_and_expiring_certificates(told: ScrapedCluster) -> None:
-    members = told.members
-    wait_until_firing(told, "EtcdFlowsSilent")
+def test_remedies_end_the_alerts_about_missing_checks_and_expiring_certificates(scraped: ScrapedCluster) -> None:
+    members = scraped.members
+    wait_until_firing(scraped, "EtcdFlowsSilent")
     members.run("check-cluster")
-    wait_until_resolved(told, "EtcdFlowsSilent")
-    wait_until_firing(told, "EtcdCertificateEnds", "EtcdCaEnds", "EtcdBackupMissing")
+    wait_until_resolved(scraped, "EtcdFlowsSilent")
+    wait_until_firing(scraped, "EtcdCertificateEnds", "EtcdCaEnds", "EtcdBackupMissing")
     members.run("renew-certificates")
-    wait_until_resolved(told, "EtcdCertificateEnds")
+    wait_until_resolved(scraped, "EtcdCertificateEnds")
     for stage in ("trust", "issue", "retire"):
         members.run("rotate-ca", "--stage", stage, "--confirm", "demo")
-    wait_until_resolved(told, "EtcdCaEnds")
+    wait_until_resolved(scraped, "EtcdCaEnds")
 
 
-def test_remedies_end_the_alerts_about_backups_and_drills(told: ScrapedCluster) -> None:
-    members = told.members
+def test_remedies_end_the_alerts_about_backups_and_drills(scraped: ScrapedCluster) -> None:
+    members = scraped.members
     members.run("snapshot-backup")
-    wait_until_resolved(told, "EtcdBackupMissing")
-    wait_until_firing(told, "EtcdNeverDrilled")
+    wait_until_resolved(scraped, "EtcdBackupMissing")
+    wait_until_firing(scraped, "EtcdNeverDrilled")
     members.run("restore-drill")
-    wait_until_resolved(told, "EtcdNeverDrilled")
+    wait_until_resolved(scraped, "EtcdNeverDrilled")
 
     backups = members.root / "backups"
     away = backups.rename(members.root / "away")
     backups.write_text("no directory any more")
     members.run("snapshot-backup", code=1)
     members.run("restore-drill", code=1)
-    wait_until_firing(told, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
+    wait_until_firing(scraped, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
     backups.unlink()
     away.rename(backups)
     members.run("snapshot-backup")
     members.run("restore-drill")
-    wait_until_resolved(told, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
+    wait_until_resolved(scraped, "EtcdBackupFailed", "EtcdStoreUnreadable", "EtcdDrillFailed")
 
 
-def test_the_remedy_ends_the_alert_about_a_backup_dated_in_the_future(told: ScrapedCluster) -> None:
+def test_the_remedy_ends_the_alert_about_a_backup_dated_in_the_future(scraped: ScrapedCluster) -> None:
     """Taken while a clock was wrong, of the same cluster."""
-    members = told.members
+    members = scraped.members
     members.run("snapshot-backup")
     with open_repository(members.cluster) as repository:
         (store,), (catalog,) = repository.stores.values(), repository.catalogs
@@ -101,51 +101,51 @@ def test_the_remedy_ends_the_alert_about_a_backup_dated_in_the_future(told: Scra
             revision_max=1,
         )
     members.run("check-cluster")
-    wait_until_firing(told, "EtcdBackupOfFuture")
+    wait_until_firing(scraped, "EtcdBackupOfFuture")
     members.run("snapshot-backup")
     members.run("prune-snapshots", "--remove", future_snapshot.id)
-    wait_until_resolved(told, "EtcdBackupOfFuture")
+    wait_until_resolved(scraped, "EtcdBackupOfFuture")
 
 
-def test_the_remedy_starts_members_that_are_down(told: ScrapedCluster) -> None:
+def test_the_remedy_starts_members_that_are_down(scraped: ScrapedCluster) -> None:
     """One, then the majority: followed is what check-cluster says."""
-    members = told.members
+    members = scraped.members
     for names, alert in ((NAMES[:1], "EtcdMemberDown"), (NAMES[:2], "EtcdQuorumLost")):
         for name in names:
             demo.kill_processes_under(members.root / name)
-        wait_until_firing(told, alert)
+        wait_until_firing(scraped, alert)
         advised = members.run("check-cluster", code=1)["command"].split()
         assert advised[:2] == ["etcd-flows", "bootstrap-cluster"], advised
         members.run("bootstrap-cluster")
-        wait_until_resolved(told, alert)
+        wait_until_resolved(scraped, alert)
 
 
-def test_the_remedy_replaces_a_member_without_its_data(told: ScrapedCluster) -> None:
+def test_the_remedy_replaces_a_member_without_its_data(scraped: ScrapedCluster) -> None:
     """Replaced as check-cluster says; then removed, and added again."""
-    members, name = told.members, NAMES[2]
+    members, name = scraped.members, NAMES[2]
     demo.kill_processes_under(members.root / name)
     shutil.rmtree(data_dir(members, name) / "member")
-    wait_until_firing(told, "EtcdMemberDown")
+    wait_until_firing(scraped, "EtcdMemberDown")
     advised = members.run("check-cluster", code=1)["command"].split()
     assert advised[1:] == ["replace-member", str(members.file), name, "--confirm", "demo"], advised
     members.run("replace-member", name, "--confirm", "demo")
-    wait_until_resolved(told, "EtcdMemberDown")
+    wait_until_resolved(scraped, "EtcdMemberDown")
     members.run("remove-member", name, "--confirm", "demo")
     members.run("add-member", name, "--confirm", "demo")
-    wait_until_resolved(told, "EtcdMemberDown")
+    wait_until_resolved(scraped, "EtcdMemberDown")
 
 
-def test_the_remedy_restores_missing_targets(told: ScrapedCluster) -> None:
-    directory = told.folder / "etcd"
+def test_the_remedy_restores_missing_targets(scraped: ScrapedCluster) -> None:
+    directory = scraped.folder / "etcd"
     (targets,) = directory.glob("*targets*")
     targets.unlink()
-    wait_until_firing(told, "EtcdNotWatched")
-    write_changed_files(directory, render_prometheus_files(told.members.cluster))
-    wait_until_resolved(told, "EtcdNotWatched")
+    wait_until_firing(scraped, "EtcdNotWatched")
+    write_changed_files(directory, render_prometheus_files(scraped.members.cluster))
+    wait_until_resolved(scraped, "EtcdNotWatched")
 
 
-def test_the_remedy_defragments_a_database_of_free_pages(told: ScrapedCluster) -> None:
-    members = told.members
+def test_the_remedy_defragments_a_database_of_free_pages(scraped: ScrapedCluster) -> None:
+    members = scraped.members
     value = members.root / "value"
     value.write_bytes(b"x" * _MIB)
     for _ in range(130):
@@ -156,23 +156,23 @@ def test_the_remedy_defragments_a_database_of_free_pages(told: ScrapedCluster) -
 
     def compacted() -> bool:  # members do it at their own pace, and count anew at the next write
         members.ctl(NAMES[0], "put fill x")
-        return len(told.prometheus.query(free)) == len(NAMES)
+        return len(scraped.prometheus.query(free)) == len(NAMES)
 
-    told.prometheus.eventually(compacted, 60)
-    wait_until_firing(told, "EtcdFragmented")
+    scraped.prometheus.eventually(compacted, 60)
+    wait_until_firing(scraped, "EtcdFragmented")
     members.run("maintain-cluster")
-    wait_until_resolved(told, "EtcdFragmented")
+    wait_until_resolved(scraped, "EtcdFragmented")
 
 
-def test_a_drill_that_takes_too_long_fires_an_alert(told: ScrapedCluster) -> None:
+def test_a_drill_that_takes_too_long_fires_an_alert(scraped: ScrapedCluster) -> None:
     """The database has grown; the maximum lies between what a drill took before and what it takes since."""
-    members, value = told.members, told.members.root / "value"
+    members, value = scraped.members, scraped.members.root / "value"
 
     def drilled() -> float:
         members.run("snapshot-backup")
         members.run("restore-drill")
         time.sleep(3)  # three times as long as Prometheus waits between two looks
-        return float(told.prometheus.query("etcd_flows_drill_duration_seconds")[0]["value"][1])
+        return float(scraped.prometheus.query("etcd_flows_drill_duration_seconds")[0]["value"][1])
 
     before = drilled()
     value.write_bytes(os.urandom(_MIB))
@@ -180,12 +180,12 @@ def test_a_drill_that_takes_too_long_fires_an_alert(told: ScrapedCluster) -> Non
         members.ctl(NAMES[0], f"put grown/{number} <{value}")
     between = (before + drilled()) / 2
     members.file.write_text(f"{members.file.read_text()}drill: {{rto: {between:.0f}s}}\n")
-    write_changed_files(told.folder / "etcd", render_prometheus_files(members.cluster))
-    told.prometheus.reload()
-    wait_until_firing(told, "EtcdDrillSlow")
+    write_changed_files(scraped.folder / "etcd", render_prometheus_files(members.cluster))
+    scraped.prometheus.reload()
+    wait_until_firing(scraped, "EtcdDrillSlow")
     members.ctl(NAMES[0], "del --prefix grown/")
     revision = json.loads(members.ctl(NAMES[0], "get grown -w json"))["header"]["revision"]
     members.ctl(NAMES[0], f"compact --physical {revision}")
     members.run("maintain-cluster", "--all")
     drilled()
-    wait_until_resolved(told, "EtcdDrillSlow")
+    wait_until_resolved(scraped, "EtcdDrillSlow")

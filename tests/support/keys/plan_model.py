@@ -71,7 +71,7 @@ class Model:
         return {key: item.value for key, item in self.data.items()}
 
     def live(self) -> MemberClients:
-        return MemberClients([self], "c1", patience=0)  # type: ignore[list-item]
+        return MemberClients([self], "c1", retry_seconds=0)  # type: ignore[list-item]
 
 
 def of(values: dict[bytes, bytes], leased: set[bytes] = frozenset()) -> Model:  # type: ignore[assignment]

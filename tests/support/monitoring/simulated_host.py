@@ -86,11 +86,11 @@ class SimulatedMonitoringHost:
                 unit = get_monitoring_program(action.name)
                 self.units[unit.unit] = MonitoringUnitFact(True, True, True, unit.unit_file, action.marker)
                 self.put(pending_reload_path(unit), b"")
-            case VerifyScrapeTargets(notes=notes):
-                for path in notes:
+            case VerifyScrapeTargets(reload_markers=markers):
+                for path in markers:
                     self.files.pop(path, None)
-            case VerifyAlertReceivers(record=record, proven=proven):
-                self.put(record, proven.encode())
+            case VerifyAlertReceivers(record=record, digest=digest):
+                self.put(record, digest.encode())
             case actions.RemoveMonitoringPrograms() as action:
                 self._remove(action)
             case _:
@@ -104,7 +104,7 @@ class SimulatedMonitoringHost:
         return steps
 
     def _remove(self, action: actions.RemoveMonitoringPrograms) -> None:
-        homes = tuple(home.removesuffix("*") for home in action.homes)
+        homes = tuple(home.removesuffix("*") for home in action.release_dirs)
         for path in list(self.files):
             if path in action.paths or (homes and path.startswith(homes)):
                 del self.files[path]

@@ -194,11 +194,11 @@ def test_without_the_secrets_of_a_store_the_clusters_own_versions_are_listed() -
 
 
 def test_a_plan_says_what_may_be_removed_before_it_is_applied(tmp_path: Path) -> None:
-    store, spec = DirectoryStore("local", tmp_path, "prod-a"), etcd_specs.cluster()
+    store, cluster = DirectoryStore("local", tmp_path, "prod-a"), etcd_specs.cluster()
     snapshot = add_stored_snapshot(store, revision_min=10, revision_max=10)
-    assert f"snapshots pin {spec.name} {snapshot.id}" in snapshot_expiry_notes(spec, only(store))[0]
+    assert f"snapshots pin {cluster.name} {snapshot.id}" in snapshot_expiry_notes(cluster, only(store))[0]
     add(store, changes(10, 20, NOW))
     state = extend_entry_to_last_change(only(store), catalog_of(store).segments)
-    assert "apply this plan before 2026-12-01 14:" in snapshot_expiry_notes(spec, state)[0]
+    assert "apply this plan before 2026-12-01 14:" in snapshot_expiry_notes(cluster, state)[0]
     add_stored_snapshot(store, pinned=True)
-    assert snapshot_expiry_notes(spec, only(store)) == ()
+    assert snapshot_expiry_notes(cluster, only(store)) == ()

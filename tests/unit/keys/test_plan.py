@@ -60,26 +60,26 @@ def test_an_applied_plan_gives_the_state_that_its_policy_describes(
     old: dict[bytes, bytes],
     now: dict[bytes, bytes],
     leased: set[bytes],
-    wanted: KeyRestorePolicy,
+    policy: KeyRestorePolicy,
     limits: TransactionLimits,
 ) -> None:
     snapshot, cluster = of(old, leased), of(now)
-    compared = planned(snapshot, cluster, tmp_path, wanted)
+    compared = planned(snapshot, cluster, tmp_path, policy)
     expected = dict(now)
     for key in old.keys() | now.keys():
         bound = key in leased and key in old and old[key] != now.get(key)
-        if bound and not wanted.with_leased:
+        if bound and not policy.with_leased:
             continue
-        if key in old and (key not in now or wanted.on_conflict == "overwrite"):
+        if key in old and (key not in now or policy.on_conflict == "overwrite"):
             expected[key] = old[key]
-        if key not in old and wanted.delete_extra:
+        if key not in old and policy.delete_extra:
             del expected[key]
     applied = apply_key_plan(compared.plan, then(snapshot), cluster.live(), limits)
     assert cluster.values == expected
     assert (sum(applied.done.values()), applied.already, applied.left) == (compared.plan.write_count, 0, 0)
     assert sum(keys for keys, _ in compared.plan.counts.values()) == len(old.keys() | now.keys())
     assert not any(item.lease for key, item in cluster.data.items() if now.get(key) != expected[key])
-    second_comparison = planned(snapshot, cluster, tmp_path, wanted)
+    second_comparison = planned(snapshot, cluster, tmp_path, policy)
     assert second_comparison.plan.write_count == 0, "a second dry run finds nothing to do"
     repeated = apply_key_plan(compared.plan, then(snapshot), cluster.live(), limits)
     assert (sum(repeated.done.values()), repeated.already, repeated.left) == (0, compared.plan.write_count, 0)
@@ -112,7 +112,7 @@ def test_what_others_write_meanwhile_stays(
             held = cluster.values.get(key)
             assert held == value or (value is None and held == old.get(key)), "the other's last word, or nothing there"
     assert applied.processed == plan.write_count
-    for key, why in applied.first_left:
+    for key, why in applied.unwritten_reasons:
         assert key in dict(others), why
 
 
@@ -141,7 +141,7 @@ def test_an_oversized_value_is_skipped_and_reported(refusal: str, tmp_path: Path
     plan = planned(snapshot, cluster, tmp_path).plan
     applied = apply_key_plan(plan, then(snapshot), cluster.live(), TransactionLimits())
     assert set(cluster.data) == {b"/a", b"/c"}
-    assert (applied.done["add"], applied.too_large, applied.first_left[0][0]) == (2, 1, b"/b")
+    assert (applied.done["add"], applied.too_large, applied.unwritten_reasons[0][0]) == (2, 1, b"/b")
 
 
 def test_a_write_whose_response_was_lost_is_not_a_conflict(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_a_write_whose_response_was_lost_is_not_a_conflict(tmp_path: Path) -> No
         return response
 
     cluster.write_if = unheard  # type: ignore[method-assign]
-    applied = apply_key_plan(plan, then(snapshot), MemberClients([cluster], "c1", patience=5), TransactionLimits())  # type: ignore[list-item]
+    applied = apply_key_plan(plan, then(snapshot), MemberClients([cluster], "c1", retry_seconds=5), TransactionLimits())  # type: ignore[list-item]
     assert cluster.values == {b"/a": b"1", b"/b": b"2"}
     assert (applied.already, applied.left) == (2, 0)
 
@@ -244,7 +244,7 @@ UID = "8d0f6f6e-0000-4000-8000-00000000000"
 
 
 @pytest.mark.parametrize(
-    ("old", "now", "said", "unsaid"),
+    ("old", "now", "expected_texts", "unexpected_texts"),
     [
         (
             {b"/registry/pods/shop/web-1": protobuf_object("web-1", UID + "1", ("ReplicaSet", "web", UID + "9"))},
@@ -331,12 +331,16 @@ UID = "8d0f6f6e-0000-4000-8000-00000000000"
     ],
 )
 def test_the_plan_warns_about_missing_owners_and_namespaces(
-    old: dict[bytes, bytes], now: dict[bytes, bytes], said: list[str], unsaid: list[str], tmp_path: Path
+    old: dict[bytes, bytes],
+    now: dict[bytes, bytes],
+    expected_texts: list[str],
+    unexpected_texts: list[str],
+    tmp_path: Path,
 ) -> None:
     warnings = "\n".join(planned(of(old), of(now), tmp_path).plan.warnings)
-    for text in said:
+    for text in expected_texts:
         assert text in warnings
-    for text in unsaid:
+    for text in unexpected_texts:
         assert text not in warnings
 
 

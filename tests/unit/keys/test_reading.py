@@ -116,7 +116,7 @@ def test_a_member_counts_few_keys_in_addition_to_those_that_are_read() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "kind"),
+    ("message", "kind"),
     [
         ("get on x failed: etcdserver: mvcc: required revision has been compacted", TransientHostError),
         ("get on x failed: etcdserver: user name is empty", SnapshotError),
@@ -124,9 +124,9 @@ def test_a_member_counts_few_keys_in_addition_to_those_that_are_read() -> None:
     ],
     ids=["compacted", "auth", "other"],
 )
-def test_read_errors_are_translated(said: str, kind: type[Exception]) -> None:
+def test_read_errors_are_translated(message: str, kind: type[Exception]) -> None:
     def refuse(start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
-        raise HostError(said)
+        raise HostError(message)
 
     with pytest.raises(kind):
         list(Keyspace("now", 1, refuse).items([ALL_KEYS_RANGE]))

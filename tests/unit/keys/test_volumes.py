@@ -187,7 +187,7 @@ def test_a_volume_is_skipped_if_its_claim_vanishes_after_planning(tmp_path: Path
     now.put(PVC, RECREATED[PVC])
     applied = apply_key_plan(plan, then(old), now.live(), TransactionLimits(), pause=0.0)
     assert PV not in now.data
-    assert (applied.left, [key for key, _ in applied.first_left]) == (2, [PVC, PV])
+    assert (applied.left, [key for key, _ in applied.unwritten_reasons]) == (2, [PVC, PV])
 
 
 @pytest.mark.parametrize(

@@ -137,9 +137,9 @@ def test_a_failed_run_keeps_the_time_of_the_last_success() -> None:
 
 
 def test_a_failed_restore_drops_the_durations_of_an_earlier_one() -> None:
-    samples = merge_metric_updates((), [restore_result_metrics(NOW, good=True, writable=8.0, proven=9.0)], ())
+    samples = merge_metric_updates((), [restore_result_metrics(NOW, succeeded=True, writable=8.0, verified=9.0)], ())
     samples = merge_metric_updates(
-        samples, [restore_result_metrics(NOW + HOUR, good=False, writable=None, proven=None)], ()
+        samples, [restore_result_metrics(NOW + HOUR, succeeded=False, writable=None, verified=None)], ()
     )
     assert {sample.name for sample in samples} == {
         "etcd_flows_restore_success",
@@ -238,12 +238,15 @@ def test_times_are_not_rounded() -> None:
 
 
 def test_the_local_file_is_complete_world_readable_and_edited_under_a_lock(tmp_path: Path) -> None:
-    spec = cluster(textfile_directory=tmp_path)
-    many = spec.snapshots.replace(stores=tuple(StoreSettings(name=f"s{n}", directory=Path("/srv")) for n in range(8)))
-    spec = replace(spec, snapshots=many)
+    monitored_cluster = cluster(textfile_directory=tmp_path)
+    many = monitored_cluster.snapshots.replace(
+        stores=tuple(StoreSettings(name=f"s{n}", directory=Path("/srv")) for n in range(8))
+    )
+    monitored_cluster = replace(monitored_cluster, snapshots=many)
     said_of = [build_metric_update("store", f"s{number}", {"snapshots": number}) for number in range(8)]
     threads = [
-        threading.Thread(target=publish_metric_updates, args=(spec, [update], pytest.fail)) for update in said_of
+        threading.Thread(target=publish_metric_updates, args=(monitored_cluster, [update], pytest.fail))
+        for update in said_of
     ]
     for thread in threads:
         thread.start()

@@ -13,7 +13,7 @@ GOOD = {"health": (200, '{"health":"true","reason":""}'), "livez": (200, "ok"), 
 
 
 @pytest.mark.parametrize(
-    ("answers", "words"),
+    ("responses", "words"),
     [
         ({}, HEALTH_OK),
         ({"health": (503, '{"health":"false","reason":"RAFT NO LEADER"}')}, "/health: RAFT NO LEADER"),
@@ -23,9 +23,9 @@ GOOD = {"health": (200, '{"health":"true","reason":""}'), "livez": (200, "ok"), 
     ],
 )
 def test_one_failed_endpoint_is_unhealthy_and_its_reason_is_quoted(
-    answers: dict[str, tuple[int, str]], words: str
+    responses: dict[str, tuple[int, str]], words: str
 ) -> None:
-    assert summarize_health_responses(GOOD | answers).startswith(words)
+    assert summarize_health_responses(GOOD | responses).startswith(words)
 
 
 @pytest.mark.parametrize(

@@ -125,8 +125,18 @@ BAD: list[tuple[FindingLevel, str, str, Callable[[PreflightScenario], None]]] = 
         "/etc/etcd/pki: /etc is mounted read-only",
         lambda s: paths(s, "/etc/etcd/pki", options=frozenset({"ro"}), writable=False, mount="/etc"),
     ),
-    ("error", "paths", "nothing can be created in /etc", lambda s: paths(s, "/etc/etcd", near="/etc", writable=False)),
-    ("error", "paths", "/opt is not a directory", lambda s: paths(s, "/opt/bin", near="/opt", directory=False)),
+    (
+        "error",
+        "paths",
+        "nothing can be created in /etc",
+        lambda s: paths(s, "/etc/etcd", existing_path="/etc", writable=False),
+    ),
+    (
+        "error",
+        "paths",
+        "/opt is not a directory",
+        lambda s: paths(s, "/opt/bin", existing_path="/opt", directory=False),
+    ),
     ("error", "paths", "noexec", lambda s: paths(s, "/opt/bin", options=frozenset({"rw", "noexec"}))),
     ("error", "ports", "10.0.0.12:2380 is in use by nginx (pid 12, nginx.service)", taken("10.0.0.12", 2380)),
     ("error", "ports", "[::]:2379 is in use", taken("::", 2379)),
@@ -159,7 +169,7 @@ def test_one_fault_gives_one_finding(
 
 def test_a_file_where_a_directory_belongs_is_to_be_moved_away() -> None:
     scenario = PreflightScenario(plain())
-    paths(scenario, "/opt/bin", near="/opt", directory=False)
+    paths(scenario, "/opt/bin", existing_path="/opt", directory=False)
     (finding,) = scenario.told()
     assert finding.remedy.startswith("move it away")
 

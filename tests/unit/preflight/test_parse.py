@@ -117,13 +117,13 @@ BASH: list[tuple[int, str, ConnectionOutcome]] = [
 ]
 
 
-@pytest.mark.parametrize(("code", "said", "outcome"), BASH)
-def test_messages_of_bash_are_classified(code: int, said: str, outcome: ConnectionOutcome) -> None:
-    result = classify_connection_attempt("etcd-01", replace(TARGET, is_listening=True), code, said)
+@pytest.mark.parametrize(("code", "message", "outcome"), BASH)
+def test_messages_of_bash_are_classified(code: int, message: str, outcome: ConnectionOutcome) -> None:
+    result = classify_connection_attempt("etcd-01", replace(TARGET, is_listening=True), code, message)
     assert result.outcome == outcome
     assert result.ms == (0.412 if outcome == "connected" else None)
     if outcome != "refused":
-        assert classify_connection_attempt("etcd-01", TARGET, code, said) == replace(result, target=TARGET)
+        assert classify_connection_attempt("etcd-01", TARGET, code, message) == replace(result, target=TARGET)
 
 
 def test_where_no_member_runs_a_refusal_shows_that_the_host_is_reached() -> None:
