@@ -1,49 +1,26 @@
-"""Results that several flows return, for the command line and for programs."""
+"""The parts that the reports of several flows share: plans, members, and the times of phases."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypedDict
+from typing import TYPE_CHECKING
 
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
-from tasks.output.outputs import From, picked
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_size
 from tasks.pki.renewal import host_cert_expiries
-from tasks.plans import render
 from tasks.plans.model import Outcome, Plan
-from tasks.plans.render import PlanJson, render_plan
+from tasks.plans.render import render_plan
 
 if TYPE_CHECKING:
     pass
 
 
-class Result:
-    """Result of a flow, as text and as JSON. ``shape`` is the TypedDict of the JSON."""
-
-    shape: ClassVar[Any]
-
-    @property
-    def exit_code(self) -> int:
-        """1 if something failed without raising an error; otherwise 0."""
-        return 0
-
-    def as_text(self) -> str:
-        """Human-readable text."""
-        raise NotImplementedError
-
-    def details(self) -> str:
-        """What ``--verbose`` shows before that text."""
-        return ""
-
-    def as_json(self) -> dict[str, Any]:
-        """For ``--json``; keys are stable."""
-        return picked(self.shape, self)
+_ONLY_SHOWN = "nothing was changed; to apply this plan, run the same command without --plan"
 
 
 class StepModel(ReportPart):
@@ -217,50 +194,3 @@ def render_members(members: Iterable[MemberModel]) -> Table:
         rows.append((member.name, member.id, member.endpoint, member.version, member.role, size, expiry))
     headings = ("member", "id", "endpoint", "version", "role", "db size", "certificates until")
     return Table.of(headings, rows, narrow_columns=("member", "role", "version", "db size", "certificates until"))
-
-
-class MemberJson(TypedDict):
-    """A member for ``--json``."""
-
-    name: str
-    id: Annotated[str, "Of etcd, hexadecimal.", From("member_id")]
-    cluster_id: str
-    endpoint: str
-    version: str
-    leader: Annotated[bool, From("is_leader")]
-    learner: bool
-    db_bytes: int
-    db_in_use_bytes: int
-    revision: int
-    raft_index: int
-    raft_term: int
-    errors: Annotated[list[str], "Alarms and other errors that the member reports."]
-
-
-class PlannedJson(TypedDict):
-    """Output of flows that apply a plan."""
-
-    plan: PlanJson
-    applied: Annotated[bool, "Whether the plan was applied."]
-
-
-_ONLY_SHOWN = "nothing was changed; to apply this plan, run the same command without --plan"
-
-
-@dataclass(frozen=True)
-class PlannedResult(Result):
-    """Result of a flow that applies a plan and reports nothing else."""
-
-    shape: ClassVar[Any] = PlannedJson
-    plan: Plan
-    applied: bool
-
-    def as_text(self) -> str:
-        """Human-readable text."""
-        return self.summary()
-
-    def summary(self, done: str = "done") -> str:
-        """The plan; after it was applied, what was done, and the plan's notes."""
-        if not self.applied:
-            return render.as_text(self.plan) + ("" if self.plan.empty else f"\n{_ONLY_SHOWN}")
-        return "\n".join([f"{self.plan.cluster}: {done}", *render.notes(self.plan)])

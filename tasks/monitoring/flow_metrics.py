@@ -442,7 +442,8 @@ def edit_remote_file(shell: Shell, path: str, edit: Callable[[str], str]) -> Non
     for _ in range(_MAX_EDIT_ATTEMPTS):
         old_content = shell.run(f"ls -d {directory} >/dev/null\n{read_command}", what="reading metrics").stdout
         write = FileWrite(path, edit(old_content.decode(errors="replace")).encode(), 0o644)
-        check_unchanged = f'[ "$({{ {read_command}; }} | sha256sum)" = "{hashlib.sha256(old_content).hexdigest()}  -" ] || exit {_CHANGED_EXIT_CODE}\n'
+        checksum = hashlib.sha256(old_content).hexdigest()
+        check_unchanged = f'[ "$({{ {read_command}; }} | sha256sum)" = "{checksum}  -" ] || exit {_CHANGED_EXIT_CODE}\n'
         output = shell.run(
             check_unchanged + build_write_files_script([write]),
             stdin=[write.content],

@@ -174,7 +174,7 @@ class VerifyScrapeTargets(PlainAction):
 
 
 def _read_reload_times(shell: Shell, action: VerifyScrapeTargets) -> dict[str, float]:
-    """When each program was last started or reloaded, by job, from its marker. Programs without one were not changed."""
+    """When each program was last started or reloaded, by job, from its marker. Unchanged programs have none."""
     script = "".join(f"stat -c '%n %Y' -- {shlex.quote(path)} 2>/dev/null || true\n" for path in action.reload_markers)
     times_by_path = dict(line.rsplit(" ", 1) for line in shell.run(script, what="reading notes").text.splitlines())
     times_by_service = {

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, NamedTuple, TypedDict
+from typing import NamedTuple
 
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Block, Headline, Notes, Text, Verbatim
-from tasks.output.plain import format_plain
 from tasks.output.progress import emit
 from tasks.output.units import format_host_names, plural
 from tasks.plans.diagram import format_mermaid
@@ -85,51 +84,6 @@ def _list_steps(title: str, lines: list[str]) -> Notes:
     if title:
         return Notes(lines, title)
     return Notes([f"  {line}" for line in lines])
-
-
-def as_text(plan: Plan) -> str:
-    """The plan as plain text."""
-    return format_plain(render_plan(plan))
-
-
-def notes(plan: Plan) -> list[str]:
-    """The plan's notes, one line each."""
-    return [f"note: {note}" for note in plan.notes]
-
-
-class TimelineJson(TypedDict):
-    """How long a phase took."""
-
-    phase: str
-    seconds: float
-
-
-class StepJson(TypedDict):
-    """A step of a plan for ``--json``."""
-
-    host: str
-    name: str
-    summary: str
-    why: str
-    changes: list[str]
-
-
-class PhaseJson(TypedDict):
-    """Steps that run in parallel on different hosts."""
-
-    name: str
-    steps: list[StepJson]
-
-
-class PlanJson(TypedDict):
-    """A plan for ``--json``."""
-
-    flow: str
-    cluster: str
-    digest: Annotated[str, "Plans with the same digest do the same."]
-    empty: Annotated[bool, "Whether there is nothing to do."]
-    notes: list[str]
-    phases: list[PhaseJson]
 
 
 def publish_plan(plan: Plan, place: str = "host") -> None:

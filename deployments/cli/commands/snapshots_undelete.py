@@ -10,9 +10,10 @@ from deployments.cli.output import print_message, print_report
 from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.output.blocks import Block, Command
+from tasks.output.plain import format_plain
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.plans.model import Plan
-from tasks.plans.render import as_text
+from tasks.plans.render import render_plan
 from tasks.snapshots.catalog.repository import (
     SnapshotRepository,
     open_repository,
@@ -61,7 +62,7 @@ def run_snapshots_undelete(
         errors = dict[str, EtcdFlowsError](repository.failed)
         plan = _plan_recovery(repository, snapshots, errors)
         if not as_json:
-            print_message(as_text(plan))
+            print_message(format_plain(render_plan(plan)))
         if not plan_only:
             results = apply_store_plan(repository.cluster, plan, repository.stores)
             recovered = results.changed

@@ -180,14 +180,16 @@ def test_changes_compacted_before_they_were_stored_are_reported_as_a_gap(tmp_pat
 
 def test_without_the_secrets_of_a_store_the_clusters_own_versions_are_listed() -> None:
     keys = "access_key: 'env:NOT_SET_HERE', secret_key: 'env:NOT_SET_HERE'"
-    spec = cluster(f"{MINIMAL}snapshots: {{stores: [{{name: offsite, s3: {{bucket: backups, {keys}}}}}]}}")
+    cluster_with_store = cluster(
+        f"{MINIMAL}snapshots: {{stores: [{{name: offsite, s3: {{bucket: backups, {keys}}}}}]}}"
+    )
     client, warnings = Mock(), list[str]()
     client.history = lambda keys, is_selected, _first=1: (
         1,
         [KeyChange(7, b"k", put(7), False, 0)] if is_selected(b"k") else [],
     )
     versions = read_key_history(
-        spec, MemberClients([client], "c1"), build_key_selection(["k"]), DAY, warnings.append
+        cluster_with_store, MemberClients([client], "c1"), build_key_selection(["k"]), DAY, warnings.append
     ).versions
     assert [(version.revision, version.what) for version in versions] == [(7, "changed")]
     assert "NOT_SET_HERE" in warnings[0]
