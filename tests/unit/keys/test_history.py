@@ -184,7 +184,7 @@ def test_without_the_secrets_of_a_store_the_clusters_own_versions_are_listed() -
         f"{MINIMAL}snapshots: {{stores: [{{name: offsite, s3: {{bucket: backups, {keys}}}}}]}}"
     )
     client, warnings = Mock(), list[str]()
-    client.history = lambda keys, is_selected, _first=1: (
+    client.read_history = lambda keys, is_selected, _first=1: (
         1,
         [KeyChange(7, b"k", put(7), False, 0)] if is_selected(b"k") else [],
     )
