@@ -99,7 +99,7 @@ from tasks.upgrades.rehearsal import rehearse_upgrade
 from tests.support.etcd.loopback import LoopbackCluster
 cluster = LoopbackCluster(Path({str(members.root)!r}), {{}}).cluster
 drill_host = DrillHost(cluster.hosts[0], {str(tmp_path)!r})
-rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, place=drill_host)
+rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, drill_host=drill_host)
 """
     run = subprocess.Popen([sys.executable, "-c", program])
     wait_until("a copy runs", lambda: any(tmp_path.glob("*/*/pid")), 120, every=0.1)
