@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Literal
 
 FindingLevel = Literal["ok", "waived", "warning", "error"]
 
@@ -13,13 +13,17 @@ FindingLevel = Literal["ok", "waived", "warning", "error"]
 class Finding:
     """The result of one check."""
 
-    # ``ok``, ``warning`` (works, but needs attention), ``error`` (does not work, or will soon fail), ``waived`` (an
-    # error that the operator accepted).
     level: FindingLevel
-    check: Annotated[str, "Short stable name."]  # to accept or filter findings: ``clock``, ``certificates``
-    text: str  # what was found, with numbers
-    host: Annotated[str | None, "Null for the whole cluster, or for this machine."] = None
-    remedy: Annotated[str, "What to do; empty if nothing."] = ""
+    """`ok`, `warning` (works, but needs attention), `error` (does not work, or will soon fail), or `waived` (an error
+    that the operator accepted)."""
+    check: str
+    """Short stable name, to accept or filter findings: `clock`, `certificates`."""
+    text: str
+    """What was found, with numbers."""
+    host: str | None = None
+    """Null for the whole cluster, or for this machine."""
+    remedy: str = ""
+    """What to do; empty if nothing."""
 
 
 def worst_finding_level(findings: Iterable[Finding]) -> FindingLevel:

@@ -12,14 +12,14 @@ from tasks.config.secrets import set_secret_block_reader
 from tasks.errors import EtcdFlowsError, InputError, raise_if_errors
 
 #: Examples that are shipped with the package; they are not real clusters.
-_SHIPPED = Path(__file__).resolve().parents[1] / "clusters"
-_EXAMPLES = frozenset({"example", "full"})
+_EXAMPLES_DIRECTORY = Path(__file__).resolve().parents[1] / "clusters"
+_EXAMPLE_NAMES = frozenset({"example", "full"})
 
 
 def cluster_file_directories(environ: Mapping[str, str]) -> list[Path]:
     """Directories with cluster files, as absolute paths: $ETCD_FLOWS_CLUSTERS, or ./deployments/clusters."""
-    listed = [Path(item) for item in environ.get("ETCD_FLOWS_CLUSTERS", "").split(os.pathsep) if item]
-    return [directory.expanduser().resolve() for directory in listed or [Path("deployments/clusters")]]
+    configured = [Path(item) for item in environ.get("ETCD_FLOWS_CLUSTERS", "").split(os.pathsep) if item]
+    return [directory.expanduser().resolve() for directory in configured or [Path("deployments/clusters")]]
 
 
 def list_cluster_files(directories: Iterable[Path]) -> list[Path]:
@@ -27,9 +27,9 @@ def list_cluster_files(directories: Iterable[Path]) -> list[Path]:
 
     A file that also has links there is listed once, by its own name.
     """
-    found = [file for place in directories for file in (*place.glob("*.yaml"), *place.glob("*.yml"))]
-    found = [file for file in found if file.parent != _SHIPPED or file.stem not in _EXAMPLES]
-    links_first = sorted(found, key=lambda file: (not file.is_symlink(), file))
+    files = [file for directory in directories for file in (*directory.glob("*.yaml"), *directory.glob("*.yml"))]
+    files = [file for file in files if file.parent != _EXAMPLES_DIRECTORY or file.stem not in _EXAMPLE_NAMES]
+    links_first = sorted(files, key=lambda file: (not file.is_symlink(), file))
     return sorted({os.path.realpath(file): file for file in links_first}.values())
 
 
@@ -39,14 +39,16 @@ def discover_cluster_files(environ: Mapping[str, str]) -> list[Path]:
 
 
 def load_all_clusters(
-    environ: Mapping[str, str], warn: Callable[[EtcdFlowsError], None] | None = None, needed: Collection[str] = ()
+    environ: Mapping[str, str],
+    on_warning: Callable[[EtcdFlowsError], None] | None = None,
+    required: Collection[str] = (),
 ) -> dict[str, Cluster]:
     """All clusters that have a file, by the file's name without its suffix.
 
     Args:
-        warn: Called with the error of each invalid file, which is skipped. Without it, or if no file is valid, the
-            errors are raised.
-        needed: Clusters whose errors are raised in any case.
+        on_warning: Called with the error of each invalid file, which is skipped. Without it, or if no file is valid,
+            the errors are raised.
+        required: Clusters whose errors are raised in any case.
 
     Raises:
         InputError: There is no cluster file, or two directories have one with the same name.
@@ -58,67 +60,67 @@ def load_all_clusters(
             raise InputError(f"both {files[file.stem]} and {file} are cluster {file.stem!r}", remedy="rename one")
         files[file.stem] = file
     if not files:
-        where = ", ".join(str(directory) for directory in cluster_file_directories(environ))
+        directories = ", ".join(str(directory) for directory in cluster_file_directories(environ))
         raise InputError(
-            f"no cluster file in {where}",
+            f"no cluster file in {directories}",
             remedy="put it there, or name its directory, such as this one: export ETCD_FLOWS_CLUSTERS=$PWD",
         )
     set_secret_block_reader(lambda name: "")  # the workers resolve the secrets
-    found: dict[str, Cluster] = {}
-    wrong: dict[str, EtcdFlowsError] = {}
+    clusters: dict[str, Cluster] = {}
+    errors: dict[str, EtcdFlowsError] = {}
     for name, file in files.items():
         try:
-            found[name] = load_cluster(file).cluster
+            clusters[name] = load_cluster(file).cluster
         except EtcdFlowsError as error:
-            wrong[name] = error
-    if warn and found:
-        raise_if_errors([wrong[name] for name in needed if name in wrong])
-        for each in wrong.values():
-            each.state = "all runs for this cluster, scheduled backups included, fail until its file is correct"
-            warn(each)
+            errors[name] = error
+    if on_warning and clusters:
+        raise_if_errors([errors[name] for name in required if name in errors])
+        for file_error in errors.values():
+            file_error.state = "all runs for this cluster, scheduled backups included, fail until its file is correct"
+            on_warning(file_error)
     else:
-        raise_if_errors([*wrong.values()], "cluster files have errors, nothing was registered")
-    return found
+        raise_if_errors([*errors.values()], "cluster files have errors, nothing was registered")
+    return clusters
 
 
-def duplicate_cluster_errors(clusters: Iterable[Cluster], only: Collection[str] = ()) -> list[InputError]:
+def duplicate_cluster_errors(clusters: Iterable[Cluster], file_names: Collection[str] = ()) -> list[InputError]:
     """Errors about clusters with the same ``name`` or state directory as an earlier one.
 
     Such clusters would share their CA, their keys and the records of their backups.
 
     Args:
-        only: Return only errors about these files, by their names without suffix; empty for all.
+        file_names: Return only errors about these files, by their names without suffix; empty for all.
     """
-    first, found = dict[str, Cluster](), list[InputError]()
+    owners, errors = dict[str, Cluster](), list[InputError]()
     for cluster in clusters:
-        for same in (f"name: {cluster.name}", f"pki.state_dir: {cluster.pki.state_dir}"):
-            other = first.setdefault(same, cluster)
-            names = {each.source.stem for each in (other, cluster) if each.source}
-            if other is not cluster and (not only or names & {*only}):
-                message = f"both {other.source} and {cluster.source} have `{same}`, so they share their CA and keys"
+        for setting in (f"name: {cluster.name}", f"pki.state_dir: {cluster.pki.state_dir}"):
+            owner = owners.setdefault(setting, cluster)
+            names = {duplicate.source.stem for duplicate in (owner, cluster) if duplicate.source}
+            if owner is not cluster and (not file_names or names & {*file_names}):
+                message = f"both {owner.source} and {cluster.source} have `{setting}`, so they share their CA and keys"
                 remedy = (
                     "delete the file that is only a copy, or change this setting in the file of a cluster that is not "
                     "built yet. To separate existing clusters, see 'Two clusters with the same name' in "
                     "docs/operations.md"
                 )
-                found.append(InputError(message, remedy=remedy))
+                errors.append(InputError(message, remedy=remedy))
                 break
-    return found
+    return errors
 
 
-def load_cluster_with_secrets(cluster: str) -> Cluster:
+def load_cluster_with_secrets(cluster_name: str) -> Cluster:
     """Read and check the cluster file.
 
     Raises:
         InputError: The file is invalid; contains all its problems.
     """
     set_secret_block_reader(_read_block)
-    found = load_cluster(cluster).cluster
-    if found.pki.shared:
+    cluster = load_cluster(cluster_name).cluster
+    if cluster.pki.shared:
         from flows.runtime.prefect.blocks import sync_shared_keys
 
-        sync_shared_keys(found)
-    return found
+        sync_shared_keys(cluster)
+    return cluster
 
 
 def _read_block(name: str) -> str:

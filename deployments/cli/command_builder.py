@@ -19,7 +19,7 @@ from flows.declarations import FLOWS
 from flows.declarations.options import FlowOption, FlowOptions
 
 #: Options of many commands. Help lists them last, in this order.
-_COMMON = ("--store", "--reason", "--requested-by", "--plan", "--json", "--verbose", "--help")
+_COMMON_OPTIONS = ("--store", "--reason", "--requested-by", "--plan", "--json", "--verbose", "--help")
 
 
 class CommandWithExamples(click.Command):
@@ -42,15 +42,17 @@ class CommandWithExamples(click.Command):
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """All parameters, common options last."""
-        order = {name: number for number, name in enumerate(_COMMON, 1)}
-        return sorted(super().get_params(ctx), key=lambda each: max(order.get(name, 0) for name in each.opts))
+        positions = {name: number for number, name in enumerate(_COMMON_OPTIONS, 1)}
+        return sorted(
+            super().get_params(ctx), key=lambda parameter: max(positions.get(name, 0) for name in parameter.opts)
+        )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples."""
         if self.examples:
             with formatter.section("Examples"):
-                for each in self.examples:
-                    formatter.write(f"  {ctx.command_path} {each}".rstrip() + "\n")
+                for example in self.examples:
+                    formatter.write(f"  {ctx.command_path} {example}".rstrip() + "\n")
         super().format_epilog(ctx, formatter)
 
 
@@ -78,7 +80,7 @@ class FullHelpGroup(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands."""
         with formatter.section("Commands"):
-            formatter.write_dl(_rows(self.commands.values()))
+            formatter.write_dl(_list_help_rows(self.commands.values()))
 
 
 class SectionedGroup(click.Group):
@@ -99,35 +101,35 @@ class SectionedGroup(click.Group):
         width = max(len(name) for name in self.commands)
         for title, commands in self.sections.items():
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), text) for name, text in _rows(commands)])
+                formatter.write_dl([(name.ljust(width), text) for name, text in _list_help_rows(commands)])
 
 
-def _rows(commands: Iterable[click.Command]) -> list[tuple[str, str]]:
-    return [(each.name or "", each.get_short_help_str(400)) for each in commands if not each.hidden]
+def _list_help_rows(commands: Iterable[click.Command]) -> list[tuple[str, str]]:
+    return [(command.name or "", command.get_short_help_str(400)) for command in commands if not command.hidden]
 
 
-def _complete_cluster(_context: click.Context, _parameter: click.Parameter, typed: str) -> list[CompletionItem]:
+def _complete_cluster(_context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """Complete paths, and the names of cluster files in the clusters directories. No file is read."""
-    listed = os.environ.get("ETCD_FLOWS_CLUSTERS", "").split(os.pathsep)
-    directories = [Path("deployments/clusters"), *(Path(item) for item in listed if item)]
+    configured = os.environ.get("ETCD_FLOWS_CLUSTERS", "").split(os.pathsep)
+    directories = [Path("deployments/clusters"), *(Path(item) for item in configured if item)]
     names = {file.stem for directory in directories for file in directory.glob("*.y*ml")}
-    items = [CompletionItem(typed, type="file")]  # must be first: bash's script drops all items before it
-    return items + [CompletionItem(name) for name in sorted(names) if name.startswith(typed)]
+    items = [CompletionItem(incomplete, type="file")]  # must be first: bash's script drops all items before it
+    return items + [CompletionItem(name) for name in sorted(names) if name.startswith(incomplete)]
 
 
-#: What an option names, by the placeholder for its value.
-_NAMED = {"MEMBER": "member", "WHICH": "snapshot", "ID": "snapshot", "SNAPSHOT": "snapshot"}
+#: The kind of thing that an option names, by the placeholder for its value.
+_COMPLETED_KINDS = {"MEMBER": "member", "WHICH": "snapshot", "ID": "snapshot", "SNAPSHOT": "snapshot"}
 
 
 def make_completer(metavar: str | None) -> Callable[[click.Context, click.Parameter, str], list[CompletionItem]]:
     """Complete members or snapshots of the cluster; nothing for other placeholders."""
 
-    def complete(context: click.Context, _parameter: click.Parameter, typed: str) -> list[CompletionItem]:
-        if (metavar or "").strip("[].") not in _NAMED:
+    def complete(context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        if (metavar or "").strip("[].") not in _COMPLETED_KINDS:
             return []
-        from deployments.cli.completion import complete_member_or_snapshot as of_cluster
+        from deployments.cli.completion import complete_member_or_snapshot
 
-        return of_cluster(context, typed, _NAMED[(metavar or "").strip("[].")])
+        return complete_member_or_snapshot(context, incomplete, _COMPLETED_KINDS[(metavar or "").strip("[].")])
 
     return complete
 
@@ -136,47 +138,51 @@ cluster_argument = click.argument("cluster_name", metavar="CLUSTER", shell_compl
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON on stdout.")
 
 
-_verbose = click.option(
+_verbose_option = click.option(
     "--verbose", "-v", is_flag=True, help="Also show steps as they start, passed checks, and Prefect's log."
 )
 
 
 def build_flow_commands(section: str) -> Iterator[click.Command]:
     """The commands in a section of the help."""
-    for declared in FLOWS:
-        if declared.flow.section == section:
-            yield _command(declared)
+    for options_class in FLOWS:
+        if options_class.flow.section == section:
+            yield _build_flow_command(options_class)
 
 
-def _command(declared: type[FlowOptions]) -> click.Command:
-    def run(cluster_name: str, as_json: bool, verbose: bool, **given: Any) -> None:
+def _build_flow_command(options_class: type[FlowOptions]) -> click.Command:
+    def run(cluster_name: str, as_json: bool, verbose: bool, **values: Any) -> None:
         from deployments.cli.flow_runner import run_flow_command
 
-        parameters = {key: list(value) if isinstance(value, tuple) else value for key, value in given.items()}
+        parameters = {key: list(value) if isinstance(value, tuple) else value for key, value in values.items()}
         parameters = {key: value for key, value in parameters.items() if value is not None}
-        declared.from_parameters(parameters)  # report invalid parameters now, not seconds later in the run
+        options_class.from_parameters(parameters)  # report invalid parameters now, not seconds later in the run
         sys.exit(
             run_flow_command(
-                declared.flow.module_name, cluster_name, as_json=as_json, verbose=verbose, parameters=parameters
+                options_class.flow.module_name, cluster_name, as_json=as_json, verbose=verbose, parameters=parameters
             )
         )
 
-    add: list[Callable[[Any], Any]] = [cluster_argument]
-    arguments = [each.name for each in declared.options() if each.argument]
-    add += [click.argument(name, shell_complete=make_completer(name.upper())) for name in arguments]
-    add += [_option(each) for each in declared.options() if each.cli_flags and not each.argument]
-    for decorate in reversed([*add, json_option, _verbose]):
+    decorators: list[Callable[[Any], Any]] = [cluster_argument]
+    arguments = [option.name for option in options_class.options() if option.argument]
+    decorators += [click.argument(name, shell_complete=make_completer(name.upper())) for name in arguments]
+    decorators += [
+        _build_click_option(option) for option in options_class.options() if option.cli_flags and not option.argument
+    ]
+    for decorate in reversed([*decorators, json_option, _verbose_option]):
         run = decorate(run)
-    text = inspect.cleandoc(declared.__doc__ or "")
-    return click.command(declared.flow.name, cls=CommandWithExamples, help=text, examples=declared.flow.examples)(run)
+    text = inspect.cleandoc(options_class.__doc__ or "")
+    return click.command(
+        options_class.flow.name, cls=CommandWithExamples, help=text, examples=options_class.flow.examples
+    )(run)
 
 
-def with_flow_options(declared: type[FlowOptions], *names: str) -> Callable[[Any], Any]:
+def with_flow_options(options_class: type[FlowOptions], *names: str) -> Callable[[Any], Any]:
     """Give a command options that a flow declares, by their names."""
 
     def decorate(run: Any) -> Any:
-        for each in reversed([option for option in declared.options() if option.name in names]):
-            run = _option(each)(run)
+        for flow_option in reversed([option for option in options_class.options() if option.name in names]):
+            run = _build_click_option(flow_option)(run)
         return run
 
     return decorate
@@ -188,40 +194,40 @@ def delegate_to(function: str) -> Callable[[Callable[[], None]], Callable[..., N
     The function is imported when the command runs, so that help, version and completion respond immediately.
     """
 
-    def decorate(described: Callable[[], None]) -> Callable[..., None]:
-        @functools.wraps(described)
+    def decorate(placeholder: Callable[[], None]) -> Callable[..., None]:
+        @functools.wraps(placeholder)
         def run(**options: Any) -> None:
             from deployments.cli.output import show_progress
 
-            work = pkgutil.resolve_name(f"deployments.{function}")
+            run_command = pkgutil.resolve_name(f"deployments.{function}")
             with show_progress(quiet=options.get("as_json", False)):
-                sys.exit(work(**options))
+                sys.exit(run_command(**options))
 
         return run
 
     return decorate
 
 
-def _option(option: FlowOption) -> Any:
-    several = get_origin(option.type) is tuple
-    more: dict[str, Any] = {}
+def _build_click_option(option: FlowOption) -> Any:
+    is_repeatable = get_origin(option.type) is tuple
+    settings: dict[str, Any] = {}
     if option.type is bool:
-        more = {"is_flag": True}
+        settings = {"is_flag": True}
     elif get_origin(option.type) is Literal:
-        more = {"type": click.Choice([value for value in get_args(option.type) if value])}
+        settings = {"type": click.Choice([value for value in get_args(option.type) if value])}
     elif option.type is int:
-        more = {"type": click.IntRange(option.minimum)}
+        settings = {"type": click.IntRange(option.minimum)}
     if not option.required:  # for click, None is a value, so that the option would not be missing
-        more["default"] = None if several else option.default or None
+        settings["default"] = None if is_repeatable else option.default or None
     return click.option(
         *option.cli_flags,
         option.name,
         cls=OptionWithAliases,
         required=option.required,
         show_default=bool(option.default) and not option.required,
-        multiple=several,
+        multiple=is_repeatable,
         metavar=option.metavar,
         shell_complete=make_completer(option.metavar),
         help=option.help,
-        **more,
+        **settings,
     )

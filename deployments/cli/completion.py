@@ -14,25 +14,33 @@ from tasks.output.units import format_age
 from tasks.snapshots.catalog.repository import open_repository
 
 
-def complete_member_or_snapshot(context: click.Context, typed: str, what: str) -> list[CompletionItem]:
-    """Complete a word.
+def complete_member_or_snapshot(context: click.Context, incomplete: str, kind: str) -> list[CompletionItem]:
+    """Return the names of members or snapshots that start with what was typed.
 
     Args:
-        what: ``member`` or ``snapshot``.
+        kind: ``member`` or ``snapshot``.
     """
     try:
         # Before the value of an option, click has not assigned the arguments yet.
         cluster = load_cluster_with_secrets(context.params["cluster_name"] or context.args[0])
-        items = [CompletionItem(one.name) for one in cluster.members] if what == "member" else _snapshots(cluster)
+        items = (
+            [CompletionItem(member.name) for member in cluster.members]
+            if kind == "member"
+            else _list_snapshots(cluster)
+        )
     except (EtcdFlowsError, KeyError, IndexError):
         return []
-    return [item for item in items if item.value.startswith(typed)]
+    return [item for item in items if item.value.startswith(incomplete)]
 
 
-def _snapshots(cluster: Cluster) -> list[CompletionItem]:
+def _list_snapshots(cluster: Cluster) -> list[CompletionItem]:
     """Snapshots in all stores, newest first, with their age in shells that show descriptions."""
-    with open_repository(cluster) as library:
-        taken = {entry.id: entry.manifest.started_at for catalog in library.catalogs for entry in catalog.entries}
+    with open_repository(cluster) as repository:
+        start_times = {
+            entry.id: entry.manifest.started_at for catalog in repository.catalogs for entry in catalog.entries
+        }
     now = datetime.now(UTC)
-    newest = sorted(taken, reverse=True)
-    return [CompletionItem(name, help=f"{format_age((now - taken[name]).total_seconds())} ago") for name in newest]
+    newest = sorted(start_times, reverse=True)
+    return [
+        CompletionItem(name, help=f"{format_age((now - start_times[name]).total_seconds())} ago") for name in newest
+    ]

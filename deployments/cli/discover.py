@@ -22,7 +22,7 @@ fi
 """
 
 # Prints client certificate and key that other tools leave next to the members' own: kubeadm, etcdadm, rke2, kubespray.
-_CERTIFICATE = """
+_CLIENT_CERTIFICATE_SCRIPT = """
 etcd_find
 ca=$(etcd_file ETCD_TRUSTED_CA_FILE /nowhere/ca.crt)
 cd -- "${ca%/*}"
@@ -59,7 +59,9 @@ class DiscoveredEtcd:
 
     @property
     def manager(self) -> str:
-        """What the key ``etcd.existing`` says about it; empty if neither kubeadm's manifest nor a unit runs it."""
+        """Its value for ``etcd.existing``: a unit or kubeadm's manifest; empty if neither kubeadm's manifest nor a unit
+        runs it.
+        """
         unit = self.control_group.rpartition("/")[2]
         contained = "kubepods" in self.control_group or "docker" in self.control_group
         return unit if unit.endswith(".service") and not contained else self.manifest
@@ -71,11 +73,11 @@ class DiscoveredEtcd:
 
     @property
     def host_entry(self) -> dict[str, object]:
-        """Its entry below ``hosts``; what is the default is left out."""
+        """Its entry below ``hosts``; without the keys that have their default."""
         client = urlsplit(self.client_url)
         peer = urlsplit(self.settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS", self.client_url).partition(",")[0])
         metrics = urlsplit(self.settings.get("ETCD_LISTEN_METRICS_URLS", "").partition(",")[0])
-        found = {
+        values_and_defaults = {
             "name": (self.name, None),
             "address": (client.hostname, None),
             "peer_address": (peer.hostname, client.hostname),
@@ -83,7 +85,7 @@ class DiscoveredEtcd:
             "metrics_port": (metrics.port, 2381),
             "data_dir": (self.settings.get("ETCD_DATA_DIR", f"{self.name}.etcd"), "/var/lib/etcd"),
         }
-        return {key: value for key, (value, default) in found.items() if value not in (None, default)}
+        return {key: value for key, (value, default) in values_and_defaults.items() if value not in (None, default)}
 
 
 def parse_discovered_etcd(output: str) -> DiscoveredEtcd | None:
@@ -91,7 +93,9 @@ def parse_discovered_etcd(output: str) -> DiscoveredEtcd | None:
     if not output.strip():
         return None
     group, manifest, *settings = output.splitlines()
-    return DiscoveredEtcd(group, manifest, {name: value for name, _, value in (one.partition("=") for one in settings)})
+    return DiscoveredEtcd(
+        group, manifest, {name: value for name, _, value in (setting.partition("=") for setting in settings)}
+    )
 
 
 def discover_etcd(host: Host) -> DiscoveredEtcd | None:
@@ -107,5 +111,5 @@ def discover_etcd(host: Host) -> DiscoveredEtcd | None:
 def fetch_existing_client_cert(host: Host) -> tuple[str, ...]:
     """CA, certificate and key (PEM) of a client, which the other tool has left on the host; empty if there is none."""
     with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
-        found = shell.run(_CERTIFICATE, check=False, what="reading its client certificate").text
-    return tuple(part.strip() + "\n" for part in found.split("\n==\n")) if found.count("BEGIN") >= 3 else ()
+        output = shell.run(_CLIENT_CERTIFICATE_SCRIPT, check=False, what="reading its client certificate").text
+    return tuple(part.strip() + "\n" for part in output.split("\n==\n")) if output.count("BEGIN") >= 3 else ()

@@ -33,69 +33,76 @@ if TYPE_CHECKING:
 API_TIMEOUT_BEFORE_RUN, API_TIMEOUT_AFTER_RUN = 1.0, 5.0
 
 
-def run_flow_command(flow: str, cluster: str, *, as_json: bool, verbose: bool, parameters: Mapping[str, Any]) -> int:
-    """Run one flow and print its result; returns the exit code."""
+def run_flow_command(
+    module_name: str, cluster_name: str, *, as_json: bool, verbose: bool, parameters: Mapping[str, Any]
+) -> int:
+    """Run a flow and print its report; returns the exit code.
+
+    Args:
+        module_name: The flow's module in ``flows``, which is also the name of its function.
+        parameters: The flow's options by name, as in Prefect.
+    """
     try:
         _interrupt_on_signals()
-        load_cluster(cluster)  # report problems before any import that takes time
+        load_cluster(cluster_name)  # report problems before any import that takes time
         with show_progress(verbose=verbose, quiet=as_json):
-            api = _responding_api(verbose)
-            found = getattr(importlib.import_module(f"flows.{flow}"), flow)
+            api = _find_responding_api(verbose)
+            flow = getattr(importlib.import_module(f"flows.{module_name}"), module_name)
             if api:
-                result = _run_in_prefect(found, cluster, parameters, api)
+                report = _run_in_prefect(flow, cluster_name, parameters, api)
             else:
-                result = found(cluster, found.options_class.from_parameters(parameters))
+                report = flow(cluster_name, flow.options_class.from_parameters(parameters))
     except EtcdFlowsError as error:
         return print_error(error, as_json=as_json)
     except KeyboardInterrupt:
-        again = (
+        next_step = (
             f"`{format_command('check-cluster')}` shows how to continue"
-            if flow == "disaster_restore"
+            if module_name == "disaster_restore"
             else "run the same command again"
         )
-        _print_stderr(f"interrupted: {again}")
+        _print_stderr(f"interrupted: {next_step}")
         return 1
-    return print_report(as_report(result), as_json=as_json, verbose=verbose)
+    return print_report(as_report(report), as_json=as_json, verbose=verbose)
 
 
 def _run_in_prefect(
-    flow: ClusterFlow[Any, Any], cluster: str, parameters: Mapping[str, Any], api: PrefectApi
+    flow: ClusterFlow[Any, Any], cluster_name: str, parameters: Mapping[str, Any], api: PrefectApi
 ) -> Report:
     """Run the flow in Prefect, and return its result even if Prefect can't record the end of the run."""
     from prefect.settings import get_current_settings
 
     from flows.runtime.prefect.flow import build_prefect_flow
 
-    ended: list[Report | EtcdFlowsError] = []
+    outcomes: list[Report | EtcdFlowsError] = []
 
     def function(cluster: Cluster, options: Any) -> Any:
         try:
-            ended.append(result := flow.function(cluster, options))
+            outcomes.append(report := flow.function(cluster, options))
         except EtcdFlowsError as error:
-            ended.append(error)
+            outcomes.append(error)
             raise
         finally:
             if api.probe_problem(API_TIMEOUT_AFTER_RUN):
                 get_current_settings().client.max_retries = 0  # else Prefect tries for minutes to record the end
-        return result
+        return report
 
     try:
         prefect_flow = build_prefect_flow(replace(flow, function=function), end_in_state=True)
-        state: Any = prefect_flow(cluster=cluster, return_state=True, **parameters)
-        if not ended:
+        state: Any = prefect_flow(cluster=cluster_name, return_state=True, **parameters)
+        if not outcomes:
             state.result()  # raises what has prevented the run
     except Exception as error:
-        if not ended:
+        if not outcomes:
             raise
         _print_stderr(
             f"the Prefect API is no longer available ({type(error).__name__}): the end of this run is not recorded"
         )
-    if isinstance(ended[0], EtcdFlowsError):
-        raise ended[0]
-    return ended[0]
+    if isinstance(outcomes[0], EtcdFlowsError):
+        raise outcomes[0]
+    return outcomes[0]
 
 
-def _responding_api(verbose: bool) -> PrefectApi | None:
+def _find_responding_api(verbose: bool) -> PrefectApi | None:
     """The API of a server that will show this run; None if there is none. If one was expected, print a message."""
     api = find_prefect_api(os.environ, Path.cwd())
     if api is None:

@@ -42,10 +42,10 @@ def _check_packages_not_shadowed() -> None:
 
     home = Path(__file__).resolve().parents[2]
     for package in (flows, tasks):
-        found = Path(str(package.__file__)).resolve().parent.parent
-        if found != home:
+        location = Path(str(package.__file__)).resolve().parent.parent
+        if location != home:
             click.echo(
-                f"etcd-flows: found the package {package.__name__!r} in {found}, expected it in {home}. "
+                f"etcd-flows: found the package {package.__name__!r} in {location}, expected it in {home}. "
                 "Check PYTHONPATH and the current directory for another package of that name.",
                 err=True,
             )
@@ -183,7 +183,7 @@ def init() -> None:
 
 @click.command(cls=CommandWithExamples, examples=("", "prod-a prod-b --watch"))
 @click.argument("cluster_names", nargs=-1, metavar="[CLUSTER]...")
-@click.option("--watch", is_flag=True, help="Look again every five seconds.")
+@click.option("--watch", is_flag=True, help="Refresh every five seconds.")
 @json_option
 @delegate_to("cli.commands.status:run_status")
 def status() -> None:
@@ -311,10 +311,10 @@ def deploy() -> None:
     """
 
 
-def _complete_flow(_context: click.Context, _parameter: click.Parameter, typed: str) -> list[str]:
+def _complete_flow(_context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[str]:
     from flows.declarations import FLOWS
 
-    return [each.flow.name for each in FLOWS if each.flow.name.startswith(typed)]
+    return [options_class.flow.name for options_class in FLOWS if options_class.flow.name.startswith(incomplete)]
 
 
 @click.command(
@@ -398,19 +398,21 @@ def _complete_schemas(context: click.Context, parameter: click.Parameter, incomp
 
 
 @click.command(cls=CommandWithExamples)
-@click.argument("of", default="cluster-file", shell_complete=_complete_schemas)
-def schema(of: str) -> None:
+@click.argument("name", default="cluster-file", shell_complete=_complete_schemas)
+def schema(name: str) -> None:
     """Print the JSON Schema of the cluster file or of --json.
 
-    OF is `cluster-file` (the default), or a command with dashes instead of spaces, such as `snapshots-list`.
+    NAME is `cluster-file` (the default), or a command with dashes instead of spaces, such as `snapshots-list`.
     """
     from deployments.cli.commands.schema import build_cluster_file_schema, build_output_schema, output_schema_names
 
-    if of not in ("cluster-file", *output_schema_names()):
+    if name not in ("cluster-file", *output_schema_names()):
         raise click.UsageError(
-            f"there is no schema {of!r}; available schemas: cluster-file, {', '.join(output_schema_names())}"
+            f"there is no schema {name!r}; available schemas: cluster-file, {', '.join(output_schema_names())}"
         )
-    click.echo(json.dumps(build_cluster_file_schema() if of == "cluster-file" else build_output_schema(of), indent=2))
+    click.echo(
+        json.dumps(build_cluster_file_schema() if name == "cluster-file" else build_output_schema(name), indent=2)
+    )
 
 
 @click.command(cls=CommandWithExamples)
@@ -427,10 +429,10 @@ def completion(shell: str) -> None:
     """  # noqa: D301 - \\b is for click
     from click.shell_completion import get_completion_class
 
-    cls = get_completion_class(shell)
-    if cls is None:
+    completion_class = get_completion_class(shell)
+    if completion_class is None:
         raise click.UsageError(f"no completion for {shell}")
-    click.echo(cls(main, {}, "etcd-flows", "_ETCD_FLOWS_COMPLETE").source())
+    click.echo(completion_class(main, {}, "etcd-flows", "_ETCD_FLOWS_COMPLETE").source())
 
 
 @click.command(cls=CommandWithExamples)

@@ -64,12 +64,12 @@ class LocalPrefectServer:
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self.auth_file.exists():
                 return self.auth_file.read_text().strip()
-            made = f"admin:{secrets.token_urlsafe(24)}"
-            write_file_atomically(self.auth_file, f"{made}\n".encode(), 0o600)
+            credentials = f"admin:{secrets.token_urlsafe(24)}"
+            write_file_atomically(self.auth_file, f"{credentials}\n".encode(), 0o600)
         except (OSError, PkiError) as error:
-            what = f"{self.directory} can't be used: {error.strerror if isinstance(error, OSError) else error}"
-            raise InputError(what, remedy="use another directory: --state") from error
-        return made
+            message = f"{self.directory} can't be used: {error.strerror if isinstance(error, OSError) else error}"
+            raise InputError(message, remedy="use another directory: --state") from error
+        return credentials
 
     def client_settings(self) -> dict[str, str]:
         """Prefect's settings for this server; empty if it was never started here.
@@ -154,12 +154,12 @@ def translate_api_errors(url: str, state: str = "") -> Iterator[None]:
 
     Raises:
         InputError: The API rejected the parameters; the message contains its reason.
-        ApiError: The API failed, does not respond, or requires other credentials.
+        PrefectApiError: The API failed, does not respond, or requires other credentials.
     """
     import httpx
     from prefect.exceptions import PrefectHTTPStatusError
 
-    unknown = state or "it is unknown whether the request was processed"
+    current_state = state or "it is unknown whether the request was processed"
     try:
         yield
     except PrefectHTTPStatusError as error:
@@ -169,39 +169,38 @@ def translate_api_errors(url: str, state: str = "") -> Iterator[None]:
                 f"the Prefect API at {url} rejects these credentials",
                 state="nothing was done",
                 remedy=f"set PREFECT_API_AUTH_STRING; `{format_cli_command('serve')}` keeps it in the file "
-                "`auth` in its "
-                "--state directory",
+                "`auth` in its --state directory",
             ) from error
         if state or code >= 500:
-            first = "see the server's log" if code >= 500 else "fix the reported problem"
+            first_step = "see the server's log" if code >= 500 else "fix the reported problem"
             raise PrefectApiError(
-                f"the Prefect API at {url} failed: {_detail(error)}",
-                state=unknown,
-                remedy=f"{first}, then run this again"
+                f"the Prefect API at {url} failed: {_read_error_detail(error)}",
+                state=current_state,
+                remedy=f"{first_step}, then run this again"
                 if state
                 else "check in the UI whether there is a run before you start another one",
             ) from error
         raise InputError(
-            f"the Prefect API rejected the request: {_detail(error)}",
+            f"the Prefect API rejected the request: {_read_error_detail(error)}",
             state="nothing was started",
             remedy="correct the parameters (the form in the UI shows them); if you gave none, see the server's log",
         ) from error
     except httpx.HTTPError as error:
         raise PrefectApiError(
             f"the Prefect API at {url} does not respond ({type(error).__name__})",
-            state=unknown,
+            state=current_state,
             remedy=f"check the server{', then run this again' if state else ''}; flows also run without it from the "
             "command line",
         ) from error
 
 
-def _detail(error: Exception) -> str:
+def _read_error_detail(error: Exception) -> str:
     response = getattr(error, "response", None)
     try:
-        found = json.loads(response.text)["detail"] if response is not None else ""
+        detail = json.loads(response.text)["detail"] if response is not None else ""
     except (ValueError, KeyError, TypeError):
-        found = ""
-    return str(found or error)
+        detail = ""
+    return str(detail or error)
 
 
 #: What :meth:`PrefectApi.probe_problem` returns for a wrong password.
@@ -300,7 +299,7 @@ class PrefectApi:
         return ""
 
 
-def find_prefect_api(environ: Mapping[str, str], here: Path) -> PrefectApi | None:
+def find_prefect_api(environ: Mapping[str, str], working_directory: Path) -> PrefectApi | None:
     """The API that flows and ``trigger`` use; None if there is none.
 
     Prefect's settings can also be in files. Importing Prefect takes seconds, so its settings are read only if one of
@@ -313,23 +312,26 @@ def find_prefect_api(environ: Mapping[str, str], here: Path) -> PrefectApi | Non
         skip = environ.get("PREFECT_API_TLS_INSECURE_SKIP_VERIFY", "").lower() in ("1", "true", "yes")
         auth, ca, key = (environ.get(f"PREFECT_API_{name}", "") for name in ("AUTH_STRING", "SSL_CERT_FILE", "KEY"))
         return PrefectApi(url, auth, "PREFECT_API_URL", ca, skip, key)
-    if any(_mentions_api_url(path) for path in _settings_files(environ, here)):
-        found = PrefectApi.from_prefect_settings("Prefect's profile or settings file")
-        if found.url:
-            return found
-    served = LocalPrefectServer.from_environment(environ).client_settings()
-    if not served:
+    if any(_mentions_api_url(path) for path in _list_settings_files(environ, working_directory)):
+        api = PrefectApi.from_prefect_settings("Prefect's profile or settings file")
+        if api.url:
+            return api
+    local_settings = LocalPrefectServer.from_environment(environ).client_settings()
+    if not local_settings:
         return None
     return PrefectApi(
-        served["PREFECT_API_URL"], served["PREFECT_API_AUTH_STRING"], "`serve` on this machine", served=True
+        local_settings["PREFECT_API_URL"],
+        local_settings["PREFECT_API_AUTH_STRING"],
+        "`serve` on this machine",
+        served=True,
     )
 
 
 def local_server_settings() -> dict[str, str]:
     """Prefect's settings for the server that ``etcd-flows serve`` runs here; empty if another API is configured."""
-    served = LocalPrefectServer.from_environment(os.environ).client_settings()
-    found = find_prefect_api(os.environ, Path.cwd()) if served else None
-    return served if found and found.served else {}
+    settings = LocalPrefectServer.from_environment(os.environ).client_settings()
+    api = find_prefect_api(os.environ, Path.cwd()) if settings else None
+    return settings if api and api.served else {}
 
 
 def apply_prefect_settings(settings: Mapping[str, str]) -> None:
@@ -339,10 +341,10 @@ def apply_prefect_settings(settings: Mapping[str, str]) -> None:
         context.refresh_global_settings_context()
 
 
-def _settings_files(environ: Mapping[str, str], here: Path) -> list[Path]:
+def _list_settings_files(environ: Mapping[str, str], working_directory: Path) -> list[Path]:
     home = Path(environ.get("PREFECT_HOME") or PathContext(environ=environ).home / ".prefect")
     profiles = Path(environ.get("PREFECT_PROFILES_PATH") or home / "profiles.toml")
-    return [profiles, *(here / name for name in (".env", "prefect.toml", "pyproject.toml"))]
+    return [profiles, *(working_directory / name for name in (".env", "prefect.toml", "pyproject.toml"))]
 
 
 def _mentions_api_url(path: Path) -> bool:

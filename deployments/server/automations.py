@@ -34,13 +34,16 @@ from tasks.snapshots.catalog.retention import max_backup_age_for_cron
 
 #: Prefix of the names of our automations; others are never changed.
 AUTOMATION_PREFIX = "etcd-flows: "
-_MISSED = f"{AUTOMATION_PREFIX}backup missed: "
+_MISSED_BACKUP_PREFIX = f"{AUTOMATION_PREFIX}backup missed: "
 
 ResourceLabels = dict[str, str | list[str]]
 _RUNS: ResourceLabels = {"prefect.resource.id": "prefect.flow-run.*"}
 _CLUSTERS: ResourceLabels = {"prefect.resource.id": "etcd-flows.cluster.*"}
 #: Label of a related resource of every run of ours.
-_OURS: ResourceLabels = {"prefect.resource.role": "tag", "prefect.resource.id": f"prefect.tag.{DEPLOYMENT_TAG}"}
+_DEPLOYMENT_TAG_LABELS: ResourceLabels = {
+    "prefect.resource.role": "tag",
+    "prefect.resource.id": f"prefect.tag.{DEPLOYMENT_TAG}",
+}
 
 
 @dataclass(frozen=True)
@@ -61,7 +64,7 @@ class AutomationSpec:
 
     def version(self, block: UUID | None) -> str:
         """A version that changes whenever the automation changes."""
-        parts = [self.trigger.model_dump(), [each.model_dump() for each in self.actions], self.subject, self.body]
+        parts = [self.trigger.model_dump(), [action.model_dump() for action in self.actions], self.subject, self.body]
         text = json.dumps(
             [*parts, block], default=lambda value: sorted(value) if isinstance(value, set) else str(value)
         )
@@ -85,14 +88,14 @@ class AutomationSpec:
         )
 
 
-def _trigger(
+def _build_trigger(
     events: set[str],
     resource: ResourceLabels,
     related: Sequence[ResourceLabels] = (),
     *,
     missing: timedelta | None = None,
     after: frozenset[str] = frozenset(),
-    each: bool = True,
+    per_resource: bool = True,
 ) -> EventTrigger:
     """A trigger for events. All fields are set explicitly, since Prefect's client omits defaults when it sends changes.
 
@@ -100,7 +103,7 @@ def _trigger(
         related: Labels of other resources that the event must refer to.
         missing: Trigger if none of the events has occurred for this time.
         after: Start to wait only after one of these events.
-        each: Whether to wait for each resource separately. If True, Prefect ignores events that never occurred.
+        per_resource: Whether to wait for each resource separately. If True, Prefect ignores events that never occurred.
     """
     return EventTrigger(
         type="event",
@@ -110,12 +113,12 @@ def _trigger(
         expect=events,
         match=ResourceSpecification(resource),
         match_related=[ResourceSpecification(labels) for labels in related] or ResourceSpecification({}),
-        for_each={"prefect.resource.id"} if each else set(),
+        for_each={"prefect.resource.id"} if per_resource else set(),
         threshold=1,
     )
 
 
-def _change(state: StateType, name: str, message: str, *, force: bool = False) -> ChangeFlowRunState:
+def _build_state_change(state: StateType, name: str, message: str, *, force: bool = False) -> ChangeFlowRunState:
     return ChangeFlowRunState(type="change-flow-run-state", state=state, name=name, message=message, force=force)
 
 
@@ -127,14 +130,14 @@ _RESTORE_STATE_BODY = (
 APPROVAL_AUTOMATIONS = (
     AutomationSpec(
         f"{AUTOMATION_PREFIX}approval needed",
-        _trigger({f"prefect.flow-run.{AWAITING_APPROVAL_STATE}"}, _RUNS),
+        _build_trigger({f"prefect.flow-run.{AWAITING_APPROVAL_STATE}"}, _RUNS),
         (),
         "An etcd-flows run is waiting for approval",
         "{{ flow_run.name }} (run {{ flow_run.id }}): {{ flow_run.state.message }}",
     ),
     AutomationSpec(
         f"{AUTOMATION_PREFIX}approval timed out",
-        _trigger(
+        _build_trigger(
             {"prefect.flow-run.Failed"},
             {
                 **_RUNS,
@@ -143,10 +146,10 @@ APPROVAL_AUTOMATIONS = (
                     "The flow was resuming and never resumed.",
                 ],
             },
-            [_OURS],
+            [_DEPLOYMENT_TAG_LABELS],
         ),
         (
-            _change(
+            _build_state_change(
                 StateType.FAILED,
                 "Refused",
                 "approval timed out: nobody approved the plan in time\n  | state: the plan was not applied\n"
@@ -188,31 +191,33 @@ EVENT_NOTIFICATIONS = (
 
 def build_automation_specs(clusters: Mapping[str, Cluster]) -> tuple[AutomationSpec, ...]:
     """All automations for these clusters."""
-    every = [
+    automations = [
         *crash_automations(),
         *APPROVAL_AUTOMATIONS,
         *(
-            AutomationSpec(f"{AUTOMATION_PREFIX}{name}", _trigger({event}, _CLUSTERS), (), subject, body)
+            AutomationSpec(f"{AUTOMATION_PREFIX}{name}", _build_trigger({event}, _CLUSTERS), (), subject, body)
             for name, event, subject, body in EVENT_NOTIFICATIONS
         ),
     ]
     for name, cluster in sorted(clusters.items()):
         schedule = cluster.snapshots.schedule
         if schedule and cluster.snapshots.stores:
-            every.append(missed_backup_automation(name, max_backup_age_for_cron(schedule), cluster.name))
-    return tuple(every)
+            automations.append(missed_backup_automation(name, max_backup_age_for_cron(schedule), cluster.name))
+    return tuple(automations)
 
 
-def missed_backup_automation(file: str, within: timedelta, cluster: str) -> AutomationSpec:
+def missed_backup_automation(file: str, within: timedelta, cluster_name: str) -> AutomationSpec:
     """An alert if a cluster has had no complete backup for this time, named after its file, as its deployments are."""
     events = {"etcd-flows.snapshot.completed", "etcd-flows.schedule.paused"}
     waited = format_duration(within.total_seconds())
     return AutomationSpec(
-        f"{_MISSED}{file}",
-        _trigger(events, {"prefect.resource.id": f"etcd-flows.cluster.{cluster}"}, missing=within, each=False),
+        f"{_MISSED_BACKUP_PREFIX}{file}",
+        _build_trigger(
+            events, {"prefect.resource.id": f"etcd-flows.cluster.{cluster_name}"}, missing=within, per_resource=False
+        ),
         (),
-        f"No etcd backup of {cluster}",
-        f"{cluster} has had no complete backup for {waited}. Is a worker running? "
+        f"No etcd backup of {cluster_name}",
+        f"{cluster_name} has had no complete backup for {waited}. Is a worker running? "
         f"`{format_cli_command('snapshots list', file)}` shows what there is. If the cluster no longer exists: "
         f"`{format_cli_command('deploy', '--remove', file)}`",
     )
@@ -224,7 +229,7 @@ HEARTBEAT_TIMEOUT = timedelta(minutes=15)
 
 
 #: States of a run that a worker has taken, until its process runs.
-_STARTING = ("Pending", "Submitting", "InfrastructurePending")
+_STARTING_STATES = ("Pending", "Submitting", "InfrastructurePending")
 
 
 def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[AutomationSpec, ...]:
@@ -234,18 +239,20 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
     after all is not affected, and sets its own state at its end.
     """
     lost = f"no heartbeat for {format_duration(silent.total_seconds())}: its worker was probably lost"
-    then = "check-cluster shows the state of the cluster and what to do next"
+    next_step = "check-cluster shows the state of the cluster and what to do next"
 
     def silence(name: str, state: StateType, *after: str) -> AutomationSpec:
         # Any event of the run counts as a heartbeat, also that it waits for approval.
         events = frozenset(f"prefect.flow-run.{each}" for each in after)
-        trigger = _trigger({"prefect.flow-run.*"}, _RUNS, [_OURS], missing=silent, after=events)
+        trigger = _build_trigger({"prefect.flow-run.*"}, _RUNS, [_DEPLOYMENT_TAG_LABELS], missing=silent, after=events)
         return AutomationSpec(
-            f"{AUTOMATION_PREFIX}{name}", trigger, (_change(state, state.value.title(), f"{lost}; {then}"),)
+            f"{AUTOMATION_PREFIX}{name}",
+            trigger,
+            (_build_state_change(state, state.value.title(), f"{lost}; {next_step}"),),
         )
 
-    lasting = [each.flow.name for each in FLOWS if each.flow.always_running]
-    again = RunDeployment(
+    always_running_flows = [options.flow.name for options in FLOWS if options.flow.always_running]
+    restart = RunDeployment(
         type="run-deployment",
         source="inferred",
         deployment_id=None,
@@ -255,26 +262,33 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
     )
     crashed = {"prefect.flow-run.Crashed"}
     return (
-        silence("no heartbeat", StateType.CRASHED, "heartbeat", "Running", *_STARTING),
+        silence("no heartbeat", StateType.CRASHED, "heartbeat", "Running", *_STARTING_STATES),
         silence("no heartbeat while being cancelled", StateType.CANCELLED, "Cancelling"),
         AutomationSpec(
             f"{AUTOMATION_PREFIX}run crashed",
-            _trigger(crashed, _RUNS, [_OURS]),
+            _build_trigger(crashed, _RUNS, [_DEPLOYMENT_TAG_LABELS]),
             (),
             "A run of etcd-flows crashed",
             "{{ flow_run.name }} (run {{ flow_run.id }}): {{ flow_run.state.message }}",
         ),
         AutomationSpec(
             f"{AUTOMATION_PREFIX}continuous backup crashed: start it again",
-            _trigger(crashed, _RUNS, [{"prefect.resource.role": "flow", "prefect.resource.name": lasting}, _OURS]),
-            (again,),
+            _build_trigger(
+                crashed,
+                _RUNS,
+                [
+                    {"prefect.resource.role": "flow", "prefect.resource.name": always_running_flows},
+                    _DEPLOYMENT_TAG_LABELS,
+                ],
+            ),
+            (restart,),
         ),
     )
 
 
 def register_automations(
     client: SyncPrefectClient,
-    wanted: tuple[AutomationSpec, ...],
+    desired: tuple[AutomationSpec, ...],
     notify: str,
     *,
     clusters: Collection[str] = (),
@@ -291,38 +305,42 @@ def register_automations(
     Raises:
         InputError: The notification block does not exist.
     """
-    present = {
-        found.name: found
-        for found in iter_all_pages(client.read_automations)
-        if found.name.startswith(AUTOMATION_PREFIX)
+    registered = {
+        existing.name: existing
+        for existing in iter_all_pages(client.read_automations)
+        if existing.name.startswith(AUTOMATION_PREFIX)
     }
-    block = _find_notification_block(client, notify) if notify else current_notification_block(present.values())
-    versions = {name: found.description.rpartition(" ")[2] for name, found in present.items()}
-    by_name = {each.name: each for each in wanted}
+    block = _find_notification_block(client, notify) if notify else current_notification_block(registered.values())
+    versions = {name: existing.description.rpartition(" ")[2] for name, existing in registered.items()}
+    by_name = {automation.name: automation for automation in desired}
     plan = diff_registrations(
-        {each.name: each.version(block) for each in wanted},
+        {automation.name: automation.version(block) for automation in desired},
         versions,
-        lambda name: name.startswith(_MISSED) and name.removeprefix(_MISSED) not in clusters,
+        lambda name: (
+            name.startswith(_MISSED_BACKUP_PREFIX) and name.removeprefix(_MISSED_BACKUP_PREFIX) not in clusters
+        ),
     )
 
-    def work(name: str) -> None:
+    def apply_change(name: str) -> None:
         if plan[name] == "remove":
-            client.delete_automation(present[name].id)
+            client.delete_automation(registered[name].id)
         elif plan[name] == "change":
-            made = by_name[name].to_prefect(block)
+            update = by_name[name].to_prefect(block)
             # An automation that was disabled in the UI stays disabled.
-            client.update_automation(present[name].id, made.model_copy(update={"enabled": present[name].enabled}))
+            client.update_automation(
+                registered[name].id, update.model_copy(update={"enabled": registered[name].enabled})
+            )
         else:
             client.create_automation(by_name[name].to_prefect(block))
 
     if not plan_only:
-        run_requests_in_parallel([name for name, change in plan.items() if change != "keep"], work)
+        run_requests_in_parallel([name for name, change in plan.items() if change != "keep"], apply_change)
     return plan
 
 
 def current_notification_block(automations: Iterable[AutomationCore]) -> UUID | None:
     """Id of the notification block that these automations use; None if they notify nobody."""
-    actions = (action for each in automations for action in each.actions)
+    actions = (action for automation in automations for action in automation.actions)
     return next((action.block_document_id for action in actions if isinstance(action, SendNotification)), None)
 
 

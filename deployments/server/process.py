@@ -98,7 +98,7 @@ def close_failed_cursors() -> None:
 
 
 #: Python code that makes the kernel send SIGTERM when the parent process ends (prctl(2), PR_SET_PDEATHSIG; Linux only).
-_TIE = """
+_END_WITH_PARENT_CODE = """
 import ctypes, os, sys
 if hasattr(ctypes.CDLL(None), "prctl"):
     ctypes.CDLL(None).prctl(1, 15)
@@ -110,7 +110,7 @@ sys.path[:] = [place for place in sys.path if place]  # what lies in the working
 
 def child_python_command(program: str) -> list[str]:
     """Command that runs Python code and ends with this process; arguments follow. Start it from the main thread."""
-    return [sys.executable, "-c", _TIE + program, str(os.getpid())]
+    return [sys.executable, "-c", _END_WITH_PARENT_CODE + program, str(os.getpid())]
 
 
 def terminate_process(process: subprocess.Popen[bytes], seconds: float) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
@@ -43,7 +44,7 @@ from tasks.output.progress import ProgressMeter
 from tasks.output.units import plural
 
 #: Maximum deployments per request.
-_PAGE = 200
+_PAGE_SIZE = 200
 
 _Item = TypeVar("_Item")
 
@@ -53,25 +54,27 @@ class RegistrationPlan:
     """The planned changes to the deployments on a Prefect server.
 
     Args:
-        present: Existing deployments by name, as JSON from the API.
+        registered: Existing deployments by name, as JSON from the API.
         pull: Prefect's steps by which runs get the cluster files; empty if the workers have them.
         left: Clusters that are not changed because a schedule would be removed; with these schedules.
     """
 
     changes: Mapping[str, RegistrationChange]
-    wanted: Mapping[str, DeploymentSpec]
-    present: Mapping[str, Mapping[str, Any]]
+    desired: Mapping[str, DeploymentSpec]
+    registered: Mapping[str, Mapping[str, Any]]
     pool: str
     pull: Sequence[Mapping[str, Any]] = ()
     left: Mapping[str, str] = field(default_factory=dict)
 
     def existing_schedules(self, name: str) -> Sequence[Mapping[str, Any]]:
         """The existing schedules of a deployment."""
-        return self.present[name]["schedules"] if name in self.present else ()
+        return self.registered[name]["schedules"] if name in self.registered else ()
 
     def is_paused(self, name: str) -> bool:
         """Whether the schedule from the cluster file is paused; it then stays paused."""
-        return any(each["slug"] == SCHEDULE_SLUG and not each["active"] for each in self.existing_schedules(name))
+        return any(
+            schedule["slug"] == SCHEDULE_SLUG and not schedule["active"] for schedule in self.existing_schedules(name)
+        )
 
     @property
     def is_empty(self) -> bool:
@@ -86,11 +89,13 @@ class RegistrationPlan:
         unchanged = [name for name, change in self.changes.items() if change == "keep"]
         if unchanged:
             yield Text(f"{plural(len(unchanged), 'deployment')} unchanged", indent=2)
-        others = sorted({name.partition("/")[2] for name in unchanged if name not in self.wanted} - self.left.keys())
-        if others:
-            yield Text(f"other registered clusters, unchanged: {', '.join(others)}", indent=2)
-            purpose = f"to unregister one that no longer exists, such as {others[0]}"
-            yield Command(format_cli_command("deploy", "--remove", others[0]), purpose, indent=2)
+        other_clusters = sorted(
+            {name.partition("/")[2] for name in unchanged if name not in self.desired} - self.left.keys()
+        )
+        if other_clusters:
+            yield Text(f"other registered clusters, unchanged: {', '.join(other_clusters)}", indent=2)
+            purpose = f"to unregister one that no longer exists, such as {other_clusters[0]}"
+            yield Command(format_cli_command("deploy", "--remove", other_clusters[0]), purpose, indent=2)
         for cluster_name, schedules in self.left.items():
             text = (
                 f"{cluster_name} is left as it is: registering it from here would remove the schedules of {schedules}"
@@ -101,7 +106,7 @@ class RegistrationPlan:
 
     def _describe_schedule(self, name: str) -> str:
         """Describe a deployment's new schedule, and its previous one: an outdated file may make backups rarer."""
-        deployment = self.wanted.get(name)
+        deployment = self.desired.get(name)
         if deployment is None or not deployment.cron:
             return ""
         text = f"{deployment.cron} UTC"
@@ -114,12 +119,12 @@ class RegistrationPlan:
 
 def plan_registration(
     client: SyncPrefectClient,
-    wanted: tuple[DeploymentSpec, ...],
+    desired: tuple[DeploymentSpec, ...],
     pool: str,
     remove: Collection[str] = (),
     named: Collection[str] = (),
     pull: Sequence[Mapping[str, Any]] | None = None,
-    here: Collection[str] = (),
+    local_clusters: Collection[str] = (),
 ) -> RegistrationPlan:
     """Compare the declared deployments with those on the server. Deployments in a different work pool are changed.
 
@@ -128,67 +133,88 @@ def plan_registration(
         remove: Clusters without a file here whose deployments are removed. Those of others are kept.
         named: Compare only these clusters, whose schedules may be removed; other files may be outdated copies.
         pull: See :class:`RegistrationPlan`; None for the current steps.
-        here: All clusters with a file here, also those that are not named.
+        local_clusters: All clusters with a file here, also those that are not named.
     """
-    ours = DeploymentFilter(tags=DeploymentFilterTags(all_=[DEPLOYMENT_TAG], any_=[*named, *remove] if named else None))
-    present = {
-        f"{flow.name}/{found['name'].removesuffix(prefect_deployment_name(flow.name, ''))}": found
-        for flow in iter_all_pages(partial(client.read_flows, deployment_filter=ours))
-        for found in _of_flow(client, flow.id, ours)
-    }
-    scheduled, files = {each.name for each in wanted if each.cron}, {each.cluster for each in wanted} - {*named}
-    ending = dict[str, str]()
-    for name in sorted(present.keys() - scheduled):
-        flow, _, cluster = name.partition("/")
-        for one in present[name]["schedules"]:
-            if one["slug"] == SCHEDULE_SLUG and cluster in files:
-                text = f"{flow} (now {one['schedule'].get('cron')} UTC)"
-                ending[cluster] = f"{ending[cluster]}, {text}" if cluster in ending else text
-    by_name = {each.name: each for each in wanted if each.cluster not in ending}
-    clusters = {*remove, *(each.cluster for each in by_name.values())}
-    now = [found for name, found in present.items() if name in by_name]
-    if not now and here:  # a new cluster runs where the others do
-        others = {"tags": {"all_": [DEPLOYMENT_TAG], "any_": [*here]}}
-        now = client.request("POST", "/deployments/filter", json={"deployments": others, "limit": 1}).json()
-    pool = pool or next(filter(None, (found["work_pool_name"] for found in now)), DEFAULT_WORK_POOL)
-    steps = [*(next(filter(None, (found["pull_steps"] for found in now)), ()) if pull is None else pull)]
-    plan = diff_registrations(
-        {
-            name: (_version(each), pool, steps, [(each.cron, "UTC")] if each.cron else [])
-            for name, each in by_name.items()
-        },
-        {
-            name: (found["version"], found["work_pool_name"], found["pull_steps"] or [], _times(found))
-            for name, found in present.items()
-        },
-        lambda name: name.partition("/")[2] not in clusters,
+    tag_filter = DeploymentFilter(
+        tags=DeploymentFilterTags(all_=[DEPLOYMENT_TAG], any_=[*named, *remove] if named else None)
     )
-    return RegistrationPlan(plan, by_name, present, pool, steps, ending)
+    registered = {
+        f"{flow.name}/{existing['name'].removesuffix(prefect_deployment_name(flow.name, ''))}": existing
+        for flow in iter_all_pages(partial(client.read_flows, deployment_filter=tag_filter))
+        for existing in _iter_flow_deployments(client, flow.id, tag_filter)
+    }
+    lost_schedules = _find_lost_schedules(desired, registered, named)
+    by_name = {deployment.name: deployment for deployment in desired if deployment.cluster_name not in lost_schedules}
+    changeable_clusters = {*remove, *(deployment.cluster_name for deployment in by_name.values())}
+
+    # Without options, clusters stay where they run, and a new cluster runs where the others do.
+    examples = [existing for name, existing in registered.items() if name in by_name]
+    if not examples and local_clusters:
+        local_filter = {"tags": {"all_": [DEPLOYMENT_TAG], "any_": [*local_clusters]}}
+        examples = client.request("POST", "/deployments/filter", json={"deployments": local_filter, "limit": 1}).json()
+    pool = pool or _get_first_value(examples, "work_pool_name") or DEFAULT_WORK_POOL
+    if pull is None:
+        pull = _get_first_value(examples, "pull_steps") or []
+
+    desired_versions = {
+        name: (_compute_version(deployment), pool, list(pull), [(deployment.cron, "UTC")] if deployment.cron else [])
+        for name, deployment in by_name.items()
+    }
+    registered_versions = {
+        name: (existing["version"], existing["work_pool_name"], existing["pull_steps"] or [], _list_crons(existing))
+        for name, existing in registered.items()
+    }
+    changes = diff_registrations(
+        desired_versions, registered_versions, lambda name: name.partition("/")[2] not in changeable_clusters
+    )
+    return RegistrationPlan(changes, by_name, registered, pool, list(pull), lost_schedules)
 
 
-def _times(found: Mapping[str, Any]) -> list[tuple[str | None, str | None]]:
+def _find_lost_schedules(
+    desired: Sequence[DeploymentSpec], registered: Mapping[str, Mapping[str, Any]], named: Collection[str]
+) -> dict[str, str]:
+    """Describe the schedules that registering would remove, for each cluster that was not named."""
+    scheduled = {deployment.name for deployment in desired if deployment.cron}
+    unnamed_clusters = {deployment.cluster_name for deployment in desired} - set(named)
+    schedules = defaultdict[str, list[str]](list)
+    for name in sorted(registered.keys() - scheduled):
+        flow, _, cluster_name = name.partition("/")
+        if cluster_name in unnamed_clusters:
+            for cron, _timezone in _list_crons(registered[name]):
+                schedules[cluster_name].append(f"{flow} (now {cron} UTC)")
+    return {cluster_name: ", ".join(descriptions) for cluster_name, descriptions in schedules.items()}
+
+
+def _get_first_value(deployments: Sequence[Mapping[str, Any]], key: str) -> Any:
+    """Return the first value of a key that is not empty; None if there is none."""
+    return next((deployment[key] for deployment in deployments if deployment[key]), None)
+
+
+def _list_crons(deployment: Mapping[str, Any]) -> list[tuple[str | None, str | None]]:
     """Cron expression and time zone of the schedule from the cluster file; it can be edited and deleted in the UI."""
-    schedules = (each["schedule"] for each in found["schedules"] if each["slug"] == SCHEDULE_SLUG)
+    schedules = (entry["schedule"] for entry in deployment["schedules"] if entry["slug"] == SCHEDULE_SLUG)
     return [(schedule.get("cron"), schedule.get("timezone")) for schedule in schedules]
 
 
-def _of_flow(client: SyncPrefectClient, flow: UUID, ours: DeploymentFilter) -> Iterator[dict[str, Any]]:
+def _iter_flow_deployments(
+    client: SyncPrefectClient, flow: UUID, tag_filter: DeploymentFilter
+) -> Iterator[dict[str, Any]]:
     """The deployments of one flow. The server sorts only by name: pages of all flows may miss some with equal names.
 
     They are read as JSON: Prefect's own objects take seconds for some hundred schedules, and are not needed.
     """
-    only = FlowFilter(id=FlowFilterId(any_=[flow])).model_dump(mode="json")
-    body = {"flows": only, "deployments": ours.model_dump(mode="json")}
+    flow_filter = FlowFilter(id=FlowFilterId(any_=[flow])).model_dump(mode="json")
+    body = {"flows": flow_filter, "deployments": tag_filter.model_dump(mode="json")}
     return iter_all_pages(lambda **page: client.request("POST", "/deployments/filter", json={**body, **page}).json())
 
 
-def iter_all_pages(ask: Callable[..., Sequence[_Item]]) -> Iterator[_Item]:
+def iter_all_pages(read_page: Callable[..., Sequence[_Item]]) -> Iterator[_Item]:
     """All items, requested page by page with ``limit`` and ``offset``."""
     offset = 0
-    while page := ask(limit=_PAGE, offset=offset):
+    while page := read_page(limit=_PAGE_SIZE, offset=offset):
         yield from page
         offset += len(page)
-        if len(page) < _PAGE:
+        if len(page) < _PAGE_SIZE:
             return
 
 
@@ -202,33 +228,33 @@ def register_deployments(
     The pool and its queues are created if missing. Without a limit, the queue for scheduled runs keeps its own.
     """
     ensure_work_pool(client, registration.pool)
-    for queue in QUEUE_CONCURRENCY_LIMITS:
-        limit = (
-            scheduled_limit
-            if queue == SCHEDULED_QUEUE
-            or (scheduled_limit or QUEUE_CONCURRENCY_LIMITS[queue]) < QUEUE_CONCURRENCY_LIMITS[queue]
-            else None
+    for queue, default_limit in QUEUE_CONCURRENCY_LIMITS.items():
+        # The limit for scheduled runs also lowers those of the other queues, but never raises them.
+        is_lower = scheduled_limit is not None and scheduled_limit < default_limit
+        _ensure_queue(
+            client, registration.pool, queue, scheduled_limit if queue == SCHEDULED_QUEUE or is_lower else None
         )
-        _ensure_queue(client, registration.pool, queue, limit)
-    todo = {name: change for name, change in registration.changes.items() if change != "keep"}
-    entrypoints = {registration.wanted[name].flow.entrypoint for name, change in todo.items() if change != "remove"}
+    changes = {name: change for name, change in registration.changes.items() if change != "keep"}
+    entrypoints = {registration.desired[name].flow.entrypoint for name, change in changes.items() if change != "remove"}
     flows = {
         entrypoint: client.create_flow_from_name(import_prefect_flow(entrypoint).name) for entrypoint in entrypoints
     }
 
     page = update_overview_page(client) if flows else None
 
-    def work(name: str) -> None:
-        if todo[name] == "remove":
+    def apply_change(name: str) -> None:
+        if changes[name] == "remove":
             with suppress(ObjectNotFound):  # already deleted by another process
-                client.delete_deployment(UUID(registration.present[name]["id"]))
+                client.delete_deployment(UUID(registration.registered[name]["id"]))
         else:
-            each = registration.wanted[name]
-            _create(client, each, flows[each.flow.entrypoint], registration, f"../../artifacts/artifact/{page}")
+            deployment = registration.desired[name]
+            _create_deployment(
+                client, deployment, flows[deployment.flow.entrypoint], registration, f"../../artifacts/artifact/{page}"
+            )
 
     # Schedules first: with hundreds of clusters, the rest takes minutes.
-    scheduled = {name for name, each in registration.wanted.items() if each.cron}
-    run_requests_in_parallel(sorted(todo, key=lambda name: name not in scheduled), work)
+    scheduled = {name for name, deployment in registration.desired.items() if deployment.cron}
+    run_requests_in_parallel(sorted(changes, key=lambda name: name not in scheduled), apply_change)
 
 
 def ensure_work_pool(client: SyncPrefectClient, pool: str) -> None:
@@ -242,73 +268,82 @@ def ensure_work_pool(client: SyncPrefectClient, pool: str) -> None:
 
 def _ensure_queue(client: SyncPrefectClient, pool: str, queue: str, limit: int | None) -> None:
     try:
-        found = client.read_work_queue_by_name(queue, work_pool_name=pool)
+        existing = client.read_work_queue_by_name(queue, work_pool_name=pool)
     except ObjectNotFound:
         client.create_work_queue(
             queue, "Runs started by a schedule", None, limit or QUEUE_CONCURRENCY_LIMITS[queue], work_pool_name=pool
         )
         return
-    if limit is not None and found.concurrency_limit != limit:
-        client.update_work_queue(found.id, concurrency_limit=limit)
+    if limit is not None and existing.concurrency_limit != limit:
+        client.update_work_queue(existing.id, concurrency_limit=limit)
 
 
 def import_prefect_flow(entrypoint: str) -> Flow[..., Any]:
     """The flow at a module path."""
     module, _, name = entrypoint.rpartition(".")
-    found: Flow[..., Any] = getattr(importlib.import_module(module), name)
-    return found
+    flow: Flow[..., Any] = getattr(importlib.import_module(module), name)
+    return flow
 
 
-def _version(each: DeploymentSpec) -> str:
-    return each.version(_schema(each), _summary(each.flow.entrypoint))
+def _compute_version(deployment: DeploymentSpec) -> str:
+    return deployment.version(_build_form_schema(deployment), _get_flow_summary(deployment.flow.entrypoint))
 
 
 @cache
-def _summary(entrypoint: str) -> str:
+def _get_flow_summary(entrypoint: str) -> str:
     return (import_prefect_flow(entrypoint).description or "").partition("\n")[0]
 
 
 @cache
-def _parameters(entrypoint: str) -> dict[str, Any]:
+def _get_flow_parameters(entrypoint: str) -> dict[str, Any]:
     return import_prefect_flow(entrypoint).parameters.model_dump(exclude_unset=True)
 
 
-def _schema(each: DeploymentSpec) -> dict[str, Any]:
-    parameters, spec = _parameters(each.flow.entrypoint), each.spec
-    members, stores = ([one.name for one in several] for several in (spec.hosts, spec.snapshots.stores))
-    return build_parameter_schema(parameters, each.cluster, members, stores)
+def _build_form_schema(deployment: DeploymentSpec) -> dict[str, Any]:
+    members = [host.name for host in deployment.cluster.hosts]
+    stores = [store.name for store in deployment.cluster.snapshots.stores]
+    parameters = _get_flow_parameters(deployment.flow.entrypoint)
+    return build_parameter_schema(parameters, deployment.cluster_name, members, stores)
 
 
-def _create(
-    client: SyncPrefectClient, each: DeploymentSpec, flow_id: UUID, registration: RegistrationPlan, page: str
+def _create_deployment(
+    client: SyncPrefectClient, deployment: DeploymentSpec, flow_id: UUID, registration: RegistrationPlan, page: str
 ) -> None:
-    others = (one for one in registration.existing_schedules(each.name) if one["slug"] != SCHEDULE_SLUG)
+    other_schedules = (
+        existing for existing in registration.existing_schedules(deployment.name) if existing["slug"] != SCHEDULE_SLUG
+    )
     fields = ("schedule", "active", "parameters", "slug")  # Prefect replaces all schedules with the given ones
-    schedules = [DeploymentScheduleCreate.model_validate({name: one[name] for name in fields}) for one in others]
-    if each.cron:
-        schedule = CronSchedule(cron=each.cron, timezone="UTC")
-        active = not registration.is_paused(each.name)
+    schedules = [
+        DeploymentScheduleCreate.model_validate({name: existing[name] for name in fields})
+        for existing in other_schedules
+    ]
+    if deployment.cron:
+        schedule = CronSchedule(cron=deployment.cron, timezone="UTC")
+        active = not registration.is_paused(deployment.name)
         schedules.append(
             DeploymentScheduleCreate(
-                schedule=schedule, slug=SCHEDULE_SLUG, active=active, parameters=dict(each.flow.scheduled_parameters)
+                schedule=schedule,
+                slug=SCHEDULE_SLUG,
+                active=active,
+                parameters=dict(deployment.flow.scheduled_parameters),
             )
         )
-    schema = _schema(each)
+    schema = _build_form_schema(deployment)
     if stored := get_form_snapshot_choices(
-        registration.present.get(each.name, {}).get("parameter_openapi_schema") or {}
+        registration.registered.get(deployment.name, {}).get("parameter_openapi_schema") or {}
     ):
         set_form_snapshot_choices(schema, stored)
     client.create_deployment(
         flow_id=flow_id,
-        name=each.prefect_name,
-        version=_version(each),
+        name=deployment.prefect_name,
+        version=_compute_version(deployment),
         schedules=schedules,
-        parameters=each.parameters,
-        description=f"{_summary(each.flow.entrypoint)}\n\n[All clusters]({page})",
+        parameters=deployment.parameters,
+        description=f"{_get_flow_summary(deployment.flow.entrypoint)}\n\n[All clusters]({page})",
         work_pool_name=registration.pool,
-        work_queue_name=each.queue,
-        tags=[DEPLOYMENT_TAG, each.cluster],
-        entrypoint=each.flow.entrypoint,
+        work_queue_name=deployment.queue,
+        tags=[DEPLOYMENT_TAG, deployment.cluster_name],
+        entrypoint=deployment.flow.entrypoint,
         parameter_openapi_schema=schema,
         enforce_parameter_schema=True,
         pull_steps=[dict(step) for step in registration.pull],
@@ -319,8 +354,9 @@ def _create(
 MAX_PARALLEL_API_REQUESTS = 8
 
 
-def run_requests_in_parallel(items: Collection[_Item], work: Callable[[_Item], object]) -> None:
-    """Call ``work`` for each item, several in parallel. After an error, start no other call and raise the error.
+def run_requests_in_parallel(items: Collection[_Item], send_request: Callable[[_Item], object]) -> None:
+    """Call ``send_request`` for each item, several in parallel. After an error, start no other call and raise the
+    error.
 
     The server handles requests one after another, so this saves only the time between them. A client must be
     thread-safe (httpx's is).
@@ -330,7 +366,7 @@ def run_requests_in_parallel(items: Collection[_Item], work: Callable[[_Item], o
         ThreadPoolExecutor(MAX_PARALLEL_API_REQUESTS, thread_name_prefix="request") as pool,
     ):
         try:
-            for count, request in enumerate(as_completed([pool.submit(work, item) for item in items]), start=1):
+            for count, request in enumerate(as_completed([pool.submit(send_request, item) for item in items]), start=1):
                 request.result()
                 meter.update(count, len(items))
         except BaseException:

@@ -28,9 +28,9 @@ DEFAULT_WORK_POOL = "etcd-flows"
 SCHEDULE_SLUG = "cluster-file"
 
 
-def prefect_deployment_name(flow: str, cluster: str) -> str:
+def prefect_deployment_name(flow: str, cluster_name: str) -> str:
     """Name of a deployment in Prefect; see :attr:`DeploymentSpec.prefect_name`."""
-    return f"{cluster}-{flow}"
+    return f"{cluster_name}-{flow}"
 
 
 @dataclass(frozen=True)
@@ -38,33 +38,33 @@ class DeploymentSpec:
     """The deployment of a flow.
 
     Args:
-        cluster: Name of the cluster file; also the flow's parameter.
-        spec: Content of that file.
+        cluster_name: Name of the cluster file; also the flow's parameter.
+        cluster: Content of that file.
     """
 
     flow: FlowInfo
-    cluster: str
-    spec: Cluster
+    cluster_name: str
+    cluster: Cluster
 
     @property
     def cron(self) -> str | None:
         """Cron expression of its schedule; None if it runs only on demand."""
-        return self.flow.schedule(self.spec)
+        return self.flow.schedule(self.cluster)
 
     @property
     def parameters(self) -> dict[str, str]:
         """Default parameters of its runs."""
-        return {"cluster": self.cluster}
+        return {"cluster": self.cluster_name}
 
     @property
     def name(self) -> str:
         """Name of the deployment in our output."""
-        return f"{self.flow.name}/{self.cluster}"
+        return f"{self.flow.name}/{self.cluster_name}"
 
     @property
     def prefect_name(self) -> str:
         """Name of the deployment in Prefect. Its UI shows the name of the flow in small letters only."""
-        return prefect_deployment_name(self.flow.name, self.cluster)
+        return prefect_deployment_name(self.flow.name, self.cluster_name)
 
     @property
     def queue(self) -> str:
@@ -75,8 +75,8 @@ class DeploymentSpec:
 
     def version(self, schema: Mapping[str, Any], summary: str) -> str:
         """A version that changes whenever the deployment changes, but not with each release of etcd-flows."""
-        own = self.name, self.cron, self.flow.scheduled_parameters, self.queue, self.flow.entrypoint
-        return fingerprint(*own, schema, summary)[:12]
+        settings = self.name, self.cron, self.flow.scheduled_parameters, self.queue, self.flow.entrypoint
+        return fingerprint(*settings, schema, summary)[:12]
 
 
 def build_deployment_specs(clusters: Mapping[str, Cluster]) -> tuple[DeploymentSpec, ...]:
@@ -93,20 +93,22 @@ RegistrationChange = Literal["create", "change", "keep", "remove"]
 
 
 def diff_registrations(
-    wanted: Mapping[str, object], present: Mapping[str, object], of_others: Callable[[str], bool] = lambda name: False
+    desired: Mapping[str, object],
+    registered: Mapping[str, object],
+    is_foreign: Callable[[str], bool] = lambda name: False,
 ) -> dict[str, RegistrationChange]:
-    """The changes that turn the present objects into the wanted ones. Both are versions by name.
+    """The changes that turn the registered objects into the desired ones; both are given as versions by name.
 
     Args:
-        of_others: Whether a name belongs to a cluster without a file here; its file may be on another machine.
+        is_foreign: Whether a name belongs to a cluster without a file here; its file may be on another machine.
     """
-    found: dict[str, RegistrationChange] = {}
-    for name, version in wanted.items():
-        found[name] = "create" if name not in present else "keep" if present[name] == version else "change"
-    for name in present:
-        if name not in wanted:
-            found[name] = "keep" if of_others(name) else "remove"
-    return dict(sorted(found.items()))
+    changes: dict[str, RegistrationChange] = {}
+    for name, version in desired.items():
+        changes[name] = "create" if name not in registered else "keep" if registered[name] == version else "change"
+    for name in registered:
+        if name not in desired:
+            changes[name] = "keep" if is_foreign(name) else "remove"
+    return dict(sorted(changes.items()))
 
 
 def build_git_pull_steps(git: str, token: str) -> list[dict[str, Any]]:
@@ -128,28 +130,32 @@ FIRST_FORM_FIELDS = ("cluster", "plan_only")
 
 
 def build_parameter_schema(
-    schema: Mapping[str, Any], cluster: str, members: Sequence[str] = (), stores: Sequence[str] = ()
+    schema: Mapping[str, Any], cluster_name: str, members: Sequence[str] = (), stores: Sequence[str] = ()
 ) -> dict[str, Any]:
     """The parameters' schema for one cluster's deployment, with the cluster's name, members and stores as choices."""
-    properties = {name: _field(name, value) for name, value in schema["properties"].items()}
-    properties["cluster"] |= {"enum": [cluster], "default": cluster, "description": "The cluster of this deployment."}
+    properties = {name: _make_form_field(name, value) for name, value in schema["properties"].items()}
+    properties["cluster"] |= {
+        "enum": [cluster_name],
+        "default": cluster_name,
+        "description": "The cluster of this deployment.",
+    }
     if members and "member" in properties:
         properties["member"]["enum"] = list(members)
     if stores and "store" in properties and "from_cluster" not in properties:  # may be another cluster's store
         properties["store"]["enum"] = ["", *stores]
     if "snapshot" in properties:
-        properties["snapshot"]["description"] += f" See the artifact {cluster}-snapshots."
-    order = [name for name in FIRST_FORM_FIELDS if name in properties]
-    order += [name for name in properties if name not in FIRST_FORM_FIELDS]
-    for position, name in enumerate(order):
+        properties["snapshot"]["description"] += f" See the artifact {cluster_name}-snapshots."
+    field_names = [name for name in FIRST_FORM_FIELDS if name in properties]
+    field_names += [name for name in properties if name not in FIRST_FORM_FIELDS]
+    for position, name in enumerate(field_names):
         properties[name]["position"] = position
     # Closed: a misspelled parameter is rejected immediately, instead of crashing the run in its worker.
-    return {**schema, "properties": {name: properties[name] for name in order}, "additionalProperties": False}
+    return {**schema, "properties": {name: properties[name] for name in field_names}, "additionalProperties": False}
 
 
-def _field(name: str, value: Mapping[str, Any]) -> dict[str, Any]:
+def _make_form_field(name: str, value: Mapping[str, Any]) -> dict[str, Any]:
     """A parameter with a readable title, and without markup, which the UI would not render."""
-    found = {**value, "title": name.replace("_", " ").capitalize()}
+    form_field = {**value, "title": name.replace("_", " ").capitalize()}
     if "description" in value:
-        found["description"] = value["description"].replace("``", "'").replace("`", "'")
-    return found
+        form_field["description"] = value["description"].replace("``", "'").replace("`", "'")
+    return form_field

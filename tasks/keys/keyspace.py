@@ -21,7 +21,7 @@ from tasks.etcd.rpc import KeyPage, KeyValue
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.snapshots.catalog.find import describe_rebuilt_state
 from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.download.fetch import DownloadProgressCallback, download_snapshot
+from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.temporary_member import (
@@ -181,7 +181,6 @@ def open_snapshot_keyspace(
     entry: CatalogEntry,
     store: SnapshotStore,
     scratch_parent: Path | None = None,
-    progress: DownloadProgressCallback | None = None,
 ) -> Iterator[Keyspace]:
     """Open the keys of a snapshot while the block runs; afterwards, all its files are removed from this machine.
 
@@ -200,9 +199,7 @@ def open_snapshot_keyspace(
     with local_scratch_directory(
         scratch_parent, needed=2 * manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
     ) as scratch_dir:
-        fetched = download_snapshot(
-            entry, store, load_decryption_keys(cluster.snapshots), scratch_dir / "snapshot.db", progress
-        )
+        fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), scratch_dir / "snapshot.db")
         db = fetched.path
         newest = check_database_pages(db, tools).revision
         restore_temporary_data_dir(db, tools, scratch_dir / "member", skip_hash_check=not fetched.has_trailer)

@@ -104,7 +104,7 @@ PROGRESS_LINE_INTERVAL = 5.0
 
 
 class ProgressMeter:
-    """Publishes ``progress`` events for a download, an upload or a copy. One that ends immediately has none.
+    """Publishes ``progress`` events for a download, an upload or a copy.
 
     Args:
         activity: A few words, such as ``downloading etcd``; the same host must not have two with the same words.
@@ -116,7 +116,7 @@ class ProgressMeter:
         self._unit = unit
         self._started = time.monotonic()
         self._next_event = self._started + _FIRST_TRANSFER_EVENT
-        self._published: TransferProgress | None = None
+        self._latest: TransferProgress | None = None
 
     def __enter__(self) -> ProgressMeter:
         return self
@@ -124,27 +124,28 @@ class ProgressMeter:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def close(self) -> None:
-        """Report that the transfer has ended, successfully or not."""
-        if self._published and not self._published.finished:
-            self._publish(replace(self._published, finished=True))
-
     def update(self, done: int, total: int | None) -> None:
         """Report how much is done so far; ``total`` is None if it is unknown. It may be called very often."""
         now = time.monotonic()
+        self._latest = TransferProgress(done, total, now - self._started, self._unit)
         if now >= self._next_event:
             self._next_event = now + _TRANSFER_EVENT_INTERVAL
-            self._publish(TransferProgress(done, total, now - self._started, self._unit))
+            self._publish(self._latest)
+
+    def close(self) -> None:
+        """Report that the transfer has ended, successfully or not."""
+        if self._latest:
+            self._publish(replace(self._latest, finished=True))
+            self._latest = None
 
     def _publish(self, transfer: TransferProgress) -> None:
-        self._published = transfer
         _dispatch(ProgressEvent("progress", self._activity, self._host, transfer=transfer))
 
 
 def format_amounts(transfer: TransferProgress) -> str:
     """Describe a transfer's progress: ``1.2 GiB of 4.0 GiB, 85.0 MiB/s, 34 s left``."""
     format_amount = format_size if transfer.unit == "bytes" else "{:.0f}".format
-    rate = transfer.done / transfer.seconds
+    rate = transfer.done / transfer.seconds if transfer.seconds else 0.0
     total = f" of {format_amount(transfer.total)}" if transfer.total else ""
     text = f"{format_amount(transfer.done)}{total}, {format_amount(rate)}/s"
     if rate and transfer.total and transfer.done < transfer.total:
@@ -173,22 +174,22 @@ FIRST_PROGRESS_SECONDS, PROGRESS_INTERVAL_SECONDS = 2.0, 20.0
 
 
 @contextmanager
-def report_if_slow(what: str, soon: float = FIRST_PROGRESS_SECONDS) -> Iterator[None]:
+def report_if_slow(activity: str, soon: float = FIRST_PROGRESS_SECONDS) -> Iterator[None]:
     """Report what the block does, if it takes longer: for work that is no step, such as reading thousands of files."""
-    over, began = threading.Event(), time.monotonic()
+    has_ended, started = threading.Event(), time.monotonic()
 
-    def watch() -> None:
+    def report() -> None:
         wait = soon
-        while not over.wait(wait):
-            emit("info", f"{what} ({time.monotonic() - began:.0f} s so far)")
+        while not has_ended.wait(wait):
+            emit("info", f"{activity} ({time.monotonic() - started:.0f} s so far)")
             wait = PROGRESS_INTERVAL_SECONDS
 
     # Prefect finds its run log through the context.
-    threading.Thread(target=contextvars.copy_context().run, args=(watch,), daemon=True, name="working").start()
+    threading.Thread(target=contextvars.copy_context().run, args=(report,), daemon=True, name="working").start()
     try:
         yield
     finally:
-        over.set()
+        has_ended.set()
 
 
 @contextmanager
@@ -197,32 +198,35 @@ def report_slow_steps(every: float = PROGRESS_INTERVAL_SECONDS) -> Iterator[None
 
     There is at most one running step per host.
     """
-    begun: dict[str | None, ProgressEvent] = {}
-    told: dict[str | None, float] = {}
-    over = threading.Event()
+    running_steps: dict[str | None, ProgressEvent] = {}
+    reported_at: dict[str | None, float] = {}
+    has_ended = threading.Event()
 
     def follow(event: ProgressEvent) -> None:
         if event.kind == "phase":  # all steps of the previous phase have ended
-            begun.clear()
+            running_steps.clear()
         elif event.kind == "start":
-            begun[event.host], told[event.host] = event, event.at + min(FIRST_PROGRESS_SECONDS, every) - every
+            running_steps[event.host], reported_at[event.host] = (
+                event,
+                event.at + min(FIRST_PROGRESS_SECONDS, every) - every,
+            )
         elif event.kind in ("done", "failed"):
-            begun.pop(event.host, None)
+            running_steps.pop(event.host, None)
 
-    def watch() -> None:
-        while not over.wait(min(every / 4, FIRST_PROGRESS_SECONDS / 2)):
+    def report() -> None:
+        while not has_ended.wait(min(every / 4, FIRST_PROGRESS_SECONDS / 2)):
             now = time.time()
-            for host, event in begun.copy().items():
-                if now - told[host] >= every:
-                    told[host] = now
+            for host, event in running_steps.copy().items():
+                if now - reported_at[host] >= every:
+                    reported_at[host] = now
                     emit("info", f"{event.text}: still running after {now - event.at:.0f} s", host=host)
 
     # Prefect finds its run log through the context.
-    thread = threading.Thread(target=contextvars.copy_context().run, args=(watch,), daemon=True, name="long steps")
+    thread = threading.Thread(target=contextvars.copy_context().run, args=(report,), daemon=True, name="long steps")
     thread.start()
     try:
         with subscribe_to_progress(follow):
             yield
     finally:
-        over.set()
+        has_ended.set()
         thread.join()

@@ -55,22 +55,22 @@ def format_host_names(names: Iterable[str]) -> str:
     """Names of hosts. Consecutive numbers are folded: ``hosts(['db-01', 'db-02', 'db-03']) == 'db-01..03'``."""
     runs = list[list[str]]()
     for name in names:
-        if not runs or _next(runs[-1][-1]) != name:
+        if not runs or _next_host_name(runs[-1][-1]) != name:
             runs.append([])
         runs[-1].append(name)
-    return ", ".join(_folded(run) for run in runs)
+    return ", ".join(_fold_names(run) for run in runs)
 
 
-def _next(name: str) -> str:
-    stem, number = _numbered(name)
+def _next_host_name(name: str) -> str:
+    stem, number = _split_number(name)
     return f"{stem}{int(number) + 1:0{len(number)}}" if number else ""
 
 
-def _folded(run: list[str]) -> str:
-    return f"{run[0]}..{_numbered(run[-1])[1]}" if len(run) > 2 else ", ".join(run)
+def _fold_names(run: list[str]) -> str:
+    return f"{run[0]}..{_split_number(run[-1])[1]}" if len(run) > 2 else ", ".join(run)
 
 
-def _numbered(name: str) -> tuple[str, str]:
+def _split_number(name: str) -> tuple[str, str]:
     """The name without its number, and that number."""
     number = re.sub(r".*\D", "", name)
     return name.removesuffix(number), number

@@ -233,8 +233,8 @@ def test_a_run_that_can_no_longer_be_followed_was_started(monkeypatch: pytest.Mo
     """Otherwise a second restore would be started."""
     monkeypatch.setattr("prefect.client.orchestration.get_client", MagicMock())
     monkeypatch.setattr(trigger, "configure_prefect_client", lambda: "http://127.0.0.1:4200/api")
-    monkeypatch.setattr(trigger, "_start", Mock())
-    monkeypatch.setattr(trigger, "_follow", Mock(side_effect=httpx.ConnectError("refused")))
+    monkeypatch.setattr(trigger, "_start_run", Mock())
+    monkeypatch.setattr(trigger, "_follow_run", Mock(side_effect=httpx.ConnectError("refused")))
     with pytest.raises(PrefectApiError) as failed:
         trigger.run_trigger("disaster-restore", "prod-a", (), None, None, detach=False, as_json=False)
     assert failed.value.state == "the run was started, and may still be running"

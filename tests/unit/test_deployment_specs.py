@@ -26,7 +26,7 @@ from deployments.cli.commands.deploy import run_deploy
 from deployments.cli.commands.trigger import parse_flow_parameters
 from deployments.server.api import REGISTRATION_INCOMPLETE, PrefectApiError, translate_api_errors
 from deployments.server.automations import build_automation_specs, missed_backup_automation, register_automations
-from deployments.server.register import RegistrationPlan, _version, plan_registration, register_deployments
+from deployments.server.register import RegistrationPlan, _compute_version, plan_registration, register_deployments
 from deployments.server.specs import (
     DEFAULT_QUEUE,
     SCHEDULE_SLUG,
@@ -138,7 +138,7 @@ def test_drills_only_where_what_is_stored_can_be_read(tmp_path: Path) -> None:
         (tmp_path / f"{name}.yaml").write_text(f"name: {name}\n{HOSTS}{text}\n")
     found = build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))
     drills = [each for each in found if each.flow.name == "restore-drill"]
-    assert {each.cluster: each.cron for each in drills} == {
+    assert {drill.cluster_name: drill.cron for drill in drills} == {
         "clear": expand_hashed_cron("H H * * 0", "clear", "drill"),
         "monthly": "0 5 1 * *",
         "never": None,
@@ -253,7 +253,7 @@ def test_a_schedule_that_was_deleted_or_edited_in_the_ui_is_restored() -> None:
     )
     client, there = server("prod-a"), {"cron": backup.cron, "timezone": "UTC"}
     (found,) = client.request.return_value.json.return_value
-    found["version"] = _version(backup)
+    found["version"] = _compute_version(backup)
     own = {"slug": "own", "active": True, "schedule": {"interval": 60.0}}
     cases = {"keep": [[there]], "change": [[], [there | {"cron": "0 0 * * *"}], [there | {"timezone": "Asia/Tokyo"}]]}
     for change, lists in cases.items():
@@ -393,7 +393,7 @@ def test_a_monitoring_host_that_is_down_does_not_hide_a_pause(
     monkeypatch: pytest.MonkeyPatch, until: str, runs: str
 ) -> None:
     monkeypatch.setattr(pause, "load_cluster_with_secrets", lambda _: watched())
-    monkeypatch.setattr(pause, "_schedules", Mock())
+    monkeypatch.setattr(pause, "_pause_schedules", Mock())
     monkeypatch.setattr(pause, "open_shell", Mock(side_effect=HostUnreachable("timed out", state="nothing was run")))
     with pytest.raises(HostUnreachable) as caught:
         pause.run_pause("prod-a", until, as_json=False)

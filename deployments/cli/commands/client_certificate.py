@@ -76,7 +76,7 @@ def run_client_certificate(
     """Issue the certificate, valid for ``days`` but no longer than the CA, and print how to use it."""
     cluster = load_cluster(cluster_name).cluster
     cluster.check_supports("setup", "client-certificate")
-    ca, cert, key = _issue(cluster, name, target, days, directory.resolve(), datetime.now(UTC))
+    ca, cert, key = _issue_certificate(cluster, name, target, days, directory.resolve(), datetime.now(UTC))
     end = parse_pem_certificates(cert.read_bytes())[0].not_valid_after_utc
     report = ClientCertificateReport(
         certificate=cert,
@@ -90,23 +90,25 @@ def run_client_certificate(
     return print_report(report, as_json=as_json)
 
 
-def _issue(spec: Cluster, name: str, target: str, days: int, directory: Path, now: datetime) -> tuple[Path, Path, Path]:
+def _issue_certificate(
+    cluster: Cluster, name: str, target: str, days: int, directory: Path, now: datetime
+) -> tuple[Path, Path, Path]:
     if not name or len(name) > MAX_COMMON_NAME_LENGTH or "/" in name:
         raise InputError(
             f"{name!r} can't be the name of a client", remedy=f"use 1-{MAX_COMMON_NAME_LENGTH} characters, no /"
         )
-    authority = load_ca(spec.pki)
+    authority = load_ca(cluster.pki)
     if authority is None:
         raise InputError(
-            f"there is no CA in {spec.pki.state_dir}",
+            f"there is no CA in {cluster.pki.state_dir}",
             remedy="run this on the machine that created the cluster, or copy ca.crt and ca.key from there",
         )
     # etcd's gateway for HTTP clients, such as Patroni, refuses certificates with a common name if there are etcd users.
     common_name = "" if target == "patroni" else name
-    made = authority.issue(CertificateSpec(name, common_name, name, ("client",), (), spec.pki.key_type, days), now)
+    issued = authority.issue(CertificateSpec(name, common_name, name, ("client",), (), cluster.pki.key_type, days), now)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     ca, cert, key = (directory / file for file in ("ca.crt", f"{name}.crt", f"{name}.key"))
-    state_dir.write_file_atomically(key, made.key_pem, 0o600)
-    state_dir.write_file_atomically(cert, made.cert_pem, 0o644)
+    state_dir.write_file_atomically(key, issued.key_pem, 0o600)
+    state_dir.write_file_atomically(cert, issued.cert_pem, 0o644)
     state_dir.write_file_atomically(ca, authority.cert_pem, 0o644)
     return ca, cert, key

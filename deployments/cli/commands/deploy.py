@@ -58,7 +58,7 @@ def run_deploy(
     git: str = "",
     token: str = "",
 ) -> int:
-    """Plan, show the plan, register; returns the exit code.
+    """Compare the cluster files with the server, show the plan, and apply it; returns the exit code.
 
     Args:
         pool: Work pool; empty for the current one.
@@ -66,20 +66,20 @@ def run_deploy(
         named: Clusters to register. If empty, all are registered, but no schedule is removed.
         git: Repository from which the workers get the cluster files; empty for no change, see
             :func:`build_git_pull_steps`.
-        token: For this repository.
+        token: Name of a Prefect Secret block with a token for that repository.
     """
     if token and not git:
         raise InputError("--git-token is only used together with --git", remedy="add --git URL")
     files = {file.stem: file for file in list_cluster_files(cluster_file_directories(os.environ))}
-    if there := sorted(files.keys() & {*remove}):
+    if with_files := sorted(files.keys() & {*remove}):
         raise InputError(
-            f"{there[0]} can't be unregistered: it has a cluster file, {files[there[0]]}",
+            f"{with_files[0]} can't be unregistered: it has a cluster file, {files[with_files[0]]}",
             state="nothing was changed",
             remedy="delete that file first",
         )
     # Problems in the files of others must not prevent changes to the named clusters.
-    warn = print_warning if named or remove else None
-    clusters = load_all_clusters(os.environ, warn, named) if files or not remove else {}
+    on_warning = print_warning if named or remove else None
+    clusters = load_all_clusters(os.environ, on_warning, named) if files or not remove else {}
     raise_if_errors(
         duplicate_cluster_errors(clusters.values(), named),
         "clusters share a name or state directory, nothing was registered",

@@ -88,37 +88,45 @@ def doctor_exit_code(cluster_name: str | None, findings: list[Finding]) -> int:
     return 1 if failed_checks else 0
 
 
-def collect_doctor_findings(cluster: str | None, environ: Mapping[str, str], here: Path) -> list[Finding]:
-    """Run all checks."""
-    clusters, of_files = load_clusters_with_findings(cluster, environ)
-    found = [*prefect_version_findings(metadata.version("prefect")), *local_clock_findings(), *of_files]
-    for name, spec in clusters.items():
-        found += secret_findings(name, spec, environ)
-    blocks = {ref for spec in clusters.values() for _, ref in find_secret_references(spec) if ref.kind == "block"}
-    ordered = sorted(blocks, key=str)
-    questions = [
-        *(each for name, spec in clusters.items() for each in _cluster_checks(name, spec)),
+def collect_doctor_findings(
+    cluster_name: str | None, environ: Mapping[str, str], working_directory: Path
+) -> list[Finding]:
+    """Run all checks for the named cluster file, or for all if the name is None."""
+    clusters, file_findings = load_clusters_with_findings(cluster_name, environ)
+    findings = [*prefect_version_findings(metadata.version("prefect")), *local_clock_findings(), *file_findings]
+    for name, cluster in clusters.items():
+        findings += secret_findings(name, cluster, environ)
+    blocks = {ref for cluster in clusters.values() for _, ref in find_secret_references(cluster) if ref.kind == "block"}
+    sorted_blocks = sorted(blocks, key=str)
+    checks = [
+        *(check for name, cluster in clusters.items() for check in _list_cluster_checks(name, cluster)),
         DoctorCheck(
-            PREFECT_API_CHECK, None, lambda: prefect_api_findings(find_prefect_api(environ, here), ordered), "warning"
+            PREFECT_API_CHECK,
+            None,
+            lambda: prefect_api_findings(find_prefect_api(environ, working_directory), sorted_blocks),
+            "warning",
         ),
     ]
-    return found + run_doctor_checks(questions)
+    return findings + run_doctor_checks(checks)
 
 
-def _cluster_checks(name: str, spec: Cluster) -> list[DoctorCheck]:
+def _list_cluster_checks(name: str, cluster: Cluster) -> list[DoctorCheck]:
 
-    set_current_cluster(spec)
+    set_current_cluster(cluster)
     return [
         *(
             DoctorCheck("logins", f"{name} {host.name}", partial(ssh_login_findings, name, host))
-            for host in list_ssh_hosts(spec)
+            for host in list_ssh_hosts(cluster)
         ),
-        *(DoctorCheck("members", one.name, partial(endpoint_access_findings, one)) for one in spec.endpoints),
-        DoctorCheck("keys", name, lambda: list(operator_key_findings(name, spec))),
-        DoctorCheck("release", name, partial(release_access_findings, name, spec.release)),
         *(
-            DoctorCheck("store", name, partial(store_access_findings, name, spec, each))
-            for each in spec.snapshots.stores
+            DoctorCheck("members", endpoint.name, partial(endpoint_access_findings, endpoint))
+            for endpoint in cluster.endpoints
+        ),
+        DoctorCheck("keys", name, lambda: list(operator_key_findings(name, cluster))),
+        DoctorCheck("release", name, partial(release_access_findings, name, cluster.release)),
+        *(
+            DoctorCheck("store", name, partial(store_access_findings, name, cluster, store))
+            for store in cluster.snapshots.stores
         ),
     ]
 
@@ -126,48 +134,48 @@ def _cluster_checks(name: str, spec: Cluster) -> list[DoctorCheck]:
 #: Name of the check whose errors are invalid input if the cluster was named.
 CLUSTER_FILE_CHECK = "cluster file"
 #: Needed only to read snapshots; :mod:`deployments.cli.commands.doctor_access` checks this secret.
-_FOR_LATER = "snapshots.identity"
+_IDENTITY_KEY = "snapshots.identity"
 
 
 def load_clusters_with_findings(
-    cluster: str | None, environ: Mapping[str, str]
+    cluster_name: str | None, environ: Mapping[str, str]
 ) -> tuple[dict[str, Cluster], list[Finding]]:
     """The valid clusters by name, and the findings about their files."""
-    if cluster is not None:
+    if cluster_name is not None:
         try:
-            file = find_cluster_file(cluster, environ)
+            file = find_cluster_file(cluster_name, environ)
             files = {file.stem: file}  # a path would leave no space for the findings
         except ClusterFileError as error:
-            return {}, _problems(cluster, error.problems)
-        found: list[Finding] = []
+            return {}, _config_problem_findings(cluster_name, error.problems)
+        findings: list[Finding] = []
     else:
-        files, found = _all_files(environ)
+        files, findings = _find_all_files(environ)
     clusters: dict[str, Cluster] = {}
     for name, file in files.items():
         try:
             loaded = load_cluster(file, environ)
         except ClusterFileError as error:
-            found += _problems(name, error.problems)
+            findings += _config_problem_findings(name, error.problems)
             continue
         clusters[name] = loaded.cluster
         members = plural(len(loaded.cluster.members), "member")
-        found.append(Finding("ok", CLUSTER_FILE_CHECK, f"{file}: valid, {members}", name))
-        found += _problems(name, loaded.warnings)
-        found += world_writable_findings(file, name)
-    found += [
-        Finding("error", CLUSTER_FILE_CHECK, each.message, None, each.remedy or "")
-        for each in duplicate_cluster_errors(clusters.values())
+        findings.append(Finding("ok", CLUSTER_FILE_CHECK, f"{file}: valid, {members}", name))
+        findings += _config_problem_findings(name, loaded.warnings)
+        findings += world_writable_findings(file, name)
+    findings += [
+        Finding("error", CLUSTER_FILE_CHECK, duplicate.message, None, duplicate.remedy or "")
+        for duplicate in duplicate_cluster_errors(clusters.values())
     ]
-    return clusters, found
+    return clusters, findings
 
 
-def _all_files(environ: Mapping[str, str]) -> tuple[dict[str, Path], list[Finding]]:
+def _find_all_files(environ: Mapping[str, str]) -> tuple[dict[str, Path], list[Finding]]:
     files: dict[str, Path] = {}
-    found = []
+    findings = []
     for directory in cluster_file_directories(environ):
         if not directory.is_dir() and environ.get("ETCD_FLOWS_CLUSTERS"):
             remedy = "correct ETCD_FLOWS_CLUSTERS, or create the directory"
-            found.append(
+            findings.append(
                 Finding(
                     "error",
                     CLUSTER_FILE_CHECK,
@@ -179,19 +187,19 @@ def _all_files(environ: Mapping[str, str]) -> tuple[dict[str, Path], list[Findin
     for file in discover_cluster_files(environ):
         if (other := files.setdefault(file.stem, file)) != file:
             text = f"{other} and {file} have the same name"
-            found.append(Finding("error", CLUSTER_FILE_CHECK, text, file.stem, "rename one"))
+            findings.append(Finding("error", CLUSTER_FILE_CHECK, text, file.stem, "rename one"))
     if not files:
-        places = ", ".join(map(str, cluster_file_directories(environ)))
+        directories = ", ".join(map(str, cluster_file_directories(environ)))
         remedy = "fine if you pass paths to commands; otherwise put NAME.yaml there, or set ETCD_FLOWS_CLUSTERS"
-        found.append(Finding("warning", CLUSTER_FILE_CHECK, f"no cluster file in {places}", None, remedy))
-    return files, found
+        findings.append(Finding("warning", CLUSTER_FILE_CHECK, f"no cluster file in {directories}", None, remedy))
+    return files, findings
 
 
-def _problems(name: str, problems: Iterable[ConfigProblem]) -> list[Finding]:
+def _config_problem_findings(name: str, problems: Iterable[ConfigProblem]) -> list[Finding]:
     remedy = "docs/cluster-file.md describes all keys"
     return [
-        Finding(each.severity, CLUSTER_FILE_CHECK, str(replace(each, hint=None)), name, each.hint or remedy)
-        for each in problems
+        Finding(problem.severity, CLUSTER_FILE_CHECK, str(replace(problem, hint=None)), name, problem.hint or remedy)
+        for problem in problems
     ]
 
 
@@ -209,22 +217,22 @@ def secret_findings(name: str, cluster: Cluster, environ: Mapping[str, str]) -> 
     :mod:`deployments.cli.commands.doctor_access` checks those in Prefect's blocks.
     """
     references = [
-        (key, ref) for key, ref in find_secret_references(cluster) if ref.kind != "block" and key != _FOR_LATER
+        (key, ref) for key, ref in find_secret_references(cluster) if ref.kind != "block" and key != _IDENTITY_KEY
     ]
-    found = []
+    findings = []
     for key, ref in references:
         try:
             resolve_secret(ref, environ)
         except InputError as error:
-            found.append(Finding("error", "secrets", f"{key}: {error.message}", name, f"{ref}: {error.remedy}"))
+            findings.append(Finding("error", "secrets", f"{key}: {error.message}", name, f"{ref}: {error.remedy}"))
         else:
-            found += _group_can_read(name, key, ref)
-    if references and not found:
+            findings += _group_readable_findings(name, key, ref)
+    if references and not findings:
         return [Finding("ok", "secrets", f"{plural(len(references), 'reference')}, all can be resolved", name)]
-    return found
+    return findings
 
 
-def _group_can_read(name: str, key: str, ref: SecretRef) -> list[Finding]:
+def _group_readable_findings(name: str, key: str, ref: SecretRef) -> list[Finding]:
     if ref.kind == "file" and os.stat(ref.name).st_mode & stat.S_IRGRP:  # noqa: PTH116 - a link is followed
         text = f"{key}: the group of {ref.name} can read it"
         return [Finding("warning", "secrets", text, name, f"chmod 600 {ref.name}, unless that is intended")]
@@ -260,48 +268,49 @@ DOCTOR_TIMEOUT_SECONDS = 15.0
 
 @dataclass(frozen=True)
 class DoctorCheck:
-    """A check that may take time. Our own errors that ``ask`` raises are findings, too."""
+    """A check that may take time.
 
-    check: str
-    where: str | None
-    ask: Callable[[], Sequence[Finding]]
+    Args:
+        subject: The cluster or host that it is about; None for this machine.
+        run: Returns the findings. An error of ours that it raises becomes a finding, too.
+        level: Of the finding for an error or a timeout.
+    """
+
+    name: str
+    subject: str | None
+    run: Callable[[], Sequence[Finding]]
     level: FindingLevel = "error"
     context: Context = field(default_factory=copy_context)
 
 
-def run_doctor_checks(questions: Sequence[DoctorCheck], seconds: float = DOCTOR_TIMEOUT_SECONDS) -> list[Finding]:
-    """Run the checks in parallel; returns the findings in the order of the questions.
+def run_doctor_checks(checks: Sequence[DoctorCheck], seconds: float = DOCTOR_TIMEOUT_SECONDS) -> list[Finding]:
+    """Run the checks in parallel, for ``seconds`` at most; returns the findings in the order of the checks.
 
     A check that takes too long can't be stopped; it continues in a daemon thread, which does not delay the exit.
     """
-    found: dict[int, Sequence[Finding]] = {}
+    results: list[Sequence[Finding]] = [[_timeout_finding(check)] for check in checks]
 
-    def run(number: int, question: DoctorCheck) -> None:
-        found[number] = run_doctor_check(question)
+    def run(index: int) -> None:
+        results[index] = checks[index].context.run(run_doctor_check, checks[index])
 
-    threads = [
-        threading.Thread(target=each.context.run, args=(run, number, each), daemon=True)
-        for number, each in enumerate(questions)
-    ]
-    until = time.monotonic() + seconds
+    threads = [threading.Thread(target=run, args=(index,), daemon=True) for index in range(len(checks))]
+    deadline = time.monotonic() + seconds
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(max(0.0, until - time.monotonic()))
-    return [
-        each for number, question in enumerate(questions) for each in found.get(number) or [_timeout_finding(question)]
-    ]
+        thread.join(max(0.0, deadline - time.monotonic()))
+    return [finding for findings in results for finding in findings]
 
 
-def run_doctor_check(question: DoctorCheck) -> Sequence[Finding]:
-    """The findings of one check. An error of ours becomes a finding."""
+def run_doctor_check(check: DoctorCheck) -> Sequence[Finding]:
+    """Run one check, and return at least one finding."""
     try:
-        return question.ask() or [Finding("ok", question.check, "nothing to check", question.where)]
+        return check.run() or [Finding("ok", check.name, "nothing to check", check.subject)]
     except EtcdFlowsError as error:
-        return [error_to_finding(error, question.check, question.where, question.level)]
+        return [error_to_finding(error, check.name, check.subject, check.level)]
 
 
-def _timeout_finding(question: DoctorCheck) -> Finding:
+def _timeout_finding(check: DoctorCheck) -> Finding:
     text = f"no response within {DOCTOR_TIMEOUT_SECONDS:.0f} s"
     remedy = "check the server, and any firewalls and proxies in between"
-    return Finding(question.level, question.check, text, question.where, remedy)
+    return Finding(check.level, check.name, text, check.subject, remedy)

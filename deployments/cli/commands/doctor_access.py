@@ -46,15 +46,15 @@ from tasks.ssh.shell import Shell
 def list_ssh_hosts(cluster: Cluster) -> list[Host]:
     """All machines that the flows log in to: members, monitoring host, hosts for drills and hooks. Each name once."""
     hooks = (*cluster.restore.before_stop, *cluster.restore.after_verification)
-    places = (cluster.monitoring_host, cluster.drill_host, *hooks)
-    found: dict[str, Host] = {}
-    for host in (*cluster.hosts, *(place.host for place in places if place)):
-        found.setdefault(host.name, host)
-    return [host for host in found.values() if host.connection == "ssh"]
+    sections = (cluster.monitoring_host, cluster.drill_host, *hooks)
+    hosts: dict[str, Host] = {}
+    for host in (*cluster.hosts, *(section.host for section in sections if section)):
+        hosts.setdefault(host.name, host)
+    return [host for host in hosts.values() if host.connection == "ssh"]
 
 
 #: Text for checks that need a secret in a block.
-_IN_BLOCK = "not checked: only runs of flows can read secrets in Prefect's blocks"
+_NOT_CHECKED = "not checked: only runs of flows can read secrets in Prefect's blocks"
 
 
 def _needs_block(part: object) -> bool:
@@ -68,7 +68,7 @@ def ssh_login_findings(name: str, host: Host) -> list[Finding]:
         HostError, InputError: The login or sudo failed.
     """
     if _needs_block(host):
-        text = _IN_BLOCK
+        text = _NOT_CHECKED
     else:
         try:
             Shell(host).run("true", what="a test command")
@@ -107,13 +107,15 @@ def operator_key_findings(name: str, cluster: Cluster) -> Iterator[Finding]:
 
 def local_ca_finding(name: str, cluster: Cluster, authority: CertificateAuthority | None, now: datetime) -> Finding:
     """Whether the CA is here, complete, and valid for long enough. Pure."""
-    place = cluster.pki.state_dir
+    state_dir = cluster.pki.state_dir
     if authority is None:
-        text = f"no CA in {place}: bootstrap-cluster creates one; if the cluster has one elsewhere, copy it here first"
+        text = (
+            f"no CA in {state_dir}: bootstrap-cluster creates one; if the cluster has one elsewhere, copy it here first"
+        )
         return Finding("ok", "state directory", text, name)
-    ends = authority.cert.not_valid_after_utc
-    days = (ends - now).days
-    text = f"the CA in {place} expire{'s' if days >= 0 else 'd'} on {ends:%Y-%m-%d}"
+    expiry = authority.cert.not_valid_after_utc
+    days = (expiry - now).days
+    text = f"the CA in {state_dir} expire{'s' if days >= 0 else 'd'} on {expiry:%Y-%m-%d}"
     text += f", in {plural(days, 'day')}" if days >= 0 else ""
     if days < DOCTOR_CA_WARNING_DAYS:
         remedy = f"replace it: {cluster.command('rotate-ca', '--stage', 'trust', '--plan')}"
@@ -180,36 +182,38 @@ def store_access_findings(name: str, cluster: Cluster, settings: StoreSettings) 
         StoreError: The store can't be read.
     """
     if _needs_block(settings):
-        return [Finding("ok", "store", f"{settings.name}: {_IN_BLOCK}", name)]
+        return [Finding("ok", "store", f"{settings.name}: {_NOT_CHECKED}", name)]
     store = create_store_client(settings, cluster.name, cluster_state_dir(cluster))
     try:
-        library = read_repository(cluster, {settings.name: store}, load_trusted_public_keys(cluster))
-        library.check_any_store_readable()
-        found = [store_catalog_finding(name, library.catalogs[0], datetime.now(UTC), cluster.command("snapshots list"))]
-        found += old_encryption_findings(name, library.catalogs[0], cluster)
+        repository = read_repository(cluster, {settings.name: store}, load_trusted_public_keys(cluster))
+        repository.check_any_store_readable()
+        findings = [
+            store_catalog_finding(name, repository.catalogs[0], datetime.now(UTC), cluster.command("snapshots list"))
+        ]
+        findings += old_encryption_findings(name, repository.catalogs[0], cluster)
         if isinstance(store, S3Store) and (problem := store.describe_lifecycle_problem()):
             remedy = "use a lifecycle rule that removes only noncurrent versions (NoncurrentVersionExpiration); "
             remedy += "snapshots.retention removes old snapshots"
-            found.append(Finding("warning", "store", f"{settings.name} ({store.where}): {problem}", name, remedy))
-        return found
+            findings.append(Finding("warning", "store", f"{settings.name} ({store.where}): {problem}", name, remedy))
+        return findings
     finally:
         store.close()
 
 
 def store_catalog_finding(name: str, catalog: Catalog, now: datetime, listing: str = "") -> Finding:
     """The state of a store's snapshots; ``listing`` is the command that lists them. Pure."""
-    where = f"{catalog.store} ({catalog.where})"
+    store = f"{catalog.store} ({catalog.where})"
     if lost := describe_lost_snapshots(catalog):
         level: FindingLevel = "error" if catalog.state == "deleted" else "warning"
         remedy = "" if catalog.state == "unknown" else lost_snapshots_remedy(catalog)
-        return Finding(level, "store", f"{where}: {lost}", name, remedy)
+        return Finding(level, "store", f"{store}: {lost}", name, remedy)
     if catalog.state == "empty":
-        return Finding("ok", "store", f"{where}: readable; no snapshot of this cluster yet", name)
+        return Finding("ok", "store", f"{store}: readable; no snapshot of this cluster yet", name)
     if not catalog.entries:
-        return Finding("warning", "store", f"{where}: no manifest can be read", name, listing)
+        return Finding("warning", "store", f"{store}: no manifest can be read", name, listing)
     seconds = (now - catalog.entries[0].taken_at).total_seconds()
-    old = "dated in the future" if seconds < 0 else f"{format_age(seconds)} old"
-    return Finding("ok", "store", f"{where}: {plural(len(catalog.entries), 'snapshot')}, the newest {old}", name)
+    age = "dated in the future" if seconds < 0 else f"{format_age(seconds)} old"
+    return Finding("ok", "store", f"{store}: {plural(len(catalog.entries), 'snapshot')}, the newest {age}", name)
 
 
 def old_encryption_findings(name: str, catalog: Catalog, cluster: Cluster) -> Iterator[Finding]:
@@ -220,7 +224,7 @@ def old_encryption_findings(name: str, catalog: Catalog, cluster: Cluster) -> It
         remedy = "retention will eventually remove them, except for imported ones; to delete the newest now: "
         remedy += cluster.command("prune-snapshots", "--remove", plain[0], "--plan")
         yield Finding("warning", "encryption", text, name, remedy)
-    with suppress(InputError):  # reported by age_finding()
+    with suppress(InputError):  # reported by encryption_key_finding()
         keys = load_decryption_keys(cluster.snapshots)
         unpinned = [entry.manifest for entry in catalog.entries if not entry.pinned]
         if locked := [manifest for manifest in unpinned if keys and not can_decrypt_snapshot(manifest, keys)]:
@@ -231,7 +235,7 @@ def old_encryption_findings(name: str, catalog: Catalog, cluster: Cluster) -> It
 
 
 #: Glob pattern for the directories of a cache, without the hidden ones of interrupted downloads.
-_COMPLETE = "[!.]*"
+_COMPLETE_DOWNLOADS = "[!.]*"
 
 
 def release_access_findings(name: str, release: ReleaseSpec) -> list[Finding]:
@@ -240,37 +244,39 @@ def release_access_findings(name: str, release: ReleaseSpec) -> list[Finding]:
     Raises:
         ReleaseError: The release is not available.
     """
-    what = f"etcd {release.version}"
-    cached = sorted(path.name for path in release.cache.glob(f"{_COMPLETE}/etcd-v{release.version}-linux-*.tar.gz"))
+    title = f"etcd {release.version}"
+    cached = sorted(
+        path.name for path in release.cache.glob(f"{_COMPLETE_DOWNLOADS}/etcd-v{release.version}-linux-*.tar.gz")
+    )
     if cached:
-        return [Finding("ok", "release", f"{what}: {', '.join(cached)} is in {release.cache}", name)]
-    places = list_release_sources(ETCD_PRODUCT, release.source, release.version, worker_arch())
+        return [Finding("ok", "release", f"{title}: {', '.join(cached)} is in {release.cache}", name)]
+    sources = list_release_sources(ETCD_PRODUCT, release.source, release.version, worker_arch())
     try:
         if not release.sha256:
-            places = (find_release_checksum(places, ReleaseRequest(ETCD_PRODUCT, release.version, worker_arch()))[0],)
-        place = download_release_tarball(places, BytesIO(), probe=True)
+            sources = (find_release_checksum(sources, ReleaseRequest(ETCD_PRODUCT, release.version, worker_arch()))[0],)
+        source = download_release_tarball(sources, BytesIO(), probe=True)
     except ReleaseError as error:
-        if release.version_set or not any(release.cache.glob(f"{_COMPLETE}/etcd-v*-linux-*.tar.gz")):
+        if release.version_set or not any(release.cache.glob(f"{_COMPLETE_DOWNLOADS}/etcd-v*-linux-*.tar.gz")):
             raise
         text = f"{error.message} (only new clusters need this release; existing ones keep their version)"
         return [Finding("warning", "release", text, name, error.remedy or "")]
-    return [Finding("ok", "release", f"{what}: {place.redacted_tarball}", name)]
+    return [Finding("ok", "release", f"{title}: {source.redacted_tarball}", name)]
 
 
 #: Name of the check of Prefect's API.
 PREFECT_API_CHECK = "prefect api"
 #: Timeout for requests to the API, in seconds.
-_API_SECONDS = 5.0
+_API_TIMEOUT_SECONDS = 5.0
 #: Maximum difference between two clocks, in seconds: schedules and the order of log lines depend on both.
-_SKEW = 30.0
+_MAX_CLOCK_SKEW_SECONDS = 30.0
 
 
 def prefect_api_findings(api: PrefectApi | None, blocks: Iterable[SecretRef] = ()) -> list[Finding]:
     """Check the API, and whether it has the blocks with secrets of cluster files. The secrets are never read."""
     if api is None:
         text = "none is set: flows run without Prefect, so no UI shows them and no schedule starts them"
-        found = [Finding("ok", PREFECT_API_CHECK, f"{text}; `{format_cli_command('serve')}` starts a server")]
-        return found + [
+        findings = [Finding("ok", PREFECT_API_CHECK, f"{text}; `{format_cli_command('serve')}` starts a server")]
+        return findings + [
             missing_block_finding(ref, "can't be read, since no Prefect API is configured") for ref in blocks
         ]
     if not api.url.startswith(("http://", "https://")):
@@ -278,59 +284,62 @@ def prefect_api_findings(api: PrefectApi | None, blocks: Iterable[SecretRef] = (
         return [
             Finding("error", PREFECT_API_CHECK, f"{api.source} is not an http(s) URL: {api.redacted_url}", None, remedy)
         ]
-    found = server_password_findings(os.environ)
-    if problem := api.probe_problem(_API_SECONDS):
-        found.append(unusable_api_finding(api, problem))
-        return found + [missing_block_finding(ref, f"{api.redacted_url} {problem}") for ref in blocks]
-    answer = api.get("admin/version", _API_SECONDS)
-    date = answer.headers.get("date")
-    ahead = parsedate_to_datetime(date).timestamp() - time.time() if date else 0.0
-    found += responding_api_findings(api, answer.text, ahead, installed=metadata.version("prefect"))
-    if api.auth and not replace(api, auth="").probe_problem(_API_SECONDS):
-        found.append(passwordless_api_finding(api))
+    findings = server_password_findings(os.environ)
+    if problem := api.probe_problem(_API_TIMEOUT_SECONDS):
+        findings.append(unusable_api_finding(api, problem))
+        return findings + [missing_block_finding(ref, f"{api.redacted_url} {problem}") for ref in blocks]
+    response = api.get("admin/version", _API_TIMEOUT_SECONDS)
+    date = response.headers.get("date")
+    clock_offset = parsedate_to_datetime(date).timestamp() - time.time() if date else 0.0
+    findings += responding_api_findings(api, response.text, clock_offset, installed=metadata.version("prefect"))
+    if api.auth and not replace(api, auth="").probe_problem(_API_TIMEOUT_SECONDS):
+        findings.append(passwordless_api_finding(api))
     for ref in blocks:
         kind, name = ref.name.rpartition("/")[::2]
-        place = f"block_types/slug/{quote(kind or 'secret')}/block_documents/name/{quote(name)}"
-        if api.get(place, _API_SECONDS).status_code != 200:
-            found.append(missing_block_finding(ref, f"{api.redacted_url} has no block of that name"))
+        path = f"block_types/slug/{quote(kind or 'secret')}/block_documents/name/{quote(name)}"
+        if api.get(path, _API_TIMEOUT_SECONDS).status_code != 200:
+            findings.append(missing_block_finding(ref, f"{api.redacted_url} has no block of that name"))
         else:
             text = f"{ref}: in Prefect's database; keep the secret in a second place, or back up that database"
-            found.append(Finding("ok", "secrets", text))
-    return found
+            findings.append(Finding("ok", "secrets", text))
+    return findings
 
 
 def unusable_api_finding(api: PrefectApi, problem: str) -> Finding:
     """The finding for an API that no run can use; see :meth:`PrefectApi.probe_problem`."""
     remedy = (
         f"check the server and PREFECT_API_AUTH_STRING (`{format_cli_command('serve')}` keeps it in the file "
-        "`auth` in its "
-        "--state directory), or unset the URL: flows then run from the command line, but not on a schedule"
+        "`auth` in its --state directory), or unset the URL: flows then run from the command line, but not on a "
+        "schedule"
     )
     level: FindingLevel = "error" if problem == CREDENTIALS_REJECTED else "warning"
     return Finding(level, PREFECT_API_CHECK, f"{api.redacted_url} (from {api.source}) {problem}", None, remedy)
 
 
-def responding_api_findings(api: PrefectApi, version: str, ahead: float, installed: str) -> list[Finding]:
+def responding_api_findings(api: PrefectApi, version: str, clock_offset: float, installed: str) -> list[Finding]:
     """Findings about an API that responds. Pure.
 
     Args:
         version: Response of ``admin/version``, JSON.
-        ahead: Seconds that the server's clock is ahead of this machine's.
+        clock_offset: Seconds that the server's clock is ahead of this machine's.
         installed: Version of Prefect on this machine.
     """
-    where = f"{api.redacted_url} (from {api.source})"
-    found = [_version_finding(where, version, installed)]
+    api_name = f"{api.redacted_url} (from {api.source})"
+    findings = [_version_finding(api_name, version, installed)]
     if not api.auth:
-        found.append(passwordless_api_finding(api))
+        findings.append(passwordless_api_finding(api))
     if not api.is_loopback and not api.url.startswith("https://"):
-        text = f"{where} is used without TLS: its password, all parameters and reports can be intercepted"
-        found.append(Finding("warning", PREFECT_API_CHECK, text, None, "put a reverse proxy with TLS in front of it"))
-    if abs(ahead) > _SKEW:
-        text = (
-            f"the Prefect server's clock is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} this machine's"
+        text = f"{api_name} is used without TLS: its password, all parameters and reports can be intercepted"
+        findings.append(
+            Finding("warning", PREFECT_API_CHECK, text, None, "put a reverse proxy with TLS in front of it")
         )
-        found.append(Finding("warning", "clock", text, None, "synchronize both with the same time servers"))
-    return found
+    if abs(clock_offset) > _MAX_CLOCK_SKEW_SECONDS:
+        text = (
+            f"the Prefect server's clock is {abs(clock_offset):.0f} s "
+            f"{'ahead of' if clock_offset > 0 else 'behind'} this machine's"
+        )
+        findings.append(Finding("warning", "clock", text, None, "synchronize both with the same time servers"))
+    return findings
 
 
 def passwordless_api_finding(api: PrefectApi) -> Finding:
@@ -345,9 +354,9 @@ def passwordless_api_finding(api: PrefectApi) -> Finding:
     return Finding("warning", PREFECT_API_CHECK, text, None, remedy)
 
 
-def missing_block_finding(ref: SecretRef, why: str) -> Finding:
+def missing_block_finding(ref: SecretRef, reason: str) -> Finding:
     """The finding for a secret whose block is not available."""
-    return Finding("error", "secrets", f"{ref}: {why}", None, "if missing, create it in the UI: Blocks, Secret")
+    return Finding("error", "secrets", f"{ref}: {reason}", None, "if missing, create it in the UI: Blocks, Secret")
 
 
 def server_password_findings(environ: Mapping[str, str]) -> list[Finding]:
@@ -360,21 +369,21 @@ def server_password_findings(environ: Mapping[str, str]) -> list[Finding]:
     return []
 
 
-def _version_finding(where: str, body: str, installed: str) -> Finding:
+def _version_finding(api_name: str, body: str, installed: str) -> Finding:
     try:
-        there, here = Version(str(json.loads(body))), Version(installed)
+        server_version, client_version = Version(str(json.loads(body))), Version(installed)
     except (ValueError, InvalidVersion):
         return Finding(
-            "warning", PREFECT_API_CHECK, f"{where} does not report its version", None, "is it Prefect's API?"
+            "warning", PREFECT_API_CHECK, f"{api_name} does not report its version", None, "is it Prefect's API?"
         )
-    text = f"{where} responds; it runs Prefect {there}, this machine {here}"
-    if (there.major, there.minor) < (here.major, here.minor):
+    text = f"{api_name} responds; it runs Prefect {server_version}, this machine {client_version}"
+    if (server_version.major, server_version.minor) < (client_version.major, client_version.minor):
         return Finding(
             "warning", PREFECT_API_CHECK, text, None, "upgrade the server: it may not support a newer client"
         )
     return Finding("ok", PREFECT_API_CHECK, text)
 
 
-def error_to_finding(error: EtcdFlowsError, check: str, where: str | None, level: FindingLevel = "error") -> Finding:
+def error_to_finding(error: EtcdFlowsError, check: str, subject: str | None, level: FindingLevel = "error") -> Finding:
     """Convert an error of ours to a finding; its text contains no secret (:mod:`tasks.errors`)."""
-    return Finding(level, check, error.message, where, error.remedy or "correct that, and run doctor again")
+    return Finding(level, check, error.message, subject, error.remedy or "correct that, and run doctor again")

@@ -12,14 +12,14 @@ from tasks.snapshots.backup.source_member import get_operator_client_files
 
 def run_etcdctl(cluster_name: str, words: Sequence[str]) -> int:
     """Replace this process by etcdctl, with the endpoints and the operator's certificate of the cluster."""
-    spec = load_cluster_with_secrets(cluster_name)
-    login = {"endpoints": ",".join(member.client_url for member in spec.members)}
+    cluster = load_cluster_with_secrets(cluster_name)
+    login = {"endpoints": ",".join(member.client_url for member in cluster.members)}
     if login["endpoints"].startswith("https"):
-        files = get_operator_client_files(spec)
+        files = get_operator_client_files(cluster)
         login |= {"cacert": str(files.ca), "cert": str(files.cert), "key": str(files.key)}
     # etcdctl refuses a setting that is both in the environment and on the command line.
-    given = {word.partition("=")[0] for word in words}
+    options = {word.partition("=")[0] for word in words}
     environ = {name: value for name, value in os.environ.items() if not name.startswith("ETCDCTL_")}
-    environ |= {f"ETCDCTL_{name.upper()}": value for name, value in login.items() if f"--{name}" not in given}
-    program = ensure_local_etcd_binaries(spec.release).etcdctl
+    environ |= {f"ETCDCTL_{name.upper()}": value for name, value in login.items() if f"--{name}" not in options}
+    program = ensure_local_etcd_binaries(cluster.release).etcdctl
     os.execve(program, [program.name, *words], environ)  # noqa: S606 - the release's own program

@@ -115,7 +115,7 @@ def run_history(
             lambda text: print_message(f"versions may be missing: {text}", "warning", stderr=True),
         )
     if show or diff:
-        print_data(_contents(history.versions, show or diff, out, compare=bool(diff)))
+        print_data(_format_value(history.versions, show or diff, out, compare=bool(diff)))
         return 0
     report = HistoryReport(
         cluster=cluster.name,
@@ -139,13 +139,22 @@ def suggest_undo_commands(history: KeyHistory, selection: KeySelection) -> Itera
         yield Command(command, "The cluster was restored since. To find, and restore, what was lost then")
 
 
-def _contents(versions: Sequence[KeyVersion], revision: int, out: Path | None, *, compare: bool) -> str:
-    """The value at a revision, or its difference from the previous version."""
-    at = next((number for number, version in enumerate(versions) if version.revision == revision), None)
-    if at is None or len({version.key for version in versions}) > 1:
-        why = f"has no version at revision {revision}" if at is None else "contains several keys"
-        raise InputError(f"the selection {why}", remedy="select one key, and a revision that is listed for it")
-    value = versions[at].value
+def _format_value(versions: Sequence[KeyVersion], revision: int, out: Path | None, *, compare: bool) -> str:
+    """Return the text to print for the value at a revision.
+
+    Args:
+        versions: Of one key, newest first.
+        out: A new file to write the value to; the text then only names it.
+        compare: Return the difference from the previous version instead.
+
+    Raises:
+        InputError: There is no such version, the value is not text, or the file can't be written.
+    """
+    index = next((number for number, version in enumerate(versions) if version.revision == revision), None)
+    if index is None or len({version.key for version in versions}) > 1:
+        reason = f"has no version at revision {revision}" if index is None else "contains several keys"
+        raise InputError(f"the selection {reason}", remedy="select one key, and a revision that is listed for it")
+    value = versions[index].value
     if out is not None:
         try:
             with open(out, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
@@ -153,14 +162,16 @@ def _contents(versions: Sequence[KeyVersion], revision: int, out: Path | None, *
         except OSError as error:
             raise InputError(f"could not write {out}: {error.strerror}", remedy="give another path") from error
         return f"{out}: {format_size(len(value))}\n"
-    earlier = next(iter(versions[at + 1 :]), None)
+    earlier = next(iter(versions[index + 1 :]), None)
     before = earlier.value if compare and earlier else b""
     try:
-        new, old = value.decode(), before.decode()
+        text, previous_text = value.decode(), before.decode()
     except UnicodeDecodeError:
         raise InputError("the value is not text", remedy="write it to a file: --out") from None
     if not compare:
-        return new if new.endswith("\n") else f"{new}\n"
+        return text if text.endswith("\n") else f"{text}\n"
     label = "before a restore" if earlier and earlier.before_restore else "before"
-    lines = difflib.unified_diff(old.splitlines(), new.splitlines(), label, f"revision {revision}", lineterm="")
+    lines = difflib.unified_diff(
+        previous_text.splitlines(), text.splitlines(), label, f"revision {revision}", lineterm=""
+    )
     return "".join(f"{line}\n" for line in lines)

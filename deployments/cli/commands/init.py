@@ -26,9 +26,9 @@ from tasks.output.report import Report
 from tasks.pki.state_dir import write_file_atomically
 
 
-def _run(*words: str, given: str = "") -> subprocess.CompletedProcess[str]:
+def _run_openssh(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
     """Run a program of OpenSSH."""
-    return subprocess.run(words, input=given, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed program
+    return subprocess.run(words, input=stdin, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed program
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class SshConfigEntry:
 
     @classmethod
     def from_ssh_config(cls, host: str) -> SshConfigEntry:
-        """Ask ``ssh -G``, which connects to nobody.
+        """Read the configuration with ``ssh -G``, which does not connect.
 
         Args:
             host: Name, address or alias, also as USER@HOST:PORT.
@@ -51,18 +51,22 @@ class SshConfigEntry:
         Raises:
             InputError: ssh does not accept this name, or its configuration.
         """
-        user, _, place = host.rpartition("@")
-        name, _, port = place.partition(":") if place.count(":") == 1 else (place, "", "")
-        done = _run("ssh", "-G", *(("-l", user) if user else ()), *(("-p", port) if port else ()), "--", name)
-        lines = [line.split(maxsplit=1) for line in done.stdout.splitlines() if " " in line]
-        found, keys = dict(lines), [value for key, value in lines if key == "identityfile"]
-        if done.returncode or "hostname" not in found:
-            raise InputError(f"ssh can't use {host!r}: {done.stderr.strip()}", remedy="correct it, or ~/.ssh/config")
-        jump = found.get("proxyjump", "none")
+        user, _, destination = host.rpartition("@")
+        name, _, port = destination.partition(":") if destination.count(":") == 1 else (destination, "", "")
+        result = _run_openssh("ssh", "-G", *(("-l", user) if user else ()), *(("-p", port) if port else ()), "--", name)
+        lines = [line.split(maxsplit=1) for line in result.stdout.splitlines() if " " in line]
+        settings, keys = dict(lines), [value for key, value in lines if key == "identityfile"]
+        if result.returncode or "hostname" not in settings:
+            raise InputError(f"ssh can't use {host!r}: {result.stderr.strip()}", remedy="correct it, or ~/.ssh/config")
+        jump = settings.get("proxyjump", "none")
         # Without a configured key, ssh names all its default ones.
         key = keys[0] if len(keys) == 1 else ""
         return cls(
-            found["hostname"], found["user"], found["port"], key, None if jump == "none" else cls.from_ssh_config(jump)
+            settings["hostname"],
+            settings["user"],
+            settings["port"],
+            key,
+            None if jump == "none" else cls.from_ssh_config(jump),
         )
 
     @property
@@ -92,7 +96,7 @@ class InitReport(Report):
 
 
 def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
-    """Write ``NAME.yaml``, and say what to run next.
+    """Write ``NAME.yaml``, and print the command to run next; returns the exit code.
 
     Args:
         backups: Directory or ``s3://BUCKET`` for snapshots; empty to ask.
@@ -108,28 +112,28 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
     cluster = parse_cluster(render_cluster_file(name, logins, backups).encode(), file, os.environ).cluster
     for login in dict.fromkeys(logins.values()):
         _trust_host_key(login)
-    if not backups.startswith("s3://") and not (place := Path(backups).expanduser()).is_dir():
-        click.confirm(f"The directory {place} does not exist. Create it?", abort=True, err=True)
-        place.mkdir(mode=0o700, parents=True)
-    running = {host: _discover_or_warn(one) for host, one in zip(logins, cluster.hosts, strict=True)}
+    if not backups.startswith("s3://") and not (directory := Path(backups).expanduser()).is_dir():
+        click.confirm(f"The directory {directory} does not exist. Create it?", abort=True, err=True)
+        directory.mkdir(mode=0o700, parents=True)
+    running = {host: _discover_or_warn(cluster_host) for host, cluster_host in zip(logins, cluster.hosts, strict=True)}
     if not any(running.values()):
         file.write_text(render_cluster_file(name, logins, backups))
         return print_report(InitReport(file=file, is_existing_cluster=False), as_json=False)
-    existing = {host: found for host, found in running.items() if found}
+    existing = {host: etcd for host, etcd in running.items() if etcd}
     if lacking := [host for host in hosts if host not in existing]:
         message = f"etcd was found on {', '.join(existing)}, but not on {', '.join(lacking)}"
         raise InputError(message, remedy="start it there, or correct the login")
     pems = fetch_existing_client_cert(cluster.hosts[0])
     text = render_cluster_file(name, logins, backups, existing, certificate=bool(pems))
     parse_cluster(text.encode(), file, os.environ)
-    for part, pem in zip(_PARTS.values(), pems, strict=False):
+    for part, pem in zip(_CERTIFICATE_FILES.values(), pems, strict=False):
         write_file_atomically(Path(f"{name}-{part}"), pem.encode(), 0o600)
     file.write_text(text)
     return print_report(InitReport(file=file, is_existing_cluster=True), as_json=False)
 
 
 #: Files of a client certificate: keys in the cluster file, and ends of their names.
-_PARTS = {"ca": "ca.crt", "cert": "client.crt", "key": "client.key"}
+_CERTIFICATE_FILES = {"ca": "ca.crt", "cert": "client.crt", "key": "client.key"}
 
 
 def _discover_or_warn(host: Host) -> DiscoveredEtcd | None:
@@ -149,19 +153,21 @@ def render_cluster_file(
     *,
     certificate: bool = False,
 ) -> str:
-    """The cluster file. Pure.
+    """Return the text of the cluster file.
 
     Args:
         existing: The etcd that another tool has set up, by host.
         certificate: Whether a client certificate of it is next to the file.
     """
     lines = [f"name: {name}"]
-    if existing and not all(one.is_manageable for one in existing.values()):
-        lines.append(f"endpoints: [{', '.join(one.client_url for one in existing.values())}]")
+    if existing and not all(etcd.is_manageable for etcd in existing.values()):
+        lines.append(f"endpoints: [{', '.join(etcd.client_url for etcd in existing.values())}]")
     else:
-        lines += _hosts(logins, existing)
+        lines += _render_host_sections(logins, existing)
     if certificate:
-        lines.append(f"client_certificate: {{{', '.join(f'{key}: {name}-{part}' for key, part in _PARTS.items())}}}")
+        lines.append(
+            f"client_certificate: {{{', '.join(f'{key}: {name}-{part}' for key, part in _CERTIFICATE_FILES.items())}}}"
+        )
     bucket, _, prefix = backups.removeprefix("s3://").partition("/")
     store = f"{{name: local, directory: {backups}}}"
     if backups.startswith("s3://"):
@@ -179,31 +185,35 @@ def render_cluster_file(
     )
 
 
-def _hosts(logins: Mapping[str, SshConfigEntry], existing: Mapping[str, DiscoveredEtcd] | None) -> list[str]:
+def _render_host_sections(
+    logins: Mapping[str, SshConfigEntry], existing: Mapping[str, DiscoveredEtcd] | None
+) -> list[str]:
     """The sections ``hosts``, ``ssh`` and ``etcd``."""
-    first, *others = dict.fromkeys(login.ssh_section for login in logins.values())
+    first_login, *other_logins = dict.fromkeys(login.ssh_section for login in logins.values())
     lines = ["hosts:" + " " * 35 + "# one member of the cluster on each"]
     for number, (host, login) in enumerate(logins.items(), 1):
         member = (
-            existing[host].host_entry if existing else {"name": _member_name(host, number), "address": login.address}
+            existing[host].host_entry
+            if existing
+            else {"name": _choose_member_name(host, number), "address": login.address}
         )
-        own = login.ssh_section[1:-1] if others else ""
+        host_login = login.ssh_section[1:-1] if other_logins else ""
         if member["address"] != login.address:
-            own = f"address: {login.address}{own and f', {own}'}"
+            host_login = f"address: {login.address}{host_login and f', {host_login}'}"
         # What a host reports must not become more than one value.
         words = [
             yaml.safe_dump({key: value}, default_flow_style=True, width=1000)[1:-2] for key, value in member.items()
         ]
-        words += [f"ssh: {{{own}}}"] if own else []
+        words += [f"ssh: {{{host_login}}}"] if host_login else []
         lines.append(f"  - {{{', '.join(words)}}}")
-    lines += [] if others else [f"ssh: {first}"]
+    lines += [] if other_logins else [f"ssh: {first_login}"]
     if existing:
         manager = next(iter(existing.values())).manager
         lines += ["etcd:", f"  existing: {manager}".ljust(40) + " # another tool's: etcd-flows never changes its setup"]
     return lines
 
 
-def _member_name(host: str, number: int) -> str:
+def _choose_member_name(host: str, number: int) -> str:
     """The host's short name, or a number if it was given by its address."""
     try:
         ipaddress.ip_address(host)
@@ -213,21 +223,21 @@ def _member_name(host: str, number: int) -> str:
 
 
 def _trust_host_key(login: SshConfigEntry) -> None:
-    """Add the host's key to the known ones, if the operator says that it is the right one."""
+    """Add the host's key to the known ones, after the operator has confirmed its fingerprint."""
     known_hosts = Path("~/.ssh/known_hosts").expanduser()
     entry = login.address if login.port == "22" else f"[{login.address}]:{login.port}"
-    if known_hosts.exists() and _run("ssh-keygen", "-F", entry, "-f", str(known_hosts)).returncode == 0:
+    if known_hosts.exists() and _run_openssh("ssh-keygen", "-F", entry, "-f", str(known_hosts)).returncode == 0:
         return
     if login.jump:
         print_message(f"The key of {entry} is unknown. Log in once with ssh, which shows and stores it.", stderr=True)
         return
-    key = _run("ssh-keyscan", "-t", "ed25519", "-p", login.port, "--", login.address).stdout
+    key = _run_openssh("ssh-keyscan", "-t", "ed25519", "-p", login.port, "--", login.address).stdout
     if not key:
         raise InputError(f"no SSH server with an Ed25519 key responds at {entry}", remedy="correct the address")
-    shown = _run("ssh-keygen", "-lf", "-", given=key).stdout
+    fingerprint = _run_openssh("ssh-keygen", "-lf", "-", stdin=key).stdout
     click.echo(err=True)
     print_message(
-        f"The SSH key of {entry} is unknown. Its fingerprint is:\n  {shown.strip()}\n"
+        f"The SSH key of {entry} is unknown. Its fingerprint is:\n  {fingerprint.strip()}\n"
         "Compare it with what this shows on the host's console:\n  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub",
         stderr=True,
     )

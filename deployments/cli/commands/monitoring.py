@@ -47,7 +47,7 @@ from tasks.pki.client import ensure_client_certificate, prometheus_cert_spec
 #: Manifest of the Secret with the client certificate. No other manifest contains a private key.
 _SECRET_FILE = "etcd-{}.secret.yaml"  # noqa: S105 - a file's name
 #: Keys of a Secret of the type ``kubernetes.io/tls``, and the corresponding files of a TLS directory.
-_PAIR = {"ca.crt": "ca.crt", "tls.crt": "client.crt", "tls.key": "client.key"}
+_TLS_FILES_BY_SECRET_KEY = {"ca.crt": "ca.crt", "tls.crt": "client.crt", "tls.key": "client.key"}
 
 
 class MonitoringExportReport(Report):
@@ -82,8 +82,8 @@ def run_monitoring_export(cluster_name: str, *, as_json: bool, **options: Any) -
     cluster = load_cluster(cluster_name).cluster
     request = MonitoringExportRequest(**options)
     directory = request.directory or Path(f"etcd-{cluster.name}")
-    client_files = _client(cluster)
-    files = _export_files(cluster, request, str(directory.resolve()), client_files)
+    client_files = _load_client_files(cluster)
+    files = _render_files(cluster, request, str(directory.resolve()), client_files)
     changed = write_changed_files(directory, files)
     instructions = [
         *_render_instructions(request, directory.resolve()),
@@ -98,40 +98,46 @@ def run_monitoring_export(cluster_name: str, *, as_json: bool, **options: Any) -
     return print_report(report, as_json=as_json)
 
 
-def _export_files(
-    spec: Cluster, request: MonitoringExportRequest, directory: str, client: Mapping[str, str]
+def _render_files(
+    cluster: Cluster, request: MonitoringExportRequest, directory: str, client_files: Mapping[str, str]
 ) -> dict[str, str]:
     """All files, by path relative to the directory."""
-    found = render_prometheus_files(spec)
+    prometheus_files = render_prometheus_files(cluster)
     page = importlib.resources.files("tasks.monitoring").joinpath(ALERT_RUNBOOK_FILE).read_text()
-    others = {"alertmanager/inhibit_rules.yml": render_inhibit_rules(), f"runbook/{ALERT_RUNBOOK_FILE}": page}
+    common_files = {"alertmanager/inhibit_rules.yml": render_inhibit_rules(), f"runbook/{ALERT_RUNBOOK_FILE}": page}
     if request.target == "prometheus-operator":
-        return _operator_files(spec, request.release, client) | others
-    pair = {f"{scrape_tls_dir_name(spec)}/{name}": text for name, text in client.items()}
-    return found | pair | others | render_grafana_files(directory, request.prometheus_url, _interval(spec))
+        return _render_operator_files(cluster, request.release, client_files) | common_files
+    tls_files = {f"{scrape_tls_dir_name(cluster)}/{name}": text for name, text in client_files.items()}
+    return (
+        prometheus_files
+        | tls_files
+        | common_files
+        | render_grafana_files(directory, request.prometheus_url, _get_scrape_interval(cluster))
+    )
 
 
-def _client(spec: Cluster) -> dict[str, str]:
+def _load_client_files(cluster: Cluster) -> dict[str, str]:
     """Client certificate, key and CA for metrics over TLS, by file name; empty without TLS or without the CA's key."""
-    if scrape_tls_dir_name(spec) and (given := spec.client_certificate):
+    if scrape_tls_dir_name(cluster) and (configured := cluster.client_certificate):
         try:
             return {
-                f"{name}": path.read_text() for name, path in zip(_PAIR.values(), dict(given).values(), strict=True)
+                f"{name}": path.read_text()
+                for name, path in zip(_TLS_FILES_BY_SECRET_KEY.values(), dict(configured).values(), strict=True)
             }
         except OSError as error:
             raise InputError(f"{error.filename} can't be read: {error.strerror}", remedy="check it") from error
     now = datetime.now(UTC)
-    authority = load_ca(spec.pki) if scrape_tls_dir_name(spec) else None
+    authority = load_ca(cluster.pki) if scrape_tls_dir_name(cluster) else None
     if authority is None or not authority.can_issue:
         return {}
-    found = ensure_client_certificate(spec.pki, authority, now, prometheus_cert_spec(spec.pki))
-    pair = {"client.crt": found.cert.read_text(), "client.key": found.key.read_text()}
+    client = ensure_client_certificate(cluster.pki, authority, now, prometheus_cert_spec(cluster.pki))
+    pair = {"client.crt": client.cert.read_text(), "client.key": client.key.read_text()}
     return {"ca.crt": authority.cert_pem.decode(), **pair}
 
 
-def _interval(spec: Cluster) -> str:
+def _get_scrape_interval(cluster: Cluster) -> str:
     """The scrape interval: that of our Prometheus, otherwise Grafana's default."""
-    return spec.monitoring_host.prometheus.interval if spec.monitoring_host else DEFAULT_SCRAPE_INTERVAL
+    return cluster.monitoring_host.prometheus.interval if cluster.monitoring_host else DEFAULT_SCRAPE_INTERVAL
 
 
 def write_changed_files(directory: Path, contents: Mapping[str, str]) -> list[str]:
@@ -207,35 +213,37 @@ def _render_client_instructions(
         yield Text(f"and save them as ca.crt, client.crt and client.key in {directory / tls_dir}", indent=2)
 
 
-def _manifest(
+def _build_manifest(
     kind: str, version: str, name: str, labels: Mapping[str, str], content: Mapping[str, object]
 ) -> dict[str, Any]:
     metadata = {"name": name, "labels": {"app.kubernetes.io/managed-by": "etcd-flows", **labels}}
     return {"apiVersion": version, "kind": kind, "metadata": metadata, **content}
 
 
-def _dump(manifests: list[dict[str, Any]]) -> str:
+def _dump_manifests(manifests: list[dict[str, Any]]) -> str:
     return f"# {MANAGED_FILE_HEADER}\n" + yaml.safe_dump_all(
         manifests, sort_keys=False, width=10_000, allow_unicode=True
     )
 
 
-def _operator_files(cluster: Cluster, release: str, client: Mapping[str, str]) -> dict[str, str]:
+def _render_operator_files(cluster: Cluster, release: str, client: Mapping[str, str]) -> dict[str, str]:
     """Manifests for kube-prometheus-stack, whose Prometheus selects them by the name of its Helm release."""
     name, selected = f"etcd-{cluster.name}", {"release": release}
     groups = {"spec": {"groups": build_alert_rule_groups(cluster)}}
-    rules = _manifest("PrometheusRule", "monitoring.coreos.com/v1", name, selected, groups)
-    specs = [
-        (name, _members(cluster)),
-        *((str(job["job_name"]), _flows(job)) for job in flow_metrics_scrape_jobs(cluster, name)),
+    rules = _build_manifest("PrometheusRule", "monitoring.coreos.com/v1", name, selected, groups)
+    scrape_configs = [
+        (name, _build_member_scrape_config(cluster)),
+        *((str(job["job_name"]), _build_flow_scrape_config(job)) for job in flow_metrics_scrape_jobs(cluster, name)),
     ]
-    scraped = [
-        _manifest("ScrapeConfig", "monitoring.coreos.com/v1alpha1", each, selected, {"spec": spec})
-        for each, spec in specs
+    scrape_manifests = [
+        _build_manifest(
+            "ScrapeConfig", "monitoring.coreos.com/v1alpha1", config_name, selected, {"spec": scrape_config}
+        )
+        for config_name, scrape_config in scrape_configs
     ]
-    boards = [
+    dashboards = [
         # Without line breaks: kubectl keeps a second copy in an annotation of limited size.
-        _manifest(
+        _build_manifest(
             "ConfigMap",
             "v1",
             f"etcd-flows-{file.removesuffix('.json')}",
@@ -244,27 +252,42 @@ def _operator_files(cluster: Cluster, release: str, client: Mapping[str, str]) -
         )
         for file, text in read_grafana_dashboards().items()
     ]
-    found = {f"{name}.yaml": _dump([rules, *scraped]), "etcd-dashboards.yaml": _dump(boards)}
+    files = {
+        f"{name}.yaml": _dump_manifests([rules, *scrape_manifests]),
+        "etcd-dashboards.yaml": _dump_manifests(dashboards),
+    }
     if client:
-        data = {"type": "kubernetes.io/tls", "stringData": {key: client[file] for key, file in _PAIR.items()}}
-        found[_SECRET_FILE.format(cluster.name)] = _dump([_manifest("Secret", "v1", f"{name}-client", {}, data)])
-    return found
+        data = {
+            "type": "kubernetes.io/tls",
+            "stringData": {key: client[file] for key, file in _TLS_FILES_BY_SECRET_KEY.items()},
+        }
+        files[_SECRET_FILE.format(cluster.name)] = _dump_manifests(
+            [_build_manifest("Secret", "v1", f"{name}-client", {}, data)]
+        )
+    return files
 
 
-def _members(cluster: Cluster) -> dict[str, object]:
-    spec: dict[str, object] = {"staticConfigs": scrape_target_groups(cluster)}
+def _build_member_scrape_config(cluster: Cluster) -> dict[str, object]:
+    scrape_config: dict[str, object] = {"staticConfigs": scrape_target_groups(cluster)}
     if scrape_tls_dir_name(cluster) is not None:
-        ca, cert, key = ({"name": f"etcd-{cluster.name}-client", "key": each} for each in _PAIR)
-        spec |= {"scheme": "HTTPS", "tlsConfig": {"ca": {"secret": ca}, "cert": {"secret": cert}, "keySecret": key}}
-    return spec
+        ca, cert, key = (
+            {"name": f"etcd-{cluster.name}-client", "key": secret_key} for secret_key in _TLS_FILES_BY_SECRET_KEY
+        )
+        scrape_config |= {
+            "scheme": "HTTPS",
+            "tlsConfig": {"ca": {"secret": ca}, "cert": {"secret": cert}, "keySecret": key},
+        }
+    return scrape_config
 
 
-def _flows(job: Mapping[str, Any]) -> dict[str, object]:
+def _build_flow_scrape_config(job: Mapping[str, Any]) -> dict[str, object]:
     names = {"source_labels": "sourceLabels"}
-    kept = [{names.get(key, key): value for key, value in one.items()} for one in job["metric_relabel_configs"]]
+    relabelings = [
+        {names.get(key, key): value for key, value in rule.items()} for rule in job["metric_relabel_configs"]
+    ]
     return {
         "honorLabels": job["honor_labels"],
         "params": job["params"],
         "staticConfigs": job["static_configs"],
-        "metricRelabelings": kept,
+        "metricRelabelings": relabelings,
     }

@@ -19,7 +19,7 @@ from tasks.output.report import RenderOnly, Report
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.ssh.shell import Shell, open_shell
 
-_MINE = "etcd-flows"
+_SILENCE_AUTHOR = "etcd-flows"
 
 
 class PauseReport(Report):
@@ -48,13 +48,13 @@ class PauseReport(Report):
 def run_pause(cluster_name: str, until: str, *, as_json: bool) -> int:
     """Pause a cluster, or end its pause; returns the exit code."""
     cluster = load_cluster_with_secrets(cluster_name)
-    end = _end(until, datetime.now(UTC))
-    _schedules(cluster, end)
+    end = _parse_end(until, datetime.now(UTC))
+    _pause_schedules(cluster, end)
     monitoring_host = cluster.monitoring_host
     if monitoring_host is not None:
         try:
             with open_shell(monitoring_host.host) as shell:
-                _alerts(cluster.name, get_program_cli(monitoring_host, ALERTMANAGER), shell, end)
+                _replace_silence(cluster.name, get_program_cli(monitoring_host, ALERTMANAGER), shell, end)
         except EtcdFlowsError as error:
             runs = f"paused until {end:%Y-%m-%d %H:%M} UTC" if end else "active again"
             error.state = f"scheduled runs are {runs}, but alerts may not be"
@@ -68,7 +68,7 @@ def run_pause(cluster_name: str, until: str, *, as_json: bool) -> int:
     return print_report(report, as_json=as_json)
 
 
-def _end(text: str, now: datetime) -> datetime | None:
+def _parse_end(text: str, now: datetime) -> datetime | None:
     """The end of the pause: a time, or a duration from now (``2h``); None for ``now``."""
     if text == "now":
         return None
@@ -81,7 +81,7 @@ def _end(text: str, now: datetime) -> datetime | None:
     return end
 
 
-def _schedules(spec: Cluster, end: datetime | None) -> None:
+def _pause_schedules(cluster: Cluster, end: datetime | None) -> None:
     url = configure_prefect_client()
     from prefect.variables import Variable
 
@@ -89,18 +89,31 @@ def _schedules(spec: Cluster, end: datetime | None) -> None:
 
     with translate_api_errors(url, "it is unknown whether scheduled runs are paused"):
         value = (end or datetime.now(UTC)).isoformat()
-        Variable.set(pause_variable_name(spec.name), value, tags=[spec.name], overwrite=True)
+        Variable.set(pause_variable_name(cluster.name), value, tags=[cluster.name], overwrite=True)
 
 
-def _alerts(cluster: str, ask: ProgramCli, shell: Shell, end: datetime | None) -> None:
+def _replace_silence(cluster_name: str, alertmanager: ProgramCli, shell: Shell, end: datetime | None) -> None:
     """Replace the silence that this command created for the cluster in Alertmanager."""
-    only = f"cluster={cluster}"
-    said = shell.run(
-        f"{shlex.join([*ask.amtool_command('silence', 'query'), '-o', 'json', only])}\n", what="asking for silences"
+    matcher = f"cluster={cluster_name}"
+    output = shell.run(
+        f"{shlex.join([*alertmanager.amtool_command('silence', 'query'), '-o', 'json', matcher])}\n",
+        what="asking for silences",
     )
-    old = [each["id"] for each in json.loads(said.text or "[]") if each.get("createdBy") == _MINE]
+    previous_ids = [
+        silence["id"] for silence in json.loads(output.text or "[]") if silence.get("createdBy") == _SILENCE_AUTHOR
+    ]
     if end is not None:
-        more = [f"--end={end:%Y-%m-%dT%H:%M:%SZ}", f"--author={_MINE}", f"--comment=paused by {_MINE}", only]
-        shell.run(f"{shlex.join([*ask.amtool_command('silence', 'add'), *more])}\n", what="silencing alerts")
-    if old:
-        shell.run(f"{shlex.join([*ask.amtool_command('silence', 'expire'), *old])}\n", what="ending an earlier silence")
+        options = [
+            f"--end={end:%Y-%m-%dT%H:%M:%SZ}",
+            f"--author={_SILENCE_AUTHOR}",
+            f"--comment=paused by {_SILENCE_AUTHOR}",
+            matcher,
+        ]
+        shell.run(
+            f"{shlex.join([*alertmanager.amtool_command('silence', 'add'), *options])}\n", what="silencing alerts"
+        )
+    if previous_ids:
+        shell.run(
+            f"{shlex.join([*alertmanager.amtool_command('silence', 'expire'), *previous_ids])}\n",
+            what="ending an earlier silence",
+        )

@@ -58,7 +58,7 @@ RUN_SHUTDOWN_SECONDS, CHILD_STOP_SECONDS = 30.0, 40.0
 #: Seconds between two restarts.
 RESTART_DELAY_SECONDS = 5.0
 #: Python code that runs ``prefect``; the arguments, ``worker start ...``, follow.
-_WORKER = "from prefect.cli import app; app()"
+_WORKER_LAUNCH_CODE = "from prefect.cli import app; app()"
 #: The end of the line that is printed once everything runs.
 SERVE_READY_MESSAGE = "press Ctrl-C to stop"
 #: Seconds between two requests for due runs: the maximum delay of a run that is started through the API.
@@ -126,138 +126,148 @@ class _ChildProcesses:
 
 def _end_runs(worker: int) -> None:
     """Terminate the runs of a worker, and wait for them. A worker that stops kills them, and they stay `Running`."""
-    asked, until = set[str](), time.monotonic() + RUN_SHUTDOWN_SECONDS
-    while time.monotonic() < until:
+    terminated, deadline = set[str](), time.monotonic() + RUN_SHUTDOWN_SECONDS
+    while time.monotonic() < deadline:
         with contextlib.suppress(OSError):  # a thread or a run has just ended
-            runs = {pid for one in Path(f"/proc/{worker}/task").glob("*/children") for pid in one.read_text().split()}
+            runs = {
+                pid
+                for children in Path(f"/proc/{worker}/task").glob("*/children")
+                for pid in children.read_text().split()
+            }
             if not runs:
                 break
-            for pid in runs - asked:
-                asked.add(pid)
+            for pid in runs - terminated:
+                terminated.add(pid)
                 os.kill(int(pid), signal.SIGTERM)
         time.sleep(0.1)
-    if asked:
+    if terminated:
         time.sleep(1)  # the worker reports runs that had not started far enough to do that themselves
 
 
-def run_serve(wanted: ServeOptions) -> int:
+def run_serve(options: ServeOptions) -> int:
     """Serve until SIGTERM or Ctrl-C; returns the exit code."""
     stop = threading.Event()
 
-    def told(number: int, frame: FrameType | None) -> None:
+    def request_stop(_number: int, _frame: FrameType | None) -> None:
         stop.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, told)
+        signal.signal(number, request_stop)
     os.umask(0o077)  # Prefect's database and logs, and files of runs, are only for their owner
-    family = _ChildProcesses()
+    children = _ChildProcesses()
     try:
         with show_progress():
-            return _serve(wanted, family, stop)
+            return _serve(options, children, stop)
     except EtcdFlowsError as error:
         return print_error(error, as_json=False)
     finally:
-        family.stop()
+        children.stop()
 
 
-def _serve(wanted: ServeOptions, family: _ChildProcesses, stop: threading.Event) -> int:
+def _serve(options: ServeOptions, children: _ChildProcesses, stop: threading.Event) -> int:
     clusters = load_all_clusters(os.environ, print_warning)  # report invalid files before anything is started
     for error in duplicate_cluster_errors(clusters.values()):
         print_warning(error)
-    os.environ["ETCD_FLOWS_CLUSTERS"] = os.pathsep.join(str(place) for place in cluster_file_directories(os.environ))
-    served = LocalPrefectServer.from_environment(os.environ, wanted.state)
-    auth = served.ensure_credentials()
+    os.environ["ETCD_FLOWS_CLUSTERS"] = os.pathsep.join(
+        str(directory) for directory in cluster_file_directories(os.environ)
+    )
+    server = LocalPrefectServer.from_environment(os.environ, options.state)
+    auth = server.ensure_credentials()
     if os.environ.get("PREFECT_API_URL"):
         url = os.environ["PREFECT_API_URL"]
     else:
-        url = _start_server(wanted, served, auth, family)
-        _wait_for_server(lambda: not PrefectApi(url, auth).probe_problem(5), family, served, stop)
-        served.url_file.write_text(url + "\n")
-        print_message(f"UI: {url.removesuffix('/api')}, with the user and password in {served.auth_file}")
-        settings = f"PREFECT_API_URL={url} PREFECT_API_AUTH_STRING=$(cat {served.auth_file})"
+        url = _start_server(options, server, auth, children)
+        _wait_for_server(lambda: not PrefectApi(url, auth).probe_problem(5), children, server, stop)
+        server.url_file.write_text(url + "\n")
+        print_message(f"UI: {url.removesuffix('/api')}, with the user and password in {server.auth_file}")
+        settings = f"PREFECT_API_URL={url} PREFECT_API_AUTH_STRING=$(cat {server.auth_file})"
         print_blocks([Command(f"export {settings}", "for other programs")])
     if stop.is_set():
         return 0
-    written = _cluster_file_stats()
-    _register(clusters, url, wanted)
+    file_stats = _stat_cluster_files()
+    _register(clusters, url, options)
     os.environ.setdefault("PREFECT_WORKER_QUERY_SECONDS", str(WORKER_POLL_SECONDS))
     os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", WORKER_API_RETRIES)
-    words = ["worker", "start", "--pool", wanted.pool, "--type", "process"]
-    family.start("worker", _WORKER, words, served.directory / "worker.log")
-    parallel = f"parallel backups and checks: up to {wanted.limit}"
+    words = ["worker", "start", "--pool", options.pool, "--type", "process"]
+    children.start("worker", _WORKER_LAUNCH_CODE, words, server.directory / "worker.log")
+    parallel = f"parallel backups and checks: up to {options.limit}"
     print_message(f"serving {plural(len(clusters), 'cluster')}; {parallel}; {SERVE_READY_MESSAGE}")
     _notify_systemd("READY=1")
     while not stop.wait(1.0):
-        family.shorten_logs()
-        if (now := _cluster_file_stats()) != written:
+        children.shorten_logs()
+        if (current_stats := _stat_cluster_files()) != file_stats:
             print_message("cluster files have changed:")
             try:
-                _register(load_all_clusters(os.environ, print_warning), url, wanted)
-                written = now
+                _register(load_all_clusters(os.environ, print_warning), url, options)
+                file_stats = current_stats
             except PrefectApiError as error:  # the server may be restarting
                 print_warning(error)
                 stop.wait(RESTART_DELAY_SECONDS)
             except EtcdFlowsError as error:
                 print_warning(error)
-                written = now
-        if gone := family.ended():
-            print_message(f"the {gone} exited ({_last_line(served.directory / f'{gone}.log')}): restarting it")
-            family.restart(gone)
+                file_stats = current_stats
+        if exited := children.ended():
+            print_message(
+                f"the {exited} exited ({_read_last_error(server.directory / f'{exited}.log')}): restarting it"
+            )
+            children.restart(exited)
             stop.wait(RESTART_DELAY_SECONDS)
     print_message("stopping: cancelling running flows")
-    if "server" in family.processes:
-        served.url_file.unlink(missing_ok=True)  # or every later command would warn that it does not respond
+    if "server" in children.processes:
+        server.url_file.unlink(missing_ok=True)  # or every later command would warn that it does not respond
     return 0
 
 
-def _cluster_file_stats() -> dict[str, tuple[int, int]]:
+def _stat_cluster_files() -> dict[str, tuple[int, int]]:
     """Size and time of each cluster file."""
-    found = {}
+    file_stats = {}
     for file in list_cluster_files(cluster_file_directories(os.environ)):
         with contextlib.suppress(FileNotFoundError):
             status = file.stat()
-            found[str(file)] = (status.st_size, status.st_mtime_ns)
-    return found
+            file_stats[str(file)] = (status.st_size, status.st_mtime_ns)
+    return file_stats
 
 
-def _start_server(wanted: ServeOptions, served: LocalPrefectServer, auth: str, family: _ChildProcesses) -> str:
-    listener = _listener(wanted.host, wanted.port)
+def _start_server(options: ServeOptions, server: LocalPrefectServer, auth: str, children: _ChildProcesses) -> str:
+    listener = _open_listener(options.host, options.port)
     address = listener.getsockname()[0]
-    url = f"http://{f'[{address}]' if ':' in address else address}:{wanted.port}/api"
+    url = f"http://{f'[{address}]' if ':' in address else address}:{options.port}/api"
     os.environ |= {
         **{name: os.environ.get(name, value) for name, value in (SERVER_SETTINGS | LOW_LOAD_SETTINGS).items()},
-        "PREFECT_HOME": str(served.directory / "prefect"),
+        "PREFECT_HOME": str(server.directory / "prefect"),
         "PREFECT_API_URL": url,
         "PREFECT_API_AUTH_STRING": auth,
         "PREFECT_SERVER_API_AUTH_STRING": auth,
         "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
         "PREFECT_SERVER_UI_SHOW_PROMOTIONAL_CONTENT": "false",  # a dialog would cover the pages that we link to
-        "PREFECT_SERVER_UI_STATIC_DIRECTORY": str(served.directory / "ui"),
+        "PREFECT_SERVER_UI_STATIC_DIRECTORY": str(server.directory / "ui"),
         "DO_NOT_TRACK": "1",
     }
-    print_message(f"starting a Prefect server at {url} (its database is in {served.directory}) ...")
+    print_message(f"starting a Prefect server at {url} (its database is in {server.directory}) ...")
     descriptor = listener.detach()  # stays open until this process ends
-    family.start("server", SERVER_LAUNCH_CODE, [str(descriptor)], served.directory / "server.log", descriptor)
+    children.start("server", SERVER_LAUNCH_CODE, [str(descriptor)], server.directory / "server.log", descriptor)
     return url
 
 
-def _listener(host: str, port: int) -> socket.socket:
+def _open_listener(host: str, port: int) -> socket.socket:
     """The server's socket. This process keeps it, so that nobody else gets the port while the server restarts."""
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
-        what = f"the server can't listen on {host}, port {port}: {error.strerror}"
-        raise InputError(what, remedy="stop what uses the port, or choose another address: --host, --port") from error
+        message = f"the server can't listen on {host}, port {port}: {error.strerror}"
+        raise InputError(
+            message, remedy="stop what uses the port, or choose another address: --host, --port"
+        ) from error
 
 
-def _notify_systemd(what: str) -> None:
+def _notify_systemd(message: str) -> None:
     """Notify systemd if it started this process and waits for it; see sd_notify(3)."""
-    if place := os.environ.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as wire, contextlib.suppress(OSError):
-            wire.sendto(what.encode(), f"\0{place[1:]}" if place.startswith("@") else place)
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket, contextlib.suppress(OSError):
+            notify_socket.sendto(message.encode(), f"\0{address[1:]}" if address.startswith("@") else address)
 
 
-def _register(clusters: dict[str, Cluster], url: str, wanted: ServeOptions) -> None:
+def _register(clusters: dict[str, Cluster], url: str, options: ServeOptions) -> None:
     from prefect.client.orchestration import get_client
 
     from deployments.server import automations
@@ -265,45 +275,47 @@ def _register(clusters: dict[str, Cluster], url: str, wanted: ServeOptions) -> N
     from flows.runtime.prefect.run import update_overview_page
 
     with translate_api_errors(url, REGISTRATION_INCOMPLETE), get_client(sync_client=True) as client:
-        plan = plan_registration(client, build_deployment_specs(clusters), wanted.pool)
+        plan = plan_registration(client, build_deployment_specs(clusters), options.pool)
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
         print_blocks(plan.render())
-        register_deployments(client, plan, wanted.limit)
+        register_deployments(client, plan, options.limit)
         print_message(
             f"all clusters on one page: {url.removesuffix('/api')}/artifacts/artifact/{update_overview_page(client)}"
         )
         specs = automations.build_automation_specs(clusters)
-        names = {*clusters, *(each.name for each in clusters.values())}
+        names = {*clusters, *(cluster.name for cluster in clusters.values())}
         try:
-            automations.register_automations(client, specs, wanted.notify, clusters=names)
+            automations.register_automations(client, specs, options.notify, clusters=names)
         except InputError as error:  # the block can only be created while the server is running
             print_warning(error)
             automations.register_automations(client, specs, "", clusters=names)
 
 
 def _wait_for_server(
-    true: Callable[[], bool], family: _ChildProcesses, served: LocalPrefectServer, stop: threading.Event
+    is_ready: Callable[[], bool], children: _ChildProcesses, server: LocalPrefectServer, stop: threading.Event
 ) -> None:
-    until = time.monotonic() + SERVER_START_SECONDS
-    while not true() and not stop.is_set():
-        if family.ended() or time.monotonic() > until:
-            log = served.directory / "server.log"
-            why = _last_line(log)
-            if "Can't locate revision" in why:
+    deadline = time.monotonic() + SERVER_START_SECONDS
+    while not is_ready() and not stop.is_set():
+        if children.ended() or time.monotonic() > deadline:
+            log = server.directory / "server.log"
+            reason = _read_last_error(log)
+            if "Can't locate revision" in reason:
                 raise PrefectApiError(
                     "a newer version of Prefect has migrated the server's database; the installed version can't use it",
                     state="no schedule runs, so there are no scheduled backups; flows still run from the command line",
                     remedy="start the newer version again, or restore the copy of the database from before the upgrade "
                     "(see 'Upgrading' in docs/operations.md)",
                 )
-            raise PrefectApiError(f"Prefect's server did not start: {why}", remedy=f"see {log}")
+            raise PrefectApiError(f"Prefect's server did not start: {reason}", remedy=f"see {log}")
         stop.wait(0.2)
 
 
 #: The ends of the lines that Prefect's server prints last, after the reason.
-_LAST = ("Server stopped!", "Application startup failed. Exiting.")
+_SHUTDOWN_MESSAGES = ("Server stopped!", "Application startup failed. Exiting.")
 
 
-def _last_line(log: Path) -> str:
-    said = [line.strip() for line in log.read_text(errors="replace").splitlines()]
-    return next((line for line in reversed(said) if line and not line.endswith(_LAST)), "no error message")
+def _read_last_error(log: Path) -> str:
+    lines = [line.strip() for line in log.read_text(errors="replace").splitlines()]
+    return next(
+        (line for line in reversed(lines) if line and not line.endswith(_SHUTDOWN_MESSAGES)), "no error message"
+    )

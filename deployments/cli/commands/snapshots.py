@@ -8,8 +8,8 @@ import click
 
 from deployments.cli.command_builder import FullHelpGroup, cluster_argument, delegate_to, json_option, make_completer
 
-_snapshot = click.argument("snapshot", shell_complete=make_completer("SNAPSHOT"))
-_store = click.option(
+_snapshot_argument = click.argument("snapshot", shell_complete=make_completer("SNAPSHOT"))
+_store_option = click.option(
     "--store", default="", metavar="NAME", help="Use only this store; by default all stores in the cluster file."
 )
 
@@ -25,7 +25,7 @@ def snapshots() -> None:
 
 @snapshots.command("list", examples=("prod-a --store local",))
 @cluster_argument
-@_store
+@_store_option
 @click.option("--pinned", is_flag=True, help="List only pinned snapshots.")
 @json_option
 @delegate_to("cli.commands.snapshots_list:run_snapshots_list")
@@ -35,8 +35,8 @@ def list_() -> None:
 
 @snapshots.command(examples=("prod-a latest",))
 @cluster_argument
-@_snapshot
-@_store
+@_snapshot_argument
+@_store_option
 @json_option
 @delegate_to("cli.commands.snapshots_show:run_snapshots_show")
 def show() -> None:
@@ -45,16 +45,16 @@ def show() -> None:
 
 @snapshots.command(examples=("prod-a latest",))
 @cluster_argument
-@_snapshot
+@_snapshot_argument
 @click.argument("destination", type=click.Path(path_type=Path), required=False)
-@_store
+@_store_option
 @json_option
 @delegate_to("cli.commands.snapshots_fetch:run_snapshots_fetch")
 def fetch() -> None:
     """Fetch a snapshot as a plain database file, decrypted, decompressed and checked; by default ./ID.db."""
 
 
-_scratch = click.option(
+_scratch_option = click.option(
     "--scratch",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     help="Directory with free space for twice the database; by default the system's temporary directory.",
@@ -63,13 +63,13 @@ _scratch = click.option(
 
 @snapshots.command(examples=("prod-a latest /registry/ --depth 1",))
 @cluster_argument
-@_snapshot
+@_snapshot_argument
 @click.argument("prefix", default="")
 @click.option(
     "--depth", default=2, show_default=True, type=click.IntRange(0), help="Levels of keys to list below the prefix."
 )
-@_scratch
-@_store
+@_scratch_option
+@_store_option
 @json_option
 @delegate_to("cli.commands.snapshots_browse:run_snapshots_browse")
 def browse() -> None:
@@ -81,10 +81,10 @@ def browse() -> None:
     examples=("prod-a latest -- get --prefix /registry/pods --keys-only",),
 )
 @cluster_argument
-@_snapshot
+@_snapshot_argument
 @click.argument("words", nargs=-1, required=True, metavar="-- ARGUMENT...", type=click.UNPROCESSED)
-@_scratch
-@_store
+@_scratch_option
+@_store_option
 @delegate_to("cli.commands.snapshots_browse:run_snapshots_etcdctl")
 def etcdctl() -> None:
     """Run etcdctl on the keys of a snapshot, without restoring it."""
@@ -109,7 +109,7 @@ def copy() -> None:
 @cluster_argument
 @click.argument("snapshots", nargs=-1, metavar="[SNAPSHOT]...", shell_complete=make_completer("SNAPSHOT"))
 @click.option("--plan", "plan_only", is_flag=True, help="Show the plan and change nothing.")
-@_store
+@_store_option
 @json_option
 @delegate_to("cli.commands.snapshots_undelete:run_snapshots_undelete")
 def undelete() -> None:
@@ -122,9 +122,9 @@ def undelete() -> None:
 
 @snapshots.command(examples=("prod-a 20261124T1554 --reason 'before the migration'",))
 @cluster_argument
-@_snapshot
+@_snapshot_argument
 @click.option("--reason", required=True, help="Why the snapshot has to stay; `snapshots show` prints it.")
-@_store
+@_store_option
 @json_option
 @delegate_to("cli.commands.snapshots_pin:run_snapshots_pin")
 def pin() -> None:
@@ -133,9 +133,9 @@ def pin() -> None:
 
 @snapshots.command()
 @cluster_argument
-@_snapshot
+@_snapshot_argument
 @click.option("--reason", default="", help="Why the snapshot may be removed now.")
-@_store
+@_store_option
 @json_option
 @delegate_to("cli.commands.snapshots_pin:run_snapshots_unpin")
 def unpin() -> None:
@@ -154,8 +154,8 @@ def unpin() -> None:
     metavar="VERSION",
     help="Version of etcd that wrote the file; by default that of the cluster.",
 )
-@_scratch
-@_store
+@_scratch_option
+@_store_option
 @json_option
 @delegate_to("cli.commands.snapshots_import:run_snapshots_import")
 def import_() -> None:

@@ -88,17 +88,21 @@ def run_snapshots_bundle(
     as_json: bool,
 ) -> int:
     """Read a bundle from a store and write its files; returns the exit code."""
-    location = BackupLocation(_store(place, endpoint, region, ca), signer, _file(identity)) if place else None
-    cluster = _nameless(cluster_name, location) if location else load_cluster_with_secrets(cluster_name)
-    new_hosts = [_host(text) for text in hosts]
+    location = (
+        BackupLocation(_build_store_section(place, endpoint, region, ca), signer, _make_file_reference(identity))
+        if place
+        else None
+    )
+    cluster = _make_placeholder_cluster(cluster_name, location) if location else load_cluster_with_secrets(cluster_name)
+    new_hosts = [_parse_host(text) for text in hosts]
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         entry, bundle = find_recovery_bundle(repository, load_decryption_keys(cluster.snapshots), snapshot)
-    _demand_name(bundle, cluster.name)
+    _check_cluster_name(bundle, cluster.name)
     original_file = bundle.files.get("cluster.yaml")
     if original_file is None:
         raise InputError(f"the bundle of {entry.id} contains no cluster file", remedy="use another one: --snapshot")
-    header = _head(bundle, has_new_hosts=bool(new_hosts))
+    header = _format_file_header(bundle, has_new_hosts=bool(new_hosts))
     cluster_file = render_recovered_cluster_file(original_file, location, new_hosts, header)
     report = BundleReport(
         **bundle.facts,
@@ -110,47 +114,47 @@ def run_snapshots_bundle(
     return print_report(report, as_json=as_json)
 
 
-def _store(place: str, endpoint: str, region: str, ca: str) -> dict[str, Any]:
+def _build_store_section(location: str, endpoint: str, region: str, ca: str) -> dict[str, Any]:
     """The location as a store in the cluster file."""
-    if not place.startswith("s3://"):
-        return {"name": "recovered", "directory": os.path.abspath(place)}  # noqa: PTH100 - Path.absolute keeps ..
-    bucket, _, prefix = place.removeprefix("s3://").partition("/")
-    more = {"prefix": prefix, "endpoint": endpoint, "region": region, "ca": _absolute(ca)}
-    return {"name": "recovered", "s3": {"bucket": bucket, **{key: value for key, value in more.items() if value}}}
+    if not location.startswith("s3://"):
+        return {"name": "recovered", "directory": os.path.abspath(location)}  # noqa: PTH100 - Path.absolute keeps ..
+    bucket, _, prefix = location.removeprefix("s3://").partition("/")
+    settings = {"prefix": prefix, "endpoint": endpoint, "region": region, "ca": _make_absolute(ca)}
+    return {"name": "recovered", "s3": {"bucket": bucket, **{key: value for key, value in settings.items() if value}}}
 
 
-def _absolute(path: str) -> str:
+def _make_absolute(path: str) -> str:
     return str(Path(path).absolute()) if path else ""
 
 
-def _file(path: str) -> str:
-    return f"file:{_absolute(path)}" if path else ""
+def _make_file_reference(path: str) -> str:
+    return f"file:{_make_absolute(path)}" if path else ""
 
 
-def _host(text: str) -> tuple[str, str]:
+def _parse_host(text: str) -> tuple[str, str]:
     name, equals, address = text.partition("=")
     if not (name and equals and address):
         raise InputError(f"{text!r} is not a host", remedy="--host etcd-11=10.1.0.11")
     return name, address
 
 
-def _nameless(name: str, place: BackupLocation) -> Cluster:
+def _make_placeholder_cluster(name: str, location: BackupLocation) -> Cluster:
     """A cluster of which only the name and the location of its backups are known."""
-    nowhere = PathContext().state_home / "etcd-flows" / name / "recovering"
+    state_dir = PathContext().state_home / "etcd-flows" / name / "recovering"
     file = {
         "name": name,
         "hosts": [{"name": "lost", "address": "lost.invalid"}],
-        "pki": {"state_dir": str(nowhere)},
-        "snapshots": {**place.to_snapshots_section(), "schedule": "never"},
+        "pki": {"state_dir": str(state_dir)},
+        "snapshots": {**location.to_snapshots_section(), "schedule": "never"},
     }
     try:
         return parse_cluster(yaml.safe_dump(file).encode(), Path("cluster.yaml"), os.environ).cluster
     except ClusterFileError as error:
-        said = "; ".join(f"{each.key}: {each.message}" for each in error.problems)
-        raise InputError(said, remedy=f"see `{format_cli_command('snapshots bundle', '--help')}`") from None
+        message = "; ".join(f"{problem.key}: {problem.message}" for problem in error.problems)
+        raise InputError(message, remedy=f"see `{format_cli_command('snapshots bundle', '--help')}`") from None
 
 
-def _demand_name(bundle: RecoveryBundle, name: str) -> None:
+def _check_cluster_name(bundle: RecoveryBundle, name: str) -> None:
     if bundle.facts["cluster"] != name:
         raise InputError(
             f"the bundle belongs to the cluster {bundle.facts['cluster']!r}, not {name!r}",
@@ -158,7 +162,7 @@ def _demand_name(bundle: RecoveryBundle, name: str) -> None:
         )
 
 
-def _head(bundle: RecoveryBundle, *, has_new_hosts: bool) -> str:
+def _format_file_header(bundle: RecoveryBundle, *, has_new_hosts: bool) -> str:
     hosts = "`hosts` has the new hosts" if has_new_hosts else "REPLACE `hosts`: it still has the old hosts"
     return (
         f"Cluster {bundle.facts['cluster']}, as of {bundle.facts['made']}; cluster.yaml.was is the original.\nChanged: "

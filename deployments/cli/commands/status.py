@@ -1,4 +1,4 @@
-"""``etcd-flows status``: all clusters at a glance. Needs no SSH: members are asked by their client ports."""
+"""``etcd-flows status``: all clusters at a glance. Needs no SSH: members are queried on their client ports."""
 
 from __future__ import annotations
 
@@ -124,43 +124,48 @@ def _list_all_clusters() -> list[str]:
     raise InputError("there is no cluster file here", remedy=remedy)
 
 
-def read_cluster_overview(cluster: str) -> ClusterOverview:
-    """Ask the members and read the stores of a cluster. Never raises: what can't be read needs attention."""
-    found = ClusterOverview(Path(cluster).stem, cluster)
+def read_cluster_overview(cluster_name: str) -> ClusterOverview:
+    """Query the members and read the stores of a cluster. Never raises: errors are added to ``attention``."""
+    overview = ClusterOverview(Path(cluster_name).stem, cluster_name)
     try:
-        spec = load_cluster_with_secrets(cluster)
+        cluster = load_cluster_with_secrets(cluster_name)
     except EtcdFlowsError as error:
-        found.attention.append(error.message)
-        return found
-    found.cluster = spec.name
-    for read in (partial(_ask_members, spec, found), partial(found.add_backups, spec)):
+        overview.attention.append(error.message)
+        return overview
+    overview.cluster = cluster.name
+    for read in (partial(_query_members, cluster, overview), partial(overview.add_backups, cluster)):
         try:
             read()
         except EtcdFlowsError as error:
-            found.attention.append(error.message)
-    return found
+            overview.attention.append(error.message)
+    return overview
 
 
-def _ask_members(spec: Cluster, found: ClusterOverview) -> None:
-    files = get_operator_client_files(spec)
+def _query_members(cluster: Cluster, overview: ClusterOverview) -> None:
+    files = get_operator_client_files(cluster)
     login = ClientCertificate(ca=files.ca, cert=files.cert, key=files.key)
-    members = spec.endpoints or tuple(MemberEndpoint(host.client_url, login, host.scrape_url) for host in spec.hosts)
-    statuses, ends = list[MemberStatus](), list[datetime]()
+    members = cluster.endpoints or tuple(
+        MemberEndpoint(host.client_url, login, host.scrape_url) for host in cluster.hosts
+    )
+    statuses, expiries = list[MemberStatus](), list[datetime]()
 
-    def ask(member: MemberEndpoint) -> None:
+    def query(member: MemberEndpoint) -> None:
         with connect_endpoint(member) as client:
             statuses.append(client.status())
-        ends.extend(read_endpoint_cert_expiries(member).values())
+        expiries.extend(read_endpoint_cert_expiries(member).values())
 
     problems = defaultdict[str, list[str]](list)
     with ThreadPoolExecutor(len(members)) as pool:
-        asked = [(member.name, pool.submit(ask, one)) for member, one in zip(spec.members, members, strict=True)]
-        for name, answer in asked:
-            if isinstance(error := answer.exception(), HostUnreachable):
+        futures = [
+            (member.name, pool.submit(query, endpoint))
+            for member, endpoint in zip(cluster.members, members, strict=True)
+        ]
+        for name, future in futures:
+            if isinstance(error := future.exception(), HostUnreachable):
                 problems["no response"].append(name)
             elif isinstance(error, EtcdFlowsError):
                 problems[error.message].append(name)
             elif error:
                 raise error
-    found.attention += [f"{format_host_names(names)}: {problem}" for problem, names in problems.items()]
-    found.add_members(spec, statuses, ends)
+    overview.attention += [f"{format_host_names(names)}: {problem}" for problem, names in problems.items()]
+    overview.add_members(cluster, statuses, expiries)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from prefect.client.schemas.objects import FlowRun
 
 #: Seconds between two requests for a run's state.
-_LOOK_SECONDS = 1.0
+_POLL_SECONDS = 1.0
 
 
 class TriggerReport(Report):
@@ -63,16 +63,16 @@ def parse_flow_parameters(words: Sequence[str]) -> dict[str, Any]:
     Raises:
         InputError: A word has no ``=``.
     """
-    found: dict[str, Any] = {}
+    parameters: dict[str, Any] = {}
     for word in words:
         name, equals, value = word.partition("=")
         if not equals or not name:
             raise InputError(f"{word!r} is not a parameter", remedy="write name=value, such as plan_only=true")
         try:
-            found[name] = json.loads(value)
+            parameters[name] = json.loads(value)
         except ValueError:
-            found[name] = value
-    return found
+            parameters[name] = value
+    return parameters
 
 
 def run_trigger(
@@ -95,12 +95,12 @@ def run_trigger(
         from prefect.client.orchestration import get_client
 
         with translate_api_errors(url), get_client(sync_client=True) as client:
-            run = _start(client, flow, cluster_name, parameters, key)
+            run = _start_run(client, flow, cluster_name, parameters, key)
             if not as_json:
                 print_message(f"{flow}/{cluster_name}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", stderr=True)
             if not detach:
                 try:
-                    run = _follow(client, run.id, quiet=as_json)
+                    run = _follow_run(client, run.id, quiet=as_json)
                 except httpx.HTTPError as error:  # includes Prefect's own API errors
                     raise PrefectApiError(
                         f"the Prefect API at {url} failed while run {run.id} was followed ({type(error).__name__})",
@@ -123,7 +123,7 @@ def run_trigger(
     return print_report(report, as_json=as_json)
 
 
-def _start(
+def _start_run(
     client: SyncPrefectClient, flow: str, cluster_name: str, parameters: dict[str, Any], key: str | None
 ) -> FlowRun:
     from prefect.client.schemas.filters import FlowFilter, FlowFilterName
@@ -135,14 +135,16 @@ def _start(
     try:
         deployment = client.read_deployment_by_name(f"{flow}/{prefect_deployment_name(flow, cluster_name)}")
     except ObjectNotFound as error:
-        if flow not in (flows := [each.flow.name for each in FLOWS]):
-            near = difflib.get_close_matches(flow, flows, 1)
-            remedy = f"did you mean {near[0]}?" if near else f"the flows are {', '.join(flows)}"
+        if flow not in (flows := [options_class.flow.name for options_class in FLOWS]):
+            similar = difflib.get_close_matches(flow, flows, 1)
+            remedy = f"did you mean {similar[0]}?" if similar else f"the flows are {', '.join(flows)}"
             raise InputError(f"no flow is called {flow!r}", remedy=remedy) from error
-        mine = client.read_deployments(flow_filter=FlowFilter(name=FlowFilterName(any_=[flow])), limit=200)
-        clusters = sorted(one.name.removesuffix(prefect_deployment_name(flow, "")) for one in mine)
-        near = difflib.get_close_matches(cluster_name, clusters, 1)
-        remedy = f"did you mean {near[0]}?" if near else f"after adding a cluster file: {format_cli_command('deploy')}"
+        deployments = client.read_deployments(flow_filter=FlowFilter(name=FlowFilterName(any_=[flow])), limit=200)
+        clusters = sorted(registered.name.removesuffix(prefect_deployment_name(flow, "")) for registered in deployments)
+        similar = difflib.get_close_matches(cluster_name, clusters, 1)
+        remedy = (
+            f"did you mean {similar[0]}?" if similar else f"after adding a cluster file: {format_cli_command('deploy')}"
+        )
         raise InputError(f"there is no deployment {name}", remedy=remedy) from error
     run = client.create_flow_run_from_deployment(deployment.id, parameters=parameters, idempotency_key=key)
     if key and run.state is not None and run.state.is_final():
@@ -154,39 +156,39 @@ def _start(
     return run
 
 
-def _follow(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> FlowRun:
+def _follow_run(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> FlowRun:
     """Show the run's log until it has ended."""
     from prefect.client.schemas.filters import LogFilter, LogFilterFlowRunId, LogFilterLevel
     from prefect.client.schemas.sorting import LogSort
 
     from flows.runtime.prefect.run import STEP_LOGGER_NAME
 
-    wanted = LogFilter(flow_run_id=LogFilterFlowRunId(any_=[run_id]), level=LogFilterLevel(ge_=20))
-    shown, waiting = 0, ""
+    log_filter = LogFilter(flow_run_id=LogFilterFlowRunId(any_=[run_id]), level=LogFilterLevel(ge_=20))
+    offset, last_status = 0, ""
     while True:
         run = client.read_flow_run(run_id)
-        ended = run.state is not None and run.state.is_final()
-        if run.state is not None and not run.state.is_running() and not ended and not quiet:
+        has_ended = run.state is not None and run.state.is_final()
+        if run.state is not None and not run.state.is_running() and not has_ended and not quiet:
             # Each time: a lost worker counts as online until it has missed three heartbeats.
-            text = _without_worker(client, run) if run.state.name == "Late" else ""
-            if (text := text or run.state.message or f"{str(run.state.name).lower()} ...") != waiting:
-                waiting = text
+            text = _describe_missing_worker(client, run) if run.state.name == "Late" else ""
+            if (text := text or run.state.message or f"{str(run.state.name).lower()} ...") != last_status:
+                last_status = text
                 print_message(f"   {text}", stderr=True)
-        if ended:
-            time.sleep(_LOOK_SECONDS)  # a run's last lines arrive after its end
-        lines = client.read_logs(wanted, limit=200, offset=shown, sort=LogSort.TIMESTAMP_ASC)
-        shown += len(lines)
-        for each in lines:
-            if each.name.endswith(f".{STEP_LOGGER_NAME}") and not quiet:
-                print_message(each.message, stderr=True)
-        if ended and not lines:
+        if has_ended:
+            time.sleep(_POLL_SECONDS)  # a run's last lines arrive after its end
+        lines = client.read_logs(log_filter, limit=200, offset=offset, sort=LogSort.TIMESTAMP_ASC)
+        offset += len(lines)
+        for line in lines:
+            if line.name.endswith(f".{STEP_LOGGER_NAME}") and not quiet:
+                print_message(line.message, stderr=True)
+        if has_ended and not lines:
             return client.read_flow_run(run_id)  # an automation may have changed its final state
         if not lines:
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
 
 
-def _without_worker(client: SyncPrefectClient, run: FlowRun) -> str:
-    """What to say if no worker is there to start a run; empty if one is."""
+def _describe_missing_worker(client: SyncPrefectClient, run: FlowRun) -> str:
+    """Return why no worker can start a run, and what to do; empty if a worker is ready."""
     from prefect.client.schemas.objects import WorkPoolStatus
 
     pool = run.work_pool_name and client.read_work_pool(run.work_pool_name)

@@ -43,41 +43,41 @@ ResultT = TypeVar("ResultT")
 
 #: Characters of a run's name that Prefect's lists still show on one line.
 MAX_RUN_NAME_LENGTH = 100
-_CLUSTER = "Path of a cluster file, or the name of one in the clusters directory."
+_CLUSTER_HELP = "Path of a cluster file, or the name of one in the clusters directory."
 
 
-def build_prefect_flow(of: ClusterFlow[Any, ResultT], *, end_in_state: bool = False) -> Flow[..., ResultT]:
+def build_prefect_flow(cluster_flow: ClusterFlow[Any, ResultT], *, end_in_state: bool = False) -> Flow[..., ResultT]:
     """Create the Prefect flow. A run of a deployment ends in a state that describes its report.
 
     Args:
         end_in_state: Other runs do so too, instead of returning their report.
     """
-    declared, signature = of.options_class, _signature(of.options_class)
+    options_class, signature = cluster_flow.options_class, _build_signature(cluster_flow.options_class)
 
     def run(*args: Any, **kwargs: Any) -> Any:
         parameters = dict(signature.bind(*args, **kwargs).arguments)
         cluster_name = parameters.pop("cluster")
 
         def run_flow() -> ResultT:
-            return of.run(cluster_name, declared.from_parameters(parameters))
+            return cluster_flow.run(cluster_name, options_class.from_parameters(parameters))
 
         with use_prefect_run():
             if current_run().deployed:
-                return run_to_prefect_state(lambda: as_report(run_flow()), declared.options())
+                return run_to_prefect_state(lambda: as_report(run_flow()), options_class.options())
             report = run_flow()
             return report_to_prefect_state(as_report(report)) if end_in_state else report
 
-    run.__name__ = run.__qualname__ = declared.flow.module_name
-    run.__module__ = of.function.__module__
-    run.__doc__ = declared.__doc__
+    run.__name__ = run.__qualname__ = options_class.flow.module_name
+    run.__module__ = cluster_flow.function.__module__
+    run.__doc__ = options_class.__doc__
     run.__signature__ = signature  # type: ignore[attr-defined]
     return flow(
-        name=declared.flow.name,
-        flow_run_name=lambda: format_flow_run_name(declared, flow_run.parameters or {}),
+        name=options_class.flow.name,
+        flow_run_name=lambda: format_flow_run_name(options_class, flow_run.parameters or {}),
         task_runner=ThreadPoolTaskRunner(max_workers=THREADS),
         persist_result=False,
-        on_cancellation=_interruption_hooks(of.on_interrupted),
-        on_crashed=_interruption_hooks(of.on_interrupted),
+        on_cancellation=_interruption_hooks(cluster_flow.on_interrupted),
+        on_crashed=_interruption_hooks(cluster_flow.on_interrupted),
     )(run)
 
 
@@ -94,42 +94,42 @@ def _interruption_hooks(on_interrupted: Callable[[Cluster, str, str], None] | No
     return [report_interruption]
 
 
-def format_flow_run_name(declared: type[FlowOptions], parameters: Mapping[str, Any]) -> str:
+def format_flow_run_name(options_class: type[FlowOptions], parameters: Mapping[str, Any]) -> str:
     """Name of a run in Prefect's UI: a cluster file without its path, and ``plan to`` if only a plan is shown."""
     cluster = PurePath(str(parameters["cluster"]))
-    options = declared.from_parameters({name: value for name, value in parameters.items() if name != "cluster"})
+    options = options_class.from_parameters({name: value for name, value in parameters.items() if name != "cluster"})
     short = cluster.stem if cluster.suffix in (".yaml", ".yml") else cluster.name or str(cluster)
     text = options.run_name(short)
     text = f"plan to {text}" if parameters.get("plan_only") else text
     return text if len(text) <= MAX_RUN_NAME_LENGTH else f"{text[: MAX_RUN_NAME_LENGTH - 3]}..."
 
 
-def _signature(declared: type[FlowOptions]) -> inspect.Signature:
+def _build_signature(options_class: type[FlowOptions]) -> inspect.Signature:
     """The signature from which Prefect reads parameters, types, defaults and descriptions."""
     kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
-    cluster = inspect.Parameter("cluster", kind, annotation=Annotated[str, Field(description=_CLUSTER)])
+    cluster = inspect.Parameter("cluster", kind, annotation=Annotated[str, Field(description=_CLUSTER_HELP)])
     options = [
         inspect.Parameter(
-            each.name,
+            option.name,
             kind,
-            default=inspect.Parameter.empty if each.required else _plain(each.default),
-            annotation=Annotated[_type(each), Field(description=each.help, ge=each.minimum)],
+            default=inspect.Parameter.empty if option.required else _to_json_default(option.default),
+            annotation=Annotated[_build_parameter_type(option), Field(description=option.help, ge=option.minimum)],
         )
-        for each in declared.options()
+        for option in options_class.options()
     ]
     return inspect.Signature([cluster, *options])
 
 
-def _type(option: FlowOption) -> Any:
+def _build_parameter_type(option: FlowOption) -> Any:
     """The type in JSON, with the values that a form offers."""
-    several = get_origin(option.type) is tuple
-    one: Any = get_args(option.type)[0] if several else option.type
+    is_list = get_origin(option.type) is tuple
+    item_type: Any = get_args(option.type)[0] if is_list else option.type
     if option.choices:
-        one = Annotated[one, Field(json_schema_extra={"enum": list(option.choices())})]
-    return list[one] if several else one
+        item_type = Annotated[item_type, Field(json_schema_extra={"enum": list(option.choices())})]
+    return list[item_type] if is_list else item_type
 
 
-def _plain(default: Any) -> Any:
+def _to_json_default(default: Any) -> Any:
     return list(default) if isinstance(default, tuple) else default
 
 
@@ -169,7 +169,7 @@ def _run_unless_skipped(run: Callable[[], Report], options: Iterable[FlowOption]
             return Completed(name="Skipped", message=reason)
         report = run()
     except EtcdFlowsError as error:
-        _report_invalid(error)
+        _publish_invalid_file_event(error)
         blocks = list(render_error(error))
         if error.exit_code > 1:  # bad input or a refusal, whose remedy is often another option
             blocks += render_parameter_names(options)
@@ -207,13 +207,13 @@ def wait_for_prefect_api() -> None:
             time.sleep(API_RETRY_SECONDS)
 
 
-def _report_invalid(error: EtcdFlowsError) -> None:
+def _publish_invalid_file_event(error: EtcdFlowsError) -> None:
     """Send an event if the cluster file is invalid or missing on this worker.
 
     All flows of the cluster then fail before they can send their own. Only the hourly check sends it.
     """
     if isinstance(error, InputError) and flow_run.flow_name == CheckCluster.flow.name:
         name = str(flow_run.parameters["cluster"])
-        why = f"its flows can't run on worker {platform.node()}: {error.message}"
-        why += f" (if the cluster no longer exists, run: {format_cli_command('deploy', '--remove', name)})"
-        publish_event("cluster.unhealthy", name, {"why": why})
+        reason = f"its flows can't run on worker {platform.node()}: {error.message}"
+        reason += f" (if the cluster no longer exists, run: {format_cli_command('deploy', '--remove', name)})"
+        publish_event("cluster.unhealthy", name, {"why": reason})

@@ -29,6 +29,7 @@ from tasks.errors import (
     StoreMissing,
     StoreUnavailable,
 )
+from tasks.output.progress import ProgressMeter
 from tasks.pki.state_dir import fsync_directory
 from tasks.snapshots.catalog.listing import PARALLEL_STORE_READS
 from tasks.snapshots.catalog.model import CatalogEntry
@@ -46,9 +47,6 @@ from tasks.snapshots.format.age_keys import DecryptionKeys, missing_age_key_reme
 from tasks.snapshots.format.codec import decode_snapshot_stream
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.stores.base import SnapshotStore
-
-#: Called with the number of stored bytes that were read so far, and the total.
-DownloadProgressCallback = Callable[[int, int], None]
 
 #: Bytes to leave free on the disk, in addition to the database.
 _SPARE_DISK_BYTES = 64 << 20
@@ -74,7 +72,6 @@ def download_snapshot(
     store: SnapshotStore,
     keys: DecryptionKeys | None,
     destination: Path,
-    progress: DownloadProgressCallback | None = None,
 ) -> FetchedSnapshot:
     """Fetch a snapshot, decrypted and decompressed, to a file that only its owner can read.
 
@@ -108,8 +105,8 @@ def download_snapshot(
         raise InputError(
             f"{destination.parent} can't be used: {error.strerror}", remedy="give a path in an existing directory"
         ) from error
-    with _open_partial_file(destination) as file:
-        digest = _decode_into_file(manifest, store, keys, file, progress, hashed=not entry.recovery_target)
+    with _open_partial_file(destination) as file, ProgressMeter(f"downloading from {store.name}") as meter:
+        digest = _decode_into_file(manifest, store, keys, file, meter, hashed=not entry.recovery_target)
         fetched = FetchedSnapshot(destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
         with _translate_disk_errors(destination):
             file.flush()
@@ -215,10 +212,10 @@ def _prefetched_or_merged_segment(
 class VerifyingSnapshotReader:
     """Reads a snapshot's stored bytes, and counts and hashes them."""
 
-    def __init__(self, manifest: Manifest, store: SnapshotStore, progress: DownloadProgressCallback | None) -> None:
+    def __init__(self, manifest: Manifest, store: SnapshotStore, meter: ProgressMeter) -> None:
         self._manifest = manifest
         self._store = store
-        self._progress = progress
+        self._meter = meter
         self._hasher = hashlib.sha256()
         self._read_bytes = 0
         self._chunks = store.read(manifest.object)
@@ -227,8 +224,7 @@ class VerifyingSnapshotReader:
         for chunk in self._chunks:
             self._hasher.update(chunk)
             self._read_bytes += len(chunk)
-            if self._progress:
-                self._progress(self._read_bytes, self._manifest.object_bytes)
+            self._meter.update(self._read_bytes, self._manifest.object_bytes)
             yield chunk
 
     def check_against_manifest(self) -> None:
@@ -259,7 +255,7 @@ def _decode_into_file(
     store: SnapshotStore,
     keys: DecryptionKeys | None,
     file: BinaryIO,
-    progress: DownloadProgressCallback | None,
+    meter: ProgressMeter,
     *,
     hashed: bool,
 ) -> DatabaseDigest:
@@ -270,7 +266,7 @@ def _decode_into_file(
             has the SHA-256 in the manifest. A database that is changed afterwards is hashed then, and hashing takes
             half of the time.
     """
-    reader = VerifyingSnapshotReader(manifest, store, progress)
+    reader = VerifyingSnapshotReader(manifest, store, meter)
     hasher, written_bytes = SnapshotHasher(), 0
 
     def write(chunk: bytes) -> None:

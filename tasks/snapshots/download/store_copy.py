@@ -18,6 +18,7 @@ from datetime import datetime
 
 from tasks.config.commands import format_command
 from tasks.errors import ManifestError, StoreConflict, StoreMissing
+from tasks.output.progress import ProgressMeter
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_bundle import MAX_BUNDLE_BYTES, check_bundle_checksum, recovery_bundle_key
 from tasks.snapshots.catalog.segments import MAX_SEGMENT_BYTES
@@ -28,7 +29,7 @@ from tasks.snapshots.catalog.sidecars import (
     sidecar_key,
     write_sidecar,
 )
-from tasks.snapshots.download.fetch import DownloadProgressCallback, VerifyingSnapshotReader
+from tasks.snapshots.download.fetch import VerifyingSnapshotReader
 from tasks.snapshots.format.manifest import manifest_from_json, manifest_key
 from tasks.snapshots.format.signing import SigningKey, verify_signed_json, verify_signed_object
 from tasks.snapshots.stores.base import SnapshotStore
@@ -63,7 +64,6 @@ def copy_snapshot(
     target_catalog: Catalog,
     key: SigningKey | None,
     now: Callable[[], datetime],
-    progress: DownloadProgressCallback | None = None,
 ) -> CopiedSnapshot:
     """Copy one snapshot, or repair a copy that is known to be damaged.
 
@@ -90,8 +90,9 @@ def copy_snapshot(
             state="nothing was copied",
             remedy="find out what else writes there",
         )
-    reader = VerifyingSnapshotReader(manifest, source, progress)
-    with target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
+    meter = ProgressMeter(f"copying to {target.name}")
+    reader = VerifyingSnapshotReader(manifest, source, meter)
+    with meter, target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
         for chunk in reader:
             upload.write(chunk)
         reader.check_against_manifest()

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from deployments.cli.commands.history import _contents, suggest_undo_commands
+from deployments.cli.commands.history import _format_value, suggest_undo_commands
 from tasks.errors import InputError, StoreError
 from tasks.etcd.watch import KeyChange
 from tasks.key_restore.source import snapshot_expiry_notes
@@ -109,7 +109,7 @@ def test_an_unknown_range_of_changes_is_refused(text: str, why: str) -> None:
 
 def test_a_comparison_with_a_value_from_before_a_restore_says_so() -> None:
     versions = [KeyVersion(1005, b"/a", "changed", None, b"new"), KeyVersion(13, b"/a", "changed", None, b"old", True)]
-    assert _contents(versions, 1005, None, compare=True).startswith("--- before a restore\n+++ revision 1005\n")
+    assert _format_value(versions, 1005, None, compare=True).startswith("--- before a restore\n+++ revision 1005\n")
 
 
 def test_the_printed_commands_have_the_prefix_of_the_api_server() -> None:

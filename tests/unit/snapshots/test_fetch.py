@@ -28,6 +28,7 @@ from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.codec import SnapshotCodec
 from tasks.snapshots.stores.directory import DirectoryStore
+from tests.support.cli.transfers import record_transfers
 from tests.support.snapshots.encryption import CODECS, KEYS, RECIPIENT, encoder
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, database, only
 
@@ -54,16 +55,14 @@ def store_database(store: DirectoryStore, codec: SnapshotCodec = CODECS["clear"]
 @pytest.mark.parametrize("codec", CODECS.values(), ids=CODECS)
 def test_a_fetched_file_equals_the_stored_database(store: DirectoryStore, tmp_path: Path, codec: SnapshotCodec) -> None:
     data = store_database(store, codec)
-    progress: list[tuple[int, int]] = []
     target = tmp_path / "back.db"
-    fetched = download_snapshot(
-        only(store), store, KEYS, target, lambda read_bytes, total: progress.append((read_bytes, total))
-    )
+    with record_transfers() as transfers:
+        fetched = download_snapshot(only(store), store, KEYS, target)
     assert target.read_bytes() == data
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
     assert (fetched.path, fetched.bytes, fetched.has_trailer) == (target, len(data), True)
     assert fetched.sha256 == hashlib.sha256(data).hexdigest()
-    assert progress[-1] == (only(store).manifest.object_bytes,) * 2
+    assert transfers == {f"downloading from {store.name}": (only(store).manifest.object_bytes,) * 2}
     assert sorted(path.name for path in tmp_path.iterdir()) == ["back.db", "store"]
 
 
@@ -158,11 +157,14 @@ from pathlib import Path
 from tasks.snapshots.download.fetch import download_snapshot as fetch
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import only
-store = DirectoryStore("local", Path({str(tmp_path / "store")!r}), "prod-a")
-def die(done, total):
-    if done > 2**20:
-        os.kill(os.getpid(), signal.SIGKILL)
-fetch(only(store), store, None, Path({str(target)!r}), die)
+class KillingStore(DirectoryStore):
+    def read(self, key):
+        for number, chunk in enumerate(super().read(key)):
+            yield chunk
+            if number:
+                os.kill(os.getpid(), signal.SIGKILL)
+root = Path({str(tmp_path / "store")!r})
+fetch(only(DirectoryStore("local", root, "prod-a")), KillingStore("local", root, "prod-a"), None, Path({str(target)!r}))
 """
     killed = subprocess.run([sys.executable, "-c", script], cwd=Path(__file__).parents[3], check=False, timeout=60)
     assert killed.returncode == -9
@@ -177,11 +179,13 @@ def test_two_fetches_do_not_write_one_file(store: DirectoryStore, tmp_path: Path
     store_database(store)
     target = tmp_path / "back.db"
 
-    def meanwhile(_read_bytes: int, _total: int) -> None:
-        with pytest.raises(InputError, match="another process"):
-            download_snapshot(only(store), store, None, target)
+    class StoreWithSecondFetch(DirectoryStore):
+        def read(self, *args: Any, **kwargs: Any) -> Iterator[bytes]:
+            with pytest.raises(InputError, match="another process"):
+                download_snapshot(only(store), store, None, target)
+            yield from super().read(*args, **kwargs)
 
-    download_snapshot(only(store), store, None, target, meanwhile)
+    download_snapshot(only(store), StoreWithSecondFetch("local", tmp_path / "store", "prod-a"), None, target)
     assert target.exists()
 
 
