@@ -76,12 +76,12 @@ class DataDirReader:
     reason: str
 
     def copy_and_inspect(
-        self, host: Host, directory: str | Path, timeline: Timeline | None = None, *, here: bool = False
+        self, host: Host, directory: str | Path, timeline: Timeline | None = None, *, is_local: bool = False
     ) -> DataDirCopy:
         """Copy a data directory, or only a database, and find out how new its data is.
 
         Args:
-            here: Whether it is on this machine, and not on the host.
+            is_local: Whether it is on this machine, and not on the host.
 
         Raises:
             InputError: The directory can't be read, or has no database.
@@ -91,7 +91,7 @@ class DataDirReader:
         is_database_only = path.name == "db"
         path = path.parent if is_database_only else path
         with open_shell(host) as shell:
-            if here:
+            if is_local:
                 listing = data_dir_copy.list_local_data_dir(path)
             else:
                 listing = data_dir_copy.list_remote_data_dir(shell, str(path))
@@ -99,7 +99,7 @@ class DataDirReader:
                 listing = replace(
                     listing, files=tuple(file for file in listing.files if file.path == listing.database_path)
                 )
-            listing, copy = self._copy(host, listing, None if here else shell)
+            listing, copy = self._copy(host, listing, None if is_local else shell)
         return replace(self._inspect_copy(host, listing, copy), timeline=timeline)
 
     def store_as_snapshot(self, copy: DataDirCopy, kind: SnapshotKind = "safety") -> str:

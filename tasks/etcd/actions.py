@@ -150,7 +150,7 @@ class WaitUntilReady(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :func:`wait_until_ready`."""
-        wait_until_ready(shell, seconds=self.seconds, full_passes=self.allow_nospace, running=self.running_host)
+        wait_until_ready(shell, seconds=self.seconds, allow_nospace=self.allow_nospace, running=self.running_host)
 
 
 def shell_for_running_member(shell: Shell) -> Shell:
@@ -237,7 +237,7 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
 # is-active`` is not a gate). One remote script waits and verifies, so a gate needs only one round trip.
 
 
-def readiness_script(host: Host, nonce: str, seconds: float, *, full_passes: bool = False) -> str:
+def readiness_script(host: Host, nonce: str, seconds: float, *, allow_nospace: bool = False) -> str:
     """Return a script that waits for the member, writes a key, reads and deletes it, and prints the status.
 
     With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve. The
@@ -245,26 +245,26 @@ def readiness_script(host: Host, nonce: str, seconds: float, *, full_passes: boo
     """
     wait = member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
-    accepted_error = "database space exceeded" if full_passes else "not accepted"
+    accepted_error = "database space exceeded" if allow_nospace else "not accepted"
     values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, nonce=nonce, accepted_error=accepted_error)
     return wait + values + etcdctl_function(host, timeout=3) + _CHECK_READINESS_SCRIPT
 
 
 def wait_until_ready(
-    shell: Shell, *, seconds: float, full_passes: bool = False, running: Host | None = None
+    shell: Shell, *, seconds: float, allow_nospace: bool = False, running: Host | None = None
 ) -> MemberStatus:
     """Wait until the member serves reads and writes; returns its status.
 
     Args:
         seconds: Maximum duration, not counting the time in which the member loads its data.
-        full_passes: Whether a member with a full database passes if it can commit a deletion.
+        allow_nospace: Whether a member with a full database passes if it can commit a deletion.
         running: How to reach a member that still runs with other settings than the cluster file's.
 
     Raises:
         HealthCheckFailed: The member did not become healthy in time; the message contains the reason from its log.
     """
     host = running or shell.host
-    script = readiness_script(host, secrets.token_hex(8), seconds, full_passes=full_passes)
+    script = readiness_script(host, secrets.token_hex(8), seconds, allow_nospace=allow_nospace)
     output = run_member_wait_script(shell, script, seconds)
     if output.code != 0:
         raise _not_ready_error(host, output, seconds)

@@ -211,18 +211,18 @@ def plan_start_member(cluster: Cluster, host: Host, facts: HostFacts, *, unchang
 
 
 def plan_readiness_check(
-    cluster: Cluster, host: Host, facts: HostFacts | None = None, *, full_passes: bool = True
+    cluster: Cluster, host: Host, facts: HostFacts | None = None, *, allow_nospace: bool = True
 ) -> Step:
     """Wait until the member serves reads and writes.
 
     Args:
         facts: Set if the member will still run with its current settings, not with the cluster file's.
-        full_passes: See :class:`tasks.etcd.actions.WaitUntilReady`.
+        allow_nospace: See :class:`tasks.etcd.actions.WaitUntilReady`.
     """
     running_host = with_running_settings(host, facts) if facts else host
     action = WaitUntilReady(
         readiness_timeout(cluster),
-        allow_nospace=full_passes,
+        allow_nospace=allow_nospace,
         running_host=running_host if running_host != host else None,
     )
     return Step(host.name, "gate", f"read and write through {running_host.client_url}", action)
@@ -297,15 +297,16 @@ def _describe_unit_changes(current_unit: FileFact, unit: FileWrite) -> list[str]
 
 
 def plan_restart_member(
-    cluster: Cluster, host: Host, facts: HostFacts, reasons: tuple[str, ...], *, undone: bool = False
+    cluster: Cluster, host: Host, facts: HostFacts, reasons: tuple[str, ...], *, rolled_back: bool = False
 ) -> Step:
     """Restart a running member so that the written settings take effect.
 
     Args:
-        undone: Whether its previous settings were restored. If they run etcd as root, the data keeps its new owner.
+        rolled_back: Whether its previous settings were restored. If they run etcd as root, the data keeps its new
+            owner.
     """
     owner = required_data_owner(cluster, host, facts)
-    if owner and undone and parse_unit_user(facts.file(host.paths.unit_file).content) != cluster.etcd.user:
+    if owner and rolled_back and parse_unit_user(facts.file(host.paths.unit_file).content) != cluster.etcd.user:
         owner = ""
     data_dir, summary = "", "restart etcd"
     if owner:

@@ -112,7 +112,7 @@ def _restart_healthy_member(changes: BootstrapChanges, host: Host) -> Iterator[P
     cluster, facts = state.cluster, state.facts[host.name]
     undo = [
         bootstrap.plan_config_rollback(cluster, host, facts),
-        bootstrap.plan_restart_member(cluster, host, facts, ("previous settings restored",), undone=True),
+        bootstrap.plan_restart_member(cluster, host, facts, ("previous settings restored",), rolled_back=True),
         bootstrap.plan_readiness_check(cluster, host, facts),
     ]
     entry = state.quorum.membership_of(host) if state.quorum else None

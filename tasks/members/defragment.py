@@ -303,7 +303,7 @@ def plan_nospace_recovery(
         parts.append(_plan_freeing_space(cluster, hosts, facts, accept, is_needed=is_needed))
     disarm = Step(hosts[0].name, "disarm", "accept writes again", DisarmAlarm("NOSPACE", _STATE_BEFORE_DISARM))
     write_checks = [
-        bootstrap.plan_readiness_check(cluster, host, facts[host.name] if unchanged else None, full_passes=False)
+        bootstrap.plan_readiness_check(cluster, host, facts[host.name] if unchanged else None, allow_nospace=False)
         for host in hosts
     ]
     parts.append(host_phase(CLEAR_ALARM_TASK, "clear the NOSPACE alarm", [disarm]))

@@ -112,7 +112,7 @@ def switch_and_start_member(restore: Restore, host: Host) -> Phase:
     position = restore.start_order.index(host) + 1
     if position >= restore.data.majority:
         check, milestone = (
-            plan_readiness_check(restore.state.cluster, host, full_passes=False),
+            plan_readiness_check(restore.state.cluster, host, allow_nospace=False),
             Milestone.WRITABLE.value,
         )
     else:

@@ -240,7 +240,7 @@ def _copy_named_data_dir(state: ClusterState, location: str, reader: DataDirRead
     name, colon, path = location.partition(":")
     host = next((host for host in state.cluster.hosts if colon and host.name == name), None)
     if host is None:
-        return reader.copy_and_inspect(state.cluster.hosts[0], Path(location).absolute(), here=True)
+        return reader.copy_and_inspect(state.cluster.hosts[0], Path(location).absolute(), is_local=True)
     if host.name not in state.facts:
         raise InputError(f"{host.name} does not respond", remedy="name a directory on another host")
     data_dirs = state.facts[host.name].data_dir

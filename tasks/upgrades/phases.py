@@ -197,7 +197,7 @@ def plan_restarts_with_new_version(change: VersionChange) -> list[Phase]:
         undo_steps[host.name] = [
             plan_activate_release(host, running_version),
             bootstrap.plan_config_rollback(cluster, host, host_facts),
-            bootstrap.plan_restart_member(cluster, host, host_facts, (undo_reason,), undone=True),
+            bootstrap.plan_restart_member(cluster, host, host_facts, (undo_reason,), rolled_back=True),
             bootstrap.plan_readiness_check(cluster, host, host_facts),
         ]
     return plan_rolling_restart(cluster, facts, change.quorum, change.leader, steps, undo_steps)
