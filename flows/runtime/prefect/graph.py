@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import cache
 from typing import Any, Generic, TypeVar
 
@@ -19,20 +18,37 @@ from tasks.run import RETRIES, Pending, RetryCondition, TaskCall
 T = TypeVar("T")
 
 
-@dataclass(eq=False)
 class _Node(Generic[T]):
-    """A task run, and the task runs that it depends on."""
+    """A task run, and the task runs that it depends on.
 
-    graph: TaskGraph
-    upstream: tuple[_Node[Any], ...]
-    future_or_state: PrefectFuture[T] | State[T]
+    Prefect sees neither the arguments of its work nor the result: they may contain secrets, and Prefect would add an
+    edge for every object that it recognizes in them.
+    """
+
+    future_or_state: PrefectFuture[None] | State[None]
+    _result: T
+
+    def __init__(self, graph: TaskGraph, call: TaskCall[T], upstream: tuple[_Node[Any], ...]) -> None:
+        self.upstream = upstream
+        self._graph = graph
+        self._call = call
+
+    @property
+    def edges(self) -> list[Any]:
+        """The value of Prefect's ``wait_for``."""
+        return [prefect.allow_failure(node.future_or_state) for node in self.upstream]
+
+    def attempt(self) -> None:
+        """Do the work once, and keep its result."""
+        self._result = self._call.attempt()
 
     def result(self) -> T:
         """Wait for the result; from then on, new tasks depend on this one."""
         try:
-            return self.future_or_state.result()
+            self.future_or_state.result()
         finally:
-            self.graph.record_end(self)
+            self._graph.record_end(self)
+        return self._result
 
 
 class TaskGraph:
@@ -48,15 +64,15 @@ class TaskGraph:
 
     def submit(self, call: TaskCall[T]) -> Pending[T]:
         """Start a task in one of Prefect's threads."""
-        upstream = self._last_nodes
-        future = _prefect_task(call.name, call.retry_if).submit(call.label, call.attempt, wait_for=_edges(upstream))
-        return _Node(self, upstream, future)
+        node, prefect_task = _Node(self, call, self._last_nodes), _prefect_task(call.name, call.retry_if)
+        node.future_or_state = prefect_task.submit(call.label, node.attempt, wait_for=node.edges)
+        return node
 
     def run(self, call: TaskCall[T]) -> T:
         """Execute a task in this thread, and return its result."""
-        upstream, prefect_task = self._last_nodes, _prefect_task(call.name, call.retry_if)
-        state: State[T] = prefect_task(call.label, call.attempt, wait_for=_edges(upstream), return_state=True)
-        return _Node(self, upstream, state).result()
+        node, prefect_task = _Node(self, call, self._last_nodes), _prefect_task(call.name, call.retry_if)
+        node.future_or_state = prefect_task(call.label, node.attempt, wait_for=node.edges, return_state=True)
+        return node.result()
 
     def record_end(self, node: _Node[Any]) -> None:
         """Let later tasks depend on this node instead of those that it depends on."""
@@ -65,20 +81,12 @@ class TaskGraph:
             self._last_nodes = (*others, node)
 
 
-def _edges(upstream: tuple[_Node[Any], ...]) -> list[Any]:
-    return [prefect.allow_failure(node.future_or_state) for node in upstream]
-
-
 @cache
 def _prefect_task(name: str, retry_if: RetryCondition | None) -> prefect.Task[..., Any]:
-    """The Prefect task with this name.
+    """The Prefect task with this name. It is never cached: Prefect does not know the state of a host."""
 
-    Its work is passed as a function, so that Prefect sees none of the arguments, which may contain secrets. Results are
-    neither stored nor cached: Prefect does not know the state of a host.
-    """
-
-    def run(label: str, work: Callable[[], Any]) -> Any:
-        return work()
+    def run(label: str, work: Callable[[], None]) -> None:
+        work()
 
     def may_retry(_task: prefect.Task[..., Any], _run: TaskRun, state: State[Any]) -> bool:
         error = state.result(raise_on_failure=False)
