@@ -47,6 +47,10 @@ class Pending(Protocol[T_co]):
 _inside_task: ContextVar[bool] = ContextVar("inside_task", default=False)
 
 
+def _is_node(run: Run) -> bool:
+    return not _inside_task.get() and not run.repeats_planning
+
+
 @dataclass(frozen=True)
 class TaskCall(Generic[T]):
     """One execution of a task, with its arguments.
@@ -65,15 +69,13 @@ class TaskCall(Generic[T]):
 
     def submit(self) -> Pending[T]:
         """Start the task in a thread, and return immediately."""
-        if _inside_task.get():
-            return current_run().submit_in_thread(self)
-        return current_run().submit_node(self)
+        run = current_run()
+        return run.submit_node(self) if _is_node(run) else run.submit_in_thread(self)
 
     def run(self) -> T:
         """Execute the task in this thread, and return its result."""
-        if _inside_task.get():
-            return current_run().run_with_retries(self)
-        return current_run().run_node(self)
+        run = current_run()
+        return run.run_node(self) if _is_node(run) else run.run_with_retries(self)
 
     def attempt(self) -> T:
         """Call the function once; for implementations of :class:`Run`."""
@@ -127,11 +129,14 @@ class Run:
         url: Its page in Prefect's UI; empty if there is none.
         deployed: Whether a Prefect worker started it from a deployment: no person waits for this process.
         attempt: 1, or more if Prefect has started the same run again.
+        repeats_planning: Whether a run that was resumed after an approval is still planning. These tasks are no nodes:
+            the graph has them from before the approval, and Prefect shrinks all labels if there are too many.
     """
 
     url = ""
     deployed = False
     attempt = 1
+    repeats_planning = False
 
     def __init__(self) -> None:
         self.id = str(uuid.uuid4())

@@ -20,7 +20,7 @@ from tasks.plans.executor import run_stages
 from tasks.plans.model import Outcome, Plan, RunContext
 from tasks.plans.render import publish_plan
 from tasks.releases.fetch import CachedRelease
-from tasks.run import TaskCall
+from tasks.run import TaskCall, current_run
 
 FactsT = TypeVar("FactsT")
 
@@ -71,6 +71,7 @@ def apply_plan(
         # Not at the end: after a kill right before that, the next run would have nothing to do, and not issue it.
         ensure_operator_certificate(cluster, authority)
         context = RunContext(cluster, locked.lock, Outcome(current_plan), releases, authority)
+        current_run().repeats_planning = False
         with around(context):
             run_stages(current_plan.stages, context)
         return context.outcome

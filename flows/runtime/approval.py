@@ -74,6 +74,8 @@ def confirm_or_ask_for_approval(cluster: Cluster, options: DisasterRestore) -> A
     request = build_approval_request(options.confirm, options.approval_seconds, options.requested_by, options.reason)
     if request is None:
         check_confirmation(cluster, options.confirm)
+    elif request.answer:
+        current_run().repeats_planning = True  # until apply_plan starts the phases
     return request
 
 

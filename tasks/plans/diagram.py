@@ -20,7 +20,10 @@ def format_mermaid(plan: Plan) -> str:
             node_lines += [f"{node_id}[{_quote(label)}]" for node_id, label in nodes.items()]
             rows.append(list(nodes))
         lines += _format_stage(f"s{stage_number}", stage, node_lines)
-    lines += [f"  {' & '.join(before)} --> {' & '.join(after)}" for before, after in itertools.pairwise(rows)]
+    for before, after in itertools.pairwise(rows):
+        # Between two parallel phases, one junction stands for the edges from each task to each.
+        arrow = f"--- {next(node_ids)}(( )) -->" if len(before) > 1 and len(after) > 1 else "-->"
+        lines.append(f"  {' & '.join(before)} {arrow} {' & '.join(after)}")
     return "\n".join(lines)
 
 
