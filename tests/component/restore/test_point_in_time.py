@@ -105,7 +105,7 @@ import importlib, sys, time, types
 from deployments.cli.main import main
 from tasks.snapshots.backup import continuous
 flow = importlib.import_module("flows.continuous_backup")
-flow.time = types.SimpleNamespace(
+flow.time = importlib.import_module("tasks.cluster.continuous_backup").time = types.SimpleNamespace(
     monotonic=lambda: 10 * time.monotonic(), time=time.time, sleep=lambda seconds: time.sleep(seconds / 10)
 )
 continuous.MIN_BYTES_FOR_NEW_BASE = 0

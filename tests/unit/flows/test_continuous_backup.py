@@ -1,276 +1,371 @@
-"""What continuous-backup does while, and after, a store takes no changes."""
+"""Runs of a continuous backup with real stores, a scripted member, and a clock that only advances by waiting."""
 
 from __future__ import annotations
 
-import importlib
+import threading
 import time
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
+from flows.continuous_backup import continuous_backup
 from flows.declarations.backups import ContinuousBackup
-from tasks.errors import LockHeld, SnapshotError, StoreUnavailable
-from tasks.snapshots.backup.continuous import ChangeWatcher, RestoredExternally, find_resume_point
+from flows.reports.continuous_backup import ContinuousBackupReport
+from tasks.cluster import continuous_backup as recording
+from tasks.cluster.continuous_backup import ChangeRecorder, renew_base_snapshot
+from tasks.config.cluster import Cluster
+from tasks.config.load import load_cluster
+from tasks.config.snapshots import StoreSettings
+from tasks.errors import InputError, LockHeld, SnapshotError, StoreUnavailable
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.pki.state_dir import cluster_state_dir
+from tasks.run import Run
+from tasks.snapshots.backup import continuous
+from tasks.snapshots.backup.continuous import find_resume_point
 from tasks.snapshots.catalog import segments
-from tasks.snapshots.catalog.segments import encode_segment
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.snapshots.format.manifest import Manifest
+from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.snapshots.verify.integrity import hold_local_command_lock
+from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.scripted_member import ScriptedMember
-from tests.support.snapshots.segments import LINEAGE, changes, snapshot
-from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_snapshot, catalog_of
+from tests.support.snapshots.segments import LINEAGE, add, changes, snapshot
+from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, catalog_of
 
-flow: Any = importlib.import_module("flows.continuous_backup")
-
-
-def test_changes_that_no_store_takes_are_late(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They wait on this machine, so there is no error; but nobody can restore them."""
-    told, now = list[str](), time.time()
-    monkeypatch.setattr(flow, "publish_event", lambda event, *_more: told.append(event))
-    for name in ("emit", "publish", "publish_metrics"):
-        monkeypatch.setattr(flow, name, lambda *_any, **_more: None)
-    spec = SimpleNamespace(name="prod-a", snapshots=SimpleNamespace(stores=["local", "offsite"]))
-    result = flow.ContinuousResult("prod-a", until=now - 400, revision=10, base="some")
-    failed = {name: StoreUnavailable("the key has expired", remedy="get a new one") for name in ("local", "offsite")}
-    changes = SimpleNamespace(lineage="", ended=now, until=20, records=[])
-
-    def store_next() -> None:
-        follower, writer = (
-            SimpleNamespace(segment=lambda **_: changes),
-            SimpleNamespace(write=lambda _: failed, behind=False),
-        )
-        flow._store_next(spec, follower, writer, result, flow._Late(spec))
-
-    store_next()
-    assert told == ["changes.late"]
-    assert (result.until, result.revision, result.exit_code) == (now - 400, 10, 1)
-    assert "offsite is incomplete: the key has expired (what to do: get a new one)" in result.as_text()
-    del failed["local"]
-    store_next()
-    assert (result.until, result.revision, result.base) == (now, 20, "")
-    assert told == ["changes.late"]
+HOUR_AGO = datetime.now(UTC) - timedelta(hours=1)
 
 
-def test_a_run_that_can_not_read_changes_at_its_end_says_why(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Also if it stored some before: else it would end as completed."""
-    file, clock = tmp_path / "prod-a.yaml", iter([0.0, 0.0, 1e9])
-    file.write_text("name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\n")
-    error = SnapshotError("no member responds", remedy="open the client ports")
-    times = SimpleNamespace(monotonic=lambda: next(clock), time=time.time, sleep=lambda _: None)
-    more = {"single_run": lambda *_: nullcontext(), "_follow": Mock(side_effect=error)}
-    for name, value in {"time": times, "_tidy": Mock(), "_shorten": Mock(), **more}.items():
-        monkeypatch.setattr(flow, name, value)
-    result = flow.continuous_backup(str(file), ContinuousBackup(minutes=60))
-    for until in (0.0, 1.0):
-        result.until = until
-        assert result.exit_code == 1
-        assert "last error: no member responds (what to do: open the client ports)" in result.as_text()
+class Clock:
+    """In place of the module ``time``."""
+
+    def __init__(self) -> None:
+        self.elapsed = 0.0
+        self._started = time.time()
+
+    def monotonic(self) -> float:
+        return self.elapsed
+
+    def time(self) -> float:
+        return self._started + self.elapsed
+
+    def sleep(self, seconds: float) -> None:
+        self.elapsed += seconds
 
 
-def prepare(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, store: DirectoryStore, member: ScriptedMember, **more: Any
-) -> Any:
-    """Let the flow use a store and a member; returns the cluster."""
-    monkeypatch.setattr(ScriptedMember, "status", lambda _: SimpleNamespace(cluster_id=LINEAGE), raising=False)
-    members = SimpleNamespace(cluster_id=LINEAGE, call=lambda request: request(member))
-    for function, value in {
-        "live": nullcontext(members),
-        "opened_stores": nullcontext({"local": store}),
-        "ensure_signing_key": KEY,
-        "backup_signing_key": KEY,
-        "trusted_key": TRUSTED,
-        "encryption_keys": more.get("locks"),
-    }.items():
-        monkeypatch.setattr(flow, function, lambda *_, value=value: value)
-    settings = SimpleNamespace(
-        continuous=SimpleNamespace(interval=more.get("interval")),
-        stores=[SimpleNamespace(name="local", directory=tmp_path)],
-    )
-    return SimpleNamespace(name="prod-a", snapshots=settings, pki=SimpleNamespace(state_dir=tmp_path), source=None)
+class ClockedMember(ScriptedMember):
+    """A member whose watch waits on the test's clock."""
+
+    def __init__(self, newest: int, clock: Clock) -> None:
+        super().__init__(newest)
+        self._clock = clock
+
+    def status(self) -> SimpleNamespace:
+        return SimpleNamespace(cluster_id=LINEAGE)
+
+    def now(self) -> float:
+        return self._clock.time()
+
+    def wait(self, seconds: float) -> bool:
+        self._clock.sleep(seconds)
+        return False
+
+    def leases(self) -> tuple[int, ...]:
+        return ()
 
 
-@pytest.mark.parametrize("cluster", ["up", "down"])
-def test_what_waited_for_a_store_is_stored_before_the_run_resumes(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cluster: str
+class ScriptedRecorder(ChangeRecorder):
+    """Reads from a scripted member; None stands for a cluster that is down."""
+
+    def __init__(self, cluster: Cluster, deadline: float, member: ClockedMember | None) -> None:
+        super().__init__(cluster, deadline)
+        self.member = member
+        self.snapshot_reasons: list[str] = []
+        self.during_snapshot: Callable[[], None] = lambda: None
+
+    @contextmanager
+    def connect(self) -> Iterator[Any]:
+        if self.member is None:
+            raise SnapshotError("no member responds", remedy="open the client ports")
+        yield SimpleNamespace(cluster_id=LINEAGE, call_with_failover=lambda request: request(self.member))
+
+    def take_snapshot(self, reason: str) -> Manifest:
+        assert self.member
+        self.snapshot_reasons.append(reason)
+        revision, started_at = self.member.newest, datetime.fromtimestamp(self.member.now() + 1, UTC)
+        self.during_snapshot()
+        return add_stored_snapshot(store_of(self.cluster), started_at, revision_min=revision, revision_max=revision)
+
+
+class RecordingRun(Run):
+    """Records the events of a run, and when it has published its status."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__()
+        self._clock = clock
+        self.events: list[str] = []
+        self.status_times: list[float] = []
+
+    def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
+        self.events.append(event.removeprefix("etcd-flows."))
+
+    def publish(self, key: str, data: str | float, description: str) -> None:
+        if key == "prod-a-continuous-backup":
+            self.status_times.append(round(self._clock.elapsed))
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    for module in (recording, continuous):
+        monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
+@pytest.fixture
+def run(clock: Clock) -> Iterator[RecordingRun]:
+    with RecordingRun(clock) as recording_run:
+        yield recording_run
+
+
+@pytest.fixture
+def slow_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave time for only two segments of a backlog in each attempt."""
+    for module in (recording, segments):
+        monkeypatch.setattr(module, "BACKLOG_UPLOAD_SECONDS", 0.0)
+
+
+def make_cluster(tmp_path: Path, store_names: tuple[str, ...] = ("local",), **settings: Any) -> Cluster:
+    """A cluster without hosts that also trusts what the test helpers sign."""
+    stores = tuple(StoreSettings(name=name, directory=tmp_path / name) for name in store_names)
+    return sample_cluster(tmp_path / "state", stores=stores, signing={"previous_keys": (TRUSTED,)}, **settings)
+
+
+def store_of(cluster: Cluster, index: int = 0) -> DirectoryStore:
+    settings = cluster.snapshots.stores[index]
+    assert settings.directory
+    return DirectoryStore(settings.name, settings.directory, cluster.name)
+
+
+def read_first_store(cluster: Cluster) -> Catalog:
+    return catalog_of(store_of(cluster), load_trusted_public_keys(cluster))
+
+
+def add_to_backlog(cluster: Cluster, backlog: list[SegmentContents]) -> Path:
+    """Let segments wait on this machine for the store ``local``; returns their directory."""
+    directory = segments.prepare_segment_backlog_dir(cluster) / "local"
+    directory.mkdir(parents=True)
+    for segment in backlog:
+        key, data = encode_segment(segment, None, KEY)
+        (directory / key.replace("/", "+")).write_bytes(data)
+    return directory
+
+
+def report_of(recorder: ChangeRecorder) -> ContinuousBackupReport:
+    return ContinuousBackupReport.from_status(recorder.status)
+
+
+@pytest.mark.parametrize(
+    ("refusing_stores", "revision", "events"), [({"local", "offsite"}, 0, ["changes.late"]), ({"offsite"}, 20, [])]
+)
+def test_changes_are_late_only_if_no_store_takes_them(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    clock: Clock,
+    run: RecordingRun,
+    refusing_stores: set[str],
+    revision: int,
+    events: list[str],
 ) -> None:
-    """Otherwise these changes would be missing if the cluster has compacted them, or has to be restored.
+    """They wait on this machine, so there is no error; but nobody can restore them."""
+    cluster, put = make_cluster(tmp_path, ("local", "offsite")), DirectoryStore.put
+    for index in (0, 1):
+        snapshot(store_of(cluster, index), HOUR_AGO, 10)
 
-    A backlog is stored in parts: the cluster would compact new changes while nobody reads them.
+    def put_or_refuse(store: DirectoryStore, *args: Any, **kwargs: Any) -> None:
+        if store.name in refusing_stores:
+            raise StoreUnavailable("the key has expired", remedy="get a new one")
+        put(store, *args, **kwargs)
+
+    monkeypatch.setattr(DirectoryStore, "put", put_or_refuse)
+    recorder = ScriptedRecorder(cluster, 500.0, ClockedMember(20, clock))
+    recorder.record_until_deadline()
+    report = report_of(recorder)
+    assert (run.events, report.revision, report.exit_code) == (events, revision, 1)
+    assert set(report.behind) == refusing_stores
+    reason = "the key has expired; changes wait on this machine (what to do: get a new one)"
+    assert f"offsite is incomplete: {reason}" in str(report)
+
+
+@pytest.mark.parametrize("stored_until", [0.0, 1.0])
+def test_a_run_that_can_not_read_changes_at_its_end_fails_and_says_why(
+    tmp_path: Path, clock: Clock, stored_until: float
+) -> None:
+    """Also if it stored some before: else it would end as completed."""
+    recorder = ScriptedRecorder(make_cluster(tmp_path), 10.0, member=None)
+    recorder.status.stored_until = stored_until
+    recorder.record_until_deadline()
+    assert report_of(recorder).exit_code == 1
+    assert "last error: no member responds (what to do: open the client ports)" in str(report_of(recorder))
+
+
+@pytest.mark.usefixtures("slow_backlog")
+def test_a_part_of_the_backlog_is_stored_even_while_the_cluster_is_down(tmp_path: Path, clock: Clock) -> None:
+    """Otherwise these changes would be missing if the cluster has to be restored.
+
+    Only a part in each attempt: the cluster would compact new changes while nobody reads them.
     """
-    store = DirectoryStore("local", tmp_path / "store", "prod-a")
-    snapshot(store, NOW, 10)
-    waits = tmp_path / "clusters" / "prod-a" / "changes" / "local"
-    waits.mkdir(parents=True)
-    for after in range(10, 60, 10):
-        name, data = encode_segment(changes(after, after + 10, NOW), None, KEY)
-        (waits / name.replace("/", "+")).write_bytes(data)
-    monkeypatch.setattr(flow, "PATIENCE", 0.0)
-    resumed, spec = list[Any](), prepare(monkeypatch, tmp_path, store, ScriptedMember(60))
-
-    def resume(*args: Any, **more: Any) -> None:
-        resumed.append(find_resume_point(*args, **more))
-        raise KeyboardInterrupt
-
-    if cluster == "down":
-        monkeypatch.setattr(flow, "live", Mock(side_effect=SnapshotError("no member responds")))
-    monkeypatch.setattr(flow, "resume_point", resume)
-    with pytest.raises(KeyboardInterrupt if cluster == "up" else SnapshotError):
-        flow._follow(spec, flow.ContinuousResult("prod-a"), None, 0.0)
-    assert [point.after for point in resumed] == ([60] if cluster == "up" else [])
-    assert [one.until for one in catalog_of(store).segments] == [20, 30]
+    cluster = make_cluster(tmp_path)
+    snapshot(store_of(cluster), HOUR_AGO, 10)
+    add_to_backlog(cluster, [changes(after, after + 10, HOUR_AGO) for after in range(10, 60, 10)])
+    ScriptedRecorder(cluster, 1.0, member=None).record_until_deadline()
+    assert [segment.until for segment in read_first_store(cluster).segments] == [20, 30]
 
 
-def test_the_stored_times_are_published_every_few_minutes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("slow_backlog")
+def test_a_run_resumes_after_the_last_change_of_the_backlog(tmp_path: Path, clock: Clock) -> None:
+    """The cluster may have compacted the changes in it."""
+    cluster, events = make_cluster(tmp_path), list[ProgressEvent]()
+    snapshot(store_of(cluster), HOUR_AGO, 10)
+    add_to_backlog(cluster, [changes(after, after + 10, HOUR_AGO) for after in range(10, 60, 10)])
+    with subscribe_to_progress(events.append):
+        ScriptedRecorder(cluster, 1.0, ClockedMember(60, clock)).record_until_deadline()
+    assert "reading the changes after revision 60 from etcd-01" in [event.text for event in events]
+
+
+def test_the_status_is_published_every_five_minutes(tmp_path: Path, clock: Clock, run: RecordingRun) -> None:
     """Also in a quiet cluster, and with a long interval. Otherwise, an alert says that nothing was stored."""
-    store, member, clock, published = (
-        DirectoryStore("local", tmp_path, "prod-a"),
-        ScriptedMember(10),
-        [0.0],
-        list[float](),
-    )
-    snapshot(store, NOW, 10)
-    spec = prepare(monkeypatch, tmp_path, store, member, interval=timedelta(minutes=15))
-    times = SimpleNamespace(monotonic=lambda: clock[0], time=lambda: clock[0])
-    values = {"time": times, "publish": Mock(), "publish_metrics": lambda _: published.append(clock[0])}
-    for name, value in values.items():
-        monkeypatch.setattr(flow, name, value)
-
-    def wait(_: ChangeWatcher, seconds: float) -> None:
-        clock[0] += seconds
-
-    monkeypatch.setattr(ChangeWatcher, "wait", wait)
-    monkeypatch.setattr(ScriptedMember, "now", lambda _: NOW.timestamp() + clock[0])
-    flow._follow(spec, flow.ContinuousResult("prod-a"), None, 3600.0)
-    assert published == [300.0 * number for number in range(13)]
+    cluster = make_cluster(tmp_path, continuous={"interval": timedelta(minutes=15)})
+    snapshot(store_of(cluster), HOUR_AGO, 10)
+    ScriptedRecorder(cluster, 1200.0, ClockedMember(10, clock)).record_until_deadline()
+    assert run.status_times == [0, 300, 600, 900, 1200]
 
 
-def test_a_backlog_is_stored_without_a_pause(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("slow_backlog")
+def test_a_backlog_is_stored_without_a_pause(tmp_path: Path, clock: Clock) -> None:
     """Until then, the newest changes are only on this machine; also in a quiet cluster."""
-    store, clock, pauses = DirectoryStore("local", tmp_path / "store", "prod-a"), [0.0], list[float]()
-    snapshot(store, NOW, 10)
-    spec = prepare(monkeypatch, tmp_path, store, ScriptedMember(10))
-    waits = segments.prepare_segment_backlog_dir(spec) / "local"
-    waits.mkdir(parents=True)
-    for minutes in range(9):
-        name, data = encode_segment(changes(10, 10, NOW + timedelta(minutes=minutes)), None, KEY)
-        (waits / name.replace("/", "+")).write_bytes(data)
-
-    def wait(_: ChangeWatcher, seconds: float) -> None:
-        pauses.append(seconds)
-        clock[0] += seconds
-
-    monkeypatch.setattr(ChangeWatcher, "wait", wait)
-    for module in (flow, segments):
-        monkeypatch.setattr(module, "PATIENCE", 0.0)
-    for name in ("publish", "publish_metrics"):
-        monkeypatch.setattr(flow, name, Mock())
-    monkeypatch.setattr(flow, "time", SimpleNamespace(monotonic=lambda: clock[0], time=time.time))
-    late = Mock()
-    flow._follow(spec, flow.ContinuousResult("prod-a", segments=1), late, 20.0)
-    assert all(call.kwargs == {"backlog": True} for call in late.notice.call_args_list), "the store works"
-    assert pauses == [*[0.0] * (len(pauses) - 2), 10.0, 10.0]
-    assert len(pauses) > 4
-    assert not list(waits.iterdir())
+    cluster, events = make_cluster(tmp_path), list[ProgressEvent]()
+    snapshot(store_of(cluster), HOUR_AGO, 10)
+    backlog_dir = add_to_backlog(cluster, [changes(10, 10, HOUR_AGO + timedelta(minutes=n)) for n in range(9)])
+    recorder = ScriptedRecorder(cluster, 1.0, ClockedMember(10, clock))  # one pause would last until the deadline
+    with subscribe_to_progress(events.append):
+        recorder.record_until_deadline()
+    assert not list(backlog_dir.iterdir())
+    assert recorder.status.segment_count > 2
+    assert not [event for event in events if "trying again" in event.text], "the store works"
 
 
-@pytest.mark.parametrize("backlog", [False, True])
+@pytest.mark.parametrize("has_backlog", [False, True])
 def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, backlog: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock: Clock, has_backlog: bool
 ) -> None:
     """Meanwhile, Kubernetes has compacted them. Without them, the next run would begin with a snapshot again.
 
     Behind a backlog, they wait on this machine.
     """
-    store, member = DirectoryStore("local", tmp_path / "store", "prod-a"), ScriptedMember(100)
-    spec = prepare(monkeypatch, tmp_path, store, member)
-    monkeypatch.setattr(flow, "INTERVAL", 0.01)
+    cluster, member = make_cluster(tmp_path), ClockedMember(100, clock)
+    recorder = ScriptedRecorder(cluster, 1.0, member)
 
-    def take_snapshot(*_: Any) -> Any:
-        member.newest = 110
-        began = datetime.now(UTC)
-        time.sleep(0.1)
+    def write_and_compact() -> None:
+        clock.sleep(60)
         member.newest = 5000
-        return add_stored_snapshot(store, began, revision_min=110, revision_max=110)
 
-    monkeypatch.setattr(flow, "_take_snapshot", take_snapshot)
-    result, missing = flow.ContinuousResult("prod-a"), "changes before revision 90 were compacted"
-    monkeypatch.setattr(flow, "capture_lock", Mock(side_effect=LockHeld("a restore is running")))
-    with pytest.raises(LockHeld):
-        flow._begin(spec, result, missing)
-    assert not catalog_of(store).segments, "each attempt, every few seconds, would leave one"
-    monkeypatch.setattr(flow, "capture_lock", lambda *_: nullcontext())
-    if backlog:
-        monkeypatch.setattr(segments, "upload_segment_backlog", lambda *_: time.sleep(0.01))
-    flow._begin(spec, result, missing)
-    waiting = segments.list_backlog_segments(segments.prepare_segment_backlog_dir(spec), ["local"])
-    point = find_resume_point([catalog_of(store)], LINEAGE, datetime.now(UTC), snapshot=result.base, waiting=waiting)
+    recorder.during_snapshot = write_and_compact
+    if has_backlog:
+        monkeypatch.setattr(segments, "upload_segment_backlog", lambda *_: time.sleep(0.01))  # it never ends
+    recorder.record_until_deadline()
+    assert recorder.snapshot_reasons == ["there is no snapshot to continue from"]
+    backlog = segments.list_backlog_segments(segments.prepare_segment_backlog_dir(cluster), ["local"])
+    now = datetime.fromtimestamp(clock.time(), UTC)
+    point = find_resume_point([read_first_store(cluster)], LINEAGE, now, waiting=backlog)
     assert point
-    assert (point.after, result.revision) == (5000, 0 if backlog else 5000)
+    assert (point.after, recorder.status.revision) == (5000, 0 if has_backlog else 5000)
 
 
-def test_a_run_that_stored_many_changes_ends_with_a_snapshot(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Not if it stored none: until stores get what follows that snapshot, each run would take another one."""
-    store, taken = DirectoryStore("local", tmp_path, "prod-a"), list[str]()
-    base, began = snapshot(store, NOW - timedelta(days=2), 10), NOW - timedelta(days=2)
-    store.put(*encode_segment(changes(10, 20, began, ended=NOW.timestamp()), None, KEY))
-    library = SimpleNamespace(stores={"local": store}, catalogs=[catalog_of(store)])
-    monkeypatch.setattr(flow, "open_library", lambda _: nullcontext(library))
-    monkeypatch.setattr(flow, "_take_snapshot", lambda _spec, _result, why: taken.append(why))
-    for name in ("prune_stores", "publish", "publish_metrics"):
-        monkeypatch.setattr(flow, name, Mock())
-    spec, result = prepare(monkeypatch, tmp_path, store, ScriptedMember(30)), flow.ContinuousResult("prod-a")
-    flow._shorten(spec, result, "")
-    assert not taken
-    follower = SimpleNamespace(segment=lambda **_: changes(20, 20, NOW))
-    flow._store_next(spec, follower, SimpleNamespace(write=lambda _: {}, behind=False), result, None)
-    flow._shorten(spec, result, "")
-    assert taken == [f"the changes since {base} are large or cover more than a day"]
-    assert flow.prune_stores.called
-
-
-def test_members_that_were_rolled_back_are_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A few seconds later, the new history is followed as if nothing had happened."""
-    file, told = tmp_path / "prod-a.yaml", list[str]()
-    file.write_text("name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\n")
-    error = RestoredExternally("revision 900 is stored, but the cluster is only at revision 301")
-    monkeypatch.setattr(flow, "publish_event", lambda event, *_more: told.append(event))
-    monkeypatch.setattr(flow, "single_run", lambda *_: nullcontext())
-    monkeypatch.setattr(flow, "_follow", Mock(side_effect=error))
-    monkeypatch.setattr(flow, "_begin", Mock(side_effect=KeyboardInterrupt))
-    with pytest.raises(KeyboardInterrupt):
-        flow.continuous_backup(str(file), ContinuousBackup(minutes=60))
-    assert told == ["changes.replaced"]
-
-
-def test_a_run_waits_for_the_previous_one_and_follows_the_cluster_file(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_no_changes_are_stored_for_a_snapshot_that_the_lock_refuses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock: Clock
 ) -> None:
-    """Otherwise nothing would be stored until the next full hour, or only in a store that was replaced."""
-    file, patience, stores, waited = tmp_path / "prod-a.yaml", list[float](), list[str](), 0.0
+    """Each attempt, every few seconds, would leave a segment."""
 
-    def write(store: str) -> None:
-        snapshots = f"snapshots: {{stores: [{{name: {store}, directory: /srv/{store}}}]}}\n"
-        file.write_text("name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\n" + snapshots)
+    def refuse(*_args: object) -> None:
+        raise LockHeld("a restore is running")
 
-    def follow(spec: Any, _result: Any, late: Any, _end: float) -> None:
-        assert late._since >= waited, "the previous run stored changes until then"
-        stores.extend(store.name for store in spec.snapshots.stores)
-        if stores == ["local", "nas"]:
-            raise KeyboardInterrupt
-        write("nas")
+    monkeypatch.setattr(recording, "capture_lock", refuse)
+    cluster = make_cluster(tmp_path)
+    recorder = ScriptedRecorder(cluster, 5.0, ClockedMember(100, clock))
+    recorder.record_until_deadline()
+    assert (recorder.status.last_error, recorder.snapshot_reasons) == ("a restore is running", [])
+    assert not read_first_store(cluster).segments
 
-    def single_run(_directory: Path, _what: str, seconds: float) -> Any:
-        nonlocal waited
-        patience.append(seconds)
-        waited = time.time()
-        return nullcontext()
 
-    monkeypatch.setattr(flow, "_follow", follow)
-    monkeypatch.setattr(flow, "single_run", single_run)
-    write("local")
-    with pytest.raises(KeyboardInterrupt):
-        flow.continuous_backup(str(file), ContinuousBackup(minutes=60))
-    assert (patience, stores) == ([3600], ["local", "nas"])
+def test_a_run_that_continued_a_long_chain_of_changes_ends_with_a_snapshot(tmp_path: Path, clock: Clock) -> None:
+    """Not if it stored none: until stores get what follows that snapshot, each run would take another one."""
+    cluster, two_days_ago = make_cluster(tmp_path), HOUR_AGO - timedelta(days=2)
+    base_id = snapshot(store_of(cluster), two_days_ago, 10)
+    add(store_of(cluster), changes(10, 20, two_days_ago, ended=HOUR_AGO.timestamp()))
+    recorder = ScriptedRecorder(cluster, 1.0, ClockedMember(30, clock))
+    renew_base_snapshot(recorder, damage="")
+    assert recorder.snapshot_reasons == []
+
+    recorder.record_until_deadline()
+    events = list[ProgressEvent]()
+    with subscribe_to_progress(events.append):
+        renew_base_snapshot(recorder, damage="")
+    assert recorder.snapshot_reasons == [f"the changes since {base_id} are large or cover more than a day"]
+    assert any("old snapshots are removed by the next scheduled backup" in event.text for event in events)
+
+
+def test_members_that_were_rolled_back_are_reported(tmp_path: Path, clock: Clock, run: RecordingRun) -> None:
+    """A few seconds later, the new history is followed as if nothing had happened."""
+    cluster = make_cluster(tmp_path)
+    snapshot(store_of(cluster), HOUR_AGO, 900)
+    recorder = ScriptedRecorder(cluster, 1.0, ClockedMember(301, clock))
+    recorder.during_snapshot = lambda: clock.sleep(60)
+    recorder.record_until_deadline()
+    assert run.events == ["changes.replaced"]
+    (reason,) = recorder.snapshot_reasons
+    assert reason.startswith("revision 900 is stored, but the cluster is only at revision 301")
+
+
+def write_cluster_file(path: Path, store_name: str | None) -> None:
+    text = f"name: prod-a\nhosts: [{{name: etcd-01, address: 192.0.2.11}}]\npki: {{state_dir: {path.parent}/state}}\n"
+    if store_name:
+        text += f"snapshots: {{stores: [{{name: {store_name}, directory: {path.parent}/{store_name}}}]}}\n"
+    path.write_text(text)
+
+
+def test_each_attempt_uses_the_current_cluster_file(tmp_path: Path, clock: Clock) -> None:
+    """Otherwise changes would only be stored in a store that was replaced."""
+    path = tmp_path / "prod-a.yaml"
+    write_cluster_file(path, "local")
+    recorder = ScriptedRecorder(load_cluster(str(path)).cluster, 1.0, member=None)
+    write_cluster_file(path, "nas")
+    recorder.record_until_deadline()
+    assert [store.name for store in recorder.cluster.snapshots.stores] == ["nas"]
+
+
+def test_a_run_waits_for_the_previous_one(tmp_path: Path) -> None:
+    """Otherwise nothing would be stored until the next full hour."""
+    path, is_waiting, is_locked = tmp_path / "prod-a.yaml", threading.Event(), threading.Event()
+    write_cluster_file(path, store_name=None)  # so the run ends as soon as it has started
+
+    def previous_run() -> None:
+        with hold_local_command_lock(cluster_state_dir(load_cluster(str(path)).cluster), "continuous-backup"):
+            is_locked.set()
+            is_waiting.wait(30)
+
+    def notice_waiting(event: ProgressEvent) -> None:
+        if event.text.startswith("waiting for another continuous-backup"):
+            is_waiting.set()
+
+    threading.Thread(target=previous_run, daemon=True).start()
+    assert is_locked.wait(30)
+    with subscribe_to_progress(notice_waiting), pytest.raises(InputError, match="no store for snapshots"):
+        continuous_backup(str(path), ContinuousBackup(minutes=1))
+    assert is_waiting.is_set()
