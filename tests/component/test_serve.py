@@ -259,6 +259,42 @@ def bootstrap(site: ServeSite) -> None:
     assert (built["code"], built["state"]) == (0, "Completed"), built
 
 
+def check_task_states(site: ServeSite, flow_name: str, expected_states: dict[str, str]) -> None:
+    """Check the state of each task of a flow's only run, by label. The server records task runs a little later."""
+    deadline = time.monotonic() + 60
+    while True:
+        task_runs = site.ask("POST", "/task_runs/filter", {"flows": {"name": {"any_": [flow_name]}}})
+        states = {task_run["name"]: task_run["state_name"] for task_run in task_runs}
+        if states == expected_states or time.monotonic() > deadline:
+            break
+        time.sleep(0.2)
+    assert states == expected_states
+
+
+def back_up_with_a_broken_store(site: ServeSite) -> dict[str, Any]:
+    """Only the task of that store fails. Returns the result of ``trigger``."""
+    cluster_file = site.directory / "clusters/alpha.yaml"
+    original_text = cluster_file.read_text()
+    document = yaml.safe_load(original_text)
+    document["snapshots"]["stores"].append({"name": "nfs", "directory": str(site.directory / "not-mounted")})
+    cluster_file.write_text(yaml.safe_dump(document))
+    backup = site.trigger("snapshot-backup", "alpha")
+    cluster_file.write_text(original_text)
+    assert backup["code"] == 1, backup
+    completed = ["rank members", "read timeline", "capture snapshot", "upload snapshot local"]
+    completed += ["review retention", "prune local", "publish result"]
+    expected_states = {**dict.fromkeys(completed, "Completed"), "upload snapshot nfs": "Failed"}
+    check_task_states(site, "snapshot-backup", expected_states)
+    return backup
+
+
+def run_drill_with_named_tasks(site: ServeSite) -> None:
+    drill = site.run("restore-drill", "alpha")  # not a deployment: that would take five times the CPU time
+    assert drill.returncode == 0, drill
+    labels = ["read stores", "download snapshot", "restore snapshot", "start temporary member", "verify data"]
+    check_task_states(site, "restore-drill", dict.fromkeys([*labels, "record result", "publish result"], "Completed"))
+
+
 def restore_by_http(site: ServeSite, **parameters: str) -> str:
     """As a runbook's curl does it; the same key again is the same run, whose id is returned."""
     deployment = site.ask("GET", "/deployments/name/disaster-restore/alpha-disaster-restore")["id"]
@@ -277,8 +313,8 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     page = "/artifacts/clusters/latest"
     assert "No cluster has been checked yet" in site.ask("GET", page)["data"]
     bootstrap(site)
-    backup = site.trigger("snapshot-backup", "alpha")
-    assert backup["code"] == 0
+    backup = back_up_with_a_broken_store(site)
+    run_drill_with_named_tasks(site)
     form = site.ask("GET", "/deployments/name/disaster-restore/alpha-disaster-restore")["parameter_openapi_schema"]
     (snapshot,) = form["properties"]["snapshot"]["anyOf"][0]["enum"]
     assert snapshot in backup["message"]

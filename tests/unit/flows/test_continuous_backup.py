@@ -143,6 +143,8 @@ def slow_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def make_cluster(tmp_path: Path, store_names: tuple[str, ...] = ("local",), **settings: Any) -> Cluster:
     """A cluster without hosts that also trusts what the test helpers sign."""
+    for name in ("state", *store_names):
+        (tmp_path / name).mkdir(mode=0o700)
     stores = tuple(StoreSettings(name=name, directory=tmp_path / name) for name in store_names)
     return sample_cluster(tmp_path / "state", stores=stores, signing={"previous_keys": (TRUSTED,)}, **settings)
 
