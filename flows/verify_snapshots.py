@@ -56,7 +56,7 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
             signing_key = load_existing_signing_key(cluster)
             scratch_parent = Path(options.scratch) if options.scratch else None
             inspector = make_snapshot_inspector(cluster.release)
-            verify_copy = partial(verify_snapshot_copy, keys=keys, opener=inspector, where=scratch_parent)
+            verify_copy = partial(verify_snapshot_copy, keys=keys, inspector=inspector, scratch_parent=scratch_parent)
             verification = verify_copies(repository, queue, verify_copy, signing_key, deadline)
     publish_verification_event(cluster.name, verification)
     return VerificationReport.from_run(cluster.name, verification, applied=True)

@@ -44,7 +44,7 @@ class BackupPlanModel(PlanModel):
 def _describe_plan(plan: Plan, backup: Backup) -> BackupPlanModel:
     return BackupPlanModel(
         **dict(PlanModel.from_plan(plan, "store")),
-        method=backup.sources.way,
+        method=backup.sources.method,
         why=backup.sources.why,
         sources=[SourceMemberModel(member=member.name, why=member.why) for member in backup.sources.choices],
         stores={name: store.where for name, store in backup.stores.items()},

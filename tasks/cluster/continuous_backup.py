@@ -233,9 +233,9 @@ class ChangeRecorder:
             repository.catalogs,
             members.cluster_id,
             datetime.now(UTC),
-            snapshot=self._base_snapshot_id,
-            waiting=backlog,
-            locks=load_encryption_keys(cluster.snapshots),
+            snapshot_id=self._base_snapshot_id,
+            backlog=backlog,
+            encryption_keys=load_encryption_keys(cluster.snapshots),
         )
         newest_revision = members.call_with_failover(lambda client: client.newest_revision())
         self.status.last_error = ""

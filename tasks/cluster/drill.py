@@ -39,10 +39,12 @@ def publish_drill_result(
 ) -> str:
     """Publish a drill that has a result. Returns why its metrics could not be written; empty if they were."""
     now = datetime.now(UTC)
-    metrics_error = publish_metrics(cluster, run_result_metrics("drill", now, None if outcome.bad else outcome.seconds))
+    metrics_error = publish_metrics(
+        cluster, run_result_metrics("drill", now, None if outcome.damage else outcome.seconds)
+    )
 
     history = [
-        DrillRecord(now, outcome.snapshot, entry.manifest.db_bytes, outcome.seconds, outcome.bad),
+        DrillRecord(now, outcome.snapshot, entry.manifest.db_bytes, outcome.seconds, outcome.damage),
         *earlier_drills,
     ]
     rto_seconds = cluster.drill.rto_seconds
@@ -51,5 +53,5 @@ def publish_drill_result(
     publish_blocks("drills", cluster.name, blocks, f"Restore drills of {cluster.name}")
 
     payload = {"snapshot": outcome.snapshot, "seconds": round(outcome.seconds, 1)}
-    publish_event("drill.failed" if outcome.bad else "drill.completed", cluster.name, payload)
+    publish_event("drill.failed" if outcome.damage else "drill.completed", cluster.name, payload)
     return metrics_error

@@ -107,26 +107,31 @@ def build_source_facts(
 
 def to_manifest_members(members: Sequence[MemberListEntry]) -> tuple[ManifestMember, ...]:
     """The members as a manifest lists them."""
-    return tuple(ManifestMember(m.name, m.member_id, m.peer_urls, m.client_urls, m.learner) for m in members)
+    return tuple(
+        ManifestMember(member.name, member.member_id, member.peer_urls, member.client_urls, member.learner)
+        for member in members
+    )
 
 
-def manifest_members_from_config(cluster: Cluster, known: MemberStatus) -> tuple[ManifestMember, ...]:
+def manifest_members_from_config(cluster: Cluster, status: MemberStatus) -> tuple[ManifestMember, ...]:
     """The members according to the cluster file, if there is no quorum to list them; most ids are unknown."""
     return tuple(
         ManifestMember(
-            host.name, known.member_id if host.name == known.name else "", (host.peer_url,), (host.client_url,), False
+            host.name, status.member_id if host.name == status.name else "", (host.peer_url,), (host.client_url,), False
         )
         for host in cluster.hosts
     )
 
 
-def capture_interrupted_error(name: str, received: int, expected: int, why: EtcdFlowsError | str) -> SnapshotError:
+def capture_interrupted_error(
+    member_name: str, received: int, expected: int, cause: EtcdFlowsError | str
+) -> SnapshotError:
     """The error for a member that failed, or became unreachable, while it was read."""
-    said = why if isinstance(why, str) else why.message
-    remedy = why.remedy if isinstance(why, AccessDenied) else ""  # the next member would refuse, too
+    reason = cause if isinstance(cause, str) else cause.message
+    remedy = cause.remedy if isinstance(cause, AccessDenied) else ""  # the next member would refuse, too
     return SnapshotError(
-        f"the stream from the member ended after {format_size(received)} of about {format_size(expected)}: {said}",
-        host=name,
+        f"the stream from the member ended after {format_size(received)} of about {format_size(expected)}: {reason}",
+        host=member_name,
         state="the incomplete data was discarded; the member was only read",
         remedy=remedy or f"run: {format_command('check-cluster')}",
     )
@@ -135,7 +140,7 @@ def capture_interrupted_error(name: str, received: int, expected: int, why: Etcd
 # --- over gRPC --------------------------------------------------------------------------------------------------------
 
 
-_TRAILER = 32  # bytes: the checksum
+_TRAILER_BYTES = 32  # bytes: the checksum
 
 
 class GrpcSnapshotCapture(SnapshotCapture):
@@ -145,19 +150,19 @@ class GrpcSnapshotCapture(SnapshotCapture):
         self._client, self._host = client, host
         self._notes: list[str] = []
         self._members = to_manifest_members(client.list_members())
-        self._before = self._status()
-        self._hashkv = self._hash()
-        self._after: MemberStatus | None = None
-        super().__init__(self._read(), self._before.db_bytes + _TRAILER, self._facts)
+        self._status_before = self._status()
+        self._hashkv = self._get_hash()
+        self._status_after: MemberStatus | None = None
+        super().__init__(self._read_stream(), self._status_before.db_bytes + _TRAILER_BYTES, self._facts)
 
-    def _read(self) -> Iterator[bytes]:
+    def _read_stream(self) -> Iterator[bytes]:
         """Yield the bytes; get the member's revision after the first ones."""
         with self._client.stream_snapshot() as stream:
             try:
                 for piece in stream:
-                    if self._after is None:
+                    if self._status_after is None:
                         with contextlib.suppress(EtcdFlowsError):  # asked again at the end
-                            self._after = self._status()
+                            self._status_after = self._status()
                     yield piece
             except EtcdFlowsError as error:
                 raise capture_interrupted_error(
@@ -169,14 +174,14 @@ class GrpcSnapshotCapture(SnapshotCapture):
                 )
 
     def _facts(self) -> SnapshotSourceFacts:
-        after = self._after or self._status()
-        return build_source_facts("stream", self._before, after, self._hashkv, self._members, self._notes)
+        after = self._status_after or self._status()
+        return build_source_facts("stream", self._status_before, after, self._hashkv, self._members, self._notes)
 
     def _status(self) -> MemberStatus:
         return replace(self._client.status(), name=self._host.name, endpoint=self._host.client_url)
 
-    def _hash(self) -> HashKV | None:
-        if self._before.db_bytes > MAX_HASHED_BYTES:
+    def _get_hash(self) -> HashKV | None:
+        if self._status_before.db_bytes > MAX_HASHED_BYTES:
             return None
         try:
             return self._client.hash_kv()
@@ -186,7 +191,9 @@ class GrpcSnapshotCapture(SnapshotCapture):
 
 
 @contextlib.contextmanager
-def capture_snapshot_over_grpc(host: Host | MemberEndpoint, files: ClientCertPaths) -> Iterator[GrpcSnapshotCapture]:
+def capture_snapshot_over_grpc(
+    host: Host | MemberEndpoint, client_files: ClientCertPaths
+) -> Iterator[GrpcSnapshotCapture]:
     """Start reading a snapshot from a member.
 
     Raises:
@@ -194,7 +201,9 @@ def capture_snapshot_over_grpc(host: Host | MemberEndpoint, files: ClientCertPat
     """
     from tasks.etcd.client import connect_etcd
 
-    with connect_etcd(host.client_url, files.ca, files.cert, files.key, 10.0, host=host.name) as client:
+    with connect_etcd(
+        host.client_url, client_files.ca, client_files.cert, client_files.key, 10.0, host=host.name
+    ) as client:
         yield GrpcSnapshotCapture(client, host)
 
 
@@ -204,7 +213,7 @@ def capture_snapshot_over_grpc(host: Host | MemberEndpoint, files: ClientCertPat
 STALE_CAPTURE_SECONDS = 1800  # seconds without a write after which files of another run are removed
 CAPTURE_DISK_RESERVE_BYTES = 512 << 20  # bytes that must stay free: etcd itself may be writing to the same disk
 
-_NO_ROOM = 73
+_DISK_FULL_EXIT_CODE = 73
 
 
 @contextlib.contextmanager
@@ -220,38 +229,40 @@ def capture_snapshot_over_ssh(
         SnapshotError: There is not enough disk space on the host, or etcdctl fails.
         EtcdFlowsError: The host is unreachable, or the member does not respond.
     """
-    place = f"{host.paths.record_dir}/capture-{snapshot_id}"
+    capture_dir = f"{host.paths.record_dir}/capture-{snapshot_id}"
     with open_shell(host) as shell:
         try:
             output = shell.run(
-                _script(host, place, db_bytes),
+                _build_save_script(host, capture_dir, db_bytes),
                 timeout=timeout_for_bytes(db_bytes),
                 what="taking a snapshot",
                 check=False,
             )
             if not output.ok:
-                raise _failed(host, output, db_bytes)
-            total, facts = _read(cluster, host, output.text)
-            yield SnapshotCapture(_pulled(shell, f"{place}/snapshot.db", total), total, lambda: facts)
+                raise _save_failed_error(host, output, db_bytes)
+            total_bytes, facts = _parse_save_output(cluster, host, output.text)
+            yield SnapshotCapture(
+                _pull_snapshot(shell, f"{capture_dir}/snapshot.db", total_bytes), total_bytes, lambda: facts
+            )
         finally:
             # If the host is unreachable now, the next capture there removes the file.
             with contextlib.suppress(EtcdFlowsError):
-                shell.run(f"rm -rf -- {shlex.quote(place)}", what="removing the snapshot from the host")
+                shell.run(f"rm -rf -- {shlex.quote(capture_dir)}", what="removing the snapshot from the host")
 
 
 _SAVE_SNAPSHOT_SCRIPT = load_script(__file__, "save_snapshot.sh")
 
 
-def _script(host: Host, place: str, db_bytes: int) -> str:
+def _build_save_script(host: Host, capture_dir: str, db_bytes: int) -> str:
     needed = str(disk_bytes_for_capture(db_bytes))
-    words = shell_assignments(
+    assignments = shell_assignments(
         records=host.paths.record_dir,
-        place=place,
+        place=capture_dir,
         needed=needed,
         stale=str(STALE_CAPTURE_SECONDS),
         with_hash="yes" if db_bytes <= MAX_HASHED_BYTES else "",
     )
-    return words + etcdctl_function(host) + _SAVE_SNAPSHOT_SCRIPT
+    return assignments + etcdctl_function(host) + _SAVE_SNAPSHOT_SCRIPT
 
 
 def disk_bytes_for_capture(db_bytes: int) -> int:
@@ -259,20 +270,20 @@ def disk_bytes_for_capture(db_bytes: int) -> int:
     return db_bytes + db_bytes // 10 + CAPTURE_DISK_RESERVE_BYTES
 
 
-def _pulled(shell: Shell, path: str, total: int) -> Iterator[bytes]:
+def _pull_snapshot(shell: Shell, path: str, total_bytes: int) -> Iterator[bytes]:
     received = 0
     try:
         for piece in pull_file(shell, path):
             received += len(piece)
             yield piece
     except EtcdFlowsError as error:
-        raise capture_interrupted_error(shell.host.name, received, total, error) from error
+        raise capture_interrupted_error(shell.host.name, received, total_bytes, error) from error
 
 
-def _read(cluster: Cluster, host: Host, text: str) -> tuple[int, SnapshotSourceFacts]:
+def _parse_save_output(cluster: Cluster, host: Host, text: str) -> tuple[int, SnapshotSourceFacts]:
     with translate_parse_errors(host.name):
         before_text, hash_text, members_text, after_text, size_text = text.split("----\n")
-        total = int(size_text)
+        total_bytes = int(size_text)
     before, after, notes = (
         parse_member_status(host.name, before_text),
         parse_member_status(host.name, after_text),
@@ -286,11 +297,11 @@ def _read(cluster: Cluster, host: Host, text: str) -> tuple[int, SnapshotSourceF
     else:  # without quorum etcdctl gets no answer
         members = manifest_members_from_config(cluster, before)
         notes.append("the member list is that of the cluster file, since there was no quorum")
-    return total, build_source_facts("host", before, after, hashkv, members, notes)
+    return total_bytes, build_source_facts("host", before, after, hashkv, members, notes)
 
 
-def _failed(host: Host, output: ScriptOutput, db_bytes: int) -> SnapshotError:
-    if output.code == _NO_ROOM:
+def _save_failed_error(host: Host, output: ScriptOutput, db_bytes: int) -> SnapshotError:
+    if output.code == _DISK_FULL_EXIT_CODE:
         return SnapshotError(
             f"not enough disk space for a snapshot: {host.paths.record_dir} has "
             f"{format_size(int(output.stderr.split()[-1]))} "

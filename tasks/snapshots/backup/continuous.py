@@ -1,7 +1,7 @@
 """Continuous backup: store the changes of a running cluster in all stores, in segments.
 
-Segments are merged by the hour, and removed with old snapshots (:mod:`.prune`). If restores would have to add too many
-changes to a snapshot, a new one is taken.
+Segments are merged by the hour, and removed with old snapshots (:mod:`tasks.snapshots.catalog.prune`). If restores
+would have to add too many changes to a snapshot, a new one is taken.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
 
 
-def _take_snapshot() -> str:
+def _new_snapshot_remedy() -> str:
     return f"take a snapshot: {format_command('snapshot-backup')}"
 
 
@@ -68,10 +68,10 @@ class ChangeWatcher:
         self._is_last = is_last
         #: Whether the member has more changes than fitted into the last segment: take the next one immediately.
         self.is_behind = False
-        self._begun = client.newest_revision()
+        self._revision_at_watch_start = client.newest_revision()
         self._stream = client.changes(after if is_last else after + 1)
         # The last segment has a later time if the clock was ahead when it was stored.
-        self._since = self._unwatched = min(since, self._stream.now())
+        self._since = self._unwatched_since = min(since, self._stream.now())
 
     def __enter__(self) -> ChangeWatcher:
         return self
@@ -81,9 +81,11 @@ class ChangeWatcher:
 
     def wait(self, seconds: float) -> None:
         """Wait before the next segment; not as long if there are too many changes to buffer, or if the member fails."""
-        end = time.monotonic() + (0.0 if self.is_behind else seconds)
-        while (left := end - time.monotonic()) > 0 and not self._stream.wait(min(left, 1.0)):
-            self._look_up(self._stream.leases())  # later, the member may be down
+        deadline = time.monotonic() + (0.0 if self.is_behind else seconds)
+        while (remaining_seconds := deadline - time.monotonic()) > 0 and not self._stream.wait(
+            min(remaining_seconds, 1.0)
+        ):
+            self._look_up_lease_ttls(self._stream.leases())  # later, the member may be down
 
     def next_segment(self, quiet: float = 0.0) -> SegmentContents | None:
         """All changes since the last segment; None if there are none.
@@ -94,33 +96,42 @@ class ChangeWatcher:
             quiet: Seconds after which to return a segment without changes: it records that there were none.
 
         Raises:
-            Compacted: The cluster has compacted some of the changes.
+            RevisionCompacted: The cluster has compacted some of the changes.
             TransientHostError: The member does not have them yet, or is unreachable.
             HistoryReplaced: The cluster lacks stored changes, or has a different one at the last stored revision.
         """
-        ended, failed = self._stream.now(), False
+        ended, member_failed = self._stream.now(), False
         try:
             newest = self._client.newest_revision()
             # If the last stored change was compacted, the member sends nothing until there is a new change.
-            found, marks = self._stream.take(newest if newest > self._after else 0, 30.0)
+            changes, marks = self._stream.take(newest if newest > self._after else 0, 30.0)
         except EtcdFlowsError:
-            found, marks = self._stream.take(0, 1.0)
-            if not found or found[-1].revision <= self._after:
+            changes, marks = self._stream.take(0, 1.0)
+            if not changes or changes[-1].revision <= self._after:
                 raise
-            newest, ended, failed = found[-1].revision, marks[-1][0], True
+            newest, ended, member_failed = changes[-1].revision, marks[-1][0], True
         if newest < self._after:
-            raise self._restored(f"revision {self._after} is stored, but the cluster is only at revision {newest}")
-        found = self._new(found)
-        if not found and ended - self._since < quiet:
+            raise self._restored_externally_error(
+                f"revision {self._after} is stored, but the cluster is only at revision {newest}"
+            )
+        changes = self._unstored_changes(changes)
+        if not changes and ended - self._since < quiet:
             return None
-        until = found[-1].revision if found else newest
+        until = changes[-1].revision if changes else newest
         self.is_behind = until < newest
         if marks:
             ended = max(self._since if self.is_behind else ended, marks[-1][0])
-        leases = {change.lease for change in found if change.lease}
-        self._look_up(leases)
-        reached_begin = next((at for at, revision in marks if revision >= self._begun and not self.is_behind), ended)
-        changes = SegmentContents(
+        leases = {change.lease for change in changes if change.lease}
+        self._look_up_lease_ttls(leases)
+        caught_up_at = next(
+            (
+                timestamp
+                for timestamp, revision in marks
+                if revision >= self._revision_at_watch_start and not self.is_behind
+            ),
+            ended,
+        )
+        segment = SegmentContents(
             lineage=self._lineage,
             after=self._after,
             until=until,
@@ -128,31 +139,34 @@ class ChangeWatcher:
             ended=ended,
             marks=marks,
             leases={lease: self._ttls.get(lease, FALLBACK_LEASE_TTL_SECONDS) for lease in leases},
-            records=list(_records(found)),
+            records=list(_to_database_records(changes)),
             # Changes from before the watch all arrive immediately, so their times are unknown.
-            unwatched=[(self._unwatched, reached_begin)] if self._begun > self._after else [],
+            unwatched=[(self._unwatched_since, caught_up_at)] if self._revision_at_watch_start > self._after else [],
         )
-        if missing := describe_revision_gap(changes.after, changes.until, changes.records):
-            raise HistoryReplaced(f"the cluster {missing}", host=self._client.host, remedy=_take_snapshot())
-        if self.is_behind and until >= self._begun:
-            self._begun, self._unwatched = newest, ended  # the buffer was full, which interrupted the watch
-        self.is_behind |= failed
-        self._after, self._since = until, changes.ended
-        return changes
+        if gap := describe_revision_gap(segment.after, segment.until, segment.records):
+            raise HistoryReplaced(f"the cluster {gap}", host=self._client.host, remedy=_new_snapshot_remedy())
+        if self.is_behind and until >= self._revision_at_watch_start:
+            self._revision_at_watch_start, self._unwatched_since = (
+                newest,
+                ended,
+            )  # the buffer was full, which interrupted the watch
+        self.is_behind |= member_failed
+        self._after, self._since = until, segment.ended
+        return segment
 
-    def _new(self, changes: list[KeyChange]) -> list[KeyChange]:
+    def _unstored_changes(self, changes: list[KeyChange]) -> list[KeyChange]:
         """The changes that are not stored yet. The last stored one must be unchanged (design rule 46)."""
         stored = [change for change in changes if change.revision <= self._after]
         if self._is_last and stored and not self._is_last(stored[-1].record):
-            raise self._restored(f"revision {self._after} differs from the stored one")
+            raise self._restored_externally_error(f"revision {self._after} differs from the stored one")
         self._is_last = None if changes else self._is_last
         return changes[len(stored) :]
 
-    def _restored(self, why: str) -> RestoredExternally:
+    def _restored_externally_error(self, why: str) -> RestoredExternally:
         message = f"{why}: the cluster was restored without etcd-flows"
-        return RestoredExternally(message, host=self._client.host, remedy=_take_snapshot())
+        return RestoredExternally(message, host=self._client.host, remedy=_new_snapshot_remedy())
 
-    def _look_up(self, leases: Iterable[int]) -> None:
+    def _look_up_lease_ttls(self, leases: Iterable[int]) -> None:
         """Look up the TTLs of new leases, as far as the member responds."""
         with suppress(EtcdFlowsError):
             for lease in leases:
@@ -160,8 +174,8 @@ class ChangeWatcher:
                     self._ttls[lease] = self._client.lease_ttl(lease) or FALLBACK_LEASE_TTL_SECONDS
 
 
-def _records(changes: list[KeyChange]) -> Iterator[BoltItem]:
-    """The changes as records of etcd's bucket ``key``, numbered within each revision."""
+def _to_database_records(changes: list[KeyChange]) -> Iterator[BoltItem]:
+    """Yield the changes as records of etcd's bucket ``key``, numbered within each revision."""
     revision = number = 0
     for change in changes:
         number = number + 1 if change.revision == revision else 0
@@ -170,11 +184,13 @@ def _records(changes: list[KeyChange]) -> Iterator[BoltItem]:
         yield key + b"t" if change.deleted else key, change.record
 
 
-# --- storing ----------------------------------------------------------------------------------------------------------
+# --- resuming and merging ---------------------------------------------------------------------------------------------
 
 
-#: Maximum stored bytes, and revisions, of a merged segment: it has to fit into memory several times.
-MAX_MERGED_SEGMENT_BYTES, MAX_MERGED_REVISIONS = 8 << 20, 10_000
+#: Maximum stored bytes of a merged segment: it has to fit into memory several times.
+MAX_MERGED_SEGMENT_BYTES = 8 << 20
+#: Maximum revisions of a merged segment, for the same reason.
+MAX_MERGED_REVISIONS = 10_000
 
 
 @dataclass(frozen=True)
@@ -193,9 +209,9 @@ def find_resume_point(
     cluster_id: str,
     now: datetime,
     *,
-    snapshot: str = "",
-    waiting: Sequence[ChangeSegment] = (),
-    locks: EncryptionKeys | None = None,
+    snapshot_id: str = "",
+    backlog: Sequence[ChangeSegment] = (),
+    encryption_keys: EncryptionKeys | None = None,
 ) -> ResumePoint | None:
     """Find the point to resume from: after the newest change in any store, or waiting on this machine.
 
@@ -205,40 +221,46 @@ def find_resume_point(
 
     Args:
         cluster_id: etcd's, hexadecimal.
-        snapshot: Id of the snapshot to start from, if earlier changes are no longer available.
-        waiting: Changes on this machine that stores lack, and will get. Without catalogs, only they determine the
+        snapshot_id: Id of the snapshot to start from, if earlier changes are no longer available.
+        backlog: Changes on this machine that stores lack, and will get. Without catalogs, only they determine the
             point.
-        locks: The current encryption keys.
+        encryption_keys: The current encryption keys.
     """
-    codec = SnapshotCodec("none", locks)
-    followed, snapshots = list[ResumePoint](), list[ResumePoint]()
+    codec = SnapshotCodec("none", encryption_keys)
+    segment_points, snapshot_points = list[ResumePoint](), list[ResumePoint]()
     for catalog in catalogs:
         usable = {
             entry.id: ResumePoint(f"{cluster_id}.{entry.id}", entry.manifest.revision_min, entry.manifest.started)
             for entry in catalog.entries
             if entry.manifest.etcd_cluster_id == cluster_id and not entry.unsound
             if entry.manifest.encryption == codec.encryption and set(entry.manifest.recipients) == set(codec.recipients)
-            if (entry.id == snapshot if snapshot else not is_future_dated(entry.taken_at, now))
+            if (entry.id == snapshot_id if snapshot_id else not is_future_dated(entry.taken_at, now))
         }
-        snapshots += usable.values()
-        segments = (*catalog.segments, *(one for one in waiting if one.store == catalog.store))
-        for last, entries in () if snapshot else find_restorable_chains(replace(catalog, segments=segments)):
+        snapshot_points += usable.values()
+        segments = (*catalog.segments, *(segment for segment in backlog if segment.store == catalog.store))
+        for last, entries in () if snapshot_id else find_restorable_chains(replace(catalog, segments=segments)):
             if any(entry.id in usable for entry in entries):
-                followed.append(_after(last, segments))
-    point = max(followed or snapshots, key=_order, default=None)
-    lineages = {point.lineage} if point else {one.lineage for one in waiting if not catalogs}
-    later = (one for one in waiting if one.lineage in lineages and one.cluster_id == cluster_id)
-    found = [_after(one, waiting) for one in later if snapshot in ("", one.lineage_id)]
-    return max([*found, *([point] if point else [])], key=_order, default=None)
+                segment_points.append(_resume_point_after(last, segments))
+    point = max(segment_points or snapshot_points, key=_resume_point_sort_key, default=None)
+    lineages = {point.lineage} if point else {segment.lineage for segment in backlog if not catalogs}
+    later_segments = (
+        segment for segment in backlog if segment.lineage in lineages and segment.cluster_id == cluster_id
+    )
+    backlog_points = [
+        _resume_point_after(segment, backlog) for segment in later_segments if snapshot_id in ("", segment.lineage_id)
+    ]
+    return max([*backlog_points, *([point] if point else [])], key=_resume_point_sort_key, default=None)
 
 
-def _after(last: ChangeSegment, segments: Iterable[ChangeSegment]) -> ResumePoint:
-    alike = (one for one in segments if (one.lineage, one.until) == (last.lineage, last.until))
-    known = next((one for one in alike if one.fingerprint), last)
-    return ResumePoint(last.lineage, last.until, last.ended, known.fingerprint, known.signer)
+def _resume_point_after(last: ChangeSegment, segments: Iterable[ChangeSegment]) -> ResumePoint:
+    equivalent_segments = (
+        segment for segment in segments if (segment.lineage, segment.until) == (last.lineage, last.until)
+    )
+    fingerprinted = next((segment for segment in equivalent_segments if segment.fingerprint), last)
+    return ResumePoint(last.lineage, last.until, last.ended, fingerprinted.fingerprint, fingerprinted.signer)
 
 
-def _order(point: ResumePoint) -> tuple[str, int, float]:
+def _resume_point_sort_key(point: ResumePoint) -> tuple[str, int, float]:
     return point.lineage, point.after, point.since  # lineages, like ids of snapshots, sort by time
 
 
@@ -255,7 +277,7 @@ def merge_and_verify_segments(
     store: SnapshotStore,
     catalog: Catalog,
     now: datetime,
-    writer: tuple[EncryptionKeys | None, SigningKey],
+    writer_keys: tuple[EncryptionKeys | None, SigningKey],
     keys: DecryptionKeys | None,
 ) -> SegmentMergeResult:
     """Merge the segments of past hours, and read all segments that are needed to restore the newest state.
@@ -263,26 +285,26 @@ def merge_and_verify_segments(
     Segments are removed after the merged one was read back.
 
     Args:
-        writer: The keys that encrypt and sign.
+        writer_keys: The keys that encrypt and sign.
         keys: The keys that decrypt; without them, encrypted segments are not read.
 
     Raises:
         StoreError: The store failed. Nothing is lost: segments may overlap.
     """
-    if writer[0] is not None and keys is None:
+    if writer_keys[0] is not None and keys is None:
         return SegmentMergeResult()
-    needed, count, problems, damaged = _after_newest(catalog, keys), 0, list[str](), False
-    for parts in _by_hour(catalog.segments, now.timestamp() // 3600):
+    needed, merged_count, problems, damaged = _segments_after_newest_snapshot(catalog, keys), 0, list[str](), False
+    for parts in _group_by_hour(catalog.segments, now.timestamp() // 3600):
         if len(parts) > 1 or parts[0] in needed:
             try:
-                count += _merge(store, parts, writer, keys)
+                merged_count += _merge_in_store(store, parts, writer_keys, keys)
             except SnapshotError as error:  # those of other hours may be readable
                 problems.append(error.message)
                 damaged |= not needed.isdisjoint(parts)
-    return SegmentMergeResult(count, tuple(problems), damaged)
+    return SegmentMergeResult(merged_count, tuple(problems), damaged)
 
 
-def _after_newest(catalog: Catalog, keys: DecryptionKeys | None) -> set[ChangeSegment]:
+def _segments_after_newest_snapshot(catalog: Catalog, keys: DecryptionKeys | None) -> set[ChangeSegment]:
     """The segments after the newest snapshot; none if these keys can't decrypt it."""
     newest = catalog.newest_backup
     if newest is None or not can_decrypt_snapshot(newest.manifest, keys):
@@ -291,13 +313,15 @@ def _after_newest(catalog: Catalog, keys: DecryptionKeys | None) -> set[ChangeSe
     return {segment for segment in later if segment.until > newest.manifest.revision_min}
 
 
-def _by_hour(segments: Iterable[ChangeSegment], hour: float) -> Iterator[list[ChangeSegment]]:
+def _group_by_hour(segments: Iterable[ChangeSegment], current_hour: float) -> Iterator[list[ChangeSegment]]:
     """Group consecutive segments of the same past hour, up to the limits of a merged segment."""
-    ordered = sorted(segments, key=lambda one: (one.lineage, one.after, -one.until, one.began))
-    for (_, at), found in groupby(ordered, key=lambda one: (one.lineage, one.began // 3600)):
+    ordered = sorted(segments, key=lambda segment: (segment.lineage, segment.after, -segment.until, segment.began))
+    for (_, segment_hour), hour_segments in groupby(
+        ordered, key=lambda segment: (segment.lineage, segment.began // 3600)
+    ):
         group = list[ChangeSegment]()
-        for segment in found if at < hour else ():
-            if group and not _fits(group, segment):
+        for segment in hour_segments if segment_hour < current_hour else ():
+            if group and not _fits_into_group(group, segment):
                 yield group
                 group = []
             group.append(segment)
@@ -305,24 +329,24 @@ def _by_hour(segments: Iterable[ChangeSegment], hour: float) -> Iterator[list[Ch
             yield group
 
 
-def _fits(group: Sequence[ChangeSegment], segment: ChangeSegment) -> bool:
+def _fits_into_group(group: Sequence[ChangeSegment], segment: ChangeSegment) -> bool:
     return (
-        segment.after <= max(one.until for one in group)
-        and sum(one.bytes for one in group) + segment.bytes <= MAX_MERGED_SEGMENT_BYTES
+        segment.after <= max(part.until for part in group)
+        and sum(part.bytes for part in group) + segment.bytes <= MAX_MERGED_SEGMENT_BYTES
         and segment.until - group[0].after <= MAX_MERGED_REVISIONS
     )
 
 
-def _merge(
+def _merge_in_store(
     store: SnapshotStore,
     parts: Sequence[ChangeSegment],
-    writer: tuple[EncryptionKeys | None, SigningKey],
+    writer_keys: tuple[EncryptionKeys | None, SigningKey],
     keys: DecryptionKeys | None,
 ) -> int:
     changes = [read_segment(part, store, keys) for part in parts]
     if len(changes) == 1:
         return 0
-    name, data = encode_segment(merge_segments(changes), *writer)
+    name, data = encode_segment(merge_segments(changes), *writer_keys)
     store.put(name, data)
     if b"".join(store.read(name)) != data:
         raise SnapshotDamaged(
@@ -347,14 +371,18 @@ MAX_BASE_SNAPSHOT_AGE = timedelta(hours=26)
 
 def find_outdated_base_snapshot(catalogs: Sequence[Catalog], lineage: str) -> str:
     """Id of the newest snapshot of a lineage if restores would have to add too many changes to it; else empty. Pure."""
-    snapshots = {entry.id: entry for each in catalogs for entry in each.entries if not entry.unsound}
-    segments = [SegmentIndex(one for one in each.segments if one.lineage == lineage) for each in catalogs]
-    states = (extend_entry_to_last_change(entry, later) for entry in snapshots.values() for later in segments)
+    snapshots = {entry.id: entry for catalog in catalogs for entry in catalog.entries if not entry.unsound}
+    indexes = [
+        SegmentIndex(segment for segment in catalog.segments if segment.lineage == lineage) for catalog in catalogs
+    ]
+    states = (extend_entry_to_last_change(entry, index) for entry in snapshots.values() for index in indexes)
     followed = (state for state in states if state.segment_chain)
     newest = max(followed, key=lambda state: (state.manifest.revision_min, state.taken_at, state.as_of), default=None)
     if newest is None:
         return ""
-    many = sum(segment.bytes for segment in newest.segments) > max(
+    is_large = sum(segment.bytes for segment in newest.segments) > max(
         MIN_BYTES_FOR_NEW_BASE, newest.manifest.object_bytes / 2
     )
-    return newest.id if many or newest.as_of - newest.manifest.started > MAX_BASE_SNAPSHOT_AGE.total_seconds() else ""
+    return (
+        newest.id if is_large or newest.as_of - newest.manifest.started > MAX_BASE_SNAPSHOT_AGE.total_seconds() else ""
+    )

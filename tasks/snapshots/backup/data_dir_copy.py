@@ -41,10 +41,10 @@ from tasks.ssh.validation import UInt64, build_validated, translate_parse_errors
 if TYPE_CHECKING:
     from tasks.etcd.client import EtcdClient
 
-_PIECE = 1 << 20
+_READ_BYTES = 1 << 20
 
 #: Files that etcd reads when it starts; incomplete and damaged files have other names.
-_WANTED = ("*.wal", "*.snap", "db")
+_ETCD_FILE_PATTERNS = ("*.wal", "*.snap", "db")
 
 
 @dataclass(frozen=True)
@@ -86,9 +86,9 @@ class DataDirListing:
         return next((file.path for file in self.files if file.path.rpartition("/")[2] == "db"), "")
 
 
-def _list_script(directory: str) -> str:
+def _build_listing_script(directory: str) -> str:
     """A script that prints size, time and path of each file that etcd reads."""
-    names = " -o ".join(f"-name {shlex.quote(name)}" for name in _WANTED)
+    names = " -o ".join(f"-name {shlex.quote(name)}" for name in _ETCD_FILE_PATTERNS)
     return (
         f"cd -- {shlex.quote(directory)}\n[ ! -d member ] || cd member\npwd\n"
         f"find . -maxdepth 2 -type f \\( {names} \\) -printf '%s\\t%T@\\t%P\\n' | LC_ALL=C sort -k 3\n"
@@ -102,46 +102,51 @@ def list_remote_data_dir(shell: Shell, directory: str) -> DataDirListing:
         InputError: The directory can't be read, or contains no database.
     """
     host = shell.host.name
-    out = shell.run(_list_script(directory), timeout=60.0, check=False, what="checking the data directory")
-    if out.code != 0:
-        raise _unreadable(directory, last_error_line(out.stderr), host)
-    return _found(f"{host}:{directory}", host, out.text)
+    output = shell.run(_build_listing_script(directory), timeout=60.0, check=False, what="checking the data directory")
+    if output.code != 0:
+        raise _unreadable_error(directory, last_error_line(output.stderr), host)
+    return _parse_listing(f"{host}:{directory}", host, output.text)
 
 
 def list_local_data_dir(directory: Path) -> DataDirListing:
     """List the files of a data directory, or a copy of one, on this machine."""
-    top = directory / "member" if (directory / "member").is_dir() else directory
+    member_dir = directory / "member" if (directory / "member").is_dir() else directory
     try:
-        paths = sorted(path for name in _WANTED for path in (*top.glob(name), *top.glob(f"*/{name}")) if path.is_file())
-        lines = [f"{p.stat().st_size}\t{p.stat().st_mtime}\t{p.relative_to(top)}" for p in paths]
+        paths = sorted(
+            path
+            for name in _ETCD_FILE_PATTERNS
+            for path in (*member_dir.glob(name), *member_dir.glob(f"*/{name}"))
+            if path.is_file()
+        )
+        lines = [f"{path.stat().st_size}\t{path.stat().st_mtime}\t{path.relative_to(member_dir)}" for path in paths]
     except OSError as error:
-        raise _unreadable(directory, error.strerror or error) from error
-    return _found(str(directory), "", "\n".join([str(top), *lines]))
+        raise _unreadable_error(directory, error.strerror or error) from error
+    return _parse_listing(str(directory), "", "\n".join([str(member_dir), *lines]))
 
 
-def _unreadable(directory: str | Path, why: object, host: str | None = None) -> InputError:
+def _unreadable_error(directory: str | Path, reason: object, host: str | None = None) -> InputError:
     return InputError(
-        f"{directory} can't be read: {why}",
+        f"{directory} can't be read: {reason}",
         host=host,
         remedy="give the data directory, or its member/snap/db",
     )
 
 
-def _found(where: str, host: str, text: str) -> DataDirListing:
+def _parse_listing(where: str, host: str, text: str) -> DataDirListing:
     with translate_parse_errors(host or where, f"the list of files in {where}"):
-        top, *lines = text.splitlines()
+        member_dir, *lines = text.splitlines()
         parts = [line.split("\t", 2) for line in lines if line]
-        files = [build_validated(DataDirFile, path=path, bytes=count, stamp=stamp) for count, stamp, path in parts]
-    data = DataDirListing(where, host, top, tuple(files))
-    if not data.database_path:
+        files = [build_validated(DataDirFile, path=path, bytes=size, stamp=stamp) for size, stamp, path in parts]
+    listing = DataDirListing(where, host, member_dir, tuple(files))
+    if not listing.database_path:
         raise InputError(
             f"{where} contains no etcd database",
             remedy="give a data directory (with member/snap/db in it), or its member directory",
         )
-    return data
+    return listing
 
 
-def copy_data_dir(data: DataDirListing, target: Path, shell: Shell | None) -> Path:
+def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) -> Path:
     """Copy a data directory to this machine; returns the copy.
 
     Args:
@@ -151,21 +156,25 @@ def copy_data_dir(data: DataDirListing, target: Path, shell: Shell | None) -> Pa
     Raises:
         SnapshotError: There is not enough disk space, or the data changed meanwhile: etcd is still running on it.
     """
-    check_local_disk_space(target.parent, 2 * data.bytes + MEMBER_DISK_OVERHEAD_BYTES)
-    for file in data.files:
-        place = target / "member" / file.path
-        place.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        source = f"{data.directory}/{file.path}"
+    check_local_disk_space(target.parent, 2 * listing.bytes + MEMBER_DISK_OVERHEAD_BYTES)
+    for file in listing.files:
+        target_path = target / "member" / file.path
+        target_path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        source = f"{listing.directory}/{file.path}"
         if shell is None:
-            shutil.copyfile(source, place)
+            shutil.copyfile(source, target_path)
             continue
-        with place.open("wb") as out:
+        with target_path.open("wb") as output:
             for piece in pull_file(shell, source):
-                out.write(piece)
-    now = list_local_data_dir(Path(data.directory)) if shell is None else list_remote_data_dir(shell, data.directory)
-    if not set(data.files) <= set(now.files):
+                output.write(piece)
+    current_listing = (
+        list_local_data_dir(Path(listing.directory))
+        if shell is None
+        else list_remote_data_dir(shell, listing.directory)
+    )
+    if not set(listing.files) <= set(current_listing.files):
         raise SnapshotError(
-            f"{data.where} changed while it was copied: it is in use by a running etcd",
+            f"{listing.where} changed while it was copied: it is in use by a running etcd",
             state="the copy is inconsistent and is not used",
             remedy=f"the member may be loading its data, or have recovered; run: {format_command('check-cluster')}"
             if shell
@@ -180,8 +189,8 @@ def is_etcd_crash_looping(shell: Shell) -> bool:
     with translate_parse_errors(shell.host.name):
         active, _, restarts = shell.run(get_service_manager(shell.host).status(), what="checking etcd").text.split()
         # supervisor reports a loading etcd as active
-        often = int(restarts) >= MAX_SERVICE_RESTARTS or shell.host.service == "supervisor"
-    return active == "activating" and often
+        restarts_often = int(restarts) >= MAX_SERVICE_RESTARTS or shell.host.service == "supervisor"
+    return active == "activating" and restarts_often
 
 
 @contextlib.contextmanager
@@ -208,14 +217,14 @@ def run_force_new_cluster_member(data_dir: Path, tools: LocalEtcdBinaries) -> It
         SnapshotError: etcd does not start.
     """
     database = data_dir / MEMBER_DB_PATH
-    locked = is_database_auth_enabled(database)
-    if locked:
+    has_auth = is_database_auth_enabled(database)
+    if has_auth:
         edit_database(database, DatabaseEdits(disable_auth=True))
     try:
         with run_temporary_member(data_dir, tools, force_new_cluster=True) as client:
             yield client
     finally:
-        if locked:
+        if has_auth:
             edit_database(database, DatabaseEdits(enable_auth=True))
 
 
@@ -225,8 +234,8 @@ def read_status_from_data_dir(host: Host, data_dir: Path, tools: LocalEtcdBinari
         return replace(client.status(), name=host.name, endpoint=host.client_url)
 
 
-def member_status_from_database(host: Host, contents: DatabaseContents, count: int) -> MemberStatus:
-    """A member's status according to its database of ``count`` bytes alone."""
+def member_status_from_database(host: Host, contents: DatabaseContents, db_bytes: int) -> MemberStatus:
+    """A member's status according to its database of ``db_bytes`` bytes alone."""
     return MemberStatus(
         name=host.name,
         endpoint=host.client_url,
@@ -234,8 +243,8 @@ def member_status_from_database(host: Host, contents: DatabaseContents, count: i
         leader_id="0",
         cluster_id="",
         version="",
-        db_bytes=count,
-        db_in_use_bytes=count,
+        db_bytes=db_bytes,
+        db_in_use_bytes=db_bytes,
         quota_bytes=None,
         raft_index=contents.consistent_index,
         raft_applied=contents.consistent_index,
@@ -250,16 +259,16 @@ class DataDirSnapshotCapture(GrpcSnapshotCapture):
     """A snapshot of an etcd that runs on a copy, with the facts about the original data.
 
     Args:
-        locked: New file, in which the snapshot gets authentication enabled again; None if it was not enabled.
+        auth_copy_path: New file, in which the snapshot gets authentication enabled again; None if it was not enabled.
     """
 
     def __init__(
-        self, client: EtcdClient, cluster: Cluster, host: Host, data: DataDirListing, locked: Path | None
+        self, client: EtcdClient, cluster: Cluster, host: Host, listing: DataDirListing, auth_copy_path: Path | None
     ) -> None:
         super().__init__(client, host)
-        self._cluster, self._data = cluster, data
-        if locked is not None:
-            self.pieces = _with_authentication(self.pieces, locked)
+        self._cluster, self._listing = cluster, listing
+        if auth_copy_path is not None:
+            self.pieces = _enable_auth_in_stream(self.pieces, auth_copy_path)
 
     def _facts(self) -> SnapshotSourceFacts:
         """The facts about the original cluster, not about the single-member cluster of the copy.
@@ -267,37 +276,37 @@ class DataDirSnapshotCapture(GrpcSnapshotCapture):
         etcd's cluster id is left out: the data may be much older than the snapshot, so it must not be used as the state
         of that cluster at that time (:mod:`tasks.snapshots.catalog.recovery_target`).
         """
-        found = super()._facts()
+        facts = super()._facts()
         note = (
-            f"from a copy of the data directory {self._data.where}, started once as a single-member cluster: writes "
+            f"from a copy of the data directory {self._listing.where}, started once as a single-member cluster: writes "
             "that this member had not committed are missing"
         )
-        members = manifest_members_from_config(self._cluster, replace(self._before, name="", member_id=""))
+        members = manifest_members_from_config(self._cluster, replace(self._status_before, name="", member_id=""))
         return replace(
-            found,
-            source=self._data.where,
+            facts,
+            source=self._listing.where,
             etcd_cluster_id="",
             members=members,
-            notes=(*found.notes, note),
-            written=self._data.last_write_time,
+            notes=(*facts.notes, note),
+            written=self._listing.last_write_time,
         )
 
 
-def _with_authentication(pieces: Iterator[bytes], path: Path) -> Iterator[bytes]:
+def _enable_auth_in_stream(pieces: Iterator[bytes], path: Path) -> Iterator[bytes]:
     """The same database with authentication enabled again."""
     with path.open("xb") as file:
         file.writelines(pieces)
     write_edited_snapshot(path, path, DatabaseEdits(enable_auth=True))
     with path.open("rb") as file:
-        yield from iter(partial(file.read, _PIECE), b"")
+        yield from iter(partial(file.read, _READ_BYTES), b"")
 
 
-def unusable_data_dir_error(data: DataDirListing, error: SnapshotError) -> SnapshotDamaged:
+def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> SnapshotDamaged:
     """The error for a data directory on which etcd does not start."""
-    database = format_command("disaster-restore", "--from-data-dir", f"{data.where}/member/snap/db", "--plan")
+    database = format_command("disaster-restore", "--from-data-dir", f"{listing.where}/member/snap/db", "--plan")
     return SnapshotDamaged(
-        f"etcd does not start on a copy of {data.where}: {error.message}",
-        host=data.host or None,
+        f"etcd does not start on a copy of {listing.where}: {error.message}",
+        host=listing.host or None,
         state="nothing was changed",
         remedy=f"use another member's data, or a snapshot; or only this one's database: {database}",
     )

@@ -12,55 +12,55 @@ from tasks.snapshots.stores.base import ObjectUpload
 
 #: Seconds without progress after which a store is dropped: a hanging network file system would block the run.
 UPLOAD_STALL_SECONDS = 600.0
-_ABORT = 60.0
+_ABORT_TIMEOUT_SECONDS = 60.0
 
 
-class _Feeder:
+class _StoreWriter:
     """Writes one upload, in its own thread."""
 
-    def __init__(self, name: str, upload: ObjectUpload, file: SpoolFile) -> None:
+    def __init__(self, name: str, upload: ObjectUpload, spool: SpoolFile) -> None:
         self.name = name
         self.proof = ""  # how the store verified the object; empty until then
         self.error: StoreError | None = None
-        self.over = threading.Event()
-        self._unwanted = threading.Event()
-        self._beat = monotonic()  # when the store last got data
-        self._idle = True  # whether there is no data for it yet
-        self._upload, self._file = upload, file
+        self.ended = threading.Event()
+        self._abort_requested = threading.Event()
+        self._last_data_at = monotonic()  # when the store last got data
+        self._is_idle = True  # whether there is no data for it yet
+        self._upload, self._spool = upload, spool
         threading.Thread(target=self._run, name=f"store-{name}", daemon=True).start()
 
     @property
-    def live(self) -> bool:
-        return not self.over.is_set()
+    def is_running(self) -> bool:
+        return not self.ended.is_set()
 
     @property
     def sent(self) -> int:
         return self._upload.sent
 
     @property
-    def silent(self) -> float:
+    def idle_seconds(self) -> float:
         """Seconds since the store last accepted or returned data; 0 while there is no data for it."""
-        return 0.0 if self._idle else monotonic() - max(self._beat, self._upload.beat)
+        return 0.0 if self._is_idle else monotonic() - max(self._last_data_at, self._upload.beat)
 
-    def end(self) -> None:
+    def request_abort(self) -> None:
         """Abort the upload as soon as the store's current call returns."""
-        self._unwanted.set()
+        self._abort_requested.set()
 
     def drop(self, error: StoreError) -> None:
         """Continue without this store, even if its thread hangs."""
         self.error = self.error or error
-        self.end()
-        self.over.set()
+        self.request_abort()
+        self.ended.set()
 
     def _run(self) -> None:
         try:
-            for block in self._file.read(going_on=lambda: not self._unwanted.is_set()):
-                self._beat, self._idle = monotonic(), False
+            for block in self._spool.read(should_continue=lambda: not self._abort_requested.is_set()):
+                self._last_data_at, self._is_idle = monotonic(), False
                 self._upload.write(block)
-                self._idle = True
-            if not self._unwanted.is_set():
-                self._beat, self._idle = monotonic(), False
-                self.proof = self._upload.commit(self._file.sha256)
+                self._is_idle = True
+            if not self._abort_requested.is_set():
+                self._last_data_at, self._is_idle = monotonic(), False
+                self.proof = self._upload.commit(self._spool.sha256)
         except StoreError as error:
             self.error = self.error or error
         except Exception as error:  # noqa: BLE001 - an error in one store must not affect the others
@@ -71,16 +71,16 @@ class _Feeder:
         finally:
             if not self.proof:
                 self._upload.abort()
-            self.over.set()
+            self.ended.set()
 
 
 class ParallelUploads:
     """The uploads of one snapshot to all its stores."""
 
     def __init__(self, uploads: Mapping[str, ObjectUpload]) -> None:
-        self._file = SpoolFile()
-        self._feeders = [_Feeder(name, upload, self._file) for name, upload in uploads.items()]
-        self._stalled = UPLOAD_STALL_SECONDS
+        self._spool = SpoolFile()
+        self._writers = [_StoreWriter(name, upload, self._spool) for name, upload in uploads.items()]
+        self._stall_seconds = UPLOAD_STALL_SECONDS
 
     def write(self, block: bytes) -> None:
         """Add a block for all remaining stores.
@@ -89,31 +89,31 @@ class ParallelUploads:
             StoreError: No store is left.
             SnapshotError: This machine's disk is full.
         """
-        if not self._live():
-            raise self._all_failed()
-        self._file.append(block)
+        if not self._running_writers():
+            raise self._all_failed_error()
+        self._spool.append(block)
 
     def finish(self, sha256: str) -> None:
         """Commit the uploads after the last block."""
-        self._file.finish(sha256)
+        self._spool.finish(sha256)
 
     def abort(self) -> None:
         """Abort all uploads and wait until they have ended, but not for a store that hangs."""
-        for feeder in self._feeders:
-            feeder.end()
-        deadline = monotonic() + min(_ABORT, self._stalled)
-        for feeder in self._feeders:
-            feeder.over.wait(max(0.0, deadline - monotonic()))
-        self._close_file()
+        for writer in self._writers:
+            writer.request_abort()
+        deadline = monotonic() + min(_ABORT_TIMEOUT_SECONDS, self._stall_seconds)
+        for writer in self._writers:
+            writer.ended.wait(max(0.0, deadline - monotonic()))
+        self._close_spool_if_unused()
 
     def wait(self, seconds: float) -> bool:
         """Wait for the stores, up to a time limit; returns whether all have ended, with or without an error."""
         deadline = monotonic() + seconds
-        for feeder in self._feeders:
-            feeder.over.wait(max(0.0, deadline - monotonic()))
-            self._drop_if_stalled(feeder)
-        self._close_file()
-        return not self._live()
+        for writer in self._writers:
+            writer.ended.wait(max(0.0, deadline - monotonic()))
+            self._drop_if_stalled(writer)
+        self._close_spool_if_unused()
+        return not self._running_writers()
 
     def results(self) -> tuple[dict[str, str], dict[str, StoreError]]:
         """How the completed uploads were verified, and the errors of the others, by the store's name.
@@ -121,47 +121,47 @@ class ParallelUploads:
         Raises:
             StoreError: Nothing was stored, and no store is left.
         """
-        stored = {feeder.name: feeder.proof for feeder in self._feeders if feeder.proof and feeder.error is None}
-        if not stored and not self._live():
-            raise self._all_failed()
-        return stored, self._failed()
+        stored = {writer.name: writer.proof for writer in self._writers if writer.proof and writer.error is None}
+        if not stored and not self._running_writers():
+            raise self._all_failed_error()
+        return stored, self._errors()
 
     @property
     def sent(self) -> int:
         """Bytes that the slowest remaining store has received."""
-        return min((feeder.sent for feeder in self._feeders if feeder.error is None), default=0)
+        return min((writer.sent for writer in self._writers if writer.error is None), default=0)
 
-    def _live(self) -> list[_Feeder]:
-        return [feeder for feeder in self._feeders if feeder.live]
+    def _running_writers(self) -> list[_StoreWriter]:
+        return [writer for writer in self._writers if writer.is_running]
 
-    def _failed(self) -> dict[str, StoreError]:
-        return {feeder.name: feeder.error for feeder in self._feeders if feeder.error is not None}
+    def _errors(self) -> dict[str, StoreError]:
+        return {writer.name: writer.error for writer in self._writers if writer.error is not None}
 
-    def _close_file(self) -> None:
-        if not self._live():
-            self._file.close()
+    def _close_spool_if_unused(self) -> None:
+        if not self._running_writers():
+            self._spool.close()
 
-    def _drop_if_stalled(self, feeder: _Feeder) -> None:
-        if feeder.live and feeder.silent > self._stalled:
-            feeder.drop(
+    def _drop_if_stalled(self, writer: _StoreWriter) -> None:
+        if writer.is_running and writer.idle_seconds > self._stall_seconds:
+            writer.drop(
                 StoreUnavailable(
-                    f"store {feeder.name} has accepted no data for {self._stalled:.0f} seconds: it hangs",
+                    f"store {writer.name} has accepted no data for {self._stall_seconds:.0f} seconds: it hangs",
                     state="the other stores are not affected",
-                    remedy=f"check the server or network file system of store {feeder.name}",
+                    remedy=f"check the server or network file system of store {writer.name}",
                 )
             )
 
-    def _all_failed(self) -> StoreError:
-        return all_stores_failed_error(self._failed().values())
+    def _all_failed_error(self) -> StoreError:
+        return all_stores_failed_error(self._errors().values())
 
 
-def all_stores_failed_error(failed: Collection[StoreError]) -> StoreError:
+def all_stores_failed_error(errors: Collection[StoreError]) -> StoreError:
     """The error if no store has the snapshot."""
-    if len(failed) == 1:
-        (error,) = failed
+    if len(errors) == 1:
+        (error,) = errors
         error.state = "there is no new snapshot"
         return error
-    kind = StoreUnavailable if failed and all(error.transient for error in failed) else StoreError
-    told = "; ".join(error.message for error in failed)
-    remedy = "; ".join(dict.fromkeys(error.remedy for error in failed if error.remedy))
-    return kind(f"no store has the snapshot: {told}", state="there is no new snapshot", remedy=remedy)
+    error_type = StoreUnavailable if errors and all(error.transient for error in errors) else StoreError
+    messages = "; ".join(error.message for error in errors)
+    remedy = "; ".join(dict.fromkeys(error.remedy for error in errors if error.remedy))
+    return error_type(f"no store has the snapshot: {messages}", state="there is no new snapshot", remedy=remedy)

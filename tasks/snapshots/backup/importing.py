@@ -28,8 +28,8 @@ from tasks.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYT
 from tasks.snapshots.format.manifest import new_snapshot_id
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
 
-_PIECE = 1 << 20
-_UNTOUCHED = "nothing was changed"
+_READ_BYTES = 1 << 20
+_UNCHANGED_STATE = "nothing was changed"
 
 
 @dataclass(frozen=True)
@@ -44,65 +44,67 @@ class ImportableDatabase:
     written: float = 0.0  # Unix time of the latest write that it may contain; 0 for now
 
 
-def _pieces(path: Path) -> Iterator[bytes]:
+def _read_pieces(path: Path) -> Iterator[bytes]:
     try:
         with path.open("rb") as file:
-            yield from iter(partial(file.read, _PIECE), b"")
+            yield from iter(partial(file.read, _READ_BYTES), b"")
     except OSError as error:
         raise InputError(
             f"{path} can't be read: {error.strerror}", remedy="correct the path or the file's permissions"
         ) from error
 
 
-def _facts(plain: ImportableDatabase, opened: SnapshotInspection) -> SnapshotSourceFacts:
+def _build_facts(database: ImportableDatabase, inspection: SnapshotInspection) -> SnapshotSourceFacts:
     """The facts that the database contains; all others are unknown."""
     return SnapshotSourceFacts(
-        source=plain.source,
-        via=plain.via,
+        source=database.source,
+        via=database.via,
         etcd_cluster_id="",
         members=(),
-        etcd_version=opened.storage_version,
+        etcd_version=inspection.storage_version,
         raft_term=0,
         raft_index=0,
-        revision_min=opened.revision,
-        revision_max=opened.revision,
-        hashkv=opened.hashkv,
-        notes=plain.notes,
-        written=plain.written,
+        revision_min=inspection.revision,
+        revision_max=inspection.revision,
+        hashkv=inspection.hashkv,
+        notes=database.notes,
+        written=database.written,
     )
 
 
 def import_database(
-    order: BackupRequest, into: UploadTarget, plain: ImportableDatabase, opened: SnapshotInspection
+    request: BackupRequest, target: UploadTarget, database: ImportableDatabase, inspection: SnapshotInspection
 ) -> StoredSnapshot:
     """Store a database, and record that it was opened.
 
     Args:
-        order: With the kind ``imported``, unless the cluster is known.
+        request: With the kind ``imported``, unless the cluster is known.
 
     Raises:
         InputError: The file could not be read.
         StoreError: No store has it.
     """
-    began = datetime.now(UTC)  # retention counts the age from the import
-    trailer: Literal["required", "optional"] = "required" if plain.via == "file" else "optional"
-    capture = SnapshotCapture(_pieces(plain.path), plain.path.stat().st_size, lambda: _facts(plain, opened), trailer)
-    kept = store_snapshot(order, into, capture, new_snapshot_id(began), began)
-    for name, manifest in kept.manifests.items():
+    started_at = datetime.now(UTC)  # retention counts the age from the import
+    trailer: Literal["required", "optional"] = "required" if database.via == "file" else "optional"
+    capture = SnapshotCapture(
+        _read_pieces(database.path), database.path.stat().st_size, lambda: _build_facts(database, inspection), trailer
+    )
+    stored = store_snapshot(request, target, capture, new_snapshot_id(started_at), started_at)
+    for name, manifest in stored.manifests.items():
         try:
             mark = make_verification_sidecar(
-                manifest, "opened", datetime.now(UTC), contents=opened.contents, seconds=opened.seconds
+                manifest, "opened", datetime.now(UTC), contents=inspection.contents, seconds=inspection.seconds
             )
-            write_sidecar(into.stores[name], mark, into.signing_key)
+            write_sidecar(target.stores[name], mark, target.signing_key)
         except StoreError as error:
-            kept.failed[name] = error
-    return kept
+            stored.failed[name] = error
+    return stored
 
 
 # --- foreign ----------------------------------------------------------------------------------------------------------
 
 
-_MAGIC = (0xED0CDAED).to_bytes(4, "little")  # bbolt's, in both of its first pages (bbolt/internal/common/meta.go)
+_BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")  # bbolt's, in both of its first pages (bbolt/internal/common/meta.go)
 
 
 def identify_database_file(path: Path) -> ImportableDatabase:
@@ -112,20 +114,20 @@ def identify_database_file(path: Path) -> ImportableDatabase:
         InputError: The file can't be read, or is no database.
         SnapshotDamaged: The file is a damaged snapshot.
     """
-    found, written = check_database_file(path), path.stat().st_mtime
-    if not found.has_trailer:
+    digest, modified_at = check_database_file(path), path.stat().st_mtime
+    if not digest.has_trailer:
         note = (
             "imported: a copy of member/snap/db, without a checksum and without writes that only the member's "
             "write-ahead log had"
         )
-        return ImportableDatabase(path, path.name, "raw", (note,), written=written)
+        return ImportableDatabase(path, path.name, "raw", (note,), written=modified_at)
     note = "imported: saved by etcdctl; its cluster is unknown"
-    return ImportableDatabase(path, path.name, "file", (note,), written=written)
+    return ImportableDatabase(path, path.name, "file", (note,), written=modified_at)
 
 
-def _damaged(what: str, otherwise: str = "") -> SnapshotDamaged:
-    remedy = f"copy it again from its source, or use another snapshot{otherwise}"
-    return SnapshotDamaged(what, state=_UNTOUCHED, remedy=remedy)
+def _damaged_error(message: str, alternative: str = "") -> SnapshotDamaged:
+    remedy = f"copy it again from its source, or use another snapshot{alternative}"
+    return SnapshotDamaged(message, state=_UNCHANGED_STATE, remedy=remedy)
 
 
 def check_database_file(path: Path) -> DatabaseDigest:
@@ -135,8 +137,8 @@ def check_database_file(path: Path) -> DatabaseDigest:
         InputError: The file can't be read, or is not an etcd database.
         SnapshotDamaged: It is truncated, or does not match its checksum.
     """
-    check, first = SnapshotHasher(), next(_pieces(path), b"")
-    if _MAGIC not in (first[16:20], first[4112:4116]):
+    hasher, first_piece = SnapshotHasher(), next(_read_pieces(path), b"")
+    if _BOLT_MAGIC not in (first_piece[16:20], first_piece[4112:4116]):
         raise InputError(
             f"{path.name} is not an etcd database",
             remedy="use a file from `etcdctl snapshot save`, or a copy of member/snap/db; decrypt or decompress it "
@@ -144,15 +146,15 @@ def check_database_file(path: Path) -> DatabaseDigest:
         )
     with BoltFile(path):  # first: a large file that is truncated need not be read
         pass
-    for piece in _pieces(path):
-        check.feed(piece)
-    found = check.finish()
-    if found.bytes % SECTOR_BYTES not in (0, CHECKSUM_TRAILER_BYTES):
-        pages = found.bytes // SECTOR_BYTES * SECTOR_BYTES
-        raise _damaged(
-            f"{path.name} is truncated or extended: {found.bytes} bytes is not a valid size for a database",
+    for piece in _read_pieces(path):
+        hasher.feed(piece)
+    digest = hasher.finish()
+    if digest.bytes % SECTOR_BYTES not in (0, CHECKSUM_TRAILER_BYTES):
+        pages = digest.bytes // SECTOR_BYTES * SECTOR_BYTES
+        raise _damaged_error(
+            f"{path.name} is truncated or extended: {digest.bytes} bytes is not a valid size for a database",
             f"; if there is none, save a decompressed copy as copy.db, run `truncate -s {pages} copy.db`, and use that",
         )
-    if found.has_trailer and not found.trailer_matches:
-        raise _damaged(f"{path.name} is damaged: checksum mismatch")
-    return found
+    if digest.has_trailer and not digest.trailer_matches:
+        raise _damaged_error(f"{path.name} is damaged: checksum mismatch")
+    return digest

@@ -200,7 +200,7 @@ def plan_capture_and_upload(backup: Backup) -> CapturePhase:
 def _capture_steps(backup: Backup) -> tuple[Step, ...]:
     sources, settings = backup.sources, backup.cluster.snapshots
     best_member, *other_members = sources.choices
-    read_summary = f"read from {best_member.name} ({best_member.why}), {_CAPTURE_METHODS[sources.way]}"
+    read_summary = f"read from {best_member.name} ({best_member.why}), {_CAPTURE_METHODS[sources.method]}"
     if other_members:
         read_summary += f"; if that fails: {', '.join(member.name for member in other_members)}"
     encryption = "NOT encrypted"
@@ -250,10 +250,12 @@ def _verify_copy(backup: Backup, store: SnapshotStore) -> None:
     cluster = backup.cluster
     catalog = read_catalog(store, cluster.name, load_trusted_public_keys(cluster))
     entry = find_snapshot([catalog], backup.snapshot.manifest.id)
-    result = verify_snapshot_copy(entry, store, load_decryption_keys(cluster.snapshots), opener=backup.inspect_database)
+    result = verify_snapshot_copy(
+        entry, store, load_decryption_keys(cluster.snapshots), inspector=backup.inspect_database
+    )
     record_verification(entry, store, result, ensure_signing_key(cluster), datetime.now(UTC))
-    if result.bad:
-        raise SnapshotError(result.bad, state="the snapshot is kept and marked as damaged", remedy=result.remedy)
+    if result.damage:
+        raise SnapshotError(result.damage, state="the snapshot is kept and marked as damaged", remedy=result.remedy)
     key_count = (result.contents and result.contents.keys) or 0
     emit("done", f"{store.name}: opened, {plural(key_count, 'key')}, as in the manifest", seconds=result.seconds)
 

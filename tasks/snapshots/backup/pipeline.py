@@ -23,8 +23,8 @@ from tasks.snapshots.format.codec import SnapshotCodec, make_compressor
 from tasks.snapshots.stores.base import ObjectUpload
 
 PIPELINE_BLOCK_BYTES = 256 * 1024
-_BETWEEN = 3  # maximum blocks between two threads
-_TELL_EVERY = 0.5  # seconds, while waiting
+_QUEUE_BLOCKS = 3  # maximum blocks between two threads
+_PROGRESS_INTERVAL_SECONDS = 0.5  # seconds, while waiting
 
 
 T = TypeVar("T")
@@ -43,10 +43,10 @@ class AbortableQueue(Generic[T]):
         self._changed = threading.Condition()
         self._error: BaseException | None = None
 
-    def put(self, item: T, wait: float | None = None) -> bool:
-        """Add an item; returns whether there was space within ``wait`` seconds (None: no limit)."""
+    def put(self, item: T, timeout: float | None = None) -> bool:
+        """Add an item; returns whether there was space within ``timeout`` seconds (None: no limit)."""
         with self._changed:
-            if not self._changed.wait_for(lambda: self._error or len(self._items) < self._size, wait):
+            if not self._changed.wait_for(lambda: self._error or len(self._items) < self._size, timeout):
                 return False
             if self._error is not None:
                 raise self._error
@@ -74,12 +74,12 @@ class AbortableQueue(Generic[T]):
 
 @dataclass(frozen=True)
 class UploadProgress:
-    """The progress of a transfer."""
+    """The progress of a transfer, ``seconds`` after its start."""
 
     captured: int  # bytes read from the source
     expected: int | None  # bytes that the source probably has, None if unknown
     sent: int  # encoded bytes that the slowest store has received
-    encoded: int
+    encoded: int  # bytes after compression and encryption
     seconds: float
     capture_finished: bool  # whether the source was read completely, so that the member is free
 
@@ -106,9 +106,9 @@ class TransferStats:
     db_sha256: str
     object_bytes: int
     object_sha256: str
-    stored: dict[str, str]  # how each store verified it, see Upload.commit
+    stored: dict[str, str]  # how each store has verified it, by its name; see ObjectUpload.commit
     failed: dict[str, StoreError]
-    held_seconds: float  # how long the source was read
+    held_seconds: float  # how long the source was read; the member can't free pages meanwhile
     seconds: float
 
 
@@ -117,9 +117,9 @@ def stream_snapshot_to_stores(
     codec: SnapshotCodec,
     uploads: Mapping[str, ObjectUpload],
     *,
-    progress: Callable[[UploadProgress], None] = lambda _: None,
-    stored: Callable[[TransferStats], None] | None = None,
-    expected: int | None = None,
+    on_progress: Callable[[UploadProgress], None] = lambda _: None,
+    on_stored: Callable[[TransferStats], None] | None = None,
+    expected_bytes: int | None = None,
     trailer: Literal["required", "optional"] = "required",
 ) -> TransferStats:
     """Transfer a snapshot to stores.
@@ -127,9 +127,9 @@ def stream_snapshot_to_stores(
     Args:
         pieces: The snapshot, in pieces of any size; read in this thread.
         uploads: By the store's name; each is committed or aborted at the end.
-        progress: Called in this thread, often: after each block, and while it waits.
-        stored: Called in this thread while slow stores are still busy, with the results of the others.
-        expected: Bytes to expect, for the progress only.
+        on_progress: Called in this thread, often: after each block, and while it waits.
+        on_stored: Called in this thread while slow stores are still busy, with the results of the others.
+        expected_bytes: Bytes to expect, for the progress only.
         trailer: ``required``: a snapshot with a wrong or missing trailer is refused before anything is committed;
             ``optional`` for a copy of a raw database, which has none.
 
@@ -138,43 +138,43 @@ def stream_snapshot_to_stores(
         StoreError: Every store failed.
         Exception: Any exception of the source, unchanged; all uploads were aborted.
     """
-    run = _Run(codec, uploads, trailer)
+    transfer = _Transfer(codec, uploads, trailer)
     try:
-        for block in _blocks(pieces):
-            while not run.first.put(block, _TELL_EVERY):
-                progress(run.progress(expected))
-            run.captured += len(block)
-            progress(run.progress(expected))
-        released = monotonic()
-        run.first.put(None)
-        while not run.wait(_TELL_EVERY):
-            progress(run.progress(expected))
-            if stored and run.encoded_all:
-                stored(run.transferred(released))
-        progress(run.progress(expected))
-        return run.transferred(released)
+        for block in _join_into_blocks(pieces):
+            while not transfer.raw_blocks.put(block, _PROGRESS_INTERVAL_SECONDS):
+                on_progress(transfer.progress(expected_bytes))
+            transfer.captured += len(block)
+            on_progress(transfer.progress(expected_bytes))
+        released_at = monotonic()
+        transfer.raw_blocks.put(None)
+        while not transfer.wait(_PROGRESS_INTERVAL_SECONDS):
+            on_progress(transfer.progress(expected_bytes))
+            if on_stored and transfer.is_encoded:
+                on_stored(transfer.transferred(released_at))
+        on_progress(transfer.progress(expected_bytes))
+        return transfer.transferred(released_at)
     except BaseException:
-        run.abort()
+        transfer.abort()
         raise
 
 
-class _Run:
+class _Transfer:
     """The threads of one :func:`stream_snapshot_to_stores`."""
 
     def __init__(
         self, codec: SnapshotCodec, uploads: Mapping[str, ObjectUpload], trailer: Literal["required", "optional"]
     ) -> None:
-        self.began = monotonic()
-        self.first: AbortableQueue[bytes | None] = AbortableQueue(_BETWEEN)
-        self.captured, self.encoded, self.encoded_all = 0, 0, False
-        self.fan = ParallelUploads(uploads)
-        self._second: AbortableQueue[bytes | None] = AbortableQueue(_BETWEEN)
+        self.started = monotonic()
+        self.raw_blocks: AbortableQueue[bytes | None] = AbortableQueue(_QUEUE_BLOCKS)
+        self.captured, self.encoded, self.is_encoded = 0, 0, False
+        self.uploads = ParallelUploads(uploads)
+        self._compressed_blocks: AbortableQueue[bytes | None] = AbortableQueue(_QUEUE_BLOCKS)
         self._codec, self._trailer = codec, trailer
         self._digest: DatabaseDigest | None = None
-        self._object = hashlib.sha256()
+        self._object_hash = hashlib.sha256()
         self._error: BaseException | None = None
         self._threads = [
-            threading.Thread(target=self._guarded, args=(work,), name=f"snapshot-{name}", daemon=True)
+            threading.Thread(target=self._run_or_stop_all, args=(work,), name=f"snapshot-{name}", daemon=True)
             for name, work in (("hash", self._hash_and_compress), ("encrypt", self._encrypt_and_store))
         ]
         for thread in self._threads:
@@ -185,45 +185,45 @@ class _Run:
         self._threads[1].join(seconds)
         if self._error is not None:
             raise self._error
-        return not self._threads[1].is_alive() and self.fan.wait(seconds)
+        return not self._threads[1].is_alive() and self.uploads.wait(seconds)
 
     def progress(self, expected: int | None) -> UploadProgress:
         return UploadProgress(
             captured=self.captured,
             expected=expected,
-            sent=self.fan.sent,
+            sent=self.uploads.sent,
             encoded=self.encoded,
-            seconds=monotonic() - self.began,
+            seconds=monotonic() - self.started,
             capture_finished=self._digest is not None,
         )
 
-    def transferred(self, released: float) -> TransferStats:
+    def transferred(self, released_at: float) -> TransferStats:
         digest = self._digest
         if digest is None:
             raise SnapshotError("the snapshot was not hashed to its end")
-        stored, failed = self.fan.results()
+        stored, failed = self.uploads.results()
         return TransferStats(
             db_bytes=digest.bytes,
             db_sha256=digest.sha256,
             object_bytes=self.encoded,
-            object_sha256=self._sha256(),
+            object_sha256=self._object_sha256(),
             stored=stored,
             failed=failed,
-            held_seconds=released - self.began,
-            seconds=monotonic() - self.began,
+            held_seconds=released_at - self.started,
+            seconds=monotonic() - self.started,
         )
 
     def abort(self) -> None:
         self._stop(SnapshotError("the backup was interrupted"))
         for thread in self._threads:
             thread.join()
-        self.fan.abort()
+        self.uploads.abort()
 
     def _stop(self, error: BaseException) -> None:
-        self.first.fail(error)
-        self._second.fail(error)
+        self.raw_blocks.fail(error)
+        self._compressed_blocks.fail(error)
 
-    def _guarded(self, work: Callable[[], None]) -> None:
+    def _run_or_stop_all(self, work: Callable[[], None]) -> None:
         try:
             work()
         except BaseException as error:  # noqa: BLE001 - raised in the thread that waits for this one
@@ -231,61 +231,61 @@ class _Run:
             self._stop(error)
 
     def _hash_and_compress(self) -> None:
-        check, compressor = SnapshotHasher(), make_compressor(self._codec)
-        while (block := self.first.get()) is not None:
-            check.feed(block)
-            self._second.put(compressor.compress(block) if compressor else block)
-        digest = check.finish()
+        hasher, compressor = SnapshotHasher(), make_compressor(self._codec)
+        while (block := self.raw_blocks.get()) is not None:
+            hasher.feed(block)
+            self._compressed_blocks.put(compressor.compress(block) if compressor else block)
+        digest = hasher.finish()
         if not digest.trailer_matches and (self._trailer == "required" or digest.has_trailer):
-            raise _cut_off(digest)
+            raise _incomplete_snapshot_error(digest)
         self._digest = digest
-        self._second.put(compressor.flush() if compressor else b"")
-        self._second.put(None)
+        self._compressed_blocks.put(compressor.flush() if compressor else b"")
+        self._compressed_blocks.put(None)
 
     def _encrypt_and_store(self) -> None:
-        pieces = iter(self._second.get, None)
+        pieces = iter(self._compressed_blocks.get, None)
         if self._codec.encryption_keys:
             age_encrypt(pieces, self._codec.encryption_keys, self._store)
         else:
             for piece in pieces:
                 self._store(piece)
-        self.fan.finish(self._sha256())
-        self.encoded_all = True
+        self.uploads.finish(self._object_sha256())
+        self.is_encoded = True
 
-    def _sha256(self) -> str:
+    def _object_sha256(self) -> str:
         """SHA-256 of the stored data. If the snapshot is stored unchanged, it is hashed only once."""
-        return self._digest.sha256 if self._codec.is_passthrough and self._digest else self._object.hexdigest()
+        return self._digest.sha256 if self._codec.is_passthrough and self._digest else self._object_hash.hexdigest()
 
     def _store(self, data: bytes) -> None:
         if data:
             if not self._codec.is_passthrough:
-                self._object.update(data)
+                self._object_hash.update(data)
             self.encoded += len(data)
-            self.fan.write(data)
+            self.uploads.write(data)
 
 
-def _blocks(pieces: Iterator[bytes]) -> Iterator[bytes]:
+def _join_into_blocks(pieces: Iterator[bytes]) -> Iterator[bytes]:
     """Join pieces of any size into blocks of about 256 KiB."""
-    kept: list[bytes] = []
+    buffered: list[bytes] = []
     size = 0
     for piece in pieces:
-        kept.append(piece)
+        buffered.append(piece)
         size += len(piece)
         if size >= PIPELINE_BLOCK_BYTES:
-            yield kept[0] if len(kept) == 1 else b"".join(kept)
-            kept, size = [], 0
-    if kept:
-        yield b"".join(kept)
+            yield buffered[0] if len(buffered) == 1 else b"".join(buffered)
+            buffered, size = [], 0
+    if buffered:
+        yield b"".join(buffered)
 
 
-def _cut_off(digest: DatabaseDigest) -> SnapshotError:
-    why = (
+def _incomplete_snapshot_error(digest: DatabaseDigest) -> SnapshotError:
+    reason = (
         "checksum mismatch: data was lost or modified in transfer"
         if digest.has_trailer
         else "the stream ended before etcd's checksum"
     )
     return SnapshotError(
-        f"the snapshot of {digest.bytes:,} bytes is incomplete: {why}",
+        f"the snapshot of {digest.bytes:,} bytes is incomplete: {reason}",
         state="no store kept any of it",
         remedy="run the backup again; if it happens again, see the member's log",
     )

@@ -17,7 +17,7 @@ from typing import IO
 
 from tasks.errors import SnapshotError
 
-_PIECE = 1 << 20
+_READ_BYTES = 1 << 20
 
 
 class SpoolFile:
@@ -59,21 +59,21 @@ class SpoolFile:
             self.sha256, self._complete = sha256, True
             self._changed.notify_all()
 
-    def read(self, going_on: Callable[[], bool]) -> Iterator[bytes]:
+    def read(self, should_continue: Callable[[], bool]) -> Iterator[bytes]:
         """Yield all bytes, including those that are still to be appended.
 
         Args:
-            going_on: Called before each piece, and while there is nothing to read; False ends the read.
+            should_continue: Called before each piece, and while there is nothing to read; False ends the read.
         """
         position = 0
-        while going_on():
+        while should_continue():
             with self._changed:
-                while position == self._length and not self._complete and going_on():
+                while position == self._length and not self._complete and should_continue():
                     self._changed.wait(0.2)
                 available = self._length - position
             if not available or self._file is None:
                 return
-            data = os.pread(self._file.fileno(), min(_PIECE, available), position)
+            data = os.pread(self._file.fileno(), min(_READ_BYTES, available), position)
             position += len(data)
             yield data
 

@@ -186,9 +186,9 @@ def store_snapshot(
             pieces,
             codec,
             uploads,
-            progress=target.on_progress,
-            stored=writer.write_new_manifests,
-            expected=capture.expected_bytes,
+            on_progress=target.on_progress,
+            on_stored=writer.write_new_manifests,
+            expected_bytes=capture.expected_bytes,
             trailer=capture.trailer,
         )
     except StoreError as stream_error:
@@ -323,7 +323,7 @@ def open_snapshot_capture(
     Args:
         snapshot_id: A directory on the host may be named after it.
     """
-    if sources.way == "stream":
+    if sources.method == "stream":
         return capture_snapshot_over_grpc(cluster.member(member_name), client_files)
     (db_bytes,) = (status.db_bytes for status in sources.statuses if status.name == member_name)
     host = shell_for_running_member(Shell(cluster.host(member_name))).host

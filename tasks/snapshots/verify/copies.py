@@ -152,8 +152,8 @@ def _verify_and_record(
     return CopyVerification(
         entry,
         _summarize(result),
-        passed=not result.bad,
-        damage=result.bad,
+        passed=not result.damage,
+        damage=result.damage,
         remedy=result.remedy,
         contents=result.contents,
         seconds=result.seconds,
@@ -162,8 +162,8 @@ def _verify_and_record(
 
 def _summarize(result: VerificationResult) -> str:
     contents = result.contents
-    if result.bad or contents is None:
-        return f"FAILED: {result.bad}"
+    if result.damage or contents is None:
+        return f"FAILED: {result.damage}"
     keys = "keys not counted" if contents.keys is None else plural(contents.keys, "key")
     return f"opened: revision {contents.revision}, {keys}"
 

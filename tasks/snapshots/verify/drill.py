@@ -163,7 +163,7 @@ class Drill:
             snapshot=self._entry.id,
             store=self._entry.store,
             level="stored" if isinstance(damage, StoreCorrupt) else "restored",
-            bad=problem,
+            damage=problem,
             remedy=remedy,
             contents=self._contents,
             seconds=sum(seconds for _, seconds in self._timings),
@@ -217,7 +217,7 @@ def _random_selector(catalogs: Iterable[Catalog]) -> str:
 @task("record-result")
 def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> bool:
     """Store the signed result of a drill, and return whether that was possible. Without the key, only warn."""
-    if entry.recovery_target and outcome.bad and outcome.level != "stored":
+    if entry.recovery_target and outcome.damage and outcome.level != "stored":
         return False  # the snapshot itself may be valid
     try:
         signing_key = load_existing_signing_key(repository.cluster)

@@ -89,10 +89,10 @@ def select_unverified_copies(catalogs: Iterable[Catalog], keys: DecryptionKeys |
     valid = [entry for catalog in catalogs for entry in catalog.entries if not entry.unsound]
     valid.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
     entries = [entry for entry in valid if not entry.verified]
-    fitting = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
-    locked = tuple(entry for entry in entries if not can_decrypt_snapshot(entry.manifest, keys))
+    decryptable = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
+    undecryptable = tuple(entry for entry in entries if not can_decrypt_snapshot(entry.manifest, keys))
     lacks_key = bool(valid) and not can_decrypt_snapshot(valid[0].manifest, keys)
-    return VerificationQueue(fitting, locked, lacks_key)
+    return VerificationQueue(decryptable, undecryptable, lacks_key)
 
 
 def can_decrypt_snapshot(manifest: Manifest, keys: DecryptionKeys | None) -> bool:
@@ -103,19 +103,19 @@ def can_decrypt_snapshot(manifest: Manifest, keys: DecryptionKeys | None) -> boo
 
 
 @contextmanager
-def hold_local_command_lock(directory: Path, what: str, patience: float = 0.0) -> Iterator[None]:
+def hold_local_command_lock(directory: Path, command: str, timeout: float = 0.0) -> Iterator[None]:
     """Hold a lock that the kernel releases when the process ends.
 
     Args:
         directory: The cluster's state directory, see :func:`tasks.pki.state_dir.cluster_state_dir`.
-        what: The command; the lock file is named after it.
-        patience: Seconds to wait for another process that holds the lock.
+        command: The command; the lock file is named after it.
+        timeout: Seconds to wait for another process that holds the lock.
 
     Raises:
         LockHeld: Another process holds the lock.
         InputError: The directory can't be written.
     """
-    path = directory / f"{what}.lock"
+    path = directory / f"{command}.lock"
     try:
         make_private_dir(directory)
         file = path.open("w")
@@ -125,21 +125,21 @@ def hold_local_command_lock(directory: Path, what: str, patience: float = 0.0) -
             f"could not write {path}: {error.strerror}",
             remedy="make pki.state_dir writable for this user",
         ) from error
-    until = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     with file:
-        for waited in count():
+        for attempt in count():
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                if time.monotonic() >= until:
+                if time.monotonic() >= deadline:
                     raise LockHeld(
-                        f"another {what} of this cluster is running on this machine",
+                        f"another {command} of this cluster is running on this machine",
                         state="nothing was touched",
                         remedy="wait until it ends, then run this again",
                     ) from None
-            if not waited:
-                emit("info", f"waiting for another {what} of this cluster to end")
+            if not attempt:
+                emit("info", f"waiting for another {command} of this cluster to end")
             time.sleep(1)
         yield
 
@@ -156,7 +156,7 @@ class VerificationResult:
     snapshot: str
     store: str
     level: VerificationLevel  # how far the copy was verified; if that failed: the level that failed
-    bad: str  # what is wrong; empty if the copy is valid
+    damage: str  # what is wrong; empty if the copy is valid
     remedy: str
     contents: VerifiedContents | None  # of the database; None if it was not opened
     seconds: float
@@ -167,76 +167,86 @@ def verify_snapshot_copy(
     store: SnapshotStore,
     keys: DecryptionKeys | None,
     *,
-    opener: SnapshotInspector,
-    where: Path | None = None,
+    inspector: SnapshotInspector,
+    scratch_parent: Path | None = None,
 ) -> VerificationResult:
-    """Verify one copy of a snapshot.
+    """Download one copy of a snapshot, and open it. A damaged copy is a result, not an error.
 
     Args:
-        where: Directory with space for two copies of the database; by default the system's temporary directory.
+        scratch_parent: Directory with space for two copies of the database; by default the system's temporary
+            directory.
 
     Raises:
         DecryptionError, InputError: The key is wrong or missing.
         StoreError: The store failed.
         SnapshotError: The disk is full.
     """
-    began = time.monotonic()
+    started = time.monotonic()
     level: VerificationLevel = "opened"
-    bad, remedy, contents = "", "", None
+    damage, remedy, contents = "", "", None
     try:
-        with local_scratch_directory(where, needed=2 * entry.manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES) as place:
-            fetched = download_snapshot(entry, store, keys, place / "snapshot.db")
-            opened = opener(fetched.path, place, entry.manifest)
-        contents, bad = opened.contents, describe_manifest_mismatch(entry.manifest, opened)
+        with local_scratch_directory(
+            scratch_parent, needed=2 * entry.manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
+        ) as scratch_dir:
+            fetched = download_snapshot(entry, store, keys, scratch_dir / "snapshot.db")
+            inspection = inspector(fetched.path, scratch_dir, entry.manifest)
+        contents, damage = inspection.contents, describe_manifest_mismatch(entry.manifest, inspection)
     except StoreCorrupt as error:
-        level, bad, remedy = "stored", error.message, error.remedy or ""
+        level, damage, remedy = "stored", error.message, error.remedy or ""
     except SnapshotDamaged as error:
-        bad, remedy = error.message, error.remedy or ""
-    if bad:
+        damage, remedy = error.message, error.remedy or ""
+    if damage:
         remedy = f"take and verify a new backup now; for a restore, {remedy or 'use another snapshot'}"
-    return VerificationResult(entry.id, entry.store, level, bad, remedy, contents, time.monotonic() - began)
+    return VerificationResult(entry.id, entry.store, level, damage, remedy, contents, time.monotonic() - started)
 
 
 def record_verification(
-    entry: CatalogEntry, store: SnapshotStore, found: VerificationResult, key: SigningKey, now: datetime
+    entry: CatalogEntry, store: SnapshotStore, result: VerificationResult, key: SigningKey, now: datetime
 ) -> None:
     """Store a verification result as a signed mark next to the snapshot."""
-    contents = None if entry.recovery_target else found.contents  # at another moment they are not the snapshot's
+    contents = None if entry.recovery_target else result.contents  # at another moment they are not the snapshot's
     mark = make_verification_sidecar(
-        entry.manifest, found.level, now, bad=found.bad, contents=contents, seconds=found.seconds
+        entry.manifest, result.level, now, bad=result.damage, contents=contents, seconds=result.seconds
     )
     write_sidecar(store, mark, key)
 
 
 def make_snapshot_inspector(release: ReleaseSpec) -> SnapshotInspector:
-    """An opener that uses the etcd tools of each snapshot's minor version."""
+    """Return an inspector that uses the etcd tools of each snapshot's minor version."""
 
-    def opener(db: Path, place: Path, manifest: Manifest) -> SnapshotInspection:
+    def inspect(database: Path, scratch_dir: Path, manifest: Manifest) -> SnapshotInspection:
         tools = ensure_local_etcd_binaries(release_for_snapshot(release, manifest.etcd_version))
-        at = manifest.hashkv.revision if manifest.hashkv else 0
-        return inspect_snapshot_file(db, tools, place, at=at, skip_hash_check=manifest.via == "raw")
+        hash_revision = manifest.hashkv.revision if manifest.hashkv else 0
+        return inspect_snapshot_file(
+            database, tools, scratch_dir, at=hash_revision, skip_hash_check=manifest.via == "raw"
+        )
 
-    return opener
+    return inspect
 
 
 def manifest_at_revision(manifest: Manifest, revision: int) -> Manifest:
     """The manifest to compare a snapshot with that was rebuilt at another revision."""
-    known = manifest.hashkv if manifest.hashkv and manifest.hashkv.revision <= revision else None
-    return replace(manifest, revision_min=revision, revision_max=revision, hashkv=known)
+    hashkv = manifest.hashkv if manifest.hashkv and manifest.hashkv.revision <= revision else None
+    return replace(manifest, revision_min=revision, revision_max=revision, hashkv=hashkv)
 
 
-def describe_manifest_mismatch(manifest: Manifest, opened: SnapshotInspection) -> str:
+def describe_manifest_mismatch(manifest: Manifest, inspection: SnapshotInspection) -> str:
     """Describe how a database differs from its manifest; empty if they match.
 
     Hashes are compared only if revision and compact revision are equal: otherwise a difference means nothing (rule 15).
     """
-    if manifest.kind != "imported" and not manifest.revision_min <= opened.revision <= manifest.revision_max:
+    if manifest.kind != "imported" and not manifest.revision_min <= inspection.revision <= manifest.revision_max:
         return (
-            f"the database is at revision {opened.revision}, but the manifest has {manifest.revision_min} to "
+            f"the database is at revision {inspection.revision}, but the manifest has {manifest.revision_min} to "
             f"{manifest.revision_max}"
         )
-    known, now = manifest.hashkv, opened.hashkv_at
-    comparable = known and now and (known.revision, known.compact_revision) == (now.revision, now.compact_revision)
-    if known and now and comparable and known.hash != now.hash:
-        return f"at revision {now.revision} the keys have the hash {now.hash}, but the member reported {known.hash}"
+    expected, actual = manifest.hashkv, inspection.hashkv_at
+    if expected is None or actual is None:
+        return ""
+    is_comparable = (expected.revision, expected.compact_revision) == (actual.revision, actual.compact_revision)
+    if is_comparable and expected.hash != actual.hash:
+        return (
+            f"at revision {actual.revision} the keys have the hash {actual.hash}, but the member reported "
+            f"{expected.hash}"
+        )
     return ""

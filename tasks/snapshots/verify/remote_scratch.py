@@ -23,7 +23,7 @@ from tasks.ssh.transfer import timeout_for_bytes
 
 #: Bytes for the programs of one release, compressed and not.
 ETCD_BINARIES_DISK_BYTES = 256 << 20
-_SILENCE = 900  # seconds without a heartbeat until the watchdog acts, in addition to the longest transfer
+_MAX_SILENCE_SECONDS = 900  # seconds without a heartbeat until the watchdog acts, in addition to the longest transfer
 
 #: Ends the processes in files `pid` of the directory, unless a number belongs to another process by now.
 KILL_SCRATCH_PROCESSES_SCRIPT = """
@@ -65,22 +65,28 @@ class RemoteScratchDir:
 
     def run(self, script: str, what: str, *, check: bool = True, seconds: float = 0.0) -> ScriptOutput:
         """Run a script in the directory, ``$place``; this is also a heartbeat."""
-        head = f'{shell_assignments(place=self.directory)}: >"$place/beat"\ncd -- "$place"\n'
+        prelude = f'{shell_assignments(place=self.directory)}: >"$place/beat"\ncd -- "$place"\n'
         return self.shell.run(
-            head + script, timeout=max(seconds, timeout_for_bytes(self.data_bytes)), check=check, what=what
+            prelude + script, timeout=max(seconds, timeout_for_bytes(self.data_bytes)), check=check, what=what
         )
 
     def install_etcd(self, release: ReleaseSpec, name: str = "bin") -> str:
         """Install etcd's programs in a directory below; returns its path."""
-        local, host, into = fetch_etcd_release(release, self._arch), self.shell.host, f"{self.directory}/{name}"
-        there = replace(host, paths=replace(host.paths, install_dir=into, record_dir=self.directory))
-        install_etcd_release(self.shell, InstallRelease(local.version, local.arch), there, local)
-        return into
+        cached_release, host, install_dir = (
+            fetch_etcd_release(release, self._arch),
+            self.shell.host,
+            f"{self.directory}/{name}",
+        )
+        scratch_host = replace(host, paths=replace(host.paths, install_dir=install_dir, record_dir=self.directory))
+        install_etcd_release(
+            self.shell, InstallRelease(cached_release.version, cached_release.arch), scratch_host, cached_release
+        )
+        return install_dir
 
 
 @contextlib.contextmanager
 def remote_scratch_directory(
-    where: DrillHost, data_bytes: int, needed: int, purpose: str
+    drill_host: DrillHost, data_bytes: int, needed: int, purpose: str
 ) -> Iterator[RemoteScratchDir]:
     """Create a directory on a machine; it is removed, with all that runs in it, when the block ends.
 
@@ -93,23 +99,26 @@ def remote_scratch_directory(
         SnapshotError: There is not enough disk space.
         HostError: The machine is unreachable, or a command fails there.
     """
-    silence = _SILENCE + data_bytes // MIN_READ_BYTES_PER_SECOND
-    words = shell_assignments(parent=where.directory, needed=str(needed), patience=str(silence), watch=_WATCH)
-    with open_shell(where.host) as shell:
-        free, *made = shell.run(
-            words + _CREATE_SCRATCH_DIR_SCRIPT, what="creating a directory for the drill"
+    max_silence_seconds = _MAX_SILENCE_SECONDS + data_bytes // MIN_READ_BYTES_PER_SECOND
+    assignments = shell_assignments(
+        parent=drill_host.directory, needed=str(needed), patience=str(max_silence_seconds), watch=_WATCH
+    )
+    with open_shell(drill_host.host) as shell:
+        free_bytes, *created = shell.run(
+            assignments + _CREATE_SCRATCH_DIR_SCRIPT, what="creating a directory for the drill"
         ).text.splitlines()
-        if not made:
+        if not created:
             raise SnapshotError(
-                f"{where.directory} has {format_size(int(free))} free, {format_size(needed)} is needed (for {purpose})",
-                host=where.host.name,
+                f"{drill_host.directory} has {format_size(int(free_bytes))} free, {format_size(needed)} is "
+                f"needed (for {purpose})",
+                host=drill_host.host.name,
                 state="nothing was written there",
                 remedy="free up disk space there, or set another directory: drill.directory in the cluster file",
             )
-        place, machine = made
+        directory, machine = created
         try:
-            yield RemoteScratchDir(shell, place, machine, data_bytes)
+            yield RemoteScratchDir(shell, directory, machine, data_bytes)
         finally:
             with contextlib.suppress(EtcdFlowsError):  # then the watchdog does it
-                remove = f"{shell_assignments(place=place)}{_REMOVE}"
+                remove = f"{shell_assignments(place=directory)}{_REMOVE}"
                 shell.run(remove, timeout=timeout_for_bytes(data_bytes), what="removing the drill's data")

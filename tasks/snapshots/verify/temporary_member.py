@@ -36,7 +36,7 @@ from tasks.snapshots.database.contents import check_local_disk_space, disable_au
 if TYPE_CHECKING:
     from tasks.etcd.client import EtcdClient
 
-_PREFIX = "etcd-flows-scratch-"
+_SCRATCH_DIR_PREFIX = "etcd-flows-scratch-"
 
 
 @contextlib.contextmanager
@@ -50,34 +50,34 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
     Raises:
         SnapshotError: The directory can't be created, or there is not enough disk space.
     """
-    where = parent or Path(tempfile.gettempdir())
+    parent_dir = parent or Path(tempfile.gettempdir())
     try:
-        where.mkdir(parents=True, exist_ok=True)
-        remove_abandoned_scratch_dirs(where)
-        made = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=where))
+        parent_dir.mkdir(parents=True, exist_ok=True)
+        remove_abandoned_scratch_dirs(parent_dir)
+        scratch_dir = Path(tempfile.mkdtemp(prefix=_SCRATCH_DIR_PREFIX, dir=parent_dir))
     except OSError as error:
         raise SnapshotError(
-            f"no directory can be created in {where}: {error.strerror or error}",
+            f"no directory can be created in {parent_dir}: {error.strerror or error}",
             remedy="use another one (--scratch or TMPDIR)",
         ) from error
     try:
-        with (made / ".lock").open("w") as lock:
+        with (scratch_dir / ".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            check_local_disk_space(where, needed)
-            yield made
+            check_local_disk_space(parent_dir, needed)
+            yield scratch_dir
     finally:
-        shutil.rmtree(made, ignore_errors=True)
+        shutil.rmtree(scratch_dir, ignore_errors=True)
 
 
-def remove_abandoned_scratch_dirs(where: Path) -> list[Path]:
+def remove_abandoned_scratch_dirs(parent_dir: Path) -> list[Path]:
     """Remove directories whose owner has ended; returns them."""
-    swept = []
-    for found in where.glob(f"{_PREFIX}*"):
-        with contextlib.suppress(OSError), (found / ".lock").open("r+") as lock:
+    removed_dirs = []
+    for scratch_dir in parent_dir.glob(f"{_SCRATCH_DIR_PREFIX}*"):
+        with contextlib.suppress(OSError), (scratch_dir / ".lock").open("r+") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(found, ignore_errors=True)
-            swept.append(found)
-    return swept
+            shutil.rmtree(scratch_dir, ignore_errors=True)
+            removed_dirs.append(scratch_dir)
+    return removed_dirs
 
 
 MEMBER_DISK_OVERHEAD_BYTES = 200 << 20  # bytes that a member writes in addition to the database: log segments of 64 MB
@@ -87,28 +87,28 @@ MEMBER_DB_PATH = "member/snap/db"
 
 MEMBER_START_BASE_SECONDS = 120  # seconds for a member without data to respond
 MIN_READ_BYTES_PER_SECOND = 1 << 20  # minimum speed at which a machine reads, in bytes per second
-_NAME = "scratch"
-_PEER = "unix://localhost:1"  # advertised only; it has no peers
+_MEMBER_NAME = "scratch"
+_PEER_URL = "unix://localhost:1"  # advertised only; it has no peers
 # Files in the working directory: etcd 3.5.1 accepts no path in a unix:// URL, only HOST:PORT, which is the file's name.
 TEMP_MEMBER_CLIENT_SOCKET, _PEER_SOCKET = "c:1", "p:1"
 #: Options of ``etcdutl snapshot restore`` for the member, in addition to files and directories.
 TEMP_MEMBER_RESTORE_FLAGS = (
     "--name",
-    _NAME,
+    _MEMBER_NAME,
     "--initial-cluster",
-    f"{_NAME}={_PEER}",
+    f"{_MEMBER_NAME}={_PEER_URL}",
     "--initial-advertise-peer-urls",
-    _PEER,
+    _PEER_URL,
 )
 #: Options of etcd, in addition to data directory and quota. It creates its sockets in the working directory.
-_ETCD = (
+_ETCD_FLAGS = (
     "--unsafe-no-fsync",
-    f"--name={_NAME}",
+    f"--name={_MEMBER_NAME}",
     f"--listen-client-urls=unix://{TEMP_MEMBER_CLIENT_SOCKET}",
     "--advertise-client-urls=http://localhost:1",
     f"--listen-peer-urls=unix://{_PEER_SOCKET}",
-    f"--initial-advertise-peer-urls={_PEER}",
-    f"--initial-cluster={_NAME}={_PEER}",
+    f"--initial-advertise-peer-urls={_PEER_URL}",
+    f"--initial-cluster={_MEMBER_NAME}={_PEER_URL}",
     # a single member elects itself after this time
     "--heartbeat-interval=10",
     "--election-timeout=100",
@@ -127,7 +127,7 @@ def temporary_member_flags(db_bytes: int) -> tuple[str, ...]:
     Args:
         db_bytes: Size of its database. Above its quota, by default 2 GiB, etcd accepts no writes.
     """
-    return (*_ETCD, f"--quota-backend-bytes={2 * db_bytes + (2 << 30)}")
+    return (*_ETCD_FLAGS, f"--quota-backend-bytes={2 * db_bytes + (2 << 30)}")
 
 
 # When this process ends, the pipe to the shell's standard input closes, and it kills etcd. When etcd ends, so does the
@@ -136,7 +136,7 @@ _GUARDED = 'exec 3<&0; "$@" </dev/null 3<&- & e=$!; { cat >/dev/null; kill -9 "$
 
 
 def restore_temporary_data_dir(
-    db: Path, tools: LocalEtcdBinaries, data_dir: Path, *, skip_hash_check: bool = False
+    database: Path, tools: LocalEtcdBinaries, data_dir: Path, *, skip_hash_check: bool = False
 ) -> None:
     """Create a data directory for a single member from a snapshot; etcdutl compares the checksum.
 
@@ -149,55 +149,59 @@ def restore_temporary_data_dir(
     Raises:
         SnapshotError: The snapshot is damaged, or there is not enough disk space.
     """
-    own = ["--skip-hash-check"] if skip_hash_check else []
-    done = _etcdutl(tools, "restore", db, "--data-dir", data_dir, *TEMP_MEMBER_RESTORE_FLAGS, *own)
-    if done.returncode != 0:
+    hash_flags = ["--skip-hash-check"] if skip_hash_check else []
+    process = _run_etcdutl(tools, "restore", database, "--data-dir", data_dir, *TEMP_MEMBER_RESTORE_FLAGS, *hash_flags)
+    if process.returncode != 0:
         raise etcdutl_restore_error(
-            f"{db.name} with version {tools.version}", done.returncode, done.stderr or done.stdout
+            f"{database.name} with version {tools.version}", process.returncode, process.stderr or process.stdout
         )
     disable_auth_and_nospace(data_dir / MEMBER_DB_PATH)
 
 
 #: Start of etcdutl's messages about a damaged file, or of Go's if a page refers to an invalid address...
-_COMPLAINT = re.compile("^(Error:|panic:|unexpected fault address)", re.MULTILINE)
+_DAMAGE_MESSAGE = re.compile("^(Error:|panic:|unexpected fault address)", re.MULTILINE)
 #: ... and words in messages about a problem of the machine.
-_SHORTAGE = re.compile(
+_MACHINE_PROBLEM_MESSAGE = re.compile(
     "no space left|quota exceeded|cannot allocate|out of memory|too many open|input/output error|denied|no such file",
     re.IGNORECASE,
 )
 
 
-def is_snapshot_damage_message(said: str) -> bool:
+def is_snapshot_damage_message(output: str) -> bool:
     """Whether etcdutl reports a damaged file; not if it was killed, for example, which says nothing about the file."""
-    return bool(_COMPLAINT.search(said)) and not _SHORTAGE.search(said)
+    return bool(_DAMAGE_MESSAGE.search(output)) and not _MACHINE_PROBLEM_MESSAGE.search(output)
 
 
-def _interrupted(what: str, code: int | None, said: str) -> SnapshotError:
+def _machine_problem_error(what: str, code: int | None, output: str) -> SnapshotError:
     """The error for a program that failed for a reason other than the snapshot."""
     killed = code is not None and not 0 <= code <= 128  # as Python, or a shell, reports a signal
     return SnapshotError(
-        f"{what}: {'it was killed, probably for lack of memory' if killed else said}",
+        f"{what}: {'it was killed, probably for lack of memory' if killed else output}",
         state="this says nothing about the snapshot",
         remedy="check memory and disk of the machine that runs this, then run again",
     )
 
 
-def etcdutl_restore_error(name: str, code: int, said: str) -> SnapshotError:
+def etcdutl_restore_error(name: str, code: int, output: str) -> SnapshotError:
     """The error for a file that etcdutl can't restore."""
     what = f"etcdutl can't restore {name}"
-    if not is_snapshot_damage_message(said):
-        return _interrupted(what, code, last_error_line(said))
+    if not is_snapshot_damage_message(output):
+        return _machine_problem_error(what, code, last_error_line(output))
     return SnapshotError(
-        f"{what}: {last_error_line(said)}",
+        f"{what}: {last_error_line(output)}",
         state="nothing but a scratch directory was written",
         remedy="the snapshot is damaged: use another one",
     )
 
 
-def _etcdutl(tools: LocalEtcdBinaries, *words: str | Path) -> subprocess.CompletedProcess[str]:
+def _run_etcdutl(tools: LocalEtcdBinaries, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
     try:
         return subprocess.run(  # noqa: S603 - etcd's own tool, from the checked release
-            [tools.etcdutl, "snapshot", *words], capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL
+            [tools.etcdutl, "snapshot", *arguments],
+            capture_output=True,
+            text=True,
+            check=False,
+            stdin=subprocess.DEVNULL,
         )
     except OSError as error:
         raise SnapshotError(
@@ -224,7 +228,10 @@ def run_temporary_member(
     db_bytes = (data_dir / MEMBER_DB_PATH).stat().st_size
     options = [*temporary_member_flags(db_bytes), f"--data-dir={data_dir.absolute()}"]
     options += ["--force-new-cluster"] if force_new_cluster else []
-    with tempfile.TemporaryDirectory(prefix="etcd-", dir=_short()) as sockets, (data_dir / "log").open("w") as log:
+    with (
+        tempfile.TemporaryDirectory(prefix="etcd-", dir=_socket_parent_dir()) as sockets,
+        (data_dir / "log").open("w") as log,
+    ):
         socket = Path(sockets) / TEMP_MEMBER_CLIENT_SOCKET
         process = subprocess.Popen(  # noqa: S603 - etcd itself, from the checked release
             ["/bin/sh", "-c", _GUARDED, "sh", str(tools.etcd), *options],
@@ -236,7 +243,7 @@ def run_temporary_member(
             start_new_session=True,
         )
         try:
-            _wait(process, socket, data_dir / "log", temporary_member_timeout(db_bytes))
+            _wait_until_ready(process, socket, data_dir / "log", temporary_member_timeout(db_bytes))
             with connect_etcd_socket(socket, temporary_member_timeout(db_bytes)) as client:
                 yield client
         finally:
@@ -247,7 +254,7 @@ def run_temporary_member(
 
 @contextlib.contextmanager
 def serve_snapshot_temporarily(
-    db: Path, tools: LocalEtcdBinaries, scratch: Path, *, skip_hash_check: bool = False
+    database: Path, tools: LocalEtcdBinaries, scratch: Path, *, skip_hash_check: bool = False
 ) -> Iterator[EtcdClient]:
     """A client of a member that serves a snapshot's data: :func:`restore_temporary_data_dir` and
     :func:`run_temporary_member` together.
@@ -259,16 +266,16 @@ def serve_snapshot_temporarily(
         scratch: An existing private directory; the caller removes the files that are created there.
     """
     data_dir = scratch / "member"
-    restore_temporary_data_dir(db, tools, data_dir, skip_hash_check=skip_hash_check)
+    restore_temporary_data_dir(database, tools, data_dir, skip_hash_check=skip_hash_check)
     with run_temporary_member(data_dir, tools) as client:
         yield client
 
 
-def _wait(process: subprocess.Popen[bytes], socket: Path, log: Path, seconds: float) -> None:
+def _wait_until_ready(process: subprocess.Popen[bytes], socket: Path, log: Path, seconds: float) -> None:
     from tasks.etcd.client import connect_etcd_socket
 
-    end = time.monotonic() + seconds
-    while time.monotonic() < end and process.poll() is None:
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline and process.poll() is None:
         if socket.exists():
             with contextlib.suppress(HostError), connect_etcd_socket(socket, 2.0) as client:
                 if client.status().leader_id != "0":
@@ -283,22 +290,22 @@ class TemporaryMemberExited(SnapshotError):
 
 def temporary_member_start_error(log: str, code: int | None, seconds: float) -> SnapshotError:
     """The error for a member that exited with a code, or did not respond within some seconds."""
-    why, what = find_failure_in_log(log) or last_error_line(log), "etcd, started on a copy of the data, "
+    reason, what = find_failure_in_log(log) or last_error_line(log), "etcd, started on a copy of the data, "
     if code is None:
-        return _interrupted(f"{what}did not respond within {seconds:.0f} s", code, why)
-    if not 0 <= code <= 128 or _SHORTAGE.search(why):
-        return _interrupted(f"{what}exited", code, why)
+        return _machine_problem_error(f"{what}did not respond within {seconds:.0f} s", code, reason)
+    if not 0 <= code <= 128 or _MACHINE_PROBLEM_MESSAGE.search(reason):
+        return _machine_problem_error(f"{what}exited", code, reason)
     return TemporaryMemberExited(
-        f"{what}exited: {why}",
+        f"{what}exited: {reason}",
         state="it ran in a scratch directory",
         remedy="if memory and disk are sufficient, the snapshot is damaged: use another one",
     )
 
 
-def _short() -> str:
+def _socket_parent_dir() -> str:
     """A directory for sockets, whose paths are limited to about 100 characters."""
-    usual = tempfile.gettempdir()
-    return usual if len(usual) < 60 else "/tmp"  # noqa: S108 - the directory made in it is private
+    temp_dir = tempfile.gettempdir()
+    return temp_dir if len(temp_dir) < 60 else "/tmp"  # noqa: S108 - the directory made in it is private
 
 
 @dataclass(frozen=True)
@@ -319,7 +326,7 @@ class SnapshotInspection:
 
 
 def inspect_snapshot_file(
-    db: Path, tools: LocalEtcdBinaries, scratch: Path, *, at: int = 0, skip_hash_check: bool = False
+    database: Path, tools: LocalEtcdBinaries, scratch: Path, *, at: int = 0, skip_hash_check: bool = False
 ) -> SnapshotInspection:
     """Open a snapshot and read all its data.
 
@@ -332,8 +339,8 @@ def inspect_snapshot_file(
         SnapshotError: The snapshot is damaged, or this machine lacks disk space or memory.
     """
     started = time.monotonic()
-    status = check_database_pages(db, tools)
-    with serve_snapshot_temporarily(db, tools, scratch, skip_hash_check=skip_hash_check) as client:
+    status = check_database_pages(database, tools)
+    with serve_snapshot_temporarily(database, tools, scratch, skip_hash_check=skip_hash_check) as client:
         return replace(inspect_temporary_member(client, status, at), seconds=time.monotonic() - started)
 
 
@@ -342,11 +349,11 @@ def inspect_temporary_member(client: EtcdClient, status: EtcdutlSnapshotStatus, 
     newest = client.hash_kv()
     # The newest key in the file may be older than a compaction; leases that expire in the member write newer keys.
     revision = max(status.revision, newest.compact_revision, 1)
-    found = client.hash_kv(revision)
+    hashkv = client.hash_kv(revision)
     return SnapshotInspection(
         revision=revision,
-        hashkv=found,
-        hashkv_at=_hash_at(client, at, found),
+        hashkv=hashkv,
+        hashkv_at=_hash_at_revision(client, at, hashkv),
         keys=client.count_keys(revision),
         storage_version=status.storage_version,
     )
@@ -360,10 +367,10 @@ class EtcdutlSnapshotStatus:
     storage_version: str
 
 
-def check_database_pages(db: Path, tools: LocalEtcdBinaries) -> EtcdutlSnapshotStatus:
+def check_database_pages(database: Path, tools: LocalEtcdBinaries) -> EtcdutlSnapshotStatus:
     """Check every page of the file with etcdutl."""
-    done = _etcdutl(tools, "status", db, "-w", "json")
-    return parse_etcdutl_status(db.name, done.returncode, done.stdout, done.stderr)
+    process = _run_etcdutl(tools, "status", database, "-w", "json")
+    return parse_etcdutl_status(database.name, process.returncode, process.stdout, process.stderr)
 
 
 def parse_etcdutl_status(name: str, code: int, stdout: str, stderr: str) -> EtcdutlSnapshotStatus:
@@ -374,20 +381,20 @@ def parse_etcdutl_status(name: str, code: int, stdout: str, stderr: str) -> Etcd
         SnapshotError: It could not be checked.
     """
     try:
-        said = json.loads(stdout) if code == 0 else {}
-        return EtcdutlSnapshotStatus(int(said["revision"]), str(said.get("version", "")))
+        output = json.loads(stdout) if code == 0 else {}
+        return EtcdutlSnapshotStatus(int(output["revision"]), str(output.get("version", "")))
     except (ValueError, KeyError, TypeError) as error:
-        why = stderr or stdout
-        if not is_snapshot_damage_message(why):
-            raise _interrupted(f"etcdutl could not check {name}", code, last_error_line(why)) from error
+        reason = stderr or stdout
+        if not is_snapshot_damage_message(reason):
+            raise _machine_problem_error(f"etcdutl could not check {name}", code, last_error_line(reason)) from error
         raise SnapshotDamaged(
-            f"{name} is not a complete database: {last_error_line(why)}",
+            f"{name} is not a complete database: {last_error_line(reason)}",
             state="it was only read",
             remedy="use another snapshot",
         ) from error
 
 
-def _hash_at(client: EtcdClient, at: int, newest: HashKV) -> HashKV | None:
+def _hash_at_revision(client: EtcdClient, at: int, newest: HashKV) -> HashKV | None:
     if at == newest.revision:
         return newest
     if at > newest.revision or at < max(newest.compact_revision, 1):

@@ -1,4 +1,4 @@
-"""Whole backups of real members into real stores: what is said of them is true, and what fails is told apart."""
+"""Complete backups of real members into real stores: correct manifests, and failures of members and of stores."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ class Disturbed(Wrapped):
 
     def upload(self, key: str, *, size_hint: int | None = None) -> ObjectUpload:
         upload = self._store.upload(key, size_hint=size_hint)
-        write, seen = upload.write, 0
+        write, written_bytes = upload.write, 0
 
         def counted(data: bytes) -> None:
-            nonlocal seen
-            before, seen = seen, seen + len(data)
-            if before <= self._at < seen:
+            nonlocal written_bytes
+            before, written_bytes = written_bytes, written_bytes + len(data)
+            if before <= self._at < written_bytes:
                 self._act()
             write(data)
 
@@ -88,7 +88,7 @@ def three(make_members: Make, mib: int = 0) -> Iterator[list[Member]]:
     yield members
 
 
-def test_what_the_manifest_says_is_what_comes_back(make_members: Make, tmp_path: Path) -> None:
+def test_the_downloaded_snapshot_matches_its_manifest(make_members: Make, tmp_path: Path) -> None:
     stores = [DirectoryStore(name, tmp_path / name, "prod-a") for name in ("first", "second")]
     identity = pyrage.x25519.Identity.generate()
     locks = EncryptionKeys(recipients=(str(identity.to_public()),))
@@ -97,10 +97,10 @@ def test_what_the_manifest_says_is_what_comes_back(make_members: Make, tmp_path:
             last = [client.put(b"/key/%d" % number, b"value" * 100) for number in range(200)][-1]
             cluster_id = client.status().cluster_id
             leader = next(m for m in members if m.client().status().is_leader)
-        made = run(members, *stores, locks=locks)
-    manifest = made.manifest
+        backup = run(members, *stores, locks=locks)
+    manifest = backup.manifest
     assert manifest.source != leader.host.name, "a follower is read"
-    assert made.failed == {}
+    assert backup.failed == {}
     assert (manifest.revision_min, manifest.revision_max) == (last, last)
     assert (manifest.etcd_cluster_id, manifest.etcd_version, manifest.cluster_uuid) == (
         cluster_id,
@@ -113,7 +113,7 @@ def test_what_the_manifest_says_is_what_comes_back(make_members: Make, tmp_path:
     assert (manifest.compression, manifest.encryption, manifest.requested_by) == ("zstd", "age", "ops")
     for store in stores:
         (entry,) = entries(store)
-        assert (entry.manifest, entry.level, entry.unsound) == (made.manifests[store.name], "stored", "")
+        assert (entry.manifest, entry.level, entry.unsound) == (backup.manifests[store.name], "stored", "")
         keys = DecryptionKeys(identity=Secret(str(identity)))
         fetched = download_snapshot(entry, store, keys, tmp_path / f"{store.name}.db")
         assert (fetched.bytes, fetched.sha256, fetched.has_trailer) == (manifest.db_bytes, manifest.db_sha256, True)
@@ -125,7 +125,7 @@ def test_what_the_manifest_says_is_what_comes_back(make_members: Make, tmp_path:
     assert b"/key/1" not in stored
 
 
-def test_a_member_that_dies_on_the_way_is_given_up_for_the_next(make_members: Make, tmp_path: Path) -> None:
+def test_the_next_member_is_read_if_one_dies_during_the_capture(make_members: Make, tmp_path: Path) -> None:
     events: list[ProgressEvent] = []
     with three(make_members, mib=40) as members:
         by_name = {member.host.name: member for member in members}
@@ -133,13 +133,16 @@ def test_a_member_that_dies_on_the_way_is_given_up_for_the_next(make_members: Ma
         plain = DirectoryStore("local", tmp_path / "backups", "prod-a")
         store = Disturbed(plain, 4 << 20, by_name[first].stop)
         with subscribe_to_progress(events.append):
-            made = run(members, store)
-        assert made.source.name != first
-        assert made.manifest.source == made.source.name
+            backup = run(members, store)
+        assert backup.source.name != first
+        assert backup.manifest.source == backup.source.name
         (warning,) = (event.text for event in events if event.kind == "warning")
         assert warning.startswith(f"{first}: the stream from the member ended after")
     (entry,) = entries(plain)
-    assert {o.key for o in objects(plain)} == {f"manifests/{entry.id}.json", entry.manifest.object}, "nothing spliced"
+    assert {stored_object.key for stored_object in objects(plain)} == {
+        f"manifests/{entry.id}.json",
+        entry.manifest.object,
+    }, "nothing spliced"
     assert download_snapshot(entry, plain, None, tmp_path / "db").has_trailer
 
 
@@ -157,7 +160,7 @@ def test_when_no_member_is_left_there_is_no_snapshot(make_members: Make, tmp_pat
 
 
 @pytest.mark.parametrize("when", ["at the beginning", "in the middle", "at the manifest"])
-def test_a_store_that_fails_does_not_keep_the_others_from_it(make_members: Make, tmp_path: Path, when: str) -> None:
+def test_the_other_stores_get_the_snapshot_if_one_fails(make_members: Make, tmp_path: Path, when: str) -> None:
     members = make_members(DEFAULT_ETCD_VERSION)
     members[0].start()
     with members[0].client(timeout=20) as client:
@@ -176,31 +179,33 @@ def test_a_store_that_fails_does_not_keep_the_others_from_it(make_members: Make,
         bad = Disturbed(under, 3 << 20, fail)
     else:
         bad = Wrapped(under, put=fail)
-    made = run(members, good, bad, compression="none")
-    assert list(made.manifests) == ["good"]
-    assert list(made.failed) == ["bad"]
+    backup = run(members, good, bad, compression="none")
+    assert list(backup.manifests) == ["good"]
+    assert list(backup.failed) == ["bad"]
     assert [entry.level for entry in entries(good)] == ["stored"]
     if when != "at the beginning":
         assert entries(under) == [], "without a manifest it is no snapshot"
-        assert [o.key for o in objects(under) if not o.key.startswith("data/")] == []
+        assert [
+            stored_object.key for stored_object in objects(under) if not stored_object.key.startswith("data/")
+        ] == []
     with pytest.raises(StoreError):
         run(members, bad)
 
 
-def test_progress_is_told_and_two_backups_do_not_mix(make_members: Make, tmp_path: Path) -> None:
+def test_progress_is_reported_and_two_backups_stay_separate(make_members: Make, tmp_path: Path) -> None:
     members = make_members(DEFAULT_ETCD_VERSION)
     members[0].start()
     with members[0].client(timeout=20) as client:
         for number in range(30):
             client.put(b"/big/%d" % number, os.urandom(1 << 20))
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
-    seen: list[UploadProgress] = []
-    threads = [threading.Thread(target=run, args=(members, store), kwargs={"seen": seen}) for _ in range(2)]
+    reports: list[UploadProgress] = []
+    threads = [threading.Thread(target=run, args=(members, store), kwargs={"seen": reports}) for _ in range(2)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     first, second = entries(store)
     assert first.id != second.id
-    assert seen[-1].capture_finished
-    assert seen[-1].captured == first.manifest.db_bytes
+    assert reports[-1].capture_finished
+    assert reports[-1].captured == first.manifest.db_bytes

@@ -22,7 +22,7 @@ def records(member: Member) -> Path:
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_taken_read_and_removed(version: str, make_members: Make, tmp_path: Path) -> None:
+def test_a_snapshot_is_saved_on_the_host_read_and_removed(version: str, make_members: Make, tmp_path: Path) -> None:
     (member,) = make_members(version)
     member.start()
     with member.client() as client:
@@ -32,9 +32,9 @@ def test_taken_read_and_removed(version: str, make_members: Make, tmp_path: Path
     with capture_snapshot_over_ssh(
         member.cluster, member.host, "20261124T120000Z-00000001", status.db_bytes
     ) as capture:
-        (place,) = records(member).glob("capture-*")
-        assert place.stat().st_mode & 0o777 == 0o700
-        assert (place / "snapshot.db").stat().st_mode & 0o777 == 0o600
+        (capture_dir,) = records(member).glob("capture-*")
+        assert capture_dir.stat().st_mode & 0o777 == 0o700
+        assert (capture_dir / "snapshot.db").stat().st_mode & 0o777 == 0o600
         content = b"".join(capture)
         facts = capture.facts()
     assert list(records(member).glob("capture-*")) == []
@@ -50,13 +50,13 @@ def test_taken_read_and_removed(version: str, make_members: Make, tmp_path: Path
     assert facts.notes == ()
 
 
-def test_what_others_have_left_is_removed_when_it_is_old(make_members: Make) -> None:
+def test_only_old_leftovers_of_other_runs_are_removed(make_members: Make) -> None:
     (member,) = make_members()
     member.start()
     old, recent = records(member) / "capture-old", records(member) / "capture-recent"
-    for place in (old, recent):
-        place.mkdir(parents=True)
-        (place / "snapshot.db.part").write_bytes(b"x")
+    for capture_dir in (old, recent):
+        capture_dir.mkdir(parents=True)
+        (capture_dir / "snapshot.db.part").write_bytes(b"x")
     for path in (old / "snapshot.db.part", old):
         os.utime(path, (0, path.stat().st_mtime - STALE_CAPTURE_SECONDS - 60))
     with capture_snapshot_over_ssh(member.cluster, member.host, "new", 1 << 20) as capture:
@@ -64,7 +64,7 @@ def test_what_others_have_left_is_removed_when_it_is_old(make_members: Make) -> 
     assert list(records(member).glob("capture-*")) == [recent]
 
 
-def test_no_room_and_no_member(make_members: Make) -> None:
+def test_a_full_disk_or_a_stopped_member_fails_the_capture(make_members: Make) -> None:
     (member,) = make_members()
     member.start()
     with (
@@ -82,7 +82,7 @@ def test_no_room_and_no_member(make_members: Make) -> None:
     assert list(records(member).glob("capture-*")) == []
 
 
-def test_without_quorum(make_members: Make) -> None:
+def test_a_member_without_quorum_can_be_captured(make_members: Make) -> None:
     members = make_members(members=2)
     for member in members:
         member.start(ready=False)

@@ -80,9 +80,9 @@ def store_real_snapshot(
 
 
 def verify_and_record(entry: CatalogEntry, store: SnapshotStore, version: str, where: Path) -> str:
-    verification = verify_snapshot_copy(entry, store, KEYS, opener=opener_of(version), where=where)
+    verification = verify_snapshot_copy(entry, store, KEYS, inspector=opener_of(version), scratch_parent=where)
     record_verification(entry, store, verification, KEY, datetime.now(UTC))
-    return verification.bad
+    return verification.damage
 
 
 def test_a_real_snapshot_is_opened_and_compared_with_its_manifest(

@@ -37,45 +37,45 @@ Make = Callable[..., list[Member]]
         NEWEST_ETCD_VERSIONS["3.7"],
     ],
 )
-def test_from_the_store_and_the_key_alone(
+def test_a_drill_needs_only_the_store_and_the_key_and_finds_damage(
     version: str, make_members: Make, etcd_release_dir: Path, tmp_path: Path
 ) -> None:
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
     identity = pyrage.x25519.Identity.generate()
     entry, last = backed_up(make_members, version, store, EncryptionKeys(recipients=(str(identity.to_public()),)))
     release = ReleaseSpec(DEFAULT_ETCD_VERSION, str(etcd_release_dir), None, tmp_path / "cache")
-    place = tmp_path / "scratch"
-    told: list[str] = []
+    scratch_parent = tmp_path / "scratch"
+    reported_phases: list[str] = []
 
-    def held(keys: DecryptionKeys) -> DrillOutcome:
-        told.clear()
-        with subscribe_to_progress(lambda event: told.append(event.text) if event.kind == "done" else None):
-            return run_drill(Drill(entry, store, keys, release, place))
+    def drill_with(keys: DecryptionKeys) -> DrillOutcome:
+        reported_phases.clear()
+        with subscribe_to_progress(lambda event: reported_phases.append(event.text) if event.kind == "done" else None):
+            return run_drill(Drill(entry, store, keys, release, scratch_parent))
 
     keys = DecryptionKeys(identity=Secret(str(identity)))
-    done = held(keys)
-    assert (done.bad, done.keys_read) == ("", 41)
-    assert done.contents is not None
-    assert (done.contents.revision, done.contents.keys) == (last, 41)
+    outcome = drill_with(keys)
+    assert (outcome.damage, outcome.keys_read) == ("", 41)
+    assert outcome.contents is not None
+    assert (outcome.contents.revision, outcome.contents.keys) == (last, 41)
     assert entry.manifest.hashkv is not None
-    assert done.contents.hash == entry.manifest.hashkv.hash
-    assert told == [name for name, _ in done.phases]
-    assert done.seconds > 0
-    assert [path.name for path in place.iterdir()] == [], "nothing in clear is left"
-    record_verification(entry, store, done, KEY, datetime.now(UTC))
+    assert outcome.contents.hash == entry.manifest.hashkv.hash
+    assert reported_phases == [name for name, _ in outcome.phases]
+    assert outcome.seconds > 0
+    assert [path.name for path in scratch_parent.iterdir()] == [], "nothing in clear is left"
+    record_verification(entry, store, outcome, KEY, datetime.now(UTC))
     (after,) = entries(store)
     assert (after.level, after.verified) == ("restored", True)
 
     with pytest.raises(DecryptionError):
-        held(DecryptionKeys(identity=Secret(str(pyrage.x25519.Identity.generate()))))
+        drill_with(DecryptionKeys(identity=Secret(str(pyrage.x25519.Identity.generate()))))
     (data,) = (path for path in (tmp_path / "backups").rglob("snapshot.db*") if path.is_file())
     content = bytearray(data.read_bytes())
     content[len(content) // 2] ^= 1
     data.write_bytes(content)
-    bad = held(keys)
-    assert "modified" in bad.bad
-    assert bad.remedy
-    record_verification(entry, store, bad, KEY, datetime.now(UTC))
+    failed_outcome = drill_with(keys)
+    assert "modified" in failed_outcome.damage
+    assert failed_outcome.remedy
+    record_verification(entry, store, failed_outcome, KEY, datetime.now(UTC))
     (spoiled,) = entries(store)
     assert (spoiled.verified, spoiled.unsound != "") == (False, True)
 
@@ -104,7 +104,9 @@ def fill(client: EtcdClient) -> None:
         client.put(b"/key/%02d" % number, os.urandom(1 << 20))
 
 
-def test_users_and_a_full_quota_do_not_matter(make_members: Make, etcd_release_dir: Path, tmp_path: Path) -> None:
+def test_a_drill_passes_despite_authentication_and_a_full_quota(
+    make_members: Make, etcd_release_dir: Path, tmp_path: Path
+) -> None:
     """The scratch member took nobody's requests for 120 s, or no write; neither says anything about the snapshot."""
     (member,) = make_members(quota=16 << 20)
     member.start()
@@ -123,8 +125,8 @@ def test_users_and_a_full_quota_do_not_matter(make_members: Make, etcd_release_d
     member.stop()
     (entry,) = entries(store)
     release = ReleaseSpec(DEFAULT_ETCD_VERSION, str(etcd_release_dir), None, tmp_path / "cache")
-    done = run_drill(Drill(entry, store, None, release, tmp_path / "scratch"))
-    assert done.bad == ""
-    assert done.contents is not None
-    assert done.contents.keys
-    assert done.keys_read
+    outcome = run_drill(Drill(entry, store, None, release, tmp_path / "scratch"))
+    assert outcome.damage == ""
+    assert outcome.contents is not None
+    assert outcome.contents.keys
+    assert outcome.keys_read

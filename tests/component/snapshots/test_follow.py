@@ -39,7 +39,7 @@ def complete(changes: SegmentContents | None, after: int) -> SegmentContents:
     return changes
 
 
-def test_a_new_leader_and_thousands_of_deletes(make_members: Make) -> None:
+def test_no_change_is_lost_over_an_election_and_thousands_of_deletes(make_members: Make) -> None:
     members = make_members(members=3)
     for member in members:
         member.start(ready=False)
@@ -50,12 +50,12 @@ def test_a_new_leader_and_thousands_of_deletes(make_members: Make) -> None:
         with member.client() as client:
             statuses[client.status().is_leader] = member
     followed, leader = statuses[False], statuses[True]
-    with followed.client(20) as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
+    with followed.client(20) as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
         after = client.newest_revision()
         for batch in range(50):
             puts = [raw(client).transactions.put(f"/many/{batch}/{number}", "x" * 1000) for number in range(100)]
             raw(client).transaction(compare=[], success=puts, failure=[])
-        after = complete(follower.next_segment(), after).until
+        after = complete(watcher.next_segment(), after).until
         leader.stop()
         end = time.monotonic() + 30
         while True:  # no leader for a moment
@@ -64,34 +64,34 @@ def test_a_new_leader_and_thousands_of_deletes(make_members: Make) -> None:
                 break
             except import_etcd3().exceptions.Etcd3Exception:
                 assert time.monotonic() < end
-        deleted = complete(follower.next_segment(), after)
+        deleted = complete(watcher.next_segment(), after)
         assert deleted.until == after + 1
         assert len(deleted.records) == 5000
 
 
-def test_what_dead_members_have_sent_is_kept(make_members: Make) -> None:
+def test_changes_received_before_a_member_died_are_kept(make_members: Make) -> None:
     """The follower asks for a segment only after the last member has died."""
     (member,) = make_members()
     member.start()
-    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
+    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
         after, lease = client.newest_revision(), raw(client).lease(5000)
         raw(client).put("/leased", "x", lease)
-        follower.wait(1.5)
+        watcher.wait(1.5)
         stopper = threading.Timer(2, member.stop)
         stopper.start()
         with suppress(EtcdFlowsError):
             while True:
                 acknowledged, at = client.put(b"/x", b"y"), time.time()
         stopper.join()
-        follower.wait(60)
+        watcher.wait(60)
         assert time.time() - at < 30, "it does not wait until the end of the interval"
-        found = complete(follower.next_segment(), after)
-        missing = [at for at, revision in found.marks if revision <= acknowledged][-1]
+        segment = complete(watcher.next_segment(), after)
+        missing = [at for at, revision in segment.marks if revision <= acknowledged][-1]
         assert at - missing < 1
-        assert found.until > after + 10
-        assert found.leases == {lease.id: 5000}
+        assert segment.until > after + 10
+        assert segment.leases == {lease.id: 5000}
         with pytest.raises(EtcdFlowsError):
-            follower.next_segment()
+            watcher.next_segment()
 
 
 def test_many_changes_come_in_few_messages(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,14 +105,14 @@ def test_many_changes_come_in_few_messages(make_members: Make, monkeypatch: pyte
     monkeypatch.setattr(ChangeStream, "_add", counted)
     (member,) = make_members()
     member.start()
-    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
+    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
         after = client.newest_revision()
         for _ in range(300):
             client.put(b"/x", b"y")
             if client.newest_revision() % 100 == 0:
-                after = complete(follower.next_segment(), after).until
-        made = complete(follower.next_segment(), after).until
-    assert len(messages) < made / 2
+                after = complete(watcher.next_segment(), after).until
+        last_revision = complete(watcher.next_segment(), after).until
+    assert len(messages) < last_revision / 2
 
 
 @pytest.mark.extended  # the test before has few changes
@@ -126,13 +126,13 @@ def test_after_a_long_time_changes_come_in_parts(make_members: Make, monkeypatch
         for number in range(2500):
             client.put(b"/x/%d" % number, bytes(300))
         newest, after = client.newest_revision(), begin
-        with ChangeWatcher(client, "1", begin, since) as follower:
+        with ChangeWatcher(client, "1", begin, since) as watcher:
             while after < newest:
-                found = complete(follower.next_segment(), after)
-                assert len(found.records) <= 1000, "a message has up to 1000 revisions"
-                assert found.unwatched == [(since, found.ended)], "any of them may be as old as the outage"
-                assert follower.is_behind == (found.until < newest)
-                after = found.until
+                segment = complete(watcher.next_segment(), after)
+                assert len(segment.records) <= 1000, "a message has up to 1000 revisions"
+                assert segment.unwatched == [(since, segment.ended)], "any of them may be as old as the outage"
+                assert watcher.is_behind == (segment.until < newest)
+                after = segment.until
         assert len(client.read_history((b"/x/", b"/x0"), lambda key: key != b"/x/7")[1]) == 2499
 
 
@@ -147,37 +147,37 @@ def test_a_member_that_skips_changes_is_noticed(make_members: Make, monkeypatch:
     monkeypatch.setattr(ChangeStream, "_add", forgetful)
     (member,) = make_members()
     member.start()
-    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
+    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
         after = client.newest_revision()
         for value in (b"first", b"skipped", b"last"):
             client.put(b"/x", value)
             time.sleep(0.3)
-        assert complete(follower.next_segment(), after).until == after + 1
+        assert complete(watcher.next_segment(), after).until == after + 1
         with pytest.raises(EtcdFlowsError, match="skipped the changes"):
-            follower.next_segment()
+            watcher.next_segment()
 
 
-def test_changes_that_are_sent_again(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_that_a_member_sends_twice_are_stored_once(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """As a member does that got a snapshot from the leader (etcd-io/etcd#15515)."""
     add, sent = ChangeStream._add, list[Any]()
 
     def repeating(stream: ChangeStream, message: Any) -> None:
         sent.append(message)
-        for each in sent:
-            add(stream, each)
+        for earlier in sent:
+            add(stream, earlier)
 
     monkeypatch.setattr(ChangeStream, "_add", repeating)
     (member,) = make_members()
     member.start()
-    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as follower:
+    with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
         after = client.newest_revision()
         for number in range(5):
             client.put(b"/x", b"%d" % number)
             time.sleep(0.1)
-        assert len(complete(follower.next_segment(), after).records) == 5
+        assert len(complete(watcher.next_segment(), after).records) == 5
 
 
-def test_compaction_overtakes(make_members: Make) -> None:
+def test_changes_that_were_compacted_raise_an_error(make_members: Make) -> None:
     (member,) = make_members()
     member.start()
     with member.client() as client:
@@ -185,23 +185,23 @@ def test_compaction_overtakes(make_members: Make) -> None:
         for number in range(9):
             client.put(b"/x", b"%d" % number)
         raw(client).compact(client.newest_revision())
-        with ChangeWatcher(client, "1", begin, time.time()) as follower, pytest.raises(RevisionCompacted):
-            follower.next_segment()
+        with ChangeWatcher(client, "1", begin, time.time()) as watcher, pytest.raises(RevisionCompacted):
+            watcher.next_segment()
 
 
-def test_with_users(make_members: Make) -> None:
+def test_changes_are_read_with_authentication_enabled(make_members: Make) -> None:
     (member,) = make_members()
     member.start()
     for words in USERS:
         assert member.etcdctl(*words.split()).returncode == 0, words
     with member.client() as client:
         after = client.newest_revision()
-        with ChangeWatcher(client, "1", after, time.time()) as follower:
+        with ChangeWatcher(client, "1", after, time.time()) as watcher:
             client.put(b"/x", b"y")
-            complete(follower.next_segment(), after)
+            complete(watcher.next_segment(), after)
         assert member.etcdctl("role", "add", "some").returncode == 0
         assert member.etcdctl("user", "grant-role", "etcdctl-etcd-client", "some").returncode == 0
         assert member.etcdctl("user", "revoke-role", "etcdctl-etcd-client", "root").returncode == 0
-        with pytest.raises(EtcdFlowsError) as error, ChangeWatcher(client, "1", after, time.time()) as follower:
-            follower.next_segment()
+        with pytest.raises(EtcdFlowsError) as error, ChangeWatcher(client, "1", after, time.time()) as watcher:
+            watcher.next_segment()
     assert "role root" in f"{error.value.message} {error.value.remedy}", error.value

@@ -22,7 +22,9 @@ from tests.support.etcd.members import Member
 pytestmark = pytest.mark.component
 
 
-def test_users_do_not_keep_us_from_reading_a_copy(make_members: Callable[..., list[Member]], tmp_path: Path) -> None:
+def test_a_copy_with_authentication_enabled_can_be_read(
+    make_members: Callable[..., list[Member]], tmp_path: Path
+) -> None:
     """No member started on it within 120 s; then its log was ignored. What is restored wants users as before."""
     (member,) = make_members()
     member.start()
@@ -40,5 +42,5 @@ def test_users_do_not_keep_us_from_reading_a_copy(make_members: Callable[..., li
                 file.write(piece)
     assert check.finish().trailer_matches
     for database in (saved, copy / MEMBER_DB_PATH):
-        found = read_database_contents(database)
-        assert (found.keys, found.auth_enabled, found.root_users) == (1, True, ("root",))
+        contents = read_database_contents(database)
+        assert (contents.keys, contents.auth_enabled, contents.root_users) == (1, True, ("root",))

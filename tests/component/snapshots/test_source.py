@@ -26,14 +26,14 @@ def files_of(member: Member) -> ClientCertPaths:
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_what_is_said_of_a_snapshot_holds_while_others_write(version: str, make_members: Make, tmp_path: Path) -> None:
+def test_the_revision_range_is_correct_while_clients_write(version: str, make_members: Make, tmp_path: Path) -> None:
     (member,) = make_members(version)
     member.start()
-    done = threading.Event()
+    stop_writing = threading.Event()
 
     def write() -> None:
         with member.client() as client:
-            while not done.is_set():
+            while not stop_writing.is_set():
                 client.put(b"/busy", os.urandom(100_000))
 
     writer = threading.Thread(target=write)
@@ -41,12 +41,12 @@ def test_what_is_said_of_a_snapshot_holds_while_others_write(version: str, make_
     try:
         with member.client() as client:
             while client.status().revision < 50:
-                done.wait(0.01)
+                stop_writing.wait(0.01)
         with capture_snapshot_over_grpc(member.host, files_of(member)) as capture:
             content = b"".join(capture)
             facts = capture.facts()
     finally:
-        done.set()
+        stop_writing.set()
         writer.join()
     assert hashlib.sha256(content[:-32]).digest() == content[-32:]
     assert capture.expected_bytes > 1 << 20
@@ -76,7 +76,7 @@ def test_a_quiet_cluster_gives_the_exact_revision(make_members: Make) -> None:
     assert facts.revision_min == facts.revision_max == newest
 
 
-def test_a_follower_first_and_when_it_dies_the_next_from_the_start(make_members: Make) -> None:
+def test_a_follower_is_read_first_and_the_next_member_from_the_start(make_members: Make) -> None:
     members = make_members(members=3)
     for member in members:
         member.start(ready=False)
@@ -89,7 +89,7 @@ def test_a_follower_first_and_when_it_dies_the_next_from_the_start(make_members:
         leader_id = client.status().leader_id
         (leader,) = (listed.name for listed in client.list_members() if listed.member_id == leader_id)
     sources = find_snapshot_sources(cluster, files)
-    assert (sources.way, sources.member_errors) == ("stream", {})
+    assert (sources.method, sources.member_errors) == ("stream", {})
     assert sources.choices[2].name == leader
     first = next(member for member in members if member.host.name == sources.choices[0].name)
     with capture_snapshot_over_grpc(first.host, files) as capture:
@@ -124,7 +124,7 @@ def test_a_follower_first_and_when_it_dies_the_next_from_the_start(make_members:
         assert capture.facts().raft_term > 0
 
 
-def test_nobody_answers(make_members: Make) -> None:
+def test_finding_sources_fails_if_no_member_responds(make_members: Make) -> None:
     (member,) = make_members()
     with pytest.raises(
         SnapshotError, match=r"no member of prod-a can be read: m1: status on .* / over SSH: "

@@ -33,7 +33,9 @@ def write_some(client: EtcdClient) -> None:
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_what_is_found_is_what_the_member_had(version: str, make_members: Make, tmp_path: Path) -> None:
+def test_an_inspection_reports_the_revision_and_hash_of_the_member(
+    version: str, make_members: Make, tmp_path: Path
+) -> None:
     (member,) = make_members(version)
     member.start()
     with member.client() as client:
@@ -43,23 +45,23 @@ def test_what_is_found_is_what_the_member_had(version: str, make_members: Make, 
         live = client.hash_kv()
         db = save(client, tmp_path / "whole.db")
         before = db.read_bytes()
-        with local_scratch_directory(tmp_path) as place:
-            found = inspect_snapshot_file(db, tools_of(version), place, at=earlier.revision)
+        with local_scratch_directory(tmp_path) as scratch_dir:
+            inspection = inspect_snapshot_file(db, tools_of(version), scratch_dir, at=earlier.revision)
         assert not list(tmp_path.glob("etcd-flows-scratch-*"))
         assert db.read_bytes() == before
-        assert (found.revision, found.keys) == (live.revision, client.count_keys()) == (23, 8)
-        assert vars(found.hashkv) == vars(live)
-        assert found.hashkv_at is not None
-        assert vars(found.hashkv_at) == vars(earlier)
-        assert found.storage_version == ("" if version.startswith("3.5") else f"{version[:3]}.0")
+        assert (inspection.revision, inspection.keys) == (live.revision, client.count_keys()) == (23, 8)
+        assert vars(inspection.hashkv) == vars(live)
+        assert inspection.hashkv_at is not None
+        assert vars(inspection.hashkv_at) == vars(earlier)
+        assert inspection.storage_version == ("" if version.startswith("3.5") else f"{version[:3]}.0")
 
         assert member.etcdctl("compact", "22").returncode == 0
         raw(client).delete_prefix(b"/")
         assert member.etcdctl("compact", str(client.status().revision), "--physical").returncode == 0
         empty = save(client, tmp_path / "empty.db")
-        with local_scratch_directory(tmp_path) as place:
-            found = inspect_snapshot_file(empty, tools_of(version), place, at=22)
-        assert (found.revision, found.keys, found.hashkv_at) == (client.status().revision, 0, None)
+        with local_scratch_directory(tmp_path) as scratch_dir:
+            inspection = inspect_snapshot_file(empty, tools_of(version), scratch_dir, at=22)
+        assert (inspection.revision, inspection.keys, inspection.hashkv_at) == (client.status().revision, 0, None)
 
 
 def test_damage_is_noticed(make_members: Make, tmp_path: Path) -> None:
@@ -73,12 +75,12 @@ def test_damage_is_noticed(make_members: Make, tmp_path: Path) -> None:
     flipped[len(whole) // 2] ^= 1
     for content in (bytes(flipped), whole[:-1], whole[: len(whole) // 3], whole + b"x", b"", b"no database" * 1000):
         db.write_bytes(content)
-        with local_scratch_directory(tmp_path) as place, pytest.raises(SnapshotError) as caught:
-            inspect_snapshot_file(db, tools, place)
+        with local_scratch_directory(tmp_path) as scratch_dir, pytest.raises(SnapshotError) as caught:
+            inspect_snapshot_file(db, tools, scratch_dir)
         assert "use another" in str(caught.value.remedy)
 
 
-def test_a_raw_copy_without_checksum(make_members: Make, tmp_path: Path) -> None:
+def test_a_raw_copy_without_checksum_can_be_opened(make_members: Make, tmp_path: Path) -> None:
     (member,) = make_members()
     member.start()
     with member.client() as client:
@@ -88,11 +90,12 @@ def test_a_raw_copy_without_checksum(make_members: Make, tmp_path: Path) -> None
     member.process.terminate()
     member.process.wait()
     raw = Path(member.host.paths.data_dir) / "member" / "snap" / "db"
-    with local_scratch_directory(tmp_path) as place, pytest.raises(SnapshotError, match="hash"):
-        inspect_snapshot_file(raw, tools_of(NEWEST_ETCD_VERSIONS["3.6"]), place)
-    with local_scratch_directory(tmp_path) as place:
+    with local_scratch_directory(tmp_path) as scratch_dir, pytest.raises(SnapshotError, match="hash"):
+        inspect_snapshot_file(raw, tools_of(NEWEST_ETCD_VERSIONS["3.6"]), scratch_dir)
+    with local_scratch_directory(tmp_path) as scratch_dir:
         assert (
-            inspect_snapshot_file(raw, tools_of(NEWEST_ETCD_VERSIONS["3.6"]), place, skip_hash_check=True).keys == keys
+            inspect_snapshot_file(raw, tools_of(NEWEST_ETCD_VERSIONS["3.6"]), scratch_dir, skip_hash_check=True).keys
+            == keys
         )
 
 
@@ -118,19 +121,19 @@ def test_nothing_stays_when_the_worker_is_killed(make_members: Make, tmp_path: P
     worker = subprocess.Popen(argv, stdout=subprocess.PIPE, cwd=Path(__file__).parents[3])
     assert worker.stdout is not None
     assert worker.stdout.readline() == b"7\n"
-    (place,) = tmp_path.glob("etcd-flows-scratch-*")
-    assert place.stat().st_mode & 0o777 == 0o700
+    (scratch_dir,) = tmp_path.glob("etcd-flows-scratch-*")
+    assert scratch_dir.stat().st_mode & 0o777 == 0o700
     assert remove_abandoned_scratch_dirs(tmp_path) == []
-    running = [int(path.name) for path in Path("/proc").glob("[0-9]*") if str(place).encode() in cmdline(path)]
+    running = [int(path.name) for path in Path("/proc").glob("[0-9]*") if str(scratch_dir).encode() in cmdline(path)]
     assert running
     worker.send_signal(signal.SIGKILL)
     worker.wait()
     end = time.monotonic() + 10
-    while any(str(place).encode() in cmdline(Path(f"/proc/{pid}")) for pid in running):
+    while any(str(scratch_dir).encode() in cmdline(Path(f"/proc/{pid}")) for pid in running):
         assert time.monotonic() < end, "etcd goes on without its worker"
         time.sleep(0.05)
     with local_scratch_directory(tmp_path):
-        assert not place.exists()
+        assert not scratch_dir.exists()
 
 
 def cmdline(process: Path) -> bytes:
@@ -140,7 +143,7 @@ def cmdline(process: Path) -> bytes:
         return b""
 
 
-def test_scratch_needs_room(tmp_path: Path) -> None:
+def test_a_scratch_directory_is_refused_without_enough_disk_space(tmp_path: Path) -> None:
     with pytest.raises(SnapshotError, match="is needed"), local_scratch_directory(tmp_path, needed=1 << 60):
         raise AssertionError("not reached")
     assert list(tmp_path.iterdir()) == []

@@ -81,19 +81,19 @@ class Site:
     def verify(self, *runs: str) -> list[tuple[int, dict[str, Any]]]:
         """Exit code and answer of each run."""
         argv = [sys.executable, "-c", RUNS, str(self.file), *runs]
-        done = subprocess.run(
+        process = subprocess.run(
             argv, cwd=ROOT, env=self.environment, capture_output=True, text=True, check=False, timeout=300
         )
-        self.said = done.stderr
-        assert done.returncode == 0, done.stderr[-3000:]
-        ended = done.stdout.split("===== ")
+        self.said = process.stderr
+        assert process.returncode == 0, process.stderr[-3000:]
+        ended = process.stdout.split("===== ")
         codes = [int(text.split("\n", 1)[0]) for text in ended[1:]]
         answers = [text if not number else text.split("\n", 1)[1] for number, text in enumerate(ended[:-1])]
-        said = [assert_as_published("verify-snapshots", answer) if answer else {} for answer in answers]
-        return [*zip(codes, said, strict=True)]
+        reports = [assert_as_published("verify-snapshots", answer) if answer else {} for answer in answers]
+        return [*zip(codes, reports, strict=True)]
 
 
-def test_what_is_stored_is_opened(
+def test_all_stored_copies_are_opened_and_the_damaged_one_is_reported(
     make_members: Callable[..., list[Member]],
     etcd_release_dir: Path,
     s3_server: S3Server,
@@ -128,26 +128,26 @@ def test_what_is_stored_is_opened(
     content[-20] ^= 1
     data.write_bytes(content)
 
-    (planned, done, nothing, again) = site.verify("--plan", "", "", f"--snapshot {ids[1]}")
+    (planned, verified, nothing, again) = site.verify("--plan", "", "", f"--snapshot {ids[1]}")
     assert planned[0] == 0
     assert planned[1]["chosen"] == [
-        {"snapshot": each, "store": name} for each in ids for name in ("local", offsite.name)
+        {"snapshot": copy, "store": name} for copy in ids for name in ("local", offsite.name)
     ]
     assert planned[1]["verified"] == []
-    assert done[0] == 1, site.said
-    assert [each["contents"]["keys"] for each in done[1]["verified"] if each["ok"]] == [3, 3, 2, 2, 1]
-    (bad,) = [each for each in done[1]["verified"] if not each["ok"]]
-    assert (bad["snapshot"], bad["store"]) == (ids[2], "local")
-    assert "modified" in bad["why_failed"]
-    assert bad["remedy"]
+    assert verified[0] == 1, site.said
+    assert [copy["contents"]["keys"] for copy in verified[1]["verified"] if copy["ok"]] == [3, 3, 2, 2, 1]
+    (damaged_copy,) = [copy for copy in verified[1]["verified"] if not copy["ok"]]
+    assert (damaged_copy["snapshot"], damaged_copy["store"]) == (ids[2], "local")
+    assert "modified" in damaged_copy["why_failed"]
+    assert damaged_copy["remedy"]
     assert (nothing[0], nothing[1]["chosen"], nothing[1]["left"]) == (0, [], 0)
-    assert [(each["snapshot"], each["ok"]) for each in again[1]["verified"]] == [(ids[1], True)] * 2
+    assert [(copy["snapshot"], copy["ok"]) for copy in again[1]["verified"]] == [(ids[1], True)] * 2
     assert levels(local, offsite) == [["opened", "opened", "BAD"], ["opened"] * 3]
-    told = [line.rpartition(".")[2] for line in site.said.splitlines() if line.startswith("event ")]
-    assert told == ["failed", "completed", "completed"]
+    event_names = [line.rpartition(".")[2] for line in site.said.splitlines() if line.startswith("event ")]
+    assert event_names == ["failed", "completed", "completed"]
 
 
-def test_nothing_is_green_that_was_not_looked_at(
+def test_the_run_fails_if_copies_could_not_be_verified(
     make_members: Callable[..., list[Member]], etcd_release_dir: Path, tmp_path: Path
 ) -> None:
     local = DirectoryStore("local", tmp_path / "backups", "prod-a")
@@ -170,6 +170,6 @@ def test_nothing_is_green_that_was_not_looked_at(
     run([member], local)
     ((partly, answer),) = site.verify("")
     assert partly == 1
-    assert [each["ok"] for each in answer["verified"]] == [True]
+    assert [copy["ok"] for copy in answer["verified"]] == [True]
     assert list(answer["failed"]) == ["gone"]
     assert answer["locked"] == 1

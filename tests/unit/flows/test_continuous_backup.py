@@ -285,7 +285,7 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
     assert recorder.snapshot_reasons == ["there is no snapshot to continue from"]
     backlog = segments.list_backlog_segments(segments.prepare_segment_backlog_dir(cluster), ["local"])
     now = datetime.fromtimestamp(clock.time(), UTC)
-    point = find_resume_point([read_first_store(cluster)], LINEAGE, now, waiting=backlog)
+    point = find_resume_point([read_first_store(cluster)], LINEAGE, now, backlog=backlog)
     assert point
     assert (point.after, recorder.status.revision) == (5000, 0 if has_backlog else 5000)
 

@@ -1,4 +1,4 @@
-"""How a follower cuts changes into segments; with a member that only pretends."""
+"""How a watcher cuts the changes of a scripted member into segments."""
 
 from __future__ import annotations
 
@@ -13,46 +13,46 @@ from tasks.snapshots.catalog.segments import SegmentContents
 from tests.support.snapshots.scripted_member import ScriptedMember
 
 
-def follow(member: ScriptedMember, after: int, since: float, **more: Any) -> ChangeWatcher:
+def watch(member: ScriptedMember, after: int, since: float, **more: Any) -> ChangeWatcher:
     return ChangeWatcher(cast(EtcdClient, member), "1", after, since, **more)
 
 
-def test_a_clock_that_was_ahead_is_believed_no_longer() -> None:
+def test_a_stored_time_in_the_future_is_replaced_by_the_current_time() -> None:
     """Otherwise all changes until then would get times in the future, and restores would find older states."""
     begin = time.time()
-    found = follow(ScriptedMember(20), 10, begin + 7200).next_segment()
-    assert found
-    assert begin <= found.began <= found.ended <= time.time()
-    assert (found.after, found.until) == (10, 20)
+    segment = watch(ScriptedMember(20), 10, begin + 7200).next_segment()
+    assert segment
+    assert begin <= segment.began <= segment.ended <= time.time()
+    assert (segment.after, segment.until) == (10, 20)
 
 
 @pytest.mark.parametrize(
     ("newest", "is_last", "why"),
     [(905, None, "only at revision 905"), (1100, lambda _record: False, "revision 1000 differs from the stored one")],
 )
-def test_a_cluster_that_was_restored_by_other_means_is_noticed(newest: int, is_last: Any, why: str) -> None:
+def test_a_cluster_restored_without_etcd_flows_raises_history_replaced(newest: int, is_last: Any, why: str) -> None:
     with pytest.raises(HistoryReplaced, match=why):
-        follow(ScriptedMember(newest), 1000, time.time(), is_last=is_last).next_segment()
+        watch(ScriptedMember(newest), 1000, time.time(), is_last=is_last).next_segment()
 
 
-def test_the_last_stored_change_may_have_been_compacted() -> None:
+def test_the_watch_continues_if_the_last_stored_change_was_compacted() -> None:
     """A deleted key is gone then, and nothing comes until there is a new change."""
     member = ScriptedMember(1000)
-    follower = follow(member, 1000, time.time(), is_last=lambda record: record == b"1000")
+    watcher = watch(member, 1000, time.time(), is_last=lambda record: record == b"1000")
     member.sent = 1000
-    quiet = follower.next_segment()
+    quiet = watcher.next_segment()
     assert quiet
     assert (quiet.after, quiet.until, member.waited_for) == (1000, 1000, 0)
     member.newest = 1010
-    found = follower.next_segment()
-    assert found
-    assert (found.after, found.until) == (1000, 1010)
+    segment = watcher.next_segment()
+    assert segment
+    assert (segment.after, segment.until) == (1000, 1010)
 
 
 def test_changes_after_a_full_buffer_have_no_exact_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """It interrupts the watch, however fast each part is stored, until all changes are read (design rule 50)."""
-    member, found = ScriptedMember(100), list[SegmentContents]()
-    follower = follow(member, 100, time.time())
+    member, segments = ScriptedMember(100), list[SegmentContents]()
+    watcher = watch(member, 100, time.time())
     for fits, newest in ((110, 200), (250, 400), (400, 400)):
         member.newest = fits
         part, marks = member.take(fits, 0.0)
@@ -61,12 +61,12 @@ def test_changes_after_a_full_buffer_have_no_exact_time(monkeypatch: pytest.Monk
         member.newest = newest
         with monkeypatch.context() as patched:
             patched.setattr(member, "take", lambda *_, taken=taken: taken)
-            found += filter(None, [follower.next_segment()])
-    first, second, third = found
+            segments += filter(None, [watcher.next_segment()])
+    first, second, third = segments
     assert (first.until, second.until, third.until) == (110, 250, 400)
     assert first.unwatched == []
     assert second.unwatched == [(first.ended, second.ended)]
     assert third.unwatched == [(second.ended, third.marks[-1][0])]
-    quiet = follower.next_segment(quiet=-1.0)
+    quiet = watcher.next_segment(quiet=-1.0)
     assert quiet
     assert quiet.unwatched == []

@@ -35,10 +35,10 @@ TIMEOUT_SECONDS = 2.0
 class Stores:
     """Both stores, and the file server of one."""
 
-    def __init__(self, where: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.responds = threading.Event()
         self.responds.set()
-        self.offsite, self.nfs = (DirectoryStore(name, where / name, "prod-a") for name in ("offsite", "nfs"))
+        self.offsite, self.nfs = (DirectoryStore(name, directory / name, "prod-a") for name in ("offsite", "nfs"))
         self.all = {"nfs": self.nfs, "offsite": self.offsite}
         for owner, method in ((self.nfs, "_open_partial_file"), (self.nfs, "_object_path"), (self.nfs._tree, "walk")):
             monkeypatch.setattr(owner, method, self._waiting(getattr(owner, method)))
@@ -63,7 +63,7 @@ def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stores]:
 def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster is unlocked once another store has it, so that a restore takes no older one."""
     monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 60.0)
-    monkeypatch.setattr(pipeline, "_TELL_EVERY", 0.01)
+    monkeypatch.setattr(pipeline, "_PROGRESS_INTERVAL_SECONDS", 0.01)
     real, unlocked, latest = DirectoryUpload.commit, threading.Event(), list[str]()
     add_stored_snapshot(stores.offsite, NOW)
 
@@ -77,11 +77,11 @@ def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypa
 
     monkeypatch.setattr(DirectoryUpload, "commit", commit)
     data, now = database("x", 4000), datetime.now(UTC)
-    into = UploadTarget(stores.all, None, KEY, lambda _: None)
-    into.on_stored = unlock
+    target = UploadTarget(stores.all, None, KEY, lambda _: None)
+    target.on_stored = unlock
     request = BackupRequest(specs.cluster(), None, "scheduled", "run")
     result = store_snapshot(
-        request, into, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
+        request, target, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
     )
     assert latest == [result.manifest.id] * 2
     assert list(result.manifests) == ["offsite", "nfs"]
@@ -91,12 +91,12 @@ def test_the_catalogs_of_the_other_stores_are_read(stores: Stores) -> None:
     for store in stores.all.values():
         add_stored_snapshot(store, NOW)
     stores.responds.clear()
-    library = read_repository(specs.cluster(), stores.all, TRUSTED)
-    assert [catalog.store for catalog in library.catalogs] == ["offsite"]
-    assert "does not respond" in library.failed["nfs"].message
-    assert library.unavailable_store_error
-    assert "--store offsite" in (library.unavailable_store_error.remedy or "")
-    assert "check the file server or mount of" in (library.unavailable_store_error.remedy or "")
+    repository = read_repository(specs.cluster(), stores.all, TRUSTED)
+    assert [catalog.store for catalog in repository.catalogs] == ["offsite"]
+    assert "does not respond" in repository.failed["nfs"].message
+    assert repository.unavailable_store_error
+    assert "--store offsite" in (repository.unavailable_store_error.remedy or "")
+    assert "check the file server or mount of" in (repository.unavailable_store_error.remedy or "")
     began = time.monotonic()
     for _ in range(3):
         with pytest.raises(StoreUnavailable):
@@ -136,14 +136,14 @@ def test_a_backup_reaches_the_other_stores(
     if when == "before":
         stores.responds.clear()
     data, now = database("x", 4000), datetime.now(UTC)
-    into = UploadTarget(stores.all, None, KEY, lambda _: None)
+    target = UploadTarget(stores.all, None, KEY, lambda _: None)
     request = BackupRequest(specs.cluster(), None, "scheduled", "run")
     result: list[Any] = []
 
     def back_up() -> None:
         result.append(
             store_snapshot(
-                request, into, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
+                request, target, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
             )
         )
 
@@ -156,7 +156,7 @@ def test_a_backup_reaches_the_other_stores(
     assert [entry.id for entry in catalog_of(stores.offsite).entries] == [result[0].manifest.id]
 
 
-def test_a_slow_store_may_take_long_to_read_everything_back(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_reads_back_slowly_is_not_dropped(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     """What counts is whether it responds."""
     progress, data = DirectoryUpload.progress, bytes(8000)
 
@@ -179,9 +179,9 @@ def test_every_store_that_refused_is_named(stores: Stores, monkeypatch: pytest.M
     monkeypatch.setattr(stores.nfs, "upload", Mock(side_effect=StoreError("nfs is not mounted")))
     monkeypatch.setattr(DirectoryUpload, "write", Mock(side_effect=StoreError("offsite is full")))
     data, now = database("x", 4000), datetime.now(UTC)
-    into = UploadTarget(stores.all, None, KEY, lambda _: None)
+    target = UploadTarget(stores.all, None, KEY, lambda _: None)
     request = BackupRequest(specs.cluster(), None, "scheduled", "run")
     with pytest.raises(StoreError, match="nfs is not mounted; offsite is full"):
         store_snapshot(
-            request, into, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
+            request, target, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
         )

@@ -1,3 +1,5 @@
+"""Streaming a snapshot through compression and encryption to several stores."""
+
 from __future__ import annotations
 
 import hashlib
@@ -22,7 +24,7 @@ from tests.support.snapshots.encryption import KEYS, LOCKS
 from tests.support.snapshots.streams import CODECS, Memory, snapshot, stream
 
 
-def failing(at: int, error: Exception) -> Memory:
+def failing_upload(at: int, error: Exception) -> Memory:
     def before(sent: int) -> None:
         if sent >= at:
             raise error
@@ -30,17 +32,17 @@ def failing(at: int, error: Exception) -> Memory:
     return Memory(before)
 
 
-def slow(seconds: float = 0.02) -> Memory:
+def slow_upload(seconds: float = 0.02) -> Memory:
     return Memory(lambda _: time.sleep(seconds))
 
 
-def back(stored: bytes | bytearray, codec: SnapshotCodec) -> bytes:
+def decode(stored: bytes | bytearray, codec: SnapshotCodec) -> bytes:
     return decrypt_and_decompress(bytes(stored), codec.compression, codec.encryption, KEYS)
 
 
-def check(transferred: TransferStats, data: bytes, upload: Memory, codec: SnapshotCodec) -> None:
+def assert_stored(transferred: TransferStats, data: bytes, upload: Memory, codec: SnapshotCodec) -> None:
     assert upload.ended == "committed"
-    assert back(upload.data, codec) == data
+    assert decode(upload.data, codec) == data
     assert (transferred.db_bytes, transferred.db_sha256) == (len(data), hashlib.sha256(data).hexdigest())
     assert (transferred.object_bytes, transferred.object_sha256) == (
         len(upload.data),
@@ -50,11 +52,11 @@ def check(transferred: TransferStats, data: bytes, upload: Memory, codec: Snapsh
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("piece", [777, 32_768, 3 * MIB])
-def test_a_snapshot_goes_into_real_and_other_stores_alike(codec: SnapshotCodec, piece: int, tmp_path: Path) -> None:
+def test_all_stores_get_the_same_bytes_with_each_codec(codec: SnapshotCodec, piece: int, tmp_path: Path) -> None:
     data, store, memory = snapshot(), DirectoryStore("local", tmp_path, "prod-a"), Memory()
     uploads: dict[str, ObjectUpload] = {"local": store.upload("data/x/snapshot.db"), "memory": memory}
     transferred = stream_snapshot_to_stores(stream(data, piece), codec, uploads)
-    check(transferred, data, memory, codec)
+    assert_stored(transferred, data, memory, codec)
     assert b"".join(store.read("data/x/snapshot.db")) == bytes(memory.data)
     assert transferred.stored == {"local": "read back", "memory": "checksum"}
     assert not transferred.failed
@@ -62,44 +64,44 @@ def test_a_snapshot_goes_into_real_and_other_stores_alike(codec: SnapshotCodec, 
 
 @pytest.mark.parametrize("at", [0, MIB, 4 * MIB])
 def test_a_store_that_fails_drops_out_and_the_others_complete(at: int) -> None:
-    data, bad, good = snapshot(), failing(at, StoreError("store bad: no")), slow(0.001)
+    data, bad, good = snapshot(), failing_upload(at, StoreError("store bad: no")), slow_upload(0.001)
     transferred = stream_snapshot_to_stores(stream(data), SnapshotCodec("none", LOCKS), {"bad": bad, "good": good})
-    check(transferred, data, good, SnapshotCodec("none", LOCKS))
+    assert_stored(transferred, data, good, SnapshotCodec("none", LOCKS))
     assert transferred.failed["bad"].message == "store bad: no"
     assert transferred.stored.keys() == {"good"}
     assert bad.ended == "aborted"
 
 
-def test_a_fault_in_a_store_does_not_take_the_others_with_it() -> None:
+def test_an_unexpected_exception_fails_only_its_store() -> None:
     transferred = stream_snapshot_to_stores(
-        stream(snapshot()), SnapshotCodec(), {"bad": failing(0, ZeroDivisionError("by 0")), "good": Memory()}
+        stream(snapshot()), SnapshotCodec(), {"bad": failing_upload(0, ZeroDivisionError("by 0")), "good": Memory()}
     )
     assert transferred.failed["bad"].message == "store bad: ZeroDivisionError: by 0"
 
 
 @pytest.mark.parametrize("at", [0, MIB, 4 * MIB])
-def test_when_all_stores_fail_it_is_told_at_once(at: int) -> None:
+def test_the_error_names_every_store_if_all_fail(at: int) -> None:
     only = StoreUnavailable("store a: no answer")
     with pytest.raises(StoreUnavailable) as caught:
-        stream_snapshot_to_stores(stream(snapshot()), SnapshotCodec(), {"a": failing(at, only)})
+        stream_snapshot_to_stores(stream(snapshot()), SnapshotCodec(), {"a": failing_upload(at, only)})
     assert caught.value is only
     with pytest.raises(StoreError, match=r"no store has the snapshot: store a: no answer; store b: refused") as both:
         stream_snapshot_to_stores(
             stream(snapshot()),
             SnapshotCodec(),
-            {"a": failing(at, only), "b": failing(0, StoreError("store b: refused"))},
+            {"a": failing_upload(at, only), "b": failing_upload(0, StoreError("store b: refused"))},
         )
     assert not both.value.transient
 
 
-def test_an_endless_source_is_left_when_no_store_is() -> None:
+def test_reading_stops_when_the_last_store_fails() -> None:
     block = random.Random(3).randbytes(MIB)
     endless = iter(lambda: block, b"")
     with pytest.raises(StoreError, match="full"):
-        stream_snapshot_to_stores(endless, SnapshotCodec("zstd", LOCKS), {"a": failing(300, StoreError("full"))})
+        stream_snapshot_to_stores(endless, SnapshotCodec("zstd", LOCKS), {"a": failing_upload(300, StoreError("full"))})
 
 
-class Died(Exception):
+class SourceDied(Exception):
     pass
 
 
@@ -107,15 +109,15 @@ class Died(Exception):
 def test_a_source_that_dies_has_all_uploads_aborted(after: int) -> None:
     def dying() -> Iterator[bytes]:
         yield from stream(snapshot()[:after])
-        raise Died
+        raise SourceDied
 
-    uploads = {"a": Memory(), "b": slow()}
-    with pytest.raises(Died):
+    uploads = {"a": Memory(), "b": slow_upload()}
+    with pytest.raises(SourceDied):
         stream_snapshot_to_stores(dying(), SnapshotCodec("zstd", LOCKS), uploads)
     assert {upload.ended for upload in uploads.values()} == {"aborted"}
 
 
-def test_a_stream_that_was_cut_off_is_never_committed() -> None:
+def test_a_truncated_or_modified_stream_is_never_committed() -> None:
     data = snapshot()
     for bad, why in (
         (data[:-600], "the stream ended before etcd's checksum"),
@@ -135,19 +137,19 @@ def test_a_raw_database_needs_no_trailer_but_a_wrong_one_is_refused() -> None:
         stream_snapshot_to_stores(stream(b"x" + data[1:]), SnapshotCodec(), {"a": Memory()}, trailer="optional")
 
 
-def test_a_store_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_hangs_is_dropped_and_its_upload_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 2.0)
-    data, let_go = snapshot(40 * MIB), threading.Event()
+    data, release = snapshot(40 * MIB), threading.Event()
 
     def hang(sent: int) -> None:
         if sent >= MIB:
-            let_go.wait(60)
+            release.wait(60)
 
     hanging, good = Memory(hang), Memory()
     transferred = stream_snapshot_to_stores(stream(data), SnapshotCodec(), {"hanging": hanging, "good": good})
-    check(transferred, data, good, SnapshotCodec())
+    assert_stored(transferred, data, good, SnapshotCodec())
     assert "has accepted no data for" in transferred.failed["hanging"].message
-    let_go.set()
+    release.set()
     for _ in range(200):
         if hanging.ended:
             break
@@ -155,24 +157,24 @@ def test_a_store_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None
     assert hanging.ended == "aborted"
 
 
-def test_a_hanging_store_does_not_keep_us_from_the_next_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fanout, "_ABORT", 2.0)
-    hangs, let_go = threading.Event(), threading.Event()
+def test_the_error_of_a_member_is_raised_although_a_store_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fanout, "_ABORT_TIMEOUT_SECONDS", 2.0)
+    hangs, release = threading.Event(), threading.Event()
 
     def hang(sent: int) -> None:
         hangs.set()
-        let_go.wait(60)
+        release.wait(60)
 
     def dying() -> Iterator[bytes]:
         yield from stream(snapshot(MIB))  # less than what waits for a store, so that the source itself is not held up
         hangs.wait(30)
-        raise Died
+        raise SourceDied
 
     hanging, good = Memory(hang), Memory()
-    with pytest.raises(Died):
+    with pytest.raises(SourceDied):
         stream_snapshot_to_stores(dying(), SnapshotCodec(), {"hanging": hanging, "good": good})
     assert (hanging.ended, good.ended) == ("", "aborted")
-    let_go.set()
+    release.set()
     for _ in range(200):
         if hanging.ended:
             break
@@ -180,7 +182,7 @@ def test_a_hanging_store_does_not_keep_us_from_the_next_member(monkeypatch: pyte
     assert hanging.ended == "aborted"
 
 
-def test_a_slow_source_is_no_fault_of_the_stores(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_store_is_dropped_because_the_source_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 2.0)
 
     def source() -> Iterator[bytes]:
@@ -188,11 +190,13 @@ def test_a_slow_source_is_no_fault_of_the_stores(monkeypatch: pytest.MonkeyPatch
         time.sleep(3)
         yield from stream(snapshot()[MIB:])
 
-    assert not stream_snapshot_to_stores(source(), SnapshotCodec(), {"a": slow(0.01)}).failed
+    assert not stream_snapshot_to_stores(source(), SnapshotCodec(), {"a": slow_upload(0.01)}).failed
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_slow_stores_let_the_member_go(codec: SnapshotCodec, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_member_is_read_completely_while_a_slow_store_waits(
+    codec: SnapshotCodec, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     data, member_released = snapshot(40 * MIB), threading.Event()
 
@@ -206,12 +210,12 @@ def test_slow_stores_let_the_member_go(codec: SnapshotCodec, tmp_path: Path, mon
     stores = {"slow": Memory(wait_for_release), "quick": Memory()}
     transferred = stream_snapshot_to_stores(source(), codec, stores)
     for upload in stores.values():
-        check(transferred, data, upload, codec)
+        assert_stored(transferred, data, upload, codec)
     assert transferred.held_seconds < transferred.seconds
     assert not list(tmp_path.iterdir()), "the file has no name"
 
 
-def test_what_is_buffered_is_encrypted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_spool_file_contains_only_encrypted_data(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[bytes] = []
     pwrite = os.pwrite
 
@@ -227,7 +231,7 @@ def test_what_is_buffered_is_encrypted(monkeypatch: pytest.MonkeyPatch) -> None:
     assert b"registry/web" in data
 
 
-def test_without_a_disk_there_is_no_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_backup_fails_if_the_spool_file_can_not_be_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path / "absent"))
     upload = Memory()
     with pytest.raises(SnapshotError, match="absent on this machine: No such file or directory"):
@@ -235,14 +239,18 @@ def test_without_a_disk_there_is_no_backup(tmp_path: Path, monkeypatch: pytest.M
     assert upload.ended == "aborted"
 
 
-def test_the_progress_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "_TELL_EVERY", 0.01)
-    data, seen = snapshot(20 * MIB), list[UploadProgress]()
+def test_progress_reports_increase_up_to_the_full_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pipeline, "_PROGRESS_INTERVAL_SECONDS", 0.01)
+    data, reports = snapshot(20 * MIB), list[UploadProgress]()
     transferred = stream_snapshot_to_stores(
-        stream(data), SnapshotCodec("zstd"), {"a": slow(0.01)}, progress=seen.append, expected=len(data) + 1
+        stream(data),
+        SnapshotCodec("zstd"),
+        {"a": slow_upload(0.01)},
+        on_progress=reports.append,
+        expected_bytes=len(data) + 1,
     )
-    assert [one.captured for one in seen] == sorted(one.captured for one in seen)
-    early, last = seen[0], seen[-1]
+    assert [report.captured for report in reports] == sorted(report.captured for report in reports)
+    early, last = reports[0], reports[-1]
     assert early.remaining_seconds is not None
     assert early.remaining_seconds > 0
     assert early.bytes_per_second > 0
@@ -251,26 +259,26 @@ def test_the_progress_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     assert last.remaining_seconds == 0
 
 
-def test_a_member_is_not_released_before_all_of_it_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_incomplete_capture_is_never_reported_as_finished(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next one has to be read if something is missing."""
-    monkeypatch.setattr(pipeline, "_TELL_EVERY", 0.01)
-    seen = list[UploadProgress]()
+    monkeypatch.setattr(pipeline, "_PROGRESS_INTERVAL_SECONDS", 0.01)
+    reports = list[UploadProgress]()
     with pytest.raises(SnapshotError, match="incomplete"):
         stream_snapshot_to_stores(
-            stream(snapshot(4 * MIB)[:-1]), SnapshotCodec(), {"a": slow(0.02)}, progress=seen.append
+            stream(snapshot(4 * MIB)[:-1]), SnapshotCodec(), {"a": slow_upload(0.02)}, on_progress=reports.append
         )
-    assert seen
-    assert not any(one.capture_finished for one in seen)
+    assert reports
+    assert not any(report.capture_finished for report in reports)
 
 
-def test_who_breaks_off_leaves_nothing() -> None:
+def test_an_interrupt_aborts_the_uploads_and_ends_all_threads() -> None:
     def interrupted(progress: UploadProgress) -> None:
         raise KeyboardInterrupt
 
-    upload = slow(0.2)
+    upload = slow_upload(0.2)
     with pytest.raises(KeyboardInterrupt):
         stream_snapshot_to_stores(
-            stream(snapshot(20 * MIB)), SnapshotCodec("zstd", LOCKS), {"a": upload}, progress=interrupted
+            stream(snapshot(20 * MIB)), SnapshotCodec("zstd", LOCKS), {"a": upload}, on_progress=interrupted
         )
     assert upload.ended == "aborted"
     assert not [thread for thread in threading.enumerate() if thread.name.startswith(("snapshot-", "store-"))]
@@ -286,15 +294,15 @@ from tests.support.snapshots.encryption import LOCKS
 block = random.Random(1).randbytes(MIB)
 uploads = {name: DirectoryStore(name, Path(sys.argv[1]), "prod-a").upload(name) for name in ("a", "b")}
 peak = lambda: Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]  # KiB
-begun = peak()
+initial_peak = peak()
 stream_snapshot_to_stores((block for _ in range(160)), SnapshotCodec("zstd", LOCKS), uploads, trailer="optional")
-print(begun, peak())
+print(initial_peak, peak())
 """
 
 
 def test_memory_does_not_grow_with_the_snapshot(tmp_path: Path) -> None:
     command = [sys.executable, "-c", _IN_A_PROCESS, str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, cwd=Path(__file__).parents[3])
-    before, peak = (int(word) // 1024 for word in done.stdout.split())
+    process = subprocess.run(command, capture_output=True, text=True, check=True, cwd=Path(__file__).parents[3])
+    before, peak = (int(word) // 1024 for word in process.stdout.split())
     assert peak < 200, "MiB, of the whole process"
     assert peak - before < 80, "MiB, for 160 MiB to two stores"

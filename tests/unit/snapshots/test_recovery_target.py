@@ -179,7 +179,7 @@ def test_a_snapshot_from_the_future_is_not_followed(store: DirectoryStore) -> No
     new = snapshot(store, NOW, 500)
     for point in (
         find_resume_point([catalog_of(store)], LINEAGE, NOW),
-        find_resume_point([catalog_of(store)], LINEAGE, NOW + 180 * MINUTE, snapshot=new),
+        find_resume_point([catalog_of(store)], LINEAGE, NOW + 180 * MINUTE, snapshot_id=new),
     ):
         assert point
         assert point.after == 500
@@ -188,17 +188,17 @@ def test_a_snapshot_from_the_future_is_not_followed(store: DirectoryStore) -> No
 def test_a_snapshot_for_other_keys_is_not_followed(store: DirectoryStore) -> None:
     """The previous secret key was lost, so nothing after that snapshot could be restored."""
     snapshot(store, NOW - MINUTE, 100, encryption="age", recipients=("age1lost",))
-    assert find_resume_point([catalog_of(store)], LINEAGE, NOW, locks=LOCKS) is None
+    assert find_resume_point([catalog_of(store)], LINEAGE, NOW, encryption_keys=LOCKS) is None
     assert find_resume_point([catalog_of(store)], LINEAGE, NOW) is None
     snapshot(store, NOW, 200, encryption="age", recipients=LOCKS.recipients)
-    assert find_resume_point([catalog_of(store)], LINEAGE, NOW, locks=LOCKS)
+    assert find_resume_point([catalog_of(store)], LINEAGE, NOW, encryption_keys=LOCKS)
 
 
 def test_a_restore_by_other_means_begins_a_new_lineage(store: DirectoryStore) -> None:
     """Both histories have the revisions 907 to 950, under the same cluster id and within the same hour."""
 
     def store_next(after: int, until: int, value: int, began: datetime, snapshot: str = "") -> ResumePoint:
-        point = find_resume_point([catalog_of(store)], LINEAGE, NOW, snapshot=snapshot)
+        point = find_resume_point([catalog_of(store)], LINEAGE, NOW, snapshot_id=snapshot)
         assert point
         assert point.after == after
         contents = changes(after, until, began, lineage=point.lineage)

@@ -205,13 +205,13 @@ def test_a_run_resumes_after_what_no_store_has_yet(stores: list[UnreliableStore]
     )
     assert len(waiting) == 4
     for catalogs in ([], [catalog_of(stores[0])]):
-        point = find_resume_point(catalogs, LINEAGE, NOW, waiting=waiting)
+        point = find_resume_point(catalogs, LINEAGE, NOW, backlog=waiting)
         assert point
         assert (point.lineage, point.after, point.fingerprint) == (lineage, 30, fingerprint_record(last, KEY))
         assert point.signer == short_signer_id(TRUSTED), "a fingerprint tells nothing once the key was replaced"
-        assert find_resume_point(catalogs, "another cluster", NOW, waiting=waiting) is None
+        assert find_resume_point(catalogs, "another cluster", NOW, backlog=waiting) is None
     later = "20261124T163000Z-00000000"
-    assert find_resume_point([], LINEAGE, NOW, snapshot=later, waiting=waiting) is None, "that history was replaced"
+    assert find_resume_point([], LINEAGE, NOW, snapshot_id=later, backlog=waiting) is None, "that history was replaced"
 
 
 def test_a_run_resumes_after_what_waits_for_the_only_store_with_the_snapshot(
@@ -225,7 +225,7 @@ def test_a_run_resumes_after_what_waits_for_the_only_store_with_the_snapshot(
     second.away = True
     writer(stores, tmp_path).write(changes(500, 600, NOW + 50 * MINUTE, lineage=new))
     waiting = list_backlog_segments(tmp_path / "waiting", ("local", "offsite"))
-    point = find_resume_point([catalog_of(store) for store in stores], LINEAGE, NOW + 60 * MINUTE, waiting=waiting)
+    point = find_resume_point([catalog_of(store) for store in stores], LINEAGE, NOW + 60 * MINUTE, backlog=waiting)
     assert point
     assert (point.lineage, point.after) == (new, 600)
 

@@ -23,49 +23,51 @@ from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.samples import member
 
 
-def order(*statuses: MemberStatus) -> list[str]:
+def ranked_names(*statuses: MemberStatus) -> list[str]:
     return [choice.name for choice in rank_snapshot_sources(statuses)]
 
 
-def test_the_nearest_follower_then_the_leader_then_those_far_behind() -> None:
+def test_current_followers_rank_before_the_leader_and_lagging_ones_after_it() -> None:
     far = member("b", applied=1000, raft_index=1000)
-    assert order(member("a", 100_000), far, member("c", 99_990), member("d", 99_999)) == ["d", "c", "a", "b"]
-    assert order(member("a"), member("b")) == ["b", "a"]
-    assert order(member("a")) == ["a"]
-    assert order() == []
+    assert ranked_names(member("a", 100_000), far, member("c", 99_990), member("d", 99_999)) == ["d", "c", "a", "b"]
+    assert ranked_names(member("a"), member("b")) == ["b", "a"]
+    assert ranked_names(member("a")) == ["a"]
+    assert ranked_names() == []
 
 
 def test_a_learner_is_never_read_from() -> None:
-    assert order(member("a"), member("b", learner=True)) == ["a"]
-    assert order(member("b", learner=True)) == []
+    assert ranked_names(member("a"), member("b", learner=True)) == ["a"]
+    assert ranked_names(member("b", learner=True)) == []
 
 
 @pytest.mark.parametrize("told", [("memberID:11 alarm:CORRUPT ",), ("memberID:11  alarm:CORRUPT",)], ids=["3.6", "3.7"])
-def test_a_corrupt_member_is_never_read_from_whoever_tells(told: tuple[str, ...]) -> None:
+def test_a_corrupt_member_is_never_read_whichever_member_reports_the_alarm(told: tuple[str, ...]) -> None:
     """11 is b in hexadecimal."""
-    assert order(member("a", errors=told), member("b", errors=told), member("c", errors=told)) == ["c", "a"]
+    assert ranked_names(member("a", errors=told), member("b", errors=told), member("c", errors=told)) == ["c", "a"]
     full = ("memberID:11 alarm:NOSPACE ",)
-    assert order(member("a", errors=full), member("b", errors=full)) == ["b", "a"]
+    assert ranked_names(member("a", errors=full), member("b", errors=full)) == ["b", "a"]
 
 
 def test_without_a_leader_the_newest_log_wins() -> None:
     lost = {"leader_id": "0", "errors": ("etcdserver: no leader",)}
     old_term = member("a", 900, raft_term=2, **lost)
     short, long = member("b", 100, raft_term=3, **lost), member("c", 101, raft_term=3, **lost)
-    assert order(old_term, short, long) == ["c", "b", "a"]
+    assert ranked_names(old_term, short, long) == ["c", "b", "a"]
     assert "term 3, index 101" in rank_snapshot_sources([long])[0].why
 
 
 def test_members_from_before_a_restore_are_not_read() -> None:
     """They were lost, and are back: two of three form the old cluster, whose log is far longer."""
     old = [member(name, 10_000_000, cluster_id="old", revision=5000) for name in "bc"]
-    assert order(member("a", 20_000, revision=10**9 + 9000), *old) == ["a"]
-    assert order(member("a", 20_000, revision=10**9 + 4000, leader_id="0"), *old) == ["a"], "it has lost its quorum"
+    assert ranked_names(member("a", 20_000, revision=10**9 + 9000), *old) == ["a"]
+    assert ranked_names(member("a", 20_000, revision=10**9 + 4000, leader_id="0"), *old) == ["a"], (
+        "it has lost its quorum"
+    )
     left = member("a", revision=6000, leader_id="0")
-    assert order(left, *old) == ["b", "c"], "an older state was restored by hand, and one member was left out"
+    assert ranked_names(left, *old) == ["b", "c"], "an older state was restored by hand, and one member was left out"
 
 
-def test_a_member_here_is_reached_on_the_port_that_it_uses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_local_member_is_reached_on_the_port_that_it_runs_with(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster file has another port by now, and no SSH is needed."""
     host, status, connect = specs.host("a", "10.0.0.1", connection="local"), member("a"), Mock()
     sources = SnapshotSources("host", "no response", rank_snapshot_sources([status]), (status,), {})
@@ -77,9 +79,9 @@ def test_a_member_here_is_reached_on_the_port_that_it_uses(monkeypatch: pytest.M
         connect.assert_called_once_with("https://10.0.0.1:12379")
 
 
-@pytest.mark.parametrize(("elsewhere", "way"), [("a", "host"), ("0", "stream"), (None, "stream")])
+@pytest.mark.parametrize(("elsewhere", "method"), [("a", "host"), ("0", "stream"), (None, "stream")])
 def test_an_isolated_member_is_not_read_while_the_others_serve(
-    monkeypatch: pytest.MonkeyPatch, elsewhere: str | None, way: str
+    monkeypatch: pytest.MonkeyPatch, elsewhere: str | None, method: str
 ) -> None:
     """Only its client port can be reached from here, and SSH works everywhere."""
     cluster = specs.cluster(*(specs.host(name) for name in "abc"))
@@ -87,21 +89,21 @@ def test_an_isolated_member_is_not_read_while_the_others_serve(
     if elsewhere is not None:
         statuses |= {name: member(name, 100 if elsewhere == "0" else 900, leader_id=elsewhere) for name in "ab"}
 
-    def near(host: Host, *_: object) -> Any:
+    def status_over_grpc(host: Host, *_: object) -> Any:
         if host.name != "c":
             raise HostUnreachable("no response", host=host.name)
         return statuses["c"]
 
-    def there(host: Host, *_: object) -> Any:
+    def status_over_ssh(host: Host, *_: object) -> Any:
         if host.name not in statuses:
             raise HostUnreachable("no response", host=host.name)
         return statuses[host.name]
 
-    monkeypatch.setattr(source_member, "_over_grpc", near)
-    monkeypatch.setattr(source_member, "_over_ssh", there)
-    found = source_member.find_snapshot_sources(cluster, Any)  # type: ignore[arg-type]
-    assert found.way == way
-    assert found.choices[0].name == ("b" if way == "host" else "c")
+    monkeypatch.setattr(source_member, "_get_status_over_grpc", status_over_grpc)
+    monkeypatch.setattr(source_member, "_get_status_over_ssh", status_over_ssh)
+    sources = source_member.find_snapshot_sources(cluster, Any)  # type: ignore[arg-type]
+    assert sources.method == method
+    assert sources.choices[0].name == ("b" if method == "host" else "c")
 
 
 def test_a_member_that_has_a_leader_again_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,15 +118,15 @@ def test_a_member_that_has_a_leader_again_is_streamed(monkeypatch: pytest.Monkey
 
         return status
 
-    monkeypatch.setattr(source_member, "_over_grpc", ask("0"))
-    monkeypatch.setattr(source_member, "_over_ssh", ask("b"))
-    found = source_member.find_snapshot_sources(cluster, Any)  # type: ignore[arg-type]
-    assert (found.way, [choice.name for choice in found.choices]) == ("stream", ["c", "b"])
+    monkeypatch.setattr(source_member, "_get_status_over_grpc", ask("0"))
+    monkeypatch.setattr(source_member, "_get_status_over_ssh", ask("b"))
+    sources = source_member.find_snapshot_sources(cluster, Any)  # type: ignore[arg-type]
+    assert (sources.method, [choice.name for choice in sources.choices]) == ("stream", ["c", "b"])
 
 
-def test_why() -> None:
+def test_each_rank_has_its_reason() -> None:
     choices = rank_snapshot_sources([member("a", 100), member("b", 97, raft_index=97), member("c", 100)])
-    assert [(c.name, c.why) for c in choices] == [
+    assert [(choice.name, choice.why) for choice in choices] == [
         ("c", "a follower, up to date"),
         ("b", "a follower, 3 entries behind"),
         ("a", "it is the leader"),
@@ -143,22 +145,22 @@ def test_why() -> None:
         unique_by=lambda status: status.name,
     )
 )
-def test_every_voter_that_is_not_cut_off_has_its_place_whatever_the_order_of_answers(
+def test_all_voters_with_a_leader_are_ranked_independently_of_the_order_of_responses(
     statuses: list[MemberStatus],
 ) -> None:
-    found = order(*statuses)
+    names = ranked_names(*statuses)
     voters = [status for status in statuses if not status.learner]
     led = [status for status in voters if status.leader_id != "0"]
-    assert sorted(found) == sorted(status.name for status in led or voters)
-    assert found == order(*reversed(statuses))
+    assert sorted(names) == sorted(status.name for status in led or voters)
+    assert names == ranked_names(*reversed(statuses))
 
 
 @pytest.mark.parametrize(("db_bytes", "hashed"), [(MAX_HASHED_BYTES, True), (MAX_HASHED_BYTES + 1, False)])
 def test_only_a_small_database_is_hashed_before_a_backup(db_bytes: int, hashed: bool) -> None:
     """The member serves no client until it has read all of it."""
     client = Mock()
-    client.members.return_value = ()
+    client.list_members.return_value = ()
     client.status.return_value = member("a", db_bytes=db_bytes)
     capture.GrpcSnapshotCapture(client, specs.host())
     assert client.hash_kv.called is hashed
-    assert ("endpoint hashkv" in capture._script(specs.host(), "/srv/capture", db_bytes)) is hashed
+    assert ("endpoint hashkv" in capture._build_save_script(specs.host(), "/srv/capture", db_bytes)) is hashed

@@ -1,3 +1,5 @@
+"""The file that buffers a snapshot for slow stores."""
+
 from __future__ import annotations
 
 import threading
@@ -9,24 +11,24 @@ from tasks.snapshots.backup.spool import SpoolFile
 
 
 @given(st.lists(st.binary(max_size=400_000), max_size=12))
-def test_readers_get_all_at_their_own_speed(blocks: list[bytes]) -> None:
-    spooled = SpoolFile()
-    found: list[bytes] = []
-    early = threading.Thread(target=lambda: found.append(b"".join(spooled.read(lambda: True))))
+def test_early_and_late_readers_get_all_bytes(blocks: list[bytes]) -> None:
+    spool = SpoolFile()
+    early_reads: list[bytes] = []
+    early = threading.Thread(target=lambda: early_reads.append(b"".join(spool.read(lambda: True))))
     early.start()
     for block in blocks:
-        spooled.append(block)
-    spooled.finish()
+        spool.append(block)
+    spool.finish()
     early.join()
-    late = b"".join(spooled.read(lambda: True))
-    spooled.close()
-    assert found == [late] == [b"".join(blocks)]
+    late = b"".join(spool.read(lambda: True))
+    spool.close()
+    assert early_reads == [late] == [b"".join(blocks)]
 
 
-def test_a_reader_that_is_not_wanted_any_more_ends() -> None:
-    spooled = SpoolFile()
-    spooled.append(bytes(3 << 20))
-    wanted = iter([True, True, False])
-    assert len(b"".join(spooled.read(lambda: next(wanted)))) == 2 << 20
+def test_a_read_ends_when_its_callback_returns_false() -> None:
+    spool = SpoolFile()
+    spool.append(bytes(3 << 20))
+    answers = iter([True, True, False])
+    assert len(b"".join(spool.read(lambda: next(answers)))) == 2 << 20
     waiting = iter([True, True, True, True, False, False])
-    assert len(b"".join(spooled.read(lambda: next(waiting)))) == 3 << 20
+    assert len(b"".join(spool.read(lambda: next(waiting)))) == 3 << 20

@@ -1,4 +1,4 @@
-"""What the ends of etcd's programs say about a snapshot, and what they only say about this machine."""
+"""Which failures of etcd's programs mean a damaged snapshot, and which only a problem of this machine."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tasks.snapshots.verify.temporary_member import (
 )
 
 
-def test_programs_that_may_not_be_started_here(tmp_path: Path) -> None:
+def test_a_program_that_can_not_be_executed_is_not_reported_as_damage(tmp_path: Path) -> None:
     """As on a file system that is mounted noexec."""
     program = tmp_path / "etcdutl"
     program.write_text("#!/bin/sh\n")
-    with pytest.raises(SnapshotError, match="can't be started") as told:
+    with pytest.raises(SnapshotError, match="can't be started") as raised:
         check_database_pages(tmp_path / "snapshot.db", LocalEtcdBinaries("3.6.17", tmp_path))
-    assert "etcd.release.cache" in (told.value.remedy or "")
+    assert "etcd.release.cache" in (raised.value.remedy or "")
 
 
 @pytest.mark.parametrize(
@@ -43,10 +43,10 @@ def test_programs_that_may_not_be_started_here(tmp_path: Path) -> None:
 )
 def test_only_a_fault_in_the_file_is_damage(code: int, said: str, damaged: bool) -> None:
     """A mark "damaged" makes `latest` an older snapshot."""
-    with pytest.raises(SnapshotError) as told:
+    with pytest.raises(SnapshotError) as raised:
         parse_etcdutl_status("snapshot.db", code, "", said)
-    assert isinstance(told.value, SnapshotDamaged) == damaged
-    for error in (told.value, etcdutl_restore_error("snapshot.db", code, said)):
+    assert isinstance(raised.value, SnapshotDamaged) == damaged
+    for error in (raised.value, etcdutl_restore_error("snapshot.db", code, said)):
         assert ("another" in (error.remedy or "")) == damaged
 
 
@@ -59,7 +59,7 @@ def test_only_a_fault_in_the_file_is_damage(code: int, said: str, damaged: bool)
         (None, '{"level":"warn","msg":"slow fdatasync"}', False),
     ],
 )
-def test_a_member_that_is_slow_or_killed_may_have_good_data(code: int | None, log: str, exited: bool) -> None:
+def test_a_slow_or_killed_member_is_not_reported_as_damage(code: int | None, log: str, exited: bool) -> None:
     """Only without good data a survivor's database is used without its log."""
     assert isinstance(temporary_member_start_error(log, code, 120), TemporaryMemberExited) == exited
     assert temporary_member_timeout(8 << 30) > 3600

@@ -28,13 +28,13 @@ DAY = timedelta(days=1)
 
 @pytest.fixture
 def stores(tmp_path: Path) -> list[DirectoryStore]:
-    found = [DirectoryStore(name, tmp_path / name, "prod-a") for name in ("local", "offsite")]
+    directory_stores = [DirectoryStore(name, tmp_path / name, "prod-a") for name in ("local", "offsite")]
     for name in ("local", "offsite"):
         (tmp_path / name).mkdir()
-    return found
+    return directory_stores
 
 
-def test_the_newest_that_nobody_opened_come_first_in_all_stores(stores: list[DirectoryStore]) -> None:
+def test_unverified_copies_of_all_stores_are_selected_newest_first(stores: list[DirectoryStore]) -> None:
     local, offsite = stores
     old = add_stored_snapshot(local, NOW - 3 * DAY, level="stored")
     add_stored_snapshot(local, NOW - 2 * DAY, level="opened")
@@ -43,17 +43,17 @@ def test_the_newest_that_nobody_opened_come_first_in_all_stores(stores: list[Dir
     newest = [add_stored_snapshot(store, NOW).id for store in stores]
     for unsound in ({"key": None}, {"key": STRANGER}, {"bad": "page 7"}, {"cluster": "prod-b"}):
         add_stored_snapshot(offsite, NOW + DAY, len(str(unsound)), **unsound)
-    todo = select_unverified_copies([catalog_of(store) for store in stores], None)
-    assert [(entry.id, entry.store) for entry in todo.chosen] == [
+    queue = select_unverified_copies([catalog_of(store) for store in stores], None)
+    assert [(entry.id, entry.store) for entry in queue.chosen] == [
         (newest[0], "local"),
         (newest[1], "offsite"),
         (again.id, "offsite"),
         (old.id, "local"),
     ]
-    assert todo.undecryptable == ()
+    assert queue.undecryptable == ()
 
 
-def test_what_no_key_opens_takes_nobodys_turn(stores: list[DirectoryStore]) -> None:
+def test_copies_that_no_key_decrypts_are_not_selected(stores: list[DirectoryStore]) -> None:
     ours, theirs = pyrage.x25519.Identity.generate(), pyrage.x25519.Identity.generate()
     keys = DecryptionKeys(identity=Secret(f"{ours}\n"))
     locked = add_stored_snapshot(stores[0], NOW, recipients=(str(theirs.to_public()),), encryption="age")
@@ -62,19 +62,19 @@ def test_what_no_key_opens_takes_nobodys_turn(stores: list[DirectoryStore]) -> N
         select_unverified_copies(catalogs, keys).check_key_available()
     both = (str(theirs.to_public()), str(ours.to_public()))
     older = add_stored_snapshot(stores[0], NOW - DAY, recipients=both, encryption="age")
-    todo = select_unverified_copies([catalog_of(stores[0])], keys)
-    todo.check_key_available()
-    assert [entry.id for entry in todo.chosen] == [older.id]
-    assert [entry.id for entry in todo.undecryptable] == [locked.id]
+    queue = select_unverified_copies([catalog_of(stores[0])], keys)
+    queue.check_key_available()
+    assert [entry.id for entry in queue.chosen] == [older.id]
+    assert [entry.id for entry in queue.undecryptable] == [locked.id]
     add_stored_snapshot(stores[0], NOW + DAY, recipients=both[1:], encryption="age", level="opened")
     stores[0].delete(manifest_key(older.id))
-    todo = select_unverified_copies([catalog_of(stores[0])], keys)
-    todo.check_key_available()  # an earlier key was lost: nobody can open what it locked
-    assert (todo.chosen, [entry.id for entry in todo.undecryptable]) == ((), [locked.id])
+    queue = select_unverified_copies([catalog_of(stores[0])], keys)
+    queue.check_key_available()  # an earlier key was lost: nobody can open what it locked
+    assert (queue.chosen, [entry.id for entry in queue.undecryptable]) == ((), [locked.id])
 
 
 @pytest.mark.parametrize(("error", "verified"), [(StoreError, 2), (StoreUnavailable, 0)])
-def test_one_that_cannot_be_read_does_not_hide_the_others(
+def test_other_copies_are_verified_after_a_read_error_unless_the_store_is_unavailable(
     stores: list[DirectoryStore], error: type[StoreError], verified: int
 ) -> None:
     """A broken sector stays one; a store that does not respond would take a minute for each."""
@@ -83,14 +83,16 @@ def test_one_that_cannot_be_read_does_not_hide_the_others(
     def check(entry: CatalogEntry, store: SnapshotStore) -> VerificationResult:
         if entry.id == newest.id:
             raise error("Input/output error")
-        return verify_snapshot_copy(entry, store, None, opener=opens())
+        return verify_snapshot_copy(entry, store, None, inspector=opens())
 
-    library = read_repository(specs.cluster(), {"local": stores[0]}, TRUSTED)
-    done = verify_copies(library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() + 60)
-    assert (done.has_failed, sum(copy.passed for copy in done.copies)) == (True, verified)
+    repository = read_repository(specs.cluster(), {"local": stores[0]}, TRUSTED)
+    verification = verify_copies(
+        repository, select_unverified_copies(repository.catalogs, None), check, KEY, time.monotonic() + 60
+    )
+    assert (verification.has_failed, sum(copy.passed for copy in verification.copies)) == (True, verified)
     assert (
         verify_copies(
-            library, select_unverified_copies(library.catalogs, None), check, KEY, time.monotonic() - 1
+            repository, select_unverified_copies(repository.catalogs, None), check, KEY, time.monotonic() - 1
         ).remaining_count
         == 3
     )

@@ -1,4 +1,4 @@
-"""What a verification may write down as bad, and what not; copies from store to store."""
+"""What a verification records as damage, and what not; copies from store to store."""
 
 from __future__ import annotations
 
@@ -78,21 +78,21 @@ def flip(store: DirectoryStore) -> None:
 
 def looked(store: DirectoryStore, keys: DecryptionKeys | None = None, **more: Any) -> tuple[str, str, str]:
     """Verify and write down; tells level, what is bad, and what the catalog then says."""
-    found = verify_snapshot_copy(only(store), store, keys, **more)
-    record_verification(only(store), store, found, KEY, NOW + HOUR)
-    return found.level, found.bad, only(store).level
+    result = verify_snapshot_copy(only(store), store, keys, **more)
+    record_verification(only(store), store, result, KEY, NOW + HOUR)
+    return result.level, result.damage, only(store).level
 
 
-def test_what_was_opened_is_written_down(store: DirectoryStore) -> None:
+def test_the_contents_of_an_opened_snapshot_are_recorded(store: DirectoryStore) -> None:
     add_stored_snapshot(store)
     assert looked(store, opener=opens()) == ("opened", "", "opened")
     assert only(store).verified_at == (NOW + HOUR).timestamp()
-    assert [seen.mark.contents for seen in only(store).sidecars if seen.mark and seen.mark.contents] == [
+    assert [sidecar.mark.contents for sidecar in only(store).sidecars if sidecar.mark and sidecar.mark.contents] == [
         VerifiedContents(1005, 900, 77, 42)
     ]
 
 
-def test_changed_bytes_are_bad_and_a_later_good_look_mends_it(store: DirectoryStore) -> None:
+def test_modified_bytes_mark_a_copy_as_damaged_until_it_passes_again(store: DirectoryStore) -> None:
     add_stored_snapshot(store)
     flip(store)
     level, bad, _ = looked(store, opener=opens())
@@ -101,7 +101,7 @@ def test_changed_bytes_are_bad_and_a_later_good_look_mends_it(store: DirectorySt
     assert "by a failing disk or on purpose" in only(store).unsound
     flip(store)
     record_verification(
-        only(store), store, verify_snapshot_copy(only(store), store, None, opener=opens()), KEY, NOW + 2 * HOUR
+        only(store), store, verify_snapshot_copy(only(store), store, None, inspector=opens()), KEY, NOW + 2 * HOUR
     )
     assert only(store).unsound == ""
 
@@ -119,7 +119,7 @@ def broken(_file: Path, _scratch: Path, _manifest: Manifest) -> SnapshotInspecti
         ({"db_sha256": "0" * 64}, opens(), "differs from the database that was captured"),
     ],
 )
-def test_a_bad_database_is_written_down(store: DirectoryStore, changes: dict[str, Any], opener: Any, why: str) -> None:
+def test_a_damaged_database_is_recorded(store: DirectoryStore, changes: dict[str, Any], opener: Any, why: str) -> None:
     add_stored_snapshot(store, **changes)
     level, bad, after = looked(store, opener=opener)
     assert why in bad
@@ -127,7 +127,7 @@ def test_a_bad_database_is_written_down(store: DirectoryStore, changes: dict[str
 
 
 @pytest.mark.parametrize("known", [HashKV(1005, 900, 77), HashKV(1005, 800, 1), HashKV(1001, 900, 1), None])
-def test_hashes_that_can_not_be_compared_mean_nothing(store: DirectoryStore, known: HashKV | None) -> None:
+def test_hashes_of_other_revisions_are_not_a_mismatch(store: DirectoryStore, known: HashKV | None) -> None:
     add_stored_snapshot(store, hashkv=known)
     assert looked(store, opener=opens()) == ("opened", "", "opened")
 
@@ -137,7 +137,7 @@ class Silent(DirectoryStore):
         raise StoreUnavailable("no answer")
 
 
-def test_a_wrong_key_a_silent_store_and_a_missing_directory_say_nothing_of_the_snapshot(
+def test_a_wrong_key_an_unavailable_store_or_a_missing_directory_is_not_damage(
     store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     codec = CODECS["age"]
@@ -145,14 +145,14 @@ def test_a_wrong_key_a_silent_store_and_a_missing_directory_say_nothing_of_the_s
     wrong = DecryptionKeys(identity=Secret(str(pyrage.x25519.Identity.generate())))
     entry = only(store)
     with pytest.raises(DecryptionError):
-        verify_snapshot_copy(entry, store, wrong, opener=opens())
+        verify_snapshot_copy(entry, store, wrong, inspector=opens())
     with pytest.raises(EtcdFlowsError, match="no answer"):
-        verify_snapshot_copy(entry, Silent("local", tmp_path / "local", "prod-a"), KEYS, opener=opens())
+        verify_snapshot_copy(entry, Silent("local", tmp_path / "local", "prod-a"), KEYS, inspector=opens())
     with monkeypatch.context() as soft_mount:
         soft_mount.setattr(NoSymlinkTree, "open", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
         with pytest.raises(StoreError, match="Input/output error"):
-            verify_snapshot_copy(entry, store, KEYS, opener=opens())
-    assert verify_snapshot_copy(entry, store, KEYS, opener=opens()).bad == ""
+            verify_snapshot_copy(entry, store, KEYS, inspector=opens())
+    assert verify_snapshot_copy(entry, store, KEYS, inspector=opens()).bad == ""
     assert only(store).sidecars == ()
 
 
@@ -164,11 +164,11 @@ def copied(store: DirectoryStore, offsite: DirectoryStore, **more: Any) -> Any:
     return copy_snapshot(only(store), store, offsite, catalog_of(offsite), more.get("key", KEY), lambda: at)
 
 
-def test_a_copy_is_the_same_to_the_byte_and_as_well_proven(store: DirectoryStore, offsite: DirectoryStore) -> None:
+def test_a_copy_has_the_same_bytes_and_verification_level(store: DirectoryStore, offsite: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store, level="opened", pinned=True, bundle_sha256=sha256(b"bundle").hexdigest())
     store.put(f"bundles/{manifest.id}.age", b"bundle")
-    done = copied(store, offsite)
-    assert (done.bytes, done.proof, done.there_before) == (manifest.object_bytes, "read back", False)
+    outcome = copied(store, offsite)
+    assert (outcome.bytes, outcome.proof, outcome.there_before) == (manifest.object_bytes, "read back", False)
     for key in (manifest.object, manifest_key(manifest.id), f"bundles/{manifest.id}.age"):
         assert store.get(key) == offsite.get(key)
     entry = only(offsite)
@@ -176,7 +176,7 @@ def test_a_copy_is_the_same_to_the_byte_and_as_well_proven(store: DirectoryStore
     assert copied(store, offsite).there_before
 
 
-def test_without_the_signing_key_a_copy_is_trusted_all_the_same(store: DirectoryStore, offsite: DirectoryStore) -> None:
+def test_a_copy_made_without_the_signing_key_is_trusted(store: DirectoryStore, offsite: DirectoryStore) -> None:
     add_stored_snapshot(store, level="opened")
     copied(store, offsite, key=None)
     assert (only(offsite).level, only(offsite).sidecars) == ("stored", ())
@@ -190,12 +190,12 @@ def test_changed_bytes_are_not_copied(store: DirectoryStore, offsite: DirectoryS
     assert list(offsite.list("")) == []
 
 
-def test_a_broken_copy_is_mended(store: DirectoryStore, offsite: DirectoryStore) -> None:
+def test_copying_again_repairs_a_damaged_copy(store: DirectoryStore, offsite: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store)
     copied(store, offsite, at=NOW)
     flip(offsite)
     record_verification(
-        only(offsite), offsite, verify_snapshot_copy(only(offsite), offsite, None, opener=opens()), KEY, NOW + HOUR
+        only(offsite), offsite, verify_snapshot_copy(only(offsite), offsite, None, inspector=opens()), KEY, NOW + HOUR
     )
     assert only(offsite).unsound
     assert find_snapshots_to_copy(catalog_of(store), catalog_of(offsite)) == [only(store)]
@@ -206,7 +206,7 @@ def test_a_broken_copy_is_mended(store: DirectoryStore, offsite: DirectoryStore)
     assert only(offsite).unsound == ""
 
 
-def test_a_copy_that_a_drill_found_damaged_is_mended(
+def test_copying_again_repairs_a_copy_that_a_drill_found_damaged(
     store: DirectoryStore, offsite: DirectoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     add_stored_snapshot(store)
@@ -214,9 +214,9 @@ def test_a_copy_that_a_drill_found_damaged_is_mended(
     flip(offsite)
     monkeypatch.setattr("tasks.snapshots.verify.drill.ensure_local_etcd_binaries", Mock())
     monkeypatch.setattr("tasks.snapshots.verify.drill.load_existing_signing_key", lambda _: KEY)
-    entry, spec = replace(only(offsite), recovery_target=RecoveryTarget(1005)), specs.cluster()
-    done = run_drill(Drill(entry, offsite, None, spec.release))
-    assert record_drill(read_repository(spec, {"offsite": offsite}, TRUSTED), entry, done)
+    entry, cluster = replace(only(offsite), recovery_target=RecoveryTarget(1005)), specs.cluster()
+    outcome = run_drill(Drill(entry, offsite, None, cluster.release))
+    assert record_drill(read_repository(cluster, {"offsite": offsite}, TRUSTED), entry, outcome)
     assert "modified" in only(offsite).unsound
     assert not copied(store, offsite, at=datetime.now(UTC)).there_before
     assert only(offsite).unsound == ""
@@ -225,7 +225,7 @@ def test_a_copy_that_a_drill_found_damaged_is_mended(
     assert "drill_success 0" in " ".join(f"{sample.name} {sample.value:.0f}" for sample in drills.samples)
 
 
-def test_another_snapshot_of_that_id_is_not_written_over(store: DirectoryStore, offsite: DirectoryStore) -> None:
+def test_another_snapshot_with_the_same_id_is_not_overwritten(store: DirectoryStore, offsite: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store)
     add_stored_snapshot(offsite, raft_term=99)
     with pytest.raises(StoreConflict):
@@ -261,7 +261,7 @@ def test_a_manifest_that_was_replaced_meanwhile_is_not_copied(store: DirectorySt
     assert list(offsite.list("")) == []
 
 
-def test_only_what_is_sound_and_missing_is_copied_by_itself(store: DirectoryStore, offsite: DirectoryStore) -> None:
+def test_only_valid_missing_snapshots_are_copied_by_default(store: DirectoryStore, offsite: DirectoryStore) -> None:
     first, second = add_stored_snapshot(store, NOW - 2 * HOUR), add_stored_snapshot(store, NOW - HOUR)
     add_stored_snapshot(store, NOW, key=None)
     add_stored_snapshot(store, NOW, 1, bad="cut")
@@ -285,7 +285,7 @@ def test_a_drill_of_a_point_in_time_that_needs_an_old_key_uses_the_newest_state(
 
     monkeypatch.setattr("tasks.snapshots.verify.drill.ensure_local_etcd_binaries", Mock())
     monkeypatch.setattr("tasks.snapshots.verify.drill.download_snapshot", download)
-    library = read_repository(specs.cluster(), {"local": store}, TRUSTED)
+    repository = read_repository(specs.cluster(), {"local": store}, TRUSTED)
     with pytest.raises(DecryptionError):
-        drill_selected_state(library, "random")
+        drill_selected_state(repository, "random")
     assert tried == [old, new]
