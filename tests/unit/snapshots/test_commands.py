@@ -268,7 +268,7 @@ def test_copy_repairs_a_damaged_snapshot(cli: SnapshotsCli) -> None:
     flip(cli.local, manifest.object)
     (damaged,) = catalog_of(cli.local).entries
     verification = verify_snapshot_copy(damaged, cli.local, None, inspector=Mock())
-    assert "the data in local is modified, by a failing disk or on purpose" in verification.bad
+    assert "the data in local is modified, by a failing disk or on purpose" in verification.damage
     record_verification(damaged, cli.local, verification, KEY, datetime.now(UTC))
     assert cli.json("copy", "--from", "local", "--to", "offsite")["copied"] == []
     repaired = cli.json("copy", "--from", "offsite", "--to", "local")

@@ -85,7 +85,7 @@ def looked(store: DirectoryStore, keys: DecryptionKeys | None = None, **more: An
 
 def test_the_contents_of_an_opened_snapshot_are_recorded(store: DirectoryStore) -> None:
     add_stored_snapshot(store)
-    assert looked(store, opener=opens()) == ("opened", "", "opened")
+    assert looked(store, inspector=opens()) == ("opened", "", "opened")
     assert only(store).verified_at == (NOW + HOUR).timestamp()
     assert [sidecar.mark.contents for sidecar in only(store).sidecars if sidecar.mark and sidecar.mark.contents] == [
         VerifiedContents(1005, 900, 77, 42)
@@ -95,7 +95,7 @@ def test_the_contents_of_an_opened_snapshot_are_recorded(store: DirectoryStore) 
 def test_modified_bytes_mark_a_copy_as_damaged_until_it_passes_again(store: DirectoryStore) -> None:
     add_stored_snapshot(store)
     flip(store)
-    level, bad, _ = looked(store, opener=opens())
+    level, bad, _ = looked(store, inspector=opens())
     assert (level, only(store).verified) == ("stored", False)
     assert "modified, by a failing disk or on purpose" in bad
     assert "by a failing disk or on purpose" in only(store).unsound
@@ -121,7 +121,7 @@ def broken(_file: Path, _scratch: Path, _manifest: Manifest) -> SnapshotInspecti
 )
 def test_a_damaged_database_is_recorded(store: DirectoryStore, changes: dict[str, Any], opener: Any, why: str) -> None:
     add_stored_snapshot(store, **changes)
-    level, bad, after = looked(store, opener=opener)
+    level, bad, after = looked(store, inspector=opener)
     assert why in bad
     assert (level, after) == ("opened", "stream")
 
@@ -129,7 +129,7 @@ def test_a_damaged_database_is_recorded(store: DirectoryStore, changes: dict[str
 @pytest.mark.parametrize("known", [HashKV(1005, 900, 77), HashKV(1005, 800, 1), HashKV(1001, 900, 1), None])
 def test_hashes_of_other_revisions_are_not_a_mismatch(store: DirectoryStore, known: HashKV | None) -> None:
     add_stored_snapshot(store, hashkv=known)
-    assert looked(store, opener=opens()) == ("opened", "", "opened")
+    assert looked(store, inspector=opens()) == ("opened", "", "opened")
 
 
 class Silent(DirectoryStore):
@@ -152,7 +152,7 @@ def test_a_wrong_key_an_unavailable_store_or_a_missing_directory_is_not_damage(
         soft_mount.setattr(NoSymlinkTree, "open", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
         with pytest.raises(StoreError, match="Input/output error"):
             verify_snapshot_copy(entry, store, KEYS, inspector=opens())
-    assert verify_snapshot_copy(entry, store, KEYS, inspector=opens()).bad == ""
+    assert verify_snapshot_copy(entry, store, KEYS, inspector=opens()).damage == ""
     assert only(store).sidecars == ()
 
 
