@@ -381,7 +381,7 @@ def connect_to_members(cluster: Cluster) -> Iterator[MemberClients]:
         clients, errors = list[EtcdClient](), list[EtcdFlowsError]()
         for name in (choice.name for choice in sources.choices):
             try:
-                is_direct = sources.way == "stream"
+                is_direct = sources.method == "stream"
                 url, socket = (
                     (cluster.member(name).client_url, None)
                     if is_direct

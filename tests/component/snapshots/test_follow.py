@@ -96,13 +96,13 @@ def test_changes_received_before_a_member_died_are_kept(make_members: Make) -> N
 
 def test_many_changes_come_in_few_messages(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each message costs more CPU than what is in it, on the machine of the worker and on that of the member."""
-    messages, add = list[Any](), ChangeStream._add
+    messages, add = list[Any](), ChangeStream._buffer_response
 
     def counted(stream: ChangeStream, message: Any) -> None:
         messages.append(message)
         add(stream, message)
 
-    monkeypatch.setattr(ChangeStream, "_add", counted)
+    monkeypatch.setattr(ChangeStream, "_buffer_response", counted)
     (member,) = make_members()
     member.start()
     with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
@@ -138,13 +138,13 @@ def test_after_a_long_time_changes_come_in_parts(make_members: Make, monkeypatch
 
 def test_a_member_that_skips_changes_is_noticed(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """As seen with watchers that were behind (etcd-io/etcd#17529): it must not become a gap that nobody knows of."""
-    add = ChangeStream._add
+    add = ChangeStream._buffer_response
 
     def forgetful(stream: ChangeStream, message: Any) -> None:
         if not any(event.kv.value == b"skipped" for event in message.events):
             add(stream, message)
 
-    monkeypatch.setattr(ChangeStream, "_add", forgetful)
+    monkeypatch.setattr(ChangeStream, "_buffer_response", forgetful)
     (member,) = make_members()
     member.start()
     with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
@@ -159,14 +159,14 @@ def test_a_member_that_skips_changes_is_noticed(make_members: Make, monkeypatch:
 
 def test_changes_that_a_member_sends_twice_are_stored_once(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """As a member does that got a snapshot from the leader (etcd-io/etcd#15515)."""
-    add, sent = ChangeStream._add, list[Any]()
+    add, sent = ChangeStream._buffer_response, list[Any]()
 
     def repeating(stream: ChangeStream, message: Any) -> None:
         sent.append(message)
         for earlier in sent:
             add(stream, earlier)
 
-    monkeypatch.setattr(ChangeStream, "_add", repeating)
+    monkeypatch.setattr(ChangeStream, "_buffer_response", repeating)
     (member,) = make_members()
     member.start()
     with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
