@@ -163,4 +163,4 @@ def test_only_a_small_database_is_hashed_before_a_backup(db_bytes: int, hashed: 
     client.status.return_value = member("a", db_bytes=db_bytes)
     capture.GrpcSnapshotCapture(client, specs.host())
     assert client.hash_kv.called is hashed
-    assert ("endpoint hashkv" in capture._build_save_script(specs.host(), "/srv/capture", db_bytes)) is hashed
+    assert ("with_hash=yes" in capture._build_save_script(specs.host(), "/srv/capture", db_bytes)) is hashed
