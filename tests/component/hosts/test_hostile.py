@@ -36,9 +36,12 @@ from tasks.etcd.releases import fetch_etcd_releases
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import read_host_facts
 from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
+from tasks.output.blocks import Block
+from tasks.output.plain import format_plain
 from tasks.output.progress import subscribe_to_progress
 from tasks.pki.authority import load_ca
 from tasks.plans.model import HostAction, Outcome, Plan, RunContext
+from tasks.plans.render import render_plan
 from tasks.preflight.probe import ProbeQuery, run_host_probe
 from tasks.snapshots.backup.data_dir_copy import list_remote_data_dir
 from tasks.ssh.errors import classify_ssh_error
@@ -300,8 +303,8 @@ def apply_steps(plan: Plan, cluster: Cluster) -> Iterator[EtcdFlowsError]:
         cluster, lock, Outcome(plan), fetch_etcd_releases(cluster, plan), load_ca(cluster.pki, with_key=True)
     )
     for step in plan.steps:
-        host = cluster.host(step.host)
         if isinstance(step.action, HostAction):
+            host = cluster.host(step.host)
             try:
                 step.action.apply(Shell(host, lock.guard(host)), host, context)
             except EtcdFlowsError as error:
@@ -315,29 +318,38 @@ def test_no_flow_executes_or_prints_hostile_text(
     module = options.flow.module_name
     flow, foreign = getattr(import_module(f"flows.{module}"), module), list[BaseException]()
 
-    def noted(error: BaseException, *args: Any, **more: Any) -> EtcdFlowsError:
+    def record_foreign_error(error: BaseException, *args: Any, **more: Any) -> EtcdFlowsError:
         """An error of another class becomes one of ours where the results of all hosts are gathered."""
         if not isinstance(error, EtcdFlowsError):
             foreign.append(error)
         return classify_ssh_error(error, *args, **more)
 
+    published_plans = list[Plan]()
+
+    def record_plan(plan: Plan, place: str) -> Iterator[Block]:
+        """A report has only the texts of a plan; its actions are needed to apply it."""
+        published_plans.append(plan)
+        return render_plan(plan, place)
+
     # Other values are refused before a flow sees them.
     monkeypatch.setitem(globals(), "TEXTS", ())
     monkeypatch.setitem(globals(), "OTHERS", ())
-    monkeypatch.setattr("tasks.cluster.facts.classify_ssh_error", noted)
-    monkeypatch.setattr("tasks.ssh.parallel.classify_ssh_error", noted)
+    monkeypatch.setattr("tasks.plans.render.render_plan", record_plan)
+    monkeypatch.setattr("tasks.ssh.parallel.classify_ssh_error", record_foreign_error)
     file = members.root / "changed.yaml"
     file.write_text(members.file.read_text().replace("\netcd:\n", "\netcd:\n  heartbeat_ms: 200\n"))
     flow(str(file), options)
+    assert published_plans or isinstance(options, clusters.CheckCluster)
     for _ in wire.lies(9):
         printed = list[str]()
+        published_plans.clear()
         wire.otherwise = 1
         try:
             with subscribe_to_progress(lambda event: printed.append(event.text)):  # noqa: B023 - it ends with the block
-                result = flow(str(file), options)
-                printed.append(result.as_text())
+                report = flow(str(file), options)
+                printed += [str(report), format_plain(report.render_details())]
                 wire.otherwise = 0
-                if plan := getattr(result, "plan", None):
+                for plan in published_plans:
                     printed += map(str, apply_steps(plan, load_cluster(file).cluster))
         except EtcdFlowsError as error:
             printed.append(str(error))
