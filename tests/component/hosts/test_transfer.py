@@ -53,10 +53,10 @@ def shell(request: pytest.FixtureRequest) -> Iterator[Shell]:
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The size of each range that was sent."""
     sizes: list[int] = []
-    send = transfer._Upload._range
+    send = transfer._Upload._send_range
 
-    def counted(sending: transfer._Upload, offset: int) -> int:
-        end = send(sending, offset)
+    def counted(upload: transfer._Upload, offset: int) -> int:
+        end = send(upload, offset)
         sizes.append(end - offset)
         return end
 
