@@ -1,6 +1,7 @@
 """Generates the parts of docs/ that come from the code: ``make docs`` writes them, and a test compares them.
 
-In a flow's page, the hand-written text above :data:`MARK` is kept; the text below it comes from the flow's declaration.
+In a flow's page, the hand-written text above :data:`MARK` is kept; the text below it comes from the flow's declaration
+and from its example plans in ``tests/support/plans/examples.py``.
 ``cluster-file.md`` is generated entirely from the models.
 """
 
@@ -29,6 +30,8 @@ from tasks.monitoring.rules import ALERT_RUNBOOK_FILE
 from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
 from tasks.output.tables import format_markdown_table, make_table
 from tasks.output.units import format_duration
+from tasks.plans.diagram import format_mermaid
+from tests.support.plans.examples import EXAMPLE_PLANS
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
@@ -171,7 +174,17 @@ def _flow_page(declared: type[FlowOptions]) -> str:
     place = HERE / "flows" / f"{declared.flow.name}.md"
     written = place.read_text().partition(MARK)[0].rstrip() if place.exists() else ""
     written = written or f"# {declared.flow.name}\n\n{_summary(declared)}"
-    return "\n\n".join([written, MARK, *_usage(declared), *_options(declared)]) + "\n"
+    return "\n\n".join([written, MARK, *_usage(declared), *_diagrams(declared), *_options(declared)]) + "\n"
+
+
+def _diagrams(declared: type[FlowOptions]) -> Iterator[str]:
+    """The diagram of each typical plan, below the situation that it shows; nothing if the flow has no example."""
+    examples = EXAMPLE_PLANS.get(declared.flow.name, ())
+    if examples:
+        yield "## A typical plan"
+    for plan_example in examples:
+        yield plan_example.__doc__ or ""
+        yield f"```mermaid\n{format_mermaid(plan_example())}\n```"
 
 
 def _usage(declared: type[FlowOptions]) -> Iterator[str]:

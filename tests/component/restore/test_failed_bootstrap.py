@@ -12,6 +12,7 @@ from flows.declarations.clusters import BootstrapCluster
 from tasks.cluster.inspect import inspect_cluster
 from tasks.errors import CommandFailed
 from tests.lab.releases import VERSIONS
+from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, bare_loopback_hosts
 from tests.support.interruptions.failing_step import failing_step
 
@@ -39,6 +40,11 @@ def bootstrap(members: LoopbackCluster) -> None:
     bootstrap_cluster(str(members.file), BootstrapCluster())
 
 
+def wait_until_running(members: LoopbackCluster, names: list[str]) -> None:
+    """The step that starts a member only asks its service manager to do so."""
+    wait_until(f"exactly {names} run", lambda: sorted(members.pids()) == names, 60)
+
+
 def fail_bootstrap(members: LoopbackCluster, point: str) -> CommandFailed:
     with failing_step(point), pytest.raises(CommandFailed, match="injected failure") as failure:
         bootstrap(members)
@@ -49,9 +55,9 @@ def fail_bootstrap(members: LoopbackCluster, point: str) -> CommandFailed:
 def test_a_new_cluster_is_healthy_after_each_of_its_phases_has_failed_once(members: LoopbackCluster) -> None:
     for point, assigned, running in NEW_CLUSTER_FAILURES:
         assert fail_bootstrap(members, point).host == SECOND
+        wait_until_running(members, running)
         hosts = inspect_cluster(members.cluster).observed.hosts
         assert [host.name for host in hosts if host.runs] == assigned, point
-        assert [host.name for host in hosts if host.etcd] == running, point
     bootstrap(members)
     assert sorted(inspect_cluster(members.cluster).statuses) == [*NAMES]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,7 @@ from tasks.cluster.inspect import inspect_cluster
 from tasks.errors import CommandFailed, EtcdFlowsError, LockLost
 from tasks.restore.hooks import pending_hook_names
 from tests.lab.releases import VERSIONS
+from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, loopback
 from tests.support.interruptions.failing_step import failing_step
 
@@ -71,6 +73,10 @@ class Scene:
             else:
                 states.append("held" if host.held else "stopped")
         return states
+
+    def wait_for_member_states(self, states: list[str]) -> None:
+        """Wait until :meth:`member_states` are these; without a quorum, a run does not wait for members that it starts."""
+        wait_until(f"the members are {states}", lambda: self.member_states() == states, 60)
 
     def assert_serves(self, data: str) -> None:
         assert self.member_states() == [data] * 3
@@ -130,15 +136,16 @@ def test_a_failure_before_the_commit_starts_members_and_clients_on_the_previous_
 
 
 @extended
-def test_a_failed_check_for_newer_data_starts_the_members_on_the_previous_data(scene: Scene) -> None:
+def test_a_failed_check_for_newer_data_starts_the_survivor_on_the_previous_data(scene: Scene) -> None:
     for name in (SECOND, THIRD):  # without a quorum and a named source, the newest data is restored
         stop_processes_under(scene.members.root / name)
+        shutil.rmtree(inspect_cluster(scene.members.cluster.with_only_hosts([name])).facts[name].data_dir.path)
     error = scene.fail_restore("compare", named=False)
     assert error.state == "the members run on their previous data"
-    assert scene.member_states() == ["previous"] * 3
+    scene.wait_for_member_states(["previous", "stopped", "stopped"])
     assert scene.hooks() == (["stop", "start"], ())
-    scene.bootstrap()  # waits for the quorum
-    scene.assert_serves("previous")
+    scene.restore(named=False)
+    assert scene.members.ctl(THIRD, "get data --print-value-only").strip() == "previous"
 
 
 @pytest.mark.parametrize(

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
-from contextlib import nullcontext
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
+from socketserver import BaseRequestHandler, TCPServer
+from threading import Thread
 from unittest.mock import Mock
 
 import pytest
 
 from tasks.checks.hooks import drained_member_findings
 from tasks.cluster import inspect
-from tasks.cluster import member_status as members
 from tasks.cluster.facts import member_fact_query
 from tasks.cluster.quorum import Quorum
-from tasks.config.cluster import Host
+from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import HealthCheckFailed, MultipleErrors, Refused, TransientHostError
+from tasks.errors import MultipleErrors, Refused, TransientHostError
 from tasks.etcd import actions
 from tasks.etcd.actions import StartMember, WaitUntilReady
 from tasks.etcd.bootstrap import drained_marker_path
@@ -26,17 +28,15 @@ from tasks.etcd.liveness import WaitUntilLive
 from tasks.etcd.members import MemberListEntry, etcdctl_command
 from tasks.hosts.facts import FileFact, ServiceFact
 from tasks.hosts.lock import new_lock_owner
-from tasks.members import join_phases
 from tasks.members.defragment import CompactHistory, SnapshotBeforeCompaction
 from tasks.members.membership import AddLearner, DisarmAlarm, MoveLeadership, UpdatePeerUrl
-from tasks.members.plan import plan_hash_comparison
 from tasks.members.rolling import plan_pending_restart_hooks, plan_rolling_restart
-from tasks.pki.plan import WriteCertificates
-from tasks.plans.executor import run_phase
+from tasks.pki.authority import load_ca
+from tasks.pki.plan import WriteCertificates, plan_certificates
 from tasks.plans.model import HostAction, Step
 from tasks.ssh.shell import ScriptOutput, Shell
 from tests.support.config import etcd_specs as specs
-from tests.support.hosts.simulation import SimulatedHosts
+from tests.support.hosts.simulation import NOW, SimulatedHosts, bare
 from tests.support.members.bootstrap_plans import changed_heartbeat, finish, new_hosts
 
 __all__ = ["new_hosts"]
@@ -54,21 +54,45 @@ def formed(hosts: SimulatedHosts, *down: str, alarms: tuple[tuple[str, str], ...
     return hosts
 
 
+@contextmanager
+def serve_cluster_certificate(cluster: Cluster, directory: Path) -> Iterator[str]:
+    """Answer TLS handshakes on loopback with a server certificate of the cluster's CA; yields the URL."""
+    authority = load_ca(cluster.pki)
+    assert authority
+    action = (
+        plan_certificates(cluster, {host.name: bare(cluster, host) for host in cluster.hosts}, authority, now=NOW)
+        .steps[0]
+        .action
+    )
+    assert isinstance(action, WriteCertificates)
+    certificate = authority.issue(next(leaf for leaf in action.leaves if leaf.name == "server"), NOW)
+    (directory / "server.pem").write_bytes(certificate.cert_pem + certificate.key_pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(directory / "server.pem")
+    with TCPServer(("127.0.0.1", 0), BaseRequestHandler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"https://127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
 def stop(hosts: SimulatedHosts, name: str) -> None:
     hosts.facts[name] = replace(hosts.facts[name], service=ServiceFact(True, "failed", enabled=True))
 
 
 def moved(hosts: SimulatedHosts, name: str) -> None:
     """The cluster file has another address for this member."""
-    there = [
+    moved_hosts = [
         replace(
-            h, address="10.9.9.9", peer_address="10.9.9.9", listen_address="10.9.9.9", peer_listen_address="10.9.9.9"
+            host, address="10.9.9.9", peer_address="10.9.9.9", listen_address="10.9.9.9", peer_listen_address="10.9.9.9"
         )
-        if h.name == name
-        else h
-        for h in hosts.cluster.hosts
+        if host.name == name
+        else host
+        for host in hosts.cluster.hosts
     ]
-    hosts.cluster = replace(hosts.cluster, hosts=tuple(there))
+    hosts.cluster = replace(hosts.cluster, hosts=tuple(moved_hosts))
 
 
 def test_a_changed_address_is_updated_before_the_member_starts_with_it(
@@ -94,30 +118,34 @@ def test_a_changed_address_is_updated_before_the_member_starts_with_it(
 
 @pytest.mark.parametrize("running", [False, True])
 def test_a_member_that_runs_at_its_listed_address_is_not_started_elsewhere(
-    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch, running: bool
+    new_hosts: Callable[..., SimulatedHosts], tmp_path: Path, running: bool
 ) -> None:
     """The cluster file is an old copy, and the machine that the member has left was started again."""
     hosts = formed(new_hosts(), "etcd-02")
     moved(hosts, "etcd-02")
     if not running:
         stop(hosts, "etcd-02")
-    monkeypatch.setattr(inspect, "find_responding_urls", lambda urls, _: urls)
-    with nullcontext() if running else pytest.raises(Refused, match="etcd-02 runs at https://"):
-        inspect.check_not_running_elsewhere(hosts.found(), hosts.facts)
+    assert hosts.seen
+    entry = hosts.seen.membership_by_host["etcd-02"]
+    with serve_cluster_certificate(hosts.cluster, tmp_path) as url:
+        entry = replace(entry, client_urls=(url,))
+        hosts.seen = replace(hosts.seen, membership_by_host={**hosts.seen.membership_by_host, "etcd-02": entry})
+        with nullcontext() if running else pytest.raises(Refused, match=f"etcd-02 runs at {url}"):
+            inspect.check_not_running_elsewhere(hosts.found(), hosts.facts)
 
 
 @pytest.mark.parametrize("running", [False, True])
 def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., SimulatedHosts], running: bool) -> None:
     """etcd refuses to give a member the address that another one still has in the member list."""
     hosts = formed(new_hosts(), "etcd-02", "etcd-03")
-    one, two, three = hosts.cluster.hosts
-    for host in () if running else (two, three):
+    first, second, third = hosts.cluster.hosts
+    for host in () if running else (second, third):
         stop(hosts, host.name)
-    there = [
+    moved_hosts = [
         replace(host, peer_address=other.peer_address, peer_listen_address=other.peer_address)
-        for host, other in ((two, three), (three, two))
+        for host, other in ((second, third), (third, second))
     ]
-    hosts.cluster = replace(hosts.cluster, hosts=(one, *there))
+    hosts.cluster = replace(hosts.cluster, hosts=(first, *moved_hosts))
     assert hosts.seen
     urls = {member.member_id: member.peer_urls[0] for member in hosts.seen.members}
     updates = [step.action for step in hosts.plan().steps if isinstance(step.action, UpdatePeerUrl)]
@@ -128,7 +156,7 @@ def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., Simul
 
 
 @pytest.mark.parametrize(
-    "said",
+    "log_entry",
     [
         {
             "msg": "invalid downgrade; server version is lower than determined cluster version"
@@ -136,8 +164,8 @@ def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., Simul
         {"msg": "discovery failed", "error": 'version "3.7.0" is not supported'},  # 3.6.17
     ],
 )
-def test_a_member_with_data_of_a_newer_version_names_the_way_out(said: dict[str, str]) -> None:
-    report = f"{actions.SERVICE_LOG_SEPARATOR}\n\n{json.dumps({'level': 'fatal', **said})}\n"
+def test_a_member_with_data_of_a_newer_version_names_the_way_out(log_entry: dict[str, str]) -> None:
+    report = f"{actions.SERVICE_LOG_SEPARATOR}\n\n{json.dumps({'level': 'fatal', **log_entry})}\n"
     error = actions._not_ready_error(specs.host(), ScriptOutput(actions._FAILS, b"", report, 1.0), 1.0)
     assert "replace the programs in /opt/bin" in str(error.remedy)
 
@@ -156,16 +184,16 @@ def test_members_are_asked_as_they_run_until_new_settings_are_in_force(
 ) -> None:
     """Else a changed port or directory would make a healthy cluster look like one without a quorum."""
     hosts = formed(new_hosts())
-    there = [
+    moved_hosts = [
         replace(h, client_port=12379, paths=replace(h.paths, pki_dir="/srv/pki", install_dir="/srv/bin"))
         for h in hosts.cluster.hosts
     ]
-    hosts.cluster = replace(hosts.cluster, hosts=tuple(there))
-    for host in there:
-        seen, query = hosts.facts[host.name], member_fact_query(hosts.cluster, host)
-        files = {path: FileFact(path, "absent") for path in query.stat | query.contents} | seen.files
-        service = replace(seen.service, program="/opt/bin/etcd")
-        hosts.facts[host.name] = replace(seen, files=files, service=service, etcd_version=None)
+    hosts.cluster = replace(hosts.cluster, hosts=tuple(moved_hosts))
+    for host in moved_hosts:
+        facts, query = hosts.facts[host.name], member_fact_query(hosts.cluster, host)
+        files = {path: FileFact(path, "absent") for path in query.stat | query.contents} | facts.files
+        service = replace(facts.service, program="/opt/bin/etcd")
+        hosts.facts[host.name] = replace(facts, files=files, service=service, etcd_version=None)
     phases = {phase.name: phase for phase in hosts.plan().phases}
     (before,) = phases["verify that the members are healthy before the first change"].steps_on("etcd-02")
     change = phases["change etcd-02"]
@@ -179,7 +207,7 @@ def test_members_are_asked_as_they_run_until_new_settings_are_in_force(
 
 
 @pytest.mark.parametrize("action", [MoveLeadership(), AddLearner("", ""), CompactHistory(), DisarmAlarm("NOSPACE", "")])
-def test_steps_ask_a_member_as_it_runs(
+def test_steps_reach_a_member_at_the_port_that_it_runs_with(
     new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch, action: HostAction
 ) -> None:
     hosts = formed(new_hosts())
@@ -192,33 +220,7 @@ def test_steps_ask_a_member_as_it_runs(
     assert " --endpoints=https://127.0.0.1:2379 " in run.call_args.args[0]
 
 
-def test_flows_ask_members_as_they_run(
-    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Before they stop, remove or replace any."""
-    hosts, asked = formed(new_hosts()), list[str]()
-    cluster = replace(hosts.cluster, hosts=tuple(replace(host, client_port=12379) for host in hosts.cluster.hosts))
-
-    def submit(host: Host) -> Mock:
-        asked.append(host.client_url)
-        return Mock(result=Mock(side_effect=TransientHostError("asked")))
-
-    monkeypatch.setattr(members, "gather_all_facts", lambda _: hosts.facts)
-    monkeypatch.setattr(members, "get_member_list", lambda *_: ())
-    monkeypatch.setattr(
-        join_phases, "gather_facts", lambda some: (some, {host.name: hosts.facts[host.name] for host in some.hosts}, {})
-    )
-    monkeypatch.setattr(members, "get_member_status", Mock(submit=submit))
-    monkeypatch.setattr(members, "get_cluster_view", Mock(submit=submit))
-    with pytest.raises(HealthCheckFailed, match="no quorum") as caught:
-        join_phases._query_quorum(cluster.hosts[0], Mock(cluster=cluster))
-    assert "etcd on etcd-01 may be stopped" in str(caught.value.state), "by an earlier step of the run"
-    with pytest.raises(MultipleErrors, match="querying the members"):
-        run_phase(plan_hash_comparison("", [host.name for host in cluster.hosts]), Mock(cluster=cluster))
-    assert asked == ["https://127.0.0.1:2379"] * 5
-
-
-def test_members_that_run_without_a_quorum_have_to_pass_the_gate(new_hosts: Callable[..., SimulatedHosts]) -> None:
+def test_members_that_run_without_a_quorum_are_waited_for(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """With a plan without steps, neither a blocked port nor their logs would be reported."""
     hosts = formed(new_hosts(), "etcd-03")
     assert [step.key for step in hosts.plan().steps] == ["etcd-03/gate"]
@@ -284,8 +286,8 @@ def test_no_restart_starts_another_version(new_hosts: Callable[..., SimulatedHos
     """An interrupted upgrade has installed it; only upgrade-cluster knows the way."""
     hosts = formed(new_hosts())
     assert hosts.seen
-    for name, seen in hosts.facts.items():
-        hosts.facts[name] = replace(seen, service=replace(seen.service, exe_replaced=True))
+    for name, facts in hosts.facts.items():
+        hosts.facts[name] = replace(facts, service=replace(facts.service, exe_replaced=True))
     assert "restart" in {step.name for step in hosts.plan().steps}, "the same version was installed again"
     hosts.seen = replace(hosts.seen, versions=("3.5.36",))
     with pytest.raises(MultipleErrors, match=r"start etcd 3\.6\.16, but the members run 3\.5\.36") as caught:

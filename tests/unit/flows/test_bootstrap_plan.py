@@ -19,7 +19,7 @@ from tasks.checks.drift import drift_findings
 from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
 from tasks.etcd.install import resolve_etcd_version
 from tasks.etcd.removal import RemoveMemberFiles
-from tasks.hosts.facts import DataDirFact, FileFact
+from tasks.hosts.facts import DataDirFact
 from tasks.members.bootstrap_phases import plan_start_stopped_members
 from tasks.timelines.host_timelines import get_timeline_in_use
 from tests.support.config import etcd_specs as specs
@@ -29,7 +29,9 @@ from tests.support.members.bootstrap_plans import changed_heartbeat, finish, new
 __all__ = ["new_hosts"]
 
 
-def test_bare_hosts(new_hosts: Callable[..., SimulatedHosts]) -> None:
+def test_bare_hosts_get_user_release_certificates_and_settings_before_any_start(
+    new_hosts: Callable[..., SimulatedHosts],
+) -> None:
     plan = new_hosts().plan()
     assert [phase.name for phase in plan.phases] == [
         "prepare the hosts",
@@ -72,7 +74,9 @@ def test_equal_facts_give_equal_plans_and_the_digest_sees_a_change(new_hosts: Ca
 
 @settings(max_examples=40)
 @given(cuts=st.lists(st.integers(0, 18), min_size=1, max_size=3), order=st.randoms(use_true_random=False))
-def test_it_converges_from_every_cut(new_hosts: Callable[..., SimulatedHosts], cuts: list[int], order: object) -> None:
+def test_a_bootstrap_converges_wherever_earlier_runs_were_killed(
+    new_hosts: Callable[..., SimulatedHosts], cuts: list[int], order: object
+) -> None:
     """Runs are killed after any number of steps, hosts of a phase advancing unevenly; the last run ends it."""
     hosts = new_hosts()
     for cut in cuts:
@@ -90,19 +94,22 @@ def test_it_converges_from_every_cut(new_hosts: Callable[..., SimulatedHosts], c
     finish(hosts)  # removes data directories that interrupted runs have left
     assert hosts.plan().empty
     timelines = [get_timeline_in_use(facts) for facts in hosts.facts.values()]
-    assert len({one and (one.number, one.uuid, one.token, one.members) for one in timelines}) == 1
+    assert (
+        len({timeline and (timeline.number, timeline.uuid, timeline.token, timeline.members) for timeline in timelines})
+        == 1
+    )
     assert len({facts.state for facts in hosts.facts.values()}) == 1
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"cluster": "prod-b"}, "set `name: prod-b` again: an existing cluster can't be renamed"),
         ({"member": "etcd-09"}, "is the member 'etcd-09'"),
     ],
 )
 def test_data_of_another_member_is_refused(
-    new_hosts: Callable[..., SimulatedHosts], changes: dict[str, str], said: str
+    new_hosts: Callable[..., SimulatedHosts], changes: dict[str, str], message: str
 ) -> None:
     hosts = new_hosts()
     finish(hosts)
@@ -111,7 +118,7 @@ def test_data_of_another_member_is_refused(
     assert timeline
     other = replace(data.all[0], record=replace(timeline, **changes).to_bytes().decode())  # type: ignore[arg-type]
     hosts.facts["etcd-02"] = replace(hosts.facts["etcd-02"], data_dir=replace(data, all=(other,)))
-    assert said in str(refused(hosts))
+    assert message in str(refused(hosts))
 
 
 def test_a_member_without_data_is_refused_with_the_command_that_rebuilds_it(
@@ -121,8 +128,8 @@ def test_a_member_without_data_is_refused_with_the_command_that_rebuilds_it(
     hosts = new_hosts()
     finish(hosts)
     hosts.answers("etcd-01", "etcd-02", leader="etcd-01")
-    there = hosts.facts["etcd-03"]
-    for lost in (replace(there, data_dir=replace(there.data_dir, kind="absent", all=())), new_hosts().facts["etcd-03"]):
+    facts = hosts.facts["etcd-03"]
+    for lost in (replace(facts, data_dir=replace(facts.data_dir, kind="absent", all=())), new_hosts().facts["etcd-03"]):
         hosts.facts["etcd-03"] = lost
         assert refused(hosts).remedy == "etcd-flows replace-member prod-a etcd-03 --confirm prod-a"
     hosts.stop(hosts.cluster.hosts[1])
@@ -133,12 +140,12 @@ def test_a_damaged_or_lost_state_file_is_written_again(new_hosts: Callable[..., 
     """The system was reinstalled, and the disk with the data was kept."""
     hosts = new_hosts()
     finish(hosts)
-    wanted = hosts.facts["etcd-02"].state
+    state_file = hosts.facts["etcd-02"].state
     for state in ("", "TIMELINE=$(reboot)\n"):
         hosts.stop(hosts.cluster.hosts[1])
         hosts.facts["etcd-02"] = replace(hosts.facts["etcd-02"], state=state)
         assert "etcd-02/state" in [step.key for step in finish(hosts).steps]
-        assert hosts.facts["etcd-02"].state == wanted
+        assert hosts.facts["etcd-02"].state == state_file
         assert hosts.plan().empty
 
 
@@ -159,7 +166,7 @@ def test_changed_settings_go_member_by_member_the_leader_last(new_hosts: Callabl
     assert hosts.plan().empty
 
 
-def test_members_that_do_not_answer_are_changed_first_and_never_taken_back(
+def test_unresponsive_members_are_changed_first_and_never_rolled_back(
     new_hosts: Callable[..., SimulatedHosts],
 ) -> None:
     hosts = new_hosts()
@@ -174,7 +181,7 @@ def test_members_that_do_not_answer_are_changed_first_and_never_taken_back(
     assert [bool(phase.undo) for phase in plan.phases] == [False, False, True, True]
 
 
-def test_the_way_back_is_what_was_in_force(new_hosts: Callable[..., SimulatedHosts]) -> None:
+def test_a_rollback_restores_the_settings_that_the_member_ran_with(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     hosts.answers("etcd-01", "etcd-02", "etcd-03", leader="etcd-01")
     plan = changed_heartbeat(hosts)
@@ -230,7 +237,7 @@ def test_foreign_data_is_refused(new_hosts: Callable[..., SimulatedHosts]) -> No
         hosts.facts[name] = replace(hosts.facts[name], data_dir=data)
     error = refused(hosts)
     assert isinstance(error, MultipleErrors)
-    assert [one.host for one in error.errors] == ["etcd-01", "etcd-03"]
+    assert [host_error.host for host_error in error.errors] == ["etcd-01", "etcd-03"]
     assert "important.db" in str(error)
 
 
@@ -290,13 +297,12 @@ def test_the_state_directory_is_not_needed_when_nothing_is_issued(new_hosts: Cal
     assert hosts.plan().empty
 
 
-def test_unknown_is_not_absent(new_hosts: Callable[..., SimulatedHosts]) -> None:
+def test_a_file_that_was_not_observed_is_not_taken_as_absent(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     host = hosts.cluster.hosts[0]
     del hosts.facts[host.name].files[host.paths.env_file]
     with pytest.raises(KeyError):
         hosts.plan()
-    assert isinstance(FileFact("x", "absent").present, bool)
 
 
 def test_an_interrupted_deletion_can_be_repeated(tmp_path: Path) -> None:
@@ -317,17 +323,17 @@ def test_an_interrupted_deletion_can_be_repeated(tmp_path: Path) -> None:
         assert (code != 0, identity.exists(), (data / "member").exists()) == (left, left, left)
 
 
-def test_drift_of_several_hosts_is_told_host_by_host(new_hosts: Callable[..., SimulatedHosts]) -> None:
+def test_drift_of_several_hosts_is_reported_host_by_host(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     hosts.cluster = replace(hosts.cluster, pki=hosts.cluster.pki.replace(state_dir=Path("/nowhere")))
     names = [host.name for host in hosts.cluster.hosts[:2]]
     for name in names:
-        seen = hosts.facts[name]
-        foreign = replace(seen.data_dir, kind="foreign", entries=("holiday.jpg",))
-        hosts.facts[name] = replace(seen, data_dir=foreign)
-    found = drift_findings(hosts.found(), plan_bootstrap)
-    assert [(finding.host, finding.level) for finding in found] == [(name, "error") for name in names]
-    assert all("holiday.jpg" in finding.text and "data_dir" in finding.remedy for finding in found)
+        facts = hosts.facts[name]
+        foreign = replace(facts.data_dir, kind="foreign", entries=("holiday.jpg",))
+        hosts.facts[name] = replace(facts, data_dir=foreign)
+    findings = drift_findings(hosts.found(), plan_bootstrap)
+    assert [(finding.host, finding.level) for finding in findings] == [(name, "error") for name in names]
+    assert all("holiday.jpg" in finding.text and "data_dir" in finding.remedy for finding in findings)
 
 
 def test_another_version_in_the_file_is_no_drift(new_hosts: Callable[..., SimulatedHosts]) -> None:

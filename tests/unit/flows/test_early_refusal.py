@@ -19,7 +19,7 @@ NONE, UNKNOWN = "no store for snapshots is configured", "the cluster file has no
 
 
 @pytest.mark.parametrize(
-    ("options", "file", "said"),
+    ("options", "file", "message"),
     [
         (DisasterRestore(snapshot="latest", plan_only=True), HOSTS, NONE),
         (DisasterRestore(store="away", plan_only=True), HOSTS + STORE, UNKNOWN),
@@ -29,10 +29,12 @@ NONE, UNKNOWN = "no store for snapshots is configured", "the cluster file has no
         (BootstrapCluster.from_parameters({"from_snapshot": "latest", "store": "away"}), HOSTS + STORE, UNKNOWN),
     ],
 )
-def test_refused_at_once(options: FlowOptions, file: str, said: str, tmp_path: Path) -> None:
+def test_invalid_options_are_refused_before_a_host_is_contacted(
+    options: FlowOptions, file: str, message: str, tmp_path: Path
+) -> None:
     cluster = tmp_path / "prod-a.yaml"
     cluster.write_text(file)
     flow = disaster_restore if isinstance(options, DisasterRestore) else bootstrap_cluster
     with pytest.raises(EtcdFlowsError) as refused:
         flow(str(cluster), options)  # type: ignore[arg-type]
-    assert said in refused.value.message
+    assert message in refused.value.message

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from flows.restore_keys import plan_key_restore
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError, Refused
 from tasks.key_restore import source
@@ -26,6 +25,7 @@ from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config.etcd_specs import settings
 from tests.support.keys.plan_model import HEADER, Model, of
 from tests.support.members.member_facts import CLUSTER, make_cluster_state
+from tests.support.plans.examples import plan_example_key_restore
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
 
 
@@ -47,10 +47,8 @@ def compare(cluster: Cluster, keyspaces: ComparedKeyspaces, prefix: str = "/") -
     return compare_keys(cluster, keyspaces, build_key_selection(prefixes=[prefix]), KeyRestorePolicy())
 
 
-def test_a_safety_snapshot_is_stored_before_the_keys_are_written(cluster: Cluster) -> None:
-    keyspaces = make_keyspaces(of({b"/a": b"1"}), of({}))
-    restore = KeyRestore(cluster, compare(cluster, keyspaces).plan, keyspaces)
-    plan = plan_key_restore(make_cluster_state("runs", "runs", "runs"), restore, ())
+def test_a_safety_snapshot_is_stored_before_the_keys_are_written() -> None:
+    plan = plan_example_key_restore()
     assert [phase.task for phase in plan.phases] == ["safety-snapshot", "write-keys"]
 
 

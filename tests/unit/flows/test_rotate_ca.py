@@ -40,6 +40,7 @@ from tests.support.hosts.broken_hosts import break_hosts
 from tests.support.hosts.simulation import NOW, SimulatedHosts, bare
 from tests.support.members.bootstrap_plans import finish
 from tests.support.members.member_facts import make_cluster_views
+from tests.support.plans.examples import plan_example_renewal, plan_example_trust_stage
 
 STAGES = ("trust", "issue", "retire")
 
@@ -103,7 +104,7 @@ def outline(plan: Plan) -> list[tuple[str, tuple[str, ...], list[str]]]:
 
 def test_trust_and_retire_restart_one_member_at_a_time_and_issue_restarts_none(hosts: SimulatedHosts) -> None:
     progress = start_stage(hosts, "trust")
-    assert outline(plan_trust_stage(serving_state(hosts), progress, NOW)) == RESTARTS
+    assert outline(plan_example_trust_stage()) == RESTARTS
     trust(hosts, progress)
     assert plan_trust_stage(serving_state(hosts), progress, NOW).empty
     progress = start_stage(hosts, "issue")
@@ -113,7 +114,7 @@ def test_trust_and_retire_restart_one_member_at_a_time_and_issue_restarts_none(h
 
 def test_certificates_are_renewed_on_one_member_at_a_time_and_only_if_due(hosts: SimulatedHosts) -> None:
     assert plan_renewal(serving_state(hosts), 0.5, NOW + timedelta(days=1)).empty
-    assert outline(plan_renewal(serving_state(hosts), 0.5, NOW + timedelta(days=200))) == ROLLOUT
+    assert outline(plan_example_renewal()) == ROLLOUT
 
 
 @pytest.mark.parametrize("lost", [False, True])

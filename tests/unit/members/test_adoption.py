@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from flows.adopt_cluster import plan_adoption
 from flows.destroy_cluster import plan_destroy
 from tasks.cluster.advice import advise_next_step
 from tasks.config.cluster import Host
@@ -19,70 +17,23 @@ from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.etcd.previous_setup import (
     PREVIOUS_SETUP_FORMAT,
     SavePreviousSetup,
-    cluster_with_previous_units,
     previous_setup_path,
 )
 from tasks.etcd.unit import MANAGED_FILE_HEADER
-from tasks.hosts.env_file import parse_env_file
-from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, ServiceFact
-from tasks.members.adoption import AdoptionState, find_previous_units, prepare_adoption
-from tasks.members.bootstrap import ClusterIdentity
-from tasks.pki.authority import parse_ca
-from tasks.plans.model import Plan
+from tasks.hosts.facts import DataDirProcess, ServiceFact
 from tasks.timelines.record import StateFile
-from tests.support.config import etcd_specs as specs
 from tests.support.existing_clusters import etcdadm
 from tests.support.hosts.simulation import FIRST, SimulatedHosts
+from tests.support.members.adoption_plans import authority, change_facts, make_etcdadm_hosts, plan_adoption_of
 from tests.support.members.join_plans import recover_from
+from tests.support.plans.examples import plan_example_adoption
 
-VERSION = "3.5.35"
-Files = dict[str, dict[str, tuple[bytes, int]]]
 HostChange = Callable[[SimulatedHosts, Host], None]
-authority = cache(etcdadm.EtcdadmAuthority)
-
-
-@pytest.fixture(scope="module")
-def files_by_host() -> Files:
-    """etcdadm's files on each host; the keys are made once."""
-    ca, hosts = authority(), specs.cluster().hosts
-    peers = [(member.name, member.address) for member in hosts]
-    return {host.name: etcdadm.etcdadm_files(ca, host.name, host.address, peers, "token") for host in hosts}
 
 
 @pytest.fixture
-def hosts(files_by_host: Files, tmp_path: Path) -> SimulatedHosts:
-    """etcdadm's cluster, whose CA and key the operator has."""
-    cluster = specs.cluster(version=VERSION)
-    etcd = cluster.etcd.model_validate({"auto_compaction": {"retention": "0"}})
-    ca = parse_ca(files_by_host["etcd-01"][f"{etcdadm.PKI}/ca.crt"][0], "ca.crt")
-    hosts = SimulatedHosts(replace(cluster, etcd=etcd, pki=cluster.pki.replace(state_dir=tmp_path)), ca)
-    hosts.authority = replace(ca, has_key_file=True)
-    for host in hosts.cluster.hosts:
-        for path, (content, mode) in files_by_host[host.name].items():
-            hosts.put(host, path, content, mode)
-        path = host.paths.data_dir
-        usage: dict[str, Any] = {"users": (DataDirProcess(3, "/opt/bin/etcd", "/system.slice/etcd.service", path),)}
-        usage |= {"base_owner": "root", "all": (DataDir(path, log=True, database=True),)}
-        data = DataDirFact("etcd", ("member",), "root", 0o700, False, 1 << 40, path, **usage)
-        running = parse_env_file(files_by_host[host.name][etcdadm.ENV][0].decode())
-        service = ServiceFact(True, "active", enabled=True, main_pid=3, environ=running, exe_replaced=False)
-        change_facts(hosts, host, etcd_version=VERSION, data_dir=data, service=service)
-    hosts.answers("etcd-01", "etcd-02", "etcd-03", leader="etcd-01")
-    return hosts
-
-
-def change_facts(hosts: SimulatedHosts, host: Host, **changes: Any) -> None:
-    hosts.facts[host.name] = replace(hosts.facts[host.name], **changes)
-
-
-def plan_adoption_of(hosts: SimulatedHosts) -> Plan:
-    cluster = hosts.cluster
-    hosts.cluster = cluster_with_previous_units(cluster, find_previous_units(cluster, hosts.facts))
-    state = AdoptionState(cluster, hosts.facts, hosts.found())
-    hosts.cluster = cluster
-    adoption = prepare_adoption(state, hosts.authority, ClusterIdentity(FIRST, "uuid", "token"))
-    assert adoption
-    return plan_adoption(adoption)
+def hosts(tmp_path: Path) -> SimulatedHosts:
+    return make_etcdadm_hosts(tmp_path)
 
 
 def get_refusal(make_plan: Callable[[], object]) -> str:
@@ -92,8 +43,8 @@ def get_refusal(make_plan: Callable[[], object]) -> str:
     return str(caught.value)
 
 
-def test_the_data_and_the_setup_are_saved_before_members_are_adopted_one_by_one(hosts: SimulatedHosts) -> None:
-    plan = plan_adoption_of(hosts)
+def test_the_data_and_the_setup_are_saved_before_members_are_adopted_one_by_one() -> None:
+    plan = plan_example_adoption()
     assert [phase.task for phase in plan.phases] == [
         "safety-snapshot",
         "save-setup",

@@ -101,10 +101,8 @@ def test_an_alarm_gets_the_command_that_clears_it(last: Condition, alarm: str, c
     )
 
 
-def refuses(state: ClusterState, next_step: advice.Advice, monkeypatch: pytest.MonkeyPatch) -> None:
+def check_advised_flow_accepts(state: ClusterState, next_step: advice.Advice) -> None:
     """Raise the error of the flow that the advice names, if it refuses this."""
-    monkeypatch.setattr(checks, "blocked_peer_errors", lambda *_: ())
-    monkeypatch.setattr(checks, "advise_from_live_state", advise_next_step)
     if next_step.action == "start":
         assert not plan_start_stopped_members(state).empty
     elif next_step.action == "replace":
@@ -112,18 +110,18 @@ def refuses(state: ClusterState, next_step: advice.Advice, monkeypatch: pytest.M
         assert not plan_join_of(state, name, flow).empty
     elif "disaster-restore" in next_step.text:
         dead = tuple(re.findall(r"--dead (\S+)", next_step.text))
-        accept = ("old-members-off",)  # it asks whether these are off
+        accept = ("old-members-off", "blocked-peers")  # neither can be seen in the facts
         source = "/data" if "--from-data-dir" in next_step.text else ""
         checks.check_restore_allowed(state, RestoreRequest(SnapshotChoice(data_dir=source), accept, dead))
 
 
-def test_no_command_refuses_what_is_advised(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_command_refuses_what_is_advised() -> None:
     """Nor is a restore advised while a majority of the hosts serves."""
     for conditions in itertools.combinations_with_replacement(get_args(Condition), len(HOSTS)):
         state = make_cluster_state(*conditions)
         next_step = advise_next_step(state, BACKUP)
         try:
-            refuses(state, next_step, monkeypatch)
+            check_advised_flow_accepts(state, next_step)
         except Exception as error:
             raise AssertionError(f"{' '.join(conditions)}: {next_step.text}") from error
         if rules.majority_timeline(state.observed):

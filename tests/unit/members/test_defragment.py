@@ -26,6 +26,7 @@ from tasks.plans.model import Plan
 from tests.support.hosts.broken_hosts import break_hosts
 from tests.support.hosts.simulation import bare
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_cluster_views, member
+from tests.support.plans.examples import plan_example_maintenance
 
 DOWN: dict[str, EtcdFlowsError] = {HOSTS[2].name: HostUnreachable("no route to host", host=HOSTS[2].name)}
 FACTS = {host.name: member(host) for host in HOSTS[:2]}
@@ -58,7 +59,7 @@ def tasks_and_hosts(plan: Plan) -> list[tuple[str, tuple[str, ...]]]:
 def test_members_are_defragmented_by_one_restart_each_the_leader_last() -> None:
     state = make_cluster_state("runs", "runs", "runs")
     assert plan_maintenance(state, options()).empty, "they are not fragmented"
-    plan = plan_maintenance(state, options(every=True))
+    plan = plan_example_maintenance()
     assert tasks_and_hosts(plan) == [
         ("check-member", ("etcd-01", "etcd-02", "etcd-03")),
         ("restart-member", ("etcd-02",)),

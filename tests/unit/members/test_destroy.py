@@ -22,6 +22,7 @@ from tasks.plans.phases import host_phase
 from tests.support.hosts.simulation import SimulatedHosts
 from tests.support.members.bootstrap_plans import finish, new_hosts
 from tests.support.members.member_facts import make_cluster_state
+from tests.support.plans.examples import plan_example_destruction
 
 __all__ = ["new_hosts"]
 
@@ -37,9 +38,9 @@ def hosts(new_hosts: Callable[..., SimulatedHosts], tmp_path: Path) -> Simulated
 
 
 @pytest.mark.parametrize("delete_data", [True, False])
-def test_a_snapshot_is_stored_before_the_members_are_stopped(hosts: SimulatedHosts, delete_data: bool) -> None:
+def test_a_snapshot_is_stored_before_the_members_are_stopped(delete_data: bool) -> None:
     """Also if the data is kept: a later run that deletes it finds no member to read it from."""
-    plan = plan_destroy(hosts.found(), delete_data=delete_data)
+    plan = plan_example_destruction(delete_data=delete_data)
     assert [phase.task for phase in plan.phases] == ["safety-snapshot", "stop-member", "uninstall-etcd"]
     assert not any(stage.on_failure for stage in plan.stages), "nothing is stopped if the snapshot fails"
 

@@ -21,6 +21,7 @@ from tasks.plans.model import Outcome, PhaseRecord, Plan
 from tests.support.cli.outputs import assert_as_published
 from tests.support.members.join_plans import plan_join_of, recover_from
 from tests.support.members.member_facts import CLUSTER, HOSTS, NOW, make_cluster_state, make_cluster_views, member
+from tests.support.plans.examples import plan_example_addition, plan_example_replacement
 
 #: From the learner's start to the end, for a cluster without alarms.
 AFTER_START = ["catch up etcd-03", "check quorum", "promote learner", "compare members", "check etcd-03"]
@@ -37,7 +38,7 @@ def with_store(state: ClusterState, directory: Path) -> ClusterState:
 
 
 def test_a_member_is_removed_before_its_replacement_is_added_and_the_quorum_is_checked_before_each_change() -> None:
-    plan = plan_join_of(make_cluster_state("runs", "runs", "emptied"), "etcd-03")
+    plan = plan_example_replacement()
     assert [phase.task for phase in plan.phases] == [
         "install-etcd",
         "compare-members",
@@ -63,9 +64,7 @@ def test_no_task_is_named_after_the_host_that_only_runs_etcdctl() -> None:
 
 
 def test_a_new_member_is_added_without_a_removal() -> None:
-    facts = make_cluster_state("runs", "runs", "new").facts
-    state = build_cluster_state(CLUSTER, facts, views=make_cluster_views(("runs", "runs", "removed")))
-    plan = plan_join_of(state, "etcd-03", "add-member")
+    plan = plan_example_addition()
     assert plan.phases[0].task == "install-etcd"
     assert list_labels(plan)[1:] == [
         "create directory etcd-03",

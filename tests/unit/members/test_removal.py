@@ -18,6 +18,7 @@ from tasks.members.checks import quorum_loss_errors
 from tasks.members.removal import prepare_removal, split_off_foreign_host
 from tasks.plans.model import Plan
 from tests.support.members.member_facts import CLUSTER, HOSTS, NOW, Condition, make_cluster_views, member
+from tests.support.plans.examples import plan_example_removal
 
 
 def make_quorum(member_count: int, healthy_numbers: str) -> Quorum:
@@ -58,7 +59,7 @@ def plan_last_member_removal(host_facts: HostFacts | None, condition: Condition 
 
 
 def test_the_data_is_compared_and_the_leadership_moved_before_the_member_is_removed_and_stopped() -> None:
-    plan = plan_last_member_removal(member(HOSTS[2]), "runs")
+    plan = plan_example_removal()
     assert [(phase.task, phase.hosts) for phase in plan.phases] == [
         ("compare-members", ("etcd-01", "etcd-02", "etcd-03")),
         ("move-leadership", ("etcd-03",)),

@@ -28,6 +28,7 @@ from tasks.preflight.probe import ListeningSocket
 from tests.support.config.cluster_files import MINIMAL, cluster
 from tests.support.monitoring.plans import settled, watched
 from tests.support.monitoring.simulated_host import SimulatedMonitoringHost
+from tests.support.plans.examples import plan_example_monitoring
 
 HOOK = "receivers: [{name: ops, webhook: {url: 'http://h/', token: env:TOKEN}}]"
 TOKEN = "/etc/alertmanager/clusters/etcd-prod-a.ops.token"
@@ -44,7 +45,7 @@ def names(
 
 
 def test_a_new_host_is_installed_configured_started_verified_and_tested_in_this_order() -> None:
-    plan = SimulatedMonitoringHost().plan(watched(HOOK), secrets())
+    plan = plan_example_monitoring()
     services = ("node_exporter", "alertmanager", "prometheus")
     accounts_and_releases = [f"{service}-{kind}" for kind in ("account", "release") for service in services]
     assert [(phase.task, phase.name, [step.name for step in phase.steps]) for phase in plan.phases] == [

@@ -9,12 +9,11 @@ import pytest
 
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import PkiSettings
+from tasks.config.release import ReleaseSpec
 from tasks.config.snapshots import SigningSettings, SnapshotSettings, StoreSettings
-from tasks.restore import fetch_source as restoring
-from tasks.snapshots.database.contents import read_database_contents
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.temporary_member import EtcdutlSnapshotStatus
-from tests.support.restore.sources import cluster
+from tests.lab.releases import VERSIONS
+from tests.support.config import etcd_specs
 from tests.support.snapshots.store_builder import TRUSTED
 
 
@@ -27,18 +26,18 @@ def stores(tmp_path: Path) -> tuple[DirectoryStore, DirectoryStore]:
     return local, offsite
 
 
+@pytest.fixture(scope="session")
+def release(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> ReleaseSpec:
+    """The release whose etcdutl checks the snapshots; it is unpacked once."""
+    return ReleaseSpec(VERSIONS[0], str(etcd_release_dir), None, tmp_path_factory.mktemp("cache"))
+
+
 @pytest.fixture
-def spec(tmp_path: Path, stores: object, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """A cluster with these stores; etcdutl is not asked."""
-    monkeypatch.setattr(restoring, "fetch_worker_tools", lambda _spec: None)
-    monkeypatch.setattr(
-        restoring,
-        "check_database_pages",
-        lambda path, _tools: EtcdutlSnapshotStatus(read_database_contents(path).revision, ""),
-    )
+def cluster(tmp_path: Path, stores: object, release: ReleaseSpec) -> Cluster:
+    """A cluster with these stores."""
     settings = SnapshotSettings(
         stores=tuple(StoreSettings(name=name, directory=tmp_path / name) for name in ("local", "offsite")),
         signing=SigningSettings(public_key=TRUSTED),
     )
     state = PkiSettings(state_dir=tmp_path / "state")
-    return replace(cluster(), source=None, pki=state, snapshots=settings)
+    return replace(etcd_specs.cluster(), release=release, pki=state, snapshots=settings)

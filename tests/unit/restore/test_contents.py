@@ -47,7 +47,7 @@ def test_data_that_may_be_damaged_is_refused() -> None:
     assert "--accept corrupt" in (refused.remedy or "")
 
 
-def test_what_serves_is_not_refused() -> None:
+def test_data_that_etcd_can_serve_is_not_refused() -> None:
     fine = replace(FULL, alarms=("NOSPACE",))
     assert corrupt_snapshot_errors(source(fine), ()) == ()
     right = replace(fine, alarms=("CORRUPT", "NOSPACE"))
@@ -58,15 +58,17 @@ def test_what_serves_is_not_refused() -> None:
 @pytest.mark.parametrize(
     ("choice", "revoked"), [("", (EVENTS, LEADER, MASTER)), ("keep", ()), ("drop", (LONG, EVENTS, LEADER, MASTER))]
 )
-def test_which_leases_are_restored(choice: str, revoked: tuple[DatabaseLease, ...]) -> None:
+def test_the_notes_name_the_leases_that_are_restored_and_those_that_are_not(
+    choice: str, revoked: tuple[DatabaseLease, ...]
+) -> None:
     restore = restoration(cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
     assert plan_database_changes(FULL, REVOKED_TTL_BY_LEASE_OPTION[choice], ()).revoke == revoked
-    said = "\n".join(snapshot_contents_notes(cluster(), restore, FULL))
-    assert ("not restored: keys with a lease: " in said) == bool(revoked)
-    assert ("restored with their full TTL" in said) == (choice != "drop")
-    assert "40 keys below /registry/events/ (TTL 1 h" in said
-    assert "1 key without a path (TTL 1 d 1 h)" in said, "a name without a path may be a secret"
-    assert "delete the keys `sync` and `failover` below /db/main/; then start Patroni" in said
+    notes = "\n".join(snapshot_contents_notes(cluster(), restore, FULL))
+    assert ("not restored: keys with a lease: " in notes) == bool(revoked)
+    assert ("restored with their full TTL" in notes) == (choice != "drop")
+    assert "40 keys below /registry/events/ (TTL 1 h" in notes
+    assert "1 key without a path (TTL 1 d 1 h)" in notes, "a name without a path may be a secret"
+    assert "delete the keys `sync` and `failover` below /db/main/; then start Patroni" in notes
 
 
 @pytest.mark.parametrize(
@@ -77,12 +79,14 @@ def test_which_leases_are_restored(choice: str, revoked: tuple[DatabaseLease, ..
         ("file:a.db", False, False),
     ],
 )
-def test_how_to_restore_keys_with_a_lease(name: str, *, clone: bool, possible: bool) -> None:
+def test_the_command_for_leased_keys_is_shown_only_if_it_can_work(name: str, *, clone: bool, possible: bool) -> None:
     """With the path of the cluster file: after a total loss, its name is not enough."""
-    spec = replace(cluster(), source=Path("found/cluster.yaml"))
+    restored_cluster = replace(cluster(), source=Path("found/cluster.yaml"))
     command = f": etcd-flows restore-keys found/cluster.yaml --from {name} --with-leased --prefix ''"
     notes = snapshot_contents_notes(
-        spec, restoration(spec, name, clone=clone, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]), FULL
+        restored_cluster,
+        restoration(restored_cluster, name, clone=clone, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
+        FULL,
     )
     assert any(note.endswith(command) for note in notes) == possible
 
@@ -94,24 +98,26 @@ def test_the_ttl_of_a_lease_that_ended_later_is_unknown() -> None:
     assert any("is unknown: 1 min is used" in note for note in notes)
 
 
-def test_what_is_not_restored_is_known_before_the_data_is_stored() -> None:
+def test_the_plan_names_dropped_leases_before_the_data_is_stored() -> None:
     """A survivor's data is stored after the plan was shown; with --confirm, the restore then continues immediately."""
-    said, kept = (
+    notes, kept = (
         " ".join(snapshot_contents_notes(cluster(), restoration(cluster(), revoked_ttl=ttl), None))
         for ttl in (REVOKED_TTL_BY_LEASE_OPTION[""], 0)
     )
-    assert "keys with a lease of up to 2 h will not be restored" in said
+    assert "keys with a lease of up to 2 h will not be restored" in notes
     assert "will not be restored" not in kept
 
 
-@pytest.mark.parametrize("found", [{"leases": (EVENTS,)}, {"leases": (MASTER,)}, {"encrypted": ("aescbc key1",)}])
-def test_what_kubernetes_needs_before_the_restore_is_said(found: dict[str, Any]) -> None:
-    said = "\n".join(
-        snapshot_contents_notes(cluster(), restoration(cluster()), replace(FULL, **{"leases": ()} | found))
+@pytest.mark.parametrize("contents", [{"leases": (EVENTS,)}, {"leases": (MASTER,)}, {"encrypted": ("aescbc key1",)}])
+def test_the_notes_say_what_kubernetes_needs_before_the_restore(contents: dict[str, Any]) -> None:
+    notes = "\n".join(
+        snapshot_contents_notes(cluster(), restoration(cluster()), replace(FULL, **{"leases": ()} | contents))
     )
-    assert "stop kube-controller-manager (otherwise CronJobs that have run since the snapshot will run again)" in said
-    assert "set status.lastScheduleTime of all CronJobs to the current time, then start kube-controller-manager" in said
-    assert ("encrypted with aescbc key1: BEFORE the restore" in said) == ("encrypted" in found)
+    assert "stop kube-controller-manager (otherwise CronJobs that have run since the snapshot will run again)" in notes
+    assert (
+        "set status.lastScheduleTime of all CronJobs to the current time, then start kube-controller-manager" in notes
+    )
+    assert ("encrypted with aescbc key1: BEFORE the restore" in notes) == ("encrypted" in contents)
 
 
 STATUS = parse_member_status(
@@ -121,7 +127,7 @@ ON: dict[str, Any] = {"auth_enabled": True, "auth_revision": 7, "users": USERS, 
 
 
 @pytest.mark.parametrize(
-    ("contents", "now", "said"),
+    ("contents", "current_auth", "expected_notes"),
     [
         ({}, {}, []),
         ({}, {"auth_revision": 7}, ["will be OFF as in the snapshot"]),
@@ -131,14 +137,17 @@ ON: dict[str, Any] = {"auth_enabled": True, "auth_revision": 7, "users": USERS, 
         (ON | {"root_users": USERS[:3]}, {}, ["; added for etcd-flows: etcd-03-etcdctl"]),
     ],
 )
-def test_who_has_access_after_the_restore_is_said(
-    contents: dict[str, Any], now: dict[str, Any], said: list[str]
+def test_the_notes_say_who_has_access_after_the_restore(
+    contents: dict[str, Any], current_auth: dict[str, Any], expected_notes: list[str]
 ) -> None:
     notes = snapshot_contents_notes(
-        cluster(), restoration(cluster()), replace(FULL, leases=(), **contents), [ClusterView(STATUS, (), (), **now)]
+        cluster(),
+        restoration(cluster()),
+        replace(FULL, leases=(), **contents),
+        [ClusterView(STATUS, (), (), **current_auth)],
     )
-    assert len(notes) == len(said)
-    assert all(part in note for part, note in zip(said, notes, strict=True)), notes
+    assert len(notes) == len(expected_notes)
+    assert all(part in note for part, note in zip(expected_notes, notes, strict=True)), notes
 
 
 def test_without_quorum_the_plan_says_that_authentication_may_be_lost() -> None:
@@ -162,8 +171,8 @@ def test_only_the_keys_that_live_values_need_are_named(tmp_path: Path) -> None:
             b"key", [put(2, b"a", 0, values[0]), *(put(3 + n, b"abc"[n : n + 1], 7, values[1 + n]) for n in range(3))]
         )
         editor.commit()
-    found = read_database_contents(db)
-    assert found.encrypted == ("aescbc key2", "kms vault")
+    contents = read_database_contents(db)
+    assert contents.encrypted == ("aescbc key2", "kms vault")
 
 
 def test_missing_users_are_added_to_the_file(tmp_path: Path) -> None:
@@ -191,8 +200,8 @@ def test_a_lost_host_does_not_get_back_the_access_that_was_taken_away(
     users: tuple[str, ...], added: tuple[str, ...]
 ) -> None:
     """Deleting its user is the only way to lock out a stolen certificate. It rejoins with replace-member."""
-    found = replace(FULL, **ON | {"users": users, "root_users": users})
-    assert plan_database_changes(found, 0, NAMES[:2]).admins == added
+    contents = replace(FULL, **ON | {"users": users, "root_users": users})
+    assert plan_database_changes(contents, 0, NAMES[:2]).admins == added
 
 
 def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
@@ -203,13 +212,13 @@ def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
         editor.replace(b"key", [put(2, b"leader", 7), put(3, b"kept", 0)])
         editor.commit()
     before = db.read_bytes()
-    given = FetchedSource(replace(source(read_database_contents(db)), path=db))
-    made = [prepare_snapshot_file(cluster(), given, "", scratch, names=NAMES) for _ in range(2)]
-    assert made[0] == made[1], "a run that continues gives the other members the same data"
-    after = read_database_contents(made[0].path)
-    assert (after.revision, after.keys, after.leases) == (made[0].revision, made[0].keys, ()) == (4, 1, ())
+    fetched = FetchedSource(replace(source(read_database_contents(db)), path=db))
+    files = [prepare_snapshot_file(cluster(), fetched, "", scratch, names=NAMES) for _ in range(2)]
+    assert files[0] == files[1], "a run that continues gives the other members the same data"
+    after = read_database_contents(files[0].path)
+    assert (after.revision, after.keys, after.leases) == (files[0].revision, files[0].keys, ()) == (4, 1, ())
     assert db.read_bytes() == before, "the operator's file is only read"
-    assert prepare_snapshot_file(cluster(), given, "keep", scratch, names=NAMES).path == db
+    assert prepare_snapshot_file(cluster(), fetched, "keep", scratch, names=NAMES).path == db
 
 
 def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> None:
@@ -219,17 +228,19 @@ def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> Non
         gone = (struct.pack(">QcQ", 9, b"_", 0) + b"t", b"\x0a\x04gone")
         editor.replace(b"key", [*(put(revision, b"renewed", 0) for revision in range(2, 8)), put(8, b"gone", 0), gone])
         editor.commit()
-    spec = specs.cluster(quota="1MiB")
-    assert [is_near_quota(spec, count) for count in (900_000, 950_000)] == [False, True]
+    restored_cluster = specs.cluster(quota="1MiB")
+    assert [is_near_quota(restored_cluster, count) for count in (900_000, 950_000)] == [False, True]
     changes = plan_database_changes(read_database_contents(db), 0, (), compacted=True)
     write_edited_snapshot(db, db, changes)
     with BoltFile(db) as file:
         assert [struct.unpack(">Q", key[:8])[0] for key, _ in file.items(b"key")] == [7, 9]
     after = read_database_contents(db)
     assert (after.revision, after.keys, after.compact_revision) == (9, 1, 9)
-    wanted = restoration(spec, compacted=True)
-    assert restored_quota_notes(spec, wanted) == ()
-    (note,) = restored_quota_notes(spec, replace(wanted, bytes=1_000_000))  # the lost cluster served with that size
+    data = restoration(restored_cluster, compacted=True)
+    assert restored_quota_notes(restored_cluster, data) == ()
+    (note,) = restored_quota_notes(
+        restored_cluster, replace(data, bytes=1_000_000)
+    )  # the lost cluster served with that size
     assert "may soon refuse all writes: set etcd.quota to 2MiB or more" in note
     with pytest.raises(Refused, match="the restored cluster would refuse all writes"):
-        restored_quota_notes(spec, replace(wanted, bytes=1_100_000))
+        restored_quota_notes(restored_cluster, replace(data, bytes=1_100_000))

@@ -11,8 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.errors import Refused
-from tasks.etcd.members import MemberStatus, parse_member_status
-from tasks.restore import verification
+from tasks.etcd.members import MemberStatus
 from tasks.restore.checks import restore_source_errors
 from tasks.restore.estimates import MAX_BUMPED_REVISION, MIN_REVISION_BUMP, WEEK_SECONDS, compute_revision_bump
 from tasks.restore.model import RESTORE_OVERRIDES
@@ -44,13 +43,13 @@ def test_the_same_snapshot_can_be_restored_every_night() -> None:
         newest = 5000 + compute_revision_bump(5000, newest, WEEK_SECONDS)
 
 
-def test_a_week_counts_once_it_has_begun() -> None:
+def test_the_bump_counts_each_week_that_has_begun() -> None:
     assert compute_revision_bump(1, 1, WEEK_SECONDS) == MIN_REVISION_BUMP
     assert compute_revision_bump(1, 1, WEEK_SECONDS + 1) == 2 * MIN_REVISION_BUMP
     assert compute_revision_bump(1, 1, -5.0) == MIN_REVISION_BUMP, "clocks differ"
 
 
-def test_the_end_of_all_revisions() -> None:
+def test_a_bump_beyond_the_highest_revision_is_refused() -> None:
     with pytest.raises(Refused, match="would leave no revisions for new writes"):
         compute_revision_bump(MAX_BUMPED_REVISION, 0, 0)
 
@@ -62,7 +61,7 @@ NEWER = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.7", 1, 1, ()
 
 
 @pytest.mark.parametrize(
-    ("changes", "said", "consent"),
+    ("changes", "message", "consent"),
     [
         ({"trailer": False}, "so damage can't be detected", "no-checksum"),
         ({"cluster": "prod-b"}, "belongs to the cluster 'prod-b'", "other-cluster"),
@@ -72,10 +71,12 @@ NEWER = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.7", 1, 1, ()
         ({"version": "", "contents": NEWER}, "can only be read by etcd 3.7 or later", ""),
     ],
 )
-def test_bytes_that_are_refused(changes: dict[str, object], said: str, consent: str) -> None:
+def test_an_unsuitable_source_is_refused_with_the_override_that_accepts_it(
+    changes: dict[str, object], message: str, consent: str
+) -> None:
     source = replace(GOOD, **changes)  # type: ignore[arg-type]
     (reason,) = restore_source_errors(cluster(), source, "uuid-1", ())
-    assert said in reason.message
+    assert message in reason.message
     assert bool(consent) == (not restore_source_errors(cluster(), source, "uuid-1", tuple(RESTORE_OVERRIDES)))
     if consent:
         assert f"--accept {consent}" in (reason.remedy or "")
@@ -84,7 +85,7 @@ def test_bytes_that_are_refused(changes: dict[str, object], said: str, consent: 
         assert reason.remedy == 'set `version: "3.7.4"` below `etcd` in the cluster file'
 
 
-def test_bytes_that_are_not_refused() -> None:
+def test_a_suitable_source_is_accepted() -> None:
     assert restore_source_errors(cluster(), GOOD, "uuid-1", ()) == ()
     assert restore_source_errors(cluster(), GOOD, "", ()) == (), "hosts that know nothing any more"
     assert restore_source_errors(cluster(), replace(GOOD, cluster="", uuid="", version=""), "uuid-1", ()) == ()
@@ -92,7 +93,7 @@ def test_bytes_that_are_not_refused() -> None:
     assert restore_source_errors(cluster(), begun, "uuid-1", ()) == (), "read from a member whose upgrade was undone"
 
 
-def test_a_version_that_can_not_raise_revisions() -> None:
+def test_a_version_that_cannot_raise_revisions_is_refused_unless_accepted() -> None:
     old = specs.cluster(version="3.5.9")
     (reason,) = restore_source_errors(old, replace(GOOD, version="3.5.9"), "uuid-1", ())
     assert "can't raise revisions" in reason.message
@@ -107,28 +108,28 @@ def test_a_snapshot_that_is_two_minor_versions_older_is_not_restored() -> None:
     assert "restore-keys" in str(reason.remedy)
 
 
-# --- the proof --------------------------------------------------------------------------------------------------------
+# --- verification -----------------------------------------------------------------------------------------------------
 
 
-def proof(name: str, **changes: object) -> RestoredMemberStatus:
+def member_status(name: str, **changes: object) -> RestoredMemberStatus:
     status = MemberStatus(name, "", name, "etcd-01", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1_000_000_105, ())
     plain = RestoredMemberStatus(status, 1_000_000_100, 77, 1_000_000_100, 20, (), ("etcd-01", "etcd-02", "etcd-03"))
     return replace(plain, **changes)  # type: ignore[arg-type]
 
 
-def test_the_proof() -> None:
-    made, wanted = restoration(cluster()).timeline, VerifyRestoredMember(1_000_000_100, 20)
-    good = [proof(f"etcd-0{n}") for n in (1, 2, 3)]
-    assert restore_verification_errors(made, wanted, good) == []
+def test_verification_reports_each_way_in_which_members_disagree() -> None:
+    timeline, expected = restoration(cluster()).timeline, VerifyRestoredMember(1_000_000_100, 20)
+    statuses = [member_status(f"etcd-0{n}") for n in (1, 2, 3)]
+    assert restore_verification_errors(timeline, expected, statuses) == []
     assert (
         restore_verification_errors(
-            made, wanted, [replace(one, members=("", "etcd-01", "etcd-02")) for one in good[:2]]
+            timeline, expected, [replace(entry, members=("", "etcd-01", "etcd-02")) for entry in statuses[:2]]
         )
         == []
     )
-    lone = replace(good[2].status, cluster_id="d")
-    early = replace(good[2].status, revision=5)
-    for changes, said in (
+    lone = replace(statuses[2].status, cluster_id="d")
+    early = replace(statuses[2].status, revision=5)
+    for changes, message in (
         ({"hash": 78}, "do not agree on the hash"),
         ({"compact_revision": 5}, "do not agree on the compact revision"),
         ({"keys": 21}, "do not agree on the number of keys"),
@@ -137,29 +138,28 @@ def test_the_proof() -> None:
         ({"alarms": ("NOSPACE",)}, "NOSPACE"),
         ({"members": ("etcd-03",)}, "has the members etcd-03"),
     ):
-        wrong = restore_verification_errors(made, wanted, [*good[:2], proof("etcd-03", **changes)])
-        assert any(said in one for one in wrong), (changes, wrong)
-    assert restore_verification_errors(made, replace(wanted, keys=19), good) == [
+        errors = restore_verification_errors(timeline, expected, [*statuses[:2], member_status("etcd-03", **changes)])
+        assert any(message in entry for entry in errors), (changes, errors)
+    assert restore_verification_errors(timeline, replace(expected, keys=19), statuses) == [
         "the members have 20 keys, expected 19"
     ]
-    assert restore_verification_errors(made, replace(wanted, keys=None), good) == []
+    assert restore_verification_errors(timeline, replace(expected, keys=None), statuses) == []
 
 
-def test_what_etcdctl_says(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_output_of_etcdctl_gives_hash_and_keys_unless_the_revision_is_compacted() -> None:
     status = (
         '[{"Endpoint":"https://a","Status":{"header":{"cluster_id":1,"member_id":2,"revision":9},"version":"3.6.16"}}]'
     )
     members = '{"members":[{"ID":2,"name":"a"}]}'
     hashed = '[{"Endpoint":"https://a","HashKV":{"header":{},"hash":5,"compact_revision":7}}]'
-    monkeypatch.setattr(verification, "wait_until_ready", lambda *_, **__: parse_member_status("a", status))
     view = f"{status}\n----\n{members}\n----\n\n----\n----\n"
 
-    def told(*answers: str, error: str = "") -> RestoredMemberStatus:
-        outputs = [ScriptOutput(0, text.encode(), error, 0.0) for text in (view, *answers)]
+    def query(*answers: str, error: str = "") -> RestoredMemberStatus:
+        outputs = [ScriptOutput(0, text.encode(), error, 0.0) for text in (status, view, *answers)]
         return query_restored_member(Mock(host=specs.host("a"), run=Mock(side_effect=outputs)), 1.0, 7)
 
-    found = told(hashed, '"ClusterID" : 1\n"Count" : 9\n')
-    assert (found.hash, found.compact_revision, found.keys, found.members) == (5, 7, 9, ("a",))
+    member = query(hashed, '"ClusterID" : 1\n"Count" : 9\n')
+    assert (member.hash, member.compact_revision, member.keys, member.members) == (5, 7, 9, ("a",))
     gone = "Error: etcdserver: mvcc: required revision has been compacted"
-    assert told("null", error=f"Failed to get the hash ({gone})").hash is None
-    assert told(hashed, "", error=gone).hash is None
+    assert query("null", error=f"Failed to get the hash ({gone})").hash is None
+    assert query(hashed, "", error=gone).hash is None

@@ -40,8 +40,8 @@ Stores = tuple[DirectoryStore, DirectoryStore]
 
 @pytest.mark.parametrize("with_key", [False, True])
 @pytest.mark.parametrize("exists", [False, True])
-def test_a_directory_of_another_machine(
-    spec: Cluster, stores: Stores, tmp_path: Path, with_key: bool, exists: bool
+def test_latest_is_refused_if_a_store_is_a_directory_of_another_machine(
+    cluster: Cluster, stores: Stores, tmp_path: Path, with_key: bool, exists: bool
 ) -> None:
     """Restores run on a machine of their own, and the store that both reach has missed the backups since yesterday."""
     old = take(tmp_path, datetime.now(UTC) - 30 * HOUR, 10, stores[1])
@@ -49,62 +49,66 @@ def test_a_directory_of_another_machine(
     if exists:
         (tmp_path / "local").mkdir()
     if with_key:
-        spec.pki.state_dir.mkdir(mode=0o700)
-        (spec.pki.state_dir / SIGNING_KEY_FILE).write_bytes(private_key_to_pem(KEY.private, None))
+        cluster.pki.state_dir.mkdir(mode=0o700)
+        (cluster.pki.state_dir / SIGNING_KEY_FILE).write_bytes(private_key_to_pem(KEY.private, None))
     with pytest.raises(Refused, match="store local is unavailable") as refused:
-        fetch(spec, SnapshotChoice(), tmp_path / "one")
+        fetch(cluster, SnapshotChoice(), tmp_path / "one")
     assert ("local has no backups on this machine" if exists else "does not exist") in refused.value.message
     assert (f"mount {tmp_path}/local here; if local" if exists else "mount its file system") in str(refused.value)
-    assert fetch(spec, SnapshotChoice(store="offsite"), tmp_path / "two").source.name == old
-    with open_cluster_stores(spec, "local") as alone:
-        assert len(read_repository(spec, alone, TRUSTED).catalogs) == (with_key and exists), (
+    assert fetch(cluster, SnapshotChoice(store="offsite"), tmp_path / "two").source.name == old
+    with open_cluster_stores(cluster, "local") as alone:
+        assert len(read_repository(cluster, alone, TRUSTED).catalogs) == (with_key and exists), (
             "where backups are taken, it may be new"
         )
 
 
-def test_a_store_whose_secret_is_missing(spec: Cluster, stores: Stores, tmp_path: Path) -> None:
+def test_a_store_without_its_secret_blocks_latest_but_not_the_backup_to_another_store(
+    cluster: Cluster, stores: Stores, tmp_path: Path
+) -> None:
     """It is in /run/secrets, which is empty after a reboot, or in a block, and Prefect's API is down."""
     old, secret = take(tmp_path, datetime.now(UTC) - HOUR, 10, stores[0]), SecretRef("env", "OFFSITE_KEY")
     offsite = StoreSettings(name="offsite", s3=S3Settings(bucket="backups", access_key=secret, secret_key=secret))
-    spec = replace(spec, snapshots=spec.snapshots.replace(stores=(spec.snapshots.stores[0], offsite)))
+    cluster = replace(cluster, snapshots=cluster.snapshots.replace(stores=(cluster.snapshots.stores[0], offsite)))
     with pytest.raises(Refused, match="store offsite is unavailable") as refused:
-        fetch(spec, SnapshotChoice(), tmp_path / "one")
+        fetch(cluster, SnapshotChoice(), tmp_path / "one")
     assert "set OFFSITE_KEY for" in (refused.value.remedy or "")
-    assert fetch(spec, SnapshotChoice(store="local"), tmp_path / "two").source.name == old
+    assert fetch(cluster, SnapshotChoice(store="local"), tmp_path / "two").source.name == old
     data, now = database("x", 4000), datetime.now(UTC)
     request, capture = (
-        BackupRequest(spec, None, "scheduled", "run"),
+        BackupRequest(cluster, None, "scheduled", "run"),
         SnapshotCapture(iter([data]), len(data), lambda: FACTS),
     )
-    with open_cluster_stores(spec) as both:
-        into = UploadTarget(both, None, KEY, lambda _: None)
-        done = store_snapshot(request, into, capture, new_snapshot_id(now), now)
-    assert done.manifests.keys() == {"local"}
-    assert done.failed["offsite"].remedy == "set OFFSITE_KEY for the process that runs the flow"
+    with open_cluster_stores(cluster) as opened:
+        target = UploadTarget(opened, None, KEY, lambda _: None)
+        backup = store_snapshot(request, target, capture, new_snapshot_id(now), now)
+    assert backup.manifests.keys() == {"local"}
+    assert backup.failed["offsite"].remedy == "set OFFSITE_KEY for the process that runs the flow"
 
 
-def test_a_disk_that_is_not_mounted_with_an_old_copy_below(spec: Cluster, stores: Stores, tmp_path: Path) -> None:
-    spec.pki.state_dir.mkdir(mode=0o700)
+def test_an_old_copy_below_an_unmounted_disk_is_neither_read_nor_written(
+    cluster: Cluster, stores: Stores, tmp_path: Path
+) -> None:
+    cluster.pki.state_dir.mkdir(mode=0o700)
     local, disk, below = (tmp_path / name for name in ("local", "disk", "below"))
     take(tmp_path, datetime.now(UTC) - 2000 * HOUR, 10, stores[0])
     shutil.copytree(local, below)
     newest = take(tmp_path, datetime.now(UTC) - HOUR, 100, stores[0])
-    assert fetch(spec, SnapshotChoice(store="local"), tmp_path / "one").source.name == newest
+    assert fetch(cluster, SnapshotChoice(store="local"), tmp_path / "one").source.name == newest
     local.rename(disk)
     below.rename(local)
     with pytest.raises(StoreMissing, match=f"earlier snapshots are missing.*{newest}"):
-        fetch(spec, SnapshotChoice(store="local"), tmp_path / "two")
-    with open_cluster_stores(spec) as opened, pytest.raises(StoreMissing) as refused:
+        fetch(cluster, SnapshotChoice(store="local"), tmp_path / "two")
+    with open_cluster_stores(cluster) as opened, pytest.raises(StoreMissing) as refused:
         opened["local"].put("a", b"")
-    assert f"rm {cluster_state_dir(spec)}/stores/local" in str(refused.value)
+    assert f"rm {cluster_state_dir(cluster)}/stores/local" in str(refused.value)
 
 
 def test_an_emptied_bucket_is_reported_by_the_next_backup(
-    spec: Cluster, stores: Stores, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    spec.pki.state_dir.mkdir(mode=0o700)
+    cluster.pki.state_dir.mkdir(mode=0o700)
     monkeypatch.setattr(LastSeenRecord, "check_directory_mounted", lambda _: None)  # which refuses a directory
-    with open_cluster_stores(spec) as opened:
+    with open_cluster_stores(cluster) as opened:
         store = opened["local"]
         _, second = (add_stored_snapshot(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (2, 1))
         assert (catalog_of(store).missing, describe_emptied_store(store, TRUSTED)) == (None, "")
@@ -116,7 +120,7 @@ def test_an_emptied_bucket_is_reported_by_the_next_backup(
         assert (catalog_of(store).missing, describe_emptied_store(store, TRUSTED)) == (None, "")
 
 
-def test_the_record_of_a_store(tmp_path: Path) -> None:
+def test_the_record_of_a_store_keeps_its_newest_snapshot_also_after_a_move(tmp_path: Path) -> None:
     record = LastSeenRecord(tmp_path / "stores" / "local", "local", "/srv/prod-a")
     record.remember("20261124T143000Z-00000000")
     record.remember("20261123T143000Z-00000000")
@@ -129,50 +133,59 @@ def test_the_record_of_a_store(tmp_path: Path) -> None:
     assert moved.newest is None
 
 
-def test_clusters_that_share_a_state_directory(spec: Cluster) -> None:
-    spec.pki.state_dir.mkdir(mode=0o700)
-    assert cluster_state_dir(spec).is_dir()
-    assert cluster_state_dir(replace(spec, name="prod-b")) != cluster_state_dir(spec)
+def test_clusters_that_share_a_state_directory_have_separate_records(cluster: Cluster) -> None:
+    cluster.pki.state_dir.mkdir(mode=0o700)
+    assert cluster_state_dir(cluster).is_dir()
+    assert cluster_state_dir(replace(cluster, name="prod-b")) != cluster_state_dir(cluster)
 
 
-def test_a_state_directory_of_another_user(spec: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_state_directory_of_another_user_need_not_be_writable(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With a pinned public key, its CA and records are not needed to read the stores."""
-    spec.pki.state_dir.mkdir(mode=0o700)
+    cluster.pki.state_dir.mkdir(mode=0o700)
     monkeypatch.setattr(Path, "mkdir", Mock(side_effect=PermissionError(errno.EACCES, "Permission denied")))
     with pytest.raises(PkiError, match="chown -R"):
-        cluster_state_dir(spec)
+        cluster_state_dir(cluster)
     monkeypatch.setattr(os, "access", lambda *_: False)
-    assert cluster_state_dir(spec) == spec.pki.state_dir / "clusters" / "prod-a"
+    assert cluster_state_dir(cluster) == cluster.pki.state_dir / "clusters" / "prod-a"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_what_root_does_first_does_not_stop_the_user_that_runs_the_flows(
-    spec: Cluster, stores: Stores, tmp_path: Path
+    cluster: Cluster, stores: Stores, tmp_path: Path
 ) -> None:
-    state = spec.pki.state_dir
+    state = cluster.pki.state_dir
     state.mkdir(mode=0o700)
     backups = tmp_path / "local"
     for path in (backups, *backups.rglob("*"), state, *state.rglob("*")):
         os.chown(path, 1234, 1234)
     add_stored_snapshot(stores[0])
     assert {path.stat().st_uid for path in backups.rglob("*")} == {1234}
-    with open_cluster_stores(spec) as opened, hold_local_command_lock(cluster_state_dir(spec), "verify-snapshots"):
+    with (
+        open_cluster_stores(cluster) as opened,
+        hold_local_command_lock(cluster_state_dir(cluster), "verify-snapshots"),
+    ):
         catalog_of(opened["local"])
-    ensure_signing_key(replace(spec, snapshots=spec.snapshots.replace(signing=SigningSettings())))
-    made = {str(path.relative_to(state)): path.stat().st_uid for path in state.rglob("*")}
-    assert {"clusters/prod-a/stores/local", SIGNING_KEY_FILE} <= made.keys()
-    assert set(made.values()) == {1234}
+    ensure_signing_key(replace(cluster, snapshots=cluster.snapshots.replace(signing=SigningSettings())))
+    owners = {str(path.relative_to(state)): path.stat().st_uid for path in state.rglob("*")}
+    assert {"clusters/prod-a/stores/local", SIGNING_KEY_FILE} <= owners.keys()
+    assert set(owners.values()) == {1234}
 
 
-def test_data_from_before_a_cluster_was_made_anew(spec: Cluster, stores: Stores, tmp_path: Path) -> None:
+def test_data_from_before_a_cluster_was_created_again_is_restored_only_by_its_id(
+    cluster: Cluster, stores: Stores, tmp_path: Path
+) -> None:
     old = take(tmp_path, datetime.now(UTC) - 2 * HOUR, 10, stores[0])
     new = add_stored_snapshot(stores[0], datetime.now(UTC) - HOUR, cluster_uuid="re-created")
-    with open_repository(spec) as library:
-        assert find_stored_state(library.filter_by_cluster_uuid("re-created").catalogs, "latest").id == new.id
-    assert fetch_source(spec, SnapshotChoice(old), (), tmp_path, uuid="re-created").source.name == old
+    with open_repository(cluster) as repository:
+        assert find_stored_state(repository.filter_by_cluster_uuid("re-created").catalogs, "latest").id == new.id
+    assert fetch_source(cluster, SnapshotChoice(old), (), tmp_path, uuid="re-created").source.name == old
 
 
-def test_one_object_that_the_store_refuses(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreadable_manifest_is_ignored_unless_all_are_unreadable(
+    stores: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
     old, newest = (add_stored_snapshot(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (9, 1))
     get = stores[0].get
 
@@ -184,29 +197,31 @@ def test_one_object_that_the_store_refuses(stores: Stores, monkeypatch: pytest.M
     monkeypatch.setattr(stores[0], "get", archived)
     refused = [manifest_key(old.id)]
     catalog = catalog_of(stores[0])
-    assert [one.id for one in catalog.entries] == [newest.id]
-    assert [(one.id, "is archived" in one.why) for one in catalog.ignored] == [(old.id, True)]
+    assert [entry.id for entry in catalog.entries] == [newest.id]
+    assert [(entry.id, "is archived" in entry.why) for entry in catalog.ignored] == [(old.id, True)]
     refused.append(manifest_key(newest.id))
     with pytest.raises(StoreError, match="is archived"):
         catalog_of(stores[0])
 
 
-def test_files_of_another_user(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_of_another_user_are_skipped_or_reported_with_a_remedy(
+    stores: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A colleague has run a backup as root: its data can't be listed, and its manifest can't be read."""
     store, denied = stores[0], (errno.EACCES, "Permission denied")
-    said = str(store.to_store_error("read it", PermissionError(*denied, f"{store.where}/manifests/closed/x.json")))
-    assert f"{store.where} belongs to user {os.geteuid()}" in said
-    made, really = add_stored_snapshot(store, pinned=True), os.open
+    message = str(store.to_store_error("read it", PermissionError(*denied, f"{store.where}/manifests/closed/x.json")))
+    assert f"{store.where} belongs to user {os.geteuid()}" in message
+    manifest, real_open = add_stored_snapshot(store, pinned=True), os.open
 
     def refuse(name: str, *flags: int, **more: int) -> int:
-        if name == made.id and (Path(f"/proc/self/fd/{more['dir_fd']}").readlink().name) == closed:
+        if name == manifest.id and (Path(f"/proc/self/fd/{more['dir_fd']}").readlink().name) == closed:
             raise PermissionError(*denied)
-        return really(name, *flags, **more)
+        return real_open(name, *flags, **more)
 
     monkeypatch.setattr(os, "open", refuse)
     closed = "data"
-    assert [one.key for one in store.list("") if made.id in one.key and "marks" not in one.key] == [
-        manifest_key(made.id)
+    assert [info.key for info in store.list("") if manifest.id in info.key and "marks" not in info.key] == [
+        manifest_key(manifest.id)
     ]
     closed = "marks"
     with pytest.raises(StoreError, match="Permission denied"):  # there may be a pin

@@ -36,11 +36,11 @@ from tests.support.restore.sources import restoration
         ("", False),
     ],
 )
-def test_which_etcd_may_be_killed(version: str, killable: bool) -> None:
+def test_only_versions_that_survive_a_kill_may_be_killed(version: str, killable: bool) -> None:
     """A kill can corrupt the data of 3.5.0 to 3.5.2; one that tells no version is left its time."""
     printed = f"etcd Version: {version}\nGit SHA: 0123abc\nGo Version: go1.24" if version else ""
-    done = subprocess.run(["sh", "-euc", f'{SAFE_TO_KILL_SCRIPT}\nkillable "$1"', "sh", printed], check=False)
-    assert (done.returncode == 0) is killable
+    result = subprocess.run(["sh", "-euc", f'{SAFE_TO_KILL_SCRIPT}\nkillable "$1"', "sh", printed], check=False)
+    assert (result.returncode == 0) is killable
 
 
 _ETCDUTL = """#!/bin/sh
@@ -57,16 +57,16 @@ def test_a_snapshot_is_unpacked_again_while_the_first_attempt_is_still_running(
 ) -> None:
     """The SSH connection was lost, and the step was repeated."""
     host = specs.host(paths=specs.paths(str(tmp_path)))
-    wanted = restoration(specs.cluster(host))
-    new, tool = Path(wanted.data_dir(host)), Path(host.paths.install_dir) / "etcdutl"
+    data = restoration(specs.cluster(host))
+    new, tool = Path(data.data_dir(host)), Path(host.paths.install_dir) / "etcdutl"
     tool.parent.mkdir(parents=True)
     tool.write_text(_ETCDUTL)
     tool.chmod(0o755)
-    killed = Path(pushed_snapshot_path(host, wanted)).with_name("999999999")
+    killed = Path(pushed_snapshot_path(host, data)).with_name("999999999")
     killed.mkdir(parents=True)
-    runs, record = [], wanted.timeline.for_member(host.name)
+    runs, record = [], data.timeline.for_member(host.name)
     for nap in (first, second):
-        script = ["sh", "-euc", unpack_snapshot_script(host, wanted, "")]
+        script = ["sh", "-euc", unpack_snapshot_script(host, data, "")]
         runs.append(subprocess.Popen(script, env=os.environ | {"NAP": nap}, stdin=subprocess.PIPE))
         feed = runs[-1].stdin
         assert feed
@@ -135,12 +135,12 @@ def test_no_later_start_defragments(tmp_path: Path, fails: str) -> None:
     assert log.read_text().splitlines()[-1] == "unset-environment X"
 
 
-def test_space_that_an_interrupted_restore_has_taken_counts(tmp_path: Path) -> None:
+def test_space_that_an_interrupted_restore_has_taken_counts_as_free(tmp_path: Path) -> None:
     """Its own copy is continued; files of other restores that were interrupted are removed."""
     host = specs.host(paths=specs.paths(str(tmp_path)), service="supervisor")
-    wanted, base = restoration(specs.cluster(host)), Path(host.paths.data_dir)
+    data, base = restoration(specs.cluster(host)), Path(host.paths.data_dir)
     put_program(tmp_path / "df", "echo 1000000")
-    mine = Path(pushed_snapshot_path(host, wanted))
+    mine = Path(pushed_snapshot_path(host, data))
     other = base / ".20200101000000.part/snapshot.db"
     for path in (mine, other, base / "20200101000000"):
         path.parent.mkdir(parents=True, exist_ok=True)

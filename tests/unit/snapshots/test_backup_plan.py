@@ -31,6 +31,7 @@ from tasks.snapshots.stores.directory import DirectoryStore, DirectoryUpload
 from tasks.snapshots.stores.phase import apply_store_plan
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
 from tests.support.config import etcd_specs
+from tests.support.plans.examples import plan_example_backup
 from tests.support.snapshots.samples import FACTS, INSIDE, member
 from tests.support.snapshots.store_builder import add_stored_snapshot, database
 
@@ -166,8 +167,8 @@ def stored_ages(backup: BackupWithoutEtcd) -> dict[str, list[int]]:
     return {name: [(now - entry.taken_at).days for entry in stored_entries(backup, name)] for name in backup.stores}
 
 
-def test_a_backup_captures_and_uploads_then_verifies_then_prunes(backup: BackupWithoutEtcd) -> None:
-    plan = plan_backup(backup)
+def test_a_backup_captures_and_uploads_then_verifies_then_prunes() -> None:
+    plan = plan_example_backup()
     assert [(phase.task, phase.labels) for phase in plan.phases] == [
         ("capture-snapshot", ("capture snapshot",)),
         ("upload-snapshot", ("upload snapshot local", "upload snapshot offsite")),
@@ -176,6 +177,10 @@ def test_a_backup_captures_and_uploads_then_verifies_then_prunes(backup: BackupW
         ("prune-store", ("prune local", "prune offsite")),
     ]
     assert plan.phases[0].meanwhile is plan.phases[1]
+
+
+def test_the_plan_names_the_source_and_changes_nothing(backup: BackupWithoutEtcd) -> None:
+    plan = plan_backup(backup)
     text = str(PlannedBackupReport.from_plan(plan, backup))
     assert "read from b (a follower, up to date), streamed over gRPC; if that fails: a" in text
     assert "NOT encrypted" in text

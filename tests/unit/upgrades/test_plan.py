@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
 from flows.upgrade_cluster import plan_upgrade
-from tasks.cluster.state import ClusterState
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, Refused
 from tasks.hosts.lock import ClusterLock
 from tasks.plans.executor import run_stages
@@ -16,7 +14,9 @@ from tasks.plans.model import Outcome, PhaseFailure, RunContext, Stage, Step, ma
 from tasks.plans.phases import ClusterPhase
 from tasks.upgrades.actions import RunDowngradeCommand
 from tasks.upgrades.versions import version_change_path
-from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
+from tests.support.members.member_facts import CLUSTER
+from tests.support.members.versions import make_state_with_versions
+from tests.support.plans.examples import plan_example_upgrade
 
 
 @pytest.mark.parametrize(
@@ -37,28 +37,6 @@ def test_the_path_skips_no_minor_version(running: list[str], target: str, path: 
     assert version_change_path(running, target) == tuple(path)
 
 
-def make_state(
-    target: str, *running: str, installed: str = "", downgrade: str = "", last: Condition = "runs"
-) -> ClusterState:
-    """Three members that run these versions; the first one leads.
-
-    Args:
-        target: The version in the cluster file.
-        installed: Version of the last host's programs, if it runs another one or none.
-        last: Condition of the last host.
-    """
-    state = make_cluster_state("runs", "runs", last)
-    facts, views = dict(state.facts), dict(state.views)
-    for name, version in zip(facts, running, strict=True):
-        facts[name] = replace(facts[name], etcd_version=version, etcd_kept=(version,))
-        if name in views:
-            status = replace(views[name].status, version=version, downgrade=downgrade)
-            views[name] = replace(views[name], status=status)
-    facts[name] = replace(facts[name], etcd_version=installed or version, etcd_kept=(version, installed or version))
-    release = replace(state.cluster.release, version=target)
-    return replace(state, cluster=replace(state.cluster, release=release), facts=facts, views=views)
-
-
 def restarted_hosts(stage: Stage) -> list[str]:
     return [step.host for phase in stage.phases for step in phase.steps if step.name == "restart"]
 
@@ -72,7 +50,7 @@ RESTARTS = ["check-member", "restart-member", "restart-member", "restart-member"
 
 
 def test_an_upgrade_is_rehearsed_and_then_passes_through_each_minor_version() -> None:
-    plan = plan_upgrade(make_state("3.7.4", "3.5.36", "3.5.36", "3.5.36"))
+    plan = plan_example_upgrade()
     assert [(stage.title, task_names(stage)) for stage in plan.stages] == [
         ("", ["rehearse-upgrade"]),
         ("from etcd 3.5.36 to 3.6.17", [*PREPARATION, "check-v2-keys", "record-voters", *RESTARTS, "await-format"]),
@@ -82,7 +60,7 @@ def test_an_upgrade_is_rehearsed_and_then_passes_through_each_minor_version() ->
 
 
 def test_a_downgrade_is_enabled_before_the_first_restart() -> None:
-    (stage,) = plan_upgrade(make_state("3.6.17", "3.7.4", "3.7.4", "3.7.4")).stages
+    (stage,) = plan_upgrade(make_state_with_versions("3.6.17", "3.7.4", "3.7.4", "3.7.4")).stages
     assert task_names(stage) == [*PREPARATION, "enable-downgrade", "await-format", *RESTARTS, "compare-members"]
 
 
@@ -96,16 +74,16 @@ def test_a_downgrade_is_enabled_before_the_first_restart() -> None:
     ids=["patch release", "already started", "overridden"],
 )
 def test_the_rehearsal_is_left_out(running: list[str], accept: list[str]) -> None:
-    assert plan_upgrade(make_state("3.6.17", *running), accept).phases[0].task == "compare-members"
+    assert plan_upgrade(make_state_with_versions("3.6.17", *running), accept).phases[0].task == "compare-members"
 
 
 def test_nothing_is_planned_if_all_members_have_the_version() -> None:
-    plan = plan_upgrade(make_state("3.6.17", "3.6.17", "3.6.17", "3.6.17"))
+    plan = plan_upgrade(make_state_with_versions("3.6.17", "3.6.17", "3.6.17", "3.6.17"))
     assert (plan.stages, plan.notes) == ((), ())
 
 
 def test_each_member_is_restarted_once_for_each_version_the_leader_last() -> None:
-    _, *stages = plan_upgrade(make_state("3.7.4", "3.5.36", "3.5.36", "3.5.36")).stages
+    _, *stages = plan_upgrade(make_state_with_versions("3.7.4", "3.5.36", "3.5.36", "3.5.36")).stages
     for stage, previous_version in zip(stages, ["3.5.36", "3.6.17"], strict=True):
         assert restarted_hosts(stage) == ["etcd-02", "etcd-03", "etcd-01"]
         first_undo_steps = [phase.undo[0].summary for phase in stage.phases if phase.undo]
@@ -119,7 +97,7 @@ def test_each_member_is_restarted_once_for_each_version_the_leader_last() -> Non
 def test_nothing_is_rolled_back_after_an_error_that_the_next_run_can_continue_from(
     task: str, error: EtcdFlowsError
 ) -> None:
-    state = make_state("3.6.17", "3.6.17", "3.5.36", "3.5.36")
+    state = make_state_with_versions("3.6.17", "3.6.17", "3.5.36", "3.5.36")
     plan = plan_upgrade(state)
     (stage,) = plan.stages
     failure = PhaseFailure(next(phase for phase in stage.phases if phase.task == task), error)
@@ -143,14 +121,14 @@ def test_the_stages_that_are_planned_again_replace_the_forecast() -> None:
 
 
 def test_an_interrupted_run_is_continued_with_the_members_that_are_left() -> None:
-    (stage,) = plan_upgrade(make_state("3.6.17", "3.6.17", "3.5.36", "3.6.17")).stages
+    (stage,) = plan_upgrade(make_state_with_versions("3.6.17", "3.6.17", "3.5.36", "3.6.17")).stages
     assert (stage.title, restarted_hosts(stage)) == ("from etcd 3.5.36 to 3.6.17", ["etcd-02"])
 
 
 @pytest.mark.parametrize(("target", "changed_hosts"), [("3.6.17", ["etcd-02", "etcd-03"]), ("3.5.36", ["etcd-01"])])
 def test_what_was_prepared_for_a_restart_is_undone_first(target: str, changed_hosts: list[str]) -> None:
     """Otherwise its next restart, perhaps after a crash, would start the other version."""
-    (stage,) = plan_upgrade(make_state(target, "3.6.17", "3.5.36", "3.5.36", installed="3.6.17")).stages
+    (stage,) = plan_upgrade(make_state_with_versions(target, "3.6.17", "3.5.36", "3.5.36", installed="3.6.17")).stages
     cleanup = stage.phases[2]
     assert (cleanup.steps[0].key, cleanup.steps[0].summary) == ("etcd-03/use", "use the programs of etcd 3.5.36")
     assert restarted_hosts(stage) == changed_hosts
@@ -159,19 +137,19 @@ def test_what_was_prepared_for_a_restart_is_undone_first(target: str, changed_ho
 
 
 def test_a_prepared_restart_is_undone_even_if_all_members_have_the_version() -> None:
-    (phase,) = plan_upgrade(make_state("3.5.36", "3.5.36", "3.5.36", "3.5.36", installed="3.6.17")).phases
+    (phase,) = plan_upgrade(make_state_with_versions("3.5.36", "3.5.36", "3.5.36", "3.5.36", installed="3.6.17")).phases
     assert [step.key for step in phase.steps] == ["etcd-03/use", "etcd-03/config"]
 
 
 def test_a_member_that_an_interrupted_run_has_left_broken_is_rolled_back_first() -> None:
     (stage,) = plan_upgrade(
-        make_state("3.6.17", "3.6.17", "3.5.36", "3.5.36", installed="3.6.17", last="stopped")
+        make_state_with_versions("3.6.17", "3.6.17", "3.5.36", "3.5.36", installed="3.6.17", last="stopped")
     ).stages
     assert [phase.name for phase in stage.phases] == ["return etcd-03 to etcd 3.5.36"]
     assert restarted_hosts(stage) == ["etcd-03"]
     assert stage.replan
     with pytest.raises(Refused, match="Start etcd"):
-        plan_upgrade(make_state("3.6.17", "3.5.36", "3.5.36", "3.5.36", last="stopped"))
+        plan_upgrade(make_state_with_versions("3.6.17", "3.5.36", "3.5.36", "3.5.36", last="stopped"))
 
 
 @pytest.mark.parametrize(
@@ -189,5 +167,7 @@ def test_a_member_that_an_interrupted_run_has_left_broken_is_rolled_back_first()
 def test_a_downgrade_is_enabled_once_and_cancelled_if_it_is_given_up(
     target: str, running: list[str], enabled: str, commands: list[str]
 ) -> None:
-    actions = [step.action for step in plan_upgrade(make_state(target, *running, downgrade=enabled)).steps]
+    actions = [
+        step.action for step in plan_upgrade(make_state_with_versions(target, *running, downgrade=enabled)).steps
+    ]
     assert [action.command for action in actions if isinstance(action, RunDowngradeCommand)] == commands
