@@ -195,6 +195,6 @@ def _redacted_lines(text: str, secrets: Iterable[str]) -> list[str]:
 def pending_hook_names(facts: Mapping[str, HostFacts], cluster: Cluster) -> tuple[str, ...]:
     """Names of the cluster file's hooks that still have to run after a restore, according to any host."""
     recorded_names = set[str]()
-    for name, host_facts in facts.items():
-        recorded_names.update(host_facts.file(pending_hooks_path(cluster.host(name))).text.split())
+    for host in cluster.with_only_hosts(facts).hosts:
+        recorded_names.update(facts[host.name].file(pending_hooks_path(host)).text.split())
     return tuple(hook.name for hook in cluster.restore.after_verification if hook.name in recorded_names)

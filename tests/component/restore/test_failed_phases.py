@@ -75,7 +75,7 @@ class Scene:
         return states
 
     def wait_for_member_states(self, states: list[str]) -> None:
-        """Wait until :meth:`member_states` are these; without a quorum, a run does not wait for members that it starts."""
+        """Wait for these states: without a quorum, a run does not wait for the members that it starts."""
         wait_until(f"the members are {states}", lambda: self.member_states() == states, 60)
 
     def assert_serves(self, data: str) -> None:

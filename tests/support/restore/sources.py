@@ -53,6 +53,7 @@ def take(tmp_path: Path, taken: datetime, until: int, *into: DirectoryStore) -> 
     path = empty(tmp_path / f"{until}.db")
     with BoltEditor(path) as editor:
         editor.append(b"key", list(changes(1, until, taken).records))
+        editor.replace(b"meta", [])  # etcdutl reads the storage version there
         editor.commit()
     append_checksum(path)
     data, known = path.read_bytes(), HashKV(until, 0, 1)

@@ -166,7 +166,7 @@ def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., Simul
 )
 def test_a_member_with_data_of_a_newer_version_names_the_way_out(log_entry: dict[str, str]) -> None:
     report = f"{actions.SERVICE_LOG_SEPARATOR}\n\n{json.dumps({'level': 'fatal', **log_entry})}\n"
-    error = actions._not_ready_error(specs.host(), ScriptOutput(actions._FAILS, b"", report, 1.0), 1.0)
+    error = actions._not_ready_error(specs.host(), ScriptOutput(actions.EXIT_MEMBER_FAILS, b"", report, 1.0), 1.0)
     assert "replace the programs in /opt/bin" in str(error.remedy)
 
 

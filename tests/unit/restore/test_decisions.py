@@ -63,7 +63,7 @@ NEWER = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.7", 1, 1, ()
 @pytest.mark.parametrize(
     ("changes", "message", "consent"),
     [
-        ({"trailer": False}, "so damage can't be detected", "no-checksum"),
+        ({"has_checksum": False}, "so damage can't be detected", "no-checksum"),
         ({"cluster": "prod-b"}, "belongs to the cluster 'prod-b'", "other-cluster"),
         ({"uuid": "uuid-2"}, "uuid-2", "other-cluster"),
         ({"version": "3.5.35"}, "from etcd 3.5.35", "other-version"),
