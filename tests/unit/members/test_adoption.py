@@ -48,7 +48,8 @@ def test_the_data_and_the_setup_are_saved_before_members_are_adopted_one_by_one(
     assert [phase.task for phase in plan.phases] == [
         "safety-snapshot",
         "save-setup",
-        *["record-timeline"] * 2,
+        "record-timeline",
+        "assign-data",
         "install-etcd",
         "check-member",
         *["adopt-member"] * 3,
