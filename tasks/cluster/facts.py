@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import raise_if_errors
+from tasks.errors import EtcdFlowsError, raise_if_errors
 from tasks.etcd import bootstrap, install
 from tasks.etcd.config import check_extra_settings
 from tasks.etcd.identity import same_machine_errors
@@ -70,7 +70,7 @@ def gather_facts(cluster: Cluster) -> tuple[Cluster, dict[str, HostFacts], Error
     return resolved_cluster, facts, errors
 
 
-def warn_unreachable_hosts(errors: ErrorsByHost) -> None:
+def warn_unreachable_hosts(errors: Mapping[str, EtcdFlowsError]) -> None:
     """Warn about the hosts that a flow continues without."""
     for error in errors.values():
         emit("warning", f"skipped, since it is unreachable: {error.message}", host=error.host)

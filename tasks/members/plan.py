@@ -41,7 +41,7 @@ def plan_member_list_change(task: str, name: str, step: Step | None) -> ClusterP
         name: Heading of the phase.
         step: None if there is nothing to change.
     """
-    steps = (step,) if step else ()
+    steps: tuple[Step, ...] = (step,) if step else ()
 
     def change_member_list(context: RunContext) -> None:
         work = partial(apply_steps, context.lock.host(steps[0].host), steps, context)

@@ -25,7 +25,7 @@ from tests.support.interruptions.injection import (
 
 CONFIRM = ("--confirm", "prod-a")
 #: They only read, or are interrupted by :mod:`tests.e2e.every_interruption`.
-LEFT_OUT = {"compare", "quorum", "gate", "account", "release"}
+LEFT_OUT = {"compare", "gate", "account", "release"}
 #: Flows with their words; the next one begins where the last one has ended.
 ROUNDS = {
     "replacement": [("replace-member", "etcd-02", *CONFIRM)],
@@ -51,7 +51,7 @@ def planned_steps(four: RunningCluster, flow: str, *words: str) -> list[tuple[st
     """Host and name of each step to be interrupted that a flow would take now."""
     plan = four.product.must(flow, *words, "--plan").json["plan"]
     host_steps = (step for phase in plan["phases"] for step in phase["steps"] if step["name"] not in LEFT_OUT)
-    return list(dict.fromkeys((step["host"], step["name"]) for step in host_steps))
+    return list(dict.fromkeys((step["host"], step["name"]) for step in host_steps if step["host"]))
 
 
 @pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)

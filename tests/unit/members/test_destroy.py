@@ -93,6 +93,6 @@ def test_monitoring_ends_only_after_the_cluster_was_destroyed(
     monkeypatch.setattr(flow, "inspect_and_plan_monitoring_removal", lambda *_: monitoring_plan)
     monkeypatch.setattr(flow, "apply_plan", record_tasks)
     with pytest.raises(LockHeld) if is_locked else nullcontext():
-        flow.destroy_cluster.function(hosts.cluster, DestroyCluster(confirm="prod-a"))
+        flow.destroy_cluster.function(hosts.cluster, DestroyCluster(confirm="prod-a", delete_data=False))
     all_tasks = ["safety-snapshot", "stop-member", "uninstall-etcd", "stop-monitoring"]
     assert applied_tasks == ([] if is_locked else all_tasks)
