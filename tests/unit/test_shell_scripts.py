@@ -51,7 +51,7 @@ def test_only_long_shell_scripts_are_reported(prefix: str, line: str, count: int
 
 def test_every_script_is_loaded_at_import_by_a_module_next_to_it() -> None:
     """A script that is read later may be that of another version of etcd-flows than the code that parses its output."""
-    loaded_at_import = set()
+    loaded_at_import = set[Path]()
     for path in find_files("*.py"):
         source = path.read_text()
         names = re.findall(r'^\w+ = load_script\(__file__, "(.+)"\)$', source, re.MULTILINE)
