@@ -28,7 +28,6 @@ from tasks.config.cluster import Cluster
 from tasks.config.load import parse_cluster
 from tasks.monitoring.rules import ALERT_RUNBOOK_FILE
 from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
-from tasks.output.tables import format_markdown_table, make_table
 from tasks.output.units import format_duration
 from tasks.plans.diagram import format_mermaid
 from tests.support.plans.examples import EXAMPLE_PLANS
@@ -251,7 +250,11 @@ def _join_lines(text: str) -> str:
 
 def as_markdown_rows(headings: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
     """Format a Markdown table; double backticks of docstrings become single ones."""
-    return format_markdown_table(make_table(headings, [[cell.replace("``", "`") for cell in row] for row in rows]))
+    lines = []
+    for row in (headings, ["---"] * len(headings), *rows):
+        cells = [cell.replace("``", "`").replace("|", "\\|").replace("\n", " ") for cell in row]
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
 
 
 def write() -> None:

@@ -22,7 +22,6 @@ from tasks.config.command_line import format_cli_command
 from tasks.config.commands import format_command
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.output.outputs import as_report
 
 if TYPE_CHECKING:
     from flows.runtime.cluster_flow import ClusterFlow
@@ -62,7 +61,7 @@ def run_flow_command(
         )
         _print_stderr(f"interrupted: {next_step}")
         return 1
-    return print_report(as_report(report), as_json=as_json, verbose=verbose)
+    return print_report(report, as_json=as_json, verbose=verbose)
 
 
 def _run_in_prefect(

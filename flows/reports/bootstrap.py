@@ -15,8 +15,8 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.findings import Finding, worst_finding_level
 from tasks.output.blocks import Block, Command, Headline, Notes, Text
+from tasks.output.findings import format_remedies
 from tasks.output.report import RenderOnly
-from tasks.output.tables import format_remedies
 from tasks.output.units import plural
 from tasks.plans.model import Outcome, Plan
 from tasks.preflight.run import add_waiver_notes

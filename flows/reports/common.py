@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING
 
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
-from tasks.output.outputs import picked
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_size
 from tasks.pki.renewal import host_cert_expiries
@@ -195,26 +194,3 @@ def render_members(members: Iterable[MemberModel]) -> Table:
         rows.append((member.name, member.id, member.endpoint, member.version, member.role, size, expiry))
     headings = ("member", "id", "endpoint", "version", "role", "db size", "certificates until")
     return Table.of(headings, rows, narrow_columns=("member", "role", "version", "db size", "certificates until"))
-
-
-class Result:
-    """Result of a flow, as text and as JSON. ``shape`` is the TypedDict of the JSON."""
-
-    shape: ClassVar[Any]
-
-    @property
-    def exit_code(self) -> int:
-        """1 if something failed without raising an error; otherwise 0."""
-        return 0
-
-    def as_text(self) -> str:
-        """Human-readable text."""
-        raise NotImplementedError
-
-    def details(self) -> str:
-        """What ``--verbose`` shows before that text."""
-        return ""
-
-    def as_json(self) -> dict[str, Any]:
-        """For ``--json``; keys are stable."""
-        return picked(self.shape, self)

@@ -9,7 +9,7 @@ from flows.declarations.backups import RestoreKeys
 from tasks.config.cluster import Cluster
 from tasks.key_restore.write import WRITE_KEYS
 from tasks.keys.apply import KeyWriteProgress
-from tasks.keys.compare import RESTART_CONTROLLERS_WARNING, KeyComparison, format_key, key_to_json
+from tasks.keys.compare import RESTART_CONTROLLERS_WARNING, KeyComparison, format_key
 from tasks.keys.plan import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind, SavedKeyPlan
 from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
@@ -144,7 +144,7 @@ class KeysComparedReport(KeysReport):
         ]
         keys = [
             ComparedKey(
-                **key_to_json(listed.change.key),
+                **KeyName.from_bytes(listed.change.key).model_dump(),
                 what=listed.what,
                 snapshot_bytes=listed.change.old_bytes,
                 current_bytes=listed.change.new_bytes,
@@ -238,7 +238,10 @@ class KeysWrittenReport(KeysReport):
             left=progress.left,
             too_large=progress.too_large,
             lost=progress.lost,
-            keys_left=[UnrestoredKey(**key_to_json(key), why=why) for key, why in progress.unwritten_reasons],
+            keys_left=[
+                UnrestoredKey(**KeyName.from_bytes(key).model_dump(), why=why)
+                for key, why in progress.unwritten_reasons
+            ],
         )
 
     @property

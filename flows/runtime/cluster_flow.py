@@ -12,7 +12,6 @@ from flows.runtime.load import load_flow_cluster
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.output.artifacts import publish_blocks
-from tasks.output.outputs import as_report
 from tasks.output.progress import report_slow_steps
 from tasks.output.report import Report
 from tasks.run import Run, current_run
@@ -22,14 +21,14 @@ if TYPE_CHECKING:
     from prefect import Flow
 
 OptionsT = TypeVar("OptionsT", bound=FlowOptions)
-ResultT = TypeVar("ResultT")
+ReportT = TypeVar("ReportT", bound=Report)
 
 #: Gets the cluster, the id of the run, and the name of its state.
 InterruptionHook = Callable[[Cluster, str, str], None]
 
 
 @dataclass(frozen=True)
-class ClusterFlow(Generic[OptionsT, ResultT]):
+class ClusterFlow(Generic[OptionsT, ReportT]):
     """A flow. Calling it runs it in this process, without Prefect; :attr:`prefect` is the same flow for Prefect.
 
     Args:
@@ -38,10 +37,10 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
     """
 
     options_class: type[OptionsT]
-    function: Callable[[Cluster, OptionsT], ResultT]
+    function: Callable[[Cluster, OptionsT], ReportT]
     on_interrupted: InterruptionHook | None = None
 
-    def __call__(self, cluster: str, options: OptionsT) -> ResultT:
+    def __call__(self, cluster: str, options: OptionsT) -> ReportT:
         """Run the flow.
 
         Args:
@@ -53,14 +52,14 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
         with Run():
             return self.run(cluster, options)
 
-    def run(self, cluster: str, options: OptionsT) -> ResultT:
+    def run(self, cluster: str, options: OptionsT) -> ReportT:
         """Run the flow as part of the current run, publish its report as an artifact, and close all connections."""
         check_override_names(options)
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
                 report = self.function(loaded_cluster, options)
-                self._publish_report(loaded_cluster, as_report(report))
+                self._publish_report(loaded_cluster, report)
                 return report
             finally:
                 close_all_connections()
@@ -72,7 +71,7 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
         publish_blocks(report.artifact_name or flow_name, cluster.name, blocks, f"{flow_name} of {cluster.name}")
 
     @cached_property
-    def prefect(self) -> Flow[..., ResultT]:
+    def prefect(self) -> Flow[..., ReportT]:
         """The Prefect flow, to serve, deploy or call. Each option is a parameter of the same name."""
         from flows.runtime.prefect.flow import build_prefect_flow
 
@@ -81,7 +80,7 @@ class ClusterFlow(Generic[OptionsT, ResultT]):
 
 def cluster_flow(
     declared: type[OptionsT], on_interrupted: InterruptionHook | None = None
-) -> Callable[[Callable[[Cluster, OptionsT], ResultT]], ClusterFlow[OptionsT, ResultT]]:
+) -> Callable[[Callable[[Cluster, OptionsT], ReportT]], ClusterFlow[OptionsT, ReportT]]:
     """Make a function the flow that is declared; see :class:`ClusterFlow`."""
     return lambda function: ClusterFlow(declared, function, on_interrupted)
 

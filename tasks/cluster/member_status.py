@@ -23,9 +23,9 @@ from tasks.etcd.members import (
 )
 from tasks.etcd.tasks import get_cluster_view, get_member_status
 from tasks.hosts.facts import HostFacts
-from tasks.output.artifacts import publish_table
+from tasks.output.artifacts import publish_blocks
+from tasks.output.blocks import Notes, Table
 from tasks.output.progress import emit
-from tasks.output.tables import Table, format_narrow_table, make_table, markdown_code
 from tasks.output.units import format_size
 from tasks.pki.renewal import host_cert_expiries
 from tasks.ssh.parallel import collect_task_results, run_task_on_hosts
@@ -81,18 +81,13 @@ def publish_member_table(cluster: Cluster, members: tuple[MemberStatus, ...], fa
         role = "leader" if member.is_leader else "learner" if member.learner else "follower"
         identity = (member.name, member.member_id, member.endpoint, member.version)
         rows.append((*identity, role, format_size(member.db_bytes), expiry_date))
-    table = make_table(("member", "id", "endpoint", "version", "role", "db size", "certificates until"), rows)
-    notes = (
-        f"{member.name}: {member.endpoint}, id {markdown_code(member.member_id)}, raft index {member.raft_index}"
+    headings = ("member", "id", "endpoint", "version", "role", "db size", "certificates until")
+    table = Table.of(headings, rows, narrow_columns=MEMBER_SUMMARY_COLUMNS)
+    notes = [
+        f"{member.name}: {member.endpoint}, id `{member.member_id}`, raft index {member.raft_index}"
         for member in members
-    )
-    publish_table(
-        "members",
-        cluster.name,
-        format_narrow_table(table, *MEMBER_SUMMARY_COLUMNS),
-        f"Members of {cluster.name}",
-        notes,
-    )
+    ]
+    publish_blocks("members", cluster.name, [table, Notes(notes)], f"Members of {cluster.name}")
     return table
 
 

@@ -20,6 +20,7 @@ from tasks.etcd.versions import (
 )
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
+from tasks.output.progress import MeteredFile, ProgressMeter
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.scripts import load_script, shell_assignments
@@ -270,14 +271,14 @@ def install_etcd_release(shell: Shell, action: InstallRelease, host: Host, relea
             state="the host was not touched",
             remedy="run it again: the plan will be recomputed",
         )
-    with release.tarball.open("rb") as tarball:
+    with release.tarball.open("rb") as tarball, ProgressMeter("copying etcd", host=host.name) as meter:
         output = shell.run(
             _install_arguments(host, release)
             + "exec 2>&1\n"
             + _VERSIONS_SCRIPT
             + _INSTALL_SCRIPT
             + ('use "$version"\n' if action.activate else ""),
-            stdin=[tarball],
+            stdin=[MeteredFile(tarball, meter)],
             timeout=_INSTALL_TIMEOUT_SECONDS,
             check=False,
             what=f"installing etcd {release.version}",

@@ -7,7 +7,7 @@ from tasks.etcd.install import InstallRelease
 from tasks.etcd.tasks import fetch_cluster_release
 from tasks.etcd.worker_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, worker_arch
 from tasks.plans.model import Plan
-from tasks.releases.fetch import CachedRelease, make_download_logger
+from tasks.releases.fetch import CachedRelease
 
 
 def fetch_etcd_releases(cluster: Cluster, plan: Plan) -> dict[str, CachedRelease]:
@@ -19,14 +19,11 @@ def fetch_etcd_releases(cluster: Cluster, plan: Plan) -> dict[str, CachedRelease
     releases = dict[str, CachedRelease]()
     for action in dict.fromkeys(step.action for step in plan.steps if isinstance(step.action, InstallRelease)):
         if action.release_key not in releases:
-            progress = make_download_logger("etcd", action.version, action.arch)
-            releases[action.release_key] = fetch_cluster_release(
-                cluster.with_version(action.version), action.arch, progress
-            )
+            releases[action.release_key] = fetch_cluster_release(cluster.with_version(action.version), action.arch)
     return releases
 
 
 def fetch_worker_tools(cluster: Cluster) -> LocalEtcdBinaries:
     """Download and unpack the release's programs for this machine; its etcdutl checks snapshots."""
-    fetch_cluster_release(cluster, worker_arch(), make_download_logger("etcd", cluster.release.version, worker_arch()))
+    fetch_cluster_release(cluster, worker_arch())
     return ensure_local_etcd_binaries(cluster.release)

@@ -69,9 +69,9 @@ def get_member_hash(member: Host | MemberEndpoint, revision: int, seconds: float
 
 
 @task("fetch-release", "fetch {cluster.release.version} {arch}")
-def fetch_cluster_release(cluster: Cluster, arch: str, progress: Callable[[int, int | None], None]) -> CachedRelease:
+def fetch_cluster_release(cluster: Cluster, arch: str) -> CachedRelease:
     """Provide the verified release on the worker, from the cache or from its source; retries automatically."""
-    return fetch_etcd_release(cluster.release, arch, progress)
+    return fetch_etcd_release(cluster.release, arch)
 
 
 @task("get-metrics", "metrics {member.name}", is_transient_host_error)

@@ -17,7 +17,7 @@ from tasks.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
 from tasks.errors import InputError, ReleaseError
 from tasks.etcd.versions import ETCD_BINARIES, NEWEST_ETCD_VERSIONS, minor_version_of, parse_version, version_features
 from tasks.releases.fetch import BinaryInfo, CachedRelease, fetch_product_release
-from tasks.releases.sources import ReleaseProduct, ReleaseProgressCallback, ignore_progress
+from tasks.releases.sources import ReleaseProduct
 
 ETCD_PRODUCT = ReleaseProduct(
     name="etcd",
@@ -31,16 +31,14 @@ ETCD_PRODUCT = ReleaseProduct(
 )
 
 
-def fetch_etcd_release(
-    release: ReleaseSpec, arch: str, progress: ReleaseProgressCallback = ignore_progress
-) -> CachedRelease:
+def fetch_etcd_release(release: ReleaseSpec, arch: str) -> CachedRelease:
     """As :func:`tasks.releases.fetch.fetch_product_release`, for etcd.
 
     Raises:
         InputError: The version is not supported.
     """
     return fetch_product_release(
-        ETCD_PRODUCT, replace(release, version=version_features(release.version).version), arch, progress
+        ETCD_PRODUCT, replace(release, version=version_features(release.version).version), arch
     )
 
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import base64
 import shlex
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, NotRequired, TypedDict
 
 from tasks.config.commands import format_command
 from tasks.errors import Refused, raise_if_errors
@@ -147,31 +145,9 @@ def compare_keyspaces(
     return KeyComparison(plan, tree, (*tally.written, *tally.skipped))
 
 
-class KeyJson(TypedDict):
-    """A key for ``--json``."""
-
-    key: str
-    key_base64: NotRequired[Annotated[str, "Only if the key is not text; `key` is then escaped."]]
-
-
-class WeightJson(TypedDict):
-    """How much there is."""
-
-    keys: int
-    bytes: int
-
-
 def format_key(key: bytes) -> str:
     """A key as printable text; other characters are escaped."""
     return replace_unprintable(key.decode(errors="backslashreplace"))
-
-
-def key_to_json(key: bytes) -> KeyJson:
-    """A key for ``--json``; also in base64 if it is not text."""
-    try:
-        return {"key": key.decode()}
-    except UnicodeDecodeError:
-        return {"key": format_key(key), "key_base64": base64.b64encode(key).decode()}
 
 
 #: Maximum number of UIDs of unchanged objects to keep in memory; other owners are looked up in the cluster.

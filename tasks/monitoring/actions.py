@@ -21,6 +21,7 @@ from tasks.monitoring.programs import (
     get_monitoring_program,
     pending_reload_path,
 )
+from tasks.output.progress import MeteredFile, ProgressMeter
 from tasks.plans.model import PlainAction, RunContext
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, Shell
@@ -65,9 +66,9 @@ class InstallMonitoringProgram(PlainAction):
             posixpath.relpath(program.binary_path(self.version, name), release_dir) for name in checksums
         )
         what = f"installing {program.title} {self.version}"
-        with release.tarball.open("rb") as tarball:
+        with release.tarball.open("rb") as tarball, ProgressMeter(f"copying {program.title}", host=host.name) as meter:
             script = f"{assignments}set -- {programs}\n{_INSTALL_PROGRAM_SCRIPT}"
-            output = shell.run(script, stdin=[tarball], timeout=600.0, check=False, what=what)
+            output = shell.run(script, stdin=[MeteredFile(tarball, meter)], timeout=600.0, check=False, what=what)
         if output.code:
             raise _install_error(output.code, output.text or output.stderr, host, program, what)
 

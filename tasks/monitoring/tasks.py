@@ -27,7 +27,7 @@ from tasks.monitoring.verification import (
 from tasks.pki.certificates import parse_pem_certificates
 from tasks.pki.client import client_cert_paths
 from tasks.plans.model import Plan
-from tasks.releases.fetch import CachedRelease, fetch_product_release, make_download_logger
+from tasks.releases.fetch import CachedRelease, fetch_product_release
 from tasks.run import task
 from tasks.snapshots.backup.source_member import get_operator_client_files
 from tasks.ssh.errors import is_transient_host_error
@@ -52,8 +52,7 @@ def fetch_monitoring_releases(cluster: Cluster, plan: Plan) -> dict[str, CachedR
 @task("fetch-program", "fetch {program.product.name}")
 def _fetch_program(program: MonitoringProgram, release: ReleaseSpec, arch: str) -> CachedRelease:
     """Get a verified release from the worker's cache or from its source. The download has its own retries."""
-    progress = make_download_logger(program.title, release.version, arch)
-    return fetch_product_release(program.product, release, arch, progress)
+    return fetch_product_release(program.product, release, arch)
 
 
 @task("inspect-monitoring-host", "inspect {cluster.monitoring_host.host.name}", is_transient_host_error)

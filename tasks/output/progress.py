@@ -6,12 +6,13 @@ Listeners are the terminal of the command line, Prefect's run log in a flow run,
 from __future__ import annotations
 
 import contextvars
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Literal
+from typing import BinaryIO, Literal
 
 from tasks.output.blocks import Block
 from tasks.output.plain import format_plain
@@ -116,6 +117,7 @@ class ProgressMeter:
         self._unit = unit
         self._started = time.monotonic()
         self._next_event = self._started + _FIRST_TRANSFER_EVENT
+        self._context = contextvars.copy_context()  # has Prefect's run log, which other threads lack
         self._latest: TransferProgress | None = None
 
     def __enter__(self) -> ProgressMeter:
@@ -139,7 +141,22 @@ class ProgressMeter:
             self._latest = None
 
     def _publish(self, transfer: TransferProgress) -> None:
-        _dispatch(ProgressEvent("progress", self._activity, self._host, transfer=transfer))
+        self._context.copy().run(_dispatch, ProgressEvent("progress", self._activity, self._host, transfer=transfer))
+
+
+class MeteredFile:
+    """A file that reports to a meter how far it has been read."""
+
+    def __init__(self, file: BinaryIO, meter: ProgressMeter) -> None:
+        self._file = file
+        self._meter = meter
+        self._size = os.fstat(file.fileno()).st_size
+
+    def read(self, size: int = -1, /) -> bytes:
+        """Read up to ``size`` bytes; empty at the end."""
+        data = self._file.read(size)
+        self._meter.update(self._file.tell(), self._size)
+        return data
 
 
 def format_amounts(transfer: TransferProgress) -> str:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 from collections.abc import Iterable
 
 
@@ -74,12 +72,3 @@ def _split_number(name: str) -> tuple[str, str]:
     """The name without its number, and that number."""
     number = re.sub(r".*\D", "", name)
     return name.removesuffix(number), number
-
-
-def terminal_width() -> int:
-    """Characters per line: $COLUMNS, or the width of the terminal. If stdout is no terminal, at most 100."""
-    try:
-        fallback = min(os.get_terminal_size(2).columns or 100, 100)  # stderr may still be one
-    except OSError:
-        fallback = 100
-    return shutil.get_terminal_size((fallback, 24)).columns

@@ -15,21 +15,18 @@ import struct
 import tarfile
 import tempfile
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO
 
 from tasks.config.release import ReleaseSpec
 from tasks.errors import ReleaseError
-from tasks.output.progress import emit
-from tasks.output.units import format_size
+from tasks.output.progress import ProgressMeter
 from tasks.releases.sources import (
     ReleaseProduct,
-    ReleaseProgressCallback,
     TarballSource,
     download_release_tarball,
-    ignore_progress,
     list_release_sources,
     read_release_checksums,
 )
@@ -67,13 +64,8 @@ class CachedRelease:
     binaries: Mapping[str, BinaryInfo]  # the programs in it, by name
 
 
-def fetch_product_release(
-    product: ReleaseProduct, release: ReleaseSpec, arch: str, progress: ReleaseProgressCallback = ignore_progress
-) -> CachedRelease:
+def fetch_product_release(product: ReleaseProduct, release: ReleaseSpec, arch: str) -> CachedRelease:
     """Get the release for one architecture, from the cache or from its source.
-
-    Args:
-        progress: Called with the bytes done and the total (None if the source does not report it).
 
     Raises:
         ReleaseError: The release is not available, has no checksum, or does not match it. No host was changed.
@@ -87,7 +79,7 @@ def fetch_product_release(
         release.cache.mkdir(parents=True, exist_ok=True, mode=0o755)
         with (release.cache / f".lock-{product.top_directory(release.version, arch)}").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            return _fetch_under_lock(release, ReleaseRequest(product, release.version, arch), progress)
+            return _fetch_under_lock(release, ReleaseRequest(product, release.version, arch))
     except OSError as error:
         raise ReleaseError(
             f"the cache {release.cache} can't be used: {error.strerror or error}",
@@ -96,9 +88,7 @@ def fetch_product_release(
         ) from error
 
 
-def _fetch_under_lock(
-    release: ReleaseSpec, request: ReleaseRequest, progress: ReleaseProgressCallback
-) -> CachedRelease:
+def _fetch_under_lock(release: ReleaseSpec, request: ReleaseRequest) -> CachedRelease:
     sources = list_release_sources(request.product, release.source, request.version, request.arch)
     record, pinned = _checksum_record_path(release, request), (release.sha256 or "").lower()
     # The checksum file of a local directory can always be read, so it is used instead of the recorded checksum.
@@ -106,11 +96,11 @@ def _fetch_under_lock(
     if known_sha256 and (cached := _find_in_cache(release.cache, known_sha256, request)):
         return cached
     if pinned:  # then no checksum file is needed: the first place that has the tarball is used
-        return _download_into_cache(release.cache, sources, pinned, request, progress)
+        return _download_into_cache(release.cache, sources, pinned, request)
     source, expected = find_release_checksum(sources, request)
     cached_release = _find_in_cache(release.cache, expected, request)
     cached_release = cached_release or _download_into_cache(
-        release.cache, (source,), expected, request, progress, source.redacted_checksum_file
+        release.cache, (source,), expected, request, source.redacted_checksum_file
     )
     record.write_text(json.dumps({"version": request.version, "arch": request.arch, "sha256": expected}))
     return cached_release
@@ -184,7 +174,6 @@ def _download_into_cache(
     sources: Sequence[TarballSource],
     expected: str,
     request: ReleaseRequest,
-    progress: ReleaseProgressCallback,
     checksum_file: str = "",
 ) -> CachedRelease:
     """Copy the tarball from the first place that has it, verify it, and add it to the cache.
@@ -194,8 +183,11 @@ def _download_into_cache(
     """
     with tempfile.TemporaryDirectory(prefix=".part-", dir=cache) as folder:
         partial = Path(folder) / request.tarball_name
-        with partial.open("wb") as file:
-            source = download_release_tarball(sources, file, progress)
+        with (
+            partial.open("wb") as file,
+            ProgressMeter(f"downloading {request.product.name} {request.version}") as meter,
+        ):
+            source = download_release_tarball(sources, file, meter)
         actual = _file_sha256(partial)
         if actual != expected:
             url, checksum_file_name = (
@@ -316,17 +308,3 @@ def _check_architecture(product: ReleaseProduct, header: bytes, name: str, arch:
             f"{name} in {tarball} is built for {names.get(machine, f'machine {machine}')}, the hosts are {arch}",
             remedy=f"use the linux-{arch} tarball",
         )
-
-
-def make_download_logger(product_name: str, version: str, arch: str) -> Callable[[int, int | None], None]:
-    """Create a progress callback that logs a line for every 8 MiB of a download."""
-    logged_bytes = 0
-
-    def progress(downloaded_bytes: int, total: int | None) -> None:
-        nonlocal logged_bytes
-        if downloaded_bytes - logged_bytes >= 8 << 20:
-            logged_bytes = downloaded_bytes
-            total_suffix = f" of {format_size(total)}" if total else ""
-            emit("info", f"fetching {product_name} {version} {arch}: {format_size(downloaded_bytes)}{total_suffix}")
-
-    return progress

@@ -7,7 +7,7 @@ import random
 import re
 import ssl
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from io import BytesIO
@@ -16,6 +16,7 @@ from typing import IO
 from urllib.parse import urlsplit
 
 from tasks.errors import ReleaseError
+from tasks.output.progress import ProgressMeter
 
 _ATTEMPTS = 5
 _FIRST_WAIT = 0.5  # seconds; doubled each time
@@ -25,14 +26,6 @@ _CHUNK_BYTES = 1 << 18
 _HTTP_SCHEMES = ("http://", "https://")
 _BARE_SUM = re.compile(r"[0-9a-fA-F]{64}")  # a checksum file for a single tarball may contain only this
 _SUM_LINE = re.compile(r"([0-9a-fA-F]{64})[ \t]+[*]?(\S+)")
-
-#: Called with the bytes done and the total (None if the source does not report it).
-ReleaseProgressCallback = Callable[[int, int | None], None]
-
-
-def ignore_progress(downloaded_bytes: int, total: int | None) -> None:
-    """Do nothing: the default progress callback."""
-    del downloaded_bytes, total
 
 
 @dataclass(frozen=True)
@@ -122,7 +115,7 @@ class _TransientDownloadError(Exception):
 def download_release_tarball(
     sources: Sequence[TarballSource],
     output: IO[bytes],
-    progress: ReleaseProgressCallback = ignore_progress,
+    meter: ProgressMeter | None = None,
     *,
     probe: bool = False,
 ) -> TarballSource:
@@ -132,9 +125,9 @@ def download_release_tarball(
     """
     for source in sources[:-1]:
         with suppress(ReleaseFileMissing):
-            download_release_file(source.tarball, source.key, output, progress, probe=probe)
+            download_release_file(source.tarball, source.key, output, meter, probe=probe)
             return source
-    download_release_file(sources[-1].tarball, sources[-1].key, output, progress, probe=probe)
+    download_release_file(sources[-1].tarball, sources[-1].key, output, meter, probe=probe)
     return sources[-1]
 
 
@@ -142,7 +135,7 @@ def download_release_file(
     location: str,
     product_key: str,
     output: IO[bytes],
-    progress: ReleaseProgressCallback = ignore_progress,
+    meter: ProgressMeter | None = None,
     *,
     probe: bool = False,
 ) -> None:
@@ -163,7 +156,8 @@ def download_release_file(
         try:
             for chunk, total in _read_chunks(location, product_key):
                 output.write(chunk)
-                progress(output.tell(), total)
+                if meter:
+                    meter.update(output.tell(), total)
                 if probe:
                     break
         except _TransientDownloadError as error:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tasks.errors import CommandTimeout, HostError, InputError, TransientHostError
+from tasks.output.progress import MeteredFile, ProgressMeter
 from tasks.ssh.compression import (
     DECOMPRESS_COMMANDS,
     TRANSFER_CODECS,
@@ -58,8 +59,8 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
     """
     if not remote.startswith("/") or remote.endswith("/"):
         raise InputError(f"{remote!r} is not an absolute path of a file")
-    with _open_local_file(local) as file:
-        upload = _Upload(shell, file, _Destination(remote, local.stat().st_size, sha256), pack)
+    with _open_local_file(local) as file, ProgressMeter(f"copying {local.name}", host=shell.host.name) as meter:
+        upload = _Upload(shell, file, _Destination(remote, local.stat().st_size, sha256), pack, meter)
         for is_last_attempt in (False, True):
             upload.send()
             if upload.finish(is_last_attempt=is_last_attempt):
@@ -168,8 +169,11 @@ sync -- "$d"
 class _Upload:
     """The transfer of one file to one host."""
 
-    def __init__(self, shell: Shell, file: BufferedReader, destination: _Destination, pack: bool) -> None:
+    def __init__(
+        self, shell: Shell, file: BufferedReader, destination: _Destination, pack: bool, meter: ProgressMeter
+    ) -> None:
         self.shell = shell
+        self.meter = meter
         self.file = file
         self.destination = destination
         self.may_compress = pack
@@ -211,7 +215,7 @@ class _Upload:
             unpack=unpack, block=_DD_BLOCK_BYTES, offset=offset, end=offset + count
         )
         self.file.seek(offset)
-        part = _FileRange(self.file, count)
+        part = _FileRange(MeteredFile(self.file, self.meter), count)
         data = compress_for_transfer(part, self.codec) if self.codec else [part]
         self.shell.run(script, stdin=data, timeout=timeout_for_bytes(count), what=f"writing {self.destination.remote}")
         self.retry_policy.record_progress()
@@ -239,7 +243,7 @@ class _Upload:
 class _FileRange:
     """The next ``count`` bytes of a file."""
 
-    def __init__(self, file: BufferedReader, count: int) -> None:
+    def __init__(self, file: MeteredFile, count: int) -> None:
         self._file = file
         self._remaining_bytes = count
 

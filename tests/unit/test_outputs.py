@@ -10,27 +10,21 @@ import click
 import pytest
 from jsonschema import Draft202012Validator
 
-from deployments.cli.commands.schema import build_output_schema, output_schema_names, type_to_json_schema
+from deployments.cli.commands.schema import build_output_schema, output_schema_names
 from deployments.cli.main import main
 from flows.reports.checks import CheckReport, PreflightReport
 from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from tasks.cluster.advice import Advice
-from tasks.etcd.members import HashKV, MemberStatus
 from tasks.findings import Finding
 from tasks.monitoring.verification import ScrapeTarget
+from tasks.output.report import Report
 from tasks.plans.model import Plan
 from tests.support.cli.outputs import assert_as_published
 from tests.support.cli.subprocess_runner import GOOD, run
 
-MEMBER = MemberStatus("a", "https://a:2379", "1f", "1f", "2e", "3.6.16", 9, 8, None, 7, 7, 2, False, 5, ("NOSPACE",))
 PLAN = Plan("replace-member", "prod-a", ())
 FINDINGS = (Finding("ok", "clock", "right"), Finding("error", "disk", "full", "a", "make room"))
-
-
-def printed(result: Any) -> str:
-    """As the command line prints it."""
-    return json.dumps({"ok": result.exit_code == 0, **result.as_json()})
 
 
 def test_every_command_with_json_has_one() -> None:
@@ -61,7 +55,7 @@ def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "result"),
+    ("name", "report"),
     [
         ("check-cluster", CheckReport.from_findings("prod-a", FINDINGS, Advice("none", "healthy"))),
         ("preflight-cluster", PreflightReport(cluster="prod-a", findings=())),
@@ -78,12 +72,8 @@ def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_results_fit(name: str, result: Any) -> None:
-    assert_as_published(name, printed(result))
-
-
-def test_a_number_with_limits_is_a_number() -> None:
-    assert Draft202012Validator(type_to_json_schema(HashKV)).is_valid(vars(HashKV(8, -1, 2303943529)))
+def test_reports_match_their_schema(name: str, report: Report) -> None:
+    assert_as_published(name, json.dumps(report.to_json()))
 
 
 def test_commands_print_what_is_published(tmp_path: Any) -> None:

@@ -31,7 +31,6 @@ from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import Block, Text
 from tasks.output.errors import render_error
 from tasks.output.events import publish_event
-from tasks.output.outputs import as_report
 from tasks.output.plain import format_state_message
 from tasks.output.report import Report
 from tasks.run import THREADS, current_run
@@ -39,14 +38,14 @@ from tasks.run import THREADS, current_run
 if TYPE_CHECKING:
     from flows.runtime.cluster_flow import ClusterFlow
 
-ResultT = TypeVar("ResultT")
+ReportT = TypeVar("ReportT", bound=Report)
 
 #: Characters of a run's name that Prefect's lists still show on one line.
 MAX_RUN_NAME_LENGTH = 100
 _CLUSTER_HELP = "Path of a cluster file, or the name of one in the clusters directory."
 
 
-def build_prefect_flow(cluster_flow: ClusterFlow[Any, ResultT], *, end_in_state: bool = False) -> Flow[..., ResultT]:
+def build_prefect_flow(cluster_flow: ClusterFlow[Any, ReportT], *, end_in_state: bool = False) -> Flow[..., ReportT]:
     """Create the Prefect flow. A run of a deployment ends in a state that describes its report.
 
     Args:
@@ -58,14 +57,14 @@ def build_prefect_flow(cluster_flow: ClusterFlow[Any, ResultT], *, end_in_state:
         parameters = dict(signature.bind(*args, **kwargs).arguments)
         cluster_name = parameters.pop("cluster")
 
-        def run_flow() -> ResultT:
+        def run_flow() -> ReportT:
             return cluster_flow.run(cluster_name, options_class.from_parameters(parameters))
 
         with use_prefect_run():
             if current_run().deployed:
-                return run_to_prefect_state(lambda: as_report(run_flow()), options_class.options())
+                return run_to_prefect_state(run_flow, options_class.options())
             report = run_flow()
-            return report_to_prefect_state(as_report(report)) if end_in_state else report
+            return report_to_prefect_state(report) if end_in_state else report
 
     run.__name__ = run.__qualname__ = options_class.flow.module_name
     run.__module__ = cluster_flow.function.__module__

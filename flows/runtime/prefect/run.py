@@ -33,8 +33,9 @@ from prefect.runtime import deployment, flow_run
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.graph import TaskGraph
 from tasks.output.artifacts import artifact_key
+from tasks.output.blocks import Table
+from tasks.output.markdown import defuse_markdown, format_markdown_table
 from tasks.output.progress import ProgressEvent, emit, format_progress_event, subscribe_to_progress, throttle_progress
-from tasks.output.tables import defuse_markdown, format_narrow_table, make_table
 from tasks.output.units import plural
 from tasks.run import Pending, Run, TaskCall
 
@@ -265,7 +266,7 @@ def render_overview_page(lines: Sequence[tuple[dict[str, str], timedelta]]) -> s
         return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
     rows.sort(key=lambda row: row[_ATTENTION] == "-")
     return "\n\n".join(
-        format_narrow_table(make_table(part, [[row.get(one, "") for one in part] for row in rows]))
+        format_markdown_table(Table.of(part, [[row.get(heading, "") for heading in part] for row in rows]))
         for part in OVERVIEW_TABLE_COLUMNS
     )
 

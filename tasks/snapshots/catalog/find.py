@@ -9,7 +9,7 @@ from textwrap import shorten
 
 from tasks.config.commands import format_command, get_current_cluster
 from tasks.errors import InputError, Refused
-from tasks.output.tables import Table, make_table
+from tasks.output.blocks import Table
 from tasks.output.units import format_age, format_duration, format_size, plural, replace_unprintable
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import (
@@ -72,7 +72,7 @@ def format_time_ago(now: datetime, then: datetime) -> str:
 def build_snapshots_table(groups: Sequence[SnapshotCopies], now: datetime) -> Table:
     """Build the table of ``snapshots list``: one row per snapshot, in the given order."""
     headings = ("snapshot", "age", "size", "revision", "kind", "verified", "stores", "")
-    return make_table(headings, [_snapshot_row(copies, now) for copies in groups])
+    return Table.of(headings, [_snapshot_row(copies, now) for copies in groups])
 
 
 def _snapshot_row(copies: SnapshotCopies, now: datetime) -> tuple[str, ...]:

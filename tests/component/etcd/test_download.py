@@ -13,6 +13,7 @@ from tasks.config.release import ReleaseSpec
 from tasks.errors import ReleaseError
 from tasks.etcd.worker_tools import fetch_etcd_release
 from tasks.releases import sources
+from tests.support.cli.transfers import record_transfers
 from tests.support.etcd.release_archives import NAME, VERSION, pack, release_files, sha
 from tests.support.ports import free_ports
 
@@ -102,14 +103,10 @@ def release(url: str, tmp_path: Path, sha256: str | None = None) -> ReleaseSpec:
 
 
 def test_a_release_from_a_mirror_is_downloaded_only_once(server: Server, tmp_path: Path) -> None:
-    progress: list[tuple[int, int | None]] = []
-    fetched = fetch_etcd_release(
-        release(server.url, tmp_path),
-        "amd64",
-        lambda downloaded_bytes, total: progress.append((downloaded_bytes, total)),
-    )
+    with record_transfers() as transfers:
+        fetched = fetch_etcd_release(release(server.url, tmp_path), "amd64")
     size = len(server.files[f"/v{VERSION}/{NAME}"])
-    assert progress[-1] == (size, size)
+    assert transfers[f"downloading etcd {VERSION}"] == (size, size)
     server.files.clear()
     server.asked.clear()
     assert fetch_etcd_release(release(server.url, tmp_path), "amd64") == fetched

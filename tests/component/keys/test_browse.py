@@ -32,9 +32,7 @@ def test_the_tree_counts_every_key(seeded: SeededCluster, first: str) -> None:
     assert tree[""] == len(DATA) + 1
     assert (tree["/plain/"], tree["/registry/"], tree["/registry/pods/"]) == (1, len(DATA) - 1, 3)
     assert document["largest"][0]["key"] == "/registry/secrets/shop/token"
-    assert [entry for entry in document["largest"] if "key_base64" in entry], (
-        "a key that is no text can be told exactly"
-    )
+    assert [entry for entry in document["largest"] if entry["key_base64"]], "a key that is no text can be told exactly"
     shop = seeded.json("browse", "latest", "/registry/configmaps/", "--depth", "1")
     assert [(node["prefix"], node["keys"]) for node in shop["tree"]] == [
         ("/registry/configmaps/", 2),

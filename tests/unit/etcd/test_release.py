@@ -32,16 +32,14 @@ def release(source: object, tmp_path: Path, sha256: str | None = None, version: 
 
 
 def test_a_release_is_fetched_from_a_directory(mirror: Path, tmp_path: Path) -> None:
-    progress: list[tuple[int, int | None]] = []
-    fetched = fetch_etcd_release(
-        release(mirror, tmp_path), "amd64", lambda downloaded_bytes, total: progress.append((downloaded_bytes, total))
-    )
+    with record_transfers() as transfers:
+        fetched = fetch_etcd_release(release(mirror, tmp_path), "amd64")
     tarball = mirror / f"v{VERSION}" / NAME
     assert fetched.tarball.read_bytes() == tarball.read_bytes()
     assert fetched.sha256 == sha(tarball)
     assert fetched.binaries["etcdutl"].sha256 == hashlib.sha256(elf("etcdutl")).hexdigest()
     assert fetched.binaries["etcdutl"].size == len(elf("etcdutl"))
-    assert progress[-1] == (tarball.stat().st_size, tarball.stat().st_size)
+    assert transfers[f"downloading etcd {VERSION}"] == (tarball.stat().st_size, tarball.stat().st_size)
 
 
 def test_a_release_is_fetched_from_a_flat_directory_or_a_tarball(mirror: Path, tmp_path: Path) -> None:

@@ -1,35 +1,15 @@
-"""Tables keep to the width that they are given."""
+"""Names of keys are harmless in Markdown, and names of hosts are folded."""
 
 from __future__ import annotations
 
 import re
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
-from tasks.output.tables import (
-    format_narrow_table,
-    format_text_table,
-    join_markdown,
-    make_table,
-    markdown_bullets,
-    markdown_code,
-)
+from tasks.output.blocks import Notes, Table
+from tasks.output.markdown import format_markdown
 from tasks.output.units import format_host_names
-
-WORDS = st.text("abc ", max_size=120)
-
-
-@given(st.lists(st.tuples(st.sampled_from(["error", "ok"]), WORDS), max_size=6), st.integers(40, 120))
-def test_a_narrow_table_says_the_same(rows: list[tuple[str, str]], width: int) -> None:
-    data = make_table(("", "seen"), rows)
-    narrow = format_text_table(data, width=width)
-    longest = max((len(word) for _, text in rows for word in text.split()), default=0)
-    assert all(len(line) <= max(width, longest + 8, 28) for line in narrow.splitlines())
-    words = [word for word in narrow.split() if not set(word) <= {"-"}]
-    assert words == [word for word in format_text_table(data).split() if not set(word) <= {"-"}]
 
 
 @pytest.mark.parametrize(
@@ -44,10 +24,8 @@ def test_a_narrow_table_says_the_same(rows: list[tuple[str, str]], width: int) -
 )
 def test_names_of_keys_stay_text(name: str) -> None:
     """Prefect's UI renders Markdown with HTML in it."""
-    shown = join_markdown(
-        format_narrow_table(make_table(("key",), [(name,)])), markdown_bullets([name, markdown_code(name)])
-    )
-    html = MarkdownIt("commonmark", {"html": True}).enable("table").render(shown)
+    markdown = format_markdown([Table.of(("key",), [(name,)]), Notes([name, f"`{name}`"])])
+    html = MarkdownIt("commonmark", {"html": True}).enable("table").render(markdown)
     assert set(re.findall(r"<(\w+)", html)) <= {"table", "thead", "tbody", "tr", "th", "td", "ul", "li", "p", "code"}
 
 
