@@ -12,6 +12,7 @@ from tasks.keys.apply import KeyWriteProgress
 from tasks.keys.compare import RESTART_CONTROLLERS_WARNING, KeyComparison, format_key
 from tasks.keys.plan import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind, SavedKeyPlan
 from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
+from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size, plural, replace_unprintable
 from tasks.plans.model import Outcome
@@ -48,15 +49,7 @@ class PrefixWrites(ReportPart):
     delete: int
 
 
-class NamedKey(ReportPart):
-    """A key."""
-
-    key: str
-    key_base64: str | None = None
-    """Null if the key is text; otherwise `key` is escaped."""
-
-
-class ComparedKey(NamedKey):
+class ComparedKey(KeyName):
     """What happens to a key."""
 
     what: KeyOutcome
@@ -76,7 +69,7 @@ class ComparedKey(NamedKey):
         return f"{_DIFF_SIGNS.get(self.what, ' ')} {replace_unprintable(self.key)}  ({details})"
 
 
-class UnrestoredKey(NamedKey):
+class UnrestoredKey(KeyName):
     """A key that was not restored."""
 
     why: str

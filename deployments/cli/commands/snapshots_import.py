@@ -12,7 +12,6 @@ from deployments.cli.output import print_report
 from tasks.errors import InputError
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.output.blocks import Block, Headline, Text
-from tasks.output.progress import ProgressMeter
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import format_size
 from tasks.snapshots.backup.importing import identify_database_file, import_database
@@ -77,11 +76,8 @@ def run_snapshots_import(
         tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, etcd_version))
         inspection = inspect_snapshot_file(database.path, tools, scratch_dir, skip_hash_check=database.via == "raw")
         request = BackupRequest(cluster, None, "imported", str(uuid.uuid4()), current_user_at_host(), reason)
-        with ProgressMeter("uploading snapshot") as meter:
-            target = UploadTarget.from_cluster(
-                cluster, stores, lambda progress: meter.update(progress.captured, progress.expected)
-            )
-            backup = import_database(request, target, database, inspection)
+        target = UploadTarget.from_cluster(cluster, stores, on_progress=lambda _progress: None)
+        backup = import_database(request, target, database, inspection)
     manifest = backup.manifest
     report = ImportReport(
         snapshot=manifest.id,

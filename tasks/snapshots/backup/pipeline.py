@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Generic, Literal, TypeVar
 
 from tasks.errors import SnapshotError, StoreError
+from tasks.output.progress import ProgressMeter
 from tasks.snapshots.backup.fanout import ParallelUploads
 from tasks.snapshots.database.contents import DatabaseDigest, SnapshotHasher
 from tasks.snapshots.format.age import age_encrypt
@@ -84,6 +85,11 @@ class UploadProgress:
     capture_finished: bool  # whether the source was read completely, so that the member is free
 
     @property
+    def stored_bytes(self) -> int:
+        """Estimated bytes of the source that all stores have."""
+        return int(self.captured * min(1.0, self.sent / self.encoded)) if self.encoded else 0
+
+    @property
     def bytes_per_second(self) -> float:
         """Bytes per second from the source, on average."""
         return self.captured / self.seconds if self.seconds else 0.0
@@ -139,23 +145,32 @@ def stream_snapshot_to_stores(
         Exception: Any exception of the source, unchanged; all uploads were aborted.
     """
     transfer = _Transfer(codec, uploads, trailer)
+    meter = ProgressMeter("uploading snapshot")
+
+    def report_progress() -> None:
+        progress = transfer.progress(expected_bytes)
+        meter.update(progress.stored_bytes, progress.captured if progress.capture_finished else progress.expected)
+        on_progress(progress)
+
     try:
         for block in _join_into_blocks(pieces):
             while not transfer.raw_blocks.put(block, _PROGRESS_INTERVAL_SECONDS):
-                on_progress(transfer.progress(expected_bytes))
+                report_progress()
             transfer.captured += len(block)
-            on_progress(transfer.progress(expected_bytes))
+            report_progress()
         released_at = monotonic()
         transfer.raw_blocks.put(None)
         while not transfer.wait(_PROGRESS_INTERVAL_SECONDS):
-            on_progress(transfer.progress(expected_bytes))
+            report_progress()
             if on_stored and transfer.is_encoded:
                 on_stored(transfer.transferred(released_at))
-        on_progress(transfer.progress(expected_bytes))
+        report_progress()
         return transfer.transferred(released_at)
     except BaseException:
         transfer.abort()
         raise
+    finally:
+        meter.close()
 
 
 class _Transfer:

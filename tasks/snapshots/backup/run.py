@@ -137,26 +137,25 @@ def describe_emptied_store(store: SnapshotStore, trusted_keys: str | None) -> st
     return ""
 
 
-#: Seconds between two progress lines, and between two updates of the artifact.
+#: Seconds between two updates of the artifact.
 BACKUP_PROGRESS_SECONDS = 5.0
 
 
 class BackupProgressReporter:
-    """Reports the progress of a backup that takes longer than :data:`BACKUP_PROGRESS_SECONDS` seconds."""
+    """Publishes a progress artifact for a backup that takes longer than :data:`BACKUP_PROGRESS_SECONDS` seconds."""
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
         self._run = current_run()  # the threads that report progress don't know it
-        self._shown = False
-        self._told = time.monotonic()
+        self._has_artifact = False
+        self._published_at = time.monotonic()
 
     def __call__(self, progress: UploadProgress) -> None:
         """See :func:`tasks.snapshots.backup.pipeline.stream_snapshot_to_stores`."""
         now = time.monotonic()
-        if now - self._told < BACKUP_PROGRESS_SECONDS:
+        if now - self._published_at < BACKUP_PROGRESS_SECONDS:
             return
-        self._told = now
-        emit("info", format_backup_progress(progress))
+        self._published_at = now
         # Seen with 3.8.8: an open page of the artifact is not updated, so the text says from when it is.
         at = f"{datetime.now(UTC):%H:%M:%S} UTC (reload for newer)"
         self._publish(
@@ -165,11 +164,11 @@ class BackupProgressReporter:
 
     def done(self) -> None:
         """Report that the snapshot is stored."""
-        if self._shown:
+        if self._has_artifact:
             self._publish(100.0, f"Backup of {self._cluster}: stored")
 
     def _publish(self, percent: float, description: str) -> None:
-        self._shown = True
+        self._has_artifact = True
         self._run.publish(artifact_key("backup-progress", self._cluster), percent, description)
 
 

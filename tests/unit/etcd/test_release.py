@@ -11,6 +11,7 @@ from tasks.config.release import ReleaseSpec
 from tasks.errors import InputError, ReleaseError
 from tasks.etcd.worker_tools import ETCD_PRODUCT, fetch_etcd_release
 from tasks.releases.sources import list_release_sources
+from tests.support.cli.transfers import record_transfers
 from tests.support.etcd.release_archives import NAME, VERSION, elf, pack, release_files, sha
 
 
