@@ -39,10 +39,11 @@ def test_every_command_with_json_has_one() -> None:
 
 
 @pytest.mark.parametrize("name", output_schema_names())
-def test_it_is_a_schema_that_takes_errors_and_not_anything(name: str) -> None:
+def test_each_schema_accepts_errors_but_not_any_document(name: str) -> None:
     schema = build_output_schema(name)
     Draft202012Validator.check_schema(schema)
-    assert '"type": "object"}' not in json.dumps(schema), "an object without keys describes nothing"
+    for model, definition in schema["$defs"].items():
+        assert definition.get("properties") or definition.get("enum"), f"{model} describes nothing"
     refused = {
         "ok": False,
         "error": "Refused",

@@ -60,7 +60,7 @@ def build_output_schema(name: str) -> JsonSchema:
     Args:
         name: One of :func:`output_schema_names`.
     """
-    report_classes = [*_find_report_classes(name), ErrorReport]
+    report_classes: list[type[Report]] = [*_find_report_classes(name), ErrorReport]
     references, schema = models_json_schema([(report_class, "serialization") for report_class in report_classes])
     for report_class in report_classes:
         definition = schema["$defs"][references[report_class, "serialization"]["$ref"].rpartition("/")[2]]
