@@ -150,11 +150,41 @@ def _print_command(console: Console, block: Command) -> None:
 def _print_table(console: Console, table: Table) -> None:
     if table.title:
         _print_sentence(console, table.title, "bold")
-    widths = _fit_columns(table, console.width)
-    if widths is None:
+    parts = _split_columns(table, console.width)
+    if not parts:
         for line in _format_records(table):
             _print_sentence(console, line)
-        return
+    for number, part in enumerate(parts):
+        if number:
+            console.line()
+        _print_grid(console, part)
+
+
+def _split_columns(table: Table, width: int) -> list[Table]:
+    """Return the table if it fits; otherwise several tables that each start with its first column.
+
+    The result is empty if these do not fit either, or if the first column does not identify the rows.
+    """
+    if _can_fit(table, width):
+        return [table]
+    if len({row[0] for row in table.rows}) < len(table.rows):
+        return []
+    groups = [[0]]
+    for column in range(1, len(table.headings)):
+        if len(groups[-1]) > 1 and not _can_fit(_select_columns(table, [*groups[-1], column]), width):
+            groups.append([0])
+        groups[-1].append(column)
+    parts = [_select_columns(table, group) for group in groups]
+    return parts if all(_can_fit(part, width) for part in parts) else []
+
+
+def _select_columns(table: Table, columns: Sequence[int]) -> Table:
+    headings, *rows = ([row[column] for column in columns] for row in (table.headings, *table.rows))
+    return Table.of(headings, rows, row_tones=table.row_tones)
+
+
+def _print_grid(console: Console, table: Table) -> None:
+    widths = _fit_columns(table, console.width)
     columns = [Column(heading, width=width) for heading, width in zip(table.headings, widths, strict=True)]
     grid = RichTable(*columns, box=_TABLE_BOX, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
     for number, row in enumerate(table.rows):
@@ -169,22 +199,31 @@ def _wrap_cell(cell: str, width: int) -> str:
     return "\n".join(row for line in cell.split("\n") for row in _wrap_words(line, width))
 
 
-def _fit_columns(table: Table, total_width: int) -> list[int] | None:
-    """Narrow the widest columns until all fit; None if that would cut a word, as rich itself would do."""
-    columns = list(zip(table.headings, *table.rows, strict=True))
-    widths = [max(map(cell_len, column)) for column in columns]
-    minimums = [_measure_longest_word(column) for column in columns]
-    available = total_width - COLUMN_GAP * (len(columns) - 1)
-    if sum(minimums) > available:
-        return None
-    while sum(widths) > available:
-        shrinkable = [column for column, width in enumerate(widths) if width > minimums[column]]
+def _can_fit(table: Table, width: int) -> bool:
+    """Whether the table fits without cutting a word, which rich itself would do."""
+    return _add_gaps(_measure_longest_words(table)) <= width
+
+
+def _fit_columns(table: Table, width: int) -> list[int]:
+    """Return the widths of the columns of a table that can fit: the widest are narrowed until it does."""
+    widths = [max(map(cell_len, cells)) for cells in zip(table.headings, *table.rows, strict=True)]
+    minimums = _measure_longest_words(table)
+    while _add_gaps(widths) > width:
+        shrinkable = [column for column, minimum in enumerate(minimums) if widths[column] > minimum]
         widths[max(shrinkable, key=widths.__getitem__)] -= 1
     return widths
 
 
-def _measure_longest_word(cells: Sequence[str]) -> int:
-    return max((cell_len(word) for cell in cells for _gap, word in _WORD.findall(cell)), default=0)
+def _add_gaps(widths: Sequence[int]) -> int:
+    return sum(widths) + COLUMN_GAP * (len(widths) - 1)
+
+
+def _measure_longest_words(table: Table) -> list[int]:
+    """Return the width of the longest word in each column."""
+    return [
+        max((cell_len(word) for cell in cells for _gap, word in _WORD.findall(cell)), default=0)
+        for cells in zip(table.headings, *table.rows, strict=True)
+    ]
 
 
 def _format_records(table: Table) -> Iterator[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
@@ -11,10 +10,9 @@ from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.output.artifacts import publish_blocks
-from tasks.output.blocks import Notes
+from tasks.output.blocks import Notes, Text
 from tasks.output.findings import findings_table, format_remedies
-from tasks.output.plain import format_plain
-from tasks.output.progress import emit
+from tasks.output.progress import emit, emit_blocks
 from tasks.output.units import plural
 from tasks.plans.model import Plan
 from tasks.preflight.checks import apply_waivers, preflight_errors, preflight_findings, waived_check_notes
@@ -61,14 +59,9 @@ def log_preflight_findings(cluster: Cluster, findings: tuple[Finding, ...]) -> N
     if not problems:
         emit("info", f"preflight: {plural(passed_count, 'check')}, all passed")
         return
-    table = textwrap.indent(format_plain([findings_table(problems)]), "   ")
+    summary = Text(f"preflight: {plural(passed_count, 'check')} passed; review these:", "warning")
     remedies = format_remedies(cluster.name, [finding for finding in problems if finding.level != "error"])
-    lines = [
-        f"preflight: {plural(passed_count, 'check')} passed; review these:",
-        table,
-        *(f" {line}" for line in remedies),
-    ]
-    emit("warning", "\n".join(lines))
+    emit_blocks("warning", [summary, findings_table(problems), Notes(remedies)])
 
 
 def check_no_host_errors(findings: Iterable[Finding], errors: Mapping[str, EtcdFlowsError]) -> None:

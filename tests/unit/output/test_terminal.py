@@ -96,14 +96,14 @@ def test_settings_and_addresses_are_unchanged() -> None:
     assert show([Verbatim(settings), Text("[fd00::1] [bold] :smile:")]) == f"{settings}\n[fd00::1] [bold] :smile:\n"
 
 
-@pytest.mark.parametrize("width", [30, 55, 80, 200])
-def test_a_table_fits_and_cuts_neither_ids_nor_commands(width: int) -> None:
+@pytest.mark.parametrize(("width", "parts"), [(35, 0), (55, 2), (80, 1), (200, 1)])
+def test_a_table_fits_and_cuts_neither_ids_nor_commands(width: int, parts: int) -> None:
     result = "its unit is masked: see `systemctl cat etcd` there"
     output = show([Table.of(("snapshot", "host", "result"), [(SNAPSHOT_ID, "[fd00::1]", result)])], width)
     rows = split_into_rows(output, width)
     for word in (SNAPSHOT_ID, "[fd00::1]", "`systemctl cat etcd`", "masked:", "there"):
         assert any(word in row for row in rows), output
-    assert ("─" in output) is (width >= 80), "each row is a paragraph if the columns do not fit"
+    assert sum("─" in row for row in rows) == parts, "it is split if necessary; at worst, each row is a paragraph"
 
 
 @pytest.mark.parametrize(
