@@ -37,7 +37,7 @@ def members(etcd_release_dir: Path) -> Iterator[LoopbackCluster]:
 
 
 def bootstrap(members: LoopbackCluster) -> None:
-    bootstrap_cluster(str(members.file), BootstrapCluster())
+    bootstrap_cluster(str(members.file), BootstrapCluster.from_parameters({}))
 
 
 def wait_until_running(members: LoopbackCluster, names: list[str]) -> None:

@@ -61,7 +61,7 @@ class Scene:
         return failure.value
 
     def bootstrap(self) -> None:
-        bootstrap_cluster(str(self.members.file), BootstrapCluster())
+        bootstrap_cluster(str(self.members.file), BootstrapCluster.from_parameters({}))
 
     def member_states(self) -> list[str]:
         """For each member: ``held``, ``stopped``, or the data that it runs on, ``previous`` or ``restored``."""

@@ -107,7 +107,7 @@ def plan_example_upgrade() -> Plan:
 
 def plan_example_maintenance() -> Plan:
     """All three members are defragmented; etcd-01 is the leader."""
-    return plan_maintenance(make_cluster_state("runs", "runs", "runs"), MaintainCluster(every=True))
+    return plan_maintenance(make_cluster_state("runs", "runs", "runs"), MaintainCluster(every=True, largest=False))
 
 
 def plan_example_renewal() -> Plan:
