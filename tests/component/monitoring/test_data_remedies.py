@@ -199,5 +199,9 @@ def test_the_remedy_frees_a_disk_with_data_of_replaced_members(scraped: ScrapedC
     members.run("snapshot-backup")
     members.run("restore-drill")
     assert "`--keep 0` removes it" in members.run("prune-data-dirs", "--plan")["plan"]["notes"][-1]
-    members.run("prune-data-dirs", "--keep", "0", "--confirm", "demo")
+    prune = ("prune-data-dirs", "--keep", "0", "--confirm", "demo")
+    (refusal,) = members.run(*prune, code=3)["errors"]  # a write-ahead log without its database can't be stored
+    assert "contains no etcd database" in refusal["message"]
+    assert "--accept no-safety-snapshot" in refusal["remedy"]
+    members.run(*prune, "--accept", "no-safety-snapshot")
     wait_until_resolved(scraped, "EtcdDiskFull")
