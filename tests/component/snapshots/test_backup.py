@@ -200,7 +200,9 @@ def test_progress_is_reported_and_two_backups_stay_separate(make_members: Make, 
             client.put(b"/big/%d" % number, os.urandom(1 << 20))
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
     reports: list[UploadProgress] = []
-    threads = [threading.Thread(target=run, args=(members, store), kwargs={"seen": reports}) for _ in range(2)]
+    threads = [
+        threading.Thread(target=run, args=(members, store), kwargs={"progress_events": reports}) for _ in range(2)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
