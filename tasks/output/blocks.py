@@ -12,6 +12,8 @@ from typing import Literal
 
 #: How good the news is. A terminal shows it as a colour; the text must be clear without it.
 Tone = Literal["neutral", "ok", "warning", "error"]
+#: Cells of a table with at most this many characters are never wrapped, for example sizes and times.
+MAX_UNWRAPPED_CELL = 10
 
 
 @dataclass(frozen=True)

@@ -6,10 +6,8 @@ import re
 import textwrap
 from collections.abc import Iterable, Sequence
 
-from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim, drop_empty
+from tasks.output.blocks import MAX_UNWRAPPED_CELL, Block, Command, Headline, Notes, Table, Text, Verbatim, drop_empty
 
-#: Cells with at most this many characters are not wrapped, for example sizes and times.
-_MAX_UNWRAPPED_CELL = 10
 _NO_BREAK_SPACE = "\u00a0"
 _WORD_JOINER = "\u2060"
 #: The beginning of an HTML tag, and the middle of a link or an image.
@@ -68,7 +66,7 @@ def format_markdown_table(table: Table) -> str:
 
 
 def _format_cell(cell: str) -> str:
-    if len(cell) <= _MAX_UNWRAPPED_CELL:
+    if len(cell) <= MAX_UNWRAPPED_CELL:
         cell = cell.replace(" ", _NO_BREAK_SPACE)
     return cell.replace("|", "\\|").replace("\n", " ")
 

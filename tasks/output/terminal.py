@@ -18,7 +18,7 @@ from rich.table import Column
 from rich.table import Table as RichTable
 from rich.text import Text as RichText
 
-from tasks.output.blocks import Block, Command, Headline, Table, Tone, Verbatim, add_spacing
+from tasks.output.blocks import MAX_UNWRAPPED_CELL, Block, Command, Headline, Table, Tone, Verbatim, add_spacing
 from tasks.output.plain import COLUMN_GAP, format_lines
 from tasks.output.progress import TransferProgress, format_amounts
 
@@ -150,7 +150,8 @@ def _print_command(console: Console, block: Command) -> None:
 def _print_table(console: Console, table: Table) -> None:
     if table.title:
         _print_sentence(console, table.title, "bold")
-    parts = _split_columns(table, console.width)
+    used_columns = [column for column, cells in enumerate(zip(table.headings, *table.rows, strict=True)) if any(cells)]
+    parts = _split_columns(_select_columns(table, used_columns or [0]), console.width)
     if not parts:
         for line in _format_records(table):
             _print_sentence(console, line)
@@ -201,13 +202,13 @@ def _wrap_cell(cell: str, width: int) -> str:
 
 def _can_fit(table: Table, width: int) -> bool:
     """Whether the table fits without cutting a word, which rich itself would do."""
-    return _add_gaps(_measure_longest_words(table)) <= width
+    return _add_gaps(_measure_minimum_widths(table)) <= width
 
 
 def _fit_columns(table: Table, width: int) -> list[int]:
     """Return the widths of the columns of a table that can fit: the widest are narrowed until it does."""
     widths = [max(map(cell_len, cells)) for cells in zip(table.headings, *table.rows, strict=True)]
-    minimums = _measure_longest_words(table)
+    minimums = _measure_minimum_widths(table)
     while _add_gaps(widths) > width:
         shrinkable = [column for column, minimum in enumerate(minimums) if widths[column] > minimum]
         widths[max(shrinkable, key=widths.__getitem__)] -= 1
@@ -218,12 +219,15 @@ def _add_gaps(widths: Sequence[int]) -> int:
     return sum(widths) + COLUMN_GAP * (len(widths) - 1)
 
 
-def _measure_longest_words(table: Table) -> list[int]:
-    """Return the width of the longest word in each column."""
-    return [
-        max((cell_len(word) for cell in cells for _gap, word in _WORD.findall(cell)), default=0)
-        for cells in zip(table.headings, *table.rows, strict=True)
-    ]
+def _measure_minimum_widths(table: Table) -> list[int]:
+    return [max(map(_measure_minimum_width, cells)) for cells in zip(table.headings, *table.rows, strict=True)]
+
+
+def _measure_minimum_width(cell: str) -> int:
+    """Return the width of a short cell, or that of the longest word of a longer one."""
+    if len(cell) <= MAX_UNWRAPPED_CELL:
+        return cell_len(cell)
+    return max((cell_len(word) for _gap, word in _WORD.findall(cell)), default=0)
 
 
 def _format_records(table: Table) -> Iterator[str]:
