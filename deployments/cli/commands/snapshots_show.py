@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Any
+from typing import Annotated, Any
+
+from pydantic import PlainSerializer
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.commands.snapshots_list import ListedCopy
@@ -26,7 +28,7 @@ from tasks.snapshots.catalog.sidecars import (
     StoredSidecar,
     VerifiedContents,
 )
-from tasks.snapshots.format.manifest import Manifest
+from tasks.snapshots.format.manifest import Manifest, manifest_to_json
 
 #: How a snapshot was read, by the manifest's ``via``.
 _CAPTURE_METHODS = {
@@ -58,7 +60,8 @@ class SnapshotDetailsReport(Report):
     """Output of ``snapshots show``."""
 
     snapshot: str
-    manifest: Manifest
+    manifest: Annotated[Manifest, PlainSerializer(lambda manifest: manifest_to_json(manifest))]
+    """As it is stored and signed."""
     stores: list[CopyWithRecords]
     now: RenderOnly[datetime]
 
