@@ -13,7 +13,8 @@ from functools import partial
 from flows.declarations.backups import DisasterRestore
 from flows.reports.restore import RestoreReport, report_completed_restore, report_restore, report_restore_plan
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import ApprovalRequest, confirm_or_ask_for_approval
+from flows.runtime.approval import confirm_or_ask_for_approval
+from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.inspect import inspect_cluster

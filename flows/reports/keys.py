@@ -175,8 +175,8 @@ class KeysComparedReport(KeysReport):
         """Yield how to apply the plan in Prefect's UI, and who has requested the run."""
         if self.has_writes:
             yield Text(
-                f"In Prefect's UI: run restore-keys with `{self.plan}` as Apply, `{self.cluster}` as Confirm, and no "
-                "snapshot."
+                f"In Prefect's UI: start this flow again with `{self.plan}` as Apply, `{self.cluster}` as Confirm, and "
+                "no snapshot."
             )
         yield from super().render_details()
 

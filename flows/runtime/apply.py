@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TypeVar
 
-from flows.runtime.approval import ApprovalRequest, approval_needed_error, require_approval
+from flows.runtime.approval import approval_needed_error, require_approval
+from flows.runtime.approval_model import ApprovalRequest
 from tasks.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
 from tasks.cluster.locking import Locked
 from tasks.config.cluster import Cluster

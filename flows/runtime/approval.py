@@ -7,60 +7,13 @@ flow again with the same parameters. The flow plans again, and asks again if the
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from flows.declarations.backups import DisasterRestore
+from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.output.progress import emit
 from tasks.plans.model import Plan
 from tasks.run import current_run
-
-
-@dataclass(frozen=True)
-class Approval:
-    """What the person typed."""
-
-    cluster: str
-    reason: str
-    requested_by: str = ""
-
-
-@dataclass(frozen=True)
-class ApprovalRequest:
-    """How a person is asked for approval.
-
-    Args:
-        timeout_seconds: How long a plan waits for its approval.
-        answer: The form that resumed this run; None if there is none yet.
-        digest: Of the plan that the form has shown.
-        snapshot: Name of the data that the plan restores; it is stored with the form, for the attempt that follows.
-        expiry_reason: Why an earlier confirmation or approval is no longer valid.
-    """
-
-    timeout_seconds: float
-    requested_by: str
-    reason: str
-    answer: Approval | None = None
-    digest: str = ""
-    snapshot: str = ""
-    expiry_reason: str = ""
-
-
-class ApprovalNeeded(Exception):
-    """Ends the flow's code, so that its locks and files are released before the run is suspended.
-
-    Args:
-        question: Digest and snapshot of the plan, stored as the key of the pause.
-        why_again: Why an earlier approval is not valid; empty if there was none.
-    """
-
-    def __init__(self, plan: Plan, question: str, request: ApprovalRequest, why_again: str) -> None:
-        super().__init__("the plan waits for approval")
-        self.plan = plan
-        self.question = question
-        self.asked = request
-        self.why_again = why_again
 
 
 def confirm_or_ask_for_approval(cluster: Cluster, options: DisasterRestore) -> ApprovalRequest | None:

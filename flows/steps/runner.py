@@ -14,7 +14,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Generic, Self, TypeVar, cast
 
 from flows.runtime.apply import PlanChanged, needs_consent
-from flows.runtime.approval import Approval, ApprovalRequest, approval_needed_error, require_approval
+from flows.runtime.approval import approval_needed_error, require_approval
+from flows.runtime.approval_model import Approval, ApprovalRequest
 from tasks.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
 from tasks.cluster.locking import Facts, Locked, cluster_lock
 from tasks.config.cluster import Cluster

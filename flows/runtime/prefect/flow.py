@@ -7,7 +7,7 @@ import platform
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_args, get_origin
+from typing import Annotated, Any, Protocol, get_args, get_origin
 
 from prefect import Flow, State, flow
 from prefect.client.orchestration import get_client
@@ -20,7 +20,7 @@ from pydantic import Field
 
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import FlowOption, FlowOptions
-from flows.runtime.approval import ApprovalNeeded
+from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.prefect.run import API_RETRY_SECONDS, PrefectRun, use_prefect_run
 from flows.runtime.prefect.schedules import scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
@@ -35,17 +35,31 @@ from tasks.output.plain import format_state_message
 from tasks.output.report import Report
 from tasks.run import THREADS, current_run
 
-if TYPE_CHECKING:
-    from flows.runtime.cluster_flow import ClusterFlow
-
-ReportT = TypeVar("ReportT", bound=Report)
-
 #: Characters of a run's name that Prefect's lists still show on one line.
 MAX_RUN_NAME_LENGTH = 100
 _CLUSTER_HELP = "Path of a cluster file, or the name of one in the clusters directory."
 
 
-def build_prefect_flow(cluster_flow: ClusterFlow[Any, ReportT], *, end_in_state: bool = False) -> Flow[..., ReportT]:
+class RunnableFlow(Protocol):
+    """What Prefect needs of a :class:`flows.runtime.cluster_flow.ClusterFlow`, which imports this module."""
+
+    @property
+    def options_class(self) -> type[FlowOptions]:
+        """The flow's declaration."""
+
+    @property
+    def function(self) -> Callable[..., Report]:
+        """The flow's code."""
+
+    @property
+    def on_interrupted(self) -> Callable[[Cluster, str, str], None] | None:
+        """The hook for a run that is cancelled or has crashed."""
+
+    def run(self, cluster: str, options: Any, /) -> Report:
+        """Run the flow as part of the current run."""
+
+
+def build_prefect_flow(cluster_flow: RunnableFlow, *, end_in_state: bool = False) -> Flow[..., Any]:
     """Create the Prefect flow. A run of a deployment ends in a state that describes its report.
 
     Args:
@@ -57,7 +71,7 @@ def build_prefect_flow(cluster_flow: ClusterFlow[Any, ReportT], *, end_in_state:
         parameters = dict(signature.bind(*args, **kwargs).arguments)
         cluster_name = parameters.pop("cluster")
 
-        def run_flow() -> ReportT:
+        def run_flow() -> Report:
             return cluster_flow.run(cluster_name, options_class.from_parameters(parameters))
 
         with use_prefect_run():

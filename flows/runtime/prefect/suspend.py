@@ -25,7 +25,7 @@ from prefect.runtime import flow_run
 from prefect.states import Paused
 from pydantic import Field, create_model
 
-from flows.runtime.approval import Approval, ApprovalNeeded, ApprovalRequest
+from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
 from flows.runtime.prefect.run import API_RETRY_SECONDS
 from flows.runtime.prefect.schedules import format_late_start
 from tasks.output.artifacts import artifact_key

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from flows.runtime.apply import PlanChanged, apply_plan
-from flows.runtime.approval import Approval, ApprovalNeeded, ApprovalRequest
+from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
 from tasks.hosts.lock import read_lock_owners
 from tasks.plans.model import Phase, Plan, make_plan
 from tests.support.plans.local_hosts import LocalHosts
