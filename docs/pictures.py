@@ -45,7 +45,7 @@ TIMEOUT_MS = 60_000
 #: Number of colours in a picture, which makes it a third as large; this method keeps the colours of
 #: small things, such as a line.
 COLOURS, QUANTIZE_METHOD = 128, Image.Quantize.FASTOCTREE
-WIDTH, HEIGHT = 1100, 760
+WIDTH, HEIGHT = 1300, 760
 
 
 @dataclass
@@ -237,9 +237,19 @@ def restore(pictures: Pictures) -> None:
     if ended["state_type"] != "COMPLETED":
         raise RuntimeError(str(ended["state"]))
     pictures.go(f"runs/flow-run/{run}")
-    pictures.take("ui-restore-done", f"restore {CLUSTER} from 2", "Completed")
+    page.locator("button:has(svg.lucide-cog)").click()
+    page.get_by_text("Dependency grid").click()
+    page.keyboard.press("Escape")
+    pictures.take("ui-restore-approved", f"restore {CLUSTER} from 2", "Completed")
     pictures.artifact(f"{CLUSTER}-restore")
     pictures.take("ui-report", "clients could write", "Members")
+
+
+def restore_by_api(pictures: Pictures) -> None:
+    """Run a restore that is confirmed, and so waits for no approval."""
+    pictures.site.run("trigger", "disaster-restore", CLUSTER, "-p", "snapshot=latest", "-p", f"confirm={CLUSTER}")
+    pictures.go(f"runs/flow-run/{pictures.run_in('COMPLETED')['id']}")
+    pictures.take("ui-restore-done", f"restore {CLUSTER} from latest", "Task runs")
 
 
 def main() -> None:
@@ -274,6 +284,7 @@ def main() -> None:
         pictures.form("replace-member")
         pictures.page.get_by_text("Select", exact=True).first.click()
         pictures.take("ui-member-form", "etcd-03")
+        restore_by_api(pictures)
         restore(pictures)
         browser.close()
 

@@ -268,7 +268,7 @@ def check_task_states(site: ServeSite, flow_name: str, expected_states: dict[str
         if states == expected_states or time.monotonic() > deadline:
             break
         time.sleep(0.2)
-    assert states == expected_states
+    assert (states, len(task_runs)) == (expected_states, len(expected_states))
 
 
 def back_up_with_a_broken_store(site: ServeSite) -> dict[str, Any]:
@@ -340,6 +340,10 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert state["type"] == "COMPLETED", state
     record = json.loads(max((site.directory / "hosts/alpha/var/lib/etcd").glob("*/timeline.json")).read_text())
     assert (record["requested_by"], record["reason"]) == ("J. Doe", "second yes")
+    labels = ["inspect cluster", "check preconditions", "fetch snapshot", "prepare restore"]  # once, in three attempts
+    labels += [f"{verb} alpha" for verb in ("copy data", "stop", "start")]
+    labels += ["trial start", "verify data", "back up", "read members"]
+    check_task_states(site, "disaster-restore", dict.fromkeys(labels, "Completed"))
     assert find_secrets_in_api(site.secrets, site.ask) == set()
     assert site.stop() == 0, site.output
     assert not (site.directory / "state/etcd-flows.server/url").exists(), "later commands would warn of it"
