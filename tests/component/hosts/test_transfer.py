@@ -15,6 +15,7 @@ from tasks.ssh import pool, transfer
 from tasks.ssh.compression import TransferCodec, compress_for_transfer
 from tasks.ssh.shell import Shell, open_shell
 from tasks.ssh.transfer import pull_file, push_file
+from tests.support.cli.transfers import record_transfers
 from tests.support.ssh.sshd import Sshd, local_host
 
 pytestmark = pytest.mark.component
@@ -75,6 +76,12 @@ def names(directory: Path) -> list[str]:
 def part_of(target: Path, content: bytes) -> Path:
     """The growing file next to a destination."""
     return target.with_name(f".{target.name}.etcd-flows-{hashlib.sha256(content).hexdigest()[:8]}")
+
+
+def test_a_push_publishes_its_progress(shell: Shell, source: Path, tmp_path: Path) -> None:
+    with record_transfers() as transfers:
+        push(shell, source, tmp_path / "target")
+    assert transfers == {f"copying {source.name}": (SIZE, SIZE)}
 
 
 def test_a_file_is_pushed_privately_and_pulled_unchanged(

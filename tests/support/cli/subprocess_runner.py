@@ -23,6 +23,6 @@ hosts:
 
 
 def run(*words: str, cwd: Path = ROOT, **environ: str) -> subprocess.CompletedProcess[str]:
-    """Run ``etcd-flows WORD...`` with additional environment variables; stderr is returned unwrapped."""
+    """Run ``etcd-flows WORD...`` with additional environment variables."""
     env = {**os.environ, "PYTHONPATH": str(ROOT), **environ}
     return subprocess.run([*CLI, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from markdown_it import MarkdownIt
 
+from flows.declarations.clusters import CheckCluster
+from flows.runtime.cluster_flow import ClusterFlow
 from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
 from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
 from tasks.output.errors import render_error
 from tasks.output.markdown import format_markdown
 from tasks.output.plain import format_plain
 from tasks.output.report import RenderOnly, Report, Seconds
+from tasks.run import Run
+from tests.support.cli.subprocess_runner import GOOD
 
 
 class SampleReport(Report):
@@ -78,3 +83,17 @@ BUSY.command = "etcd-flows status"
 @pytest.mark.parametrize("error", [EtcdFlowsError("it failed"), BUSY, MultipleErrors("2 failed", [BUSY, BUSY])])
 def test_the_blocks_of_an_error_say_the_same_as_its_text_in_a_log(error: EtcdFlowsError) -> None:
     assert format_plain(render_error(error)) == str(error)
+
+
+def test_a_flow_publishes_its_report_as_an_artifact(tmp_path: Path) -> None:
+    artifacts: dict[str, str | float] = {}
+
+    class RecordingRun(Run):
+        def publish(self, key: str, data: str | float, description: str) -> None:
+            artifacts[key] = data
+
+    file = tmp_path / "prod-a.yaml"
+    file.write_text(GOOD)
+    with RecordingRun():
+        ClusterFlow(CheckCluster, lambda _cluster, _options: REPORT).run(str(file), CheckCluster())
+    assert artifacts == {"prod-a-check-cluster": format_markdown(REPORT.render())}
