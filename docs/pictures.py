@@ -237,7 +237,7 @@ def restore(pictures: Pictures) -> None:
     if ended["state_type"] != "COMPLETED":
         raise RuntimeError(str(ended["state"]))
     pictures.go(f"runs/flow-run/{run}")
-    page.locator("button:has(svg.lucide-cog)").click()
+    page.locator("button:has(svg.lucide-cog)").last.click()
     page.get_by_text("Dependency grid").click()
     page.keyboard.press("Escape")
     pictures.take("ui-restore-approved", f"restore {CLUSTER} from 2", "Completed")

@@ -156,7 +156,8 @@ class UploadResults:
         """Fail the tasks that are still waiting, since there will be no snapshot."""
         for name, future in self._futures.items():
             if not future.done():
-                future.set_exception(StoreError(f"store {name} did not get the snapshot: {reason}"))
+                message = f"store {name} did not get the snapshot: {reason}"
+                future.set_exception(StoreError(message, remedy="see why the snapshot could not be captured"))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
+from deployments.server.process import SERVER_SETTINGS
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster
 from tests.support.prefect.server import PrefectServer, query_api
@@ -13,6 +16,17 @@ pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 RESTORE = ("disaster-restore", "--snapshot", "latest", "--confirm", "demo", "--again")
 PLANNING = [{"inspect cluster"}, {"check preconditions"}, {"fetch snapshot"}, {"prepare restore"}, {"recheck plan"}]
 PREPARATION = [{"safety snapshot"}, {"trial start", *(f"copy data {name}" for name in NAMES)}]
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrefectServer]:
+    """Unlike the package's server, this one records task runs."""
+    recording_server = PrefectServer(tmp_path_factory.mktemp("prefect"), **SERVER_SETTINGS)
+    try:
+        recording_server.wait_ready()
+        yield recording_server
+    finally:
+        recording_server.stop()
 
 
 def read_edges(server: PrefectServer, task_count: int) -> dict[str, set[str]]:

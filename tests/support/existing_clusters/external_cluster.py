@@ -31,7 +31,9 @@ def init_cluster_file(product: ClusterCli, hosts: list[LabHost]) -> None:
     product.backups.mkdir()
     environ = product.environment()
     environ["PATH"] = f"{program.parent}:{environ['PATH']}"
-    reader = DocsRunner("docs/existing-clusters.md", "tests/e2e/test_existing.py", home, environ)
+    reader = DocsRunner(
+        "docs/existing-clusters.md", "tests/support/existing_clusters/external_cluster.py", home, environ
+    )
     reader.replace("kube-prod", "prod-a")
     reader.replace("cp-1 cp-2 cp-3", " ".join(host.address for host in hosts))
     reader.replace("/srv/backups", str(product.backups))

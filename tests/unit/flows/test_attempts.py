@@ -17,6 +17,7 @@ from flows.continuous_backup import continuous_backup
 from flows.maintain_cluster import maintain_cluster
 from flows.renew_certificates import renew_certificates
 from flows.runtime import approval
+from flows.runtime.approval_model import ApprovalNeeded, ApprovalRequest
 from flows.runtime.cluster_flow import ClusterFlow
 from flows.runtime.prefect import schedules, suspend
 from tasks.errors import Refused
@@ -106,8 +107,8 @@ def test_an_approval_is_for_now(
     rejected = bool(ended) and ended[-1].is_cancelled()
     given = None if rejected else {"cluster": "prod-a", "reason": "disks lost"}
     monkeypatch.setattr(suspend, "read_flow_run_input", lambda _: given)
-    with pytest.raises(approval.ApprovalNeeded) as needed:
-        approval.require_approval(plan, approval.ApprovalRequest(60, "", "", snapshot=snapshot))
+    with pytest.raises(ApprovalNeeded) as needed:
+        approval.require_approval(plan, ApprovalRequest(60, "", "", snapshot=snapshot))
     waits: State[Any] = Paused(name=suspend.AWAITING_APPROVAL_STATE, timestamp=at(0.1), pause_key=needed.value.question)
     waits.state_details.run_input_keyset = {"response": "key"}
     resumed: State[Any] = Scheduled(timestamp=at(0.2))

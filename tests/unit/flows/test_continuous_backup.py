@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -24,7 +24,6 @@ from tasks.config.snapshots import StoreSettings
 from tasks.errors import InputError, LockHeld, SnapshotError, StoreUnavailable
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.pki.state_dir import cluster_state_dir
-from tasks.run import Run
 from tasks.snapshots.backup import continuous
 from tasks.snapshots.backup.continuous import find_resume_point
 from tasks.snapshots.catalog import segments
@@ -34,6 +33,7 @@ from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.integrity import hold_local_command_lock
+from tests.support.prefect.recording_run import RecordingRun
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.scripted_member import ScriptedMember
 from tests.support.snapshots.segments import LINEAGE, add, changes, snapshot
@@ -103,17 +103,13 @@ class ScriptedRecorder(ChangeRecorder):
         return add_stored_snapshot(store_of(self.cluster), started_at, revision_min=revision, revision_max=revision)
 
 
-class RecordingRun(Run):
+class ClockedRun(RecordingRun):
     """Records the events of a run, and when it has published its status."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__()
         self._clock = clock
-        self.events: list[str] = []
         self.status_times: list[float] = []
-
-    def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
-        self.events.append(event.removeprefix("etcd-flows."))
 
     def publish(self, key: str, data: str | float, description: str) -> None:
         if key == "prod-a-continuous-backup":
@@ -129,8 +125,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-def run(clock: Clock) -> Iterator[RecordingRun]:
-    with RecordingRun(clock) as recording_run:
+def run(clock: Clock) -> Iterator[ClockedRun]:
+    with ClockedRun(clock) as recording_run:
         yield recording_run
 
 
@@ -180,7 +176,7 @@ def test_changes_are_late_only_if_no_store_takes_them(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     clock: Clock,
-    run: RecordingRun,
+    run: ClockedRun,
     refusing_stores: set[str],
     revision: int,
     events: list[str],
@@ -241,7 +237,7 @@ def test_a_run_resumes_after_the_last_change_of_the_backlog(tmp_path: Path, cloc
     assert "reading the changes after revision 60 from etcd-01" in [event.text for event in events]
 
 
-def test_the_status_is_published_every_five_minutes(tmp_path: Path, clock: Clock, run: RecordingRun) -> None:
+def test_the_status_is_published_every_five_minutes(tmp_path: Path, clock: Clock, run: ClockedRun) -> None:
     """Also in a quiet cluster, and with a long interval. Otherwise, an alert says that nothing was stored."""
     cluster = make_cluster(tmp_path, continuous={"interval": timedelta(minutes=15)})
     snapshot(store_of(cluster), HOUR_AGO, 10)
@@ -323,7 +319,7 @@ def test_a_run_that_continued_a_long_chain_of_changes_ends_with_a_snapshot(tmp_p
     assert any("old snapshots are removed by the next scheduled backup" in event.text for event in events)
 
 
-def test_members_that_were_rolled_back_are_reported(tmp_path: Path, clock: Clock, run: RecordingRun) -> None:
+def test_members_that_were_rolled_back_are_reported(tmp_path: Path, clock: Clock, run: ClockedRun) -> None:
     """A few seconds later, the new history is followed as if nothing had happened."""
     cluster = make_cluster(tmp_path)
     snapshot(store_of(cluster), HOUR_AGO, 900)

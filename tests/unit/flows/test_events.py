@@ -1,11 +1,10 @@
-"""Events: each is declared, documented and really sent; those that someone has to know of have an automation."""
+"""Events: each is declared, documented and really sent; those about failures have an automation."""
 
 from __future__ import annotations
 
 import importlib
 import re
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -14,24 +13,25 @@ from flows.declarations.backups import ContinuousBackup, SnapshotBackup
 from flows.declarations.options import FlowOptions
 from tasks.errors import InputError
 from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
+from tests.support.prefect.recording_run import RecordingRun
 
 ROOT = Path(__file__).parents[3]
 
 
-def test_each_is_declared_and_sent_by_a_flow() -> None:
-    calls = "".join(path.read_text() for path in (ROOT / "flows").rglob("*.py"))
+def test_each_event_is_declared_and_sent() -> None:
+    calls = "".join(path.read_text() for top in ("flows", "tasks") for path in (ROOT / top).rglob("*.py"))
     events = re.findall(r"\bpublish_event\(\s*(.*?),", calls)
     sent = {name for event in events for name in re.findall(r'"([a-z.-]+)"', event)}
     assert sent == set(EVENT_DESCRIPTIONS)
 
 
-def test_those_that_somebody_has_to_know_of_have_an_automation() -> None:
-    bad = {
+def test_each_event_about_a_failure_has_an_automation() -> None:
+    failures = {
         f"{EVENT_NAME_PREFIX}{name}"
         for name in EVENT_DESCRIPTIONS
         if name.endswith((".failed", ".interrupted", ".unhealthy", ".late", ".replaced"))
     }
-    assert {event for _, event, _, _ in EVENT_NOTIFICATIONS} == bad
+    assert {event for _, event, _, _ in EVENT_NOTIFICATIONS} == failures
 
 
 STORE = "stores: [{name: local, directory: /srv/backups}]"
@@ -44,17 +44,15 @@ STORE = "stores: [{name: local, directory: /srv/backups}]"
         (ContinuousBackup(minutes=60), "changes.late", f"{STORE}, signing: {{private_key: 'env:NO_KEY'}}", "NO_KEY"),
     ],
 )
-def test_a_run_that_can_not_start_is_told(
-    options: FlowOptions, event: str, settings: str, why: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_a_run_that_can_not_start_sends_an_event(
+    options: FlowOptions, event: str, settings: str, why: str, tmp_path: Path
 ) -> None:
     """A worker was replaced without its secrets: no scheduled run stores anything, and nobody looks at each of them."""
-    name, told, file = options.flow.module_name, Mock(), tmp_path / "prod-a.yaml"
+    name, file = options.flow.module_name, tmp_path / "prod-a.yaml"
     flow = importlib.import_module(f"flows.{name}")
     hosts = "hosts: [{name: etcd-01, address: 192.0.2.11}]"
     file.write_text(f"name: prod-a\npki: {{state_dir: {tmp_path}}}\n{hosts}\nsnapshots: {{{settings}}}\n")
-    monkeypatch.setattr(flow, "publish_event", told)
-    with pytest.raises(InputError, match=why):
-        getattr(flow, name)(str(file), options)
-    ((sent, cluster, payload),) = (call.args for call in told.call_args_list)
-    assert (sent, cluster) == (event, "prod-a")
-    assert why in payload["why"]
+    with RecordingRun() as run, pytest.raises(InputError, match=why):
+        getattr(flow, name).run(str(file), options)
+    assert run.events == [event]
+    assert why in run.payloads[event]["why"]

@@ -16,8 +16,8 @@ from tasks.output.errors import render_error
 from tasks.output.markdown import format_markdown
 from tasks.output.plain import format_plain
 from tasks.output.report import RenderOnly, Report, Seconds
-from tasks.run import Run
 from tests.support.cli.subprocess_runner import GOOD
+from tests.support.prefect.recording_run import RecordingRun
 
 
 class SampleReport(Report):
@@ -86,14 +86,9 @@ def test_the_blocks_of_an_error_say_the_same_as_its_text_in_a_log(error: EtcdFlo
 
 
 def test_a_flow_publishes_its_report_as_an_artifact(tmp_path: Path) -> None:
-    artifacts: dict[str, str | float] = {}
-
-    class RecordingRun(Run):
-        def publish(self, key: str, data: str | float, description: str) -> None:
-            artifacts[key] = data
 
     file = tmp_path / "prod-a.yaml"
     file.write_text(GOOD)
-    with RecordingRun():
+    with RecordingRun() as run:
         ClusterFlow(CheckCluster, lambda _cluster, _options: REPORT).run(str(file), CheckCluster())
-    assert artifacts == {"prod-a-check-cluster": format_markdown(REPORT.render())}
+    assert run.artifacts == {"prod-a-check-cluster": format_markdown(REPORT.render())}

@@ -30,7 +30,7 @@ def test_each_task_depends_on_all_of_the_phase_before_and_titled_stages_are_boxe
         "  end",
         '  n5["start a"]',
         '  n6["start b"]',
-        "  n1 & n2 --> n3 & n4",
+        "  n1 & n2 --- n7(( )) --> n3 & n4",
         "  n3 & n4 --> n5",
         "  n5 --> n6",
     ]

@@ -18,7 +18,7 @@ from tasks.config.snapshots import RetentionSettings, SnapshotSettings
 from tasks.errors import LockHeld, SnapshotDamaged, SnapshotError, StoreError
 from tasks.hosts.lock import ClusterLock, new_lock_owner
 from tasks.pki.client import client_cert_paths
-from tasks.run import Run, TaskCall
+from tasks.run import TaskCall
 from tasks.snapshots.backup.capture import SnapshotCapture
 from tasks.snapshots.backup.phases import Backup
 from tasks.snapshots.backup.source_member import SnapshotSources, rank_snapshot_sources
@@ -32,6 +32,7 @@ from tasks.snapshots.stores.phase import apply_store_plan
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
 from tests.support.config import etcd_specs
 from tests.support.plans.examples import plan_example_backup
+from tests.support.prefect.recording_run import RecordingRun
 from tests.support.snapshots.samples import FACTS, INSIDE, member
 from tests.support.snapshots.store_builder import add_stored_snapshot, database
 
@@ -91,12 +92,11 @@ class BackupWithoutEtcd(Backup):
         return INSIDE
 
 
-class RecordingRun(Run):
+class GraphRecordingRun(RecordingRun):
     """Records the events of a run, and which nodes of its graph have succeeded."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.events: list[str] = []
         self.succeeded_by_label: dict[str, bool] = {}
 
     def _recorded(self, call: TaskCall[T]) -> TaskCall[T]:
@@ -114,17 +114,14 @@ class RecordingRun(Run):
     def run_node(self, call: TaskCall[T]) -> T:
         return super().run_node(self._recorded(call))
 
-    def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
-        self.events.append(event.removeprefix("etcd-flows."))
-
     @property
     def failed_labels(self) -> set[str]:
         return {label for label, succeeded in self.succeeded_by_label.items() if not succeeded}
 
 
 @pytest.fixture
-def run() -> Iterator[RecordingRun]:
-    with RecordingRun() as recording_run:
+def run() -> Iterator[GraphRecordingRun]:
+    with GraphRecordingRun() as recording_run:
         yield recording_run
     recording_run.close()
 
@@ -192,7 +189,9 @@ def test_copies_are_not_opened_unless_the_cluster_file_says_so(backup: BackupWit
     assert not plan_backup(backup).has_task("verify-copies")
 
 
-def test_all_stores_get_a_verified_snapshot_and_lose_the_oldest(backup: BackupWithoutEtcd, run: RecordingRun) -> None:
+def test_all_stores_get_a_verified_snapshot_and_lose_the_oldest(
+    backup: BackupWithoutEtcd, run: GraphRecordingRun
+) -> None:
     report = apply_backup(backup)
     assert (report.exit_code, report.level, run.events) == (0, "opened", ["snapshot.completed"])
     assert stored_ages(backup) == {"local": [0, 1], "offsite": [0, 1]}
@@ -216,20 +215,20 @@ def test_the_later_phases_run_after_the_capture_has_released_the_lock(backup: Ba
     assert stored_ages(backup) == {"local": [0, 1], "offsite": [0, 1]}
 
 
-def test_a_second_backup_is_skipped_and_changes_nothing(backup: BackupWithoutEtcd, run: RecordingRun) -> None:
+def test_a_second_backup_is_skipped_and_changes_nothing(backup: BackupWithoutEtcd, run: GraphRecordingRun) -> None:
     with backup_lock(backup), pytest.raises(LockHeld):
         apply_backup(backup)
     assert run.events == ["snapshot.skipped"]
     assert stored_ages(backup) == {"local": [1, 2], "offsite": [1, 2]}
 
 
-def test_no_task_fails_if_the_next_member_can_be_read(backup: BackupWithoutEtcd, run: RecordingRun) -> None:
+def test_no_task_fails_if_the_next_member_can_be_read(backup: BackupWithoutEtcd, run: GraphRecordingRun) -> None:
     backup.dying_members = ("b",)
     report = apply_backup(backup)
     assert (report.exit_code, report.stores["local"].source, run.failed_labels) == (0, "a", set())
 
 
-def test_a_failed_capture_stores_and_removes_nothing(backup: BackupWithoutEtcd, run: RecordingRun) -> None:
+def test_a_failed_capture_stores_and_removes_nothing(backup: BackupWithoutEtcd, run: GraphRecordingRun) -> None:
     backup.dying_members = ("a", "b")
     with pytest.raises(SnapshotError, match="none of b, a could be read completely") as raised:
         apply_backup(backup)
@@ -242,7 +241,7 @@ def test_a_failed_capture_stores_and_removes_nothing(backup: BackupWithoutEtcd, 
 
 @pytest.mark.parametrize("operation", ["upload", "put"])
 def test_a_store_whose_upload_fails_keeps_its_old_snapshots_and_the_other_continues(
-    backup: BackupWithoutEtcd, run: RecordingRun, operation: str
+    backup: BackupWithoutEtcd, run: GraphRecordingRun, operation: str
 ) -> None:
     backup.stores["offsite"].failing_operation = operation
     report = apply_backup(backup)
@@ -253,7 +252,7 @@ def test_a_store_whose_upload_fails_keeps_its_old_snapshots_and_the_other_contin
     assert stored_ages(backup) == {"local": [0, 1], "offsite": [1, 2]}
 
 
-def test_the_run_ends_with_an_error_if_all_uploads_fail(backup: BackupWithoutEtcd, run: RecordingRun) -> None:
+def test_the_run_ends_with_an_error_if_all_uploads_fail(backup: BackupWithoutEtcd, run: GraphRecordingRun) -> None:
     for store in backup.stores.values():
         store.failing_operation = "upload"
     with pytest.raises(StoreError, match="no store has the snapshot") as raised:
@@ -263,7 +262,7 @@ def test_the_run_ends_with_an_error_if_all_uploads_fail(backup: BackupWithoutEtc
 
 
 def test_a_copy_that_fails_verification_is_kept_and_replaces_no_valid_one(
-    backup: BackupWithoutEtcd, run: RecordingRun
+    backup: BackupWithoutEtcd, run: GraphRecordingRun
 ) -> None:
     backup.is_database_damaged = True
     report = apply_backup(backup)
@@ -276,7 +275,7 @@ def test_a_copy_that_fails_verification_is_kept_and_replaces_no_valid_one(
 
 @pytest.mark.parametrize("operation", ["list", "delete"])
 def test_a_store_whose_retention_fails_keeps_all_snapshots_and_the_other_is_pruned(
-    backup: BackupWithoutEtcd, run: RecordingRun, operation: str
+    backup: BackupWithoutEtcd, run: GraphRecordingRun, operation: str
 ) -> None:
     backup.cluster = replace(backup.cluster, snapshots=backup.cluster.snapshots.replace(verify="stored"))
     backup.stores["offsite"].failing_operation = operation

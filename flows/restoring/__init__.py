@@ -1,1 +1,0 @@
-"""Shared by the flows that restore a cluster: finding the data, planning, applying the plan, and reports."""

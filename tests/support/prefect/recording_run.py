@@ -1,0 +1,33 @@
+"""A run without Prefect that records what it would report there."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from tasks.output.events import EVENT_NAME_PREFIX
+from tasks.run import Run
+
+
+class RecordingRun(Run):
+    """Enter it, then call a flow's ``run``.
+
+    Attributes:
+        events: Names without their prefix, in order.
+        payloads: Of the last event with each name.
+        artifacts: The last content, by key.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.events: list[str] = []
+        self.payloads: dict[str, Mapping[str, Any]] = {}
+        self.artifacts: dict[str, str | float] = {}
+
+    def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
+        name = event.removeprefix(EVENT_NAME_PREFIX)
+        self.events.append(name)
+        self.payloads[name] = payload
+
+    def publish(self, key: str, data: str | float, description: str) -> None:
+        self.artifacts[key] = data
