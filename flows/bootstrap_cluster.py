@@ -88,9 +88,9 @@ def plan_bootstrap(
         *phases.update_addresses(changes),
         *changes.data_dir_assignment,
         phases.start_members(changes.starts),
-        phases.wait_until_ready(state.cluster, changes.wait_before_restarts),
+        phases.wait_for_members(state.cluster, changes.wait_before_restarts),
         *phases.rolling_restart(changes),  # one at a time, the leader last; one that fails gets its settings back
-        phases.wait_until_ready(state.cluster, changes.wait_after_restarts),
+        phases.wait_for_members(state.cluster, changes.wait_after_restarts),
         phases.remove_unused_data(state),
         *phases.reclaim_space_if_full(state, accept),
         plan_post_verification_hooks(state.cluster, pending_hook_names(state.facts, state.cluster)),  # of a restore

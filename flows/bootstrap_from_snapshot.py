@@ -14,7 +14,6 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.reports.common import PlanModel
 from flows.reports.restore import RestoreReport, report_restore
 from flows.runtime.apply import apply_plan
-from tasks.cluster.advice import ACCEPT_EMPTY_CLUSTER
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.metrics import update_prometheus_targets
@@ -24,7 +23,7 @@ from tasks.config.commands import set_current_cluster
 from tasks.config.load import load_cluster
 from tasks.errors import InputError
 from tasks.members.bootstrap_checks import run_preflight
-from tasks.members.defragment import NO_SAFETY_SNAPSHOT
+from tasks.overrides import Override
 from tasks.plans.executor import stop_with_state
 from tasks.plans.model import Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
@@ -106,11 +105,12 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     """
     name = options.from_snapshot
     if not name:
-        overrides = {*options.accept} - {NO_SAFETY_SNAPSHOT, ACCEPT_EMPTY_CLUSTER}  # the first is for a full database
+        # Without a snapshot, the safety snapshot is still taken before a full database is compacted.
+        overrides = {*options.accept} - {Override.NO_SAFETY_SNAPSHOT, Override.EMPTY_CLUSTER}
         if options.from_cluster or options.store or options.clone or overrides:
             raise InputError(
-                f"--from-cluster, --store, --clone and --accept (except {NO_SAFETY_SNAPSHOT} and "
-                f"{ACCEPT_EMPTY_CLUSTER}) require --from-snapshot",
+                f"--from-cluster, --store, --clone and --accept (except {Override.NO_SAFETY_SNAPSHOT} and "
+                f"{Override.EMPTY_CLUSTER}) require --from-snapshot",
                 remedy="add --from-snapshot latest, or omit these options",
             )
         return None
@@ -119,6 +119,6 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     owner = load_cluster(options.from_cluster).cluster if options.from_cluster else cluster
     check_store_configured(owner, choice)
     set_current_cluster(cluster)
-    accept = (*options.accept, "other-cluster", "no-bump") if options.clone else options.accept
+    accept = (*options.accept, Override.OTHER_CLUSTER, Override.NO_BUMP) if options.clone else options.accept
     request = RestoreRequest(choice, accept, plan_only=options.plan_only, creates_cluster=True, clone=options.clone)
     return SnapshotRequest(owner, request)

@@ -23,8 +23,9 @@ from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.members import destroy, previous_setup
-from tasks.members.previous_setup import NO_RESTART, AdoptionRollback
+from tasks.members.previous_setup import AdoptionRollback
 from tasks.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
+from tasks.overrides import Override
 from tasks.plans.model import Plan, Stage, concatenate_plans, make_plan
 from tasks.plans.render import publish_plan
 
@@ -66,7 +67,7 @@ def plan_destroy(state: ClusterState, *, delete_data: bool, accept: Collection[s
             the previous setup would not work; or, with ``delete_data``, a data disk is not mounted.
     """
     if previous_setup.previous_setups_by_host(state.cluster, state.facts):
-        start = not delete_data and NO_RESTART not in accept
+        start = not delete_data and Override.NO_RESTART not in accept
         rollback = previous_setup.prepare_adoption_rollback(
             state.cluster, state.facts, delete_data=delete_data, start=start
         )

@@ -25,8 +25,8 @@ from tasks.snapshots.backup.phases import (
     Backup,
     format_backup_notes,
     plan_capture_and_upload,
-    plan_pruning,
     plan_retention_review,
+    plan_snapshot_pruning,
     plan_verification,
 )
 from tasks.snapshots.backup.run import rank_members
@@ -57,6 +57,6 @@ def plan_backup(backup: Backup) -> Plan:
     stages = [
         Stage(plan_capture_and_upload(backup)),  # fails only if no store gets the snapshot
         Stage(plan_verification(backup), on_failure=KEEP_SNAPSHOT_AND_CONTINUE),
-        Stage(plan_retention_review(backup), plan_pruning(backup)),
+        Stage(plan_retention_review(backup), plan_snapshot_pruning(backup)),
     ]
     return make_plan("snapshot-backup", backup.cluster.name, stages, format_backup_notes(backup.sources))

@@ -21,6 +21,7 @@ from tasks.cluster.safety_snapshot import check_safety_snapshot_store
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.members.plan import plan_hash_comparison
+from tasks.overrides import Override
 from tasks.plans.model import Phase, Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
 from tasks.preflight.run import check_no_host_errors
@@ -74,7 +75,7 @@ def plan_upgrade(state: ClusterState, accept: Collection[str] = ()) -> Plan:
     members = [host.name for host in cluster.hosts]
 
     def plan_rest(current_state: ClusterState) -> tuple[Stage, ...]:
-        return plan_upgrade(current_state, [*accept, phases.NO_REHEARSAL]).stages
+        return plan_upgrade(current_state, [*accept, Override.NO_REHEARSAL]).stages
 
     def plan_stage(change: VersionChange) -> Stage:
         return Stage(

@@ -1,7 +1,6 @@
 """Flows that take, verify and remove snapshots, and restore data."""
 
 from pathlib import PurePath
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal
 
 from flows.declarations.options import (
@@ -19,6 +18,7 @@ from flows.declarations.options import (
 )
 from tasks.config.schedule import expand_hashed_cron
 from tasks.errors import InputError
+from tasks.overrides import Override
 
 if TYPE_CHECKING:
     from tasks.config.cluster import Cluster
@@ -185,7 +185,19 @@ class DisasterRestore(FlowOptions):
     dead: tuple[str, ...] = option(
         "Permanently lost host: do not wait for it, and give up its data. Repeatable.", (), metavar="MEMBER"
     )
-    accept: tuple[str, ...] = accept_option(lambda: resolve_name("tasks.restore.model:RESTORE_OVERRIDES"))
+    accept: tuple[str, ...] = accept_option(
+        Override.OTHER_CLUSTER,
+        Override.NO_CHECKSUM,
+        Override.OTHER_VERSION,
+        Override.NO_BUMP,
+        Override.OLDER_DATA,
+        Override.BLOCKED_PEERS,
+        Override.CORRUPT,
+        Override.NO_HOOKS,
+        Override.NO_SAFETY_SNAPSHOT,
+        Override.OLD_MEMBERS_OFF,
+        Override.EMPTY_CLUSTER,
+    )
     again: bool = option("Restore this data even if the cluster already runs on it.", False)
     from_data_dir: str = option(
         "Restore a data directory, or a copy of member/snap/db, instead of a snapshot: HOST:PATH, or a path on the "
@@ -273,7 +285,7 @@ class RestoreKeys(FlowOptions):
     confirm: str = option("Name of the cluster, as confirmation; required with --apply.", "", metavar="NAME")
     store: str = store_option()
     scratch: str = scratch_option()
-    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot", "old-encryption-key"))
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.OLD_ENCRYPTION_KEY)
     show: int = option(
         "Maximum number of keys in each list: the keys to change, and those that differ but stay unchanged.",
         20,
@@ -321,5 +333,5 @@ class PruneDataDirs(FlowOptions):
         minimum=0,
     )
     confirm: str = confirm_option("nothing is removed")
-    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot",))
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option("Show what would be removed.")

@@ -1,6 +1,5 @@
 """Flows that set up, monitor, change and remove a cluster."""
 
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Literal
 
 from flows.declarations.options import (
@@ -17,6 +16,7 @@ from flows.declarations.options import (
     waive_option,
 )
 from tasks.config.schedule import expand_hashed_cron
+from tasks.overrides import Override
 
 if TYPE_CHECKING:
     from tasks.config.cluster import Cluster
@@ -70,7 +70,17 @@ class BootstrapCluster(FlowOptions):
     clone: bool = option(
         "Create a separate cluster from the snapshot, with its own identity and the snapshot's revision numbers.", False
     )
-    accept: tuple[str, ...] = accept_option(lambda: resolve_name("tasks.restore.model:BOOTSTRAP_OVERRIDES"))
+    accept: tuple[str, ...] = accept_option(
+        Override.OTHER_CLUSTER,
+        Override.NO_CHECKSUM,
+        Override.OTHER_VERSION,
+        Override.NO_BUMP,
+        Override.CORRUPT,
+        Override.OLDER_DATA,
+        Override.OLD_MEMBERS_OFF,
+        Override.NO_SAFETY_SNAPSHOT,  # before a full database is compacted
+        Override.EMPTY_CLUSTER,  # without a snapshot
+    )
 
     def run_name(self, cluster_name: str) -> str:
         """Name of the run, with the snapshot if there is one."""
@@ -94,7 +104,7 @@ class AdoptCluster(FlowOptions):
         examples=("prod-a --plan", "prod-a --confirm prod-a"),
     )
     confirm: str = confirm_option()
-    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot",))
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
 
 
@@ -118,7 +128,7 @@ class DestroyCluster(FlowOptions):
         "file has a store and members are still running.",
         False,
     )
-    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot", "no-restart"))
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.NO_RESTART)
     plan_only: bool = plan_only_option()
 
 
@@ -175,7 +185,7 @@ class ReplaceMember(FlowOptions):
     )
     member: str = option("Name of the member in the cluster file; its host may be a new machine.", argument=True)
     confirm: str = confirm_option()
-    accept: tuple[str, ...] = accept_option(lambda: ("blocked-peers", "no-safety-snapshot"))
+    accept: tuple[str, ...] = accept_option(Override.BLOCKED_PEERS, Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
     requested_by: str = requested_by_option("record of the replacement")
     reason: str = reason_option("record of the replacement")
@@ -198,7 +208,7 @@ class UpgradeCluster(FlowOptions):
         examples=("prod-a --plan", "prod-a"),
     )
     downgrade: bool = option("Allow a version that is older than the members'.", False)
-    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot", "no-rehearsal"))
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.NO_REHEARSAL)
     plan_only: bool = plan_only_option()
 
 
@@ -220,7 +230,7 @@ class MaintainCluster(FlowOptions):
     )
     every: bool = option("Defragment all members, even if that frees little space.", False, flags=("--all",))
     largest: bool = option("Also list the prefixes with the most data and the most writes; this reads all keys.", False)
-    accept: tuple[str, ...] = accept_option(lambda: ("no-safety-snapshot",))
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
 
 

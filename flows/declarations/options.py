@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, dataclass_transform
 
+from tasks.overrides import Override
+
 if TYPE_CHECKING:
     from tasks.config.cluster import Cluster, ClusterCapability
 
@@ -145,10 +147,10 @@ def scratch_option() -> Any:
     return option(text, "", metavar="DIR")
 
 
-def accept_option(choices: Any) -> Any:
-    """Declare the option that overrides safety checks."""
+def accept_option(*overrides: Override) -> Any:
+    """Declare the option that overrides safety checks; ``overrides`` are those that the flow may ask for."""
     text = "Override this safety check; a refusal shows its name. Repeatable."
-    return option(text, (), metavar="CHECK", choices=choices)
+    return option(text, (), metavar="CHECK", choices=lambda: [override.value for override in overrides])
 
 
 def waive_option() -> Any:

@@ -10,7 +10,8 @@ from tasks.config.cluster import Cluster
 from tasks.key_restore.write import WRITE_KEYS
 from tasks.keys.apply import KeyWriteProgress
 from tasks.keys.compare import RESTART_CONTROLLERS_WARNING, KeyComparison, format_key
-from tasks.keys.plan import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind, SavedKeyPlan
+from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
+from tasks.keys.plan import SavedKeyPlan
 from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds

@@ -19,6 +19,7 @@ from tasks.output.blocks import Block, Command, Headline, Notes, Text
 from tasks.output.progress import emit
 from tasks.output.report import RenderOnly, ReportPart, Seconds
 from tasks.output.units import format_age
+from tasks.overrides import Override
 from tasks.plans.model import Outcome, Plan, make_plan
 from tasks.restore.estimates import describe_data_loss
 from tasks.restore.model import Milestone, Restore
@@ -212,5 +213,6 @@ def _format_undo_command(restore: Restore, safety_snapshot: str) -> str:
         source = from_data_dir_args(hosts_with_data[0], state_files[hosts_with_data[0]].data_dir)
     else:
         return ""
-    overrides = ("--accept", "no-bump") if "no-bump" in restore.request.accept else ()  # while etcd has this version
+    # An undo needs this override too, as long as etcd has this version.
+    overrides = ("--accept", Override.NO_BUMP) if Override.NO_BUMP in restore.request.accept else ()
     return restore.cluster.command(_FLOW, *source, *overrides, "--plan")

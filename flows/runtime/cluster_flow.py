@@ -91,9 +91,11 @@ def check_override_names(options: FlowOptions) -> None:
     Raises:
         InputError: A name is unknown.
     """
-    for each in options.options():
-        known = tuple(each.choices()) if each.name == "accept" and each.choices else ()
-        for word in getattr(options, each.name) if known else ():
+    for declared in options.options():
+        if declared.name != "accept" or not declared.choices:
+            continue
+        known = tuple(declared.choices())
+        for word in getattr(options, declared.name):
             if word not in known:
                 raise InputError(
                     f"there is no safety check {word!r}; the ones that you can override are: {', '.join(known)}",

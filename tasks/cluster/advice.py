@@ -15,11 +15,9 @@ from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.etcd.members import ClusterView
 from tasks.output.units import format_age, plural
+from tasks.overrides import Override
 from tasks.timelines import rules
 from tasks.timelines.record import timeline_start_time
-
-#: The safety check to override to create an empty cluster although there may be backups of this one.
-ACCEPT_EMPTY_CLUSTER = "empty-cluster"
 
 
 @dataclass(frozen=True)
@@ -241,7 +239,7 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
             "Then restore the data of a member that has the right values."
         )
         source = from_data_dir_args(source_member, state.facts[source_member].data_dir.path)
-        arguments = (*source, *_dead_host_args(state.unreachable_hosts), "--accept", "corrupt", "--plan")
+        arguments = (*source, *_dead_host_args(state.unreachable_hosts), "--accept", Override.CORRUPT, "--plan")
         return Advice("fix", headline, cluster.command("disaster-restore", *arguments), names)
     full_members = tuple(
         name
@@ -400,7 +398,7 @@ def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
         return Advice("restore", headline, cluster.command("snapshots list"), without_data)
     headline = f"No member has data.{_describe_newest_backup(backup)}"
     if is_new:
-        empty = cluster.command("bootstrap-cluster", "--accept", ACCEPT_EMPTY_CLUSTER, "--plan")
+        empty = cluster.command("bootstrap-cluster", "--accept", Override.EMPTY_CLUSTER, "--plan")
         headline += f" (To create an empty cluster instead: {empty})"
         command = cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--plan")
         return Advice("restore", headline, command, without_data)

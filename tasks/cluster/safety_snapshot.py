@@ -8,6 +8,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.output.progress import emit
+from tasks.overrides import Override
 from tasks.plans.model import RunContext, Step
 from tasks.plans.phases import ClusterPhase
 from tasks.snapshots.backup.run import take_snapshot
@@ -26,7 +27,7 @@ def _not_stored_error(reason: str, remedy: str | None = None) -> Refused:
 
 def check_safety_snapshot_store(cluster: Cluster, accept: Collection[str]) -> None:
     """Refuse if there is no store for the members' current data, unless this was accepted (``no-safety-snapshot``)."""
-    if not cluster.snapshots.stores and "no-safety-snapshot" not in accept:
+    if not cluster.snapshots.stores and Override.NO_SAFETY_SNAPSHOT not in accept:
         raise _not_stored_error("no store for snapshots is configured in the cluster file")
 
 
@@ -53,7 +54,7 @@ def take_safety_snapshot(state: ClusterState, accept: Collection[str], reason: s
     try:
         return take_snapshot(state.cluster, timeline, "safety", reason).manifest.id
     except EtcdFlowsError as error:
-        if "no-safety-snapshot" in accept:
+        if Override.NO_SAFETY_SNAPSHOT in accept:
             emit("warning", f"the members' current data is not stored (--accept no-safety-snapshot): {error.message}")
             return ""
         raise _not_stored_error(error.message, error.remedy) from error

@@ -32,7 +32,8 @@ from tasks.etcd.actions import shell_for_running_member
 from tasks.etcd.client import EtcdClient, connect_etcd
 from tasks.etcd.rpc import ConditionalWrite, KeyPage, KeyValue
 from tasks.keys.keyspace import Keyspace, single_key_range
-from tasks.keys.plan import KEY_WRITE_KINDS, KeyWriteKind, PlannedWrite, SavedKeyPlan
+from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyWriteKind
+from tasks.keys.plan import PlannedWrite, SavedKeyPlan
 from tasks.keys.volumes import is_volume_safe_to_write, parse_volume_claim
 from tasks.output.units import plural
 from tasks.snapshots.backup.source_member import find_snapshot_sources, get_operator_client_files

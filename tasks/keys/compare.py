@@ -28,10 +28,8 @@ from tasks.keys.kubernetes import (
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
+from tasks.keys.outcomes import KEY_OUTCOMES, KEY_WRITE_KINDS, KeyOutcome
 from tasks.keys.plan import (
-    KEY_OUTCOMES,
-    KEY_WRITE_KINDS,
-    KeyOutcome,
     KeyPlanHeader,
     KeyRestorePolicy,
     SavedKeyPlan,
@@ -43,9 +41,9 @@ from tasks.keys.selection import KeySelection
 from tasks.keys.undo import ChangesToUndo
 from tasks.keys.volumes import VolumeTracker, volume_deletion_errors
 from tasks.output.units import plural, replace_unprintable
+from tasks.overrides import Override
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
-_OLD_ENCRYPTION_KEY = "old-encryption-key"  # for --accept
 _PREFIX_DEPTH = 3  # levels in the table of prefixes: for Kubernetes, one row per resource and namespace
 
 
@@ -137,7 +135,9 @@ def compare_keyspaces(
                 tree.add(change.key, outcome)
         reasons = impact.disk_loss_errors(get, selection, header)
         raise_if_errors(
-            reasons if _OLD_ENCRYPTION_KEY in policy.accept else [*reasons, *impact.old_encryption_key_errors(current)]
+            reasons
+            if Override.OLD_ENCRYPTION_KEY in policy.accept
+            else [*reasons, *impact.old_encryption_key_errors(current)]
         )
         revisions = (snapshot.revision, current.revision)
         notes = (*snapshot.notes, *impact.warnings(get))
@@ -327,7 +327,7 @@ class KubernetesImpact:
                     f"current {resource} "
                     f"uses. If the API servers no longer have this key, they will be unable to list any {resource}",
                     remedy="make sure that the EncryptionConfiguration of all API servers has this key; then add "
-                    f"--accept {_OLD_ENCRYPTION_KEY}",
+                    f"--accept {Override.OLD_ENCRYPTION_KEY}",
                 )
 
     def _owners_warning(self, get: Callable[[bytes], bytes | None]) -> str:

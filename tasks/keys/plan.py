@@ -18,31 +18,18 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO, Literal, get_args
+from typing import Any, BinaryIO, Literal
 
 from tasks.config.etcd import PkiSettings
 from tasks.errors import InputError
 from tasks.etcd.rpc import KeyValue
 from tasks.keys.keyspace import KeyRange, OldAndNewKey
 from tasks.keys.kubernetes import parse_kubernetes_metadata
+from tasks.keys.outcomes import KEY_OUTCOMES, KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
 from tasks.keys.volumes import parse_volume_claim
 from tasks.pki.state_dir import make_private_dir
 
 ConflictPolicy = Literal["skip", "overwrite", "fail"]
-
-#: ``add``, ``overwrite`` and ``delete`` change a key; the others leave it unchanged: ``unchanged``; ``conflict``, it
-#: has another value now; ``extra``, it is not in the snapshot; ``leased``, it has a lease now or in the snapshot;
-#: ``terminating``, an object that Kubernetes was already deleting, and would delete again (a namespace together with
-#: everything that it contains now; a volume together with its disk); ``controlled``, a Pod, Job or ReplicaSet that is
-#: missing although its controller exists, since it was replaced: with the old one, there would be one too many, and
-#: Kubernetes might delete the one that works.
-KeyOutcome = Literal[
-    "add", "overwrite", "delete", "unchanged", "conflict", "extra", "leased", "terminating", "controlled"
-]
-KeyWriteKind = Literal["add", "overwrite", "delete"]
-
-KEY_OUTCOMES: tuple[KeyOutcome, ...] = get_args(KeyOutcome)
-KEY_WRITE_KINDS: tuple[KeyWriteKind, ...] = get_args(KeyWriteKind)
 
 
 @dataclass(frozen=True)

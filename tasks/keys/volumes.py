@@ -16,17 +16,14 @@ import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from tasks.config.commands import format_command
 from tasks.errors import Refused
 from tasks.keys.keyspace import KeyRange, OldAndNewKey, prefix_key_range
 from tasks.keys.kubernetes import KUBERNETES_PROTOBUF_MAGIC, parse_kubernetes_metadata
+from tasks.keys.outcomes import KeyOutcome
 from tasks.output.units import plural, replace_unprintable
 from tasks.snapshots.database.contents import iter_protobuf_fields
-
-if TYPE_CHECKING:
-    from tasks.keys.plan import KeyOutcome
 
 _VOLUME = re.compile(rb"(.*/)persistentvolumes/[^/]+", re.DOTALL)
 _CLAIM = re.compile(rb"(.*/)persistentvolumeclaims/[^/]+/[^/]+", re.DOTALL)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 
-from tasks.cluster.advice import ACCEPT_EMPTY_CLUSTER, advise_next_step
+from tasks.cluster.advice import advise_next_step
 from tasks.cluster.facts import add_lost_host_remedies, gather_all_facts
 from tasks.cluster.inspect import (
     advise_from_live_state,
@@ -18,6 +18,7 @@ from tasks.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, Refused, ReleaseError
 from tasks.etcd.releases import fetch_etcd_releases
 from tasks.findings import Finding
+from tasks.overrides import Override
 from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import Plan
 from tasks.preflight.run import check_no_host_errors, log_preflight_findings, run_preflight_checks
@@ -66,7 +67,7 @@ def check_no_backups_ignored(state: ClusterState, accept: Collection[str]) -> No
     Clients would use the empty cluster immediately. If the stores can't be read, a CA on this machine shows that the
     cluster has existed.
     """
-    if state.current_timeline_number or ACCEPT_EMPTY_CLUSTER in accept:
+    if state.current_timeline_number or Override.EMPTY_CLUSTER in accept:
         return
     backup = find_newest_backup(state.cluster)
     if backup and not backup.stores_empty and (not backup.problem or load_ca_without_key(state.cluster)):

@@ -71,7 +71,7 @@ def start_members(steps: Iterable[Step | None]) -> Phase:
     return host_phase("start-member", "start the members", steps)
 
 
-def wait_until_ready(cluster: Cluster, names: Collection[str], milestone: str = "") -> Phase:
+def wait_for_members(cluster: Cluster, names: Collection[str], milestone: str = "") -> Phase:
     """Wait until each of these members has a leader, and accepts a write."""
     steps = (bootstrap.plan_readiness_check(cluster, host) for host in cluster.hosts if host.name in names)
     return host_phase("wait-for-member", "wait until the member is ready", steps, milestone=milestone)
@@ -164,7 +164,7 @@ def start_members_with_current_data(state: ClusterState, milestone: str = "") ->
     hosts = cluster.with_only_hosts(names).hosts
     starts = (bootstrap.plan_start_member(cluster, host, state.facts[host.name], unchanged=True) for host in hosts)
     has_quorum = rules.has_timeline_quorum(after_start, state.current_timeline_number)
-    return [*assignment, start_members(starts), wait_until_ready(cluster, names if has_quorum else (), milestone)]
+    return [*assignment, start_members(starts), wait_for_members(cluster, names if has_quorum else (), milestone)]
 
 
 def plan_start_stopped_members(state: ClusterState) -> Plan:

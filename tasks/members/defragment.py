@@ -42,6 +42,7 @@ from tasks.members.membership import DisarmAlarm, move_leadership
 from tasks.members.rolling import plan_rolling_restart, restart_downtime_notes
 from tasks.output.progress import emit
 from tasks.output.units import format_size
+from tasks.overrides import Override
 from tasks.plans.model import Phase, PhaseFailure, PlainAction, Recovery, RunContext, Stage, Step, fingerprint
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.snapshots.backup.run import take_snapshot
@@ -54,8 +55,6 @@ DEFRAGMENT_TIMEOUT_SECONDS = 900.0
 QUOTA_FULL_RATIO = 0.9
 #: Share of the quota up to which no space has to be freed; the alert EtcdQuotaNearlyUsed starts there.
 QUOTA_SAFE_RATIO = 0.75
-#: The safety check to override if no store works: overwritten and deleted values are lost then.
-NO_SAFETY_SNAPSHOT = "no-safety-snapshot"
 #: Names of the tasks that recover from a full database.
 STORE_HISTORY_TASK, DEFRAGMENT_TASK, CLEAR_ALARM_TASK = "store-history", "defragment-member", "clear-alarm"
 
@@ -89,9 +88,12 @@ class SnapshotBeforeCompaction(PlainAction):
         except EtcdFlowsError as error:
             if not self.needed:
                 raise
-            if NO_SAFETY_SNAPSHOT not in accept:
+            if Override.NO_SAFETY_SNAPSHOT not in accept:
                 raise self._not_stored_error(error) from error
-            emit("warning", f"the history of all keys is not stored (--accept {NO_SAFETY_SNAPSHOT}): {error.message}")
+            emit(
+                "warning",
+                f"the history of all keys is not stored (--accept {Override.NO_SAFETY_SNAPSHOT}): {error.message}",
+            )
 
     def _not_stored_error(self, cause: EtcdFlowsError) -> SnapshotError:
         remedies = [
@@ -99,7 +101,9 @@ class SnapshotBeforeCompaction(PlainAction):
         ]
         if self.instead:
             remedies.append(f"or {self.instead}")
-        remedies.append(f"only if overwritten and deleted values are not needed: --accept {NO_SAFETY_SNAPSHOT}")
+        remedies.append(
+            f"only if overwritten and deleted values are not needed: --accept {Override.NO_SAFETY_SNAPSHOT}"
+        )
         return SnapshotError(
             f"the history of all keys could not be stored before its compaction: {cause.message}",
             state="nothing was compacted; the NOSPACE alarm stays: clients can read and delete, but not write",

@@ -26,6 +26,7 @@ from tasks.members.bootstrap import ClusterIdentity, current_or_adopted_timeline
 from tasks.members.checks import joining_host_errors, membership_change_errors, quorum_loss_errors
 from tasks.members.plan import format_fault_tolerance
 from tasks.output.units import plural
+from tasks.overrides import Override
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, is_issuing_peer_cert, plan_certificates
 from tasks.plans.model import AuthorityChange, Phase, Step
@@ -225,7 +226,7 @@ def check_member_network(cluster: Cluster, host: Host, facts: Mapping[str, HostF
     findings = port_and_address_findings(host, host_facts, probes[host.name])
     errors = [finding for finding in findings if finding.level == "error"]
     raise_if_errors([Refused(error.text, host=host.name, remedy=error.remedy) for error in errors])
-    if "blocked-peers" not in accept:
+    if Override.BLOCKED_PEERS not in accept:
         statuses = get_member_statuses(cluster, facts)
         serving_names = {name for name, status in statuses.items() if status.leader_id != "0"}
         raise_if_errors(blocked_peer_errors(cluster.with_only_hosts({host.name, *serving_names}), facts, host.name))

@@ -30,14 +30,12 @@ from tasks.etcd.unmanaged import member_conflict_errors
 from tasks.etcd.versions import minor_version_of
 from tasks.hosts.facts import HostFacts
 from tasks.members.checks import merge_identical_errors
+from tasks.overrides import Override
 from tasks.pki.certificates import certificate_fingerprint, format_utc_minute
 from tasks.pki.plan import removable_pki_files
 from tasks.pki.renewal import read_host_certificates
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import host_phase
-
-#: The safety check to override to put a previous setup back without starting it.
-NO_RESTART = "no-restart"
 
 
 @dataclass(frozen=True)
@@ -166,7 +164,8 @@ def stop_with_unfinished_rollback(rollback: AdoptionRollback) -> Recovery | None
         if error.exit_code == 1:  # refusals and unreachable hosts have their own remedy
             error.state = "the return is unfinished, and the cluster may be down; its data is kept"
             error.remedy = (
-                f"correct the cause, and run this again; with --accept {NO_RESTART}, it does not wait for etcd. To "
+                f"correct the cause, and run this again; with --accept {Override.NO_RESTART}, it does not "
+                "wait for etcd. To "
                 f"undo the return: {rollback.cluster.command('adopt-cluster', '--plan')}"
             )
         raise error
@@ -212,7 +211,7 @@ class _Incompatibility(NamedTuple):
 
 def _outdated_setup_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]:
     """Return the reasons not to start the previous setups, because the cluster has changed since the adoption."""
-    without_restart = cluster.command("destroy-cluster", "--accept", NO_RESTART, "--plan")
+    without_restart = cluster.command("destroy-cluster", "--accept", Override.NO_RESTART, "--plan")
     return merge_identical_errors(
         Refused(
             f"the previous setup would not work: {reason}",

@@ -9,6 +9,7 @@ from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
 from tasks.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.output.progress import emit
+from tasks.overrides import Override
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.plans.phases import ClusterPhase, report_step
 
@@ -50,7 +51,7 @@ def _store_data_dir(state: ClusterState, host_name: str, path: str, accept: Coll
             reader = DataDirReader(cluster, state.facts, scratch_dir, reason)
             snapshot_id = reader.store_as_snapshot(reader.copy_and_inspect(cluster.host(host_name), path))
     except EtcdFlowsError as error:
-        if "no-safety-snapshot" in accept:
+        if Override.NO_SAFETY_SNAPSHOT in accept:
             emit("warning", f"{location} is not stored (--accept no-safety-snapshot): {error.message}")
             return
         raise Refused(

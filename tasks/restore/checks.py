@@ -18,6 +18,7 @@ from tasks.etcd.unmanaged import user_change_errors
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS, parse_version, version_features
 from tasks.members.checks import disk_space_errors, host_ownership_errors
 from tasks.output.progress import emit
+from tasks.overrides import Override
 from tasks.pki.client import client_cert_paths
 from tasks.preflight.run import blocked_peer_errors
 from tasks.restore.contents import corrupt_snapshot_errors
@@ -41,7 +42,7 @@ def check_request(cluster: Cluster, request: RestoreRequest) -> None:
         if name not in names:
             message = f"--dead {name}: the cluster file has no such member"
             raise InputError(message, remedy=f"its members are {', '.join(names)}")
-    if "no-hooks" not in request.accept:
+    if Override.NO_HOOKS not in request.accept:
         check_hook_secrets(cluster)
     check_store_configured(cluster, request.choice)
 
@@ -100,9 +101,9 @@ def check_restore_allowed(state: ClusterState, request: RestoreRequest) -> None:
         raise advise_from_live_state(state).to_error()
     if not request.choice.is_explicit:
         _check_restore_needed(state)
-    if rules.has_split_brain_risk(state.observed) and "old-members-off" not in request.accept:
+    if rules.has_split_brain_risk(state.observed) and Override.OLD_MEMBERS_OFF not in request.accept:
         raise unfenced_members_error(", ".join(request.lost_hosts) or "the cluster's previous machines")
-    if "blocked-peers" not in request.accept:
+    if Override.BLOCKED_PEERS not in request.accept:
         raise_if_errors(blocked_peer_errors(state.cluster, state.facts))
 
 
@@ -145,7 +146,7 @@ def check_source_allowed(state: ClusterState, fetched: FetchedSource, request: R
     raise_if_errors(restore_source_errors(cluster, fetched.source, cluster_uuid, request.accept, known_members))
     if not request.clone:
         # Hosts of an existing cluster know the members that matter; check_restore_allowed has asked about those.
-        fenced = not request.creates_cluster or "old-members-off" in request.accept
+        fenced = not request.creates_cluster or Override.OLD_MEMBERS_OFF in request.accept
         check_old_members_fenced(cluster, fetched.members, client_cert_paths(cluster.pki).ca, fenced=fenced)
 
 
@@ -174,15 +175,15 @@ def restore_source_errors(
 
     Args:
         uuid: The cluster's UUID on its hosts; empty if unknown.
-        accept: Overridden checks, from :data:`tasks.restore.model.RESTORE_OVERRIDES`.
+        accept: The safety checks that the operator overrides.
         known_members: Peer URLs and ids of the cluster's members: a file contains only these, not its cluster's name.
     """
     errors = []
-    if not source.has_checksum and "no-checksum" not in accept:
+    if not source.has_checksum and Override.NO_CHECKSUM not in accept:
         condition = "use one saved by etcdctl; if there is none" if source.is_file else "to restore it"
         message = f"{source.name} has no checksum, so damage can't be detected"
         errors.append(Refused(message, remedy=f"{condition}: --accept no-checksum"))
-    if "other-cluster" not in accept:
+    if Override.OTHER_CLUSTER not in accept:
         errors += _other_cluster_errors(cluster, source, uuid, known_members)
     return (*errors, *_version_errors(cluster, source, accept), *corrupt_snapshot_errors(source, accept))
 
@@ -207,7 +208,7 @@ def _other_cluster_errors(
 
 def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[str]) -> Iterator[Refused]:
     version = cluster.release.version
-    if not version_features(version).bump_revision and "no-bump" not in accept:
+    if not version_features(version).bump_revision and Override.NO_BUMP not in accept:
         yield Refused(
             f"etcdutl {version} can't raise revisions (3.5.10 and later can): clients that cache them, such as "
             "Kubernetes, would silently work with wrong data",
@@ -227,7 +228,7 @@ def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[
         return
     message = f"the snapshot is from etcd {source.version}, this cluster has {version}"
     if cluster_minor == (source_minor[0], source_minor[1] + 1):
-        if "other-version" not in accept:
+        if Override.OTHER_VERSION not in accept:
             yield Refused(message, remedy=f"to restore it with etcd {version}: --accept other-version")
     elif source_minor < cluster_minor:
         yield Refused(message, remedy=_old_snapshot_remedy(cluster, source, f"{source_minor[0]}.{source_minor[1]}"))

@@ -16,6 +16,7 @@ from tasks.config.values import format_size_setting
 from tasks.errors import Refused
 from tasks.etcd.members import ClusterView
 from tasks.output.units import format_duration, format_size, plural
+from tasks.overrides import Override
 from tasks.restore.model import RestoredData
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.database.contents import DatabaseContents, DatabaseEdits, DatabaseLease
@@ -86,7 +87,7 @@ def restored_quota_notes(cluster: Cluster, data: RestoredData) -> tuple[str, ...
 
 def corrupt_snapshot_errors(source: RestoreSource, accept: Collection[str]) -> tuple[Refused, ...]:
     """Refuse a snapshot with a CORRUPT alarm, unless the operator has accepted that."""
-    if source.contents is None or "CORRUPT" not in source.contents.alarms or "corrupt" in accept:
+    if source.contents is None or "CORRUPT" not in source.contents.alarms or Override.CORRUPT in accept:
         return ()
     return (
         Refused(

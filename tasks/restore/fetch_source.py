@@ -23,6 +23,7 @@ from tasks.errors import (
 from tasks.etcd.releases import fetch_worker_tools
 from tasks.output.progress import emit
 from tasks.output.units import format_size
+from tasks.overrides import Override
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, is_near_quota, plan_database_changes
 from tasks.restore.estimates import LastKnownState
 from tasks.restore.model import SnapshotChoice
@@ -109,7 +110,7 @@ def fetch_source(
     """Find and fetch a snapshot, and check it against its manifest and etcd's own checksum.
 
     Args:
-        accept: Safety checks to override, see :data:`tasks.restore.model.RESTORE_OVERRIDES`.
+        accept: The safety checks that the operator overrides.
         uuid: Identity of the cluster; empty if no host knows it.
 
     Raises:
@@ -151,7 +152,7 @@ def _select_snapshot(
     """
     selector = choice.snapshot or "latest"
     is_by_time = selector == "latest" or selector.startswith(("before ", *RECOVERY_TARGET_PREFIXES))
-    if (store_error := repository.unavailable_store_error) and is_by_time and "older-data" not in accept:
+    if (store_error := repository.unavailable_store_error) and is_by_time and Override.OLDER_DATA not in accept:
         store_error.remedy = f"{store_error.remedy}; or accept that: --accept older-data"
         raise store_error
     for name, error in repository.failed.items():
@@ -161,7 +162,7 @@ def _select_snapshot(
     entry = find_stored_state(repository.catalogs, selector)
     if selector == "latest":
         stale_error = stale_backup_error(repository.catalogs, entry, choice.option)
-        if stale_error and "older-data" not in accept:
+        if stale_error and Override.OLDER_DATA not in accept:
             raise stale_error
         for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
             emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")

@@ -18,6 +18,7 @@ from tasks.etcd.bootstrap import pending_hooks_path
 from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
 from tasks.output.units import replace_unprintable
+from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Step, fingerprint
 from tasks.plans.phases import ClusterPhase, report_step
 from tasks.restore.model import RestoreRequest
@@ -69,7 +70,7 @@ def select_hooks(cluster: Cluster, request: RestoreRequest) -> RestoreHooks:
             else:
                 yield hook
 
-    before_stop = () if "no-hooks" in request.accept else cluster.restore.before_stop
+    before_stop = () if Override.NO_HOOKS in request.accept else cluster.restore.before_stop
     return RestoreHooks(tuple(without_lost(before_stop)), tuple(without_lost(cluster.restore.after_verification)))
 
 

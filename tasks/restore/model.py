@@ -23,34 +23,6 @@ from tasks.timelines.record import StateFile, Timeline, timeline_data_dir
 #: Bytes for etcd's log, in addition to the data: etcd immediately creates two segments of 64 MB; plus a reserve.
 RESTORE_RESERVE_BYTES = 256 << 20
 
-#: The safety checks that an operator can override with ``--accept``.
-RESTORE_OVERRIDES = {
-    "other-cluster": "the snapshot is from another cluster",
-    "no-checksum": "the file has no checksum (a copy of member/snap/db)",
-    "other-version": "the snapshot is from the previous minor version",
-    "no-bump": "etcdutl before 3.5.10 can't raise revisions: clients that cache them will silently work with wrong "
-    "data",
-    "older-data": "a store can't be read, and may have newer data",
-    "blocked-peers": "the connection test to a member's peer port failed, but etcd can connect",
-    "corrupt": "the snapshot has a CORRUPT alarm, but is known to come from a member with the right data",
-    "no-hooks": "skip the `before_stop` hooks in the cluster file",
-    "no-safety-snapshot": "do not store the members' current data first",
-    "old-members-off": "the members that do not respond are wiped or fenced, so that they can't serve clients again",
-    "empty-cluster": "build an empty cluster, although there may be backups of this cluster",
-}
-#: The ones that bootstrap-cluster may ask for; disaster-restore may ask for any.
-BOOTSTRAP_OVERRIDES = (
-    "other-cluster",
-    "no-checksum",
-    "other-version",
-    "no-bump",
-    "corrupt",
-    "older-data",
-    "old-members-off",
-    "no-safety-snapshot",  # before a full database is compacted
-    "empty-cluster",  # without a snapshot
-)
-
 
 @dataclass(frozen=True)
 class RestoredData:
@@ -148,7 +120,7 @@ class RestoreRequest:
     """What the operator asks for, with disaster-restore or with ``bootstrap-cluster --from-snapshot``.
 
     Args:
-        accept: Overridden safety checks, from :data:`RESTORE_OVERRIDES`.
+        accept: Overridden safety checks, values of :class:`tasks.overrides.Override`.
         lost_hosts: Names of hosts that are declared permanently lost.
         leases: Value of ``--leases``.
         approved_snapshot: The snapshot of the plan that a person has approved; empty if there is no approval.

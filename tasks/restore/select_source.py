@@ -25,6 +25,7 @@ from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import DataDir
 from tasks.output.progress import emit
 from tasks.output.units import plural
+from tasks.overrides import Override
 from tasks.restore.estimates import LastKnownState
 from tasks.restore.fetch_source import FetchedSource, fetch_source
 from tasks.restore.model import SnapshotChoice
@@ -95,11 +96,11 @@ def _find_newest_timeline(state: ClusterState, backup: NewestBackup | None, acce
     Raises:
         Refused: A store can't be read, or it is not certain which timeline that is.
     """
-    if backup and backup.unreadable_reason and "older-data" not in accept:
+    if backup and backup.unreadable_reason and Override.OLDER_DATA not in accept:
         raise Refused(
             f"the stores may have newer data that can't be used: {backup.unreadable_reason}",
-            remedy="correct that; or restore the newest data that can be read, on members or in stores: --accept "
-            "older-data",
+            remedy="correct that; or restore the newest data that can be read, on members or in stores: "
+            "--accept older-data",
         )
     observed = state.observed._replace(store=(backup.data_position,) if backup and backup.name else ())
     if rules.needs_explicit_source(observed):
@@ -217,7 +218,7 @@ def _fetch_from_copy(
     note = f"{copy.data.where}: read from a copy of the data directory"
     if not copy.etcd_starts:
         note += ", without its write-ahead log: the last writes are lost"
-        accept = {*accept, "no-checksum"}
+        accept = {*accept, Override.NO_CHECKSUM}
     if plan_only:
         return FetchedSource(_planned_source(copy, state.cluster), notes=(note,))
     _check_has_store(state.cluster)

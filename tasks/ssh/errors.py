@@ -26,12 +26,27 @@ from tasks.errors import (
     MultipleErrors,
     TransientHostError,
 )
-from tasks.ssh.runner import MAX_OUTPUT_BYTES, ConnectionLost, OutputLimitExceeded, ProcessTimedOut
 
 T = TypeVar("T")
 
 NOTHING_RUN_STATE = "nothing was run on the host"
 _UNKNOWN_STATE = "the command may have run completely, partly or not at all"
+
+#: Bytes that a command may print, on each of its two streams. Files are read in ranges of half this size. Without a
+#: limit, a host could use up the worker's memory.
+MAX_OUTPUT_BYTES = 32 << 20
+
+
+class ConnectionLost(Exception):
+    """The SSH connection was interrupted while a command was running; whether the command took effect is unknown."""
+
+
+class ProcessTimedOut(Exception):
+    """The command did not end in time, although the host responds; whether it took effect is unknown."""
+
+
+class OutputLimitExceeded(Exception):
+    """The command printed more than :data:`MAX_OUTPUT_BYTES`, and was stopped."""
 
 
 @dataclass(frozen=True)

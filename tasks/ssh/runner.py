@@ -16,31 +16,17 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tasks.ssh.errors import MAX_OUTPUT_BYTES, ConnectionLost, OutputLimitExceeded, ProcessTimedOut
 from tasks.ssh.scripts import WaitForOutput
 
 if TYPE_CHECKING:
     from tasks.ssh.connection import VerifiedConnection
 
 _READ_BYTES = 64 * 1024
-#: Bytes that a command may print, on each of its two streams. Files are read in ranges of half this size. Without a
-#: limit, a host could use up the worker's memory.
-MAX_OUTPUT_BYTES = 32 << 20
 _RESPONSE_SECONDS = 5.0  # after a timeout, to find out whether the host still responds
 _SUDO_WAIT_SECONDS = (
     30.0  # directory services can be slow; a sudo refusal with customized text is noticed only after this
 )
-
-
-class ConnectionLost(Exception):
-    """The SSH connection was interrupted while a command was running; whether the command took effect is unknown."""
-
-
-class ProcessTimedOut(Exception):
-    """The command did not end in time, although the host responds; whether it took effect is unknown."""
-
-
-class OutputLimitExceeded(Exception):
-    """The command printed more than :data:`MAX_OUTPUT_BYTES`, and was stopped."""
 
 
 @dataclass(frozen=True)

@@ -119,7 +119,7 @@ class Shell:
             TransientHostError: Interrupted; it may have run.
             AccessDenied: Host key, login or sudo refused; nothing was run.
             CommandFailed: Exit code other than 0, with ``check``; or more output than
-                :data:`tasks.ssh.runner.MAX_OUTPUT_BYTES`.
+                :data:`tasks.ssh.errors.MAX_OUTPUT_BYTES`.
         """
         with (
             contextlib.nullcontext(self._connection)

@@ -20,6 +20,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.members.rolling import plan_rolling_restart
 from tasks.output.progress import emit
 from tasks.output.units import format_duration
+from tasks.overrides import Override
 from tasks.plans.model import Phase, Plan, Step, make_plan
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.releases.fetch import CachedRelease
@@ -33,9 +34,6 @@ from tasks.upgrades.versions import (
     version_change_path,
 )
 
-#: The safety check to override to upgrade without a rehearsal.
-NO_REHEARSAL = "no-rehearsal"
-
 
 def plan_rehearsal(state: ClusterState, changes: Sequence[VersionChange], accept: Collection[str]) -> Phase:
     """Upgrade copies of the members' data. It has a step only before a new minor version that no member runs yet.
@@ -48,7 +46,7 @@ def plan_rehearsal(state: ClusterState, changes: Sequence[VersionChange], accept
     is_new_minor_version = parse_version(versions[0])[:2] < parse_version(versions[-1])[:2]
     has_started = len(set(changes[0].running_versions.values())) > 1
     steps = []
-    if is_new_minor_version and not has_started and NO_REHEARSAL not in accept:
+    if is_new_minor_version and not has_started and Override.NO_REHEARSAL not in accept:
         machine = state.cluster.drill_host.host.name if state.cluster.drill_host else "this machine"
         steps.append(Step("", "rehearse", f"upgrade the copies on {machine}: {' -> '.join(versions)}"))
     name = "rehearse the upgrade with copies of the members' data"
@@ -57,7 +55,7 @@ def plan_rehearsal(state: ClusterState, changes: Sequence[VersionChange], accept
 
 def _check_rehearsal_passes(state: ClusterState, versions: Sequence[str]) -> None:
     """Raise ``Refused`` if the upgrade fails with copies of the data, or can't be rehearsed."""
-    override = f"to upgrade without a rehearsal: --accept {NO_REHEARSAL}"
+    override = f"to upgrade without a rehearsal: --accept {Override.NO_REHEARSAL}"
     try:
         rehearsal = rehearse_upgrade(state.cluster, state.facts, versions, drill_host=state.cluster.drill_host)
     except EtcdFlowsError as error:

@@ -24,7 +24,7 @@ from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.catalog.sidecars import VerificationStatus
 from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.support.restore.sources import cluster, restoration
+from tests.support.restore.sources import cluster, make_restored_data
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of, manifest_of
 
 CLUSTER_ID = "cdf818194e3a8c32"
@@ -37,7 +37,7 @@ def leases(count: int) -> Callable[[], object]:
     return partial(
         snapshot_contents_notes,
         cluster(),
-        restoration(cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
+        make_restored_data(cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
         contents,
     )
 

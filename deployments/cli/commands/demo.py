@@ -34,6 +34,7 @@ from tasks.etcd.versions import ETCD_BINARIES
 from tasks.keys.plan import key_plans_dir
 from tasks.output.blocks import Command, Headline, Text, Verbatim
 from tasks.output.errors import render_error
+from tasks.overrides import Override
 
 DEMO_CLUSTER_NAME = "demo"
 DEMO_MEMBERS = ("etcd-01", "etcd-02", "etcd-03")
@@ -160,7 +161,7 @@ class Demo:
     def _restore(self, keys: int) -> None:
         _print_title("Restore")
         print_message("--accept no-bump is only needed because this etcd, older than 3.5.10, can't raise revisions.")
-        self.run_command("disaster-restore", "--confirm", DEMO_CLUSTER_NAME, "--accept", "no-bump")
+        self.run_command("disaster-restore", "--confirm", DEMO_CLUSTER_NAME, "--accept", Override.NO_BUMP)
         for name in DEMO_MEMBERS:
             if self._count_keys(name) != keys:
                 raise EtcdFlowsError(f"{name} does not have all {keys} keys", remedy=f"see the logs in {self.root}")

@@ -25,7 +25,7 @@ from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 
-class KeyChange(KeyName):
+class KeyHistoryEntry(KeyName):
     """A key after one change."""
 
     revision: int
@@ -38,7 +38,7 @@ class KeyChange(KeyName):
     """Whether the cluster was restored since, perhaps to a state without this change."""
 
     @classmethod
-    def from_version(cls, version: KeyVersion) -> KeyChange:
+    def from_version(cls, version: KeyVersion) -> KeyHistoryEntry:
         """Describe a version, without its value."""
         return cls(
             **KeyName.from_bytes(version.key).model_dump(),
@@ -54,7 +54,7 @@ class HistoryReport(Report):
     """Output of ``history``."""
 
     cluster: str
-    versions: list[KeyChange]
+    versions: list[KeyHistoryEntry]
     """Newest first."""
     undo_commands: RenderOnly[list[Command]]
 
@@ -78,7 +78,7 @@ class HistoryReport(Report):
             yield command
 
 
-def _format_cells(version: KeyChange) -> list[str]:
+def _format_cells(version: KeyHistoryEntry) -> list[str]:
     return [
         str(version.revision),
         f"{datetime.fromisoformat(version.at):%Y-%m-%d %H:%M:%S}" if version.at else "",
@@ -119,7 +119,7 @@ def run_history(
         return 0
     report = HistoryReport(
         cluster=cluster.name,
-        versions=[KeyChange.from_version(version) for version in history.versions],
+        versions=[KeyHistoryEntry.from_version(version) for version in history.versions],
         undo_commands=list(suggest_undo_commands(history, selection)),
     )
     return print_report(report, as_json=as_json)

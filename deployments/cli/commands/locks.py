@@ -13,7 +13,7 @@ from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.ssh.shell import close_all_connections
 
 
-class HostLock(ReportPart):
+class LockHolding(ReportPart):
     """The lock on a host, and the run that holds it."""
 
     host: str
@@ -31,7 +31,7 @@ class LocksReport(Report):
     """Output of ``locks``."""
 
     cluster: str
-    locks: list[HostLock]
+    locks: list[LockHolding]
     errors: list[ErrorDetails]
     """Why hosts could not be checked."""
     checked_hosts: RenderOnly[list[str]]
@@ -58,7 +58,7 @@ def run_locks(cluster_name: str, *, as_json: bool) -> int:
     finally:
         close_all_connections()
     locks = [
-        HostLock(
+        LockHolding(
             host=host,
             run=owner.run,
             flow=owner.flow,

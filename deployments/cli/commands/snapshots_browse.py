@@ -21,7 +21,7 @@ from tasks.output.units import format_size, plural
 from tasks.snapshots.catalog.repository import open_repository
 
 
-class PrefixUsage(ReportPart):
+class SnapshotPrefixUsage(ReportPart):
     """The keys below a prefix."""
 
     prefix: str
@@ -43,7 +43,7 @@ class BrowseReport(Report):
     revision: int
     keys: int
     bytes: int
-    tree: list[PrefixUsage]
+    tree: list[SnapshotPrefixUsage]
     largest: list[LargeKey]
 
     def render(self) -> Iterator[Block]:
@@ -76,7 +76,7 @@ def run_snapshots_browse(
         keys=statistics.total.keys,
         bytes=statistics.total.bytes,
         tree=[
-            PrefixUsage(prefix=format_key(key_prefix), keys=usage.keys, bytes=usage.bytes)
+            SnapshotPrefixUsage(prefix=format_key(key_prefix), keys=usage.keys, bytes=usage.bytes)
             for key_prefix, usage in sorted(statistics.tree.items())
         ],
         largest=[

@@ -18,6 +18,7 @@ from tasks.config.values import PathContext
 from tasks.errors import InputError
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
+from tasks.overrides import Override
 from tasks.snapshots.catalog.recovery_bundle import (
     BackupLocation,
     RecoveryBundle,
@@ -63,7 +64,7 @@ class BundleReport(Report):
             yield Text(_MISSING_CA_KEY, "warning")
         file = str(self.directory / "cluster.yaml")
         edit = "review" if self.has_new_hosts else "put the new hosts into"
-        options = ("--from-snapshot", "latest", "--accept", "old-members-off", "--plan")
+        options = ("--from-snapshot", "latest", "--accept", Override.OLD_MEMBERS_OFF, "--plan")
         steps = [
             f"1. {edit} {file}; `{format_cli_command('validate', file)}`",
             "2. make sure that the old hosts are switched off permanently",

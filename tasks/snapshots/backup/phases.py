@@ -300,7 +300,7 @@ def _describe_retention(retention: RetentionSettings) -> str:
     return f"keep {', '.join(rules)}, and at least {plural(retention.min_verified, 'verified one')}"
 
 
-def plan_pruning(backup: Backup) -> StorePhase:
+def plan_snapshot_pruning(backup: Backup) -> StorePhase:
     """Remove what the review has selected from each store. A store that lacks the new snapshot keeps all old ones."""
     summary = "remove the other snapshots, unless scheduled backups do that"
     steps = tuple(Step(name, "prune", summary) for name in backup.stores)

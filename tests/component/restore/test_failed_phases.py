@@ -35,7 +35,7 @@ restore:
 
 
 @dataclass
-class Scene:
+class BackedUpCluster:
     """A cluster whose key ``data`` is ``previous``, and ``restored`` in its snapshot."""
 
     members: LoopbackCluster
@@ -89,17 +89,17 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def shared_scene(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+def shared_backed_up(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BackedUpCluster]:
     hook_log = tmp_path_factory.mktemp("hooks") / "log"
     with loopback(etcd_release_dir, VERSIONS[0], {}, HOOKS.format(log=hook_log)) as members:
         members.ctl(FIRST, "put data restored")
-        yield Scene(members, members.run("snapshot-backup")["snapshot"], hook_log)
+        yield BackedUpCluster(members, members.run("snapshot-backup")["snapshot"], hook_log)
 
 
 @pytest.fixture
-def scene(shared_scene: Scene) -> Scene:
-    shared_scene.reset()
-    return shared_scene
+def backed_up(shared_backed_up: BackedUpCluster) -> BackedUpCluster:
+    shared_backed_up.reset()
+    return shared_backed_up
 
 
 @pytest.mark.parametrize(
@@ -111,15 +111,15 @@ def scene(shared_scene: Scene) -> Scene:
         "trial-start",
     ],
 )
-def test_a_failed_preparation_stops_no_member_and_no_client(scene: Scene, point: str) -> None:
-    Path(scene.members.cluster.host(SECOND).paths.etcdctl_env).unlink(missing_ok=True)  # something to configure
-    pids = scene.members.pids()
-    error = scene.fail_restore(point)
+def test_a_failed_preparation_stops_no_member_and_no_client(backed_up: BackedUpCluster, point: str) -> None:
+    Path(backed_up.members.cluster.host(SECOND).paths.etcdctl_env).unlink(missing_ok=True)  # something to configure
+    pids = backed_up.members.pids()
+    error = backed_up.fail_restore(point)
     assert (error.state, error.command) == ("no member was stopped", "")
-    assert scene.members.pids() == pids
-    assert scene.hooks() == ([], ())
-    scene.bootstrap()  # writes that file again, for etcdctl
-    scene.assert_serves("previous")
+    assert backed_up.members.pids() == pids
+    assert backed_up.hooks() == ([], ())
+    backed_up.bootstrap()  # writes that file again, for etcdctl
+    backed_up.assert_serves("previous")
 
 
 @pytest.mark.parametrize(
@@ -127,25 +127,25 @@ def test_a_failed_preparation_stops_no_member_and_no_client(scene: Scene, point:
     [pytest.param("hook-stop-app", ["start"], marks=extended), (f"{SECOND}/hold", ["stop", "start"])],
 )
 def test_a_failure_before_the_commit_starts_members_and_clients_on_the_previous_data(
-    scene: Scene, point: str, hook_log: list[str]
+    backed_up: BackedUpCluster, point: str, hook_log: list[str]
 ) -> None:
-    error = scene.fail_restore(point)
+    error = backed_up.fail_restore(point)
     assert (error.state, error.command) == ("the members run on their previous data", "")
-    scene.assert_serves("previous")
-    assert scene.hooks() == (hook_log, ())
+    backed_up.assert_serves("previous")
+    assert backed_up.hooks() == (hook_log, ())
 
 
 @extended
-def test_a_failed_check_for_newer_data_starts_the_survivor_on_the_previous_data(scene: Scene) -> None:
+def test_a_failed_check_for_newer_data_starts_the_survivor_on_the_previous_data(backed_up: BackedUpCluster) -> None:
     for name in (SECOND, THIRD):  # without a quorum and a named source, the newest data is restored
-        stop_processes_under(scene.members.root / name)
-        shutil.rmtree(inspect_cluster(scene.members.cluster.with_only_hosts([name])).facts[name].data_dir.path)
-    error = scene.fail_restore("compare", named=False)
+        stop_processes_under(backed_up.members.root / name)
+        shutil.rmtree(inspect_cluster(backed_up.members.cluster.with_only_hosts([name])).facts[name].data_dir.path)
+    error = backed_up.fail_restore("compare", named=False)
     assert error.state == "the members run on their previous data"
-    scene.wait_for_member_states(["previous", "stopped", "stopped"])
-    assert scene.hooks() == (["stop", "start"], ())
-    scene.restore(named=False)
-    assert scene.members.ctl(THIRD, "get data --print-value-only").strip() == "previous"
+    backed_up.wait_for_member_states(["previous", "stopped", "stopped"])
+    assert backed_up.hooks() == (["stop", "start"], ())
+    backed_up.restore(named=False)
+    assert backed_up.members.ctl(THIRD, "get data --print-value-only").strip() == "previous"
 
 
 @pytest.mark.parametrize(
@@ -158,49 +158,49 @@ def test_a_failed_check_for_newer_data_starts_the_survivor_on_the_previous_data(
     ],
 )
 def test_a_failure_after_the_commit_rolls_nothing_back_and_bootstrap_finishes(
-    scene: Scene, point: str, member_states: list[str]
+    backed_up: BackedUpCluster, point: str, member_states: list[str]
 ) -> None:
-    error = scene.fail_restore(point)
+    error = backed_up.fail_restore(point)
     assert error.state == "the restored data may be in use; some members may not have been started"
-    assert error.command == scene.members.cluster.command("bootstrap-cluster")
-    assert scene.member_states() == member_states
-    assert scene.hooks() == (["stop"], ("start-app",))
-    scene.bootstrap()
-    scene.assert_serves("restored")
-    assert scene.hooks() == (["stop", "start"], ())
+    assert error.command == backed_up.members.cluster.command("bootstrap-cluster")
+    assert backed_up.member_states() == member_states
+    assert backed_up.hooks() == (["stop"], ("start-app",))
+    backed_up.bootstrap()
+    backed_up.assert_serves("restored")
+    assert backed_up.hooks() == (["stop", "start"], ())
 
 
 @extended
-def test_a_failed_hook_after_the_verification_is_reported_and_stays_pending(scene: Scene) -> None:
+def test_a_failed_hook_after_the_verification_is_reported_and_stays_pending(backed_up: BackedUpCluster) -> None:
     with failing_step("hook-start-app"):
-        report = scene.restore()
+        report = backed_up.restore()
     assert (report.exit_code, [*report.hooks_failed]) == (1, ["start-app"])
-    scene.assert_serves("restored")
-    assert scene.hooks() == (["stop"], ("start-app",))
-    scene.bootstrap()
-    assert scene.hooks() == (["stop", "start"], ())
+    backed_up.assert_serves("restored")
+    assert backed_up.hooks() == (["stop"], ("start-app",))
+    backed_up.bootstrap()
+    assert backed_up.hooks() == (["stop", "start"], ())
 
 
 @pytest.mark.parametrize("error_class", [CommandFailed, pytest.param(LockLost, marks=extended)])
-def test_a_failed_final_backup_only_warns(scene: Scene, error_class: type[EtcdFlowsError]) -> None:
+def test_a_failed_final_backup_only_warns(backed_up: BackedUpCluster, error_class: type[EtcdFlowsError]) -> None:
     with failing_step("back-up", error_class) as events:
-        report = scene.restore()
-    command = scene.members.cluster.command("snapshot-backup")
+        report = backed_up.restore()
+    command = backed_up.members.cluster.command("snapshot-backup")
     warnings = [event.text for event in events if event.kind == "warning"]
     assert f"no backup was taken after the restore: injected failure; run: {command}" in warnings
     assert (report.exit_code, bool(report.safety_snapshot)) == (0, True)
-    scene.assert_serves("restored")
-    assert scene.hooks() == (["stop", "start"], ())
+    backed_up.assert_serves("restored")
+    assert backed_up.hooks() == (["stop", "start"], ())
 
 
 @extended
-def test_members_that_were_held_before_this_run_stay_held_until_a_restore_succeeds(scene: Scene) -> None:
-    scene.fail_restore(f"{FIRST}/switch", LockLost)
-    assert scene.member_states() == ["held"] * 3
-    error = scene.fail_restore(f"{SECOND}/hold")
+def test_members_that_were_held_before_this_run_stay_held_until_a_restore_succeeds(backed_up: BackedUpCluster) -> None:
+    backed_up.fail_restore(f"{FIRST}/switch", LockLost)
+    assert backed_up.member_states() == ["held"] * 3
+    error = backed_up.fail_restore(f"{SECOND}/hold")
     assert error.state == f"the members stay stopped, since {', '.join(NAMES)} was already held by an earlier restore"
-    assert error.command == scene.members.cluster.command("check-cluster")
-    assert scene.member_states() == ["held"] * 3
-    assert scene.hooks() == (["stop", "stop"], ("start-app",))
-    scene.restore()
-    scene.assert_serves("restored")
+    assert error.command == backed_up.members.cluster.command("check-cluster")
+    assert backed_up.member_states() == ["held"] * 3
+    assert backed_up.hooks() == (["stop", "stop"], ("start-app",))
+    backed_up.restore()
+    backed_up.assert_serves("restored")

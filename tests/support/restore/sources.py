@@ -32,7 +32,7 @@ def cluster(count: int = 3) -> Cluster:
     return specs.cluster(*hosts)
 
 
-def restoration(
+def make_restored_data(
     restored_cluster: Cluster, name: str = SNAPSHOT, *, clone: bool = False, **changed: Any
 ) -> RestoredData:
     """The restore of a small snapshot."""

@@ -19,8 +19,14 @@ from tasks.errors import (
     MultipleErrors,
     TransientHostError,
 )
-from tasks.ssh.errors import SshTarget, classify_ssh_error, is_transient_host_error, retry_transient_errors
-from tasks.ssh.runner import ConnectionLost, ProcessTimedOut
+from tasks.ssh.errors import (
+    ConnectionLost,
+    ProcessTimedOut,
+    SshTarget,
+    classify_ssh_error,
+    is_transient_host_error,
+    retry_transient_errors,
+)
 from tasks.ssh.shell import script_not_started_error
 from tests.support.ssh.sshd import local_host
 

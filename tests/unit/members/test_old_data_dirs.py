@@ -18,7 +18,7 @@ from tasks.members.old_data_dirs import DataDirPruning, OldDataDir, require_veri
 from tasks.members.store_data_dirs import StoreDataDirAsSnapshot
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config import etcd_specs as specs
-from tests.support.restore.sources import NUMBER, cluster, restoration
+from tests.support.restore.sources import NUMBER, cluster, make_restored_data
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
 
 CLUSTER = cluster(1)
@@ -52,7 +52,7 @@ def test_the_newest_stay_and_the_others_are_stored_first(
 
 
 def test_the_data_in_use_must_have_a_verified_backup(tmp_path: Path) -> None:
-    store, timeline = DirectoryStore("local", tmp_path, "prod-a"), restoration(CLUSTER).timeline
+    store, timeline = DirectoryStore("local", tmp_path, "prod-a"), make_restored_data(CLUSTER).timeline
     add_stored_snapshot(store, NOW - timedelta(hours=1), 1, level="restored")
     add_stored_snapshot(store, NOW, 2, timeline=timeline)
     with pytest.raises(Refused, match="there is no verified backup of the data in use"):

@@ -25,7 +25,7 @@ from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease, read_database_contents
 from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
 from tests.support.config import etcd_specs as specs
-from tests.support.restore.sources import cluster, restoration
+from tests.support.restore.sources import cluster, make_restored_data
 from tests.support.snapshots.etcd_tools import empty
 
 LEADER = DatabaseLease("a1", 30, (b"/db/main/leader", b"/db/main/members/pg1", b"/locks/x/leader"))
@@ -61,7 +61,7 @@ def test_data_that_etcd_can_serve_is_not_refused() -> None:
 def test_the_notes_name_the_leases_that_are_restored_and_those_that_are_not(
     choice: str, revoked: tuple[DatabaseLease, ...]
 ) -> None:
-    restore = restoration(cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
+    restore = make_restored_data(cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
     assert plan_database_changes(FULL, REVOKED_TTL_BY_LEASE_OPTION[choice], ()).revoke == revoked
     notes = "\n".join(snapshot_contents_notes(cluster(), restore, FULL))
     assert ("not restored: keys with a lease: " in notes) == bool(revoked)
@@ -85,7 +85,7 @@ def test_the_command_for_leased_keys_is_shown_only_if_it_can_work(name: str, *, 
     command = f": etcd-flows restore-keys found/cluster.yaml --from {name} --with-leased --prefix ''"
     notes = snapshot_contents_notes(
         restored_cluster,
-        restoration(restored_cluster, name, clone=clone, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
+        make_restored_data(restored_cluster, name, clone=clone, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
         FULL,
     )
     assert any(note.endswith(command) for note in notes) == possible
@@ -94,14 +94,14 @@ def test_the_command_for_leased_keys_is_shown_only_if_it_can_work(name: str, *, 
 def test_the_ttl_of_a_lease_that_ended_later_is_unknown() -> None:
     """A revoked lease of 30 days is rebuilt with a short one, so `--leases keep` does not save its keys for long."""
     ended = replace(FULL, leases=(DatabaseLease("77", FALLBACK_LEASE_TTL_SECONDS, (b"/acme/tenant",)),))
-    notes = snapshot_contents_notes(cluster(), restoration(cluster(), "20261124T143000Z-6f3a9c1e@8"), ended)
+    notes = snapshot_contents_notes(cluster(), make_restored_data(cluster(), "20261124T143000Z-6f3a9c1e@8"), ended)
     assert any("is unknown: 1 min is used" in note for note in notes)
 
 
 def test_the_plan_names_dropped_leases_before_the_data_is_stored() -> None:
     """A survivor's data is stored after the plan was shown; with --confirm, the restore then continues immediately."""
     notes, kept = (
-        " ".join(snapshot_contents_notes(cluster(), restoration(cluster(), revoked_ttl=ttl), None))
+        " ".join(snapshot_contents_notes(cluster(), make_restored_data(cluster(), revoked_ttl=ttl), None))
         for ttl in (REVOKED_TTL_BY_LEASE_OPTION[""], 0)
     )
     assert "keys with a lease of up to 2 h will not be restored" in notes
@@ -111,7 +111,7 @@ def test_the_plan_names_dropped_leases_before_the_data_is_stored() -> None:
 @pytest.mark.parametrize("contents", [{"leases": (EVENTS,)}, {"leases": (MASTER,)}, {"encrypted": ("aescbc key1",)}])
 def test_the_notes_say_what_kubernetes_needs_before_the_restore(contents: dict[str, Any]) -> None:
     notes = "\n".join(
-        snapshot_contents_notes(cluster(), restoration(cluster()), replace(FULL, **{"leases": ()} | contents))
+        snapshot_contents_notes(cluster(), make_restored_data(cluster()), replace(FULL, **{"leases": ()} | contents))
     )
     assert "stop kube-controller-manager (otherwise CronJobs that have run since the snapshot will run again)" in notes
     assert (
@@ -142,7 +142,7 @@ def test_the_notes_say_who_has_access_after_the_restore(
 ) -> None:
     notes = snapshot_contents_notes(
         cluster(),
-        restoration(cluster()),
+        make_restored_data(cluster()),
         replace(FULL, leases=(), **contents),
         [ClusterView(STATUS, (), (), **current_auth)],
     )
@@ -152,9 +152,9 @@ def test_the_notes_say_who_has_access_after_the_restore(
 
 def test_without_quorum_the_plan_says_that_authentication_may_be_lost() -> None:
     """Once it is enabled without users for etcd-flows, all backups fail: the newest one is from before."""
-    (note,) = snapshot_contents_notes(cluster(), restoration(cluster()), replace(FULL, leases=()))
+    (note,) = snapshot_contents_notes(cluster(), make_restored_data(cluster()), replace(FULL, leases=()))
     assert "off in the snapshot: if you enabled it later, create the users again" in note
-    assert snapshot_contents_notes(cluster(), restoration(cluster(), clone=True), replace(FULL, leases=())) == ()
+    assert snapshot_contents_notes(cluster(), make_restored_data(cluster(), clone=True), replace(FULL, leases=())) == ()
 
 
 def put(revision: int, key: bytes, lease: int, value: bytes = b"x") -> tuple[bytes, bytes]:
@@ -236,7 +236,7 @@ def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> Non
         assert [struct.unpack(">Q", key[:8])[0] for key, _ in file.items(b"key")] == [7, 9]
     after = read_database_contents(db)
     assert (after.revision, after.keys, after.compact_revision) == (9, 1, 9)
-    data = restoration(restored_cluster, compacted=True)
+    data = make_restored_data(restored_cluster, compacted=True)
     assert restored_quota_notes(restored_cluster, data) == ()
     (note,) = restored_quota_notes(
         restored_cluster, replace(data, bytes=1_000_000)

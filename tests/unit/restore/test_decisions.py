@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from tasks.errors import Refused
 from tasks.etcd.members import MemberStatus
+from tasks.overrides import Override
 from tasks.restore.checks import restore_source_errors
 from tasks.restore.estimates import MAX_BUMPED_REVISION, MIN_REVISION_BUMP, WEEK_SECONDS, compute_revision_bump
-from tasks.restore.model import RESTORE_OVERRIDES
 from tasks.restore.source import RestoreSource
 from tasks.restore.verification import (
     RestoredMemberStatus,
@@ -25,7 +25,7 @@ from tasks.restore.verification import (
 from tasks.snapshots.database.contents import DatabaseContents
 from tasks.ssh.shell import ScriptOutput
 from tests.support.config import etcd_specs as specs
-from tests.support.restore.sources import cluster, restoration
+from tests.support.restore.sources import cluster, make_restored_data
 
 # --- the bump ---------------------------------------------------------------------------------------------------------
 
@@ -77,7 +77,7 @@ def test_an_unsuitable_source_is_refused_with_the_override_that_accepts_it(
     source = replace(GOOD, **changes)  # type: ignore[arg-type]
     (reason,) = restore_source_errors(cluster(), source, "uuid-1", ())
     assert message in reason.message
-    assert bool(consent) == (not restore_source_errors(cluster(), source, "uuid-1", tuple(RESTORE_OVERRIDES)))
+    assert bool(consent) == (not restore_source_errors(cluster(), source, "uuid-1", tuple(Override)))
     if consent:
         assert f"--accept {consent}" in (reason.remedy or "")
         assert restore_source_errors(cluster(), source, "uuid-1", [consent]) == ()
@@ -102,7 +102,7 @@ def test_a_version_that_cannot_raise_revisions_is_refused_unless_accepted() -> N
 
 def test_a_snapshot_that_is_two_minor_versions_older_is_not_restored() -> None:
     (reason,) = restore_source_errors(
-        specs.cluster(version="3.7.4"), replace(GOOD, version="3.5.36"), "uuid-1", RESTORE_OVERRIDES
+        specs.cluster(version="3.7.4"), replace(GOOD, version="3.5.36"), "uuid-1", tuple(Override)
     )
     assert "--accept" not in str(reason.remedy)
     assert "restore-keys" in str(reason.remedy)
@@ -118,7 +118,7 @@ def member_status(name: str, **changes: object) -> RestoredMemberStatus:
 
 
 def test_verification_reports_each_way_in_which_members_disagree() -> None:
-    timeline, expected = restoration(cluster()).timeline, VerifyRestoredMember(1_000_000_100, 20)
+    timeline, expected = make_restored_data(cluster()).timeline, VerifyRestoredMember(1_000_000_100, 20)
     statuses = [member_status(f"etcd-0{n}") for n in (1, 2, 3)]
     assert restore_verification_errors(timeline, expected, statuses) == []
     assert (

@@ -20,7 +20,7 @@ from tasks.restore.unpack import _CHECK_FREE_SPACE_SCRIPT, pushed_snapshot_path,
 from tasks.ssh.scripts import shell_assignments
 from tasks.timelines.record import PREPARED_RECORD_FILE, parse_timeline
 from tests.support.config import etcd_specs as specs
-from tests.support.restore.sources import restoration
+from tests.support.restore.sources import make_restored_data
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_a_snapshot_is_unpacked_again_while_the_first_attempt_is_still_running(
 ) -> None:
     """The SSH connection was lost, and the step was repeated."""
     host = specs.host(paths=specs.paths(str(tmp_path)))
-    data = restoration(specs.cluster(host))
+    data = make_restored_data(specs.cluster(host))
     new, tool = Path(data.data_dir(host)), Path(host.paths.install_dir) / "etcdutl"
     tool.parent.mkdir(parents=True)
     tool.write_text(_ETCDUTL)
@@ -138,7 +138,7 @@ def test_no_later_start_defragments(tmp_path: Path, fails: str) -> None:
 def test_space_that_an_interrupted_restore_has_taken_counts_as_free(tmp_path: Path) -> None:
     """Its own copy is continued; files of other restores that were interrupted are removed."""
     host = specs.host(paths=specs.paths(str(tmp_path)), service="supervisor")
-    data, base = restoration(specs.cluster(host)), Path(host.paths.data_dir)
+    data, base = make_restored_data(specs.cluster(host)), Path(host.paths.data_dir)
     put_program(tmp_path / "df", "echo 1000000")
     mine = Path(pushed_snapshot_path(host, data))
     other = base / ".20200101000000.part/snapshot.db"

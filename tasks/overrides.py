@@ -1,0 +1,39 @@
+"""The words with which an operator overrides safety checks: ``--accept WORD``.
+
+Imports nothing heavy, because ``etcd-flows --help`` loads it. A flow's declaration lists the words that it accepts.
+"""
+
+from enum import StrEnum
+
+
+class Override(StrEnum):
+    """A risk that the operator accepts, so that a flow goes on where it would refuse."""
+
+    #: The snapshot is from another cluster.
+    OTHER_CLUSTER = "other-cluster"
+    #: The file has no checksum (a copy of member/snap/db).
+    NO_CHECKSUM = "no-checksum"
+    #: The snapshot is from the previous minor version.
+    OTHER_VERSION = "other-version"
+    #: etcdutl before 3.5.10 can't raise revisions: clients that cache them will silently work with wrong data.
+    NO_BUMP = "no-bump"
+    #: A store can't be read, and may have newer data.
+    OLDER_DATA = "older-data"
+    #: The connection test to a member's peer port failed, but etcd can connect.
+    BLOCKED_PEERS = "blocked-peers"
+    #: The snapshot has a CORRUPT alarm, but is known to come from a member with the right data.
+    CORRUPT = "corrupt"
+    #: Skip the ``before_stop`` hooks in the cluster file.
+    NO_HOOKS = "no-hooks"
+    #: Go on if the data that is about to be replaced, compacted or deleted can't be stored first.
+    NO_SAFETY_SNAPSHOT = "no-safety-snapshot"
+    #: The members that do not respond are wiped or fenced, so that they can't serve clients again.
+    OLD_MEMBERS_OFF = "old-members-off"
+    #: Build an empty cluster, although there may be backups of this cluster.
+    EMPTY_CLUSTER = "empty-cluster"
+    #: Put the setup from before an adoption back without starting it.
+    NO_RESTART = "no-restart"
+    #: Upgrade to a new minor version without trying that on a copy of the data first.
+    NO_REHEARSAL = "no-rehearsal"
+    #: Restore Kubernetes objects that are encrypted with a key that the API server may no longer have.
+    OLD_ENCRYPTION_KEY = "old-encryption-key"
