@@ -243,7 +243,7 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
 
     def silence(name: str, state: StateType, *after: str) -> AutomationSpec:
         # Any event of the run counts as a heartbeat, also that it waits for approval.
-        events = frozenset(f"prefect.flow-run.{each}" for each in after)
+        events = frozenset(f"prefect.flow-run.{state_name}" for state_name in after)
         trigger = _build_trigger({"prefect.flow-run.*"}, _RUNS, [_DEPLOYMENT_TAG_LABELS], missing=silent, after=events)
         return AutomationSpec(
             f"{AUTOMATION_PREFIX}{name}",

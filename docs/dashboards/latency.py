@@ -17,10 +17,10 @@ def sections() -> Sequence[tuple[str, Sequence[Panel]]]:
     return (("Write-ahead log", _log()), ("Database", _database()), ("Network", _network()))
 
 
-def _disk(title: str, description: str, what: str, histogram: str, good: float) -> tuple[Panel, Panel]:
+def _disk(title: str, description: str, what: str, histogram: str, threshold_seconds: float) -> tuple[Panel, Panel]:
     """How long something on the disk takes: quantiles over time against what a good disk needs, and a heatmap."""
     p99, p50 = (f"{quantile(share, histogram, chosen_members(), 'instance')} >= 0" for share in (0.99, 0.5))
-    limit = Query(f"vector({good:g})", "good disk", dashed=True)
+    limit = Query(f"vector({threshold_seconds:g})", "good disk", dashed=True)
     queries = (Query(p99, "{{instance}} p99"), Query(p50, "{{instance}} p50"), limit)
     return lines(title, description, "s", *queries, width=12), _spread(what, histogram)
 

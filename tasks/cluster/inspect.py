@@ -43,12 +43,12 @@ def inspect_cluster(cluster: Cluster, lost_hosts: Collection[str] = ()) -> Clust
     """
     emit("phase", "check hosts and members")
     cluster, facts, errors = gather_facts(cluster)
-    return inspect_members(cluster, facts, errors, dead=lost_hosts)
+    return inspect_members(cluster, facts, errors, lost_hosts=lost_hosts)
 
 
 def refresh_state(state: ClusterState, facts: Mapping[str, HostFacts]) -> ClusterState:
     """The state with newer facts of its hosts, such as those read under the lock; the members are queried again."""
-    return inspect_members(state.cluster, facts, state.host_errors, dead=state.lost_hosts)
+    return inspect_members(state.cluster, facts, state.host_errors, lost_hosts=state.lost_hosts)
 
 
 def inspect_members(
@@ -56,7 +56,7 @@ def inspect_members(
     facts: Mapping[str, HostFacts],
     errors: Mapping[str, EtcdFlowsError] | None = None,
     views: Mapping[str, ClusterView] | None = None,
-    dead: Collection[str] = (),
+    lost_hosts: Collection[str] = (),
 ) -> ClusterState:
     """Ask the members, and combine what they and the hosts report.
 
@@ -64,10 +64,12 @@ def inspect_members(
         facts: Of the hosts that could be observed.
         errors: Of the others.
         views: From :func:`get_cluster_views`; None to query the members now.
-        dead: Names of hosts that the operator has declared permanently lost.
+        lost_hosts: Names of hosts that the operator has declared permanently lost.
     """
     views = get_cluster_views(cluster, facts) if views is None else views
-    return build_cluster_state(cluster, facts, errors, views, () if views else get_member_list(cluster, facts), dead)
+    return build_cluster_state(
+        cluster, facts, errors, views, () if views else get_member_list(cluster, facts), lost_hosts
+    )
 
 
 def advise_from_live_state(state: ClusterState, store: str = "") -> Advice:

@@ -36,14 +36,14 @@ _held: ContextVar[ClusterLock | None] = ContextVar("held_lock", default=None)
 
 @contextmanager
 def cluster_lock(
-    cluster: Cluster, flow: str, enough: int | None = None, errors: ErrorsByHost | None = None
+    cluster: Cluster, flow: str, min_hosts: int | None = None, errors: ErrorsByHost | None = None
 ) -> Iterator[Locked[dict[str, HostFacts]]]:
     """Hold the lock on all hosts of the cluster. It is always released at the end.
 
     If the caller already holds the lock, that one is used.
 
     Args:
-        enough, errors: See :func:`host_lock`. There are no facts of hosts that are left out.
+        min_hosts, errors: See :func:`host_lock`. There are no facts of hosts that are left out.
 
     Raises:
         LockHeld: Another run holds it; nothing was changed.
@@ -55,7 +55,7 @@ def cluster_lock(
         return
     queries = {host.name: member_fact_query(cluster, host) for host in cluster.hosts}
     scripts = {name: build_facts_script(query) for name, query in queries.items()}
-    with host_lock(cluster.hosts, cluster.name, flow, scripts, enough, errors) as (lock, outputs):
+    with host_lock(cluster.hosts, cluster.name, flow, scripts, min_hosts, errors) as (lock, outputs):
         yield Locked(lock, {name: parse_host_facts(queries[name], output.stdout) for name, output in outputs.items()})
 
 
@@ -65,7 +65,7 @@ def host_lock(
     cluster_name: str,
     flow: str,
     scripts: Mapping[str, str] | None = None,
-    enough: int | None = None,
+    min_hosts: int | None = None,
     errors: ErrorsByHost | None = None,
 ) -> Iterator[tuple[ClusterLock, dict[str, ScriptOutput]]]:
     """Hold the lock on these hosts, which may belong to any cluster. It is always released at the end.
@@ -74,7 +74,7 @@ def host_lock(
         cluster_name: Name of the cluster that the run works on, shown to others that find the hosts locked.
         scripts: By host, a script to run in the same round trip once the lock is held. Its output is returned with the
             lock.
-        enough: Number of hosts on which the lock has to be held. Others are left out if it can't be acquired there,
+        min_hosts: Number of hosts on which the lock has to be held. Others are left out if it can't be acquired there,
             for example because the disk is full. All hosts by default.
         errors: The errors of hosts that are left out are added to it.
 
@@ -98,7 +98,7 @@ def host_lock(
             }
             remaining_hosts = [host for host in hosts if host.name not in failed]
             if len(hosts) - len(remaining_hosts) < len(failed) or len(remaining_hosts) < (
-                len(hosts) if enough is None else enough
+                len(hosts) if min_hosts is None else min_hosts
             ):
                 raise
             for name, error in failed.items():
@@ -134,7 +134,7 @@ def capture_lock(cluster: Cluster, flow: str) -> Iterator[ClusterLock | None]:
     if outer_lock is not None and set(cluster.hosts) & set(outer_lock.hosts):
         yield outer_lock
         return
-    with host_lock(cluster.hosts, cluster.name, flow, enough=0) as (lock, _):
+    with host_lock(cluster.hosts, cluster.name, flow, min_hosts=0) as (lock, _):
         if cluster.hosts and not lock.hosts:
             emit("warning", "no host can be locked: continuing without a lock")
         yield lock if lock.hosts else None

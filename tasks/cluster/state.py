@@ -88,7 +88,7 @@ def build_cluster_state(
     errors: Mapping[str, EtcdFlowsError] | None = None,
     views: Mapping[str, ClusterView] | None = None,
     listed: Iterable[MemberListEntry] = (),
-    dead: Collection[str] = (),
+    lost_hosts: Collection[str] = (),
 ) -> ClusterState:
     """Combine what hosts and members report.
 
@@ -96,7 +96,7 @@ def build_cluster_state(
         errors: Of the hosts that could not be observed.
         views: Of the members that have a quorum.
         listed: The member list, if it is known without a quorum.
-        dead: Names of the hosts that the operator has declared permanently lost.
+        lost_hosts: Names of the hosts that the operator has declared permanently lost.
     """
     errors, views = errors or {}, views or {}
     quorum = find_quorum(cluster, views)
@@ -127,7 +127,7 @@ def build_cluster_state(
         unmounted={name: mount_point for name, mount_point in unmounted.items() if mount_point},
         damaged=damaged,
         unreachable_hosts=tuple(host.name for host in cluster.hosts if host.name not in {*facts, *blocking_errors}),
-        lost_hosts=tuple(dead),
+        lost_hosts=tuple(lost_hosts),
         host_errors=dict(errors),
     )
 

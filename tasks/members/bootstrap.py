@@ -118,16 +118,16 @@ class FirstTimeline(NamedTuple):
     state_files: dict[str, StateFile]
 
 
-def plan_first_timeline(state: ClusterState, timeline: Timeline, leave: str = "") -> FirstTimeline:
+def plan_first_timeline(state: ClusterState, timeline: Timeline, excluded_host: str = "") -> FirstTimeline:
     """Plan to record a timeline on all hosts that have data of another tool.
 
     Args:
-        leave: Name of a host that is left out, since it gets other data.
+        excluded_host: Name of a host that is left out, since it gets other data.
     """
     records, writes, state_files = [], [], dict[str, StateFile]()
     for host in state.cluster.with_only_hosts(state.facts).hosts:
         facts = state.facts[host.name]
-        if host.name == leave or not unmanaged.has_unmanaged_etcd(host, facts) or not facts.data_dir.has_wal:
+        if host.name == excluded_host or not unmanaged.has_unmanaged_etcd(host, facts) or not facts.data_dir.has_wal:
             continue
         path = facts.data_dir.path
         if host.existing and path == host.paths.data_dir:

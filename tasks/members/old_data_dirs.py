@@ -195,7 +195,9 @@ def require_verified_backup(entries: Iterable[CatalogEntry], timeline_number: in
 
 def store_old_data(pruning: DataDirPruning, accept: Collection[str]) -> Phase:
     """Plan to store the directories to remove as snapshots, except those that were stored after their last write."""
-    stored_at = {entry.manifest.source: entry.manifest.started for entry in pruning.snapshots if not entry.unsound}
+    stored_at = {
+        entry.manifest.source: entry.manifest.started for entry in pruning.snapshots if not entry.invalid_reason
+    }
     why = "other snapshots may not contain all of its data"
     paths = dict[Step, str]()
     for host_name in pruning.old_dirs:

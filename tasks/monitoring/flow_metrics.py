@@ -190,7 +190,7 @@ def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
         "store_readable": 1,
         "store_read_timestamp_seconds": now.timestamp(),
         "snapshots": len(backups),
-        "snapshots_unsound": len(catalog.ignored) + sum(bool(entry.unsound) for entry in catalog.entries),
+        "snapshots_unsound": len(catalog.ignored) + sum(bool(entry.invalid_reason) for entry in catalog.entries),
     }
     if newest := catalog.newest_backup:
         manifest = newest.manifest
@@ -263,20 +263,20 @@ def run_result_metrics(group: Literal["backup", "drill"], ended: datetime, secon
 
 def last_drill_metrics(catalogs: Iterable[Catalog]) -> MetricUpdate | None:
     """The last drill recorded next to the snapshots, wherever it was run; None if there is none."""
-    marks = [
-        sidecar.mark
+    drills = [
+        sidecar.record
         for catalog in catalogs
         for entry in catalog.entries
         for sidecar in entry.sidecars
-        if sidecar.mark
+        if sidecar.record
         and not sidecar.ignored
-        and sidecar.mark.kind == "verification"
-        and sidecar.mark.level == "restored"
+        and sidecar.record.kind == "verification"
+        and sidecar.record.level == "restored"
     ]
-    if not marks:
+    if not drills:
         return None
-    last = max(marks, key=lambda mark: mark.at)
-    last_success = max((mark for mark in marks if mark.ok), key=lambda mark: mark.at, default=None)
+    last = max(drills, key=lambda drill: drill.at)
+    last_success = max((drill for drill in drills if drill.ok), key=lambda drill: drill.at, default=None)
     values: dict[str, float | None] = {"drill_success": int(last.ok), "drill_ended_timestamp_seconds": last.at}
     if last_success is not None:
         values |= {"drill_succeeded_timestamp_seconds": last_success.at, "drill_duration_seconds": last_success.seconds}

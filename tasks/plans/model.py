@@ -340,7 +340,7 @@ class RunContext:
 
     Args:
         releases: Verified releases by version and architecture; on a monitoring host, by the product's name.
-        authority: The CA (:class:`tasks.pki.authority.Authority`); None if no certificate has to be issued.
+        authority: The CA (:class:`tasks.pki.authority.CertificateAuthority`); None if no certificate has to be issued.
     """
 
     cluster: Cluster

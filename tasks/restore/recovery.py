@@ -141,5 +141,5 @@ _inspect_hosts = task("inspect-hosts")(gather_reachable_facts)
 @task("inspect-cluster")
 def _inspect_switched_cluster(restore: Restore, reachable: Cluster, host_errors: ErrorsByHost) -> ClusterState:
     return inspect_members(
-        restore.state.cluster, gather_all_facts(reachable), host_errors, dead=restore.data.lost_hosts
+        restore.state.cluster, gather_all_facts(reachable), host_errors, lost_hosts=restore.data.lost_hosts
     )

@@ -61,7 +61,7 @@ def write(clients: Sequence[EtcdClient]) -> list[float]:
     """Seconds that each write took, at a steady rate, or as fast as the member takes them."""
     begin = time.monotonic()
 
-    def one(client: EtcdClient) -> list[float]:
+    def measure_client(client: EtcdClient) -> list[float]:
         took: list[float] = []
         while (began := time.monotonic()) < begin + SECONDS:
             client.put(b"/bench/%d" % (len(took) % 500), os.urandom(500))
@@ -70,7 +70,7 @@ def write(clients: Sequence[EtcdClient]) -> list[float]:
         return took
 
     with ThreadPoolExecutor(WRITERS) as pool:
-        return [seconds for took in pool.map(one, clients) for seconds in took]
+        return [seconds for took in pool.map(measure_client, clients) for seconds in took]
 
 
 def cpu_seconds(pid: int) -> float:

@@ -120,7 +120,7 @@ def test_both_stores_get_the_same_snapshot_of_the_current_revision(backed: Backe
     for store in (backed.local, backed.remote):
         (entry,) = backed.entries(store)
         manifest = entry.manifest
-        assert (entry.id, entry.level, entry.unsound) == (result["snapshot"], "stored", "")
+        assert (entry.id, entry.level, entry.invalid_reason) == (result["snapshot"], "stored", "")
         assert (manifest.revision_min, manifest.revision_max) == (revision, revision)
         assert (manifest.requested_by, manifest.reason) == ("alice", "before the upgrade")
         assert manifest.cluster_uuid == timeline(backed.hosts[0])["uuid"]

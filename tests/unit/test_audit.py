@@ -20,7 +20,7 @@ def test_a_known_vulnerability_fails() -> None:
     assert lines == ["2 packages looked up, 1 known vulnerabilities", "jinja2 2.4.1: PYSEC-2014-8, fixed in 2.7.2"]
 
 
-def test_what_could_not_be_looked_up_is_told_and_is_no_pass() -> None:
+def test_packages_that_could_not_be_looked_up_are_reported_and_not_counted_as_checked() -> None:
     code, lines = evaluate_audit({"dependencies": [GOOD, UNKNOWN], "fixes": []})
     assert code == 0
     assert lines[0].startswith("1 packages looked up, 0")

@@ -85,12 +85,15 @@ def commands(group: click.Group) -> Iterator[click.Command]:
 
 
 EXAMPLES = [
-    (each, example) for each in commands(main) if isinstance(each, CommandWithExamples) for example in each.examples
+    (command, example)
+    for command in commands(main)
+    if isinstance(command, CommandWithExamples)
+    for example in command.examples
 ]
 
 
 @pytest.mark.parametrize(("command", "example"), EXAMPLES, ids=lambda value: getattr(value, "name", None))
-def test_the_examples_in_its_help_are_valid(
+def test_the_examples_in_the_help_of_each_command_are_valid(
     command: click.Command, example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -102,13 +105,13 @@ def test_commands_fit_the_functions_that_they_run() -> None:
     for command in commands(main):
         function = inspect.getclosurevars(command.callback).nonlocals.get("function") if command.callback else None
         if isinstance(function, str):
-            options = dict.fromkeys(each.name or "" for each in command.params if each.expose_value)
+            options = dict.fromkeys(param.name or "" for param in command.params if param.expose_value)
             inspect.signature(pkgutil.resolve_name(f"deployments.{function}")).bind(**options)
 
 
 def test_the_overview_has_every_command_once() -> None:
-    shown = re.findall(r"^  ([a-z][a-z-]+)  +\S", run("--help").stdout, re.MULTILINE)
-    assert sorted(shown) == sorted(name for name, command in main.commands.items() if not command.hidden)
+    listed_commands = re.findall(r"^  ([a-z][a-z-]+)  +\S", run("--help").stdout, re.MULTILINE)
+    assert sorted(listed_commands) == sorted(name for name, command in main.commands.items() if not command.hidden)
 
 
 def test_the_overview_has_one_line_for_each_command() -> None:
@@ -120,20 +123,20 @@ def test_the_overview_has_one_line_for_each_command() -> None:
     ("environ", "coloured"),
     [({}, True), ({"NO_COLOR": ""}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)],
 )
-def test_colours_only_where_somebody_wants_them(environ: dict[str, str], coloured: bool) -> None:
+def test_a_terminal_gets_colours_unless_the_environment_turns_them_off(environ: dict[str, str], coloured: bool) -> None:
     ours, theirs = pty.openpty()
     clean = {name: value for name, value in os.environ.items() if name != "NO_COLOR"}
     words = [*CLI, "check-cluster", "no-such-cluster"]
     env = {**clean, "PYTHONPATH": str(ROOT), "TERM": "xterm", **environ}
     subprocess.run(words, env=env, cwd=ROOT, stderr=theirs, stdout=subprocess.DEVNULL, timeout=60, check=False)
     os.close(theirs)
-    said = os.read(ours, 4096).decode()
+    stderr = os.read(ours, 4096).decode()
     os.close(ours)
-    assert "failed" in said
-    assert ("\x1b[" in said) is coloured
+    assert "failed" in stderr
+    assert ("\x1b[" in stderr) is coloured
 
 
-def test_validate_tells_every_problem_with_its_place(tmp_path: Path) -> None:
+def test_validate_reports_every_problem_with_its_position(tmp_path: Path) -> None:
     file = tmp_path / "bad.yaml"
     file.write_text(GOOD.replace("192.0.2.12", "192.0.2.11").replace("name: prod-a", "name: prod-a\nhost: x"))
     done = run("validate", str(file))
@@ -144,7 +147,7 @@ def test_validate_tells_every_problem_with_its_place(tmp_path: Path) -> None:
     assert "2 problems; nothing was touched" in done.stderr
 
 
-def test_validate_in_json(tmp_path: Path) -> None:
+def test_validate_reports_problems_as_json(tmp_path: Path) -> None:
     good, bad = tmp_path / "good.yaml", tmp_path / "bad.yaml"
     good.write_text(GOOD)
     bad.write_text("name: prod-a\n")
@@ -201,13 +204,13 @@ def test_a_full_disk_behind_the_log_stops_no_run(monkeypatch: pytest.MonkeyPatch
             full.close()
 
 
-def test_a_name_that_no_file_can_have() -> None:
+def test_a_name_too_long_for_a_file_is_bad_input() -> None:
     done = run("validate", "a" * 5000)
     assert done.returncode == 2
     assert "no cluster file of that name" in done.stderr
 
 
-def test_another_package_of_our_names_is_refused(tmp_path: Path) -> None:
+def test_a_foreign_package_that_shadows_ours_is_refused(tmp_path: Path) -> None:
     (tmp_path / "tasks").mkdir()
     (tmp_path / "tasks" / "__init__.py").write_text("")
     env = {**os.environ, "PYTHONPATH": f"{tmp_path}:{ROOT}"}
@@ -229,7 +232,9 @@ def test_the_schema_is_json() -> None:
     assert json.loads(run("schema").stdout)["$schema"].startswith("https://json-schema.org/")
 
 
-def test_a_run_that_can_no_longer_be_followed_was_started(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_losing_the_api_while_following_a_run_reports_that_it_may_still_be_running(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise a second restore would be started."""
     monkeypatch.setattr("prefect.client.orchestration.get_client", MagicMock())
     monkeypatch.setattr(trigger, "configure_prefect_client", lambda: "http://127.0.0.1:4200/api")

@@ -67,18 +67,18 @@ def server(*names: str, pool: str = "own") -> Any:
     return client
 
 
-def test_a_schedule_only_where_there_is_a_store() -> None:
+def test_backups_are_scheduled_only_for_clusters_with_a_store() -> None:
     bare = etcd_specs.cluster()
     wanted = bare.snapshots.replace(
         schedule="0 */6 * * *", stores=(StoreSettings(name="local", directory=Path("/srv")),)
     )
     stored = replace(bare, snapshots=wanted)
-    found = {each.name: each for each in build_deployment_specs({"b": stored, "a": bare})}
-    assert len(found) == 2 * (len(FLOWS) - 1), "no monitoring host"
-    assert found["snapshot-backup/a"].cron is None
-    assert found["snapshot-backup/b"].cron == "0 */6 * * *"
-    assert found["check-cluster/a"].cron
-    assert found["disaster-restore/b"].cron is None
+    deployments = {deployment.name: deployment for deployment in build_deployment_specs({"b": stored, "a": bare})}
+    assert len(deployments) == 2 * (len(FLOWS) - 1), "no monitoring host"
+    assert deployments["snapshot-backup/a"].cron is None
+    assert deployments["snapshot-backup/b"].cron == "0 */6 * * *"
+    assert deployments["check-cluster/a"].cron
+    assert deployments["disaster-restore/b"].cron is None
 
 
 @pytest.mark.parametrize("options", FLOWS, ids=lambda options: options.flow.name)
@@ -100,11 +100,11 @@ def test_a_flow_that_another_tools_cluster_does_not_offer_refuses_it_and_gets_no
     file = tmp_path / "kube.yaml"
     file.write_text(f"name: kube\n{members}\npki: {{state_dir: state}}\n")
     cluster = load_cluster(file).cluster
-    deployed = {each.flow.name for each in build_deployment_specs({"kube": cluster})}
+    deployed = {deployment.flow.name for deployment in build_deployment_specs({"kube": cluster})}
     assert (options.flow.name in deployed) is (options.flow.needs in offered and options.flow.applies_to(cluster))
     if options.flow.needs not in offered:
         run = resolve_name(f"flows.{options.flow.module_name}:{options.flow.module_name}")
-        required = {each.name: "trust" for each in options.options() if each.required}
+        required = {option.name: "trust" for option in options.options() if option.required}
         with pytest.raises(InputError, match=f"{options.flow.name} {why}"):
             run(str(file), options.from_parameters(required))
         assert [*tmp_path.iterdir()] == [file]
@@ -112,8 +112,8 @@ def test_a_flow_that_another_tools_cluster_does_not_offer_refuses_it_and_gets_no
 
 def test_long_runs_take_no_slots_of_backups() -> None:
     """A verification takes up to an hour."""
-    found = build_deployment_specs({"a": continuous()})
-    queues = {each.flow.name: each.queue for each in found}
+    deployments = build_deployment_specs({"a": continuous()})
+    queues = {deployment.flow.name: deployment.queue for deployment in deployments}
     assert {name for name, queue in queues.items() if queue == SNAPSHOTS_QUEUE} == {"verify-snapshots", "restore-drill"}
     assert (queues["snapshot-backup"], queues["continuous-backup"]) == (SCHEDULED_QUEUE, DEFAULT_QUEUE)
     client = Mock()
@@ -123,7 +123,7 @@ def test_long_runs_take_no_slots_of_backups() -> None:
     assert created == {SCHEDULED_QUEUE: 5, SNAPSHOTS_QUEUE: 2}
 
 
-def test_drills_only_where_what_is_stored_can_be_read(tmp_path: Path) -> None:
+def test_drills_are_scheduled_only_if_snapshots_can_be_decrypted(tmp_path: Path) -> None:
     store = "stores: [{name: local, directory: /srv}]"
     locked = "encryption: {recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]"
     files = {
@@ -136,8 +136,8 @@ def test_drills_only_where_what_is_stored_can_be_read(tmp_path: Path) -> None:
     }
     for name, text in files.items():
         (tmp_path / f"{name}.yaml").write_text(f"name: {name}\n{HOSTS}{text}\n")
-    found = build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))
-    drills = [each for each in found if each.flow.name == "restore-drill"]
+    deployments = build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))
+    drills = [deployment for deployment in deployments if deployment.flow.name == "restore-drill"]
     assert {drill.cluster_name: drill.cron for drill in drills} == {
         "clear": expand_hashed_cron("H H * * 0", "clear", "drill"),
         "monthly": "0 5 1 * *",
@@ -167,52 +167,55 @@ def test_the_runs_of_many_clusters_are_spread_over_the_day(tmp_path: Path) -> No
         text = f"name: c{number}\n{HOSTS}snapshots: {{stores: [{{name: local, directory: /srv}}]}}\n"
         (tmp_path / f"c{number}.yaml").write_text(text)
     sunday, starts = datetime(2026, 1, 3, 23, 59, 59, tzinfo=UTC), Counter[datetime]()
-    for each in build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)})):
-        if each.cron:
-            starts.update(takewhile(lambda time: time < sunday + timedelta(days=1), CronSim(each.cron, sunday)))
+    for deployment in build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)})):
+        if deployment.cron:
+            starts.update(takewhile(lambda time: time < sunday + timedelta(days=1), CronSim(deployment.cron, sunday)))
     assert starts.total() == 200 * (24 + 4 + 3), "checks, backups, and a verification, a renewal and a drill"
     assert max(starts.values()) < 20
 
 
-def test_monitoring_only_where_there_is_a_host(tmp_path: Path) -> None:
+def test_monitoring_is_deployed_only_for_clusters_with_a_monitoring_host(tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text("name: alpha\n" + HOSTS + "monitoring: {}\n")
     (tmp_path / "b.yaml").write_text("name: beta\n" + HOSTS + "monitoring: {host: {machine: local}}\n")
-    found = {each.name for each in build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))}
-    assert "enable-monitoring/b" in found
-    assert "enable-monitoring/a" not in found
+    deployments = {
+        deployment.name
+        for deployment in build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))
+    }
+    assert "enable-monitoring/b" in deployments
+    assert "enable-monitoring/a" not in deployments
 
 
 def test_every_flow_is_offered() -> None:
     flows = Path(__file__).parents[2] / "flows"
     texts = {path.stem: path.read_text() for path in flows.glob("*.py")}
-    found = {name for name, text in texts.items() if "\n@cluster_flow(" in text}
-    assert found == {each.flow.module_name for each in FLOWS}, "declare it in flows/declarations"
+    flow_modules = {name for name, text in texts.items() if "\n@cluster_flow(" in text}
+    assert flow_modules == {declaration.flow.module_name for declaration in FLOWS}, "declare it in flows/declarations"
 
 
-def test_the_version_tells_every_difference() -> None:
-    (one, *_) = build_deployment_specs({"a": etcd_specs.cluster()})
+def test_any_change_of_a_deployment_changes_its_version() -> None:
+    (deployment, *_) = build_deployment_specs({"a": etcd_specs.cluster()})
     versions = {
-        one.version({}, "1"),
-        one.version({}, "2"),
-        one.version({"more": 1}, "1"),
-        replace(one, flow=replace(one.flow, schedule=lambda _: "1 * * * *")).version({}, "1"),
+        deployment.version({}, "1"),
+        deployment.version({}, "2"),
+        deployment.version({"more": 1}, "1"),
+        replace(deployment, flow=replace(deployment.flow, schedule=lambda _: "1 * * * *")).version({}, "1"),
     }
     assert len(versions) == 4
-    assert one.version({}, "1") in versions
+    assert deployment.version({}, "1") in versions
 
 
 @pytest.mark.parametrize(
     ("cron", "hours"), [("0 */6 * * *", 9), ("0 3 * * *", 36), ("0 8,20 * * *", 18), ("0 4 * * 0", 252)]
 )
-def test_when_a_backup_counts_as_missed(cron: str, hours: float) -> None:
+def test_the_age_at_which_a_backup_is_missed_follows_from_the_schedule(cron: str, hours: float) -> None:
     assert max_backup_age_for_cron(cron) == timedelta(hours=hours)
 
 
-def test_often_backups_are_not_missed_at_once() -> None:
+def test_frequent_backups_count_as_missed_only_after_fifteen_minutes() -> None:
     assert max_backup_age_for_cron("*/5 * * * *") == timedelta(minutes=15)
 
 
-def test_what_is_no_schedule_is_said() -> None:
+def test_an_invalid_schedule_is_reported() -> None:
     with pytest.raises(InputError, match="99"):
         max_backup_age_for_cron("99 * * * *")
 
@@ -221,7 +224,7 @@ def test_what_is_no_schedule_is_said() -> None:
     st.dictionaries(st.sampled_from("abcdef"), st.sampled_from("12")),
     st.dictionaries(st.sampled_from("abcdef"), st.sampled_from("12")),
 )
-def test_changes_lead_to_what_is_wanted(wanted: dict[str, str], present: dict[str, str]) -> None:
+def test_applying_the_diff_yields_the_wanted_registrations(wanted: dict[str, str], present: dict[str, str]) -> None:
     after = dict(present)
     for name, change in diff_registrations(wanted, present).items():
         if change == "remove":
@@ -249,18 +252,23 @@ def test_clusters_of_another_machine_stay() -> None:
 def test_a_schedule_that_was_deleted_or_edited_in_the_ui_is_restored() -> None:
     """Backups would have ended, and no restart of `serve` would bring them back."""
     backup = next(
-        each for each in build_deployment_specs({"prod-a": continuous()}) if each.name == "snapshot-backup/prod-a"
+        deployment
+        for deployment in build_deployment_specs({"prod-a": continuous()})
+        if deployment.name == "snapshot-backup/prod-a"
     )
-    client, there = server("prod-a"), {"cron": backup.cron, "timezone": "UTC"}
-    (found,) = client.request.return_value.json.return_value
-    found["version"] = _compute_version(backup)
+    client, wanted_schedule = server("prod-a"), {"cron": backup.cron, "timezone": "UTC"}
+    (registered,) = client.request.return_value.json.return_value
+    registered["version"] = _compute_version(backup)
     own = {"slug": "own", "active": True, "schedule": {"interval": 60.0}}
-    cases = {"keep": [[there]], "change": [[], [there | {"cron": "0 0 * * *"}], [there | {"timezone": "Asia/Tokyo"}]]}
+    cases = {
+        "keep": [[wanted_schedule]],
+        "change": [[], [wanted_schedule | {"cron": "0 0 * * *"}], [wanted_schedule | {"timezone": "Asia/Tokyo"}]],
+    }
     for change, lists in cases.items():
         for schedules in lists:
-            found["schedules"] = [
+            registered["schedules"] = [
                 own,
-                *({"slug": SCHEDULE_SLUG, "active": False, "schedule": one} for one in schedules),
+                *({"slug": SCHEDULE_SLUG, "active": False, "schedule": schedule} for schedule in schedules),
             ]
             assert plan_registration(client, (backup,), "").changes == {"snapshot-backup/prod-a": change}
 
@@ -270,8 +278,8 @@ def test_an_old_copy_of_a_cluster_file_does_not_end_backups() -> None:
     client.read_flows = lambda **_: [SimpleNamespace(id=uuid4(), name=name) for name in flows]
     schedule = {"slug": SCHEDULE_SLUG, "active": True, "schedule": {"cron": "0 */6 * * *"}}
     answer = client.request.return_value.json
-    (one,) = answer.return_value
-    answer.side_effect = [[{**one, "name": f"prod-a-{name}", "schedules": [schedule]}] for name in flows] * 2
+    (registered,) = answer.return_value
+    answer.side_effect = [[{**registered, "name": f"prod-a-{name}", "schedules": [schedule]}] for name in flows] * 2
     old = build_deployment_specs({"prod-a": etcd_specs.cluster()})
     plan = plan_registration(client, old, "")
     assert plan.changes["snapshot-backup/prod-a"] == "keep"
@@ -293,10 +301,11 @@ def test_a_plan_shows_if_an_old_copy_would_make_backups_rarer() -> None:
     assert "snapshot-backup/prod-a  (0 */6 * * * UTC)" in format_plain(plan_registration(client, wanted, "").render())
 
 
-def test_alerts_stay_unless_told_otherwise() -> None:
+def test_automations_are_kept_unless_a_change_is_requested() -> None:
     specs, block = build_automation_specs({"a": continuous()}), uuid4()
     present = [
-        each.to_prefect(block) for each in (*specs, missed_backup_automation("prod-b", timedelta(hours=9), "beta"))
+        automation.to_prefect(block)
+        for automation in (*specs, missed_backup_automation("prod-b", timedelta(hours=9), "beta"))
     ]
     client = Mock(read_automations=lambda **_: present)
 
@@ -309,7 +318,9 @@ def test_alerts_stay_unless_told_otherwise() -> None:
     assert {*planned("none", "prod-b").values()} == {"change", "remove"}
 
 
-def test_clusters_by_their_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clusters_are_loaded_by_file_name_and_duplicates_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     environ = {"ETCD_FLOWS_CLUSTERS": str(tmp_path)}
     with pytest.raises(InputError, match="no cluster file in"):
         load_all_clusters(environ)
@@ -383,9 +394,9 @@ def test_a_copied_cluster_file_does_not_stop_the_service(
         serve, "LocalPrefectServer", Mock(from_environment=Mock(side_effect=EtcdFlowsError("it went on")))
     )
     assert serve.run_serve(Mock()) == EtcdFlowsError.exit_code
-    said = capsys.readouterr().err
-    assert "it went on" in said
-    assert "have `name: alpha`" in said
+    stderr = capsys.readouterr().err
+    assert "it went on" in stderr
+    assert "have `name: alpha`" in stderr
 
 
 @pytest.mark.parametrize(("until", "runs"), [("1h", "are paused until 20"), ("now", "are active again, but")])
@@ -400,7 +411,7 @@ def test_a_monitoring_host_that_is_down_does_not_hide_a_pause(
     assert f"scheduled runs {runs}" in str(caught.value.state)
 
 
-def test_shipped_examples_are_nobodys_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shipped_examples_are_not_loaded_as_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(__file__).parents[2])
     with pytest.raises(InputError, match="no cluster file in"):
         load_all_clusters({})
@@ -410,7 +421,7 @@ def test_shipped_examples_are_nobodys_cluster(monkeypatch: pytest.MonkeyPatch) -
     ("code", "state", "kind"),
     [(422, "", InputError), (504, "", PrefectApiError), (422, REGISTRATION_INCOMPLETE, PrefectApiError)],
 )
-def test_only_refused_parameters_are_to_be_corrected(code: int, state: str, kind: type[EtcdFlowsError]) -> None:
+def test_only_rejected_parameters_are_reported_as_bad_input(code: int, state: str, kind: type[EtcdFlowsError]) -> None:
     """A proxy may give up on a request that started a run, and `deploy` has no form."""
     request = httpx.Request("POST", "http://127.0.0.1/api")
     failed = PrefectHTTPStatusError("failed", request=request, response=httpx.Response(code, request=request))
@@ -420,7 +431,7 @@ def test_only_refused_parameters_are_to_be_corrected(code: int, state: str, kind
     assert ("nothing was started" in str(caught.value)) == (kind is InputError)
 
 
-def test_parameters_as_typed() -> None:
+def test_parameter_values_are_parsed_as_json_or_kept_as_text() -> None:
     assert parse_flow_parameters(["a=true", "b=x=y", 'c=["etcd-01"]', "d=", "e=12"]) == {
         "a": True,
         "b": "x=y",

@@ -51,82 +51,82 @@ hosts:
 API = PrefectApi("https://prefect.example.com/api", "admin:Canary", "PREFECT_API_URL")
 
 
-def cluster(tmp_path: Path, more: str = "") -> Cluster:
+def make_cluster(tmp_path: Path, more: str = "") -> Cluster:
     return parse_cluster((FILE + more).encode(), tmp_path / "prod-a.yaml", {"HOME": str(tmp_path)}).cluster
 
 
 def levels(findings: list[Finding]) -> list[str]:
-    return [f"{each.level} {each.check}" for each in findings]
+    return [f"{finding.level} {finding.check}" for finding in findings]
 
 
 def test_a_newer_prefect_than_the_tested_one_is_reported() -> None:
     assert f"prefect=={machine.TESTED_PREFECT_VERSION}" in (ROOT / "constraints.txt").read_text().splitlines()
     assert machine.prefect_version_findings(machine.TESTED_PREFECT_VERSION) == []
-    (found,) = machine.prefect_version_findings("3.99.0")
-    assert found.level == "warning"
-    assert "prefect 3.99.0 is not known to work" in found.text
-    assert "constraints.txt" in found.remedy
+    (finding,) = machine.prefect_version_findings("3.99.0")
+    assert finding.level == "warning"
+    assert "prefect 3.99.0 is not known to work" in finding.text
+    assert "constraints.txt" in finding.remedy
 
 
-def test_a_clock_that_nothing_synchronizes(monkeypatch: pytest.MonkeyPatch) -> None:
-    for state, seen in ((0, []), (5, ["warning clock"])):
+def test_an_unsynchronized_clock_is_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    for state, expected in ((0, []), (5, ["warning clock"])):
         monkeypatch.setattr(ctypes, "CDLL", lambda _, state=state: SimpleNamespace(adjtimex=lambda _: state))
-        assert levels(machine.local_clock_findings()) == seen
+        assert levels(machine.local_clock_findings()) == expected
     monkeypatch.setattr(ctypes, "CDLL", lambda _: SimpleNamespace())
     assert machine.local_clock_findings() == []
 
 
-def test_cluster_files_are_found_and_judged(tmp_path: Path) -> None:
+def test_cluster_files_are_found_and_their_errors_reported(tmp_path: Path) -> None:
     (tmp_path / "good.yaml").write_text(FILE)
     (tmp_path / "bad.yaml").write_text("name: prod-a\nhost: []\n")
     open_file = tmp_path / "open.yaml"
     open_file.write_text(FILE)
     open_file.chmod(0o646)
     environ = {"ETCD_FLOWS_CLUSTERS": f"{tmp_path}:{tmp_path / 'none'}", "HOME": str(tmp_path)}
-    clusters, found = load_clusters_with_findings(None, environ)
+    clusters, findings = load_clusters_with_findings(None, environ)
     assert set(clusters) == {"good", "open"}
-    wrong = {(each.host, each.level) for each in found if each.level != "ok"}
+    wrong = {(finding.host, finding.level) for finding in findings if finding.level != "ok"}
     assert wrong == {(None, "error"), ("bad", "error"), ("open", "error")}
-    assert any(f"{tmp_path / 'bad.yaml'}:2:1: error: host: " in each.text for each in found)
-    assert any(f"both {tmp_path / 'good.yaml'} and {open_file} have `name: " in each.text for each in found)
+    assert any(f"{tmp_path / 'bad.yaml'}:2:1: error: host: " in finding.text for finding in findings)
+    assert any(f"both {tmp_path / 'good.yaml'} and {open_file} have `name: " in finding.text for finding in findings)
 
 
 def test_no_cluster_file_is_no_error(tmp_path: Path) -> None:
-    _, found = load_clusters_with_findings(None, {"ETCD_FLOWS_CLUSTERS": str(tmp_path)})
-    assert levels(found) == ["warning cluster file"]
+    _, findings = load_clusters_with_findings(None, {"ETCD_FLOWS_CLUSTERS": str(tmp_path)})
+    assert levels(findings) == ["warning cluster file"]
 
 
 def test_secrets_are_looked_up_and_not_shown(tmp_path: Path) -> None:
     secret = tmp_path / "password"
     secret.write_text("Canary")
     secret.chmod(0o640)
-    spec = cluster(
+    cluster = make_cluster(
         tmp_path, f"ssh: {{user: ops, password: file:{secret}, sudo_password: env:SUDO, key_passphrase: env:K}}\n"
     )
-    found = secret_findings("prod-a", spec, {"SUDO": "Canary"})
-    assert levels(found) == ["error secrets", "warning secrets"] or levels(found) == [
+    findings = secret_findings("prod-a", cluster, {"SUDO": "Canary"})
+    assert levels(findings) == ["error secrets", "warning secrets"] or levels(findings) == [
         "warning secrets",
         "error secrets",
     ]
-    assert "K" in " ".join(each.text for each in found if each.level == "error")
-    assert "Canary" not in str(found)
+    assert "K" in " ".join(finding.text for finding in findings if finding.level == "error")
+    assert "Canary" not in str(findings)
     secret.chmod(0o600)
-    (found_now,) = secret_findings("prod-a", spec, {"SUDO": "Canary", "K": "Canary"})
-    assert found_now.text == "3 references, all can be resolved"
-    assert len(list(find_secret_references(spec))) == 3, "what all hosts share is told once"
+    (resolved,) = secret_findings("prod-a", cluster, {"SUDO": "Canary", "K": "Canary"})
+    assert resolved.text == "3 references, all can be resolved"
+    assert len(list(find_secret_references(cluster))) == 3, "what all hosts share is told once"
 
 
-def test_it_logs_in_where_flows_do(tmp_path: Path) -> None:
+def test_logins_are_checked_on_every_host_that_flows_use(tmp_path: Path) -> None:
     more = "drill: {machine: 192.0.2.31}\nmonitoring: {host: {machine: 192.0.2.21}}\n"
     more += "restore: {before_stop: [{name: a, machine: 192.0.2.41, command: b}, {name: c, command: d}]}\n"
-    names = [host.name for host in access.list_ssh_hosts(cluster(tmp_path, more))]
+    names = [host.name for host in access.list_ssh_hosts(make_cluster(tmp_path, more))]
     assert names == ["etcd-01", "etcd-02", "etcd-03", "192.0.2.21", "192.0.2.31", "192.0.2.41"]
     sshd = Sshd(tmp_path / "sshd").start()
     try:
         question = DoctorCheck("logins", "prod-a etcd-01", lambda: access.ssh_login_findings("prod-a", sshd.host()))
-        (found,) = machine.run_doctor_check(question)
-        assert (found.level, found.host) == ("error", "prod-a etcd-01")
-        assert "known_hosts" in found.remedy
+        (finding,) = machine.run_doctor_check(question)
+        assert (finding.level, finding.host) == ("error", "prod-a etcd-01")
+        assert "known_hosts" in finding.remedy
         sshd.trust()
         assert levels([*machine.run_doctor_check(question)]) == ["ok logins"]
     finally:
@@ -139,30 +139,30 @@ def test_it_logs_in_where_flows_do(tmp_path: Path) -> None:
     offsite = StoreSettings(name="offsite", s3=S3Settings(bucket="backups", access_key=secret, secret_key=secret))
     for unread in (
         access.ssh_login_findings("prod-a", sshd.host(password=secret)),
-        access.store_access_findings("prod-a", cluster(tmp_path), offsite),
+        access.store_access_findings("prod-a", make_cluster(tmp_path), offsite),
     ):
-        assert [(found.level, "not checked" in found.text) for found in unread] == [("ok", True)]
+        assert [(finding.level, "not checked" in finding.text) for finding in unread] == [("ok", True)]
 
 
-def test_an_identity_has_to_open_what_is_encrypted(tmp_path: Path) -> None:
-    mine, other = pyrage.x25519.Identity.generate(), pyrage.x25519.Identity.generate()
+def test_the_identity_must_decrypt_what_the_recipients_encrypt(tmp_path: Path) -> None:
+    own_identity, other = pyrage.x25519.Identity.generate(), pyrage.x25519.Identity.generate()
     file = tmp_path / "age.key"
-    file.write_text(f"{mine}\n")
+    file.write_text(f"{own_identity}\n")
     file.chmod(0o600)
     stores = f"snapshots:\n  stores: [{{name: local, directory: {tmp_path}}}]\n"
 
     def finding(encryption: str) -> Finding:
-        return access.encryption_key_finding("prod-a", cluster(tmp_path, stores + encryption))
+        return access.encryption_key_finding("prod-a", make_cluster(tmp_path, stores + encryption))
 
     assert "not encrypted" in finding("").text
     both = "  encryption: {{recipients: [{}], identity: 'file:{}'}}\n"
-    assert finding(both.format(mine.to_public(), file)).level == "ok"
+    assert finding(both.format(own_identity.to_public(), file)).level == "ok"
     wrong = finding(both.format(other.to_public(), file))
     assert (wrong.level, str(other.to_public()) in wrong.remedy) == ("error", True)
-    assert finding(f"  encryption: {{recipients: [{mine.to_public()}]}}\n").level == "warning"
+    assert finding(f"  encryption: {{recipients: [{own_identity.to_public()}]}}\n").level == "warning"
     file.chmod(0o644)
-    assert finding(both.format(mine.to_public(), file)).level == "warning"
-    assert str(mine) not in str(finding(both.format(mine.to_public(), file)))
+    assert finding(both.format(own_identity.to_public(), file)).level == "warning"
+    assert str(own_identity) not in str(finding(both.format(own_identity.to_public(), file)))
 
 
 def test_older_snapshots_keep_the_encryption_that_they_had(tmp_path: Path) -> None:
@@ -178,48 +178,50 @@ def test_older_snapshots_keep_the_encryption_that_they_had(tmp_path: Path) -> No
     )
     file = tmp_path / "age.key"
 
-    def found(secret: str) -> list[str]:
+    def encryption_texts(secret: str) -> list[str]:
         file.write_text(secret)
         file.chmod(0o600)
         text = f"snapshots:\n  stores: [{{name: local, directory: {tmp_path}/backups}}]\n"
         text += f"  signing: {{public_key: '{TRUSTED}'}}\n"
-        spec = cluster(tmp_path, f"{text}  encryption: {{recipients: [{now}], identity: 'file:{file}'}}\n")
-        findings = access.store_access_findings("prod-a", spec, spec.snapshots.stores[0])
-        return [each.text for each in findings if each.check == "encryption"]
+        cluster = make_cluster(tmp_path, f"{text}  encryption: {{recipients: [{now}], identity: 'file:{file}'}}\n")
+        findings = access.store_access_findings("prod-a", cluster, cluster.snapshots.stores[0])
+        return [finding.text for finding in findings if finding.check == "encryption"]
 
     unencrypted = f"local: snapshots without encryption: 1, the newest is {plain.id}"
-    assert found(str(keys[1])) == [
+    assert encryption_texts(str(keys[1])) == [
         unencrypted,
         f"local: snapshots that can't be decrypted here: 1, the newest is {locked.id}",
     ]
-    assert found(f"{keys[1]}\n{keys[0]}\n") == [unencrypted]
+    assert encryption_texts(f"{keys[1]}\n{keys[0]}\n") == [unencrypted]
 
 
-def test_the_keys_of_a_cluster_that_has_none_yet_and_of_one_whose_are_open(tmp_path: Path) -> None:
+def test_missing_keys_are_a_warning_and_a_world_readable_state_directory_is_an_error(tmp_path: Path) -> None:
     state = tmp_path / "state"
-    spec = cluster(
+    cluster = make_cluster(
         tmp_path, f"pki: {{state_dir: {state}}}\nsnapshots: {{stores: [{{name: a, directory: {tmp_path}}}]}}\n"
     )
-    assert levels(list(access.operator_key_findings("prod-a", spec))) == [
+    assert levels(list(access.operator_key_findings("prod-a", cluster))) == [
         "ok state directory",
         "warning signing key",
         "warning encryption",
     ]
     state.mkdir(mode=0o755)
     state.chmod(0o755)
-    found = list(access.operator_key_findings("prod-a", spec))
-    assert levels(found)[0] == "error state directory"
-    assert "chmod 0700" in found[0].remedy
+    findings = list(access.operator_key_findings("prod-a", cluster))
+    assert levels(findings)[0] == "error state directory"
+    assert "chmod 0700" in findings[0].remedy
 
 
-def test_stores_and_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stores_report_their_newest_snapshot_and_releases_their_availability(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     now = datetime(2026, 11, 24, 18, 0, tzinfo=UTC)
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
     assert "no snapshot of this cluster yet" in access.store_catalog_finding("a", catalog_of(store), now).text
     for taken in (now - timedelta(hours=26), now - timedelta(hours=2, minutes=5)):
         add_stored_snapshot(store, taken)
-    found = access.store_catalog_finding("a", catalog_of(store), now)
-    assert found.text == f"local ({store.where}): 2 snapshots, the newest 2 h 5 min old"
+    finding = access.store_catalog_finding("a", catalog_of(store), now)
+    assert finding.text == f"local ({store.where}): 2 snapshots, the newest 2 h 5 min old"
 
     def checked(release: ReleaseSpec) -> list[str]:
         return levels(
@@ -230,7 +232,7 @@ def test_stores_and_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
             ]
         )
 
-    release = replace(cluster(tmp_path).release, source=str(tmp_path), cache=tmp_path / "cache")
+    release = replace(make_cluster(tmp_path).release, source=str(tmp_path), cache=tmp_path / "cache")
     assert checked(release) == ["error release"]
     (release.cache / "v3.6.1").mkdir(parents=True)
     (release.cache / "v3.6.1/etcd-v3.6.1-linux-amd64.tar.gz").touch()
@@ -254,7 +256,7 @@ def test_stores_and_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize(
-    ("api", "version", "ahead", "seen"),
+    ("api", "version", "ahead", "expected"),
     [
         (API, '"3.8.8"', 0.2, ["ok prefect api"]),
         (API, '"3.7.1"', 0, ["warning prefect api"]),
@@ -270,24 +272,28 @@ def test_stores_and_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         (replace(API, url="http://127.0.0.1:4200/api"), '"3.8.8"', 0, ["ok prefect api"]),
     ],
 )
-def test_what_an_api_answers(api: PrefectApi, version: str, ahead: float, seen: list[str]) -> None:
-    found = access.responding_api_findings(api, version, ahead, installed="3.8.8")
-    assert levels(found) == seen
-    assert "Canary" not in f"{found} {api!r}".replace(api.url, "")
+def test_version_and_clock_of_the_api_are_checked_without_showing_its_password(
+    api: PrefectApi, version: str, ahead: float, expected: list[str]
+) -> None:
+    findings = access.responding_api_findings(api, version, ahead, installed="3.8.8")
+    assert levels(findings) == expected
+    assert "Canary" not in f"{findings} {api!r}".replace(api.url, "")
 
 
 @pytest.mark.parametrize(
     ("problem", "level"),
     [("rejects these credentials (PREFECT_API_AUTH_STRING)", "error"), ("does not respond", "warning")],
 )
-def test_an_api_that_no_run_can_use(monkeypatch: pytest.MonkeyPatch, problem: str, level: str) -> None:
+def test_an_unusable_api_is_reported_with_the_secrets_that_need_it(
+    monkeypatch: pytest.MonkeyPatch, problem: str, level: str
+) -> None:
     monkeypatch.setattr(PrefectApi, "probe_problem", lambda *_: problem)
-    found = access.prefect_api_findings(API, [SecretRef("block", "secret/pw")])
-    assert levels(found) == [f"{level} prefect api", "error secrets"]
-    assert "Canary" not in str(found)
+    findings = access.prefect_api_findings(API, [SecretRef("block", "secret/pw")])
+    assert levels(findings) == [f"{level} prefect api", "error secrets"]
+    assert "Canary" not in str(findings)
 
 
-def test_which_api_is_meant(tmp_path: Path) -> None:
+def test_the_served_api_is_used_unless_the_environment_names_another(tmp_path: Path) -> None:
     home = {"HOME": str(tmp_path)}
     assert find_prefect_api(home, tmp_path) is None
     served = tmp_path / ".local/state/etcd-flows.server"
@@ -295,13 +301,13 @@ def test_which_api_is_meant(tmp_path: Path) -> None:
     (served / "url").write_text("http://127.0.0.1:4200/api\n")
     (served / "auth").write_text("admin:Canary\n")
     (served / "auth").chmod(0o644)
-    found = find_prefect_api(home, tmp_path)
-    assert found
-    assert (found.url, found.auth) == ("http://127.0.0.1:4200/api", "admin:Canary")
+    served_api = find_prefect_api(home, tmp_path)
+    assert served_api
+    assert (served_api.url, served_api.auth) == ("http://127.0.0.1:4200/api", "admin:Canary")
     assert levels(access.server_password_findings(home)) == ["error prefect api"]
-    told = find_prefect_api({**home, "PREFECT_API_URL": "https://elsewhere/api"}, tmp_path)
-    assert told
-    assert told.url == "https://elsewhere/api"
+    configured_api = find_prefect_api({**home, "PREFECT_API_URL": "https://elsewhere/api"}, tmp_path)
+    assert configured_api
+    assert configured_api.url == "https://elsewhere/api"
 
 
 @pytest.mark.parametrize(("active", "port"), [("team", 4201), ("local", 4200)])
@@ -323,7 +329,7 @@ def test_commands_prefer_the_api_of_prefect_s_profile_to_a_served_one(tmp_path: 
     assert done.stdout.strip() == f"http://127.0.0.1:{port}/api", done.stderr
 
 
-def test_nobody_waits_without_end_and_errors_are_findings() -> None:
+def test_checks_that_hang_or_raise_become_findings() -> None:
     never = threading.Event()
 
     def silent() -> list[Finding]:
@@ -333,15 +339,15 @@ def test_nobody_waits_without_end_and_errors_are_findings() -> None:
     def failing() -> list[Finding]:
         raise StoreError("it burns", remedy="put it out")
 
-    found = run_doctor_checks(
+    findings = run_doctor_checks(
         [DoctorCheck("a", None, silent, "warning"), DoctorCheck("b", "prod-a", failing)], seconds=1.0
     )
     never.set()
-    assert levels(found) == ["warning a", "error b"]
-    assert (found[1].text, found[1].remedy) == ("it burns", "put it out")
+    assert levels(findings) == ["warning a", "error b"]
+    assert (findings[1].text, findings[1].remedy) == ("it burns", "put it out")
 
 
-def test_exit_codes() -> None:
+def test_errors_exit_with_1_and_an_invalid_named_cluster_file_with_2() -> None:
     bad_file = Finding("error", "cluster file", "x", "prod-a")
     assert doctor_exit_code(None, [Finding("warning", "clock", "x")]) == 0
     assert doctor_exit_code(None, [bad_file]) == 1
@@ -362,8 +368,8 @@ def test_the_command_changes_nothing_and_does_without_prefect(tmp_path: Path) ->
     done = subprocess.run(words, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     answer = json.loads(done.stdout)
     assert done.returncode == 1, "no release is there"
-    assert {each["check"] for each in answer["findings"] if each["level"] == "error"} == {"release"}
-    assert all(each["remedy"] for each in answer["findings"] if each["level"] == "error")
+    assert {finding["check"] for finding in answer["findings"] if finding["level"] == "error"} == {"release"}
+    assert all(finding["remedy"] for finding in answer["findings"] if finding["level"] == "error")
     assert "Canary" not in done.stdout
     assert sorted(tmp_path.rglob("*")) == before
     assert not any(line.rpartition("|")[2].strip() == "prefect" for line in done.stderr.splitlines())

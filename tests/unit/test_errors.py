@@ -13,7 +13,7 @@ from deployments.cli.output import print_command_failure
 from tasks.errors import EtcdFlowsError, Refused
 
 ROOT = Path(__file__).parents[2]
-CLASSES = {name for name, value in vars(tasks.errors).items() if isinstance(value, type)} | {"ApiError"}
+CLASSES = {name for name, value in vars(tasks.errors).items() if isinstance(value, type)} | {"PrefectApiError"}
 #: Answers of stores and readers that the caller always deals with; errors that carry others.
 HANDLED_BY_CALLERS = {
     "ChangesUnreadable",

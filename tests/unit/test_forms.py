@@ -21,34 +21,34 @@ def form_of(entrypoint: str) -> dict[str, Any]:
     )
 
 
-@pytest.mark.parametrize("entrypoint", [each.flow.entrypoint for each in FLOWS])
-def test_a_person_can_fill_it_in(entrypoint: str) -> None:
-    made = form_of(entrypoint)
-    Draft202012Validator.check_schema(made)
-    check = Draft202012Validator(made)
+@pytest.mark.parametrize("entrypoint", [declaration.flow.entrypoint for declaration in FLOWS])
+def test_each_form_accepts_its_defaults_and_rejects_unknown_fields(entrypoint: str) -> None:
+    form = form_of(entrypoint)
+    Draft202012Validator.check_schema(form)
+    check = Draft202012Validator(form)
     examples = {"member": "etcd-01", "stage": "trust"}
-    needed = {name: examples[name] for name in made.get("required", ()) if name in examples}
+    needed = {name: examples[name] for name in form.get("required", ()) if name in examples}
     assert check.is_valid({"cluster": "prod-a", **needed})
     assert not check.is_valid({"cluster": "prod-b", **needed}), "that is another deployment's"
     assert not check.is_valid({"cluster": "prod-a", "reson": "misspelt", **needed}), "told before the run begins"
-    defaults = {name: field["default"] for name, field in made["properties"].items() if "default" in field}
+    defaults = {name: field["default"] for name, field in form["properties"].items() if "default" in field}
     assert check.is_valid({**needed, **defaults}), "as the form sends them"
-    for name, field in made["properties"].items():
+    for name, field in form["properties"].items():
         assert field.get("description"), name
         assert "`" not in field["description"]
         assert "_" not in field["title"]
         assert "anyOf" not in field, f"{name}: the UI would ask whether it is None"
-    assert sorted(field["position"] for field in made["properties"].values()) == list(range(len(made["properties"])))
+    assert sorted(field["position"] for field in form["properties"].values()) == list(range(len(form["properties"])))
 
 
-def test_a_member_is_chosen_from_those_that_there_are() -> None:
+def test_a_form_offers_only_the_members_of_its_cluster() -> None:
     check = Draft202012Validator(form_of("flows.for_prefect.replace_member"))
     assert check.is_valid({"cluster": "prod-a", "member": "etcd-02"})
     assert not check.is_valid({"cluster": "prod-a", "member": "etcd-2"})
 
 
 @pytest.mark.parametrize(
-    ("entrypoint", "good", "bad"),
+    ("entrypoint", "valid_values", "invalid_values"),
     [
         ("flows.for_prefect.disaster_restore", {"accept": ["old-members-off"]}, {"accept": ["all"]}),
         ("flows.for_prefect.disaster_restore", {"store": "offsite"}, {"store": "elsewhere"}),
@@ -59,13 +59,15 @@ def test_a_member_is_chosen_from_those_that_there_are() -> None:
         ("flows.for_prefect.bootstrap_cluster", {"store": "that of another cluster"}, {"store": 1}),
     ],
 )
-def test_what_can_be_chosen_is_a_list(entrypoint: str, good: dict[str, Any], bad: dict[str, Any]) -> None:
+def test_a_form_rejects_values_that_are_not_among_its_choices(
+    entrypoint: str, valid_values: dict[str, Any], invalid_values: dict[str, Any]
+) -> None:
     check = Draft202012Validator(form_of(entrypoint))
-    assert check.is_valid({"cluster": "prod-a", **good})
-    assert not check.is_valid({"cluster": "prod-a", **bad})
+    assert check.is_valid({"cluster": "prod-a", **valid_values})
+    assert not check.is_valid({"cluster": "prod-a", **invalid_values})
 
 
-def test_what_changes_nothing_is_offered_first() -> None:
+def test_the_restore_form_offers_plan_only_before_the_confirmation() -> None:
     restore = form_of("flows.for_prefect.disaster_restore")["properties"]
     first = sorted(restore, key=lambda name: restore[name]["position"])[:6]
     assert first == ["cluster", "plan_only", "snapshot", "confirm", "reason", "requested_by"]

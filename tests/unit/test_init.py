@@ -30,7 +30,7 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://etcd.example.com:4002
 
 
 @pytest.mark.parametrize(
-    ("seen", "expected"),
+    ("discovery_output", "expected"),
     [
         (
             f"{POD}\n{MANIFEST}\n{KUBEADM}",
@@ -57,11 +57,11 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://etcd.example.com:4002
     ],
     ids=["kubeadm", "cgroupsPerQOS: false", "kubespray", "by hand", "rke2", "Docker"],
 )
-def test_the_file_describes_what_runs(seen: str, expected: list[str]) -> None:
-    found = parse_discovered_etcd(seen)
-    assert found
+def test_the_generated_cluster_file_describes_the_running_etcd(discovery_output: str, expected: list[str]) -> None:
+    discovered = parse_discovered_etcd(discovery_output)
+    assert discovered
     text = render_cluster_file(
-        "prod-a", {"cp-1": SshConfigEntry("10.0.0.21", "root")}, "/srv/backups", {"cp-1": found}, certificate=True
+        "prod-a", {"cp-1": SshConfigEntry("10.0.0.21", "root")}, "/srv/backups", {"cp-1": discovered}, certificate=True
     )
     for line in [*expected, "client_certificate: {ca: prod-a-ca.crt, cert: prod-a-client.crt, key: prod-a-client.key}"]:
         assert line in text

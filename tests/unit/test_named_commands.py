@@ -104,34 +104,34 @@ def unknown_options(text: str) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_pages_name_what_exists(page: Path) -> None:
+def test_pages_name_only_commands_and_options_that_exist(page: Path) -> None:
     text = page.read_text()
     assert list(wrong(text)) == []
     assert unknown_options(" ".join(re.findall(r"`(--[a-z-]+)", text))) == set()
 
 
-def test_messages_name_what_exists() -> None:
-    found = [
-        f"{path.relative_to(ROOT)}: {each}"
+def test_messages_name_only_commands_and_options_that_exist() -> None:
+    problems = [
+        f"{path.relative_to(ROOT)}: {problem}"
         for path in SOURCES
         for text in texts(path.read_text())
         if " " in text
-        for each in (*wrong(text), *(unknown_options(text) if "\n" not in text else ()))
+        for problem in (*wrong(text), *(unknown_options(text) if "\n" not in text else ()))
     ]
-    assert found == []
+    assert problems == []
 
 
-def test_messages_have_no_commands_but_those_that_are_built() -> None:
+def test_messages_contain_no_handwritten_commands() -> None:
     """A command in a text is neither quoted nor complete: :mod:`tasks.config.commands` builds them."""
     names = "|".join(main.commands)
     command = re.compile(rf"etcd-flows (?:{names})\b|\b[Rr]un:? (?=[a-z]+-)(?:{names})\b")
-    found = {
+    handwritten_commands = {
         f"{path.relative_to(ROOT)}: {text}"
         for path in SOURCES
         for text in texts(path.read_text())
         if command.search(text)
     }
-    assert found == set()
+    assert handwritten_commands == set()
 
 
 @pytest.mark.parametrize(
@@ -145,14 +145,14 @@ def test_messages_have_no_commands_but_those_that_are_built() -> None:
         "etcd-flows snapshots list prod-a --newest",
     ],
 )
-def test_what_does_not_exist_is_found(text: str) -> None:
+def test_unknown_commands_and_options_are_detected(text: str) -> None:
     assert list(wrong(text))
 
 
-def test_work_in_threads_is_about_the_cluster_of_its_caller() -> None:
+def test_commands_built_in_threads_name_the_cluster_of_the_caller() -> None:
     """`doctor` checks several clusters in parallel; a command for another one could do harm."""
-    one, other = (replace(etcd_specs.cluster(), source=Path(name)) for name in ("one.yaml", "other.yaml"))
-    set_current_cluster(one)
+    first, other = (replace(etcd_specs.cluster(), source=Path(name)) for name in ("one.yaml", "other.yaml"))
+    set_current_cluster(first)
     caller = copy_context()
     set_current_cluster(other)
     with ContextThreadPool(1) as pool:

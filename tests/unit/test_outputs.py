@@ -27,7 +27,7 @@ PLAN = Plan("replace-member", "prod-a", ())
 FINDINGS = (Finding("ok", "clock", "right"), Finding("error", "disk", "full", "a", "make room"))
 
 
-def test_every_command_with_json_has_one() -> None:
+def test_every_command_with_json_output_has_a_schema() -> None:
     def with_json(group: click.Group, *words: str) -> Iterator[str]:
         for name, command in group.commands.items():
             if isinstance(command, click.Group):
@@ -77,7 +77,7 @@ def test_reports_match_their_schema(name: str, report: Report) -> None:
     assert_as_published(name, json.dumps(report.to_json()))
 
 
-def test_commands_print_what_is_published(tmp_path: Any) -> None:
+def test_json_output_matches_the_published_schema(tmp_path: Any) -> None:
     good, bad = tmp_path / "good.yaml", tmp_path / "bad.yaml"
     good.write_text(GOOD)
     bad.write_text("name: prod-a\n")
@@ -88,7 +88,7 @@ def test_commands_print_what_is_published(tmp_path: Any) -> None:
     assert_as_published("doctor", run("doctor", str(good), "--json", HOME=str(tmp_path)).stdout)
 
 
-def test_the_command_prints_them() -> None:
+def test_the_schema_command_prints_the_output_schemas() -> None:
     assert json.loads(run("schema", "check-cluster").stdout) == build_output_schema("check-cluster")
     unknown = run("schema", "nonsense")
     assert unknown.returncode == 2

@@ -26,7 +26,7 @@ def test_all_requests_are_made_and_counted() -> None:
     assert {(event.text, event.transfer and event.transfer.total) for event in events} == {("registering", 50)}
 
 
-def test_what_fails_is_raised_and_no_other_is_begun() -> None:
+def test_a_failed_request_is_raised_and_no_further_request_starts() -> None:
     begun: list[int] = []
     go_on = threading.Event()
 

@@ -14,7 +14,7 @@ SETTINGS = SERVER_SETTINGS | LOW_LOAD_SETTINGS
 UNIT = Path(__file__).parents[2] / "docs/units/prefect-server.service"
 
 
-def test_they_stand_in_the_unit() -> None:
+def test_the_systemd_unit_has_all_server_settings() -> None:
     lines = UNIT.read_text().splitlines()
     assert [name for name, value in SETTINGS.items() if f"Environment={name}={value}" not in lines] == []
 
@@ -39,7 +39,7 @@ def test_a_run_without_memory_does_not_stop_the_others(unit: str) -> None:
     assert "OOMPolicy=continue" in UNIT.with_name(f"etcd-flows-{unit}.service").read_text().splitlines()
 
 
-def test_prefect_heeds_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefect_recognizes_all_server_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of one that it does not know it says nothing."""
     before = Settings().to_environment_variables(exclude_unset=True)
     of_prefect = {name: value for name, value in SETTINGS.items() if name.startswith("PREFECT_")}

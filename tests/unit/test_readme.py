@@ -40,7 +40,7 @@ def test_kubernetes_controllers_are_started_even_if_other_hooks_fail(tmp_path: P
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_links_lead_somewhere(page: str) -> None:
+def test_no_link_is_broken(page: str) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", FENCED.sub("", PAGES[page])):
         if target.startswith(("http://", "https://")):
             continue
@@ -52,7 +52,7 @@ def test_links_lead_somewhere(page: str) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_files_of_the_project_that_it_names_are_there(page: str) -> None:
+def test_project_files_named_in_the_docs_exist(page: str) -> None:
     for name in re.findall(r"`((?:tasks|flows|deployments|tests|docs)/[\w./-]+\.\w+)`", PAGES[page]):
         assert (ROOT / name).exists(), f"{page}: {name}"
 
@@ -63,7 +63,7 @@ def _anchors(text: str) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_what_is_made_from_the_code_is_up_to_date() -> None:
+def test_generated_docs_are_up_to_date() -> None:
     from docs.generate import pages
 
     for place, text in pages().items():
@@ -78,7 +78,7 @@ def test_commands_marked_as_tested_do_what_is_shown(page: str, tmp_path: Path) -
     path = f"{install_cli_wrapper(tmp_path).parent}:{os.environ['PATH']}"
     environ = {"HOME": str(tmp_path), "PATH": path, "PYTHONPATH": str(ROOT), "LC_ALL": "C.UTF-8"}
     for block in TESTED.findall(PAGES[page]):
-        for command, shown in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
+        for command, documented_output in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
             done = subprocess.run(
                 ["bash", "-c", command],
                 cwd=tmp_path,
@@ -90,20 +90,20 @@ def test_commands_marked_as_tested_do_what_is_shown(page: str, tmp_path: Path) -
                 check=False,
             )
             assert done.returncode == 0, f"{page}: {command}: {done.stdout}"
-            said = done.stdout.splitlines()
-            for line in shown.splitlines():
-                assert line == "..." or line in said, f"{page}: {command}: {line!r} is not in {done.stdout}"
+            output_lines = done.stdout.splitlines()
+            for line in documented_output.splitlines():
+                assert line == "..." or line in output_lines, f"{page}: {command}: {line!r} is not in {done.stdout}"
 
 
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if blocks(text)])
-def test_marks_are_known_and_whoever_they_name_follows_the_page(page: str) -> None:
+def test_code_block_marks_are_known_and_the_named_tests_run_their_page(page: str) -> None:
     for block in blocks(PAGES[page]):
         known = block.mark in ("", "tested") or block.file or block.mark.startswith("on a host: ") or block.tester
         assert known, f"{page}: <!-- {block.mark} -->"
         if block.tester:
             text = (ROOT / block.tester).read_text()
             assert f'"{page}"' in text, f"{block.tester} does not follow {page}"
-            assert ".skipped_commands() == []" in text, f"{block.tester} does not look whether it passed something over"
+            assert ".skipped_commands() == []" in text, f"{block.tester} does not check whether it skipped commands"
 
 
 UNITS = sorted((ROOT / "docs/units").glob("*.service"))
@@ -119,11 +119,11 @@ def test_scheduled_runs_and_commands_have_the_same_secrets() -> None:
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_systemd_takes_the_units(unit: Path, tmp_path: Path) -> None:
+def test_systemd_accepts_the_units(unit: Path, tmp_path: Path) -> None:
     """Nothing in them is unknown to systemd, and what they start has these options."""
     text = unit.read_text()
     for words in re.findall(r"^ExecStart=/opt/etcd-flows/bin/etcd-flows (\S+)(.*)$", text, re.MULTILINE):
-        options = {option for each in main.commands[words[0]].params for option in each.opts}
+        options = {option for param in main.commands[words[0]].params for option in param.opts}
         assert set(re.findall(r"--[a-z-]+", words[1])) <= options
     if shutil.which("systemd-analyze") is None:
         pytest.skip("NOT RUN: there is no systemd-analyze")

@@ -32,8 +32,8 @@ TIMES = 8
 
 
 def leases(count: int) -> Callable[[], object]:
-    found = tuple(DatabaseLease(f"{n:x}", 30 if n % 2 else 90_000, (b"/a/%d" % n,)) for n in range(count))
-    contents = DatabaseContents(200, 200, 0, count, found, (), False, (), (), "3.6", 5, 2, ("a",))
+    database_leases = tuple(DatabaseLease(f"{n:x}", 30 if n % 2 else 90_000, (b"/a/%d" % n,)) for n in range(count))
+    contents = DatabaseContents(200, 200, 0, count, database_leases, (), False, (), (), "3.6", 5, 2, ("a",))
     return partial(
         snapshot_contents_notes,
         cluster(),
@@ -86,20 +86,20 @@ def test_a_directory_is_not_read_with_a_thread_for_each_file(tmp_path: Path, mon
         *(
             pytest.param(asked(question), 100, id=name)
             for name, question in {
-                "list": lambda one: summarize_catalog(one, NOW),
-                "latest": lambda one: find_latest_stored_state([one], NOW),
-                "at a time": lambda one: find_snapshot([one], "at 2026-11-24 12:00"),
-                "at a revision": lambda one: find_snapshot([one], "at revision 999500"),
+                "list": lambda catalog: summarize_catalog(catalog, NOW),
+                "latest": lambda catalog: find_latest_stored_state([catalog], NOW),
+                "at a time": lambda catalog: find_snapshot([catalog], "at 2026-11-24 12:00"),
+                "at a revision": lambda catalog: find_snapshot([catalog], "at revision 999500"),
                 "newest state": newest_stored_time,
                 "retention": find_base_snapshot_ids,
-                "old changes": lambda one: find_segments_before_base(one, 3600, NOW.timestamp()),
-                "resume": lambda one: find_resume_point([one], CLUSTER_ID, NOW),
-                "new snapshot": lambda one: find_outdated_base_snapshot([one], one.segments[0].lineage),
+                "old changes": lambda catalog: find_segments_before_base(catalog, 3600, NOW.timestamp()),
+                "resume": lambda catalog: find_resume_point([catalog], CLUSTER_ID, NOW),
+                "new snapshot": lambda catalog: find_outdated_base_snapshot([catalog], catalog.segments[0].lineage),
             }.items()
         ),
     ],
 )
-def test_work_grows_with_the_data(prepare: Callable[[int], Callable[[], object]], count: int) -> None:
+def test_work_grows_about_linearly_with_the_data(prepare: Callable[[int], Callable[[], object]], count: int) -> None:
     def cpu(work: Callable[[], object]) -> float:
         began = time.thread_time()
         work()

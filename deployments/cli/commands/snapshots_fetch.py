@@ -75,6 +75,6 @@ def resolve_snapshot_argument(repository: SnapshotRepository, snapshot: str) -> 
         newer_snapshots = find_skipped_newer_snapshots(repository.catalogs, entry)
         skipped = [f"{newer.id} in {newer.store}: {reason}" for newer, reason in newer_snapshots]
         if ignored := find_newer_ignored_manifest(repository.catalogs, entry):
-            skipped.append(f"{ignored.id} in {ignored.store}: {ignored.why}")
+            skipped.append(f"{ignored.id} in {ignored.store}: {ignored.reason}")
         print_blocks([Notes(skipped, label="skipped", tone="warning")], stderr=True)
     return entry

@@ -62,7 +62,7 @@ class ListedCopy(ReportPart):
             verified=entry.verified,
             verified_at=None if verified_at is None else datetime.fromtimestamp(verified_at, UTC).isoformat(),
             pinned=entry.pinned,
-            why_invalid=entry.unsound,
+            why_invalid=entry.invalid_reason,
             bundle=entry.bundle,
         )
 
@@ -130,7 +130,7 @@ class SnapshotListReport(Report):
         if self.copies:
             yield build_snapshots_table(self.copies, self.now)
         ignored = [
-            replace_unprintable(f"{manifest.key} in {manifest.store}: {manifest.why}")
+            replace_unprintable(f"{manifest.key} in {manifest.store}: {manifest.reason}")
             for manifest in self.ignored[:MAX_IGNORED_SHOWN]
         ]
         if len(self.ignored) > MAX_IGNORED_SHOWN:

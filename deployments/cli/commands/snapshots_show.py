@@ -93,7 +93,7 @@ def run_snapshots_show(cluster_name: str, snapshot: str, *, store: str, as_json:
 
 def _list_records(copy: CatalogEntry) -> list[SidecarRecord]:
     return [
-        SidecarRecord(key=sidecar.key, ignored=sidecar.ignored, mark=asdict(sidecar.mark) if sidecar.mark else None)
+        SidecarRecord(key=sidecar.key, ignored=sidecar.ignored, mark=asdict(sidecar.record) if sidecar.record else None)
         for sidecar in copy.sidecars
     ]
 
@@ -147,7 +147,7 @@ def _describe_copy(copy: CopyWithRecords, now: datetime) -> Iterator[tuple[str, 
 
 
 def _describe_sidecar(sidecar: StoredSidecar) -> str:
-    mark = sidecar.mark
+    mark = sidecar.record
     if mark is None:
         return f"{sidecar.key}: unreadable: {sidecar.ignored}"
     result: str = mark.kind

@@ -243,14 +243,14 @@ def _update_line(client: SyncPrefectClient, line: ArtifactCreate) -> None:
 
 def update_overview_page(client: SyncPrefectClient) -> UUID:
     """Write the page with all clusters from their lines; returns its id, which stays the same."""
-    lines, own = (
+    lines, row_filter = (
         list[ArtifactCollection](),
         ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(like_=f"{OVERVIEW_ROW_KEY_PREFIX}-%")),
     )
     order = ArtifactCollectionSort.KEY_ASC
-    while found := client.read_latest_artifacts(artifact_filter=own, sort=order, offset=len(lines), limit=200):
-        lines += found
-    text = render_overview_page([(_cells(one), _age(one)) for one in lines])
+    while batch := client.read_latest_artifacts(artifact_filter=row_filter, sort=order, offset=len(lines), limit=200):
+        lines += batch
+    text = render_overview_page([(_cells(line), _age(line)) for line in lines])
     page = ArtifactCreate(key=OVERVIEW_PAGE_KEY, type="markdown", data=text, description="All clusters")
     return _replace(client, page, _latest(client, OVERVIEW_PAGE_KEY))
 
@@ -297,12 +297,12 @@ _OFFERED = 20
 
 
 def _offer(client: SyncPrefectClient, cluster: str, snapshots: Sequence[str]) -> None:
-    ours = DeploymentFilter(tags=DeploymentFilterTags(all_=[DEPLOYMENT_TAG, cluster]))
-    for found in client.read_deployments(deployment_filter=ours, limit=200):
-        schema = found.parameter_openapi_schema or {}
+    cluster_filter = DeploymentFilter(tags=DeploymentFilterTags(all_=[DEPLOYMENT_TAG, cluster]))
+    for registered in client.read_deployments(deployment_filter=cluster_filter, limit=200):
+        schema = registered.parameter_openapi_schema or {}
         if "snapshot" in schema.get("properties", {}):
             set_form_snapshot_choices(schema, snapshots[:_OFFERED])
-            client.update_deployment(found.id, DeploymentUpdate(parameter_openapi_schema=schema))
+            client.update_deployment(registered.id, DeploymentUpdate(parameter_openapi_schema=schema))
 
 
 def set_form_snapshot_choices(schema: dict[str, Any], snapshots: Sequence[str]) -> None:

@@ -62,7 +62,7 @@ def scheduled_run_skip_reason() -> str:
     run = context.flow_run if context else None
     if run is None or not run.auto_scheduled or run.run_count > 1:
         return ""
-    info = next(each.flow for each in FLOWS if each.flow.name == flow_run.flow_name)
+    info = next(declaration.flow for declaration in FLOWS if declaration.flow.name == flow_run.flow_name)
     name = load_cluster(str(run.parameters["cluster"])).cluster.name
     with get_client(sync_client=True) as client:
         until = None if info.always_running else read_pause_end(client, name)
@@ -85,5 +85,6 @@ def _is_outdated(client: SyncPrefectClient, run: FlowRun) -> bool:
         expected_start_time=FlowRunFilterExpectedStartTime.model_validate(due),
     )
     return any(
-        each.id != run.id and each.parameters == run.parameters for each in client.read_flow_runs(flow_run_filter=newer)
+        other.id != run.id and other.parameters == run.parameters
+        for other in client.read_flow_runs(flow_run_filter=newer)
     )

@@ -232,7 +232,7 @@ def find_resume_point(
         usable = {
             entry.id: ResumePoint(f"{cluster_id}.{entry.id}", entry.manifest.revision_min, entry.manifest.started)
             for entry in catalog.entries
-            if entry.manifest.etcd_cluster_id == cluster_id and not entry.unsound
+            if entry.manifest.etcd_cluster_id == cluster_id and not entry.invalid_reason
             if entry.manifest.encryption == codec.encryption and set(entry.manifest.recipients) == set(codec.recipients)
             if (entry.id == snapshot_id if snapshot_id else not is_future_dated(entry.taken_at, now))
         }
@@ -371,7 +371,7 @@ MAX_BASE_SNAPSHOT_AGE = timedelta(hours=26)
 
 def find_outdated_base_snapshot(catalogs: Sequence[Catalog], lineage: str) -> str:
     """Id of the newest snapshot of a lineage if restores would have to add too many changes to it; else empty. Pure."""
-    snapshots = {entry.id: entry for catalog in catalogs for entry in catalog.entries if not entry.unsound}
+    snapshots = {entry.id: entry for catalog in catalogs for entry in catalog.entries if not entry.invalid_reason}
     indexes = [
         SegmentIndex(segment for segment in catalog.segments if segment.lineage == lineage) for catalog in catalogs
     ]

@@ -176,8 +176,8 @@ def format_retention_rows(review: RetentionReview, removed_ids: Collection[str] 
 
 def _explain_decision(decision: RetentionDecision) -> str:
     candidate = decision.candidate
-    if candidate.unsound and decision.verdict == "keep" and not candidate.pinned:
-        return f"only `--remove` removes it: {shorten(candidate.unsound, _MAX_NOTE_LENGTH, placeholder=' ...')}"
+    if candidate.invalid_reason and decision.verdict == "keep" and not candidate.pinned:
+        return f"only `--remove` removes it: {shorten(candidate.invalid_reason, _MAX_NOTE_LENGTH, placeholder=' ...')}"
     lock_note = f"; locked until {decision.until:%Y-%m-%d %H:%M} UTC" if decision.until else ""
     return ", ".join(decision.reasons) + lock_note
 
@@ -251,4 +251,4 @@ def publish_snapshot_list(review: PruneReview, removed: Mapping[str, Collection[
 
 def offer_snapshots_in_forms(catalogs: Iterable[Catalog]) -> None:
     """Offer the valid snapshots in the forms of Prefect's UI, if this is a run of a deployment."""
-    current_run().offer([copies[0].id for copies in group_snapshot_copies(catalogs) if not copies[0].unsound])
+    current_run().offer([copies[0].id for copies in group_snapshot_copies(catalogs) if not copies[0].invalid_reason])

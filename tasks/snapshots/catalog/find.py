@@ -52,7 +52,7 @@ def format_revision_range(manifest: Manifest) -> str:
 
 def describe_verification(copy: CatalogEntry, now: datetime) -> str:
     """Describe a copy's verification level and its age ("opened, 2 h ago"); "-" for an invalid copy."""
-    if copy.unsound:
+    if copy.invalid_reason:
         return "-"
     if copy.verified_at is None:
         return copy.level
@@ -79,7 +79,7 @@ def _snapshot_row(copies: SnapshotCopies, now: datetime) -> tuple[str, ...]:
     manifest = copies[0].manifest
     stores = ", ".join(copy.store for copy in copies)
     problems = [
-        (copy.store, shorten(replace_unprintable(copy.unsound), MAX_TABLE_NOTE_CHARS, placeholder=" ..."))
+        (copy.store, shorten(replace_unprintable(copy.invalid_reason), MAX_TABLE_NOTE_CHARS, placeholder=" ..."))
         for copy in copies
     ]
     notes = [_join_by_store(problems), "pinned" if any(copy.pinned for copy in copies) else ""]
@@ -105,7 +105,7 @@ def _join_by_store(texts_by_store: list[tuple[str, str]]) -> str:
 
 def _describe_verification_of_copies(copies: SnapshotCopies, now: datetime) -> str:
     """How far, and when, the copies were verified; if all have the same level, the time is the earliest."""
-    if len({(copy.level, copy.unsound) for copy in copies}) > 1:
+    if len({(copy.level, copy.invalid_reason) for copy in copies}) > 1:
         return _join_by_store([(copy.store, describe_verification(copy, now)) for copy in copies])
     return describe_verification(min(copies, key=lambda copy: copy.verified_at or 0.0), now)
 
@@ -113,7 +113,7 @@ def _describe_verification_of_copies(copies: SnapshotCopies, now: datetime) -> s
 def summarize_catalog(catalog: Catalog, now: datetime) -> str:
     """Summarize one store in one line: number, size and age of its snapshots, recovery windows and losses."""
     stored_bytes = sum(entry.bytes for entries in catalog.objects.values() for entry in entries)
-    verified = sum(entry.verified and not entry.unsound for entry in catalog.entries)
+    verified = sum(entry.verified and not entry.invalid_reason for entry in catalog.entries)
     newest = "no valid backup"
     if catalog.newest_backup:
         taken_at = catalog.newest_backup.taken_at
@@ -245,7 +245,7 @@ def find_snapshot(
     if selector == "latest" or selector.startswith("before "):
         return _find_by_time(catalogs, selector, now or datetime.now(UTC))
     if selector.startswith(RECOVERY_TARGET_PREFIXES):
-        usable = (entry for entry in _all_entries(catalogs) if damaged or not entry.unsound)
+        usable = (entry for entry in _all_entries(catalogs) if damaged or not entry.invalid_reason)
         target = parse_recovery_target(selector)
         base = replace(find_snapshot_for_target(catalogs, usable, target), recovery_target=target)
         return replace(base, previous_state_time=last_stored_time_before(catalogs, base, target))
@@ -266,8 +266,8 @@ def find_skipped_newer_snapshots(catalogs: Iterable[Catalog], chosen: CatalogEnt
 
 def _skip_reason(entry: CatalogEntry, chosen: CatalogEntry) -> str:
     """Explain why a newer snapshot does not count as the latest; empty if it could."""
-    if entry.unsound:
-        return entry.unsound
+    if entry.invalid_reason:
+        return entry.invalid_reason
     if entry.manifest.alarm:
         return f"{CORRUPT_ALARM_NOTE}; {_RESTORE_BY_ID_HINT}"
     if entry.kind in RESTORE_BY_ID_ONLY_REASONS:
@@ -301,7 +301,7 @@ def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: R
     copies = [
         candidate
         for candidate in _all_entries(catalogs)
-        if (candidate.id, candidate.manifest.db_sha256, candidate.unsound) == intact_identity
+        if (candidate.id, candidate.manifest.db_sha256, candidate.invalid_reason) == intact_identity
     ]
     for copy in sorted(copies, key=lambda candidate: candidate.store != entry.store):
         if extended := extend_entry_to_target(copy, segments[copy.store], target):
@@ -404,11 +404,11 @@ def _find_by_id(catalogs: Sequence[Catalog], id_prefix: str, *, damaged: bool) -
         raise _unknown_id_error(catalogs, id_prefix)
     copies = [entry for entry in entries if entry.id == ids[0]]
     best = _best_copy(copies)
-    if best.unsound and not damaged:
+    if best.invalid_reason and not damaged:
         remedy = "use another snapshot"
         if not best.problem:  # a later verification may pass
             remedy = f"{remedy}, or check this one again: {format_command('verify-snapshots', '--snapshot', best.id)}"
-        raise Refused(f"snapshot {best.id} in {best.store}: {best.unsound}", remedy=remedy)
+        raise Refused(f"snapshot {best.id} in {best.store}: {best.invalid_reason}", remedy=remedy)
     return best
 
 
@@ -417,7 +417,7 @@ def _unknown_id_error(catalogs: Sequence[Catalog], id_prefix: str) -> InputError
         for ignored in catalog.ignored:
             if id_prefix and ignored.id.startswith(id_prefix):
                 return InputError(
-                    f"the manifest of {ignored.id} in {catalog.store} can't be used: {ignored.why}",
+                    f"the manifest of {ignored.id} in {catalog.store} can't be used: {ignored.reason}",
                     remedy=ignored.remedy or "use another snapshot, or its manifest in another store",
                 )
     for catalog in catalogs:
@@ -440,4 +440,4 @@ def _all_entries(catalogs: Iterable[Catalog]) -> list[CatalogEntry]:
 
 def _best_copy(entries: Sequence[CatalogEntry]) -> CatalogEntry:
     """The best verified copy; of equal ones, that of the first store."""
-    return max(entries, key=lambda entry: (not entry.unsound, VERIFICATION_LEVELS.index(entry.level)))
+    return max(entries, key=lambda entry: (not entry.invalid_reason, VERIFICATION_LEVELS.index(entry.level)))

@@ -80,7 +80,7 @@ def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry, option
     use_older_remedy = f"to restore the older state: {option} {latest.name}"
     if newer := find_newer_ignored_manifest(catalogs, latest):
         return Refused(
-            f"{newer.id} in {newer.store} is newer than {latest.name}, but can't be used: {newer.why}",
+            f"{newer.id} in {newer.store} is newer than {latest.name}, but can't be used: {newer.reason}",
             remedy="; ".join(filter(None, (newer.remedy, use_older_remedy))),
         )
     readable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}

@@ -153,7 +153,7 @@ def find_recoverable_snapshots(
     return tuple(
         entry
         for entry in originals.entries
-        if not entry.unsound
+        if not entry.invalid_reason
         and entry.id not in intact
         and (older or entry.id in damaged or _upload_sort_key(entry.id, originals.objects.get(entry.id, ())) > newest)
     )

@@ -111,14 +111,16 @@ class CatalogEntry:
         return bool(self.verification.pins)
 
     @property
-    def unsound(self) -> str:
+    def invalid_reason(self) -> str:
         """What is wrong with its data, so that it does not count as a backup; empty if it is valid."""
-        return self.problem or (f"failed verification: {self.verification.bad}" if self.verification.bad else "")
+        return self.problem or (
+            f"failed verification: {self.verification.failure}" if self.verification.failure else ""
+        )
 
     @property
     def is_regular_backup(self) -> bool:
         """Whether it is a valid scheduled or manual backup of the cluster itself."""
-        return not self.unsound and self.kind in ("scheduled", "manual")
+        return not self.invalid_reason and self.kind in ("scheduled", "manual")
 
 
 @dataclass(frozen=True)
@@ -128,7 +130,7 @@ class IgnoredManifest:
     store: str
     key: str
     id: str  # from the object's name; empty if that is not a snapshot's id
-    why: str
+    reason: str
     remedy: str
     bytes: int
     modified: datetime

@@ -126,9 +126,11 @@ def find_valid_copies_of_damaged(catalogs: Iterable[Catalog], named: Collection[
         for candidate in _retention_candidates(catalog)
         if candidate.id in named
     ]
-    invalid_ids = {candidate.id for _, candidate in copies if candidate.unsound}
+    invalid_ids = {candidate.id for _, candidate in copies if candidate.invalid_reason}
     return {
-        (store, candidate.id) for store, candidate in copies if candidate.id in invalid_ids and not candidate.unsound
+        (store, candidate.id)
+        for store, candidate in copies
+        if candidate.id in invalid_ids and not candidate.invalid_reason
     }
 
 
@@ -228,7 +230,7 @@ def make_retention_candidate(entry: CatalogEntry, *, base: bool = False) -> Rete
         entry.taken_at,
         entry.kind,
         entry.verified,
-        entry.unsound,
+        entry.invalid_reason,
         entry.pinned,
         lineage=entry.manifest.etcd_cluster_id,
         revision=entry.manifest.revision_min,
@@ -241,7 +243,11 @@ def _candidate_for_ignored_manifest(catalog: Catalog, ignored: IgnoredManifest) 
     pin_prefix = f"{sidecar_key_prefix(ignored.id)}pin-"
     pinned = any(entry.key.startswith(pin_prefix) for entry in catalog.objects.get(ignored.id, ()))
     return RetentionCandidate(
-        ignored.id, parse_snapshot_id_time(ignored.id), "manual", unsound="its manifest can't be used", pinned=pinned
+        ignored.id,
+        parse_snapshot_id_time(ignored.id),
+        "manual",
+        invalid_reason="its manifest can't be used",
+        pinned=pinned,
     )
 
 
@@ -318,7 +324,7 @@ def _review_notes(review: RetentionReview) -> list[str]:
             f"{review.store}: the key that verifies snapshots is unknown, so none is trusted or removed; pin it: "
             "snapshots.signing.public_key"
         )
-    invalid = [decision for decision in review.decisions.with_verdict("keep") if decision.candidate.unsound]
+    invalid = [decision for decision in review.decisions.with_verdict("keep") if decision.candidate.invalid_reason]
     if invalid and review.catalog.trusted_keys is not None:
         copy_command = format_store_copy_command(review.store)
         listed_ids = ", ".join(decision.id for decision in invalid[:3]) + (", ..." if len(invalid) > 3 else "")

@@ -282,11 +282,11 @@ def find_recovery_bundle(
     selected = find_snapshot(repository.catalogs, selector)
     if selector == "latest" and (newer := find_newer_ignored_manifest(repository.catalogs, selected)):
         raise Refused(
-            f"{newer.id} in {newer.store} is newer than {selected.id}, but can't be used: {newer.why}",
+            f"{newer.id} in {newer.store} is newer than {selected.id}, but can't be used: {newer.reason}",
             state="nothing was written. The cluster file and the CA may have changed between these snapshots",
             remedy=f"to recover the older files: --snapshot {selected.id}; {newer.remedy} (with --from: --signer)",
         )
-    entries = [entry for catalog in repository.catalogs for entry in catalog.entries if not entry.unsound]
+    entries = [entry for catalog in repository.catalogs for entry in catalog.entries if not entry.invalid_reason]
     older = sorted(
         (entry for entry in entries if entry.taken_at < selected.taken_at),
         key=lambda entry: entry.taken_at,

@@ -278,7 +278,7 @@ def find_restorable_chains(catalog: Catalog) -> list[tuple[ChangeSegment, list[C
 
 def _chains_with_snapshots(catalog: Catalog) -> Iterator[tuple[SegmentChain, list[CatalogEntry]]]:
     """Yield each chain with the snapshots that it follows; of those before its first segment only the newest."""
-    valid_entries = [entry for entry in catalog.entries if not entry.unsound]
+    valid_entries = [entry for entry in catalog.entries if not entry.invalid_reason]
     valid_entries.sort(key=lambda entry: (entry.manifest.revision_min, entry.taken_at))
     for chain in _chains_of(catalog.segments):
         entries = [entry for entry in valid_entries if chain.follows_snapshot(entry.manifest)]

@@ -197,7 +197,7 @@ def ensure_backup_signing_key(cluster: Cluster, stores: Mapping[str, SnapshotSto
         if ignored:
             raise InputError(
                 f"the key that signs this cluster's backups is not in {cluster.pki.state_dir}, but store "
-                f"{ignored[0].store} has backups ({ignored[0].key}: {ignored[0].why})",
+                f"{ignored[0].store} has backups ({ignored[0].key}: {ignored[0].reason})",
                 remedy=f"{_GET_KEYS_REMEDY}; only if the key is lost, add it to snapshots.signing.previous_keys: a "
                 "new one is then created",
             )

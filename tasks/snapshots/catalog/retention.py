@@ -106,7 +106,7 @@ class RetentionCandidate:
     taken_at: datetime  # when its capture started, UTC
     kind: SnapshotKind
     verified: bool = False  # opened or restored successfully, and no verification has failed since
-    unsound: str = ""  # why it does not count as a backup; empty if it does
+    invalid_reason: str = ""  # why it does not count as a backup; empty if it does
     pinned: bool = False
     locked_until: datetime | None = None  # the store refuses its removal until then (object lock), UTC
     lineage: str = ""  # etcd's cluster id, within which revisions only grow
@@ -116,7 +116,7 @@ class RetentionCandidate:
     @property
     def is_regular_backup(self) -> bool:
         """Whether the rules count it: a valid backup of the cluster itself."""
-        return not self.unsound and self.kind in ("scheduled", "manual")
+        return not self.invalid_reason and self.kind in ("scheduled", "manual")
 
 
 @dataclass(frozen=True)
@@ -187,7 +187,7 @@ def _protected_snapshots(
 ) -> KeepReasonsById:
     """The snapshots that are never removed, and why."""
     reasons_by_id: KeepReasonsById = {}
-    for group in (regular, [candidate for candidate in ordered if not candidate.unsound]):
+    for group in (regular, [candidate for candidate in ordered if not candidate.invalid_reason]):
         for candidate in _newest_candidates(group, now):
             if candidate.id not in reasons_by_id:
                 reasons_by_id[candidate.id] = ["the newest"]
@@ -303,8 +303,8 @@ def _decide_for_candidate(
         return RetentionDecision(candidate, "keep", (*protected[candidate.id], *kept_by_rules.get(candidate.id, ())))
     if candidate.id in named:
         return RetentionDecision(candidate, "remove", ("selected with --remove",))
-    if candidate.unsound:
-        return RetentionDecision(candidate, "keep", (f"{candidate.unsound}: only `--remove` removes it",))
+    if candidate.invalid_reason:
+        return RetentionDecision(candidate, "keep", (f"{candidate.invalid_reason}: only `--remove` removes it",))
     age = now - candidate.taken_at
     limit = settings.max_age
     if limit is not None and age > limit:

@@ -76,7 +76,7 @@ class StoredSidecar:
     """A sidecar as it was found in a store."""
 
     key: str
-    mark: Sidecar | None  # None if no trusted key signed it, or it is damaged
+    record: Sidecar | None  # None if no trusted key signed it, or it is damaged
     ignored: str = ""  # why it does not count; empty if it does
 
 
@@ -86,7 +86,7 @@ class VerificationStatus:
 
     level: VerificationLevel
     verified_at: float | None = None  # Unix time of the latest successful verification; None if there was none
-    bad: str = ""  # why the latest verification failed, empty if it passed
+    failure: str = ""  # why the latest verification failed, empty if it passed
     pins: tuple[str, ...] = ()  # ids of the active pins
 
 
@@ -95,18 +95,18 @@ def make_verification_sidecar(
     level: VerificationLevel,
     now: datetime,
     *,
-    bad: str = "",
+    failure: str = "",
     contents: VerifiedContents | None = None,
     seconds: float = 0.0,
 ) -> Sidecar:
     """Create the sidecar that records a verification.
 
     Args:
-        bad: Why the verification failed; empty if it passed.
+        failure: Why the verification failed; empty if it passed.
         seconds: How long it took.
     """
-    sidecar = _make_sidecar("verification", manifest, now, bad)
-    return replace(sidecar, level=level, ok=not bad, contents=contents, seconds=round(seconds, 3))
+    sidecar = _make_sidecar("verification", manifest, now, failure)
+    return replace(sidecar, level=level, ok=not failure, contents=contents, seconds=round(seconds, 3))
 
 
 def make_pin_sidecar(manifest: Manifest, now: datetime, reason: str) -> Sidecar:
@@ -157,7 +157,7 @@ def match_sidecar_to_manifest(key: str, sidecar: Sidecar, manifest: Manifest) ->
 def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSidecar]) -> VerificationStatus:
     """Derive a snapshot's verification level and active pins from its manifest and sidecars."""
     sidecars = tuple(sidecars)
-    valid_sidecars = [stored.mark for stored in sidecars if stored.mark and not stored.ignored]
+    valid_sidecars = [stored.record for stored in sidecars if stored.record and not stored.ignored]
     level: VerificationLevel = "stored" if manifest.proof in ("checksum", "read back") else "stream"
     verified_at, failure, failed_level = None, "", level
     for sidecar in sorted(

@@ -64,7 +64,7 @@ def find_snapshots_to_undelete(
     if named:
         chosen = tuple(entry for entry in recoverable if entry.id in named)
     else:
-        intact = [entry for entry in catalog.entries if not entry.unsound]
+        intact = [entry for entry in catalog.entries if not entry.invalid_reason]
         lost = find_recoverable_snapshots(catalog, originals)  # others dated in the future were removed for that reason
         recoverable = tuple(entry for entry in recoverable if entry in lost or not is_future_dated(entry.taken_at, now))
         kept_ids = decide_retention(

@@ -53,8 +53,8 @@ class CopiedSnapshot:
 
 def find_snapshots_to_copy(source: Catalog, target: Catalog) -> list[CatalogEntry]:
     """Return the valid snapshots of the source that the target lacks or has only damaged, oldest first."""
-    copied_ids = {entry.id for entry in target.entries if not entry.unsound}
-    return [entry for entry in reversed(source.entries) if not entry.unsound and entry.id not in copied_ids]
+    copied_ids = {entry.id for entry in target.entries if not entry.invalid_reason}
+    return [entry for entry in reversed(source.entries) if not entry.invalid_reason and entry.id not in copied_ids]
 
 
 def copy_snapshot(
@@ -81,7 +81,7 @@ def copy_snapshot(
     """
     manifest, trusted = entry.manifest, target_catalog.trusted_keys
     existing = _find_existing_copy(entry, target_catalog)
-    if existing and not existing.unsound:
+    if existing and not existing.invalid_reason:
         return CopiedSnapshot(entry.id, source.name, target.name, 0, "")
     document = source.get(manifest_key(entry.id))
     if manifest_from_json(verify_signed_json(manifest_key(entry.id), document, trusted)) != manifest:

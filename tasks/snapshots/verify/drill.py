@@ -246,12 +246,12 @@ def list_recorded_drills(catalogs: Iterable[Catalog]) -> list[DrillRecord]:
     records_by_id = dict[str, DrillRecord]()  # several stores may have the same record
     for entry in (entry for catalog in catalogs for entry in catalog.entries):
         for sidecar in entry.sidecars:
-            mark = sidecar.mark
-            if not mark or sidecar.ignored or mark.level != "restored":
+            signed = sidecar.record
+            if not signed or sidecar.ignored or signed.level != "restored":
                 continue
-            problem = "" if mark.ok else mark.reason or "no reason was recorded"
-            ended_at = datetime.fromtimestamp(mark.at, UTC)
-            records_by_id[mark.id] = DrillRecord(ended_at, entry.id, entry.manifest.db_bytes, mark.seconds, problem)
+            problem = "" if signed.ok else signed.reason or "no reason was recorded"
+            ended_at = datetime.fromtimestamp(signed.at, UTC)
+            records_by_id[signed.id] = DrillRecord(ended_at, entry.id, entry.manifest.db_bytes, signed.seconds, problem)
     return sorted(records_by_id.values(), key=lambda record: record.ended_at, reverse=True)
 
 

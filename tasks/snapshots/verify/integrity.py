@@ -86,7 +86,7 @@ def select_unverified_copies(catalogs: Iterable[Catalog], keys: DecryptionKeys |
     Each store's copy counts, since each may be damaged separately. Invalid copies are left out: they are known to be
     damaged, or anyone could have created them.
     """
-    valid = [entry for catalog in catalogs for entry in catalog.entries if not entry.unsound]
+    valid = [entry for catalog in catalogs for entry in catalog.entries if not entry.invalid_reason]
     valid.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
     entries = [entry for entry in valid if not entry.verified]
     decryptable = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
@@ -206,7 +206,7 @@ def record_verification(
     """Store a verification result as a signed mark next to the snapshot."""
     contents = None if entry.recovery_target else result.contents  # at another moment they are not the snapshot's
     mark = make_verification_sidecar(
-        entry.manifest, result.level, now, bad=result.damage, contents=contents, seconds=result.seconds
+        entry.manifest, result.level, now, failure=result.damage, contents=contents, seconds=result.seconds
     )
     write_sidecar(store, mark, key)
 

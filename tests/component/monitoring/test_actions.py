@@ -24,7 +24,7 @@ pytestmark = pytest.mark.component
 
 
 @pytest.fixture(autouse=True)
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def temporary_install_dirs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(programs, "MONITORING_INSTALL_DIR", f"{tmp_path}/opt")
     for module in (actions, programs):
         monkeypatch.setattr(module, "MONITORING_STATE_DIR", f"{tmp_path}/notes")

@@ -113,7 +113,7 @@ def test_the_downloaded_snapshot_matches_its_manifest(make_members: Make, tmp_pa
     assert (manifest.compression, manifest.encryption, manifest.requested_by) == ("zstd", "age", "ops")
     for store in stores:
         (entry,) = entries(store)
-        assert (entry.manifest, entry.level, entry.unsound) == (backup.manifests[store.name], "stored", "")
+        assert (entry.manifest, entry.level, entry.invalid_reason) == (backup.manifests[store.name], "stored", "")
         keys = DecryptionKeys(identity=Secret(str(identity)))
         fetched = download_snapshot(entry, store, keys, tmp_path / f"{store.name}.db")
         assert (fetched.bytes, fetched.sha256, fetched.has_trailer) == (manifest.db_bytes, manifest.db_sha256, True)

@@ -111,9 +111,9 @@ def test_a_real_snapshot_is_opened_and_compared_with_its_manifest(
     entries = catalog_of(directory_store).entries
     assert [entry.verified for entry in entries] == [True, False, False, False]
     (sidecar,) = entries[0].sidecars
-    assert sidecar.mark
-    assert sidecar.mark.contents
-    assert (sidecar.mark.contents.revision, sidecar.mark.contents.keys) == (valid.revision_max, 9)
+    assert sidecar.record
+    assert sidecar.record.contents
+    assert (sidecar.record.contents.revision, sidecar.record.contents.keys) == (valid.revision_max, 9)
     assert [path for path in tmp_path.iterdir() if path.name.startswith("etcd-flows-scratch")] == []
 
 
@@ -132,7 +132,7 @@ def test_snapshots_can_be_copied_to_fetched_from_and_pruned_in_s3(
         result = copy_snapshot(entry, directory_store, s3_store, catalog_of(s3_store), KEY, lambda: datetime.now(UTC))
         assert result.proof == "checksum"
     catalog = catalog_of(s3_store)
-    assert [(entry.manifest, entry.level, entry.unsound) for entry in catalog.entries] == [
+    assert [(entry.manifest, entry.level, entry.invalid_reason) for entry in catalog.entries] == [
         (manifest, "opened", "") for manifest in reversed(manifests)
     ]
     fetched = download_snapshot(catalog.entries[0], s3_store, KEYS, tmp_path / "back.db")
@@ -265,7 +265,7 @@ def test_a_file_from_elsewhere_is_opened_stored_and_marked(
     result = import_database(request, target, plain, opener(plain))
     entry = only(directory_store)
     assert entry.manifest == result.manifest
-    assert (entry.kind, entry.level, entry.unsound, entry.manifest.via) == ("imported", "opened", "", via)
+    assert (entry.kind, entry.level, entry.invalid_reason, entry.manifest.via) == ("imported", "opened", "", via)
     assert entry.manifest.revision_min == entry.manifest.revision_max == hashed.revision
     with pytest.raises(InputError):
         find_snapshot([catalog_of(directory_store)], "latest")

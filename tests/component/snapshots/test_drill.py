@@ -77,7 +77,7 @@ def test_a_drill_needs_only_the_store_and_the_key_and_finds_damage(
     assert failed_outcome.remedy
     record_verification(entry, store, failed_outcome, KEY, datetime.now(UTC))
     (spoiled,) = entries(store)
-    assert (spoiled.verified, spoiled.unsound != "") == (False, True)
+    assert (spoiled.verified, spoiled.invalid_reason != "") == (False, True)
 
 
 def backed_up(

@@ -73,7 +73,7 @@ def delete_all(store: S3Store) -> None:
 
 
 def facts(catalog: Catalog) -> list[tuple[Any, ...]]:
-    return [(entry.manifest, entry.level, entry.pinned, entry.unsound) for entry in catalog.entries]
+    return [(entry.manifest, entry.level, entry.pinned, entry.invalid_reason) for entry in catalog.entries]
 
 
 def test_snapshots_deleted_by_a_writer_are_reported_and_recovered(writer_store: Callable[..., S3Store]) -> None:

@@ -52,7 +52,7 @@ for words in sys.argv[2:]:
 def levels(*stores: SnapshotStore) -> list[list[str]]:
     """By store, the newest first; ``BAD`` for what is known to be bad."""
     return [
-        ["BAD" if entry.unsound else entry.level for entry in read_catalog(store, "prod-a", TRUSTED).entries]
+        ["BAD" if entry.invalid_reason else entry.level for entry in read_catalog(store, "prod-a", TRUSTED).entries]
         for store in stores
     ]
 
@@ -84,7 +84,7 @@ class Site:
         process = subprocess.run(
             argv, cwd=ROOT, env=self.environment, capture_output=True, text=True, check=False, timeout=300
         )
-        self.said = process.stderr
+        self.stderr = process.stderr
         assert process.returncode == 0, process.stderr[-3000:]
         ended = process.stdout.split("===== ")
         codes = [int(text.split("\n", 1)[0]) for text in ended[1:]]
@@ -134,7 +134,7 @@ def test_all_stored_copies_are_opened_and_the_damaged_one_is_reported(
         {"snapshot": copy, "store": name} for copy in ids for name in ("local", offsite.name)
     ]
     assert planned[1]["verified"] == []
-    assert verified[0] == 1, site.said
+    assert verified[0] == 1, site.stderr
     assert [copy["contents"]["keys"] for copy in verified[1]["verified"] if copy["ok"]] == [3, 3, 2, 2, 1]
     (damaged_copy,) = [copy for copy in verified[1]["verified"] if not copy["ok"]]
     assert (damaged_copy["snapshot"], damaged_copy["store"]) == (ids[2], "local")
@@ -143,7 +143,7 @@ def test_all_stored_copies_are_opened_and_the_damaged_one_is_reported(
     assert (nothing[0], nothing[1]["chosen"], nothing[1]["left"]) == (0, [], 0)
     assert [(copy["snapshot"], copy["ok"]) for copy in again[1]["verified"]] == [(ids[1], True)] * 2
     assert levels(local, offsite) == [["opened", "opened", "BAD"], ["opened"] * 3]
-    event_names = [line.rpartition(".")[2] for line in site.said.splitlines() if line.startswith("event ")]
+    event_names = [line.rpartition(".")[2] for line in site.stderr.splitlines() if line.startswith("event ")]
     assert event_names == ["failed", "completed", "completed"]
 
 
@@ -162,11 +162,11 @@ def test_the_run_fails_if_copies_could_not_be_verified(
     with hold_local_command_lock(tmp_path / "state/clusters/prod-a", "verify-snapshots"):
         ((held, answer),) = site.verify("--store local")
     assert (held, answer["error"]) == (3, "LockHeld")
-    assert "event" not in site.said
+    assert "event" not in site.stderr
     ((locked, answer),) = site.verify("--store local")
     assert locked == 2
     assert "no available key decrypts 1 unverified snapshot" in answer["errors"][0]["message"]
-    assert "event etcd-flows.verification.failed" in site.said
+    assert "event etcd-flows.verification.failed" in site.stderr
     run([member], local)
     ((partly, answer),) = site.verify("")
     assert partly == 1

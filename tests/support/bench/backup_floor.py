@@ -34,7 +34,7 @@ def upload(endpoint: str, ca: str, bucket: str, file: str) -> None:
     s3 = boto3.client("s3", endpoint_url=endpoint, verify=ca, region_name="us-east-1", config=config, **keys)
     begun = s3.create_multipart_upload(Bucket=bucket, Key="floor")["UploadId"]
 
-    def one(number: int) -> dict[str, object]:
+    def upload_part(number: int) -> dict[str, object]:
         with Path(file).open("rb") as handle:
             handle.seek(number * PART)
             body = handle.read(PART)
@@ -42,7 +42,7 @@ def upload(endpoint: str, ca: str, bucket: str, file: str) -> None:
         return {"PartNumber": number + 1, "ETag": response["ETag"]}
 
     with ThreadPoolExecutor(8) as pool:
-        parts = list(pool.map(one, range(-(-size // PART))))
+        parts = list(pool.map(upload_part, range(-(-size // PART))))
     s3.complete_multipart_upload(Bucket=bucket, Key="floor", UploadId=begun, MultipartUpload={"Parts": parts})
 
 

@@ -77,7 +77,7 @@ class SimulatedHosts:
 
     Args:
         statuses: Of the members that respond; None: of all that run, if they are a majority.
-        seen: What the members report together, if a test changes that.
+        quorum_override: What the members report together, if a test changes that.
     """
 
     def __init__(self, cluster: Cluster, authority: CertificateAuthority) -> None:
@@ -87,9 +87,9 @@ class SimulatedHosts:
         self.facts = {host.name: bare(cluster, host) for host in cluster.hosts}
         self.runs = 0
         self.statuses: dict[str, MemberStatus] | None = None
-        self.seen: Quorum | None = None
+        self.quorum_override: Quorum | None = None
 
-    def found(self) -> ClusterState:
+    def inspect(self) -> ClusterState:
         """What a flow observes."""
         names = [name for name, facts in self.facts.items() if facts.service.running]
         running = names if 2 * len(names) > len(self.cluster.hosts) else []
@@ -102,13 +102,13 @@ class SimulatedHosts:
             self.facts,
             views={name: ClusterView(status, members, ()) for name, status in statuses.items()},
         )
-        return replace(state, quorum=self.seen) if self.seen else state
+        return replace(state, quorum=self.quorum_override) if self.quorum_override else state
 
     def plan(self) -> Plan:
         """What bootstrap-cluster would do now; each run has other values for a new cluster."""
         self.runs += 1
         fresh = ClusterIdentity(FIRST + self.runs, f"uuid-{self.runs}", f"token-{self.runs}")
-        return plan_bootstrap(self.found(), self.authority, fresh)
+        return plan_bootstrap(self.inspect(), self.authority, fresh)
 
     def answers(self, *names: str, leader: str) -> None:
         """Have only these members answer, one of them as the leader."""
@@ -120,7 +120,7 @@ class SimulatedHosts:
             for name in names
         }
 
-    def carry_out(self, step: Step) -> None:  # noqa: C901 - one case for each action
+    def apply_step(self, step: Step) -> None:  # noqa: C901 - one case for each action
         """Do what the step says."""
         self.authority = self._made  # the CA exists before the first step on any host
         host, action = self.cluster.host(step.host), step.action

@@ -65,7 +65,7 @@ def plan_adoption_of(hosts: SimulatedHosts) -> Plan:
     """Check and plan as adopt-cluster does."""
     cluster = hosts.cluster
     hosts.cluster = cluster_with_previous_units(cluster, find_previous_units(cluster, hosts.facts))
-    state = AdoptionState(cluster, hosts.facts, hosts.found())
+    state = AdoptionState(cluster, hosts.facts, hosts.inspect())
     hosts.cluster = cluster
     adoption = prepare_adoption(state, hosts.authority, ClusterIdentity(FIRST, "uuid", "token"))
     assert adoption

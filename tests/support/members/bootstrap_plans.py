@@ -31,7 +31,7 @@ def finish(hosts: SimulatedHosts) -> Plan:
     """Plan a bootstrap, apply all its steps, and return the plan."""
     plan = hosts.plan()
     for step in plan.steps:
-        hosts.carry_out(step)
+        hosts.apply_step(step)
     return plan
 
 

@@ -147,7 +147,7 @@ def make_cluster_state(
     *conditions: Condition,
     alarms: Sequence[str] = (),
     listed: int = 0,
-    dead: Sequence[str] = (),
+    lost_hosts: Sequence[str] = (),
     cluster: Cluster = CLUSTER,
 ) -> ClusterState:
     """A cluster whose hosts are in these conditions."""
@@ -157,5 +157,5 @@ def make_cluster_state(
     errors = {name: outcome for name, outcome in observed.items() if isinstance(outcome, EtcdFlowsError)}
     facts = {name: outcome for name, outcome in observed.items() if isinstance(outcome, HostFacts)}
     return build_cluster_state(
-        cluster, facts, errors, make_cluster_views(conditions, alarms, listed, cluster), dead=dead
+        cluster, facts, errors, make_cluster_views(conditions, alarms, listed, cluster), lost_hosts=lost_hosts
     )

@@ -20,6 +20,6 @@ def settled(
     """Apply enable-monitoring's plan to a simulated host, assert that nothing is left to do, and return the host."""
     host = host or SimulatedMonitoringHost()
     for step in host.plan(monitored_cluster, inputs).steps:
-        host.carry_out(step)
+        host.apply_step(step)
     assert host.plan(monitored_cluster, inputs).empty
     return host

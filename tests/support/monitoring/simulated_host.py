@@ -73,7 +73,7 @@ class SimulatedMonitoringHost:
         digest = hashlib.sha256(content).hexdigest()
         self.files[path] = FileFact(path, "file", mode, "root", group, len(content), digest, content)
 
-    def carry_out(self, step: Step) -> None:
+    def apply_step(self, step: Step) -> None:
         """Do what the step says."""
         match step.action:
             case EnsureSystemUser(user=user):
@@ -100,7 +100,7 @@ class SimulatedMonitoringHost:
         """Apply the plan that stops monitoring a cluster, and return its steps."""
         steps = [step for phase in plan_stop_monitoring_phases(cluster, self.facts(cluster)) for step in phase.steps]
         for step in steps:
-            self.carry_out(step)
+            self.apply_step(step)
         return steps
 
     def _remove(self, action: actions.RemoveMonitoringPrograms) -> None:

@@ -73,7 +73,7 @@ class PreflightScenario:
         self.errors: dict[str, EtcdFlowsError] = {}
         self.outcomes: dict[tuple[str, str, str], Mapping[str, Any]] = {}
 
-    def seen(self, host: str, **changes: Any) -> None:
+    def set_facts(self, host: str, **changes: Any) -> None:
         self.facts[host] = replace(self.facts[host], **changes)
 
     def probed(self, host: str, **changes: Any) -> None:
@@ -90,6 +90,6 @@ class PreflightScenario:
     def findings(self) -> tuple[Finding, ...]:
         return tuple(preflight_findings(self.cluster, self.facts, self.probes, self.knocks(), self.errors))
 
-    def told(self) -> list[Finding]:
-        """What is not ok."""
+    def problems(self) -> list[Finding]:
+        """The findings that are not ok."""
         return [finding for finding in self.findings() if finding.level != "ok"]

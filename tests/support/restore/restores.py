@@ -39,7 +39,7 @@ def make_state(*conditions: Condition, hooks: bool = False) -> ClusterState:
     """A cluster with one host in each of these conditions; those that can't be read are declared lost."""
     cluster = make_cluster(len(conditions), hooks=hooks)
     lost_hosts = [host.name for host, condition in zip(cluster.hosts, conditions, strict=True) if condition in LOST]
-    return make_cluster_state(*conditions, dead=lost_hosts, cluster=cluster)
+    return make_cluster_state(*conditions, lost_hosts=lost_hosts, cluster=cluster)
 
 
 def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bool = False) -> Restore:

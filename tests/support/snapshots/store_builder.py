@@ -79,7 +79,7 @@ def add_stored_snapshot(
     *,
     key: SigningKey | None = KEY,
     level: VerificationLevel | None = None,
-    bad: str = "",
+    failure: str = "",
     pinned: bool = False,
     encode: Callable[[bytes], bytes] = lambda data: data,
     pages: int = 4,
@@ -91,7 +91,7 @@ def add_stored_snapshot(
     Args:
         key: That signs the manifest; None for an unsigned one.
         level: That a verification came to.
-        bad: What a verification found.
+        failure: Why its verification failed; empty if it did not.
         encode: Compression and encryption, to go with ``changes``.
         data: The database; bytes that look like one by default.
     """
@@ -106,9 +106,11 @@ def add_stored_snapshot(
     )
     upload(store, manifest.object, stored)
     store.put(manifest_key(manifest.id), sealed(manifest, key))
-    if level or bad:
+    if level or failure:
         write_sidecar(
-            store, make_verification_sidecar(manifest, level or "stored", taken + timedelta(hours=1), bad=bad), KEY
+            store,
+            make_verification_sidecar(manifest, level or "stored", taken + timedelta(hours=1), failure=failure),
+            KEY,
         )
     if pinned:
         write_sidecar(store, make_pin_sidecar(manifest, taken + timedelta(hours=1), "kept for the audit"), KEY)

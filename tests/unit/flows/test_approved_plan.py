@@ -19,7 +19,7 @@ def plan(*steps: Step) -> Plan:
     return make_plan("destroy-cluster", "prod-a", [HostPhase("change-host", step.key, (step,)) for step in steps])
 
 
-def test_when_a_changed_plan_needs_consent() -> None:
+def test_a_changed_plan_needs_consent_only_if_its_destructive_steps_differ() -> None:
     both = plan(STOP["etcd-01"], STOP["etcd-02"])
     assert not needs_consent(both, both)
     assert not needs_consent(both, plan(STOP["etcd-02"], STOP["etcd-01"])), "the leader has moved: another order"

@@ -74,7 +74,7 @@ def begin(monkeypatch: pytest.MonkeyPatch) -> Begin:
         ),
     ],
 )
-def test_a_confirmation_is_for_one_attempt_in_time(begin: Begin, states: list[State[Any]], why: str) -> None:
+def test_a_confirmation_is_valid_only_for_one_timely_attempt(begin: Begin, states: list[State[Any]], why: str) -> None:
     begin(*states)
     cluster = etcd_specs.cluster()
     asked = approval.build_approval_request(cluster.name, 60, "", "")
@@ -99,14 +99,14 @@ def test_a_confirmation_is_for_one_attempt_in_time(begin: Begin, states: list[St
     ],
     ids=["approved", "late", "rejected", "rejected yesterday", "approved, and its worker was lost before it started"],
 )
-def test_an_approval_is_for_now(
+def test_an_approval_is_valid_only_for_the_attempt_right_after_it(
     begin: Begin, monkeypatch: pytest.MonkeyPatch, ended: list[State[Any]], hours: float, expired: str
 ) -> None:
     """Else the snapshot is chosen again as well: there may be a newer one."""
     plan, snapshot = make_plan("disaster-restore", "prod-a", ()), "file:my snapshot.db"
     rejected = bool(ended) and ended[-1].is_cancelled()
-    given = None if rejected else {"cluster": "prod-a", "reason": "disks lost"}
-    monkeypatch.setattr(suspend, "read_flow_run_input", lambda _: given)
+    run_input = None if rejected else {"cluster": "prod-a", "reason": "disks lost"}
+    monkeypatch.setattr(suspend, "read_flow_run_input", lambda _: run_input)
     with pytest.raises(ApprovalNeeded) as needed:
         approval.require_approval(plan, ApprovalRequest(60, "", "", snapshot=snapshot))
     waits: State[Any] = Paused(name=suspend.AWAITING_APPROVAL_STATE, timestamp=at(0.1), pause_key=needed.value.question)
@@ -123,7 +123,9 @@ def test_an_approval_is_for_now(
     assert approval.require_approval(plan, asked).reason == "disks lost"
 
 
-def test_a_scheduled_run_may_be_skipped(begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scheduled_run_is_skipped_if_it_is_too_late_or_superseded(
+    begin: Begin, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(schedules, "load_cluster", lambda _: Mock(cluster=etcd_specs.cluster()))
     monkeypatch.setattr(schedules, "publish_event", Mock())
     begin(Running(timestamp=at(0.5)))

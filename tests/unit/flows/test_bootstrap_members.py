@@ -50,7 +50,9 @@ def formed(hosts: SimulatedHosts, *down: str, alarms: tuple[tuple[str, str], ...
     members = tuple(
         MemberListEntry(h.name, h.name, (h.peer_url,), (h.client_url,), learner=False) for h in hosts.cluster.hosts
     )
-    hosts.seen = Quorum(members, tuple(up), alarms, ("3.6.16",), 1, {member.name: member for member in members})
+    hosts.quorum_override = Quorum(
+        members, tuple(up), alarms, ("3.6.16",), 1, {member.name: member for member in members}
+    )
     return hosts
 
 
@@ -125,13 +127,15 @@ def test_a_member_that_runs_at_its_listed_address_is_not_started_elsewhere(
     moved(hosts, "etcd-02")
     if not running:
         stop(hosts, "etcd-02")
-    assert hosts.seen
-    entry = hosts.seen.membership_by_host["etcd-02"]
+    assert hosts.quorum_override
+    entry = hosts.quorum_override.membership_by_host["etcd-02"]
     with serve_cluster_certificate(hosts.cluster, tmp_path) as url:
         entry = replace(entry, client_urls=(url,))
-        hosts.seen = replace(hosts.seen, membership_by_host={**hosts.seen.membership_by_host, "etcd-02": entry})
+        hosts.quorum_override = replace(
+            hosts.quorum_override, membership_by_host={**hosts.quorum_override.membership_by_host, "etcd-02": entry}
+        )
         with nullcontext() if running else pytest.raises(Refused, match=f"etcd-02 runs at {url}"):
-            inspect.check_not_running_elsewhere(hosts.found(), hosts.facts)
+            inspect.check_not_running_elsewhere(hosts.inspect(), hosts.facts)
 
 
 @pytest.mark.parametrize("running", [False, True])
@@ -146,8 +150,8 @@ def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., Simul
         for host, other in ((second, third), (third, second))
     ]
     hosts.cluster = replace(hosts.cluster, hosts=(first, *moved_hosts))
-    assert hosts.seen
-    urls = {member.member_id: member.peer_urls[0] for member in hosts.seen.members}
+    assert hosts.quorum_override
+    urls = {member.member_id: member.peer_urls[0] for member in hosts.quorum_override.members}
     updates = [step.action for step in hosts.plan().steps if isinstance(step.action, UpdatePeerUrl)]
     for update in updates:
         assert update.peer_url not in urls.values()
@@ -224,7 +228,7 @@ def test_members_that_run_without_a_quorum_are_waited_for(new_hosts: Callable[..
     """With a plan without steps, neither a blocked port nor their logs would be reported."""
     hosts = formed(new_hosts(), "etcd-03")
     assert [step.key for step in hosts.plan().steps] == ["etcd-03/gate"]
-    hosts.statuses, hosts.seen = {}, None
+    hosts.statuses, hosts.quorum_override = {}, None
     assert [step.key for step in hosts.plan().steps] == ["etcd-01/gate", "etcd-02/gate", "etcd-03/gate"]
 
 
@@ -233,16 +237,17 @@ def test_no_restart_costs_the_quorum_because_of_a_member_that_is_down(new_hosts:
     hosts = formed(new_hosts(), "etcd-03")
     hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(quota=16 << 30))
     for step in [step for step in hosts.plan().steps if step.host == "etcd-03"]:
-        hosts.carry_out(step)
+        hosts.apply_step(step)
     phases = hosts.plan().phases
     assert phases[0].hosts == ("etcd-03",)
     assert [type(step.action) for step in phases[0].steps] == [WaitUntilReady]
 
-    assert hosts.seen is not None
+    assert hosts.quorum_override is not None
     last = hosts.cluster.hosts[2]
     hosts.cluster = replace(hosts.cluster, hosts=hosts.cluster.hosts[:2])
-    hosts.seen = replace(
-        hosts.seen, membership_by_host={n: m for n, m in hosts.seen.membership_by_host.items() if n != last.name}
+    hosts.quorum_override = replace(
+        hosts.quorum_override,
+        membership_by_host={n: m for n, m in hosts.quorum_override.membership_by_host.items() if n != last.name},
     )
     with pytest.raises(Refused, match="etcd-03 is a member, but not in the cluster file") as refused:
         hosts.plan()
@@ -250,15 +255,15 @@ def test_no_restart_costs_the_quorum_because_of_a_member_that_is_down(new_hosts:
     assert "replace-member prod-a etcd-03 --confirm prod-a" in str(refused.value.remedy)
     restart = {"etcd-01": (Step("etcd-01", "restart", "", StartMember(restart=True)),)}
     with pytest.raises(Refused, match="etcd-03 is a member, but not in the cluster file"):
-        plan_rolling_restart(hosts.cluster, hosts.facts, hosts.seen, "etcd-01", restart)
-    more = {str(n): replace(member, member_id=str(n)) for n, member in enumerate(hosts.seen.members[:2])}
+        plan_rolling_restart(hosts.cluster, hosts.facts, hosts.quorum_override, "etcd-01", restart)
+    more = {str(n): replace(member, member_id=str(n)) for n, member in enumerate(hosts.quorum_override.members[:2])}
     five = replace(
-        hosts.seen,
-        members=(*hosts.seen.members, *more.values()),
-        membership_by_host={**hosts.seen.membership_by_host, **more},
+        hosts.quorum_override,
+        members=(*hosts.quorum_override.members, *more.values()),
+        membership_by_host={**hosts.quorum_override.membership_by_host, **more},
     )
     assert plan_rolling_restart(hosts.cluster, hosts.facts, five, "etcd-01", restart), "four others are enough"
-    hosts.seen = replace(hosts.seen, members=hosts.seen.members[:2])
+    hosts.quorum_override = replace(hosts.quorum_override, members=hosts.quorum_override.members[:2])
     assert "clients can't write while a member restarts: the cluster has only 2 voting members" in hosts.plan().notes
 
 
@@ -271,9 +276,9 @@ def test_clients_that_an_interrupted_restart_left_stopped_are_started_first(
     hosts.cluster = replace(hosts.cluster, maintenance=commands)
     hosts.put(hosts.cluster.hosts[0], drained_marker_path(hosts.cluster.hosts[0]), b"", 0o644)
     restart = {"etcd-02": (Step("etcd-02", "restart", "", StartMember(restart=True)),)}
-    assert hosts.seen
+    assert hosts.quorum_override
     for steps in (restart, {}):
-        phases = plan_rolling_restart(hosts.cluster, hosts.facts, hosts.seen, "etcd-01", steps)
+        phases = plan_rolling_restart(hosts.cluster, hosts.facts, hosts.quorum_override, "etcd-01", steps)
         assert [step.key for step in phases[0].steps] == ["etcd-01/after_restart"]
     drained_names = [step.host for step in plan_pending_restart_hooks(hosts.cluster, hosts.facts).steps]
     for flow, expected in (("", [("etcd-01", "error")]), ("a-flow", []), ("snapshot-backup", [("etcd-01", "error")])):
@@ -285,11 +290,11 @@ def test_clients_that_an_interrupted_restart_left_stopped_are_started_first(
 def test_no_restart_starts_another_version(new_hosts: Callable[..., SimulatedHosts]) -> None:
     """An interrupted upgrade has installed it; only upgrade-cluster knows the way."""
     hosts = formed(new_hosts())
-    assert hosts.seen
+    assert hosts.quorum_override
     for name, facts in hosts.facts.items():
         hosts.facts[name] = replace(facts, service=replace(facts.service, exe_replaced=True))
     assert "restart" in {step.name for step in hosts.plan().steps}, "the same version was installed again"
-    hosts.seen = replace(hosts.seen, versions=("3.5.36",))
+    hosts.quorum_override = replace(hosts.quorum_override, versions=("3.5.36",))
     with pytest.raises(MultipleErrors, match=r"start etcd 3\.6\.16, but the members run 3\.5\.36") as caught:
         hosts.plan()
     assert caught.value.errors[0].remedy == "etcd-flows upgrade-cluster prod-a"

@@ -86,7 +86,7 @@ def test_a_bootstrap_converges_wherever_earlier_runs_were_killed(
             order.shuffle(names)  # type: ignore[attr-defined]
             steps = [step for name in names for step in phase.steps_on(name)][:left]
             for step in steps:
-                hosts.carry_out(step)
+                hosts.apply_step(step)
             left -= len(steps)
             if len(steps) < len(phase.steps):
                 break
@@ -133,7 +133,7 @@ def test_a_member_without_data_is_refused_with_the_command_that_rebuilds_it(
         hosts.facts["etcd-03"] = lost
         assert refused(hosts).remedy == "etcd-flows replace-member prod-a etcd-03 --confirm prod-a"
     hosts.stop(hosts.cluster.hosts[1])
-    assert [step.key for step in plan_start_stopped_members(hosts.found()).steps] == ["etcd-02/start", "etcd-02/gate"]
+    assert [step.key for step in plan_start_stopped_members(hosts.inspect()).steps] == ["etcd-02/start", "etcd-02/gate"]
 
 
 def test_a_damaged_or_lost_state_file_is_written_again(new_hosts: Callable[..., SimulatedHosts]) -> None:
@@ -185,11 +185,11 @@ def test_a_rollback_restores_the_settings_that_the_member_ran_with(new_hosts: Ca
     hosts = new_hosts()
     hosts.answers("etcd-01", "etcd-02", "etcd-03", leader="etcd-01")
     plan = changed_heartbeat(hosts)
-    hosts.carry_out(plan.phases[1].steps[0])  # cut off between writing and restarting
+    hosts.apply_step(plan.phases[1].steps[0])  # cut off between writing and restarting
     again = hosts.plan().phases[1]
     assert [step.name for step in again.undo] == ["undo", "restart", "gate"]
     for step in again.undo:
-        hosts.carry_out(step)
+        hosts.apply_step(step)
     running = hosts.facts["etcd-02"].service.environ
     assert running
     assert running["ETCD_HEARTBEAT_INTERVAL"] == "100"
@@ -207,7 +207,7 @@ def test_a_change_that_was_written_but_not_restarted_is_noticed(new_hosts: Calla
     hosts = new_hosts()
     finish(hosts)
     hosts.cluster = replace(hosts.cluster, etcd=hosts.cluster.etcd.replace(heartbeat_ms=200))
-    hosts.carry_out(next(step for step in hosts.plan().steps if step.name == "config"))
+    hosts.apply_step(next(step for step in hosts.plan().steps if step.name == "config"))
     again = [step for step in hosts.plan().steps if step.host == "etcd-01" and step.name != "gate"]
     assert [step.name for step in again] == ["leadership", "restart"]
     assert "ETCD_HEARTBEAT_INTERVAL: 100 -> 200" in again[1].why
@@ -244,7 +244,7 @@ def test_foreign_data_is_refused(new_hosts: Callable[..., SimulatedHosts]) -> No
 def test_before_any_data_exists_a_corrected_file_may_be_used(new_hosts: Callable[..., SimulatedHosts]) -> None:
     hosts = new_hosts()
     for step in hosts.plan().phases[0].steps:
-        hosts.carry_out(step)
+        hosts.apply_step(step)
     moved = replace(hosts.cluster.hosts[1], peer_address="10.0.1.12", peer_listen_address="10.0.1.12")
     hosts.cluster = replace(hosts.cluster, hosts=(hosts.cluster.hosts[0], moved, hosts.cluster.hosts[2]))
     finish(hosts)
@@ -331,7 +331,7 @@ def test_drift_of_several_hosts_is_reported_host_by_host(new_hosts: Callable[...
         facts = hosts.facts[name]
         foreign = replace(facts.data_dir, kind="foreign", entries=("holiday.jpg",))
         hosts.facts[name] = replace(facts, data_dir=foreign)
-    findings = drift_findings(hosts.found(), plan_bootstrap)
+    findings = drift_findings(hosts.inspect(), plan_bootstrap)
     assert [(finding.host, finding.level) for finding in findings] == [(name, "error") for name in names]
     assert all("holiday.jpg" in finding.text and "data_dir" in finding.remedy for finding in findings)
 
@@ -342,4 +342,4 @@ def test_another_version_in_the_file_is_no_drift(new_hosts: Callable[..., Simula
     finish(hosts)
     elsewhere = hosts.cluster.pki.replace(state_dir=Path("/nowhere"))
     hosts.cluster = replace(hosts.cluster.with_version("3.7.4"), pki=elsewhere)
-    assert [finding.level for finding in drift_findings(hosts.found(), plan_bootstrap)] == ["ok"]
+    assert [finding.level for finding in drift_findings(hosts.inspect(), plan_bootstrap)] == ["ok"]

@@ -77,7 +77,7 @@ def test_reports_are_sent_when_the_database_is_back(api: Api) -> None:
     api.database = True
     outbox.close(wait=False)
     # On a busy machine the first progress may still be sent, as the database comes back.
-    assert [one["data"] for one in api.taken][-2:] == [20, "# Plan"]
+    assert [request["data"] for request in api.taken][-2:] == [20, "# Plan"]
 
 
 def test_a_report_that_is_refused_holds_up_no_other(api: Api) -> None:
@@ -86,7 +86,7 @@ def test_a_report_that_is_refused_holds_up_no_other(api: Api) -> None:
     outbox.put_artifact("bad", "text", "")
     outbox.put_artifact("good", "text", "")
     outbox.close(wait=False)
-    assert [one["key"] for one in api.taken] == ["good"]
+    assert [request["key"] for request in api.taken] == ["good"]
 
 
 def test_a_command_ends_without_the_api(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -50,7 +50,7 @@ def test_a_majority_is_needed_to_change_keys(
 
 
 @pytest.mark.parametrize("error", [LockHeld("a restore is running", host="etcd-01"), InputError("no key")])
-def test_other_reasons_are_not_skipped_commands(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+def test_a_held_lock_or_bad_input_stops_a_backup(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     def acquire(*_: Any, **_more: Any) -> Any:
         raise error
 

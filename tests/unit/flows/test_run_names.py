@@ -28,7 +28,9 @@ from tasks.errors import InputError
         (RestoreKeys, {"cluster": "prod-a", "apply": "d203ef35"}, "restore keys of prod-a"),
     ],
 )
-def test_names_of_runs(declared: type[FlowOptions], parameters: dict[str, object], name: str) -> None:
+def test_runs_are_named_after_their_cluster_and_options(
+    declared: type[FlowOptions], parameters: dict[str, object], name: str
+) -> None:
     assert format_flow_run_name(declared, parameters) == name
 
 

@@ -181,7 +181,7 @@ def test_bootstrap_and_destroy_refuse_the_cluster_of_another_tool(
     for host in hosts.cluster.hosts:
         change_host(hosts, host)
     assert message in get_refusal(hosts.plan)
-    assert message in get_refusal(lambda: plan_destroy(hosts.found(), delete_data=True))
+    assert message in get_refusal(lambda: plan_destroy(hosts.inspect(), delete_data=True))
 
 
 def save_setup_records(hosts: SimulatedHosts, **changes: Any) -> None:
@@ -194,10 +194,10 @@ def save_setup_records(hosts: SimulatedHosts, **changes: Any) -> None:
 
 def test_an_unfinished_adoption_is_finished_or_undone_first(hosts: SimulatedHosts) -> None:
     save_setup_records(hosts)
-    assert "adopt-cluster" in advise_next_step(hosts.found()).command
+    assert "adopt-cluster" in advise_next_step(hosts.inspect()).command
     assert "is unfinished" in get_refusal(hosts.plan)
-    assert "is running with this data" in get_refusal(lambda: plan_destroy(hosts.found(), delete_data=True))
-    assert "stop" not in {step.name for step in plan_destroy(hosts.found(), delete_data=False).steps}
+    assert "is running with this data" in get_refusal(lambda: plan_destroy(hosts.inspect(), delete_data=True))
+    assert "stop" not in {step.name for step in plan_destroy(hosts.inspect(), delete_data=False).steps}
 
 
 @pytest.mark.parametrize(
@@ -223,8 +223,8 @@ def test_a_previous_setup_that_would_not_work_is_not_started(
             host,
             state=StateFile(FIRST, host.paths.data_dir, hosts.cluster.initial_cluster, "token").to_bytes().decode(),
         )
-    assert message in get_refusal(lambda: plan_destroy(hosts.found(), delete_data=False))
-    plan = plan_destroy(hosts.found(), delete_data=False, accept=["no-restart"])
+    assert message in get_refusal(lambda: plan_destroy(hosts.inspect(), delete_data=False))
+    plan = plan_destroy(hosts.inspect(), delete_data=False, accept=["no-restart"])
     assert {"put-back", "start"} & {step.name for step in plan.steps} == {"put-back"}
 
 
@@ -238,7 +238,7 @@ def adopted_hosts(hosts: SimulatedHosts) -> SimulatedHosts:
 
 
 def test_all_members_are_stopped_before_any_starts_with_its_previous_setup(adopted_hosts: SimulatedHosts) -> None:
-    (stage,) = plan_destroy(adopted_hosts.found(), delete_data=False).stages
+    (stage,) = plan_destroy(adopted_hosts.inspect(), delete_data=False).stages
     assert [(phase.task, len(phase.hosts)) for phase in stage.phases] == [
         ("check-setup", 3),
         ("record-return", 3),
@@ -251,7 +251,7 @@ def test_all_members_are_stopped_before_any_starts_with_its_previous_setup(adopt
 
 
 def test_a_failed_return_says_how_to_finish_or_undo_it(adopted_hosts: SimulatedHosts) -> None:
-    (stage,) = plan_destroy(adopted_hosts.found(), delete_data=False).stages
+    (stage,) = plan_destroy(adopted_hosts.inspect(), delete_data=False).stages
     error = recover_from(stage, CommandFailed("etcd did not start"))
     assert error.state == "the return is unfinished, and the cluster may be down; its data is kept"
     assert "--accept no-restart" in str(error.remedy)
@@ -259,6 +259,6 @@ def test_a_failed_return_says_how_to_finish_or_undo_it(adopted_hosts: SimulatedH
 
 
 def test_no_previous_setup_is_started_if_the_data_is_deleted(adopted_hosts: SimulatedHosts) -> None:
-    (stage,) = plan_destroy(adopted_hosts.found(), delete_data=True).stages
+    (stage,) = plan_destroy(adopted_hosts.inspect(), delete_data=True).stages
     assert "start-member" not in [phase.task for phase in stage.phases]
     assert stage.on_failure is None, "its error would say that the data is kept"

@@ -47,7 +47,7 @@ def test_a_snapshot_is_stored_before_the_members_are_stopped(delete_data: bool) 
 
 def test_without_a_store_the_plan_warns_that_no_snapshot_is_stored(hosts: SimulatedHosts) -> None:
     hosts.cluster = replace(hosts.cluster, snapshots=hosts.cluster.snapshots.replace(stores=()))
-    plan = plan_destroy(hosts.found(), delete_data=True)
+    plan = plan_destroy(hosts.inspect(), delete_data=True)
     assert [phase.task for phase in plan.phases] == ["stop-member", "uninstall-etcd"]
     assert plan.notes[-1].endswith("(no new one is stored first)")
 
@@ -55,7 +55,7 @@ def test_without_a_store_the_plan_warns_that_no_snapshot_is_stored(hosts: Simula
 def test_no_snapshot_is_planned_once_an_earlier_run_has_stopped_the_members(hosts: SimulatedHosts) -> None:
     for name, facts in hosts.facts.items():
         hosts.facts[name] = replace(facts, service=ServiceFact(known=True))
-    assert [phase.task for phase in plan_destroy(hosts.found(), delete_data=True).phases] == ["uninstall-etcd"]
+    assert [phase.task for phase in plan_destroy(hosts.inspect(), delete_data=True).phases] == ["uninstall-etcd"]
 
 
 def test_an_unfinished_restore_is_refused_unless_the_data_is_deleted() -> None:
@@ -66,7 +66,7 @@ def test_an_unfinished_restore_is_refused_unless_the_data_is_deleted() -> None:
 
 
 def test_the_report_names_the_snapshot_or_warns_that_it_could_not_be_stored(hosts: SimulatedHosts) -> None:
-    plan = plan_destroy(hosts.found(), delete_data=True)
+    plan = plan_destroy(hosts.inspect(), delete_data=True)
     stored = DestroyReport.from_outcome(hosts.cluster, plan, Outcome(plan, safety_snapshot="s-1"), delete_data=True)
     assert "stored first: s-1" in str(stored)
     assert "--from-snapshot s-1" in str(stored)
@@ -89,7 +89,7 @@ def test_monitoring_ends_only_after_the_cluster_was_destroyed(
         applied_tasks.extend(phase.task for phase in plan.phases)
         return Outcome(plan)
 
-    monkeypatch.setattr(flow, "inspect_cluster", lambda _: hosts.found())
+    monkeypatch.setattr(flow, "inspect_cluster", lambda _: hosts.inspect())
     monkeypatch.setattr(flow, "inspect_and_plan_monitoring_removal", lambda *_: monitoring_plan)
     monkeypatch.setattr(flow, "apply_plan", record_tasks)
     with pytest.raises(LockHeld) if is_locked else nullcontext():

@@ -70,7 +70,7 @@ def test_store_metrics_describe_the_newest_valid_backup(store: DirectoryStore) -
     add_stored_snapshot(store, NOW - 3 * HOUR, level="opened")
     valid_backup = add_stored_snapshot(store, NOW - 2 * HOUR, pages=8)
     add_stored_snapshot(store, NOW - HOUR, key=STRANGER)  # forged
-    add_stored_snapshot(store, NOW - HOUR, 1, bad="a page is torn")
+    add_stored_snapshot(store, NOW - HOUR, 1, failure="a page is torn")
     add_stored_snapshot(store, NOW, kind="safety")  # before a restore: no backup of the schedule
     store.put("manifests/20261124T150000Z-00000009.json", b"noise")
     metrics = values_by_name(store_metrics(catalog_of(store), NOW + HOUR))
@@ -151,7 +151,7 @@ def test_drills_run_elsewhere_are_found_in_the_stores(store: DirectoryStore) -> 
     assert last_drill_metrics([catalog_of(store)]) is None
     manifest = add_stored_snapshot(store, NOW)
     write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW, seconds=12.0), KEY)
-    write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW + HOUR, bad="a key is missing"), KEY)
+    write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW + HOUR, failure="a key is missing"), KEY)
     write_sidecar(
         store, make_verification_sidecar(manifest, "restored", NOW + 2 * HOUR, seconds=1.0), STRANGER
     )  # forged

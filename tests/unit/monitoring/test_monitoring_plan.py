@@ -115,11 +115,11 @@ def test_a_run_interrupted_after_any_step_is_completed_by_the_next() -> None:
     for step_count in range(len(SimulatedMonitoringHost().plan(monitored_cluster, inputs).steps)):
         host = SimulatedMonitoringHost()
         for step in host.plan(monitored_cluster, inputs).steps[:step_count]:
-            host.carry_out(step)
+            host.apply_step(step)
         plan = host.plan(monitored_cluster, inputs)
         assert not plan.empty, step_count
         for step in plan.steps:
-            host.carry_out(step)
+            host.apply_step(step)
         assert host.plan(monitored_cluster, inputs).empty, step_count
         assert (host.files, host.units) == (uninterrupted_host.files, uninterrupted_host.units), step_count
 
@@ -272,7 +272,7 @@ def test_a_newer_version_that_was_never_installed_is_ignored() -> None:
     host = settled(older)
     for step in host.plan(newer).steps:
         if step.name != "prometheus-release":
-            host.carry_out(step)
+            host.apply_step(step)
     settled(older, host=host)
     assert "prometheus-3.5.3" in (host.files[PROMETHEUS.unit_file].content or b"").decode()
 

@@ -1,4 +1,4 @@
-"""Steps that take long are told of while they do."""
+"""Slow steps are reported while they run."""
 
 from __future__ import annotations
 
@@ -13,27 +13,29 @@ from tasks.output.progress import (
 )
 
 
-def said(seen: list[ProgressEvent], until: int) -> list[str]:
+def wait_for_info_lines(events: list[ProgressEvent], count: int) -> list[str]:
     limit = time.monotonic() + 60
     while (
-        len(found := [format_progress_event(event) for event in seen if event.kind == "info"]) < until
+        len(lines := [format_progress_event(event) for event in events if event.kind == "info"]) < count
         and time.monotonic() < limit
     ):
         time.sleep(0.01)
-    return found
+    return lines
 
 
-def test_what_goes_on_is_told_again_and_again_until_it_ends() -> None:
-    seen: list[ProgressEvent] = []
-    with subscribe_to_progress(seen.append), report_slow_steps(0.5):
+def test_a_slow_step_is_reported_repeatedly_until_it_ends() -> None:
+    events: list[ProgressEvent] = []
+    with subscribe_to_progress(events.append), report_slow_steps(0.5):
         emit("start", "short", host="b", step="b/short")
         emit("done", "short", host="b", step="b/short")
         emit("start", "wait until the member is ready", host="a", step="a/gate")
-        told = said(seen, 2)
-        assert all(each.startswith("   a: wait until the member is ready: still running after ") for each in told), told
+        reminders = wait_for_info_lines(events, 2)
+        assert all(
+            line.startswith("   a: wait until the member is ready: still running after ") for line in reminders
+        ), reminders
         emit("failed", "wait until the member is ready", host="a", step="a/gate")
         emit("start", "left behind by an error", host="a")
         emit("phase", "the way back")
-        count = len(said(seen, 0))
+        count = len(wait_for_info_lines(events, 0))
         time.sleep(1.2)
-        assert len(said(seen, 0)) == count
+        assert len(wait_for_info_lines(events, 0)) == count

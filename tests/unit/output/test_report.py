@@ -90,5 +90,5 @@ def test_a_flow_publishes_its_report_as_an_artifact(tmp_path: Path) -> None:
     file = tmp_path / "prod-a.yaml"
     file.write_text(GOOD)
     with RecordingRun() as run:
-        ClusterFlow(CheckCluster, lambda _cluster, _options: REPORT).run(str(file), CheckCluster())
+        ClusterFlow(CheckCluster, lambda _cluster, _options: REPORT).run(str(file), CheckCluster(deep=False))
     assert run.artifacts == {"prod-a-check-cluster": format_markdown(REPORT.render())}

@@ -64,7 +64,7 @@ def taken(address: str, port: int, pid: int = 12, unit: str = "nginx.service") -
 
 
 def with_facts(**changes: object) -> Callable[[PreflightScenario], None]:
-    return lambda scenario: scenario.seen("etcd-02", **changes)
+    return lambda scenario: scenario.set_facts("etcd-02", **changes)
 
 
 def probed(**changes: object) -> Callable[[PreflightScenario], None]:
@@ -157,9 +157,9 @@ def test_one_fault_gives_one_finding(
     level: FindingLevel, check: str, text: str, change: Callable[[PreflightScenario], None]
 ) -> None:
     scenario = PreflightScenario(plain())
-    assert scenario.told() == [], "the scene is good to begin with"
+    assert scenario.problems() == [], "the scenario is good to begin with"
     change(scenario)
-    (finding,) = scenario.told()
+    (finding,) = scenario.problems()
     assert (finding.level, finding.check) == (level, check)
     assert text in finding.text
     assert finding.host in ("etcd-02", None)
@@ -170,7 +170,7 @@ def test_one_fault_gives_one_finding(
 def test_a_file_where_a_directory_belongs_is_to_be_moved_away() -> None:
     scenario = PreflightScenario(plain())
     paths(scenario, "/opt/bin", existing_path="/opt", directory=False)
-    (finding,) = scenario.told()
+    (finding,) = scenario.problems()
     assert finding.remedy.startswith("move it away")
 
 
@@ -187,9 +187,9 @@ def test_a_wrongly_resolved_name_is_reported(
     level: FindingLevel, text: str, change: Callable[[PreflightScenario], None]
 ) -> None:
     scenario = PreflightScenario(named())
-    assert scenario.told() == []
+    assert scenario.problems() == []
     change(scenario)
-    (finding,) = scenario.told()
+    (finding,) = scenario.problems()
     assert (finding.level, finding.check, finding.host) == (level, "names", "etcd-02")
     assert text in finding.text
     assert finding.remedy
@@ -198,7 +198,7 @@ def test_a_wrongly_resolved_name_is_reported(
 def test_without_getent_names_are_unknown_not_ok() -> None:
     scenario = PreflightScenario(named())
     unnamed(scenario)
-    assert {(finding.level, finding.check, finding.host) for finding in scenario.told()} == {
+    assert {(finding.level, finding.check, finding.host) for finding in scenario.problems()} == {
         ("warning", "names", "etcd-02")
     }
     assert not [
@@ -213,55 +213,55 @@ def test_a_host_that_knows_itself_as_loopback_is_warned() -> None:
     scenario.probed(
         "etcd-01", names={**scenario.probes["etcd-01"].names, "etcd-01.example": NameLookup(("127.0.1.1",), 0)}
     )
-    assert [(finding.level, finding.host) for finding in scenario.told()] == [("warning", "etcd-01")]
+    assert [(finding.level, finding.host) for finding in scenario.problems()] == [("warning", "etcd-01")]
 
 
 def test_a_lone_slow_write_is_no_error() -> None:
     scenario = PreflightScenario(plain())
     scenario.probed("etcd-02", fsync_ms=(1.0,) * 20 + (900.0,))
-    assert [finding.level for finding in scenario.told()] == ["warning"]
+    assert [finding.level for finding in scenario.problems()] == ["warning"]
 
 
 def test_timings_that_fit_are_proposed() -> None:
     scenario = PreflightScenario(plain())
     timings(scenario, 180)
-    assert scenario.told()[0].remedy == "set etcd.heartbeat_ms: 200, etcd.election_ms: 2000"
+    assert scenario.problems()[0].remedy == "set etcd.heartbeat_ms: 200, etcd.election_ms: 2000"
     tuned_scenario = PreflightScenario(etcd_specs.cluster(heartbeat_ms=200, election_ms=2000))
     timings(tuned_scenario, 180)
-    assert tuned_scenario.told() == []
+    assert tuned_scenario.problems() == []
 
 
 def test_a_running_member_holds_its_own_ports() -> None:
     scenario = PreflightScenario(plain())
-    scenario.seen("etcd-02", service=RUNNING, data_dir=data("etcd"))
+    scenario.set_facts("etcd-02", service=RUNNING, data_dir=data("etcd"))
     scenario.probed("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 77, "etcd", "etcd.service"),))
-    assert {finding.check for finding in scenario.told()} == {"disk-speed"}
+    assert {finding.check for finding in scenario.problems()} == {"disk-speed"}
     scenario.probed("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "other.service"),))
-    assert {finding.check for finding in scenario.told() if finding.level == "error"} == {"ports"}
+    assert {finding.check for finding in scenario.problems() if finding.level == "error"} == {"ports"}
 
 
 def test_a_member_that_systemd_was_about_to_start_again_may_hold_its_ports_by_now() -> None:
     scenario = PreflightScenario(plain())
-    scenario.seen("etcd-02", service=ServiceFact(True, "activating"), data_dir=data("etcd"))
+    scenario.set_facts("etcd-02", service=ServiceFact(True, "activating"), data_dir=data("etcd"))
     scenario.probed("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "etcd.service"),))
-    assert not [finding for finding in scenario.told() if finding.level == "error"]
+    assert not [finding for finding in scenario.problems() if finding.level == "error"]
     scenario.probed("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "other.service"),))
-    assert {finding.check for finding in scenario.told() if finding.level == "error"} == {"ports"}
+    assert {finding.check for finding in scenario.problems() if finding.level == "error"} == {"ports"}
 
 
 def test_a_wrong_clock_on_the_worker_is_not_blamed_on_the_hosts() -> None:
     scenario = PreflightScenario(plain())
     for name in scenario.facts:
-        scenario.seen(name, clock_offset=-60.0)
-    (finding,) = scenario.told()
+        scenario.set_facts(name, clock_offset=-60.0)
+    (finding,) = scenario.problems()
     assert (finding.check, finding.host) == ("clock", None)
     assert "the clock of this machine is 60.0 s ahead" in finding.text
 
 
 def test_two_clocks_are_compared_with_that_of_the_worker() -> None:
     scenario = PreflightScenario(etcd_specs.cluster(*plain().hosts[:2]))
-    scenario.seen("etcd-02", clock_offset=40.0)
-    assert [(finding.level, finding.host) for finding in scenario.told()] == [("error", "etcd-02")]
+    scenario.set_facts("etcd-02", clock_offset=40.0)
+    assert [(finding.level, finding.host) for finding in scenario.problems()] == [("error", "etcd-02")]
 
 
 def test_an_unreachable_host_does_not_hide_findings_of_others() -> None:
@@ -269,17 +269,17 @@ def test_an_unreachable_host_does_not_hide_findings_of_others() -> None:
     del scenario.facts["etcd-01"], scenario.probes["etcd-01"]
     scenario.errors["etcd-01"] = HostUnreachable("no answer", host="etcd-01", remedy="wake it up")
     taken("10.0.0.12", 2380)(scenario)
-    errors = {(finding.check, finding.host) for finding in scenario.told() if finding.level == "error"}
+    errors = {(finding.check, finding.host) for finding in scenario.problems() if finding.level == "error"}
     assert errors == {("reachable", "etcd-01"), ("ports", "etcd-02")}
     reasons = preflight_errors(scenario.findings())
     assert [reason.host for reason in reasons] == ["etcd-02"], "the other one is told by its own error"
-    unseen = [finding for finding in scenario.told() if finding.check == "connectivity"]
+    unseen = [finding for finding in scenario.problems() if finding.check == "connectivity"]
     assert {(finding.level, finding.host) for finding in unseen} == {("warning", "etcd-02"), ("warning", "etcd-03")}
 
 
 def test_a_single_member_needs_to_reach_nobody() -> None:
     scenario = PreflightScenario(etcd_specs.cluster(plain().hosts[0]))
-    assert scenario.told() == []
+    assert scenario.problems() == []
     assert not [finding for finding in scenario.findings() if finding.check == "connectivity"]
 
 
@@ -288,18 +288,18 @@ def test_connections_between_local_members_are_not_checked() -> None:
     scenario.cluster = plain()
     for name in scenario.probes:
         scenario.probed(name, timesync=None)
-    assert scenario.told() == []
+    assert scenario.problems() == []
 
 
 def test_an_architecture_without_an_official_release_is_an_error() -> None:
     scenario = PreflightScenario(etcd_specs.cluster(plain().hosts[0]))
-    scenario.seen("etcd-01", arch="armv6l", machine="armv6l")
-    (finding,) = scenario.told()
+    scenario.set_facts("etcd-01", arch="armv6l", machine="armv6l")
+    (finding,) = scenario.problems()
     assert (finding.level, finding.check) == ("error", "architecture")
     assert "etcd is released only for amd64" in finding.text
     own = PreflightScenario(etcd_specs.cluster(plain().hosts[0], source="/srv/builds"))
-    own.seen("etcd-01", arch="armv6l", machine="armv6l")
-    assert own.told() == []
+    own.set_facts("etcd-01", arch="armv6l", machine="armv6l")
+    assert own.problems() == []
 
 
 @given(st.sets(st.integers(0, len(BAD) - 1), max_size=6))
@@ -313,7 +313,7 @@ def test_faults_on_different_hosts_are_all_reported(chosen: set[int]) -> None:
     together.errors["etcd-03"] = HostUnreachable("gone", host="etcd-03", remedy="look")
     del together.facts["etcd-03"], together.probes["etcd-03"]
     of_host = [
-        {(finding.level, finding.check, finding.text) for finding in s.told() if finding.host == "etcd-02"}
+        {(finding.level, finding.check, finding.text) for finding in s.problems() if finding.host == "etcd-02"}
         for s in (alone, together)
     ]
     separate = {finding for finding in of_host[0] if finding[1] not in ("connectivity", "clock")}
@@ -381,5 +381,5 @@ def test_blocked_peer_ports_are_refused(monkeypatch: pytest.MonkeyPatch, outcome
 
 def test_a_full_disk_does_not_keep_a_member_from_the_change_that_frees_it() -> None:
     scenario = PreflightScenario(plain())
-    scenario.seen("etcd-02", data_dir=data("etcd", free=100 << 20))
-    assert [finding.level for finding in scenario.told() if finding.check == "disk-space"] == ["warning"]
+    scenario.set_facts("etcd-02", data_dir=data("etcd", free=100 << 20))
+    assert [finding.level for finding in scenario.problems() if finding.check == "disk-space"] == ["warning"]

@@ -198,7 +198,7 @@ def test_an_unreadable_manifest_is_ignored_unless_all_are_unreadable(
     refused = [manifest_key(old.id)]
     catalog = catalog_of(stores[0])
     assert [entry.id for entry in catalog.entries] == [newest.id]
-    assert [(entry.id, "is archived" in entry.why) for entry in catalog.ignored] == [(old.id, True)]
+    assert [(entry.id, "is archived" in entry.reason) for entry in catalog.ignored] == [(old.id, True)]
     refused.append(manifest_key(newest.id))
     with pytest.raises(StoreError, match="is archived"):
         catalog_of(stores[0])

@@ -140,14 +140,14 @@ def test_space_that_an_interrupted_restore_has_taken_counts_as_free(tmp_path: Pa
     host = specs.host(paths=specs.paths(str(tmp_path)), service="supervisor")
     data, base = make_restored_data(specs.cluster(host)), Path(host.paths.data_dir)
     put_program(tmp_path / "df", "echo 1000000")
-    mine = Path(pushed_snapshot_path(host, data))
+    pushed_snapshot = Path(pushed_snapshot_path(host, data))
     other = base / ".20200101000000.part/snapshot.db"
-    for path in (mine, other, base / "20200101000000"):
+    for path in (pushed_snapshot, other, base / "20200101000000"):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(bytes(1 << 20))
     for needed, enough in ((2_000_000, True), (2_500_000, False)):
-        values = shell_assignments(needed=str(needed), file=str(mine))
+        values = shell_assignments(needed=str(needed), file=str(pushed_snapshot))
         assert (
             run(base_data_dir_script(host, "") + values + _CHECK_FREE_SPACE_SCRIPT, tmp_path).returncode == 0
         ) is enough
-    assert sorted(base.iterdir()) == [mine.parent, base / "20200101000000"]
+    assert sorted(base.iterdir()) == [pushed_snapshot.parent, base / "20200101000000"]

@@ -270,7 +270,7 @@ def test_a_copy_that_fails_verification_is_kept_and_replaces_no_valid_one(
     assert "FAILED: local: the snapshot could not be opened: page 7 is broken" in str(report)
     assert (run.failed_labels, run.events) == ({"verify copies"}, ["snapshot.failed"])
     assert stored_ages(backup) == {"local": [0, 1, 2], "offsite": [0, 1, 2]}
-    assert "page 7" in stored_entries(backup, "local")[0].unsound
+    assert "page 7" in stored_entries(backup, "local")[0].invalid_reason
 
 
 @pytest.mark.parametrize("operation", ["list", "delete"])

@@ -55,7 +55,7 @@ def test_entries_are_sorted_newest_first_with_their_verification_and_pins(store:
     assert (first.level, first.verified, first.pinned) == ("opened", True, True)
     assert first.verified_at == (NOW + HOUR).timestamp()
     assert (last.level, last.verified, last.pinned, last.verified_at) == ("stored", False, False, None)
-    assert {entry.unsound for entry in catalog.entries} == {""}
+    assert {entry.invalid_reason for entry in catalog.entries} == {""}
     assert catalog.newest_backup == first
     assert not catalog.orphans
 
@@ -74,7 +74,7 @@ def test_only_what_a_trusted_key_signed_for_this_cluster_is_a_snapshot(
     valid, invalid = add_stored_snapshot(store, NOW - HOUR), add_stored_snapshot(store, NOW, **changes)
     catalog = catalog_of(store)
     assert [entry.id for entry in catalog.entries] == [valid.id]
-    assert [(ignored.id, ignored.why) for ignored in catalog.ignored] == [(invalid.id, reason)]
+    assert [(ignored.id, ignored.reason) for ignored in catalog.ignored] == [(invalid.id, reason)]
     assert not catalog.orphans, "its data is still of a snapshot"
     with pytest.raises(InputError, match=r"can't be used"):
         find_snapshot([catalog], invalid.id)
@@ -90,8 +90,8 @@ def test_a_manifest_under_another_name_is_no_snapshot(store: DirectoryStore) -> 
 
 
 def test_a_damaged_snapshot_is_listed_with_the_reason(store: DirectoryStore) -> None:
-    add_stored_snapshot(store, NOW, bad="its bytes were changed")
-    assert only(store).unsound == "failed verification: its bytes were changed"
+    add_stored_snapshot(store, NOW, failure="its bytes were changed")
+    assert only(store).invalid_reason == "failed verification: its bytes were changed"
     assert catalog_of(store).newest_backup is None
 
 
@@ -139,10 +139,10 @@ def test_a_pin_is_ended_by_the_unpin_that_names_it_whatever_the_clocks_say(store
 def test_untrusted_sidecars_can_pin_but_not_verify_or_unpin(store: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store, NOW, pinned=True)
     write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW), STRANGER)
-    write_sidecar(store, make_verification_sidecar(manifest, "opened", NOW, bad="forged alarm"), STRANGER)
+    write_sidecar(store, make_verification_sidecar(manifest, "opened", NOW, failure="forged alarm"), STRANGER)
     write_sidecar(store, make_unpin_sidecar(manifest, NOW, only(store).verification.pins, "ha"), STRANGER)
     entry = only(store)
-    assert (entry.level, entry.pinned, entry.unsound) == ("stored", True, "")
+    assert (entry.level, entry.pinned, entry.invalid_reason) == ("stored", True, "")
     assert len([sidecar for sidecar in entry.sidecars if "is not trusted here" in sidecar.ignored]) == 3
     other_snapshot = add_stored_snapshot(store, NOW + HOUR)
     write_sidecar(store, make_pin_sidecar(other_snapshot, NOW, "keep"), STRANGER)
@@ -194,10 +194,10 @@ def test_a_failed_verification_is_cleared_only_by_one_at_least_as_thorough(
     for number, (reached, failure) in enumerate(steps):
         contents = VerifiedContents(5, 1, 77, 3) if reached != "stored" else None
         sidecar = make_verification_sidecar(
-            manifest, reached, NOW + number * HOUR, bad=failure, contents=contents, seconds=1.5
+            manifest, reached, NOW + number * HOUR, failure=failure, contents=contents, seconds=1.5
         )
         write_sidecar(store, sidecar, KEY)
-    assert (only(store).level, only(store).verification.bad) == (level, bad)
+    assert (only(store).level, only(store).verification.failure) == (level, bad)
 
 
 # Which one is meant
@@ -207,7 +207,7 @@ def test_latest_skips_invalid_safety_and_imported_snapshots_with_a_reason(store:
     valid = add_stored_snapshot(store, NOW - 5 * HOUR)
     safety = add_stored_snapshot(store, NOW - 4 * HOUR, kind="safety")
     imported = add_stored_snapshot(store, NOW - 3 * HOUR, kind="imported")
-    damaged = add_stored_snapshot(store, NOW - HOUR, bad="cut")
+    damaged = add_stored_snapshot(store, NOW - HOUR, failure="cut")
     catalogs = [catalog_of(store)]
     chosen = find_snapshot(catalogs, "latest")
     assert chosen.manifest == valid
@@ -289,7 +289,7 @@ def test_a_unique_prefix_of_an_id_finds_the_snapshot(store: DirectoryStore) -> N
 
 
 def test_a_damaged_snapshot_is_only_found_to_be_shown_or_verified(store: DirectoryStore) -> None:
-    broken = add_stored_snapshot(store, NOW, bad="cut")
+    broken = add_stored_snapshot(store, NOW, failure="cut")
     catalogs = [catalog_of(store)]
     with pytest.raises(
         Refused, match=r"cut(.|\n)*check this one again: etcd-flows verify-snapshots prod-a --snapshot 2026"

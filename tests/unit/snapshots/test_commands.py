@@ -158,7 +158,7 @@ def test_an_unknown_store_or_snapshot_exits_with_2(cli: SnapshotsCli) -> None:
 
 def test_show_prints_the_manifest_and_the_state_of_each_copy(cli: SnapshotsCli) -> None:
     manifest = add_stored_snapshot(cli.local, TODAY - HOUR, level="opened", pinned=True, reason="before the upgrade")
-    add_stored_snapshot(cli.offsite, TODAY - HOUR, bad="a byte was flipped")
+    add_stored_snapshot(cli.offsite, TODAY - HOUR, failure="a byte was flipped")
     result = cli.run("show", "latest")
     for text in (
         manifest.id,

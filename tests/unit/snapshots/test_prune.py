@@ -199,7 +199,7 @@ def test_an_unreadable_sidecar_causes_no_removal(
     """It may say that the newest snapshot is bad, or that an old one is the only one that is good."""
     verified, newest = (
         add_stored_snapshot(store, NOW - 40 * DAY, level="opened"),
-        add_stored_snapshot(store, NOW - DAY, 1, bad=failure),
+        add_stored_snapshot(store, NOW - DAY, 1, failure=failure),
     )
     last = KEEP_TWO.replace(last=1)
     assert review_store(store, last).decisions.ids_to_remove == ()
@@ -214,7 +214,7 @@ def test_an_unreadable_sidecar_causes_no_removal(
     review = review_store(store, last)
     assert review.decisions.ids_to_remove == ()
     assert [entry.id for entry in review.catalog.entries] == [verified.id if failure else newest.id]
-    assert [(ignored.id, ignored.why) for ignored in review.catalog.ignored] == [(marked.id, "checksum mismatch")]
+    assert [(ignored.id, ignored.reason) for ignored in review.catalog.ignored] == [(marked.id, "checksum mismatch")]
 
 
 def cluster_without_hosts(retention: RetentionSettings) -> Cluster:
@@ -227,7 +227,7 @@ def cluster_without_hosts(retention: RetentionSettings) -> Cluster:
 def test_the_name_of_a_damaged_copy_does_not_remove_the_valid_one(store: DirectoryStore, tmp_path: Path) -> None:
     offsite = DirectoryStore("offsite", tmp_path / "offsite", "prod-a")
     for destination, damage in ((store, "bit rot"), (offsite, "")):
-        named = add_stored_snapshot(destination, NOW - 3 * DAY, bad=damage)
+        named = add_stored_snapshot(destination, NOW - 3 * DAY, failure=damage)
         for age in (2, 1):
             add_stored_snapshot(destination, NOW - age * DAY)
     cluster = cluster_without_hosts(RetentionSettings(last=10))

@@ -58,7 +58,7 @@ def stores(draw: st.DrawFn) -> list[RetentionCandidate]:
             taken,
             draw(st.sampled_from(KINDS)),
             verified=draw(st.integers(0, 3)) == 3,
-            unsound=draw(st.sampled_from([""] * 8 + ["damaged", "not signed"])),
+            invalid_reason=draw(st.sampled_from([""] * 8 + ["damaged", "not signed"])),
             pinned=draw(st.integers(0, 9)) == 9,
             locked_until=draw(locks),
             lineage=draw(st.sampled_from("aaaaab")),
@@ -100,7 +100,9 @@ def test_the_newest_the_verified_and_the_pinned_are_never_removed(
     named = [candidate.id for candidate in store] if all_named else []
     decisions = decide_retention(store, settings, NOW, named)
     gone = {decision.id for decision in decisions.with_verdict("remove", "later")}
-    sound = sorted((candidate for candidate in newest_first(store) if not candidate.unsound), key=is_in_the_future)
+    sound = sorted(
+        (candidate for candidate in newest_first(store) if not candidate.invalid_reason), key=is_in_the_future
+    )
     regular = [candidate for candidate in sound if candidate.kind in ("scheduled", "manual")]
     verified = [candidate for candidate in regular if candidate.verified]
     assert not gone & {candidate.id for candidate in sound[:1]}
@@ -108,7 +110,7 @@ def test_the_newest_the_verified_and_the_pinned_are_never_removed(
     assert not gone & {candidate.id for candidate in verified[: settings.min_verified]}
     assert not gone & {candidate.id for candidate in store if candidate.pinned}
     if not all_named:
-        assert not gone & {candidate.id for candidate in store if candidate.unsound}
+        assert not gone & {candidate.id for candidate in store if candidate.invalid_reason}
 
 
 @no_deadline
@@ -213,7 +215,7 @@ def test_invalid_snapshots_displace_no_valid_one(store: list[RetentionCandidate]
             candidate,
             id=f"{candidate.id[:-8]}f{candidate.id[-7:]}",
             taken_at=candidate.taken_at + timedelta(days=1),
-            unsound="forged",
+            invalid_reason="forged",
         )
         for candidate in store
     ]
@@ -317,7 +319,7 @@ def test_max_age_is_stronger_than_the_rules_but_not_than_the_newest_and_the_veri
 
 def test_a_snapshot_that_failed_a_verification_is_neither_counted_nor_removed() -> None:
     store = [
-        candidate_at("2026-11-24 00:00", unsound="it failed verification"),
+        candidate_at("2026-11-24 00:00", invalid_reason="it failed verification"),
         candidate_at("2026-11-23 00:00"),
         candidate_at("2026-11-22 00:00"),
     ]

@@ -40,10 +40,16 @@ def test_a_learner_is_never_read_from() -> None:
     assert ranked_names(member("b", learner=True)) == []
 
 
-@pytest.mark.parametrize("told", [("memberID:11 alarm:CORRUPT ",), ("memberID:11  alarm:CORRUPT",)], ids=["3.6", "3.7"])
-def test_a_corrupt_member_is_never_read_whichever_member_reports_the_alarm(told: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(
+    "reporting_members", [("memberID:11 alarm:CORRUPT ",), ("memberID:11  alarm:CORRUPT",)], ids=["3.6", "3.7"]
+)
+def test_a_corrupt_member_is_never_read_whichever_member_reports_the_alarm(reporting_members: tuple[str, ...]) -> None:
     """11 is b in hexadecimal."""
-    assert ranked_names(member("a", errors=told), member("b", errors=told), member("c", errors=told)) == ["c", "a"]
+    assert ranked_names(
+        member("a", errors=reporting_members),
+        member("b", errors=reporting_members),
+        member("c", errors=reporting_members),
+    ) == ["c", "a"]
     full = ("memberID:11 alarm:NOSPACE ",)
     assert ranked_names(member("a", errors=full), member("b", errors=full)) == ["b", "a"]
 

@@ -28,7 +28,7 @@ def test_a_program_that_can_not_be_executed_is_not_reported_as_damage(tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("code", "said", "damaged"),
+    ("code", "log_text", "damaged"),
     [
         (1, "Error: snapshot file integrity check failed. 2 errors found.\npage 7: multiple references", True),
         (2, "panic: assertion failed: Page expected to be: 7, but self identifies as 0\n\ngoroutine 1", True),
@@ -41,12 +41,12 @@ def test_a_program_that_can_not_be_executed_is_not_reported_as_damage(tmp_path: 
         (127, "sh: 5: /var/tmp/etcd-flows-drill-x/bin/etcdutl: not found", False),
     ],
 )
-def test_only_a_fault_in_the_file_is_damage(code: int, said: str, damaged: bool) -> None:
+def test_only_a_fault_in_the_file_is_damage(code: int, log_text: str, damaged: bool) -> None:
     """A mark "damaged" makes `latest` an older snapshot."""
     with pytest.raises(SnapshotError) as raised:
-        parse_etcdutl_status("snapshot.db", code, "", said)
+        parse_etcdutl_status("snapshot.db", code, "", log_text)
     assert isinstance(raised.value, SnapshotDamaged) == damaged
-    for error in (raised.value, etcdutl_restore_error("snapshot.db", code, said)):
+    for error in (raised.value, etcdutl_restore_error("snapshot.db", code, log_text)):
         assert ("another" in (error.remedy or "")) == damaged
 
 

@@ -41,8 +41,8 @@ def test_unverified_copies_of_all_stores_are_selected_newest_first(stores: list[
     again = add_stored_snapshot(offsite, NOW - 2 * DAY)
     add_stored_snapshot(local, NOW - DAY, level="restored")
     newest = [add_stored_snapshot(store, NOW).id for store in stores]
-    for unsound in ({"key": None}, {"key": STRANGER}, {"bad": "page 7"}, {"cluster": "prod-b"}):
-        add_stored_snapshot(offsite, NOW + DAY, len(str(unsound)), **unsound)
+    for defect in ({"key": None}, {"key": STRANGER}, {"failure": "page 7"}, {"cluster": "prod-b"}):
+        add_stored_snapshot(offsite, NOW + DAY, len(str(defect)), **defect)
     queue = select_unverified_copies([catalog_of(store) for store in stores], None)
     assert [(entry.id, entry.store) for entry in queue.chosen] == [
         (newest[0], "local"),

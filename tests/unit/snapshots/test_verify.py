@@ -87,9 +87,9 @@ def test_the_contents_of_an_opened_snapshot_are_recorded(store: DirectoryStore) 
     add_stored_snapshot(store)
     assert looked(store, inspector=opens()) == ("opened", "", "opened")
     assert only(store).verified_at == (NOW + HOUR).timestamp()
-    assert [sidecar.mark.contents for sidecar in only(store).sidecars if sidecar.mark and sidecar.mark.contents] == [
-        VerifiedContents(1005, 900, 77, 42)
-    ]
+    assert [
+        sidecar.record.contents for sidecar in only(store).sidecars if sidecar.record and sidecar.record.contents
+    ] == [VerifiedContents(1005, 900, 77, 42)]
 
 
 def test_modified_bytes_mark_a_copy_as_damaged_until_it_passes_again(store: DirectoryStore) -> None:
@@ -98,12 +98,12 @@ def test_modified_bytes_mark_a_copy_as_damaged_until_it_passes_again(store: Dire
     level, bad, _ = looked(store, inspector=opens())
     assert (level, only(store).verified) == ("stored", False)
     assert "modified, by a failing disk or on purpose" in bad
-    assert "by a failing disk or on purpose" in only(store).unsound
+    assert "by a failing disk or on purpose" in only(store).invalid_reason
     flip(store)
     record_verification(
         only(store), store, verify_snapshot_copy(only(store), store, None, inspector=opens()), KEY, NOW + 2 * HOUR
     )
-    assert only(store).unsound == ""
+    assert only(store).invalid_reason == ""
 
 
 def broken(_file: Path, _scratch: Path, _manifest: Manifest) -> SnapshotInspection:
@@ -172,7 +172,7 @@ def test_a_copy_has_the_same_bytes_and_verification_level(store: DirectoryStore,
     for key in (manifest.object, manifest_key(manifest.id), f"bundles/{manifest.id}.age"):
         assert store.get(key) == offsite.get(key)
     entry = only(offsite)
-    assert (entry.level, entry.pinned, entry.unsound) == ("opened", True, "")
+    assert (entry.level, entry.pinned, entry.invalid_reason) == ("opened", True, "")
     assert copied(store, offsite).there_before
 
 
@@ -197,13 +197,13 @@ def test_copying_again_repairs_a_damaged_copy(store: DirectoryStore, offsite: Di
     record_verification(
         only(offsite), offsite, verify_snapshot_copy(only(offsite), offsite, None, inspector=opens()), KEY, NOW + HOUR
     )
-    assert only(offsite).unsound
+    assert only(offsite).invalid_reason
     assert find_snapshots_to_copy(catalog_of(store), catalog_of(offsite)) == [only(store)]
     assert not copied(store, offsite).there_before
-    assert only(offsite).unsound == ""
+    assert only(offsite).invalid_reason == ""
     offsite.delete(manifest.object)
     copied(store, offsite)
-    assert only(offsite).unsound == ""
+    assert only(offsite).invalid_reason == ""
 
 
 def test_copying_again_repairs_a_copy_that_a_drill_found_damaged(
@@ -217,9 +217,9 @@ def test_copying_again_repairs_a_copy_that_a_drill_found_damaged(
     entry, cluster = replace(only(offsite), recovery_target=RecoveryTarget(1005)), specs.cluster()
     outcome = run_drill(Drill(entry, offsite, None, cluster.release))
     assert record_drill(read_repository(cluster, {"offsite": offsite}, TRUSTED), entry, outcome)
-    assert "modified" in only(offsite).unsound
+    assert "modified" in only(offsite).invalid_reason
     assert not copied(store, offsite, at=datetime.now(UTC)).there_before
-    assert only(offsite).unsound == ""
+    assert only(offsite).invalid_reason == ""
     drills = last_drill_metrics([catalog_of(offsite)])
     assert drills is not None
     assert "drill_success 0" in " ".join(f"{sample.name} {sample.value:.0f}" for sample in drills.samples)
@@ -264,7 +264,7 @@ def test_a_manifest_that_was_replaced_meanwhile_is_not_copied(store: DirectorySt
 def test_only_valid_missing_snapshots_are_copied_by_default(store: DirectoryStore, offsite: DirectoryStore) -> None:
     first, second = add_stored_snapshot(store, NOW - 2 * HOUR), add_stored_snapshot(store, NOW - HOUR)
     add_stored_snapshot(store, NOW, key=None)
-    add_stored_snapshot(store, NOW, 1, bad="cut")
+    add_stored_snapshot(store, NOW, 1, failure="cut")
     assert [entry.id for entry in find_snapshots_to_copy(catalog_of(store), catalog_of(offsite))] == [
         first.id,
         second.id,
