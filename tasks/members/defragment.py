@@ -172,14 +172,26 @@ class Defragment:
             f"database: {format_size(status.db_bytes)} -> {format_size(new_status.db_bytes)} of {format_size(quota)}",
             host=host.name,
         )
-        if new_status.db_bytes > QUOTA_FULL_RATIO * quota:
-            raise HealthCheckFailed(
-                f"the database is still full: {format_size(new_status.db_bytes)} of {format_size(quota)}",
-                host=host.name,
-                state="the NOSPACE alarm stays: clients can read and delete, but not write",
-                remedy=f"set etcd.quota to {format_size_setting(2 * new_status.db_bytes)} or more in the cluster file, "
-                f"then run: {self.grow_command}",
-            )
+        check_database_fits_quota(host.name, new_status.db_bytes, quota, self.grow_command)
+
+
+def check_database_fits_quota(host_name: str, db_bytes: int, quota_bytes: int, grow_command: str) -> None:
+    """Check that a defragmented database has room for writes again.
+
+    Args:
+        grow_command: The command that applies a larger quota, for the remedy.
+
+    Raises:
+        HealthCheckFailed: It is still full.
+    """
+    if db_bytes > QUOTA_FULL_RATIO * quota_bytes:
+        raise HealthCheckFailed(
+            f"the database is still full: {format_size(db_bytes)} of {format_size(quota_bytes)}",
+            host=host_name,
+            state="the NOSPACE alarm stays: clients can read and delete, but not write",
+            remedy=f"set etcd.quota to {format_size_setting(2 * db_bytes)} or more in the cluster file, "
+            f"then run: {grow_command}",
+        )
 
 
 _RESTART_WITH_SETTING_SCRIPT = load_script(__file__, "restart_with_setting.sh")

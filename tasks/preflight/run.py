@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from tasks.config.cluster import Cluster
@@ -81,13 +81,20 @@ def blocked_peer_errors(cluster: Cluster, facts: Mapping[str, HostFacts], member
     Args:
         member: Consider only its connections; empty for those between all members.
     """
+    return blocked_connection_errors(cluster, _probe_all_connections(cluster, facts), member)
+
+
+def blocked_connection_errors(
+    cluster: Cluster, attempts_by_host: Mapping[str, Sequence[ConnectionResult]], member: str = ""
+) -> list[Refused]:
+    """The errors of :func:`blocked_peer_errors`, from each host's attempts to connect to the others. Pure."""
     connections = {
         name: [
             attempt
             for attempt in attempts
             if attempt.outcome == "connected" or member in ("", name, attempt.target.host)
         ]
-        for name, attempts in _probe_all_connections(cluster, facts).items()
+        for name, attempts in attempts_by_host.items()
     }
     return [
         Refused(

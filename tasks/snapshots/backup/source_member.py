@@ -134,14 +134,25 @@ def find_snapshot_sources(cluster: Cluster, client_files: ClientCertPaths) -> Sn
     Raises:
         SnapshotError: No member can be read either way.
     """
-    statuses, grpc_errors = _query_members(cluster.members, lambda member: _get_status_over_grpc(member, client_files))
+    return select_snapshot_sources(
+        cluster, lambda member: _get_status_over_grpc(member, client_files), _get_status_over_ssh
+    )
+
+
+def select_snapshot_sources(
+    cluster: Cluster,
+    query_over_grpc: Callable[[Host | MemberEndpoint], MemberStatus],
+    query_over_ssh: Callable[[Host], MemberStatus],
+) -> SnapshotSources:
+    """The decisions of :func:`find_snapshot_sources`; each query returns a member's status, or raises its error."""
+    statuses, grpc_errors = _query_members(cluster.members, query_over_grpc)
     choices = rank_snapshot_sources(statuses)
     grpc_sources = SnapshotSources(
         "stream", "etcd's client port is reachable from here", choices, statuses, grpc_errors
     )
     if choices and (not grpc_errors or any(map(_has_leader, statuses))):
         return grpc_sources
-    ssh_statuses, ssh_errors = _query_members(cluster.hosts, _get_status_over_ssh)
+    ssh_statuses, ssh_errors = _query_members(cluster.hosts, query_over_ssh)
     if ssh_choices := rank_snapshot_sources(ssh_statuses):
         grpc_names = {status.name for status in statuses}
         if choices and ssh_choices[0].name in grpc_names:  # it may have a leader now

@@ -103,7 +103,7 @@ def test_a_member_that_returns_counts_as_connected(tmp_path: Path) -> None:
     assert process.returncode == 0, process.stdout + process.stderr
 
 
-def test_none_fires_in_a_healthy_cluster(tmp_path: Path) -> None:
+def test_no_alert_fires_in_a_healthy_cluster(tmp_path: Path) -> None:
     quiet = [{"series": name, "values": values} for name, values in healthy_series().items()]
     nothing = [
         {"expr": 'ALERTS{severity!="none"}', "eval_time": f"{at}m", "exp_samples": []} for at in (1, 15, 90, 350)
@@ -143,7 +143,7 @@ def test_every_alert_has_a_case_and_a_text() -> None:
     assert sorted(headings) == sorted({alert for alert, _ in alert_names})
 
 
-def test_it_passes_prometheus_s_lint(tmp_path: Path) -> None:
+def test_the_rules_pass_prometheus_s_lint(tmp_path: Path) -> None:
     process = promtool("check", "rules", "--lint=all", "--lint-fatal", written(tmp_path))
     assert process.returncode == 0, process.stdout + process.stderr
 

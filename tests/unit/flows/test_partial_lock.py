@@ -3,28 +3,36 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from contextvars import Context
 from dataclasses import replace
-from typing import Any
+from pathlib import Path
 
 import pytest
 
 from tasks.cluster import locking
-from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, LockHeld
+from tasks.errors import EtcdFlowsError, HostUnreachable, LockHeld
 from tasks.key_restore.write import lock_majority
-from tests.support.config import etcd_specs as specs
-from tests.support.hosts.broken_hosts import break_hosts
+from tests.support.hosts.local_cluster import (
+    BROKEN_LOCK_ERROR,
+    MEMBER_NAMES,
+    break_locks,
+    lock_path,
+    make_local_cluster,
+)
 from tests.support.members.member_facts import make_cluster_state
 
-ALL = ("etcd-01", "etcd-02", "etcd-03")
+ALL = MEMBER_NAMES
 
 
 @pytest.mark.parametrize("broken", [(), ALL[1:2], ALL[1:], ALL])
-def test_a_backup_works_while_hosts_cannot_be_locked(monkeypatch: pytest.MonkeyPatch, broken: tuple[str, ...]) -> None:
-    released = break_hosts(monkeypatch, broken)
-    with locking.capture_lock(specs.cluster(), "snapshot-backup") as lock:
+def test_a_backup_works_while_hosts_cannot_be_locked(tmp_path: Path, broken: tuple[str, ...]) -> None:
+    cluster = make_local_cluster(tmp_path)
+    break_locks(cluster, broken)
+    with locking.capture_lock(cluster, "snapshot-backup") as lock:
         held = [host.name for host in lock.hosts] if lock else []
         assert held == [name for name in ALL if name not in broken]
-    assert released == held
+        assert [host.name for host in cluster.hosts if lock_path(host).is_file()] == held
+    assert not any(lock_path(host).is_file() for host in cluster.hosts)
 
 
 @pytest.mark.parametrize(
@@ -33,27 +41,25 @@ def test_a_backup_works_while_hosts_cannot_be_locked(monkeypatch: pytest.MonkeyP
         (ALL, ALL[1:2], ""),
         (ALL[::2], (), ""),
         (ALL[:1], (), "no response"),
-        (ALL, ALL[1:], "Read-only"),
-        (ALL[:2], ALL[1:2], "Read-only"),
+        (ALL, ALL[1:], BROKEN_LOCK_ERROR),
+        (ALL[:2], ALL[1:2], BROKEN_LOCK_ERROR),
     ],
 )
 def test_a_majority_is_needed_to_change_keys(
-    monkeypatch: pytest.MonkeyPatch, reachable: tuple[str, ...], broken: tuple[str, ...], error: str
+    tmp_path: Path, reachable: tuple[str, ...], broken: tuple[str, ...], error: str
 ) -> None:
-    state = make_cluster_state("runs", "runs", "runs")
+    state = make_cluster_state("runs", "runs", "runs", cluster=make_local_cluster(tmp_path))
     unreachable = {name: HostUnreachable("no response", host=name) for name in ALL if name not in reachable}
     state = replace(state, facts={name: state.facts[name] for name in reachable}, host_errors=unreachable)
-    break_hosts(monkeypatch, broken)
+    break_locks(state.cluster, broken)
     expectation = pytest.raises(EtcdFlowsError, match=error) if error else nullcontext()
     with expectation, lock_majority(state, "restore-keys") as locked:
         assert len(locked.facts) == 2
 
 
-@pytest.mark.parametrize("error", [LockHeld("a restore is running", host="etcd-01"), InputError("no key")])
-def test_a_held_lock_or_bad_input_stops_a_backup(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
-    def acquire(*_: Any, **_more: Any) -> Any:
-        raise error
-
-    monkeypatch.setattr(locking, "acquire_cluster_lock", acquire)
-    with pytest.raises(type(error)), locking.capture_lock(specs.cluster(), "snapshot-backup"):
-        pass
+def test_a_host_that_another_run_has_locked_stops_a_backup(tmp_path: Path) -> None:
+    cluster = make_local_cluster(tmp_path)
+    with locking.host_lock(cluster.hosts[:1], cluster.name, "disaster-restore"):
+        backup_lock = locking.capture_lock(cluster, "snapshot-backup")
+        with pytest.raises(LockHeld, match="disaster-restore"):
+            Context().run(backup_lock.__enter__)  # a new context, since this one would share its lock

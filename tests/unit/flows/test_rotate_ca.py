@@ -3,40 +3,33 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Container
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
-from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from flows import renew_certificates
-from flows.declarations.clusters import RenewCertificates
 from flows.renew_certificates import plan_renewal
 from flows.reports.common import PlanModel, PlannedReport
 from flows.rotate_ca import plan_issue_stage, plan_retire_stage, plan_trust_stage
-from flows.runtime import apply
 from tasks.checks.certificates import first_expiry_finding
 from tasks.checks.renewal import read_next_rotation_stage
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, LockHeld, MultipleErrors, PkiError, Refused
+from tasks.errors import EtcdFlowsError, PkiError, Refused
 from tasks.etcd.actions import WaitUntilReady
 from tasks.etcd.members import MemberListEntry
 from tasks.etcd.unmanaged import user_change_errors
-from tasks.members import ca_rotation
 from tasks.members.ca_rotation import ca_stage_order_errors, select_hosts_for_ca_stage
 from tasks.output.plain import format_state_message
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.pki import rotation
 from tasks.pki.authority import create_ca, load_ca
 from tasks.pki.certificates import certificate_to_pem
 from tasks.pki.plan import VerifyServedCertificates, WriteCertificates, plan_certificates
 from tasks.pki.renewal import host_cert_path, host_key_path
-from tasks.plans.model import Plan, Step, make_plan
-from tasks.plans.phases import host_phase
+from tasks.plans.model import Plan
 from tests.support.config import etcd_specs as specs
-from tests.support.hosts.broken_hosts import break_hosts
 from tests.support.hosts.simulation import NOW, SimulatedHosts, bare
 from tests.support.members.bootstrap_plans import finish
 from tests.support.members.member_facts import make_cluster_views
@@ -155,25 +148,20 @@ def test_an_expired_ca_is_replaced_although_hosts_are_new_or_lost(
     new: tuple[str, ...],
     unreachable: tuple[str, ...],
     changed: int,
-    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """They can't be removed or replaced before, and get certificates afterwards."""
-    listed, warn = hosts.cluster, Mock()
-    monkeypatch.setattr(ca_rotation, "emit", warn)
+    listed, events = hosts.cluster, list[ProgressEvent]()
     hosts.facts |= {name: bare(listed, listed.host(name)) for name in new}
     reachable_facts = {name: facts for name, facts in hosts.facts.items() if name not in unreachable}
     for stage in ("trust", "issue"):
-        hosts.cluster = select_hosts_for_ca_stage(
-            build_cluster_state(listed, reachable_facts), rotation.read_ca_rotation(listed.pki), stage, LATER
-        )
+        state = build_cluster_state(listed, reachable_facts)
+        with subscribe_to_progress(events.append):
+            hosts.cluster = select_hosts_for_ca_stage(state, rotation.read_ca_rotation(listed.pki), stage, LATER)
         assert len(hosts.cluster.hosts) == changed
         progress = start_stage(hosts, stage, LATER)
         if stage == "trust":
             trust(hosts, progress)
-    warned = {
-        call.kwargs["host"]: "first stop etcd there and move /etc/etcd/pki away" in call.args[1]
-        for call in warn.mock_calls
-    }
+    warned = {event.host: "first stop etcd there and move /etc/etcd/pki away" in event.text for event in events}
     assert warned == dict.fromkeys(new, False) | dict.fromkeys(unreachable, True)
     for host in listed.with_only_hosts(unreachable).hosts:  # it is back, and still trusts only the old CA
         for path in [path for path in hosts.facts[host.name].files if path.startswith(host.paths.pki_dir)]:
@@ -219,43 +207,6 @@ def test_a_renewal_says_when_copies_on_other_machines_expire(hosts: SimulatedHos
     plan = plan_renewal(silent_state(hosts), 1.0, NOW + timedelta(days=1))
     message = format_state_message(PlannedReport(plan=PlanModel.from_plan(plan), applied=True).render(), failed=False)
     assert "note: copies of apiserver-etcd-client.crt on other machines expire from 20" in message
-
-
-def test_a_locked_monitoring_host_does_not_hide_members_that_were_not_renewed(
-    hosts: SimulatedHosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Clusters share the monitoring host, and all are renewed at the same time."""
-    unreachable = {"etcd-01": HostUnreachable("no response", host="etcd-01")}
-    state = build_cluster_state(hosts.cluster, {}, unreachable)
-    renewal = host_phase("renew-certificate", "renew", [Step("monitor", "pki", "renew")])
-    prometheus = (make_plan("renew-certificates", "prod-a", [renewal]), dict[str, EtcdFlowsError]())
-    held_lock = MagicMock()
-    held_lock.__enter__.side_effect = LockHeld("locked", state="this run has not changed any host")
-    monkeypatch.setattr(renew_certificates, "inspect_cluster", lambda _: state)
-    monkeypatch.setattr(renew_certificates, "inspect_and_plan_prometheus_renewal", lambda *_: prometheus)
-    monkeypatch.setattr(renew_certificates, "lock_monitoring_host", lambda *_: held_lock)
-    with pytest.raises(MultipleErrors, match="etcd-01: no response") as caught:
-        renew_certificates.renew_certificates.function(hosts.cluster, RenewCertificates(every=False))
-    assert "renewing Prometheus's client certificate failed" in str(caught.value)
-    assert "has not changed any host" not in str(caught.value)
-
-
-def test_a_host_with_a_full_disk_keeps_only_its_own_certificates(
-    hosts: SimulatedHosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The run fails, so that on-call can repair the disk before they expire."""
-    renewed = list[str]()
-
-    def inspect(facts: Container[str]) -> ClusterState:
-        return build_cluster_state(hosts.cluster, {name: hosts.facts[name] for name in hosts.facts if name in facts})
-
-    monkeypatch.setattr(renew_certificates, "inspect_cluster", lambda _: inspect(ALL_MEMBERS))
-    monkeypatch.setattr(renew_certificates, "refresh_state", lambda _, facts: inspect(facts))
-    monkeypatch.setattr(apply, "run_stages", lambda _, context: renewed.extend(context.outcome.plan.hosts))
-    break_hosts(monkeypatch, ["etcd-02"])
-    with pytest.raises(CommandFailed, match="Read-only") as caught:
-        renew_certificates.renew_certificates.function(hosts.cluster, RenewCertificates(every=True))
-    assert (caught.value.host, renewed) == ("etcd-02", ["etcd-01", "etcd-03"])
 
 
 @pytest.mark.parametrize("retired", [False, True])

@@ -58,9 +58,8 @@ def test_only_parameters_that_differ_from_their_option_are_named() -> None:
     assert list(render_parameter_names(CheckCluster.options())) == []
 
 
-def test_a_run_that_is_paused_in_the_middle_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_that_is_paused_in_the_middle_crashes() -> None:
     """Prefect calls no hook for a pause, and fails the run minutes later, as if nobody had approved its plan."""
-    monkeypatch.setattr(prefect_flow, "scheduled_run_skip_reason", str)
 
     def function() -> Report:
         raise Pause

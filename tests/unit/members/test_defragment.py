@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -16,14 +15,18 @@ from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
 from tasks.config.values import parse_size_setting
-from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed, HostUnreachable
+from tasks.errors import EtcdFlowsError, HealthCheckFailed, HostUnreachable
 from tasks.etcd.members import ClusterView
 from tasks.keys.largest_prefixes import find_largest_prefixes
 from tasks.members import defragment
 from tasks.members.defragment import Defragment, SnapshotBeforeCompaction, quota_too_low_errors
 from tasks.members.maintenance import find_largest_prefixes_or_warn, lock_for_maintenance
 from tasks.plans.model import Plan
-from tests.support.hosts.broken_hosts import break_hosts
+from tests.support.hosts.local_cluster import (
+    BROKEN_LOCK_ERROR,
+    break_locks,
+    make_local_cluster,
+)
 from tests.support.hosts.simulation import bare
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_cluster_views, member
 from tests.support.plans.examples import plan_example_maintenance
@@ -125,16 +128,16 @@ def test_the_largest_prefixes_can_be_listed_while_a_host_is_down() -> None:
     ],
 )
 def test_a_host_with_a_full_disk_is_left_out_only_to_clear_the_alarm(
-    monkeypatch: pytest.MonkeyPatch, conditions: tuple[Condition, ...], alarms: list[str], locked_hosts: list[str]
+    tmp_path: Path, conditions: tuple[Condition, ...], alarms: list[str], locked_hosts: list[str]
 ) -> None:
-    state = make_cluster_state(*conditions, alarms=alarms)
+    state = make_cluster_state(*conditions, alarms=alarms, cluster=make_local_cluster(tmp_path))
     lock = lock_for_maintenance(state, plan_maintenance(state, options(every=True)))
-    break_hosts(monkeypatch, ["etcd-02"])
+    break_locks(state.cluster, ["etcd-02"])
     if locked_hosts:
         with lock as locked:
             assert [host.name for host in locked.lock.hosts] == locked_hosts
     else:
-        with pytest.raises(CommandFailed, match="Read-only"), lock:
+        with pytest.raises(EtcdFlowsError, match=BROKEN_LOCK_ERROR), lock:
             pass
 
 
@@ -161,14 +164,9 @@ def test_a_larger_quota_is_not_suggested_while_a_host_is_down() -> None:
     assert first_step.action == SnapshotBeforeCompaction(needed=True, instead="")
 
 
-def test_the_quota_that_a_remedy_names_can_be_set(monkeypatch: pytest.MonkeyPatch) -> None:
-    full = replace(views()[HOSTS[0].name].status, db_bytes=8 << 30, quota_bytes=8 << 30)
-    monkeypatch.setattr(defragment, "get_status_via_etcdctl", lambda _: full)
-    monkeypatch.setattr(defragment, "shell_for_running_member", lambda shell: shell)
-    shell = Mock(host=HOSTS[0])
-    shell.run.return_value.text, shell.run.return_value.stderr = "0", ""
+def test_the_quota_that_a_remedy_names_can_be_set() -> None:
     with pytest.raises(HealthCheckFailed, match="still full") as caught:
-        Defragment(8 << 30, "/var/lib/etcd", "bootstrap-cluster").apply(shell, HOSTS[0], Mock())
+        defragment.check_database_fits_quota("etcd-01", 8 << 30, 8 << 30, "bootstrap-cluster")
     (suggested_quota,) = re.findall(r"set etcd.quota to (.+) or more", caught.value.remedy or "")
     assert parse_size_setting(suggested_quota) == 16 << 30
 

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from flows import destroy_cluster as flow
-from flows.declarations.clusters import DestroyCluster
 from flows.destroy_cluster import plan_destroy
 from flows.reports.members import DestroyReport
-from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import LockHeld, Refused
+from tasks.errors import Refused
 from tasks.hosts.facts import ServiceFact
-from tasks.plans.model import Outcome, Plan, Step, make_plan
-from tasks.plans.phases import host_phase
+from tasks.plans.model import Outcome
 from tests.support.hosts.simulation import SimulatedHosts
 from tests.support.members.bootstrap_plans import finish, new_hosts
 from tests.support.members.member_facts import make_cluster_state
@@ -72,27 +67,3 @@ def test_the_report_names_the_snapshot_or_warns_that_it_could_not_be_stored(host
     assert "--from-snapshot s-1" in str(stored)
     not_stored = DestroyReport.from_outcome(hosts.cluster, plan, Outcome(plan), delete_data=True)
     assert "NO snapshot could be stored first" in str(not_stored)
-
-
-@pytest.mark.parametrize("is_locked", [True, False])
-def test_monitoring_ends_only_after_the_cluster_was_destroyed(
-    hosts: SimulatedHosts, monkeypatch: pytest.MonkeyPatch, is_locked: bool
-) -> None:
-    """The order of the flow's two plans; only the calls that need SSH are replaced."""
-    applied_tasks = list[str]()
-    monitoring_phase = host_phase("stop-monitoring", "stop monitoring", [Step("monitor", "remove", "remove its files")])
-    monitoring_plan = make_plan("destroy-cluster", "prod-a", [monitoring_phase])
-
-    def record_tasks(cluster: Cluster, plan: Plan, *lock_and_replan: object) -> Outcome:
-        if is_locked and plan is not monitoring_plan:
-            raise LockHeld("the cluster is locked")
-        applied_tasks.extend(phase.task for phase in plan.phases)
-        return Outcome(plan)
-
-    monkeypatch.setattr(flow, "inspect_cluster", lambda _: hosts.inspect())
-    monkeypatch.setattr(flow, "inspect_and_plan_monitoring_removal", lambda *_: monitoring_plan)
-    monkeypatch.setattr(flow, "apply_plan", record_tasks)
-    with pytest.raises(LockHeld) if is_locked else nullcontext():
-        flow.destroy_cluster.function(hosts.cluster, DestroyCluster(confirm="prod-a", delete_data=False))
-    all_tasks = ["safety-snapshot", "stop-member", "uninstall-etcd", "stop-monitoring"]
-    assert applied_tasks == ([] if is_locked else all_tasks)

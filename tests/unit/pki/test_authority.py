@@ -304,7 +304,7 @@ def test_the_hosts_ca_is_imported_but_never_replaces_another(tmp_path: Path) -> 
         import_ca_certificate(make_pki(tmp_path / "d"), theirs.issue(LEAF, NOW).cert_pem)
 
 
-def test_adopted_bundle_signs_with_its_first(tmp_path: Path) -> None:
+def test_an_adopted_ca_bundle_signs_with_its_first_certificate(tmp_path: Path) -> None:
     first_ca = create_ca(make_pki(tmp_path / "a"), "a", NOW)
     second_ca = create_ca(make_pki(tmp_path / "b"), "b", NOW)
     adopted = import_ca_certificate(make_pki(tmp_path / "c"), first_ca.cert_pem + second_ca.cert_pem)

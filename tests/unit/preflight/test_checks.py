@@ -362,21 +362,21 @@ def test_unknown_waivers_are_refused() -> None:
 
 
 @pytest.mark.parametrize("outcome", ["timeout", "no-route", "refused"])
-def test_blocked_peer_ports_are_refused(monkeypatch: pytest.MonkeyPatch, outcome: str) -> None:
+def test_blocked_peer_ports_are_refused(outcome: str) -> None:
     """A restore or a replacement would fail after it has stopped members. One that refuses all has only stopped."""
     scenario = PreflightScenario(plain())
     for kind in ("peer", "client"):
         for host in ("etcd-02", "etcd-01"):
             scenario.outcomes[host, "etcd-03", kind] = {"outcome": "refused", "ms": None}
-    monkeypatch.setattr(run, "_probe_all_connections", lambda *_: scenario.knocks())
-    assert run.blocked_peer_errors(scenario.cluster, scenario.facts) == []
+    assert run.blocked_connection_errors(scenario.cluster, scenario.knocks()) == []
     scenario = PreflightScenario(plain())
     knock("peer", outcome)(scenario)
-    monkeypatch.setattr(run, "_probe_all_connections", lambda *_: scenario.knocks())
     for member in ("", "etcd-02", "etcd-03"):
-        messages = [error.message for error in run.blocked_peer_errors(scenario.cluster, scenario.facts, member)]
+        messages = [
+            error.message for error in run.blocked_connection_errors(scenario.cluster, scenario.knocks(), member)
+        ]
         assert [text.partition(" at ")[0] for text in messages] == ["does not reach etcd-03"]
-    assert run.blocked_peer_errors(scenario.cluster, scenario.facts, "etcd-01") == []
+    assert run.blocked_connection_errors(scenario.cluster, scenario.knocks(), "etcd-01") == []
 
 
 def test_a_full_disk_does_not_keep_a_member_from_the_change_that_frees_it() -> None:

@@ -48,7 +48,7 @@ def output(*extra_lines: str) -> bytes:
     return "\n".join([*rows, *extra_lines, ""]).encode()
 
 
-def test_least_output_leaves_the_rest_unknown() -> None:
+def test_minimal_probe_output_leaves_other_facts_unknown() -> None:
     probe = parse_host_probe(QUERY, output())
     assert [probe.sockets, probe.addresses, probe.fsync_ms, probe.timesync] == [None] * 4
     assert probe.paths["/opt/bin"].options == {"rw", "relatime"}

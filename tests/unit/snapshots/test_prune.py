@@ -254,7 +254,7 @@ def test_a_manual_backup_leaves_removals_to_scheduled_ones(
     assert len(catalog_of(store).entries) == (2 if applied else 3)
 
 
-def test_no_name_removes_the_newest_the_last_verified_or_a_pinned_one(store: DirectoryStore) -> None:
+def test_the_newest_the_last_verified_and_pinned_snapshots_cannot_be_removed_by_name(store: DirectoryStore) -> None:
     pinned = add_stored_snapshot(store, NOW - 4 * DAY, pinned=True)
     verified = add_stored_snapshot(store, NOW - 3 * DAY, level="opened")
     damaged = add_stored_snapshot(store, NOW - 2 * DAY, pinned=True)

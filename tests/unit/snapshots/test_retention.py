@@ -268,7 +268,7 @@ def test_the_oldest_of_a_day_stays_and_today_does_not_replace_it() -> None:
     ]
 
 
-def test_a_verified_one_stays_instead_of_the_oldest() -> None:
+def test_a_verified_snapshot_is_kept_instead_of_the_oldest() -> None:
     day = [
         candidate_at("2026-11-23 02:00"),
         candidate_at("2026-11-23 06:00", verified=True),

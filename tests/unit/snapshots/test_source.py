@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.config.cluster import Host
+from tasks.config.cluster import Host, MemberEndpoint
 from tasks.errors import HostUnreachable
 from tasks.etcd.members import MAX_HASHED_BYTES, MemberStatus
 from tasks.keys import apply
@@ -86,47 +86,41 @@ def test_a_local_member_is_reached_on_the_port_that_it_runs_with(monkeypatch: py
 
 
 @pytest.mark.parametrize(("elsewhere", "method"), [("a", "host"), ("0", "stream"), (None, "stream")])
-def test_an_isolated_member_is_not_read_while_the_others_serve(
-    monkeypatch: pytest.MonkeyPatch, elsewhere: str | None, method: str
-) -> None:
+def test_an_isolated_member_is_not_read_while_the_others_serve(elsewhere: str | None, method: str) -> None:
     """Only its client port can be reached from here, and SSH works everywhere."""
     cluster = specs.cluster(*(specs.host(name) for name in "abc"))
     statuses = {"c": member("c", 100, leader_id="0")}
     if elsewhere is not None:
         statuses |= {name: member(name, 100 if elsewhere == "0" else 900, leader_id=elsewhere) for name in "ab"}
 
-    def status_over_grpc(host: Host, *_: object) -> Any:
+    def status_over_grpc(host: Host | MemberEndpoint) -> Any:
         if host.name != "c":
             raise HostUnreachable("no response", host=host.name)
         return statuses["c"]
 
-    def status_over_ssh(host: Host, *_: object) -> Any:
+    def status_over_ssh(host: Host) -> Any:
         if host.name not in statuses:
             raise HostUnreachable("no response", host=host.name)
         return statuses[host.name]
 
-    monkeypatch.setattr(source_member, "_get_status_over_grpc", status_over_grpc)
-    monkeypatch.setattr(source_member, "_get_status_over_ssh", status_over_ssh)
-    sources = source_member.find_snapshot_sources(cluster, Any)  # type: ignore[arg-type]
+    sources = source_member.select_snapshot_sources(cluster, status_over_grpc, status_over_ssh)
     assert sources.method == method
     assert sources.choices[0].name == ("b" if method == "host" else "c")
 
 
-def test_a_member_that_has_a_leader_again_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_has_a_leader_again_is_streamed() -> None:
     """The leader's host was lost a moment ago."""
     cluster = specs.cluster(*(specs.host(name) for name in "abc"))
 
     def ask(leader: str) -> Any:
-        def status(host: Host, *_: object) -> MemberStatus:
+        def status(host: Host) -> MemberStatus:
             if host.name == "a":
                 raise HostUnreachable("no response", host="a")
             return member(host.name, 100, leader_id=leader)
 
         return status
 
-    monkeypatch.setattr(source_member, "_get_status_over_grpc", ask("0"))
-    monkeypatch.setattr(source_member, "_get_status_over_ssh", ask("b"))
-    sources = source_member.find_snapshot_sources(cluster, Any)  # type: ignore[arg-type]
+    sources = source_member.select_snapshot_sources(cluster, ask("0"), ask("b"))
     assert (sources.method, [choice.name for choice in sources.choices]) == ("stream", ["c", "b"])
 
 
