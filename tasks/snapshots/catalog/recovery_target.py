@@ -2,7 +2,7 @@
 
 A snapshot contains every revision since the cluster's last compaction: without its later changes, it has an earlier
 state. With the stored changes after it (:mod:`tasks.snapshots.catalog.segments`), it has any later state. See
-:mod:`.rebuild`.
+:mod:`tasks.snapshots.download.rebuild`.
 """
 
 from __future__ import annotations
