@@ -134,9 +134,8 @@ class DatabaseEdits:
     clear_alarms: bool = False
     disable_auth: bool = False  # whether to turn authentication off; users and roles are kept
     enable_auth: bool = False
-    drop_history: bool = (
-        False  # whether to keep only the newest record of each key, see :mod:`tasks.snapshots.download.rebuild`
-    )
+    # Whether to keep only the newest record of each key, see :mod:`tasks.snapshots.download.rebuild`.
+    drop_history: bool = False
     admins: tuple[str, ...] = ()  # users that get the role root and no password: they log in with their certificates
 
     def __bool__(self) -> bool:
