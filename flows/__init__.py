@@ -1,1 +1,4 @@
-"""One module per flow. Each reads like the runbook that it automates."""
+"""One module per flow, which reads like the runbook that it automates.
+
+``join_member`` and ``bootstrap_from_snapshot`` are runbooks that flows call. ``for_prefect`` has all flows for Prefect.
+"""

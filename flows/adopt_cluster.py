@@ -17,6 +17,7 @@ from tasks.cluster.locking import cluster_lock
 from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_safety_snapshot
 from tasks.config.cluster import Cluster
 from tasks.etcd.previous_setup import cluster_with_previous_units
+from tasks.members import adoption_phases as phases
 from tasks.members.adoption import (
     Adoption,
     AdoptionState,
@@ -24,16 +25,6 @@ from tasks.members.adoption import (
     inspect_previous_units,
     list_adoption_notes,
     prepare_adoption,
-)
-from tasks.members.adoption_phases import (
-    adopt_member,
-    prepare_hosts,
-    record_adoption,
-    record_data_dirs,
-    restrict_peers,
-    save_previous_setup,
-    switch_interrupted_members,
-    verify_members_healthy,
 )
 from tasks.members.bootstrap import ClusterIdentity
 from tasks.members.publish import publish_members_after_adoption
@@ -73,17 +64,17 @@ def plan_adoption(adoption: Adoption, accept: Collection[str] = ()) -> Plan:
     """Return the phases that are left until all members have the setup of the cluster file."""
     running = adoption.state.running
     safety_snapshot = plan_safety_snapshot(running, accept, "before the cluster was adopted")
-    phases = [
+    parts = [
         *([safety_snapshot] if running.quorum else []),  # an interrupted run may have stopped too many members
-        save_previous_setup(adoption),
-        *record_data_dirs(adoption),
-        prepare_hosts(adoption),
-        switch_interrupted_members(adoption),
+        phases.save_previous_setup(adoption),
+        *phases.record_data_dirs(adoption),
+        phases.prepare_hosts(adoption),
+        phases.switch_interrupted_members(adoption),
         plan_pending_restart_hooks(adoption.cluster, adoption.state.managed_facts),
-        verify_members_healthy(adoption),
-        *(adopt_member(adoption, host) for host in adoption.hosts_to_switch),  # one that fails is rolled back
-        *(restrict_peers(adoption, host) for host in adoption.unfinished_hosts),
-        record_adoption(adoption),
+        phases.verify_members_healthy(adoption),
+        *(phases.adopt_member(adoption, host) for host in adoption.hosts_to_switch),  # one that fails is rolled back
+        *(phases.restrict_peers(adoption, host) for host in adoption.unfinished_hosts),
+        phases.record_adoption(adoption),
     ]
     notes = list_adoption_notes(adoption)
-    return make_plan(FLOW, adoption.cluster.name, phases, notes, authority=adoption.pki.authority)
+    return make_plan(FLOW, adoption.cluster.name, parts, notes, authority=adoption.pki.authority)

@@ -29,7 +29,8 @@ from tasks.pki.authority import CertificateAuthority, load_ca_without_key
 from tasks.plans.model import Phase, Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
 from tasks.preflight.checks import validate_waiver_names
-from tasks.preflight.run import add_waiver_notes, check_no_host_errors
+from tasks.preflight.run import add_waiver_notes, check_preflight_passed
+from tasks.restore.checks import is_created_from_snapshot
 from tasks.restore.hooks import pending_hook_names, plan_post_verification_hooks
 from tasks.run import TaskCall
 
@@ -43,17 +44,18 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
 
     state = inspect_cluster(cluster)
     file_version = state.cluster.release.version
-    state = replace(
-        state, cluster=with_installed_version(state.cluster, state.facts)
-    )  # only upgrade-cluster changes it
+    # Members keep their version: only upgrade-cluster changes it.
+    state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
     checks.check_cluster_can_be_created(state)
-    if not snapshot_request and checks.can_only_start_members(state):
-        return start_stopped_members(state, plan_only=options.plan_only)
-    checks.check_all_hosts_reachable(state, waived_checks)
-    if not snapshot_request:
+    if snapshot_request:
+        checks.check_all_hosts_reachable(state, waived_checks)
+        if not is_created_from_snapshot(state, snapshot_request.request):
+            return bootstrap_from_snapshot(state, snapshot_request, waived_checks)
+    elif checks.can_only_start_members(state):
+        return start_stopped_members_then_refuse(state, plan_only=options.plan_only)
+    else:
+        checks.check_all_hosts_reachable(state, waived_checks)
         checks.check_no_backups_ignored(state, options.accept)
-    elif report := bootstrap_from_snapshot(state, snapshot_request, waived_checks):
-        return report
 
     identity = ClusterIdentity.generate()
 
@@ -63,12 +65,12 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
             return plan_bootstrap(current_state, load_ca_without_key(cluster), identity, options.accept)
 
     plan = TaskCall("compute-plan", "compute plan", lambda: compute_plan(state.facts)).run()
-    findings = checks.run_preflight(state, plan, waived_checks, plan_only=options.plan_only)
+    findings = checks.run_preflight_for_plan(state, plan, waived_checks, plan_only=options.plan_only)
     plan = checks.note_kept_version(add_waiver_notes(plan, findings), state, file_version, plan_only=options.plan_only)
     publish_plan(plan)
     if options.plan_only:
         return report_bootstrap_plan(plan, findings)
-    check_no_host_errors(findings, {})
+    check_preflight_passed(findings)
 
     outcome = apply_plan(state.cluster, plan, cluster_lock(state.cluster, FLOW), compute_plan)
     return report_bootstrap(state, plan, findings, outcome)
@@ -98,7 +100,7 @@ def plan_bootstrap(
     return make_plan(FLOW, state.cluster.name, parts, changes.notes, changes.certificates.authority)
 
 
-def start_stopped_members(state: ClusterState, *, plan_only: bool) -> BootstrapReport:
+def start_stopped_members_then_refuse(state: ClusterState, *, plan_only: bool) -> BootstrapReport:
     """Start the members that have current data, although other hosts need more: this may restore the quorum.
 
     Raises:

@@ -7,6 +7,7 @@ its own identity, and its revisions are not raised, since no client knows them.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,14 +23,14 @@ from tasks.config.cluster import Cluster
 from tasks.config.commands import set_current_cluster
 from tasks.config.load import load_cluster
 from tasks.errors import InputError
-from tasks.members.bootstrap_checks import run_preflight
+from tasks.members.bootstrap_checks import run_preflight_for_plan
 from tasks.overrides import Override
 from tasks.plans.executor import stop_with_state
 from tasks.plans.model import Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
-from tasks.preflight.run import add_waiver_notes, check_no_host_errors
+from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.restore import phases
-from tasks.restore.checks import check_hosts_can_restore, is_created_from_snapshot
+from tasks.restore.checks import check_hosts_can_restore
 from tasks.restore.fetch_source import check_store_configured
 from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.notes import restore_notes
@@ -48,25 +49,23 @@ class SnapshotRequest(NamedTuple):
 
 def bootstrap_from_snapshot(
     state: ClusterState, snapshot_request: SnapshotRequest, waived_checks: Iterable[str]
-) -> RestoreReport | None:
-    """Create the cluster. Returns None if an earlier run has done so; the ordinary bootstrap then does the rest.
+) -> RestoreReport:
+    """Create the cluster on hosts that have no data.
 
     Raises:
-        Refused: The hosts already have other data, or a check of the snapshot or a host has failed.
+        Refused: A check of the snapshot or a host has failed.
     """
     owner, request = snapshot_request
-    if is_created_from_snapshot(state, request):
-        return None
     with restore_scratch_dir(state.cluster) as scratch:
         source = fetch_source_of(owner, state.cluster, request, scratch)
         restore = prepare_restore(state, source, request, scratch)
         plan = plan_bootstrap_from_snapshot(restore)
-        findings = run_preflight(state, plan, waived_checks)
+        findings = run_preflight_for_plan(state, plan, waived_checks)
         plan = add_waiver_notes(plan, findings)
         publish_plan(plan)
         if request.plan_only:
             return RestoreReport(plan=PlanModel.from_plan(plan), applied=False)
-        check_no_host_errors(findings, {})
+        check_preflight_passed(findings)
 
         outcome = apply_plan(
             restore.cluster,
@@ -114,11 +113,12 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
                 remedy="add --from-snapshot latest, or omit these options",
             )
         return None
-    is_file = "/" in name or Path(name).is_file()
-    choice = SnapshotChoice("" if is_file else name, name if is_file else "", options.store, option="--from-snapshot")
+    choice = SnapshotChoice(snapshot=name, store=options.store, option="--from-snapshot")
+    if "/" in name or Path(name).is_file():
+        choice = replace(choice, snapshot="", file=name)
     owner = load_cluster(options.from_cluster).cluster if options.from_cluster else cluster
     check_store_configured(owner, choice)
-    set_current_cluster(cluster)
+    set_current_cluster(cluster)  # loading the owner's file has made messages be about that cluster
     accept = (*options.accept, Override.OTHER_CLUSTER, Override.NO_BUMP) if options.clone else options.accept
     request = RestoreRequest(choice, accept, plan_only=options.plan_only, creates_cluster=True, clone=options.clone)
     return SnapshotRequest(owner, request)

@@ -36,7 +36,7 @@ FLOW = DisasterRestore.flow.name
 
 @cluster_flow(DisasterRestore, on_interrupted=publish_interruption)
 def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreReport:
-    approval = confirm_or_ask_for_approval(cluster, options)
+    approval = confirm_or_ask_for_approval(cluster, options)  # None if the run is confirmed
     request = _build_request(options, approval)
     check_request(cluster, request)
 
@@ -60,8 +60,8 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
             cluster_lock(restore.cluster, FLOW),
             lambda facts: plan_restore(refresh_restore(restore, facts)),
             exact=True,
-            approval=approval and replace(approval, snapshot=restore.data.source.name),
-            around=partial(publish_start_and_failure, restore),
+            approval=replace(approval, snapshot=restore.data.source.name) if approval else None,
+            while_applying=partial(publish_start_and_failure, restore),
         )
     return report_restore(restore, outcome)
 

@@ -28,11 +28,11 @@ from tasks.members import join_phases as phases
 from tasks.members.bootstrap import ClusterIdentity
 from tasks.members.checks import check_host_reachable, find_host
 from tasks.members.join import MemberJoin, check_member_network, list_join_notes, prepare_join, run_join_preflight
-from tasks.members.publish import publish_members_after_join
+from tasks.members.publish import update_targets_and_read_members
 from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
-from tasks.preflight.run import add_waiver_notes, check_no_host_errors
+from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 
 
 def join_member(
@@ -44,7 +44,8 @@ def join_member(
         waived: The preflight checks of add-member whose errors are ignored.
         accept: The safety checks of replace-member that are overridden.
     """
-    flow, host, identity = options.flow.name, find_host(cluster, options.member), ClusterIdentity.generate()
+    flow = options.flow.name
+    host = find_host(cluster, options.member)
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
     state = inspect_cluster(cluster)
@@ -52,6 +53,7 @@ def join_member(
     warn_unreachable_hosts(state.host_errors)
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
+    identity = ClusterIdentity.generate()  # for a cluster of another tool, which has no timeline yet
 
     def plan_from(state: ClusterState) -> Plan:
         if join := prepare_join(flow, state, host, load_ca_without_key(reachable), identity):
@@ -69,11 +71,11 @@ def join_member(
     publish_plan(plan)
     if options.plan_only or plan.empty:
         return JoinReport.not_applied(plan, host)
-    check_no_host_errors(findings, {})
+    check_preflight_passed(findings)
 
     started, lock = time.monotonic(), cluster_lock(reachable, flow)
     outcome = apply_plan(reachable, plan, lock, lambda facts: plan_from(refresh_state(state, facts)), exact=True)
-    members = publish_members_after_join(state.cluster, reachable)
+    members = update_targets_and_read_members(state.cluster, reachable)
     return JoinReport.from_outcome(plan, host, outcome, members, seconds=time.monotonic() - started)
 
 

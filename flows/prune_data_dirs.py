@@ -12,7 +12,7 @@ from flows.reports.members import PruneDataDirsReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.facts import warn_unreachable_hosts
+from tasks.cluster.facts import raise_host_errors, warn_unreachable_hosts
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.metrics import publish_host_metrics
@@ -22,12 +22,11 @@ from tasks.members.old_data_dirs import (
     DataDirPruning,
     find_old_data,
     list_pruning_notes,
-    remove_old_data,
-    store_old_data,
+    plan_old_data_removal,
+    plan_old_data_storage,
 )
 from tasks.plans.model import Plan, make_plan
 from tasks.plans.render import publish_plan
-from tasks.preflight.run import check_no_host_errors
 from tasks.run import TaskCall
 
 FLOW = PruneDataDirs.flow.name
@@ -39,7 +38,7 @@ def prune_data_dirs(cluster: Cluster, options: PruneDataDirs) -> PruneDataDirsRe
         check_confirmation(cluster, options.confirm)
     state = inspect_cluster(cluster)
     if not state.facts:
-        check_no_host_errors((), state.host_errors)
+        raise_host_errors(state.host_errors)
     warn_unreachable_hosts(state.host_errors)
     pruning = find_old_data(state, options.keep)
     plan = plan_pruning(pruning, options.accept)
@@ -59,7 +58,7 @@ def prune_data_dirs(cluster: Cluster, options: PruneDataDirs) -> PruneDataDirsRe
 def plan_pruning(pruning: DataDirPruning, accept: Collection[str] = ()) -> Plan:
     """Return the phases that remove the old directories; none is removed before all are stored."""
     phases = [
-        store_old_data(pruning, accept),
-        remove_old_data(pruning),
+        plan_old_data_storage(pruning, accept),
+        plan_old_data_removal(pruning),
     ]
     return make_plan(FLOW, pruning.state.cluster.name, phases, list_pruning_notes(pruning))

@@ -18,18 +18,14 @@ from tasks.cluster.inspect import refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.config.cluster import Cluster
 from tasks.hosts.facts import HostFacts
+from tasks.members import removal_phases as phases
 from tasks.members.checks import find_host
 from tasks.members.removal import (
     MemberRemoval,
-    compare_members,
     format_removal_next_step,
     inspect_for_removal,
     list_removal_notes,
-    move_leadership_away,
     prepare_removal,
-    remove_from_member_list,
-    stop_removed_member,
-    uninstall_removed_member,
 )
 from tasks.plans.model import Plan, make_plan
 from tasks.plans.render import publish_plan
@@ -59,11 +55,11 @@ def remove_member(cluster: Cluster, options: RemoveMember) -> RemovalReport:
 
 def plan_removal(removal: MemberRemoval) -> Plan:
     """Return the phases that are left until the member is removed and uninstalled."""
-    phases = [
-        compare_members(removal),
-        move_leadership_away(removal),
-        remove_from_member_list(removal),
-        stop_removed_member(removal),
-        uninstall_removed_member(removal),
+    parts = [
+        phases.compare_members(removal),
+        phases.move_leadership_away(removal),
+        phases.remove_from_member_list(removal),
+        phases.stop_removed_member(removal),
+        phases.uninstall_removed_member(removal),
     ]
-    return make_plan(FLOW, removal.state.cluster.name, phases, list_removal_notes(removal))
+    return make_plan(FLOW, removal.state.cluster.name, parts, list_removal_notes(removal))

@@ -13,6 +13,7 @@ from flows.declarations.clusters import RenewCertificates
 from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
+from tasks.cluster.facts import raise_host_errors
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.monitoring_lock import lock_monitoring_host
@@ -32,14 +33,15 @@ from tasks.pki.plan import plan_certificates
 from tasks.pki.renewal import RENEW_AT_HALF_LIFETIME
 from tasks.plans.model import Plan, concatenate_plans, make_plan
 from tasks.plans.render import publish_plan
-from tasks.preflight.run import check_no_host_errors
 
 FLOW = RenewCertificates.flow.name
+#: With ``--all``, a certificate is renewed even if its whole lifetime is left.
+RENEW_ALL = 1.0
 
 
 @cluster_flow(RenewCertificates)
 def renew_certificates(cluster: Cluster, options: RenewCertificates) -> PlannedReport:
-    renew_at = 1.0 if options.every else RENEW_AT_HALF_LIFETIME
+    renew_at = RENEW_ALL if options.every else RENEW_AT_HALF_LIFETIME
     state = inspect_cluster(cluster)
     cluster = state.cluster
     member_plan = plan_renewal(state, renew_at, datetime.now(UTC))
@@ -52,10 +54,11 @@ def renew_certificates(cluster: Cluster, options: RenewCertificates) -> PlannedR
     # A host that is down or can't be locked keeps its certificates. It fails the run only after the others have theirs.
     host_errors = dict(state.host_errors)
     members = select_hosts_with_certificates(state)
-    lock = cluster_lock(members, FLOW, cluster.quorum, host_errors)
-    if apply_plan(
+    lock = cluster_lock(members, FLOW, cluster.quorum, host_errors)  # adds the errors of hosts that it leaves out
+    outcome = apply_plan(
         members, member_plan, lock, lambda facts: plan_renewal(refresh_state(state, facts), renew_at, datetime.now(UTC))
-    ):
+    )
+    if outcome:
         publish_certificate_metrics(cluster, [host.name for host in members.hosts])
 
     try:
@@ -65,7 +68,7 @@ def renew_certificates(cluster: Cluster, options: RenewCertificates) -> PlannedR
         error.state = "the reachable members have valid certificates; renewing Prometheus's client certificate failed"
         monitoring_errors["monitoring"] = error
 
-    check_no_host_errors((), host_errors | monitoring_errors)
+    raise_host_errors(host_errors | monitoring_errors)
     return PlannedReport(plan=PlanModel.from_plan(plan), applied=not plan.empty)
 
 

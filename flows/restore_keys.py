@@ -31,9 +31,8 @@ from tasks.key_restore.write import KeyRestore, check_key_restore_allowed, lock_
 from tasks.keys.apply import KeyWriteProgress
 from tasks.keys.plan import KeyRestorePolicy, key_plans_dir, load_key_plan
 from tasks.keys.selection import build_key_selection, select_all_keys
-from tasks.pki.state_dir import cluster_state_dir
+from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.plans.model import Plan, make_plan
-from tasks.snapshots.verify.integrity import hold_local_command_lock
 
 FLOW = RestoreKeys.flow.name
 
@@ -52,7 +51,7 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
     else:
         selection = build_key_selection(*options.selectors, options.kubernetes_prefix)
     if bool(options.snapshot) == bool(options.undo):
-        raise InputError("the state to restore was not specified, or twice", remedy="add --from latest, or --undo")
+        raise InputError("exactly one of --from and --undo is required", remedy="add --from latest, or --undo")
     policy = KeyRestorePolicy(options.on_conflict, options.delete_extra, options.with_leased, options.accept)
     source = KeySource(options.snapshot, "", options.store, options.scratch)
     undo = find_changes(cluster, selection, options.undo) if options.undo else None

@@ -14,6 +14,7 @@ from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
+from tasks.cluster.facts import raise_host_errors
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.state import ClusterState
@@ -32,9 +33,10 @@ from tasks.pki.rotation import (
 )
 from tasks.plans.model import Plan, make_plan
 from tasks.plans.render import publish_plan
-from tasks.preflight.run import check_no_host_errors
 
 FLOW = RotateCa.flow.name
+#: Share of its lifetime below which a certificate of the new CA is issued again; those of the old CA always are.
+RENEW_ONLY_IF_NEARLY_EXPIRED = 0.01
 
 
 @cluster_flow(RotateCa)
@@ -46,22 +48,24 @@ def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedReport:
     rotation = read_ca_rotation(cluster.pki)
     cluster = ca_rotation.select_hosts_for_ca_stage(state, rotation, stage, datetime.now(UTC))
     state = replace(state, cluster=cluster)
-    check_no_host_errors(
-        (), {host.name: state.host_errors[host.name] for host in cluster.hosts if host.name in state.host_errors}
+    raise_host_errors(
+        {host.name: state.host_errors[host.name] for host in cluster.hosts if host.name in state.host_errors}
     )
     raise_if_errors(ca_rotation.ca_stage_order_errors(state, rotation, stage))
 
     rotation = prepare_rotation_stage(cluster.pki, cluster.name, rotation, stage, datetime.now(UTC))
-    plan_stage = {"trust": plan_trust_stage, "issue": plan_issue_stage, "retire": plan_retire_stage}[stage]
-    plan = plan_stage(state, rotation, datetime.now(UTC))
+    plan_rotation = {"trust": plan_trust_stage, "issue": plan_issue_stage, "retire": plan_retire_stage}[stage]
+    plan = plan_rotation(state, rotation, datetime.now(UTC))
     publish_plan(plan)
     if options.plan_only:
         return PlannedReport(plan=PlanModel.from_plan(plan), applied=False)
 
+    # This machine's files: first the new CA, so that no host trusts one whose key is lost; its ca.crt follows the
+    # hosts.
     save_rotation_stage(cluster.pki, rotation, stage)
     lock = cluster_lock(cluster, FLOW)
     outcome = apply_plan(
-        cluster, plan, lock, lambda facts: plan_stage(refresh_state(state, facts), rotation, datetime.now(UTC))
+        cluster, plan, lock, lambda facts: plan_rotation(refresh_state(state, facts), rotation, datetime.now(UTC))
     )
     if stage != "issue":
         write_local_ca_bundle(cluster.pki, rotation, retire=stage == "retire")
@@ -86,7 +90,7 @@ def plan_trust_stage(state: ClusterState, rotation: CaRotation, now: datetime) -
 def plan_issue_stage(state: ClusterState, rotation: CaRotation, now: datetime) -> Plan:
     """Stage 2: give one member after the other certificates from the new CA, without a restart."""
     cluster = state.cluster
-    pki = plan_certificates(cluster, state.facts, rotation.signer, now=now, renew_at=0.01)
+    pki = plan_certificates(cluster, state.facts, rotation.signer, now=now, renew_at=RENEW_ONLY_IF_NEARLY_EXPIRED)
     rollout = plan_certificate_rollout(cluster, state.facts, pki.steps, has_quorum=state.quorum is not None)
     notes = [*ca_rotation.issue_stage_notes(cluster), *pki.notes]
     return make_plan(FLOW, cluster.name, rollout, notes, authority=pki.authority)

@@ -6,9 +6,10 @@ through ``zstd`` and ``age``, copy it to each store, compare the checksums, and 
 To follow a backup through the source:
 
 1. :mod:`tasks.snapshots.backup.phases`: what each phase of :func:`plan_backup` does.
-2. :mod:`tasks.snapshots.backup.take_snapshot`: one member after the other; first the data, then the signed manifest.
-3. :mod:`tasks.snapshots.backup.pipeline`: the stream from the member through zstd and age to the stores.
-4. :mod:`tasks.cluster.backup`: the lock, the events and the metrics.
+2. :mod:`tasks.snapshots.backup.run`: the progress, and the release of the lock once one store has the snapshot.
+3. :mod:`tasks.snapshots.backup.take_snapshot`: one member after the other; first the data, then the signed manifest.
+4. :mod:`tasks.snapshots.backup.pipeline`: from the member through zstd and age to a temporary file, which all stores
+read.
 """
 
 from __future__ import annotations

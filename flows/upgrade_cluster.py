@@ -14,7 +14,7 @@ from flows.reports.common import PlanModel
 from flows.reports.upgrade import UpgradeReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.facts import add_lost_host_remedies
+from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.safety_snapshot import check_safety_snapshot_store
@@ -24,10 +24,14 @@ from tasks.members.plan import plan_hash_comparison
 from tasks.overrides import Override
 from tasks.plans.model import Phase, Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
-from tasks.preflight.run import check_no_host_errors
 from tasks.upgrades import phases
 from tasks.upgrades.recovery import plan_upgrade_repair, roll_back_all_members
-from tasks.upgrades.verification import report_upgraded_members, verify_upgrade_repair, verify_version_change
+from tasks.upgrades.verification import (
+    verify_and_publish_members,
+    verify_members_unchanged,
+    verify_upgrade_repair,
+    verify_version_change,
+)
 from tasks.upgrades.versions import (
     VersionChange,
     check_no_downgrade,
@@ -44,7 +48,7 @@ def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeReport:
     check_target_version_set(cluster)
     state = inspect_cluster(cluster)
     cluster = state.cluster
-    check_no_host_errors((), add_lost_host_remedies(cluster, state.facts, dict(state.host_errors)))
+    raise_host_errors(add_lost_host_remedies(cluster, state.facts, dict(state.host_errors)))
     plan = plan_upgrade(state, options.accept)
     if not options.downgrade:
         check_no_downgrade(state)
@@ -61,7 +65,7 @@ def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeReport:
         lambda facts: plan_upgrade(refresh_state(state, facts), options.accept),
         fetch_releases=partial(phases.fetch_upgrade_releases, state),
     )
-    report_upgraded_members(cluster)
+    verify_and_publish_members(cluster)
     return UpgradeReport(plan=PlanModel.from_plan(plan), applied=True, version=cluster.release.version)
 
 
@@ -72,32 +76,38 @@ def plan_upgrade(state: ClusterState, accept: Collection[str] = ()) -> Plan:
         Refused: The members are not healthy, or the version must not be used.
     """
     cluster = state.cluster
-    members = [host.name for host in cluster.hosts]
-
-    def plan_rest(current_state: ClusterState) -> tuple[Stage, ...]:
-        return plan_upgrade(current_state, [*accept, Override.NO_REHEARSAL]).stages
-
-    def plan_stage(change: VersionChange) -> Stage:
-        return Stage(
-            plan_hash_comparison("compare the data of the members", members),
-            phases.plan_snapshot_before_upgrade(state, accept),
-            *plan_version_change(change),
-            plan_hash_comparison("compare the data of the members again", members if change is changes[-1] else ()),
-            title=f"from etcd {change.previous_version} to {change.version}",
-            on_failure=roll_back_all_members(state, change, plan_version_change),
-            replan=lambda _: plan_rest(verify_version_change(state, change.version)),
+    if changes := find_version_changes(state):
+        rehearsal = Stage(
+            phases.plan_rehearsal(state, changes, accept),
+            plan_remaining=lambda _: _plan_rest(verify_members_unchanged(state), accept),
         )
+        stages = [plan_version_stage(state, change, accept, is_last=change is changes[-1]) for change in changes]
+        return make_plan(FLOW, cluster.name, [rehearsal, *stages], upgrade_notes(changes))
 
-    changes = find_version_changes(state)
-    if changes:
-        stages = [plan_stage(change) for change in changes]
-        return make_plan(
-            FLOW, cluster.name, [phases.plan_rehearsal(state, changes, accept), *stages], upgrade_notes(changes)
-        )
-
-    repair = Stage(*plan_upgrade_repair(state), replan=lambda _: plan_rest(verify_upgrade_repair(state)))
-    notes = [f"afterwards, the way to etcd {cluster.release.version} is planned again"] if repair.phases else []
+    repair = Stage(
+        *plan_upgrade_repair(state), plan_remaining=lambda _: _plan_rest(verify_upgrade_repair(state), accept)
+    )
+    notes = [f"afterwards, the upgrade to etcd {cluster.release.version} is planned again"] if repair.phases else []
     return make_plan(FLOW, cluster.name, [repair], notes)
+
+
+def plan_version_stage(state: ClusterState, change: VersionChange, accept: Collection[str], *, is_last: bool) -> Stage:
+    """The stage for one version. If it fails, all members are rolled back to the previous one."""
+    members = [host.name for host in state.cluster.hosts]
+    final_comparison = [plan_hash_comparison("compare the data of the members again", members)] if is_last else []
+    return Stage(
+        plan_hash_comparison("compare the data of the members", members),
+        phases.plan_snapshot_before_upgrade(state, accept),
+        *plan_version_change(change),
+        *final_comparison,
+        title=f"from etcd {change.previous_version} to {change.version}",
+        on_failure=roll_back_all_members(state, change, plan_version_change),
+        plan_remaining=lambda _: _plan_rest(verify_version_change(state, change.version), accept),
+    )
+
+
+def _plan_rest(state: ClusterState, accept: Collection[str]) -> tuple[Stage, ...]:
+    return plan_upgrade(state, [*accept, Override.NO_REHEARSAL]).stages
 
 
 def plan_version_change(change: VersionChange) -> list[Phase]:

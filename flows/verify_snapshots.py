@@ -18,7 +18,7 @@ from flows.declarations.backups import VerifySnapshots
 from flows.reports.verification import VerificationReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.config.cluster import Cluster
-from tasks.pki.state_dir import cluster_state_dir
+from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.snapshots.catalog.repository import load_existing_signing_key, open_cluster_stores
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.verify.copies import (
@@ -28,12 +28,7 @@ from tasks.snapshots.verify.copies import (
     select_copies,
     verify_copies,
 )
-from tasks.snapshots.verify.integrity import (
-    hold_local_command_lock,
-    make_snapshot_inspector,
-    read_stores,
-    verify_snapshot_copy,
-)
+from tasks.snapshots.verify.integrity import make_snapshot_inspector, read_stores, verify_snapshot_copy
 
 
 @cluster_flow(VerifySnapshots)

@@ -1,4 +1,4 @@
-"""Declarations of all flows that people start: what declaration one does, its options, and its schedule.
+"""Declarations of all flows that people start: what each one does, its options, and its schedule.
 
 To add a flow, declare it in a module of this package, and write its function in ``flows/NAME.py`` with
 :func:`flows.runtime.cluster_flow.cluster_flow`. The command with its help, the form in Prefect's UI, the deployments

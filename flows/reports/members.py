@@ -20,13 +20,13 @@ class JoinReport(PlannedReport):
     member: str
     members: list[MemberModel]
     """The members that respond afterwards; empty if the plan was not applied."""
-    timeline: list[PhaseTiming]
+    phases: list[PhaseTiming]
     seconds: RenderOnly[float] = 0.0
 
     @classmethod
     def not_applied(cls, plan: Plan, host: Host) -> JoinReport:
         """Report a plan that was only shown, or that has nothing to do."""
-        return cls(plan=PlanModel.from_plan(plan), applied=False, member=host.name, members=[], timeline=[])
+        return cls(plan=PlanModel.from_plan(plan), applied=False, member=host.name, members=[], phases=[])
 
     @classmethod
     def from_outcome(
@@ -38,7 +38,7 @@ class JoinReport(PlannedReport):
             applied=True,
             member=host.name,
             members=MemberModel.from_statuses(members.cluster, members.statuses, members.facts),
-            timeline=PhaseTiming.from_outcome(outcome) if outcome else [],
+            phases=PhaseTiming.from_outcome(outcome) if outcome else [],
             seconds=seconds,
         )
 
@@ -49,7 +49,7 @@ class JoinReport(PlannedReport):
             return
         yield Headline(f"{self.plan.cluster}: {self.member} is a full member now, after {self.seconds:.1f} s", "ok")
         yield render_members(self.members)
-        yield render_timings(self.timeline)
+        yield render_timings(self.phases)
 
 
 class RemovalReport(PlannedReport):

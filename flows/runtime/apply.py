@@ -35,7 +35,7 @@ def apply_plan(
     exact: bool = False,
     approval: ApprovalRequest | None = None,
     fetch_releases: Callable[[Cluster, Plan], Mapping[str, CachedRelease]] = fetch_etcd_releases,
-    around: Callable[[RunContext], AbstractContextManager[object]] = nullcontext,
+    while_applying: Callable[[RunContext], AbstractContextManager[object]] = nullcontext,
 ) -> Outcome | None:
     """Get approval for a plan, lock the hosts, plan again from what they report now, and apply that plan.
 
@@ -47,7 +47,7 @@ def apply_plan(
         exact: Refuse any other plan than the one that was shown, even if it stops no member and deletes nothing.
         approval: How to ask a person for approval, also of a changed plan. None if no approval is needed.
         fetch_releases: Downloads what a plan installs.
-        around: Entered under the lock, before the first phase, and left after the last one.
+        while_applying: Entered under the lock, before the first phase, and left after the last one.
 
     Returns:
         None if there was nothing to do.
@@ -73,7 +73,7 @@ def apply_plan(
         ensure_operator_certificate(cluster, authority)
         context = RunContext(cluster, locked.lock, Outcome(current_plan), releases, authority)
         current_run().repeats_planning = False
-        with around(context):
+        with while_applying(context):
             run_stages(current_plan.stages, context)
         return context.outcome
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
 from tasks.output.progress import emit
 from tasks.pki.authority import CertificateAuthority, create_ca, import_ca_certificate, load_ca
 from tasks.pki.client import ensure_client_certificate
@@ -33,8 +34,15 @@ def ensure_ca_for_plan(cluster: Cluster, plan: Plan) -> CertificateAuthority | N
 
 
 def ensure_operator_certificate(cluster: Cluster, authority: object | None) -> None:
-    """Make sure that the operator has a client certificate of the cluster, if the CA's key is available."""
+    """Make sure that the operator has a client certificate of the cluster, if the CA's key is available.
+
+    No plan needs that certificate, so a problem with it is a warning: it must not stop a repair or a restore.
+    """
     if not isinstance(authority, CertificateAuthority) or authority.key is None:
         return
-    files = ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
+    try:
+        files = ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
+    except EtcdFlowsError as error:
+        emit("warning", f"the operator's client certificate was not issued: {error.message}")
+        return
     emit("info", f"the operator's client certificate: {files.cert} (with {files.key.name} and {files.ca.name})")

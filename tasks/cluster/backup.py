@@ -17,13 +17,12 @@ from tasks.errors import EtcdFlowsError, InputError, LockHeld
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.output.events import publish_event
 from tasks.output.progress import emit
-from tasks.pki.state_dir import cluster_state_dir
+from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.run import task
 from tasks.snapshots.backup.phases import Backup
 from tasks.snapshots.backup.pruning import publish_snapshot_list
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.verify.integrity import hold_local_command_lock
 
 _read_timeline = task("read-timeline")(read_current_timeline)
 

@@ -70,6 +70,11 @@ def gather_facts(cluster: Cluster) -> tuple[Cluster, dict[str, HostFacts], Error
     return resolved_cluster, facts, errors
 
 
+def raise_host_errors(errors: Mapping[str, EtcdFlowsError]) -> None:
+    """Raise the errors of the hosts that could not be read, if there are any."""
+    raise_if_errors(list(errors.values()), "not all hosts could be checked")
+
+
 def warn_unreachable_hosts(errors: Mapping[str, EtcdFlowsError]) -> None:
     """Warn about the hosts that a flow continues without."""
     for error in errors.values():

@@ -162,11 +162,11 @@ class SwitchToEmptyDataDir(WriteStateFile):
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the state file, then mark the directories."""
         super().apply(shell, host, context)
-        lines = [mark_replaced_command(directory) for directory in self.replaced]
+        lines = [mark_data_dir_replaced_script(directory) for directory in self.replaced]
         shell.run("\n".join([*lines, ""]), what="marking the previous data")
 
 
-def mark_replaced_command(directory: str) -> str:
+def mark_data_dir_replaced_script(directory: str) -> str:
     """Return a shell command that marks a data directory, if it exists, as that of a replaced member."""
     marker = f"{directory}/{REPLACED_MARKER}"
     return f"[ ! -d {shlex.quote(directory)} ] || : >{shlex.quote(marker)}"

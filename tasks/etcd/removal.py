@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from tasks.config.cluster import Cluster, Host
 from tasks.etcd.bootstrap import drained_marker_path, pending_hooks_path
 from tasks.etcd.config import member_config_paths
-from tasks.etcd.data_dirs import mark_replaced_command
+from tasks.etcd.data_dirs import mark_data_dir_replaced_script
 from tasks.etcd.install import install_receipt_path
 from tasks.etcd.unit import MANAGED_FILE_HEADER
 from tasks.etcd.versions import ETCD_BINARIES
@@ -45,7 +45,7 @@ class RemoveMemberFiles(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Remove the files."""
-        lines = [mark_replaced_command(directory) for directory in self.replaced]
+        lines = [mark_data_dir_replaced_script(directory) for directory in self.replaced]
         if self.data_dir:
             data_dir = shlex.quote(self.data_dir)
             # The member is stopped (StopMember). A mount point can't be removed, so the directory itself may remain.

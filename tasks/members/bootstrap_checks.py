@@ -21,7 +21,7 @@ from tasks.findings import Finding
 from tasks.overrides import Override
 from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import Plan
-from tasks.preflight.run import check_no_host_errors, log_preflight_findings, run_preflight_checks
+from tasks.preflight.run import check_preflight_passed, log_preflight_findings, run_preflight_checks
 from tasks.run import task
 from tasks.timelines import rules
 
@@ -58,7 +58,7 @@ def check_all_hosts_reachable(state: ClusterState, waived_checks: Iterable[str])
     if errors:
         findings = run_preflight_checks(state.cluster, state.facts, errors, waived_checks)
         log_preflight_findings(state.cluster, findings)
-        check_no_host_errors(findings, add_lost_host_remedies(state.cluster, state.facts, errors))
+        check_preflight_passed(findings, add_lost_host_remedies(state.cluster, state.facts, errors).values())
 
 
 def check_no_backups_ignored(state: ClusterState, accept: Collection[str]) -> None:
@@ -91,7 +91,7 @@ def checking_live_state(state: ClusterState) -> Iterator[None]:
         raise
 
 
-def run_preflight(
+def run_preflight_for_plan(
     state: ClusterState, plan: Plan, waived_checks: Iterable[str], *, plan_only: bool = False
 ) -> tuple[Finding, ...]:
     """Run the preflight checks, unless the plan is empty, and log their findings.

@@ -1,7 +1,7 @@
 """Databases that contain more free space than data, and those that have reached their quota.
 
 A member that defragments while it serves blocks its clients: 32% of the reads of a client that knew all three endpoints
-timed output (measured, etcd 3.6). So members defragment during a restart, when clients use the others: 0 of 6,146
+timed out (measured, etcd 3.6). So members defragment during a restart, when clients use the others: 0 of 6,146
 reads.
 
 At its quota, etcd raises a NOSPACE alarm and refuses all writes until it is cleared. The steps follow etcd's

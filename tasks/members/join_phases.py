@@ -210,4 +210,4 @@ def stop_with_resume_command(join: MemberJoin) -> Recovery:
         error.command = join.state.cluster.member_change_command(join.flow, join.host.name)
         raise error
 
-    return Recovery("the run stops; the same command resumes it", stop)
+    return Recovery("the run stops; the same command resumes it", stop, changes_nothing=True)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from tasks.cluster.advice import advise_next_step
-from tasks.cluster.facts import add_lost_host_remedies
+from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
 from tasks.cluster.inspect import advise_from_live_state
 from tasks.cluster.locking import Locked, cluster_lock
 from tasks.cluster.member_status import get_member_statuses
@@ -20,7 +20,6 @@ from tasks.keys.largest_prefixes import PrefixUsage, find_largest_prefixes
 from tasks.members.defragment import CLEAR_ALARM_TASK, DEFRAGMENT_TASK
 from tasks.output.progress import emit
 from tasks.plans.model import Plan
-from tasks.preflight.run import check_no_host_errors
 from tasks.run import task
 from tasks.ssh.parallel import ErrorsByHost
 
@@ -31,7 +30,7 @@ def require_healthy_cluster(state: ClusterState) -> Quorum:
     Raises:
         EtcdFlowsError: A host is unreachable, or the cluster needs a repair first; the error says which.
     """
-    check_no_host_errors((), _host_errors(state))
+    raise_host_errors(_host_errors(state))
     if state.quorum is None or advise_next_step(state).action != "none":
         raise advise_from_live_state(state).to_error()
     return state.quorum

@@ -193,7 +193,7 @@ def require_verified_backup(entries: Iterable[CatalogEntry], timeline_number: in
     return max(timeline_backups, key=lambda entry: entry.taken_at)
 
 
-def store_old_data(pruning: DataDirPruning, accept: Collection[str]) -> Phase:
+def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> Phase:
     """Plan to store the directories to remove as snapshots, except those that were stored after their last write."""
     stored_at = {
         entry.manifest.source: entry.manifest.started for entry in pruning.snapshots if not entry.invalid_reason
@@ -214,7 +214,7 @@ def store_old_data(pruning: DataDirPruning, accept: Collection[str]) -> Phase:
     return plan_data_dir_storage(pruning.state, "store old data", paths, accept)
 
 
-def remove_old_data(pruning: DataDirPruning) -> Phase:
+def plan_old_data_removal(pruning: DataDirPruning) -> Phase:
     """Plan to remove all old data directories except the newest ones of each host."""
     steps = list[Step]()
     for host_name in pruning.old_dirs:

@@ -170,7 +170,9 @@ def stop_with_unfinished_rollback(rollback: AdoptionRollback) -> Recovery | None
             )
         raise error
 
-    return Recovery("the run stops; the data is kept, and the same command resumes the return", stop)
+    return Recovery(
+        "the run stops; the data is kept, and the same command resumes the return", stop, changes_nothing=True
+    )
 
 
 def list_rollback_notes(rollback: AdoptionRollback) -> list[str]:

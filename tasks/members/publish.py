@@ -23,7 +23,7 @@ class PublishedMembers(NamedTuple):
 
 
 @task("publish-members")
-def publish_members_after_join(cluster: Cluster, reachable: Cluster) -> PublishedMembers:
+def update_targets_and_read_members(cluster: Cluster, reachable: Cluster) -> PublishedMembers:
     """Let Prometheus scrape all members of the cluster file, and publish the status of those that respond.
 
     Args:

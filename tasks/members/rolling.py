@@ -64,7 +64,7 @@ def wrap_in_restart_hooks(
     These commands are for clients that know only the member on their own host.
 
     Args:
-        after: Whether ``before_restart`` has already run, and is left output.
+        after: Whether ``before_restart`` has already run, and is left out.
     """
     hooks = cluster.maintenance
     wrapped_steps = list(steps)

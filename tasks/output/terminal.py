@@ -32,6 +32,9 @@ _HANGING_INDENT = 4
 _TABLE_BOX = box.Box("    \n    \n ─  \n    \n    \n    \n    \n    \n")
 
 
+_DEFAULT_WIDTH = 80
+
+
 class Terminal:
     """A terminal that shows blocks, and below them a bar for each transfer that is running.
 
@@ -48,6 +51,8 @@ class Terminal:
             emoji=False,
             highlight=False,
         )
+        if self._console.width < 1:  # rich takes COLUMNS=0 literally
+            self._console.width = _DEFAULT_WIDTH
         self._display: progress.Progress | None = None
         self._bars: dict[str, progress.TaskID] = {}
 

@@ -7,12 +7,15 @@ import fcntl
 import os
 import shlex
 import stat
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 from tasks.config.cluster import Cluster
-from tasks.errors import PkiError
+from tasks.errors import InputError, LockHeld, PkiError
+from tasks.output.progress import emit
 
 #: Called when a change of a directory is complete, while it is still locked; by directory
 #: (:mod:`tasks.pki.shared_keys`).
@@ -185,3 +188,45 @@ def lock_directory(directory: Path) -> Iterator[None]:
             on_change()
     finally:
         os.close(descriptor)
+
+
+@contextmanager
+def hold_local_command_lock(directory: Path, command: str, timeout: float = 0.0) -> Iterator[None]:
+    """Hold a lock that the kernel releases when the process ends.
+
+    Args:
+        directory: The cluster's state directory, see :func:`tasks.pki.state_dir.cluster_state_dir`.
+        command: The command; the lock file is named after it.
+        timeout: Seconds to wait for another process that holds the lock.
+
+    Raises:
+        LockHeld: Another process holds the lock.
+        InputError: The directory can't be written.
+    """
+    path = directory / f"{command}.lock"
+    try:
+        make_private_dir(directory)
+        file = path.open("w")
+        inherit_owner(path, directory)
+    except OSError as error:
+        raise InputError(
+            f"could not write {path}: {error.strerror}",
+            remedy="make pki.state_dir writable for this user",
+        ) from error
+    deadline = time.monotonic() + timeout
+    with file:
+        for attempt in count():
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                if time.monotonic() >= deadline:
+                    raise LockHeld(
+                        f"another {command} of this cluster is running on this machine",
+                        state="nothing was touched",
+                        remedy="wait until it ends, then run this again",
+                    ) from None
+            if not attempt:
+                emit("info", f"waiting for another {command} of this cluster to end")
+            time.sleep(1)
+        yield

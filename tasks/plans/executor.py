@@ -1,4 +1,4 @@
-"""The executor: applies a plan stage by stage, phase by phase. All flows that change something use it."""
+"""The executor: applies a plan stage by stage, phase by phase. Every flow that has a plan uses it."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def run_stages(stages: Iterable[Stage], context: RunContext) -> None:
         _run_stage(stage, context)
         if stage.on_success:
             stage.on_success(context)
-        if stage.replan:
-            run_stages(stage.replan(context), context)
+        if stage.plan_remaining:
+            run_stages(stage.plan_remaining(context), context)
             return
 
 
@@ -34,7 +34,7 @@ def _run_stage(stage: Stage, context: RunContext) -> None:
         except EtcdFlowsError as error:
             if stage.on_failure is None:
                 raise
-            if isinstance(error, LockLost) and not stage.on_failure.only_warns:
+            if isinstance(error, LockLost) and not stage.on_failure.changes_nothing:
                 raise
             stage.on_failure.run(context, PhaseFailure(phase, error))
             return
@@ -90,4 +90,4 @@ def warn_and_continue(consequence: str, cluster: Cluster, flow: str) -> Recovery
     def warn(context: RunContext, failure: PhaseFailure) -> None:
         emit("warning", f"{consequence}: {failure.error.message}; run: {cluster.command(flow)}")
 
-    return Recovery("the run continues with a warning", warn, only_warns=True)
+    return Recovery("the run continues with a warning", warn, changes_nothing=True)

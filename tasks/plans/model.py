@@ -94,8 +94,7 @@ class Phase(ABC):
         task: Name of its task in Prefect, after what it does: ``stop-member``.
         name: Its heading in the plan and in the log: ``stop and hold all members``.
         undo: For a phase on hosts: steps that restore a healthy member's previous settings if it fails.
-        meanwhile: For a phase on hosts: another phase that runs at the same time. The next phase starts when both have
-            ended.
+        meanwhile: Another phase that this one runs at the same time. The next phase starts when both have ended.
         milestone: A name under which reports find the times of this phase in the :class:`Outcome`.
     """
 
@@ -140,12 +139,13 @@ class Recovery(NamedTuple):
         summary: For the plan; it follows the words "if this fails:".
         run: If it returns, the rest of the stage is skipped, and the next stage starts. Otherwise it raises the error
             that ends the run, which says in which state the cluster is.
-        only_warns: Whether it does nothing but warn. Only such a recovery is used after the lock was lost.
+        changes_nothing: Whether it only warns, or adds to the error. Only such a recovery is used after the lock was
+            lost.
     """
 
     summary: str
     run: Callable[[RunContext, PhaseFailure], None]
-    only_warns: bool = False
+    changes_nothing: bool = False
 
 
 class Stage:
@@ -153,9 +153,11 @@ class Stage:
 
     Args:
         title: What is true while these phases run, for the plan and its diagram.
-        on_failure: None to end the run with the error. Nothing is recovered once the cluster's lock is lost.
+        on_failure: None to end the run with the error. Once the cluster's lock is lost, it is used only if it
+            changes nothing.
         on_success: Called after the last phase, or after ``on_failure`` has recovered.
-        replan: Called after that. The stages that it returns replace all later ones, which were only a forecast.
+        plan_remaining: Called after that. The stages that it returns replace all later ones, which were only a
+            forecast.
     """
 
     def __init__(
@@ -164,13 +166,13 @@ class Stage:
         title: str = "",
         on_failure: Recovery | None = None,
         on_success: Callable[[RunContext], None] | None = None,
-        replan: Callable[[RunContext], Iterable[Stage]] | None = None,
+        plan_remaining: Callable[[RunContext], Iterable[Stage]] | None = None,
     ) -> None:
         self.phases = tuple(phase for phase in phases if phase.steps)
         self.title = title
         self.on_failure = on_failure
         self.on_success = on_success
-        self.replan = replan
+        self.plan_remaining = plan_remaining
 
 
 class AuthorityChange(NamedTuple):
@@ -325,7 +327,7 @@ class Outcome:
 
 
 class NoLock(ClusterLock):
-    """The lock of a plan that changes no host, such as a backup's. It has no hosts, and is never lost."""
+    """For plans that change only stores. It has no hosts, and is never lost; the caller may hold its own lock."""
 
     def __init__(self, plan: Plan) -> None:
         super().__init__((), new_lock_owner("", plan.flow, plan.cluster))

@@ -1,4 +1,7 @@
-"""The two kinds of phases: one task for each host, or one task for the whole cluster."""
+"""The usual kinds of phases: one task for each host, or one task for the whole cluster.
+
+Phases with one task for each store are in :mod:`tasks.snapshots.stores.phase`.
+"""
 
 from __future__ import annotations
 

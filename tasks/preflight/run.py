@@ -64,10 +64,10 @@ def log_preflight_findings(cluster: Cluster, findings: tuple[Finding, ...]) -> N
     emit_blocks("warning", [summary, findings_table(problems), Notes(remedies)])
 
 
-def check_no_host_errors(findings: Iterable[Finding], errors: Mapping[str, EtcdFlowsError]) -> None:
-    """Raise all errors of hosts and preflight checks, if there are any."""
-    state = "preflight checks failed; nothing was changed on any host" if findings else "not all hosts could be checked"
-    raise_if_errors([*errors.values(), *preflight_errors(findings)], state)
+def check_preflight_passed(findings: Iterable[Finding], host_errors: Iterable[EtcdFlowsError] = ()) -> None:
+    """Raise all errors that the preflight checks have found, together with those of hosts that could not be checked."""
+    errors = [*host_errors, *preflight_errors(findings)]
+    raise_if_errors(errors, "preflight checks failed; nothing was changed on any host")
 
 
 def add_waiver_notes(plan: Plan, findings: Iterable[Finding]) -> Plan:

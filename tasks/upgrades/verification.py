@@ -29,6 +29,16 @@ def verify_version_change(previous_state: ClusterState, version: str) -> Cluster
     return state
 
 
+@task("recheck-members")
+def verify_members_unchanged(previous_state: ClusterState) -> ClusterState:
+    """Inspect the cluster again after a rehearsal, which can take many minutes, and return its state.
+
+    Raises:
+        HealthCheckFailed: The member list has changed.
+    """
+    return _inspect_same_members(previous_state)
+
+
 @task("verify-repair")
 def verify_upgrade_repair(previous_state: ClusterState) -> ClusterState:
     """Inspect the cluster after :func:`tasks.upgrades.recovery.plan_upgrade_repair` was applied, and return its state.
@@ -62,6 +72,6 @@ def _member_roles(quorum: Quorum) -> dict[str, bool]:
 
 
 @task("report-members")
-def report_upgraded_members(cluster: Cluster) -> None:
+def verify_and_publish_members(cluster: Cluster) -> None:
     """Publish the table of members; raises ``HealthCheckFailed`` if they are not one healthy cluster."""
     publish_member_table(cluster, require_healthy_members(cluster), gather_all_facts(cluster))

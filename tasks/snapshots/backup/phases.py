@@ -23,6 +23,7 @@ from tasks.output.units import format_size, plural
 from tasks.pki.client import ClientCertPaths
 from tasks.plans.model import PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase
+from tasks.run import Pending
 from tasks.snapshots.backup.capture import SnapshotCapture
 from tasks.snapshots.backup.pruning import PruneReview, review_stores, sweep_store
 from tasks.snapshots.backup.run import build_backup_request, capture_to_stores
@@ -169,8 +170,9 @@ class CapturePhase(ClusterPhase):
 
     def run(self, context: RunContext) -> None:
         """See :class:`~tasks.plans.model.Phase`."""
-        pending_uploads = self.meanwhile.submit(context)
+        pending_uploads: dict[str, Pending[None]] = {}
         try:
+            pending_uploads = self.meanwhile.submit(context)
             super().run(context)  # in this thread, so that Ctrl-C aborts the uploads
         except BaseException as error:
             self.uploads.fail_unfinished(error.message if isinstance(error, EtcdFlowsError) else "it was interrupted")

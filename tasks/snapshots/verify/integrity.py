@@ -8,22 +8,17 @@ says nothing about the snapshot, so no mark is written then.
 
 from __future__ import annotations
 
-import fcntl
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import count
 from pathlib import Path
 
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
-from tasks.errors import InputError, LockHeld, SnapshotDamaged, StoreCorrupt
+from tasks.errors import InputError, SnapshotDamaged, StoreCorrupt
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
-from tasks.output.progress import emit
 from tasks.output.units import plural
-from tasks.pki.state_dir import inherit_owner, make_private_dir
 from tasks.run import task
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
@@ -100,48 +95,6 @@ def can_decrypt_snapshot(manifest: Manifest, keys: DecryptionKeys | None) -> boo
     return manifest.encryption == "none" or (
         keys is not None and not set(manifest.recipients).isdisjoint(keys.public_keys)
     )
-
-
-@contextmanager
-def hold_local_command_lock(directory: Path, command: str, timeout: float = 0.0) -> Iterator[None]:
-    """Hold a lock that the kernel releases when the process ends.
-
-    Args:
-        directory: The cluster's state directory, see :func:`tasks.pki.state_dir.cluster_state_dir`.
-        command: The command; the lock file is named after it.
-        timeout: Seconds to wait for another process that holds the lock.
-
-    Raises:
-        LockHeld: Another process holds the lock.
-        InputError: The directory can't be written.
-    """
-    path = directory / f"{command}.lock"
-    try:
-        make_private_dir(directory)
-        file = path.open("w")
-        inherit_owner(path, directory)
-    except OSError as error:
-        raise InputError(
-            f"could not write {path}: {error.strerror}",
-            remedy="make pki.state_dir writable for this user",
-        ) from error
-    deadline = time.monotonic() + timeout
-    with file:
-        for attempt in count():
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    raise LockHeld(
-                        f"another {command} of this cluster is running on this machine",
-                        state="nothing was touched",
-                        remedy="wait until it ends, then run this again",
-                    ) from None
-            if not attempt:
-                emit("info", f"waiting for another {command} of this cluster to end")
-            time.sleep(1)
-        yield
 
 
 #: Opens a database file and returns its contents: (file, private scratch directory, manifest). Raises SnapshotDamaged

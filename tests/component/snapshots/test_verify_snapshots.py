@@ -15,12 +15,12 @@ import yaml
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from tasks.pki.state_dir import hold_local_command_lock
 from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.format.age_keys import EncryptionKeys
 from tasks.snapshots.format.signing import format_public_key
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import hold_local_command_lock
 from tests.support.cli.outputs import assert_as_published
 from tests.support.etcd.members import Member
 from tests.support.s3.server import S3Server

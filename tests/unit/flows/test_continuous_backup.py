@@ -23,7 +23,7 @@ from tasks.config.load import load_cluster
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import InputError, LockHeld, SnapshotError, StoreUnavailable
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.pki.state_dir import cluster_state_dir
+from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.snapshots.backup import continuous
 from tasks.snapshots.backup.continuous import find_resume_point
 from tasks.snapshots.catalog import segments
@@ -32,7 +32,6 @@ from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import hold_local_command_lock
 from tests.support.prefect.recording_run import RecordingRun
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.scripted_member import ScriptedMember

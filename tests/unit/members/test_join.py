@@ -128,7 +128,7 @@ def test_the_report_has_members_and_timings_and_matches_its_schema() -> None:
     members = PublishedMembers(CLUSTER, tuple(state.statuses.values()), state.facts)
     report = JoinReport.from_outcome(plan, HOSTS[2], outcome, members, seconds=4.0)
     assert str(report).startswith("prod-a: etcd-03 is a full member now, after 4.0 s")
-    assert report.to_json()["timeline"] == [{"phase": "prepare etcd-03", "seconds": 2.0}]
+    assert report.to_json()["phases"] == [{"phase": "prepare etcd-03", "seconds": 2.0}]
     assert [member_model.name for member_model in report.members] == ["etcd-01", "etcd-02"]
     for published_report in (report, JoinReport.not_applied(plan, HOSTS[2])):
         assert_as_published("replace-member", json.dumps(published_report.to_json()))

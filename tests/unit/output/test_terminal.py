@@ -188,3 +188,7 @@ def test_a_pipe_gets_one_progress_line_in_five_seconds(clock: list[float], capsy
         "   halfway",
         "   etcd-01: copying snapshot: 10.0 MiB of 12.0 MiB, 1.0 MiB/s, 2.0 s left",
     ]
+
+
+def test_a_terminal_that_reports_no_width_still_shows_the_text() -> None:
+    assert "all members are healthy" in "".join(show([Text("all members are healthy")], 0))

@@ -99,7 +99,7 @@ def test_a_failed_phase_is_undone_before_the_run_ends(hosts: LocalHosts, context
 
 
 def test_replanned_stages_replace_the_forecast(hosts: LocalHosts, context: RunContext) -> None:
-    first = Stage(hosts.phase("first"), replan=lambda _: [Stage(hosts.phase(f"after-{hosts.log[-1]}"))])
+    first = Stage(hosts.phase("first"), plan_remaining=lambda _: [Stage(hosts.phase(f"after-{hosts.log[-1]}"))])
     run_stages([first, Stage(hosts.phase("forecast"))], context)
     assert hosts.log == ["first", "after-first"]
 

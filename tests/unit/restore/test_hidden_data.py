@@ -17,7 +17,7 @@ from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import S3Settings, SigningSettings, StoreSettings
 from tasks.errors import PkiError, Refused, StoreError, StoreMissing
 from tasks.pki.certificates import private_key_to_pem
-from tasks.pki.state_dir import cluster_state_dir
+from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.restore.fetch_source import fetch_source
 from tasks.restore.model import SnapshotChoice
 from tasks.snapshots.backup.capture import SnapshotCapture
@@ -29,7 +29,6 @@ from tasks.snapshots.format.manifest import manifest_key, new_snapshot_id
 from tasks.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key
 from tasks.snapshots.stores.base import LastSeenRecord, LastSeenSnapshot
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import hold_local_command_lock
 from tests.support.restore.sources import fetch, take
 from tests.support.snapshots.samples import FACTS
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, catalog_of, database

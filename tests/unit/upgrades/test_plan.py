@@ -56,7 +56,8 @@ def test_an_upgrade_is_rehearsed_and_then_passes_through_each_minor_version() ->
         ("from etcd 3.5.36 to 3.6.17", [*PREPARATION, "check-v2-keys", "record-voters", *RESTARTS, "await-format"]),
         ("from etcd 3.6.17 to 3.7.4", [*PREPARATION, *RESTARTS, "await-format", "compare-members"]),
     ]
-    assert all(stage.on_failure and stage.replan for stage in plan.stages[1:])
+    assert all(stage.on_failure and stage.plan_remaining for stage in plan.stages[1:])
+    assert plan.stages[0].plan_remaining, "the cluster can change during a rehearsal"
 
 
 def test_a_downgrade_is_enabled_before_the_first_restart() -> None:
@@ -114,7 +115,7 @@ def test_the_stages_that_are_planned_again_replace_the_forecast() -> None:
     def phase(name: str) -> ClusterPhase:
         return ClusterPhase(name, name, (Step("", name, name),), lambda _: started.append(name))
 
-    first = Stage(phase("first"), replan=lambda _: [Stage(phase("planned again"))])
+    first = Stage(phase("first"), plan_remaining=lambda _: [Stage(phase("planned again"))])
     plan = make_plan("upgrade-cluster", "prod-a", [first, phase("forecast")])
     run_stages(plan.stages, RunContext(CLUSTER, Mock(spec=ClusterLock), Outcome(plan)))
     assert started == ["first", "planned again"]
@@ -147,7 +148,7 @@ def test_a_member_that_an_interrupted_run_has_left_broken_is_rolled_back_first()
     ).stages
     assert [phase.name for phase in stage.phases] == ["return etcd-03 to etcd 3.5.36"]
     assert restarted_hosts(stage) == ["etcd-03"]
-    assert stage.replan
+    assert stage.plan_remaining
     with pytest.raises(Refused, match="Start etcd"):
         plan_upgrade(make_state_with_versions("3.6.17", "3.5.36", "3.5.36", "3.5.36", last="stopped"))
 
