@@ -284,8 +284,8 @@ def main() -> None:
         pictures.form("replace-member")
         pictures.page.get_by_text("Select", exact=True).first.click()
         pictures.take("ui-member-form", "etcd-03")
-        restore_by_api(pictures)
         restore(pictures)
+        restore_by_api(pictures)
         browser.close()
 
 

@@ -88,7 +88,7 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
     """Check the data, write the file that all members get, and define the new timeline. No host is changed.
 
     Raises:
-        Refused: The data does not belong to this cluster, or does not fit its version of etcd.
+        Refused: The data does not belong to this cluster, or is incompatible with its etcd version.
         SnapshotError: There is not enough disk space on the worker.
     """
     source = fetched.source

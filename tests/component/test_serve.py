@@ -341,7 +341,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     record = json.loads(max((site.directory / "hosts/alpha/var/lib/etcd").glob("*/timeline.json")).read_text())
     assert (record["requested_by"], record["reason"]) == ("J. Doe", "second yes")
     labels = ["inspect cluster", "check preconditions", "fetch snapshot", "prepare restore"]  # once, in three attempts
-    labels += [f"{verb} alpha" for verb in ("copy data", "stop", "start")]
+    labels += [f"{verb} etcd-01" for verb in ("copy data", "stop", "start")]
     labels += ["trial start", "verify data", "back up", "read members"]
     check_task_states(site, "disaster-restore", dict.fromkeys(labels, "Completed"))
     assert find_secrets_in_api(site.secrets, site.ask) == set()

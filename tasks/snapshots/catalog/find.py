@@ -316,7 +316,7 @@ def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: R
 def _find_by_time(catalogs: Sequence[Catalog], selector: str, now: datetime) -> CatalogEntry:
     until = None if selector == "latest" else parse_utc_time(selector.removeprefix("before "))
     regular = [entry for entry in _all_entries(catalogs) if entry.is_regular_backup]
-    # The data is from some moment between start and end: only a snapshot that ended before the time is surely older.
+    # The data is from some moment between start and end: only a snapshot that ended before the time is certainly older.
     candidates = [entry for entry in regular if until is None or entry.manifest.finished <= until.timestamp()]
     if candidates:
         newest = _choose_newest(candidates, now) if until is None else max(candidates, key=_time_sort_key)

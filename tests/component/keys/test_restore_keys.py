@@ -269,7 +269,7 @@ def test_leased_keys_are_restored_only_on_request(seeded: SeededCluster, sides: 
     with seeded.client() as client:
         raw(client).delete(LEASED)
         lock = b"/registry/leases/held"
-        seeded.keep_leased(lock, "a lock that somebody holds now")
+        seeded.keep_leased(lock, "a lock that someone holds now")
         chosen = build_key_selection(prefixes=["/registry/"])
         careful = KeyRestorePolicy("overwrite", delete_extra=True)
         comparison = sides.plan(chosen, careful)
