@@ -25,6 +25,11 @@ from tasks.snapshots.catalog.latest import (
     stale_backup_error,
 )
 from tasks.snapshots.catalog.repository import open_repository
+from tasks.timelines import rules
+
+#: Seconds to wait for a leader if a majority is running, as right after a host has booted: ten election timeouts.
+#: Without it, a repair is refused for lack of a quorum, while the advice is to run that same repair.
+_ELECTION_SECONDS = 10
 
 
 @task("inspect-cluster")
@@ -43,7 +48,17 @@ def inspect_cluster(cluster: Cluster, lost_hosts: Collection[str] = ()) -> Clust
     """
     emit("phase", "check hosts and members")
     cluster, facts, errors = gather_facts(cluster)
-    return inspect_members(cluster, facts, errors, lost_hosts=lost_hosts)
+    state = inspect_members(cluster, facts, errors, lost_hosts=lost_hosts)
+    deadline = time.monotonic() + _ELECTION_SECONDS
+    while _is_electing(state) and time.monotonic() < deadline:
+        time.sleep(1)
+        state = refresh_state(state, facts)
+    return state
+
+
+def _is_electing(state: ClusterState) -> bool:
+    """Whether a majority of the members is running, but has no leader yet."""
+    return state.quorum is None and rules.has_timeline_quorum(state.observed, state.current_timeline_number)
 
 
 def refresh_state(state: ClusterState, facts: Mapping[str, HostFacts]) -> ClusterState:
