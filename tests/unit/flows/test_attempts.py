@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock, Mock
 from uuid import uuid4
@@ -23,6 +24,7 @@ from flows.runtime.prefect import schedules, suspend
 from tasks.errors import Refused
 from tasks.plans.model import make_plan
 from tests.support.config import etcd_specs
+from tests.support.prefect.recording_run import RecordingRun
 
 DUE = datetime(2026, 12, 20, 3, tzinfo=UTC)
 Begin = Callable[..., None]
@@ -33,11 +35,20 @@ def at(hours: float) -> datetime:
 
 
 @pytest.fixture
-def begin(monkeypatch: pytest.MonkeyPatch) -> Begin:
-    """Have the test be in a run with these states; ``newer`` are the parameters of another run that is due."""
+def recorded() -> Iterator[RecordingRun]:
+    with RecordingRun() as run:
+        yield run
+
+
+@pytest.fixture
+def begin(monkeypatch: pytest.MonkeyPatch, recorded: RecordingRun) -> Begin:
+    """Have Prefect's client report a run with these states; ``newer`` are the parameters of another run that is due."""
 
     def begin(
-        *states: State[Any], flow: ClusterFlow[Any, Any] = maintain_cluster, newer: dict[str, Any] | None = None
+        *states: State[Any],
+        flow: ClusterFlow[Any, Any] = maintain_cluster,
+        newer: dict[str, Any] | None = None,
+        paused_until: datetime | None = None,
     ) -> None:
         count = sum(state.is_running() for state in states)
         times: dict[str, Any] = {"created": DUE, "expected_start_time": DUE}
@@ -45,11 +56,12 @@ def begin(monkeypatch: pytest.MonkeyPatch) -> Begin:
         run.parameters = {"cluster": "prod-a"}
         context = FlowRunContext.model_construct(flow=flow.prefect, flow_run=run)
         monkeypatch.setattr(FlowRunContext, "get", lambda: context)
-        monkeypatch.setattr(approval, "current_run", lambda: Mock(deployed=True, attempt=count))
+        recorded.deployed, recorded.attempt = True, count
         api = MagicMock()
         client = api.return_value.__enter__.return_value
         client.read_flow_run_states.return_value = [*states]
-        client.read_variable_by_name.return_value = None
+        variables = {"etcd_flows_paused_prod_a": Mock(value=paused_until.isoformat())} if paused_until else {}
+        client.read_variable_by_name.side_effect = variables.get
         later = [] if newer is None else [Mock(parameters=run.parameters | newer)]
         client.read_flow_runs.return_value = [run, *later]
         for module in (suspend, schedules):
@@ -124,10 +136,10 @@ def test_an_approval_is_valid_only_for_the_attempt_right_after_it(
 
 
 def test_a_scheduled_run_is_skipped_if_it_is_too_late_or_superseded(
-    begin: Begin, monkeypatch: pytest.MonkeyPatch
+    begin: Begin, recorded: RecordingRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(schedules, "load_cluster", lambda _: Mock(cluster=etcd_specs.cluster()))
-    monkeypatch.setattr(schedules, "publish_event", Mock())
+    (tmp_path / "prod-a.yaml").write_text("name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\n")
+    monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
     begin(Running(timestamp=at(0.5)))
     assert schedules.scheduled_run_skip_reason() == ""
     begin(Running(timestamp=at(9)))
@@ -140,8 +152,12 @@ def test_a_scheduled_run_is_skipped_if_it_is_too_late_or_superseded(
     assert "a newer run of the same schedule is already due" in schedules.scheduled_run_skip_reason()
     begin(Running(timestamp=at(0)), Crashed(timestamp=at(0.1)), Running(timestamp=at(9)), newer={})
     assert schedules.scheduled_run_skip_reason() == "", "a person has selected Retry"
-    monkeypatch.setattr(schedules, "read_pause_end", lambda *_: DUE)
-    begin(Running(timestamp=at(0)))
+    now = datetime.now(UTC)
+    begin(Running(timestamp=at(0)), paused_until=now)
+    assert schedules.scheduled_run_skip_reason() == "", "the pause has ended"
+    until = now + timedelta(hours=1)
+    begin(Running(timestamp=at(0)), paused_until=until)
     assert schedules.scheduled_run_skip_reason().startswith("skipped: prod-a is paused until ")
-    begin(Running(timestamp=at(0)), flow=continuous_backup)
+    assert recorded.payloads == {"schedule.paused": {"until": until.isoformat()}}
+    begin(Running(timestamp=at(0)), flow=continuous_backup, paused_until=until)
     assert schedules.scheduled_run_skip_reason() == "", "the next one would start up to an hour after the pause"

@@ -6,6 +6,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import Context
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,10 +20,11 @@ from flows.declarations.backups import ContinuousBackup
 from flows.reports.continuous_backup import ContinuousBackupReport
 from tasks.cluster import continuous_backup as recording
 from tasks.cluster.continuous_backup import ChangeRecorder, renew_base_snapshot
+from tasks.cluster.locking import host_lock
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import InputError, LockHeld, SnapshotError, StoreUnavailable
+from tasks.errors import InputError, SnapshotError
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.snapshots.backup import continuous
@@ -37,6 +40,7 @@ from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.scripted_member import ScriptedMember
 from tests.support.snapshots.segments import LINEAGE, add, changes, snapshot
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, catalog_of
+from tests.support.ssh.sshd import local_host
 
 HOUR_AGO = datetime.now(UTC) - timedelta(hours=1)
 
@@ -172,32 +176,21 @@ def report_of(recorder: ChangeRecorder) -> ContinuousBackupReport:
     ("refusing_stores", "revision", "events"), [({"local", "offsite"}, 0, ["changes.late"]), ({"offsite"}, 20, [])]
 )
 def test_changes_are_late_only_if_no_store_takes_them(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    clock: Clock,
-    run: ClockedRun,
-    refusing_stores: set[str],
-    revision: int,
-    events: list[str],
+    tmp_path: Path, clock: Clock, run: ClockedRun, refusing_stores: set[str], revision: int, events: list[str]
 ) -> None:
     """They wait on this machine, so there is no error; but nobody can restore them."""
-    cluster, put = make_cluster(tmp_path, ("local", "offsite")), DirectoryStore.put
+    cluster = make_cluster(tmp_path, ("local", "offsite"))
     for index in (0, 1):
         snapshot(store_of(cluster, index), HOUR_AGO, 10)
-
-    def put_or_refuse(store: DirectoryStore, *args: Any, **kwargs: Any) -> None:
-        if store.name in refusing_stores:
-            raise StoreUnavailable("the key has expired", remedy="get a new one")
-        put(store, *args, **kwargs)
-
-    monkeypatch.setattr(DirectoryStore, "put", put_or_refuse)
+    for name in refusing_stores:
+        (tmp_path / name / cluster.name / "changes").touch()  # a file in place of the directory; also stops root
     recorder = ScriptedRecorder(cluster, 500.0, ClockedMember(20, clock))
     recorder.record_until_deadline()
     report = report_of(recorder)
     assert (run.events, report.revision, report.exit_code) == (events, revision, 1)
     assert set(report.behind) == refusing_stores
-    reason = "the key has expired; changes wait on this machine (what to do: get a new one)"
-    assert f"offsite is incomplete: {reason}" in str(report)
+    assert "offsite is incomplete: store offsite: can't start writing changes/" in str(report)
+    assert f"; changes wait on this machine (what to do: create {tmp_path}/offsite, or mount" in str(report)
 
 
 @pytest.mark.parametrize("stored_until", [0.0, 1.0])
@@ -258,9 +251,10 @@ def test_a_backlog_is_stored_without_a_pause(tmp_path: Path, clock: Clock) -> No
     assert not [event for event in events if "trying again" in event.text], "the store works"
 
 
+@pytest.mark.usefixtures("slow_backlog")
 @pytest.mark.parametrize("has_backlog", [False, True])
 def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock: Clock, has_backlog: bool
+    tmp_path: Path, clock: Clock, has_backlog: bool
 ) -> None:
     """Meanwhile, Kubernetes has compacted them. Without them, the next run would begin with a snapshot again.
 
@@ -274,8 +268,8 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
         member.newest = 5000
 
     recorder.during_snapshot = write_and_compact
-    if has_backlog:
-        monkeypatch.setattr(segments, "upload_segment_backlog", lambda *_: time.sleep(0.01))  # it never ends
+    if has_backlog:  # far more than can be stored during the snapshot
+        add_to_backlog(cluster, [changes(10, 10, HOUR_AGO + timedelta(seconds=n)) for n in range(500)])
     recorder.record_until_deadline()
     assert recorder.snapshot_reasons == ["there is no snapshot to continue from"]
     backlog = segments.list_backlog_segments(segments.prepare_segment_backlog_dir(cluster), ["local"])
@@ -285,19 +279,14 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
     assert (point.after, recorder.status.revision) == (5000, 0 if has_backlog else 5000)
 
 
-def test_no_changes_are_stored_for_a_snapshot_that_the_lock_refuses(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock: Clock
-) -> None:
+def test_no_changes_are_stored_for_a_snapshot_that_the_lock_refuses(tmp_path: Path, clock: Clock) -> None:
     """Each attempt, every few seconds, would leave a segment."""
-
-    def refuse(*_args: object) -> None:
-        raise LockHeld("a restore is running")
-
-    monkeypatch.setattr(recording, "capture_lock", refuse)
-    cluster = make_cluster(tmp_path)
+    cluster = replace(make_cluster(tmp_path), hosts=(local_host(str(tmp_path / "etcd-01")),))
     recorder = ScriptedRecorder(cluster, 5.0, ClockedMember(100, clock))
-    recorder.record_until_deadline()
-    assert (recorder.status.last_error, recorder.snapshot_reasons) == ("a restore is running", [])
+    with host_lock(cluster.hosts, cluster.name, "disaster-restore"):
+        Context().run(recorder.record_until_deadline)  # as another run, which does not share this lock
+    assert "disaster-restore" in recorder.status.last_error
+    assert recorder.snapshot_reasons == []
     assert not read_first_store(cluster).segments
 
 

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
 
 import pytest
+from prefect.client.schemas.objects import FlowRun
+from prefect.context import FlowRunContext
 from prefect.exceptions import Pause
 
+from flows.check_cluster import check_cluster
 from flows.declarations.backups import RestoreKeys
 from flows.declarations.clusters import CheckCluster
+from flows.runtime.cluster_flow import ClusterFlow
 from flows.runtime.prefect import flow as prefect_flow
 from flows.runtime.prefect.flow import render_parameter_names
-from tasks.config.load import load_cluster
+from flows.snapshot_backup import snapshot_backup
 from tasks.errors import MultipleErrors, Refused
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.errors import render_error
 from tasks.output.plain import format_plain, format_state_message
 from tasks.output.report import Report
+from tests.support.prefect.recording_run import RecordingRun
+from tests.support.prefect.scripted_api import scripted_api
 
 TABLE = Table.of(("member", "role"), [("etcd-01", "leader")])
 
@@ -68,21 +76,18 @@ def test_a_run_that_is_paused_in_the_middle_crashes() -> None:
         prefect_flow.run_to_prefect_state(function)
 
 
-@pytest.mark.parametrize(("flow", "sent"), [("check-cluster", ["prod-a"]), ("snapshot-backup", [])])
+@pytest.mark.parametrize(("flow", "sent"), [(check_cluster, ["cluster.unhealthy"]), (snapshot_backup, [])])
 def test_an_invalid_cluster_file_is_reported_once_an_hour(
-    monkeypatch: pytest.MonkeyPatch, flow: str, sent: list[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flow: ClusterFlow[Any, Any], sent: list[str]
 ) -> None:
     """None of its flows gets as far as its own event, so there would be no backups and no message."""
-    events = Mock()
-    replaced = {
-        "flow_run": Mock(flow_name=flow, parameters={"cluster": "prod-a"}),
-        "scheduled_run_skip_reason": lambda: load_cluster("prod-a", {}),
-        "publish_event": events,
-        "wait_for_prefect_api": Mock(),
-    }
-    for name, value in replaced.items():
-        monkeypatch.setattr(prefect_flow, name, value)
-    state = prefect_flow.run_to_prefect_state(Mock())
-    assert getattr(state, "name", "") == "BadInput"
-    assert [call.args[1] for call in events.call_args_list] == sent
-    assert all("no cluster file of that name" in call.args[2]["why"] for call in events.call_args_list)
+    monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
+    scheduled = FlowRun(flow_id=uuid4(), run_count=1, auto_scheduled=True, parameters={"cluster": "prod-a"})
+    context = FlowRunContext.model_construct(flow=flow.prefect, flow_run=scheduled, parameters=scheduled.parameters)
+    monkeypatch.setattr(FlowRunContext, "get", lambda: context)
+    with scripted_api({"GET /health": (200, True)}), RecordingRun() as run:
+        state = prefect_flow.run_to_prefect_state(lambda: pytest.fail("the flow was started"))
+    assert (state.name, run.events) == ("BadInput", sent)
+    for payload in run.payloads.values():
+        assert "no cluster file of that name" in payload["why"]
+        assert "deploy --remove prod-a" in payload["why"]
