@@ -42,6 +42,8 @@ CLI = (sys.executable, "-m", "deployments.cli.main")
 CLUSTER = "prod-a"
 #: Milliseconds that a page may take: the machine may be busy.
 TIMEOUT_MS = 60_000
+#: Milliseconds until a graph is drawn; it is a canvas, so there is no element to wait for.
+GRAPH_MS = 10_000
 #: Number of colours in a picture, which makes it a third as large; this method keeps the colours of
 #: small things, such as a line.
 COLOURS, QUANTIZE_METHOD = 128, Image.Quantize.FASTOCTREE
@@ -249,6 +251,7 @@ def restore_by_api(pictures: Pictures) -> None:
     """Run a restore that is confirmed, and so waits for no approval."""
     pictures.site.run("trigger", "disaster-restore", CLUSTER, "-p", "snapshot=latest", "-p", f"confirm={CLUSTER}")
     pictures.go(f"runs/flow-run/{pictures.run_in('COMPLETED')['id']}")
+    pictures.page.wait_for_timeout(GRAPH_MS)
     pictures.take("ui-restore-done", f"restore {CLUSTER} from latest", "Task runs")
 
 

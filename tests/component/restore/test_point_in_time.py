@@ -31,16 +31,24 @@ def stored_revision(members: LoopbackCluster) -> int:
         return max((segment.until for segment in catalog.segments), default=0)
 
 
-def put(members: LoopbackCluster, value: str) -> int:
+def put(members: LoopbackCluster, value: str, key: str = "kept") -> int:
     """Write the key; returns the revision."""
-    members.ctl(NAMES[0], f"put kept {value}")
-    return int(members.ctl(NAMES[0], "get kept -w fields").split('"Revision" :')[1].split()[0])
+    members.ctl(NAMES[0], f"put {key} {value}")
+    return int(members.ctl(NAMES[0], f"get {key} -w fields").split('"Revision" :')[1].split()[0])
+
+
+def wait_until_changes_are_watched(members: LoopbackCluster) -> None:
+    """Wait for the watch that starts after the first snapshot. A write just before it is stored without its time."""
+    log = members.root / "follow.log"
+    wait_until("the first snapshot is complete", lambda: "reading the changes after" in log.read_text(), 120)
+    revision = put(members, "yes", key="watched")
+    wait_until("a change is stored", lambda: stored_revision(members) >= revision, 60)
 
 
 def test_a_mistake_is_undone_to_the_second(followed: LoopbackCluster) -> None:
     members = followed
     with members.following():
-        wait_until("the first segment is there", lambda: stored_revision(members) > 0, 120)
+        wait_until_changes_are_watched(members)
         good = put(members, "good")
         wait_until("it is stored", lambda: stored_revision(members) >= good, 60)
         time.sleep(1.1)
