@@ -14,10 +14,9 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import MagicMock, Mock
+from uuid import uuid4
 
 import click
-import httpx
 import pytest
 
 from deployments.cli.command_builder import CommandWithExamples
@@ -27,6 +26,7 @@ from deployments.cli.output import show_progress
 from deployments.server.api import PrefectApiError
 from tasks.output.progress import emit
 from tests.support.cli.subprocess_runner import CLI, GOOD, ROOT, run
+from tests.support.prefect.scripted_api import scripted_api
 
 
 @pytest.mark.parametrize(
@@ -232,14 +232,10 @@ def test_the_schema_is_json() -> None:
     assert json.loads(run("schema").stdout)["$schema"].startswith("https://json-schema.org/")
 
 
-def test_losing_the_api_while_following_a_run_reports_that_it_may_still_be_running(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_losing_the_api_while_following_a_run_reports_that_it_may_still_be_running() -> None:
     """Otherwise a second restore would be started."""
-    monkeypatch.setattr("prefect.client.orchestration.get_client", MagicMock())
-    monkeypatch.setattr(trigger, "configure_prefect_client", lambda: "http://127.0.0.1:4200/api")
-    monkeypatch.setattr(trigger, "_start_run", Mock())
-    monkeypatch.setattr(trigger, "_follow_run", Mock(side_effect=httpx.ConnectError("refused")))
-    with pytest.raises(PrefectApiError) as failed:
+    created = {"id": uuid4(), "flow_id": uuid4(), "name": "prod-a"}
+    responses = {"GET /deployments/name/": (200, created), f"POST /deployments/{created['id']}/": (201, created)}
+    with scripted_api(responses), pytest.raises(PrefectApiError) as failed:
         trigger.run_trigger("disaster-restore", "prod-a", (), None, None, detach=False, as_json=False)
     assert failed.value.state == "the run was started, and may still be running"

@@ -45,7 +45,8 @@ from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleEr
 from tasks.output.plain import format_plain
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
 from tests.support.config import etcd_specs
-from tests.support.monitoring.plans import watched
+from tests.support.ports import free_port
+from tests.support.prefect.scripted_api import scripted_api
 
 HOSTS = "hosts: [{name: etcd-01, address: 10.0.0.11}]\n"
 
@@ -375,10 +376,7 @@ def test_files_of_others_do_not_prevent_a_registration(
         text = "snapshots: {shedule: 0 1 * * *}\n" if name == "typo" else ""
         (tmp_path / f"{name}.yaml").write_text(f"name: {name.partition('-')[0]}\n{HOSTS}{text}")
     monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
-    monkeypatch.setattr(
-        "deployments.cli.commands.deploy.configure_prefect_client", Mock(side_effect=EtcdFlowsError("it went on"))
-    )
-    with pytest.raises(EtcdFlowsError, match=refused or "it went on"):
+    with scripted_api({}), pytest.raises(EtcdFlowsError, match=refused or "the Prefect API at .* does not respond"):
         run_deploy("", "", remove.split(), named.split(), plan_only=True, as_json=False)
 
 
@@ -390,24 +388,22 @@ def test_a_copied_cluster_file_does_not_stop_the_service(
         (tmp_path / f"{name}.yaml").write_text("name: alpha\n" + HOSTS)
     monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
     monkeypatch.setattr("signal.signal", Mock())
-    monkeypatch.setattr(
-        serve, "LocalPrefectServer", Mock(from_environment=Mock(side_effect=EtcdFlowsError("it went on")))
-    )
-    assert serve.run_serve(Mock()) == EtcdFlowsError.exit_code
+    monkeypatch.setattr("os.umask", Mock())
+    not_a_directory = tmp_path / "a.yaml"  # ends the service at its next step, before a server is started
+    assert serve.run_serve(Mock(state=not_a_directory)) == InputError.exit_code
     stderr = capsys.readouterr().err
-    assert "it went on" in stderr
+    assert "use another directory: --state" in stderr
     assert "have `name: alpha`" in stderr
 
 
 @pytest.mark.parametrize(("until", "runs"), [("1h", "are paused until 20"), ("now", "are active again, but")])
-def test_a_monitoring_host_that_is_down_does_not_hide_a_pause(
-    monkeypatch: pytest.MonkeyPatch, until: str, runs: str
-) -> None:
-    monkeypatch.setattr(pause, "load_cluster_with_secrets", lambda _: watched())
-    monkeypatch.setattr(pause, "_pause_schedules", Mock())
-    monkeypatch.setattr(pause, "open_shell", Mock(side_effect=HostUnreachable("timed out", state="nothing was run")))
-    with pytest.raises(HostUnreachable) as caught:
-        pause.run_pause("prod-a", until, as_json=False)
+def test_a_monitoring_host_that_is_down_does_not_hide_a_pause(tmp_path: Path, until: str, runs: str) -> None:
+    file, ssh = tmp_path / "prod-a.yaml", f"{{port: {free_port()}}}"
+    file.write_text(f"name: prod-a\n{HOSTS}ssh: {ssh}\nmonitoring: {{host: {{machine: 127.0.0.1}}}}\n")
+    variable = {"id": uuid4(), "name": "etcd_flows_paused_prod_a", "value": ""}
+    responses = {"GET /variables/name/": (404, {}), "POST /variables/": (201, variable)}
+    with scripted_api(responses), pytest.raises(HostUnreachable) as caught:
+        pause.run_pause(str(file), until, as_json=False)
     assert f"scheduled runs {runs}" in str(caught.value.state)
 
 

@@ -36,6 +36,7 @@ from tasks.findings import Finding
 from tasks.releases import sources
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.ssh.shell import close_all_connections
+from tests.support.prefect.scripted_api import scripted_api
 from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot, catalog_of
 from tests.support.ssh.sshd import Sshd
 
@@ -281,14 +282,15 @@ def test_version_and_clock_of_the_api_are_checked_without_showing_its_password(
 
 
 @pytest.mark.parametrize(
-    ("problem", "level"),
-    [("rejects these credentials (PREFECT_API_AUTH_STRING)", "error"), ("does not respond", "warning")],
+    ("responses", "problem", "level"),
+    [({"GET /": (401, {})}, "rejects these credentials", "error"), ({}, "does not respond", "warning")],
 )
 def test_an_unusable_api_is_reported_with_the_secrets_that_need_it(
-    monkeypatch: pytest.MonkeyPatch, problem: str, level: str
+    responses: dict[str, tuple[int, object]], problem: str, level: str
 ) -> None:
-    monkeypatch.setattr(PrefectApi, "probe_problem", lambda *_: problem)
-    findings = access.prefect_api_findings(API, [SecretRef("block", "secret/pw")])
+    with scripted_api(responses) as url:
+        findings = access.prefect_api_findings(replace(API, url=url), [SecretRef("block", "secret/pw")])
+    assert all(problem in finding.text for finding in findings)
     assert levels(findings) == [f"{level} prefect api", "error secrets"]
     assert "Canary" not in str(findings)
 

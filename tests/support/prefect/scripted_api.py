@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 
 from prefect.settings import temporary_settings
 
@@ -45,7 +48,12 @@ def scripted_api(responses: Mapping[str, tuple[int, object]]) -> Iterator[str]:
         url = f"http://127.0.0.1:{server.server_address[1]}/api"
         settings: dict[Any, Any] = {"api.url": url, **SETTINGS}
         try:
-            with temporary_settings(settings):
+            # Commands would find the user's own server in the state directory, and they change the environment.
+            with (
+                TemporaryDirectory() as state,
+                patch.dict(os.environ, XDG_STATE_HOME=state),
+                temporary_settings(settings),
+            ):
                 yield url
         finally:
             server.shutdown()

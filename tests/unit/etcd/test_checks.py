@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -15,9 +16,11 @@ from tasks.checks.inspection import HealthInspection, advise_on_refused_status
 from tasks.cluster.advice import Advice, NewestBackup
 from tasks.errors import CommandFailed
 from tasks.etcd.health import member_health_findings
-from tasks.etcd.members import ClusterView, MemberStatus, get_view_via_etcdctl
+from tasks.etcd.members import ClusterView, MemberStatus, auth_remedy, get_view_via_etcdctl
 from tasks.ssh.shell import ScriptOutput
 from tests.support.config import etcd_specs as specs
+from tests.support.hosts.local_cluster import make_local_cluster
+from tests.support.hosts.stub_member import install_program
 from tests.support.members.member_facts import NOW
 
 MIB = 1 << 20
@@ -70,14 +73,16 @@ def test_certificates_that_expire_with_their_ca_are_advised_a_ca_rotation() -> N
     assert finding.remedy == "replace it: etcd-flows rotate-ca prod-a --stage trust --plan"
 
 
-def test_a_member_that_refuses_its_hash_does_not_end_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -> None:
     """Authentication is enabled, and its user is missing."""
-    error = CommandFailed("etcdserver: user name not found", host="etcd-01", remedy="create the user")
-    monkeypatch.setattr("tasks.checks.data.get_member_hashes", Mock(side_effect=error))
+    cluster = make_local_cluster(tmp_path)
+    for host in cluster.hosts:
+        install_program(host, "etcdctl", "echo 'Error: etcdserver: user name not found' >&2; exit 1")
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
-    views = {host.name: ClusterView(status, (), ()) for host in CLUSTER.hosts}
-    (finding,) = data_findings(HealthInspection(CLUSTER, None, views, {}, {}, Advice("none", "healthy")), deep=False)
-    assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", "create the user")
+    views = {host.name: ClusterView(status, (), ()) for host in cluster.hosts}
+    (finding,) = data_findings(HealthInspection(cluster, None, views, {}, {}, Advice("none", "healthy")), deep=False)
+    assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", auth_remedy())
+    assert "user name not found" in finding.text
 
 
 def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:

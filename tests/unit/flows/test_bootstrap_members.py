@@ -20,7 +20,7 @@ from tasks.cluster.facts import member_fact_query
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import MultipleErrors, Refused, TransientHostError
+from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
 from tasks.etcd import actions
 from tasks.etcd.actions import StartMember, WaitUntilReady
 from tasks.etcd.bootstrap import drained_marker_path
@@ -37,7 +37,9 @@ from tasks.plans.model import HostAction, Step
 from tasks.ssh.shell import ScriptOutput, Shell
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import NOW, SimulatedHosts, bare
+from tests.support.hosts.stub_member import install_program, member_started_with_port
 from tests.support.members.bootstrap_plans import changed_heartbeat, finish, new_hosts
+from tests.support.ssh.sshd import local_host
 
 __all__ = ["new_hosts"]
 
@@ -211,17 +213,13 @@ def test_members_are_asked_as_they_run_until_new_settings_are_in_force(
 
 
 @pytest.mark.parametrize("action", [MoveLeadership(), AddLearner("", ""), CompactHistory(), DisarmAlarm("NOSPACE", "")])
-def test_steps_reach_a_member_at_the_port_that_it_runs_with(
-    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch, action: HostAction
-) -> None:
-    hosts = formed(new_hosts())
-    host = replace(hosts.cluster.hosts[0], client_port=12379)
-    run = Mock(side_effect=TransientHostError("asked"))
-    monkeypatch.setattr(actions, "read_host_facts", lambda *_: hosts.facts[host.name])
-    monkeypatch.setattr(Shell, "run", run)
-    with pytest.raises(TransientHostError):
-        action.apply(Shell(host), host, Mock())
-    assert " --endpoints=https://127.0.0.1:2379 " in run.call_args.args[0]
+def test_steps_reach_a_member_at_the_port_that_it_runs_with(tmp_path: Path, action: HostAction) -> None:
+    calls = tmp_path / "calls"
+    with member_started_with_port(replace(local_host(str(tmp_path)), client_port=12379), 2379) as host:
+        install_program(host, "etcdctl", f"echo \"$1\" >>'{calls}'; exit 1")
+        with pytest.raises(EtcdFlowsError):
+            action.apply(Shell(host), host, Mock())
+    assert set(calls.read_text().split()) == {"--endpoints=https://127.0.0.1:2379"}
 
 
 def test_members_that_run_without_a_quorum_are_waited_for(new_hosts: Callable[..., SimulatedHosts]) -> None:

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from tasks.config.cluster import Cluster
+from tasks.config.snapshots import StoreSettings
 from tasks.errors import InputError, Refused
 from tasks.key_restore import source
 from tasks.key_restore.compare import compare_keys
@@ -20,13 +21,13 @@ from tasks.keys.compare import KeyComparison
 from tasks.keys.keyspace import Keyspace
 from tasks.keys.plan import KeyRestorePolicy
 from tasks.keys.selection import build_key_selection
-from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config.etcd_specs import settings
 from tests.support.keys.plan_model import HEADER, Model, of
 from tests.support.members.member_facts import CLUSTER, make_cluster_state
 from tests.support.plans.examples import plan_example_key_restore
-from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
+from tests.support.snapshots.samples import sample_cluster
+from tests.support.snapshots.store_builder import NOW, TRUSTED, add_stored_snapshot, catalog_of
 
 
 @pytest.fixture
@@ -53,16 +54,15 @@ def test_a_safety_snapshot_is_stored_before_the_keys_are_written() -> None:
 
 
 def test_a_revision_from_before_a_rollback_is_read_from_its_snapshot(
-    monkeypatch: pytest.MonkeyPatch, store: DirectoryStore
+    monkeypatch: pytest.MonkeyPatch, store: DirectoryStore, tmp_path: Path
 ) -> None:
     """The cluster has not reached it: a restore adds a billion to the revisions, and a rollback undoes that."""
-    cluster, data = Mock(), of({b"/a": b"1"})
+    stores, data = (StoreSettings(name="local", directory=tmp_path),), of({b"/a": b"1"})
+    cluster = sample_cluster(tmp_path / "state", stores=stores, signing={"public_key": TRUSTED})
     data.newest_revision = lambda: 58_210  # type: ignore[attr-defined]
     saved = add_stored_snapshot(store, NOW, kind="safety", revision_min=1_000_058_300, revision_max=1_000_058_300)
-    repository = SnapshotRepository(cluster, {"local": store}, (catalog_of(store),), {})
     open_snapshot = Mock(return_value=nullcontext(Keyspace(saved.id, 1_000_058_300, data.page)))
     monkeypatch.setattr(source, "connect_to_members", lambda _: nullcontext(data.live()))
-    monkeypatch.setattr(source, "open_repository", lambda *_: nullcontext(repository))
     monkeypatch.setattr(source, "open_snapshot_keyspace", open_snapshot)
     with ExitStack() as stack:
         open_keyspaces(stack, cluster, KeySource("at revision 1000058300"))

@@ -30,6 +30,7 @@ from tasks.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key
 from tasks.snapshots.stores.base import LastSeenRecord, LastSeenSnapshot
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.restore.sources import fetch, take
+from tests.support.snapshots.disk_faults import unreadable_objects
 from tests.support.snapshots.samples import FACTS
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, catalog_of, database
 
@@ -106,7 +107,7 @@ def test_an_emptied_bucket_is_reported_by_the_next_backup(
     cluster: Cluster, stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.pki.state_dir.mkdir(mode=0o700)
-    monkeypatch.setattr(LastSeenRecord, "check_directory_mounted", lambda _: None)  # which refuses a directory
+    monkeypatch.setattr(Path, "is_mount", lambda _: False)  # like a bucket, it is not a disk that may be swapped
     with open_cluster_stores(cluster) as opened:
         store = opened["local"]
         _, second = (add_stored_snapshot(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (2, 1))
@@ -182,24 +183,16 @@ def test_data_from_before_a_cluster_was_created_again_is_restored_only_by_its_id
     assert fetch_source(cluster, SnapshotChoice(old), (), tmp_path, uuid="re-created").source.name == old
 
 
-def test_an_unreadable_manifest_is_ignored_unless_all_are_unreadable(
-    stores: Stores, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unreadable_manifest_is_ignored_unless_all_are_unreadable(stores: Stores) -> None:
     old, newest = (add_stored_snapshot(stores[0], datetime.now(UTC) - hours * HOUR, hours) for hours in (9, 1))
-    get = stores[0].get
-
-    def archived(key: str, *limit: int) -> bytes:
-        if key in refused:
-            raise StoreError(f"can't read {key}: the object is archived")
-        return get(key, *limit)
-
-    monkeypatch.setattr(stores[0], "get", archived)
-    refused = [manifest_key(old.id)]
-    catalog = catalog_of(stores[0])
+    with unreadable_objects(manifest_key(old.id)):
+        catalog = catalog_of(stores[0])
     assert [entry.id for entry in catalog.entries] == [newest.id]
-    assert [(entry.id, "is archived" in entry.reason) for entry in catalog.ignored] == [(old.id, True)]
-    refused.append(manifest_key(newest.id))
-    with pytest.raises(StoreError, match="is archived"):
+    assert [(entry.id, "Input/output error" in entry.reason) for entry in catalog.ignored] == [(old.id, True)]
+    with (
+        unreadable_objects(manifest_key(old.id), manifest_key(newest.id)),
+        pytest.raises(StoreError, match="Input/output error"),
+    ):
         catalog_of(stores[0])
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
-from tasks.errors import InputError, Refused, StoreCorrupt, StoreMissing, StoreUnavailable
+from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
 from tasks.plans.model import Plan
 from tasks.snapshots.backup.pruning import apply_retention, review_stores
 from tasks.snapshots.catalog.find import find_snapshot, summarize_catalog
@@ -26,9 +26,10 @@ from tasks.snapshots.catalog.prune import (
 )
 from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
 from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.stores.base import LastSeenRecord, ObjectInfo
+from tasks.snapshots.stores.base import ObjectInfo
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config import etcd_specs
+from tests.support.snapshots.disk_faults import unreadable_objects
 from tests.support.snapshots.segments import add, changes
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, add_stored_snapshot, catalog_of
 
@@ -193,9 +194,7 @@ def test_invalid_snapshots_are_reported_and_removed_only_by_id(store: DirectoryS
 
 
 @pytest.mark.parametrize("failure", ["", "its data was modified"])
-def test_an_unreadable_sidecar_causes_no_removal(
-    store: DirectoryStore, monkeypatch: pytest.MonkeyPatch, failure: str
-) -> None:
+def test_an_unreadable_sidecar_causes_no_removal(store: DirectoryStore, failure: str) -> None:
     """It may say that the newest snapshot is bad, or that an old one is the only one that is good."""
     verified, newest = (
         add_stored_snapshot(store, NOW - 40 * DAY, level="opened"),
@@ -203,18 +202,14 @@ def test_an_unreadable_sidecar_causes_no_removal(
     )
     last = KEEP_TWO.replace(last=1)
     assert review_store(store, last).decisions.ids_to_remove == ()
-    get, marked = store.get, newest if failure else verified
-
-    def refused(key: str) -> bytes:
-        if key.startswith(f"marks/{marked.id}/"):
-            raise StoreCorrupt("checksum mismatch")
-        return get(key)
-
-    monkeypatch.setattr(store, "get", refused)
-    review = review_store(store, last)
+    marked = newest if failure else verified
+    with unreadable_objects(*(info.key for info in store.list(f"marks/{marked.id}/"))):
+        review = review_store(store, last)
     assert review.decisions.ids_to_remove == ()
     assert [entry.id for entry in review.catalog.entries] == [verified.id if failure else newest.id]
-    assert [(ignored.id, ignored.reason) for ignored in review.catalog.ignored] == [(marked.id, "checksum mismatch")]
+    (ignored,) = review.catalog.ignored
+    assert ignored.id == marked.id
+    assert "Input/output error" in ignored.reason
 
 
 def cluster_without_hosts(retention: RetentionSettings) -> Cluster:
@@ -281,6 +276,7 @@ def test_without_a_trusted_key_nothing_is_removed_and_a_note_says_why(store: Dir
 
 
 def test_deleted_manifests_are_reported_and_their_data_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Path, "is_mount", lambda path: path.name == "backups")
     store = DirectoryStore("local", tmp_path / "backups", "prod-a", record_file=tmp_path / "state/stores/local")
     with pytest.raises(StoreMissing, match="backups does not exist"):
         catalog_of(store)
@@ -292,9 +288,9 @@ def test_deleted_manifests_are_reported_and_their_data_is_kept(tmp_path: Path, m
     store.delete(manifest_key(gone.id))
     with pytest.raises(StoreMissing, match=f"earlier snapshots are missing.*{gone.id}"):
         catalog_of(store)
-    monkeypatch.setattr(
-        LastSeenRecord, "check_directory_mounted", lambda _: None
-    )  # as for a bucket, which is never a wrong disk
+    manifests = Path(store.where, "manifests")
+    manifests.mkdir(exist_ok=True)
+    (manifests / ".keep").touch()  # so the disk is mounted; then it is not refused, like a bucket
     catalog = catalog_of(store)
     assert catalog.state == "missing"
     assert "all snapshots that were stored there are missing" in summarize_catalog(catalog, NOW)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+import json
+import shutil
 from dataclasses import replace
-from types import SimpleNamespace
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -13,14 +14,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.config.cluster import Host, MemberEndpoint
+from tasks.config.etcd import PkiSettings
 from tasks.errors import HostUnreachable
 from tasks.etcd.members import MAX_HASHED_BYTES, MemberStatus
 from tasks.keys import apply
 from tasks.snapshots.backup import capture, source_member
-from tasks.snapshots.backup.source_member import MAX_FOLLOWER_LAG_ENTRIES, SnapshotSources, rank_snapshot_sources
-from tasks.ssh.shell import Shell
+from tasks.snapshots.backup.source_member import MAX_FOLLOWER_LAG_ENTRIES, rank_snapshot_sources
 from tests.support.config import etcd_specs as specs
+from tests.support.etcd import pki
+from tests.support.hosts.stub_member import install_program, member_started_with_port
+from tests.support.ports import free_ports
 from tests.support.snapshots.samples import member
+from tests.support.ssh.sshd import local_host
 
 
 def ranked_names(*statuses: MemberStatus) -> list[str]:
@@ -73,16 +78,19 @@ def test_members_from_before_a_restore_are_not_read() -> None:
     assert ranked_names(left, *old) == ["b", "c"], "an older state was restored by hand, and one member was left out"
 
 
-def test_a_local_member_is_reached_on_the_port_that_it_runs_with(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_local_member_is_reached_on_the_port_that_it_runs_with(tmp_path: Path) -> None:
     """The cluster file has another port by now, and no SSH is needed."""
-    host, status, connect = specs.host("a", "10.0.0.1", connection="local"), member("a"), Mock()
-    sources = SnapshotSources("host", "no response", rank_snapshot_sources([status]), (status,), {})
-    monkeypatch.setattr(apply, "find_snapshot_sources", lambda *_: sources)
-    monkeypatch.setattr(apply, "get_operator_client_files", lambda _cluster: SimpleNamespace(ca="", cert="", key=""))
-    monkeypatch.setattr(apply, "shell_for_running_member", lambda shell: Shell(replace(shell.host, client_port=12379)))
-    monkeypatch.setattr(apply, "connect_etcd", lambda url, *_, **__: nullcontext(connect(url)))
-    with apply.connect_to_members(specs.cluster(host)):
-        connect.assert_called_once_with("https://10.0.0.1:12379")
+    (configured, running), state = free_ports(2), tmp_path / "state"
+    pki.make(state)
+    state.chmod(0o700)
+    for suffix in ("crt", "key"):
+        shutil.copy(state / f"etcdctl-etcd-client.{suffix}", state / f"client.{suffix}")
+    header = {"cluster_id": 12, "member_id": 1, "revision": 1, "raft_term": 1}
+    status = {"header": header, "version": "3.6.16", "dbSize": 1, "leader": 1, "raftIndex": 1, "raftTerm": 1}
+    with member_started_with_port(replace(local_host(str(tmp_path / "a")), client_port=configured), running) as host:
+        install_program(host, "etcdctl", f"echo '{json.dumps([{'Endpoint': '', 'Status': status}])}'")
+        with apply.connect_to_members(replace(specs.cluster(host), pki=PkiSettings(state_dir=state))) as members:
+            assert members.call_with_failover(lambda client: client.endpoint).endswith(f"127.0.0.1:{running}")
 
 
 @pytest.mark.parametrize(("elsewhere", "method"), [("a", "host"), ("0", "stream"), (None, "stream")])

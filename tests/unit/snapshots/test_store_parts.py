@@ -5,11 +5,14 @@ from __future__ import annotations
 import subprocess
 import sys
 from hashlib import sha256
+from io import BytesIO
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from botocore.client import BaseClient
 from botocore.exceptions import ClientError
+from botocore.response import StreamingBody
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -69,17 +72,26 @@ def test_lifecycle_rules_that_delete_or_archive_snapshots_are_reported(rule: dic
     assert bool(harm) == bool(problem)
 
 
-def test_a_versioned_bucket_without_an_expiry_rule_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def s3_api(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Gets the operation and parameters of each request of boto3, in place of a server."""
+    api = Mock()
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "unused")
+    monkeypatch.setattr(BaseClient, "_make_api_call", api)
+    return api
+
+
+def test_a_versioned_bucket_without_an_expiry_rule_is_reported(s3_api: Mock) -> None:
     settings = S3Settings.model_validate({"bucket": "backups", "lock": "governance"})
     store, bucket = S3Store("offsite", settings, "prod-a", None), S3Bucket("offsite", settings, "prod-a", None)
     with pytest.raises(StoreError, match="NoncurrentVersionExpiration"), bucket.translate_errors("write"):
         raise ClientError({"Error": {"Code": "XMinioStorageFull"}}, "PutObject")
     expires = {"Status": "Enabled", "NoncurrentVersionExpiration": {"NoncurrentDays": 9}}
-    rules = Mock(side_effect=[{"Rules": [expires]}, {"Rules": [expires | {"Status": "Disabled"}]}])
-    monkeypatch.setattr(S3Bucket, "call", rules)
+    s3_api.side_effect = [{"Rules": [expires]}, {"Rules": [expires | {"Status": "Disabled"}]}]
     assert [bool(store.describe_lifecycle_problem()) for _ in range(2)] == [False, True]
     for code, warned in (("NoSuchLifecycleConfiguration", True), ("AccessDenied", False)):
-        rules.side_effect = ClientError({"Error": {"Code": code}}, "GetBucketLifecycleConfiguration")
+        s3_api.side_effect = ClientError({"Error": {"Code": code}}, "GetBucketLifecycleConfiguration")
         assert ("take up space" in store.describe_lifecycle_problem()) == warned
 
 
@@ -109,16 +121,14 @@ def test_the_permission_that_is_missing_is_named(operation: str, server_message:
         ("https://minio.example.com", "read back"),
     ],
 )
-def test_a_kms_encrypted_object_is_read_back_except_on_amazon(
-    monkeypatch: pytest.MonkeyPatch, endpoint: str | None, proof: str
-) -> None:
+def test_a_kms_encrypted_object_is_read_back_except_on_amazon(s3_api: Mock, endpoint: str | None, proof: str) -> None:
     """Credentials that may only write could not read them back."""
     settings = S3Settings.model_validate({"bucket": "backups", "region": "eu-central-1", "endpoint": endpoint})
     metadata = {"ContentLength": 0, "ETag": '"of a key service"', "ServerSideEncryption": "aws:kms"}
-    monkeypatch.setattr(S3Bucket, "head", lambda *_: metadata)
-    monkeypatch.setattr(s3_upload, "read_s3_object", lambda *_: iter([b""]))
+    s3_api.side_effect = [metadata, metadata | {"Body": StreamingBody(BytesIO(), 0)}]
     upload = s3_upload.S3Upload(S3Bucket("offsite", settings, "prod-a"), "data/x", None)
     assert upload._verify(sha256(b"").hexdigest(), "an MD5", {}) == proof
+    assert ("GetObject" in [call.args[0] for call in s3_api.call_args_list]) == (proof == "read back")
 
 
 @pytest.mark.parametrize("module", ["tasks.snapshots.catalog.repository", "deployments.cli.main"])

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import errno
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pyrage
 import pytest
 
 from flows.restore_drill import drill_selected_state, run_drill
-from tasks.config.secrets import Secret
+from tasks.config.release import ReleaseSpec
+from tasks.config.secrets import Secret, SecretRef
 from tasks.errors import (
     DecryptionError,
     EtcdFlowsError,
@@ -27,21 +26,23 @@ from tasks.errors import (
 )
 from tasks.etcd.members import HashKV
 from tasks.monitoring.flow_metrics import last_drill_metrics
-from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.pki.certificates import private_key_to_pem
 from tasks.snapshots.catalog.repository import read_repository
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.sidecars import VerifiedContents
 from tasks.snapshots.download.store_copy import copy_snapshot, find_snapshots_to_copy
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import Manifest, manifest_key
+from tasks.snapshots.format.signing import SIGNING_KEY_FILE
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.stores.no_symlink_tree import NoSymlinkTree
 from tasks.snapshots.verify.drill import Drill, record_drill
 from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
-from tests.support.config import etcd_specs as specs
+from tests.lab.releases import VERSIONS
+from tests.support.snapshots.disk_faults import unreadable_objects
 from tests.support.snapshots.encryption import CODECS, KEYS, encoder
-from tests.support.snapshots.samples import INSIDE, opens
+from tests.support.snapshots.samples import INSIDE, opens, sample_cluster
 from tests.support.snapshots.segments import LINEAGE, add, changes
 from tests.support.snapshots.store_builder import (
     KEY,
@@ -138,7 +139,7 @@ class Silent(DirectoryStore):
 
 
 def test_a_wrong_key_an_unavailable_store_or_a_missing_directory_is_not_damage(
-    store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: DirectoryStore, tmp_path: Path
 ) -> None:
     codec = CODECS["age"]
     add_stored_snapshot(store, encode=encoder(codec), encryption="age", recipients=codec.recipients)
@@ -148,10 +149,8 @@ def test_a_wrong_key_an_unavailable_store_or_a_missing_directory_is_not_damage(
         verify_snapshot_copy(entry, store, wrong, inspector=opens())
     with pytest.raises(EtcdFlowsError, match="no answer"):
         verify_snapshot_copy(entry, Silent("local", tmp_path / "local", "prod-a"), KEYS, inspector=opens())
-    with monkeypatch.context() as soft_mount:
-        soft_mount.setattr(NoSymlinkTree, "open", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
-        with pytest.raises(StoreError, match="Input/output error"):
-            verify_snapshot_copy(entry, store, KEYS, inspector=opens())
+    with unreadable_objects(entry.manifest.object), pytest.raises(StoreError, match="Input/output error"):
+        verify_snapshot_copy(entry, store, KEYS, inspector=opens())
     assert verify_snapshot_copy(entry, store, KEYS, inspector=opens()).damage == ""
     assert only(store).sidecars == ()
 
@@ -206,16 +205,26 @@ def test_copying_again_repairs_a_damaged_copy(store: DirectoryStore, offsite: Di
     assert only(offsite).invalid_reason == ""
 
 
+@pytest.fixture(scope="module")
+def release(etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> ReleaseSpec:
+    """For drills, which first fetch etcd's programs; it is unpacked once."""
+    cache = tmp_path_factory.mktemp("cache")
+    return replace(ReleaseSpec(VERSIONS[0], str(etcd_release_dir), None, cache), version_set=True)
+
+
 def test_copying_again_repairs_a_copy_that_a_drill_found_damaged(
-    store: DirectoryStore, offsite: DirectoryStore, monkeypatch: pytest.MonkeyPatch
+    store: DirectoryStore, offsite: DirectoryStore, release: ReleaseSpec, tmp_path: Path
 ) -> None:
     add_stored_snapshot(store)
     copied(store, offsite, at=NOW)
     flip(offsite)
-    monkeypatch.setattr("tasks.snapshots.verify.drill.ensure_local_etcd_binaries", Mock())
-    monkeypatch.setattr("tasks.snapshots.verify.drill.load_existing_signing_key", lambda _: KEY)
-    entry, cluster = replace(only(offsite), recovery_target=RecoveryTarget(1005)), specs.cluster()
-    outcome = run_drill(Drill(entry, offsite, None, cluster.release))
+    cluster = sample_cluster(tmp_path / "state")
+    cluster.pki.state_dir.mkdir(mode=0o700)
+    key_file = cluster.pki.state_dir / SIGNING_KEY_FILE
+    key_file.touch(mode=0o600)
+    key_file.write_bytes(private_key_to_pem(KEY.private, None))
+    entry = replace(only(offsite), recovery_target=RecoveryTarget(1005))
+    outcome = run_drill(Drill(entry, offsite, None, release))
     assert record_drill(read_repository(cluster, {"offsite": offsite}, TRUSTED), entry, outcome)
     assert "modified" in only(offsite).invalid_reason
     assert not copied(store, offsite, at=datetime.now(UTC)).there_before
@@ -272,20 +281,20 @@ def test_only_valid_missing_snapshots_are_copied_by_default(store: DirectoryStor
 
 
 def test_a_drill_of_a_point_in_time_that_needs_an_old_key_uses_the_newest_state(
-    store: DirectoryStore, monkeypatch: pytest.MonkeyPatch
+    store: DirectoryStore, release: ReleaseSpec, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Old changes are kept for a week after a key was replaced."""
-    old = add_stored_snapshot(store, NOW - HOUR, revision_min=100, revision_max=100).id
+    codec, events = CODECS["age"], list[ProgressEvent]()
+    with_old_key: dict[str, Any] = {"encode": encoder(codec), "encryption": "age", "recipients": codec.recipients}
+    old = add_stored_snapshot(store, NOW - HOUR, revision_min=100, revision_max=100, **with_old_key).id
     add(store, changes(100, 109, NOW - HOUR, lineage=f"{LINEAGE}.{old}"))
-    new, tried = add_stored_snapshot(store, revision_min=500, revision_max=500).id, list[str]()
-
-    def download(entry: CatalogEntry, *_: object, **__: object) -> None:
-        tried.append(entry.id)
-        raise DecryptionError("wrong key")
-
-    monkeypatch.setattr("tasks.snapshots.verify.drill.ensure_local_etcd_binaries", Mock())
-    monkeypatch.setattr("tasks.snapshots.verify.drill.download_snapshot", download)
-    repository = read_repository(specs.cluster(), {"local": store}, TRUSTED)
-    with pytest.raises(DecryptionError):
-        drill_selected_state(repository, "random")
-    assert tried == [old, new]
+    new = add_stored_snapshot(store, revision_min=500, revision_max=500, **with_old_key).id
+    identity = pyrage.x25519.Identity.generate()
+    monkeypatch.setenv("NEW_IDENTITY", str(identity))
+    encryption = {"recipients": (str(identity.to_public()),), "identity": SecretRef("env", "NEW_IDENTITY")}
+    cluster = replace(sample_cluster(tmp_path / "state", encryption=encryption), release=release)
+    with subscribe_to_progress(events.append), pytest.raises(DecryptionError):
+        drill_selected_state(read_repository(cluster, {"local": store}, TRUSTED), "random")
+    first, second = (event.text for event in events if event.text.startswith("restore "))
+    assert first.startswith(f"restore {old}, the state at ")
+    assert second.startswith(f"restore {new} from local")
