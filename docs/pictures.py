@@ -48,6 +48,8 @@ GRAPH_MS = 10_000
 #: small things, such as a line.
 COLOURS, QUANTIZE_METHOD = 128, Image.Quantize.FASTOCTREE
 WIDTH, HEIGHT = 1300, 760
+#: For the dependency grid, which has one column for each phase.
+WIDE_WIDTH = 1920
 
 
 @dataclass
@@ -238,11 +240,14 @@ def restore(pictures: Pictures) -> None:
     ended = pictures.run_in("COMPLETED", "FAILED", "CRASHED", "CANCELLED")
     if ended["state_type"] != "COMPLETED":
         raise RuntimeError(str(ended["state"]))
+    page.set_viewport_size({"width": WIDE_WIDTH, "height": HEIGHT})
     pictures.go(f"runs/flow-run/{run}")
     page.locator("button:has(svg.lucide-cog)").last.click()
     page.get_by_text("Dependency grid").click()
     page.keyboard.press("Escape")
+    page.wait_for_timeout(GRAPH_MS)
     pictures.take("ui-restore-approved", f"restore {CLUSTER} from 2", "Completed")
+    page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
     pictures.artifact(f"{CLUSTER}-restore")
     pictures.take("ui-report", "clients could write", "Members")
 

@@ -143,6 +143,10 @@ class Run:
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="task")
         self._ended = threading.Event()
 
+    def resume_after_approval(self) -> None:
+        """Continue the graph where it was suspended: planning adds no nodes, until ``apply_plan`` starts the phases."""
+        self.repeats_planning = True
+
     def submit_node(self, call: TaskCall[T]) -> Pending[T]:
         """Start a task that is a node of the flow's graph."""
         return self.submit_in_thread(call)

@@ -28,7 +28,7 @@ def confirm_or_ask_for_approval(cluster: Cluster, options: DisasterRestore) -> A
     if request is None:
         check_confirmation(cluster, options.confirm)
     elif request.answer:
-        current_run().repeats_planning = True  # until apply_plan starts the phases
+        current_run().resume_after_approval()
     return request
 
 

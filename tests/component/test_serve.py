@@ -344,6 +344,9 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     labels += [f"{verb} etcd-01" for verb in ("copy data", "stop", "start")]
     labels += ["trial start", "verify data", "back up", "read members"]
     check_task_states(site, "disaster-restore", dict.fromkeys(labels, "Completed"))
+    task_runs = site.ask("POST", "/task_runs/filter", {"flow_runs": {"id": {"any_": [run]}}})
+    first_tasks = [task_run["name"] for task_run in task_runs if not any(task_run["task_inputs"].values())]
+    assert first_tasks == ["inspect cluster"], "the graph continues after an approval"
     assert find_secrets_in_api(site.secrets, site.ask) == set()
     assert site.stop() == 0, site.output
     assert not (site.directory / "state/etcd-flows.server/url").exists(), "later commands would warn of it"

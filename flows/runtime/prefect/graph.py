@@ -6,11 +6,13 @@ import threading
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Generic, TypeVar
+from uuid import UUID
 
 import prefect
 from prefect.cache_policies import NO_CACHE
-from prefect.client.schemas.objects import State, TaskRun
+from prefect.client.schemas.objects import State, StateDetails, TaskRun
 from prefect.futures import PrefectFuture
+from prefect.states import Completed
 from prefect.tasks import exponential_backoff
 
 from tasks.run import RETRIES, Pending, RetryCondition, TaskCall
@@ -73,6 +75,13 @@ class TaskGraph:
         node, prefect_task = _Node(self, call, self._last_nodes), _prefect_task(call.name, call.retry_if)
         node.future_or_state = prefect_task(call.label, node.attempt, wait_for=node.edges, return_state=True)
         return node.result()
+
+    def continue_after(self, task_run_id: UUID) -> None:
+        """Let the next tasks depend on a task run of an earlier attempt, which ran in another process."""
+        node = _Node(self, TaskCall("earlier-attempt", "", lambda: None), ())
+        # Prefect reads the result of each state that a task waits for, and fails if there is none.
+        node.future_or_state = Completed(data=True, state_details=StateDetails(task_run_id=task_run_id))
+        self.record_end(node)
 
     def record_end(self, node: _Node[Any]) -> None:
         """Let later tasks depend on this node instead of those that it depends on."""

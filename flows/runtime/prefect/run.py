@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 from uuid import UUID
@@ -21,9 +21,11 @@ from prefect.client.schemas.filters import (
     ArtifactCollectionFilterKey,
     DeploymentFilter,
     DeploymentFilterTags,
+    FlowRunFilter,
+    FlowRunFilterId,
 )
 from prefect.client.schemas.objects import ArtifactCollection
-from prefect.client.schemas.sorting import ArtifactCollectionSort
+from prefect.client.schemas.sorting import ArtifactCollectionSort, TaskRunSort
 from prefect.context import FlowRunContext
 from prefect.events import emit_event
 from prefect.exceptions import MissingContextError
@@ -57,6 +59,14 @@ class PrefectRun(Run):
         self.attempt = flow_run.run_count or 1
         self._outbox = ArtifactOutbox()
         self._graph = TaskGraph()
+
+    def resume_after_approval(self) -> None:
+        """Also let the first phase depend on the last task from before the approval."""
+        super().resume_after_approval()
+        this_run = FlowRunFilter(id=FlowRunFilterId(any_=[UUID(self.id)]))
+        with suppress(httpx.HTTPError), get_client(sync_client=True) as client:  # an edge is not worth a failed restore
+            for task_run in client.read_task_runs(flow_run_filter=this_run, sort=TaskRunSort.END_TIME_DESC, limit=1):
+                self._graph.continue_after(task_run.id)
 
     def submit_node(self, call: TaskCall[T]) -> Pending[T]:
         """Submit a Prefect task."""
