@@ -13,6 +13,7 @@ import httpx
 from deployments.cli.output import print_message, print_report
 from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
 from deployments.server.specs import prefect_deployment_name
+from flows.declarations.deployments import deployment_name
 from tasks.config.command_line import format_cli_command
 from tasks.errors import InputError, Refused
 from tasks.output.blocks import Block, Text, Verbatim
@@ -133,7 +134,7 @@ def _start_run(
 
     name = f"{flow}/{cluster_name}"
     try:
-        deployment = client.read_deployment_by_name(f"{flow}/{prefect_deployment_name(flow, cluster_name)}")
+        deployment = client.read_deployment_by_name(deployment_name(flow, cluster_name))
     except ObjectNotFound as error:
         if flow not in (flows := [options_class.flow.name for options_class in FLOWS]):
             similar = difflib.get_close_matches(flow, flows, 1)
