@@ -192,11 +192,35 @@ report_process() {
   if program=$(readlink "/proc/$1/exe" 2>/dev/null); then blob service_program "$program"; fi
 }
 
+# Whether a process ends within about three seconds of its start. Waits for that, or until it is older.
+ends_soon() {
+  process=/proc/$1
+  while read -r process_stat 2>/dev/null <"$process/stat"; do
+    # shellcheck disable=SC2086 # the fields after the program's name; the 20th is the start, in 1/100 s since boot
+    set -- ${process_stat##*) }
+    read -r uptime _ </proc/uptime
+    [ $((${uptime%.*} - ${20} / 100)) -le 3 ] || return 1
+    sleep 0.1
+  done
+}
+
 report_systemd() {
   states=$(systemctl show -p LoadState -p ActiveState -p UnitFileState -p MainPID -p NeedDaemonReload \
-    -p Environment -p DropInPaths -- "$1" 2>/dev/null) || return 0
-  blob service_systemd "$states"
+    -p Environment -p DropInPaths -p NRestarts -- "$1" 2>/dev/null) || return 0
   pid=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do [ "$name" != MainPID ] || echo "$value"; done)
+  # A unit in a crash loop has a process for a moment of each round. It is reported as between two rounds, whenever it
+  # is observed: otherwise a plan would change from one second to the next.
+  case $states in
+    *NRestarts=[1-9]*)
+      if [ "${pid:-0}" != 0 ] && ends_soon "$pid"; then
+        pid=0 states=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do
+          case $name in MainPID) value=0 ;; ActiveState) value=activating ;; esac
+          printf '%s=%s\n' "$name" "$value"
+        done)
+      fi
+      ;;
+  esac
+  blob service_systemd "$states"
   [ "${pid:-0}" = 0 ] || report_process "$pid"
   case $states in
     *LoadState=not-found* | *ActiveState=active* | *LoadState=loaded*ActiveState=inactive*) ;;

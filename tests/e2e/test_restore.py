@@ -5,6 +5,7 @@ The tests share the hosts, and run in order.
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import time
 from functools import partial
@@ -151,12 +152,38 @@ def test_the_survivor_restores_two_members_that_lost_their_data(scenario: Restor
     assert_one_cluster(scenario.hosts, AFTER)
 
 
+def has_restarted(host: LabHost) -> bool:
+    return host.exec("systemctl show -p NRestarts --value etcd").strip() != "0"
+
+
 def test_data_owned_by_root_is_repaired_in_one_run(scenario: RestoreScenario) -> None:
-    """One run repairs it."""
+    """The members are in a crash loop meanwhile."""
     for host in scenario.hosts:
         host.exec("systemctl stop etcd; chown -R root:root /var/lib/etcd; systemctl start --no-block etcd")
-    assert len(scenario.product.follow_advice()) == 1
+    for host in scenario.hosts:
+        wait_until("etcd has crashed", partial(has_restarted, host), 30)
+    (command,) = scenario.product.follow_advice()
+    assert "bootstrap-cluster" in command
     assert_one_cluster(scenario.hosts, AFTER)
+
+
+@pytest.mark.extended  # the test before has a crash loop, too
+def test_members_in_a_crash_loop_are_restored_at_the_first_attempt(scenario: RestoreScenario) -> None:
+    """Each has a process for half of the time, so the hosts look different whenever they are observed."""
+    drop_in = """[Service]
+RestartSec=1
+ExecStart=
+ExecStart=/bin/sh -c 'test -e ${ETCD_DATA_DIR}/crashes || exec /opt/bin/etcd; sleep 1; exit 1'
+"""
+    for host in scenario.hosts:
+        host.exec(f". {STATE_FILE}; touch $ETCD_DATA_DIR/crashes; mkdir -p /etc/systemd/system/etcd.service.d")
+        host.exec(f"printf %s {shlex.quote(drop_in)} >/etc/systemd/system/etcd.service.d/crash.conf")
+        host.exec("systemctl daemon-reload; systemctl restart --no-block etcd")
+    for host in scenario.hosts:
+        wait_until("etcd has crashed", partial(has_restarted, host), 30)
+    scenario.product.must("disaster-restore", "--file", str(scenario.file), "--confirm", "prod-a", "--again")
+    assert_one_cluster(scenario.hosts, BEFORE)
+    scenario.write_more()
 
 
 def test_the_store_restores_the_cluster_onto_new_machines(scenario: RestoreScenario) -> None:
