@@ -26,7 +26,7 @@ from flows.rotate_ca import plan_trust_stage
 from flows.snapshot_backup import plan_backup
 from flows.upgrade_cluster import plan_upgrade
 from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.snapshots import SnapshotSettings
+from tasks.config.snapshots import RetentionSettings, SnapshotSettings
 from tasks.key_restore.compare import compare_keys
 from tasks.key_restore.source import ComparedKeyspaces
 from tasks.key_restore.write import KeyRestore
@@ -42,6 +42,7 @@ from tasks.pki.rotation import prepare_rotation_stage, read_ca_rotation
 from tasks.plans.model import Plan
 from tasks.snapshots.backup.phases import Backup
 from tasks.snapshots.backup.source_member import SnapshotSources, rank_snapshot_sources
+from tasks.snapshots.catalog.prune import plan_prune, review_retention
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.hosts.simulation import NOW, SimulatedHosts
 from tests.support.keys import plan_model
@@ -53,6 +54,7 @@ from tests.support.members.versions import make_state_with_versions
 from tests.support.monitoring.plans import watched
 from tests.support.monitoring.simulated_host import SimulatedMonitoringHost
 from tests.support.restore.restores import make_cluster, make_restore, make_state
+from tests.support.snapshots.store_builder import add_stored_snapshot, catalog_of
 
 
 def plan_example_restore() -> Plan:
@@ -140,6 +142,19 @@ def plan_example_backup() -> Plan:
     return plan_backup(Backup(cluster, stores, sources, client_cert_paths(cluster.pki), "scheduled"))
 
 
+def plan_example_snapshot_pruning() -> Plan:
+    """The stores `local` and `offsite` each have snapshots that no retention rule keeps."""
+    retention, reviews = RetentionSettings(last=2, hourly=0, daily=0, weekly=0, monthly=0), []
+    with tempfile.TemporaryDirectory() as directory:
+        for name in ("local", "offsite"):
+            Path(directory, name).mkdir()
+            store = DirectoryStore(name, Path(directory, name), CLUSTER.name)
+            for days in range(4):
+                add_stored_snapshot(store, NOW - timedelta(days=days), days, level="opened")
+            reviews.append(review_retention(store, catalog_of(store), retention, NOW))
+    return plan_prune(CLUSTER.name, reviews)
+
+
 def plan_example_key_restore() -> Plan:
     """A deleted key is restored in a cluster of three healthy members."""
     old_keys = Keyspace("revision 2", 2, plan_model.of({b"/a": b"1"}).page)
@@ -175,6 +190,7 @@ EXAMPLE_PLANS: dict[str, tuple[Callable[[], Plan], ...]] = {
     "enable-monitoring": (plan_example_monitoring,),
     "maintain-cluster": (plan_example_maintenance,),
     "prune-data-dirs": (plan_example_data_dir_pruning,),
+    "prune-snapshots": (plan_example_snapshot_pruning,),
     "remove-member": (plan_example_removal,),
     "renew-certificates": (plan_example_renewal,),
     "replace-member": (plan_example_replacement,),
