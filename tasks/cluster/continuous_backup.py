@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextvars
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -128,6 +128,38 @@ class _WrittenSegment(NamedTuple):
     is_stored: bool
 
 
+def take_base_snapshot(cluster: Cluster, reason: str) -> Manifest:
+    """Lock the cluster, and store a snapshot in all stores, for changes to continue from.
+
+    Raises:
+        EtcdFlowsError: Another run holds the lock, no member responds, or no store has taken the snapshot.
+    """
+    with capture_lock(cluster, "continuous-backup") as lock:
+        timeline = read_current_timeline(cluster, lock)
+        backup = take_snapshot(
+            cluster, timeline, "scheduled", f"for continuous-backup: {reason}", lock, for_changes=True
+        )
+    for name, error in backup.failed.items():
+        emit("warning", f"{name} lacks snapshot {backup.manifest.id}: {error.message}")
+    return backup.manifest
+
+
+@dataclass(frozen=True)
+class ChangeSource:
+    """Where a recorder gets changes and snapshots from.
+
+    Args:
+        connect: Connects to the members that respond.
+        take_snapshot: Stores a snapshot; its second argument is the reason.
+    """
+
+    connect: Callable[[Cluster], AbstractContextManager[MemberClients]]
+    take_snapshot: Callable[[Cluster, str], Manifest]
+
+
+LIVE_MEMBERS = ChangeSource(connect_to_members, take_base_snapshot)
+
+
 class ChangeRecorder:
     """Stores the changes of a cluster until a deadline.
 
@@ -139,8 +171,9 @@ class ChangeRecorder:
         lineage: Of the last stored changes; empty if there are none since this run took a snapshot to continue from.
     """
 
-    def __init__(self, cluster: Cluster, deadline: float) -> None:
+    def __init__(self, cluster: Cluster, deadline: float, source: ChangeSource = LIVE_MEMBERS) -> None:
         self.cluster = cluster
+        self._source = source
         self.status = RecordingStatus(cluster.name)
         self.lineage = ""
         self._deadline = deadline
@@ -149,24 +182,10 @@ class ChangeRecorder:
         self._published_at = -REPORT_INTERVAL_SECONDS  # artifact and metrics, by the monotonic clock
         self._reported_late_since = 0.0
 
-    def connect(self) -> AbstractContextManager[MemberClients]:
-        """Connect to the members that respond."""
-        return connect_to_members(self.cluster)
-
-    def take_snapshot(self, reason: str) -> Manifest:
-        """Lock the cluster, and store a snapshot in all stores."""
-        with capture_lock(self.cluster, "continuous-backup") as lock:
-            timeline = read_current_timeline(self.cluster, lock)
-            reason = f"for continuous-backup: {reason}"
-            backup = take_snapshot(self.cluster, timeline, "scheduled", reason, lock, for_changes=True)
-        for name, error in backup.failed.items():
-            emit("warning", f"{name} lacks snapshot {backup.manifest.id}: {error.message}")
-        return backup.manifest
-
     def add_snapshot(self, reason: str) -> Manifest:
         """Announce a snapshot, take it, and add it to the status."""
         emit("warning", f"{reason}: taking a snapshot")
-        manifest = self.take_snapshot(reason)
+        manifest = self._source.take_snapshot(self.cluster, reason)
         self.status.snapshot_ids.append(manifest.id)
         return manifest
 
@@ -215,7 +234,7 @@ class ChangeRecorder:
             for store in stores.values():  # even while the cluster is down; the writer uploads the rest
                 with suppress(StoreError):
                     upload_segment_backlog(store, backlog_dir, BACKLOG_UPLOAD_SECONDS)
-            with self.connect() as members:
+            with self._source.connect(cluster) as members:
                 point = self._find_resume_point(stores, members)
                 if point is None:
                     return
@@ -329,7 +348,7 @@ class ChangeRecorder:
 
         def record() -> None:
             try:
-                with open_cluster_stores(cluster) as stores, self.connect() as members:
+                with open_cluster_stores(cluster) as stores, self._source.connect(cluster) as members:
                     signing_key, backlog_dir = ensure_signing_key(cluster), prepare_segment_backlog_dir(cluster)
                     writer = SegmentWriter(stores, load_encryption_keys(cluster.snapshots), signing_key, backlog_dir)
                     members.call_with_failover(partial(follow, writer))

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -18,9 +19,10 @@ import pytest
 
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
-from tasks.errors import HostError, TransientHostError
+from tasks.errors import HostError, InputError, TransientHostError
 from tasks.etcd.rpc import ConditionalWrite
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.key_restore.source import KeySource, open_keyspaces
 from tasks.keys.apply import KeyWriteProgress, MemberClients, TransactionLimits, apply_key_plan, connect_to_members
 from tasks.keys.compare import KeyComparison, compare_keyspaces
 from tasks.keys.keyspace import ALL_KEYS_RANGE, Keyspace, open_snapshot_keyspace
@@ -413,3 +415,24 @@ def test_a_plan_can_be_applied_after_the_cluster_has_compacted_the_old_values(se
         item = client.get(b"/deleted")
         assert item is not None
         assert item.value == b"value"
+
+
+def test_a_revision_from_before_a_rollback_is_read_from_its_snapshot(tmp_path: Path, etcd_release_dir: Path) -> None:
+    """The cluster has not reached it: a restore adds a billion to the revisions, and a rollback undoes that."""
+    seeded = create_seeded_cluster(tmp_path, etcd_release_dir)
+    try:
+        with seeded.client() as client:
+            client.put(b"/rolled-back", b"1")
+            revision = client.newest_revision()
+        seeded.back_up()
+        seeded.member.stop()
+        shutil.rmtree(seeded.member.host.paths.data_dir)
+        seeded.member.start()
+        cluster = load_cluster(seeded.file).cluster
+        with ExitStack() as stack:
+            keyspaces = open_keyspaces(stack, cluster, KeySource(f"at revision {revision}"))
+            assert keyspaces.snapshot.revision == revision > keyspaces.live.current_keyspace().revision
+            with pytest.raises(InputError, match="not yet at 2000000000"):
+                open_keyspaces(stack, cluster, KeySource("at revision 2000000000"))
+    finally:
+        seeded.member.stop()

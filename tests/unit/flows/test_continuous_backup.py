@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +19,7 @@ from flows.continuous_backup import continuous_backup
 from flows.declarations.backups import ContinuousBackup
 from flows.reports.continuous_backup import ContinuousBackupReport
 from tasks.cluster import continuous_backup as recording
-from tasks.cluster.continuous_backup import ChangeRecorder, renew_base_snapshot
+from tasks.cluster.continuous_backup import ChangeRecorder, ChangeSource, renew_base_snapshot
 from tasks.cluster.locking import host_lock
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
@@ -83,27 +83,29 @@ class ClockedMember(ScriptedMember):
         return ()
 
 
-class ScriptedRecorder(ChangeRecorder):
-    """Reads from a scripted member; None stands for a cluster that is down."""
+@dataclass
+class ScriptedCluster:
+    """The changes and snapshots of a scripted member; None stands for a cluster that is down."""
 
-    def __init__(self, cluster: Cluster, deadline: float, member: ClockedMember | None) -> None:
-        super().__init__(cluster, deadline)
-        self.member = member
-        self.snapshot_reasons: list[str] = []
-        self.during_snapshot: Callable[[], None] = lambda: None
+    member: ClockedMember | None
+    snapshot_reasons: list[str] = field(default_factory=list)
+    during_snapshot: Callable[[], None] = lambda: None
 
     @contextmanager
-    def connect(self) -> Iterator[Any]:
+    def connect(self, cluster: Cluster) -> Iterator[Any]:
         if self.member is None:
             raise SnapshotError("no member responds", remedy="open the client ports")
         yield SimpleNamespace(cluster_id=LINEAGE, call_with_failover=lambda request: request(self.member))
 
-    def take_snapshot(self, reason: str) -> Manifest:
+    def take_snapshot(self, cluster: Cluster, reason: str) -> Manifest:
         assert self.member
         self.snapshot_reasons.append(reason)
         revision, started_at = self.member.newest, datetime.fromtimestamp(self.member.now() + 1, UTC)
         self.during_snapshot()
-        return add_stored_snapshot(store_of(self.cluster), started_at, revision_min=revision, revision_max=revision)
+        return add_stored_snapshot(store_of(cluster), started_at, revision_min=revision, revision_max=revision)
+
+    def make_recorder(self, cluster: Cluster, deadline: float) -> ChangeRecorder:
+        return ChangeRecorder(cluster, deadline, ChangeSource(self.connect, self.take_snapshot))
 
 
 class ClockedRun(RecordingRun):
@@ -184,7 +186,7 @@ def test_changes_are_late_only_if_no_store_takes_them(
         snapshot(store_of(cluster, index), HOUR_AGO, 10)
     for name in refusing_stores:
         (tmp_path / name / cluster.name / "changes").touch()  # a file in place of the directory; also stops root
-    recorder = ScriptedRecorder(cluster, 500.0, ClockedMember(20, clock))
+    recorder = ScriptedCluster(ClockedMember(20, clock)).make_recorder(cluster, 500.0)
     recorder.record_until_deadline()
     report = report_of(recorder)
     assert (run.events, report.revision, report.exit_code) == (events, revision, 1)
@@ -198,7 +200,7 @@ def test_a_run_that_can_not_read_changes_at_its_end_fails_and_says_why(
     tmp_path: Path, clock: Clock, stored_until: float
 ) -> None:
     """Also if it stored some before: else it would end as completed."""
-    recorder = ScriptedRecorder(make_cluster(tmp_path), 10.0, member=None)
+    recorder = ScriptedCluster(None).make_recorder(make_cluster(tmp_path), 10.0)
     recorder.status.stored_until = stored_until
     recorder.record_until_deadline()
     assert report_of(recorder).exit_code == 1
@@ -214,7 +216,7 @@ def test_a_part_of_the_backlog_is_stored_even_while_the_cluster_is_down(tmp_path
     cluster = make_cluster(tmp_path)
     snapshot(store_of(cluster), HOUR_AGO, 10)
     add_to_backlog(cluster, [changes(after, after + 10, HOUR_AGO) for after in range(10, 60, 10)])
-    ScriptedRecorder(cluster, 1.0, member=None).record_until_deadline()
+    ScriptedCluster(None).make_recorder(cluster, 1.0).record_until_deadline()
     assert [segment.until for segment in read_first_store(cluster).segments] == [20, 30]
 
 
@@ -225,7 +227,7 @@ def test_a_run_resumes_after_the_last_change_of_the_backlog(tmp_path: Path, cloc
     snapshot(store_of(cluster), HOUR_AGO, 10)
     add_to_backlog(cluster, [changes(after, after + 10, HOUR_AGO) for after in range(10, 60, 10)])
     with subscribe_to_progress(events.append):
-        ScriptedRecorder(cluster, 1.0, ClockedMember(60, clock)).record_until_deadline()
+        ScriptedCluster(ClockedMember(60, clock)).make_recorder(cluster, 1.0).record_until_deadline()
     assert "reading the changes after revision 60 from etcd-01" in [event.text for event in events]
 
 
@@ -233,7 +235,7 @@ def test_the_status_is_published_every_five_minutes(tmp_path: Path, clock: Clock
     """Also in a quiet cluster, and with a long interval. Otherwise, an alert says that nothing was stored."""
     cluster = make_cluster(tmp_path, continuous={"interval": timedelta(minutes=15)})
     snapshot(store_of(cluster), HOUR_AGO, 10)
-    ScriptedRecorder(cluster, 1200.0, ClockedMember(10, clock)).record_until_deadline()
+    ScriptedCluster(ClockedMember(10, clock)).make_recorder(cluster, 1200.0).record_until_deadline()
     assert run.status_times == [0, 300, 600, 900, 1200]
 
 
@@ -243,7 +245,9 @@ def test_a_backlog_is_stored_without_a_pause(tmp_path: Path, clock: Clock) -> No
     cluster, events = make_cluster(tmp_path), list[ProgressEvent]()
     snapshot(store_of(cluster), HOUR_AGO, 10)
     backlog_dir = add_to_backlog(cluster, [changes(10, 10, HOUR_AGO + timedelta(minutes=n)) for n in range(9)])
-    recorder = ScriptedRecorder(cluster, 1.0, ClockedMember(10, clock))  # one pause would last until the deadline
+    recorder = ScriptedCluster(ClockedMember(10, clock)).make_recorder(
+        cluster, 1.0
+    )  # one pause would last until the deadline
     with subscribe_to_progress(events.append):
         recorder.record_until_deadline()
     assert not list(backlog_dir.iterdir())
@@ -261,17 +265,18 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
     Behind a backlog, they wait on this machine.
     """
     cluster, member = make_cluster(tmp_path), ClockedMember(100, clock)
-    recorder = ScriptedRecorder(cluster, 1.0, member)
+    scripted = ScriptedCluster(member)
+    recorder = scripted.make_recorder(cluster, 1.0)
 
     def write_and_compact() -> None:
         clock.sleep(60)
         member.newest = 5000
 
-    recorder.during_snapshot = write_and_compact
+    scripted.during_snapshot = write_and_compact
     if has_backlog:  # far more than can be stored during the snapshot
         add_to_backlog(cluster, [changes(10, 10, HOUR_AGO + timedelta(seconds=n)) for n in range(500)])
     recorder.record_until_deadline()
-    assert recorder.snapshot_reasons == ["there is no snapshot to continue from"]
+    assert scripted.snapshot_reasons == ["there is no snapshot to continue from"]
     backlog = segments.list_backlog_segments(segments.prepare_segment_backlog_dir(cluster), ["local"])
     now = datetime.fromtimestamp(clock.time(), UTC)
     point = find_resume_point([read_first_store(cluster)], LINEAGE, now, backlog=backlog)
@@ -282,11 +287,12 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
 def test_no_changes_are_stored_for_a_snapshot_that_the_lock_refuses(tmp_path: Path, clock: Clock) -> None:
     """Each attempt, every few seconds, would leave a segment."""
     cluster = replace(make_cluster(tmp_path), hosts=(local_host(str(tmp_path / "etcd-01")),))
-    recorder = ScriptedRecorder(cluster, 5.0, ClockedMember(100, clock))
+    scripted = ScriptedCluster(ClockedMember(100, clock))
+    recorder = scripted.make_recorder(cluster, 5.0)
     with host_lock(cluster.hosts, cluster.name, "disaster-restore"):
         Context().run(recorder.record_until_deadline)  # as another run, which does not share this lock
     assert "disaster-restore" in recorder.status.last_error
-    assert recorder.snapshot_reasons == []
+    assert scripted.snapshot_reasons == []
     assert not read_first_store(cluster).segments
 
 
@@ -295,15 +301,16 @@ def test_a_run_that_continued_a_long_chain_of_changes_ends_with_a_snapshot(tmp_p
     cluster, two_days_ago = make_cluster(tmp_path), HOUR_AGO - timedelta(days=2)
     base_id = snapshot(store_of(cluster), two_days_ago, 10)
     add(store_of(cluster), changes(10, 20, two_days_ago, ended=HOUR_AGO.timestamp()))
-    recorder = ScriptedRecorder(cluster, 1.0, ClockedMember(30, clock))
+    scripted = ScriptedCluster(ClockedMember(30, clock))
+    recorder = scripted.make_recorder(cluster, 1.0)
     renew_base_snapshot(recorder, damage="")
-    assert recorder.snapshot_reasons == []
+    assert scripted.snapshot_reasons == []
 
     recorder.record_until_deadline()
     events = list[ProgressEvent]()
     with subscribe_to_progress(events.append):
         renew_base_snapshot(recorder, damage="")
-    assert recorder.snapshot_reasons == [f"the changes since {base_id} are large or cover more than a day"]
+    assert scripted.snapshot_reasons == [f"the changes since {base_id} are large or cover more than a day"]
     assert any("old snapshots are removed by the next scheduled backup" in event.text for event in events)
 
 
@@ -311,11 +318,12 @@ def test_members_that_were_rolled_back_are_reported(tmp_path: Path, clock: Clock
     """A few seconds later, the new history is followed as if nothing had happened."""
     cluster = make_cluster(tmp_path)
     snapshot(store_of(cluster), HOUR_AGO, 900)
-    recorder = ScriptedRecorder(cluster, 1.0, ClockedMember(301, clock))
-    recorder.during_snapshot = lambda: clock.sleep(60)
+    scripted = ScriptedCluster(ClockedMember(301, clock))
+    recorder = scripted.make_recorder(cluster, 1.0)
+    scripted.during_snapshot = lambda: clock.sleep(60)
     recorder.record_until_deadline()
     assert run.events == ["changes.replaced"]
-    (reason,) = recorder.snapshot_reasons
+    (reason,) = scripted.snapshot_reasons
     assert reason.startswith("revision 900 is stored, but the cluster is only at revision 301")
 
 
@@ -330,7 +338,7 @@ def test_each_attempt_uses_the_current_cluster_file(tmp_path: Path, clock: Clock
     """Otherwise changes would only be stored in a store that was replaced."""
     path = tmp_path / "prod-a.yaml"
     write_cluster_file(path, "local")
-    recorder = ScriptedRecorder(load_cluster(str(path)).cluster, 1.0, member=None)
+    recorder = ScriptedCluster(None).make_recorder(load_cluster(str(path)).cluster, 1.0)
     write_cluster_file(path, "nas")
     recorder.record_until_deadline()
     assert [store.name for store in recorder.cluster.snapshots.stores] == ["nas"]

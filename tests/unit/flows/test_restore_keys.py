@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
 from tasks.config.cluster import Cluster
-from tasks.config.snapshots import StoreSettings
-from tasks.errors import InputError, Refused
-from tasks.key_restore import source
+from tasks.errors import Refused
 from tasks.key_restore.compare import compare_keys
 from tasks.key_restore.revisions import ambiguous_revision_notes, find_stored_revision, preserve_revision
-from tasks.key_restore.source import ComparedKeyspaces, KeySource, open_keyspaces
+from tasks.key_restore.source import ComparedKeyspaces
 from tasks.key_restore.write import KeyRestore, check_key_restore_allowed, write_keys
 from tasks.keys.compare import KeyComparison
 from tasks.keys.keyspace import Keyspace
@@ -26,8 +22,7 @@ from tests.support.config.etcd_specs import settings
 from tests.support.keys.plan_model import HEADER, Model, of
 from tests.support.members.member_facts import CLUSTER, make_cluster_state
 from tests.support.plans.examples import plan_example_key_restore
-from tests.support.snapshots.samples import sample_cluster
-from tests.support.snapshots.store_builder import NOW, TRUSTED, add_stored_snapshot, catalog_of
+from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
 
 
 @pytest.fixture
@@ -51,24 +46,6 @@ def compare(cluster: Cluster, keyspaces: ComparedKeyspaces, prefix: str = "/") -
 def test_a_safety_snapshot_is_stored_before_the_keys_are_written() -> None:
     plan = plan_example_key_restore()
     assert [phase.task for phase in plan.phases] == ["safety-snapshot", "write-keys"]
-
-
-def test_a_revision_from_before_a_rollback_is_read_from_its_snapshot(
-    monkeypatch: pytest.MonkeyPatch, store: DirectoryStore, tmp_path: Path
-) -> None:
-    """The cluster has not reached it: a restore adds a billion to the revisions, and a rollback undoes that."""
-    stores, data = (StoreSettings(name="local", directory=tmp_path),), of({b"/a": b"1"})
-    cluster = sample_cluster(tmp_path / "state", stores=stores, signing={"public_key": TRUSTED})
-    data.newest_revision = lambda: 58_210  # type: ignore[attr-defined]
-    saved = add_stored_snapshot(store, NOW, kind="safety", revision_min=1_000_058_300, revision_max=1_000_058_300)
-    open_snapshot = Mock(return_value=nullcontext(Keyspace(saved.id, 1_000_058_300, data.page)))
-    monkeypatch.setattr(source, "connect_to_members", lambda _: nullcontext(data.live()))
-    monkeypatch.setattr(source, "open_snapshot_keyspace", open_snapshot)
-    with ExitStack() as stack:
-        open_keyspaces(stack, cluster, KeySource("at revision 1000058300"))
-        assert open_snapshot.call_args.args[1].id == saved.id
-        with pytest.raises(InputError, match="not yet at 2000000000"):
-            open_keyspaces(stack, cluster, KeySource("at revision 2000000000"))
 
 
 def test_a_snapshot_is_attempted_only_if_the_plan_needs_old_values(cluster: Cluster) -> None:
