@@ -22,11 +22,11 @@ from tasks.config.command_line import format_cli_command
 from tasks.config.commands import format_command
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.output.report import FlowFailed, Report
 
 if TYPE_CHECKING:
     from flows.runtime.cluster_flow import ClusterFlow
     from tasks.config.cluster import Cluster
-    from tasks.output.report import Report
 
 #: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded.
 API_TIMEOUT_BEFORE_RUN, API_TIMEOUT_AFTER_RUN = 1.0, 5.0
@@ -51,6 +51,8 @@ def run_flow_command(
                 report = _run_in_prefect(flow, cluster_name, parameters, api)
             else:
                 report = flow(cluster_name, flow.options_class.from_parameters(parameters))
+    except FlowFailed as failure:
+        report = failure.report
     except EtcdFlowsError as error:
         return print_error(error, as_json=as_json)
     except KeyboardInterrupt:
@@ -86,7 +88,7 @@ def _run_in_prefect(
         return report
 
     try:
-        prefect_flow = build_prefect_flow(replace(flow, function=function), end_in_state=True)
+        prefect_flow = build_prefect_flow(replace(flow, function=function))
         state: Any = prefect_flow(cluster=cluster_name, return_state=True, **parameters)
         if not outcomes:
             state.result()  # raises what has prevented the run

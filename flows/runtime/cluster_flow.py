@@ -13,7 +13,7 @@ from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.output.artifacts import publish_blocks
 from tasks.output.progress import report_slow_steps
-from tasks.output.report import Report
+from tasks.output.report import FlowFailed, Report
 from tasks.run import Run, current_run
 from tasks.ssh.shell import close_all_connections
 
@@ -47,7 +47,8 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
             cluster: Path of a cluster file, or the name of one in the clusters directory.
 
         Raises:
-            EtcdFlowsError: The flow failed; the error says what to do.
+            FlowFailed: The flow has run to its end, and the report on the error shows a failure.
+            EtcdFlowsError: The flow was refused, or could not continue; the error says what to do.
         """
         with Run():
             return self.run(cluster, options)
@@ -60,6 +61,8 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
                 loaded_cluster = load_flow_cluster(cluster, options)
                 report = self.function(loaded_cluster, options)
                 self._publish_report(loaded_cluster, report)
+                if report.exit_code:
+                    raise FlowFailed(report)
                 return report
             finally:
                 close_all_connections()
@@ -72,7 +75,10 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
 
     @cached_property
     def prefect(self) -> Flow[..., ReportT]:
-        """The Prefect flow, to serve, deploy or call. Each option is a parameter of the same name."""
+        """The Prefect flow, to serve, deploy or call. Each option is a parameter of the same name.
+
+        It returns and raises the same as this flow.
+        """
         from flows.runtime.prefect.flow import build_prefect_flow
 
         return build_prefect_flow(self)

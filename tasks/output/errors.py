@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from tasks.errors import EtcdFlowsError, MultipleErrors
 from tasks.output.blocks import Block, Command, Headline, Text, Tone
-from tasks.output.report import RenderOnly, Report, ReportPart
+from tasks.output.report import FlowFailed, RenderOnly, Report, ReportPart
 
 
 def render_error(error: EtcdFlowsError, label: str = "", tone: Tone = "error") -> Iterator[Block]:
@@ -16,7 +16,9 @@ def render_error(error: EtcdFlowsError, label: str = "", tone: Tone = "error") -
         label: A word in front of the message, such as ``failed`` or ``warning``.
     """
     prefix = f"{label}: " if label else ""
-    if isinstance(error, MultipleErrors):
+    if isinstance(error, FlowFailed):
+        yield from error.report.render()
+    elif isinstance(error, MultipleErrors):
         yield Headline(prefix + error.title, tone)
         for cause in error.errors:
             yield from _render_cause(cause)

@@ -7,6 +7,7 @@ from typing import Annotated, Any, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, GetPydanticSchema, PlainSerializer
 
+from tasks.errors import EtcdFlowsError
 from tasks.output.blocks import Block
 from tasks.output.plain import format_plain
 
@@ -45,7 +46,7 @@ class Report(ReportPart):
 
     @property
     def exit_code(self) -> int:
-        """0, or the exit code if something failed without raising an error."""
+        """0, or the exit code if something has failed; a flow then raises :class:`FlowFailed`."""
         return 0
 
     @property
@@ -59,3 +60,16 @@ class Report(ReportPart):
 
     def __str__(self) -> str:
         return format_plain(self.render())
+
+
+class FlowFailed(EtcdFlowsError):
+    """A flow has run to its end, and its report shows a failure, such as a store that a backup has missed.
+
+    Attributes:
+        report: What the flow would have returned. Its text is the message, and its exit code that of the error.
+    """
+
+    def __init__(self, report: Report) -> None:
+        super().__init__(str(report))
+        self.report = report
+        self.exit_code = report.exit_code

@@ -162,7 +162,7 @@ def _follow_run(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> Flow
     from prefect.client.schemas.filters import LogFilter, LogFilterFlowRunId, LogFilterLevel
     from prefect.client.schemas.sorting import LogSort
 
-    from flows.runtime.prefect.run import STEP_LOGGER_NAME
+    from flows.runtime.prefect.logs import STEP_LOGGER_NAME
 
     log_filter = LogFilter(flow_run_id=LogFilterFlowRunId(any_=[run_id]), level=LogFilterLevel(ge_=20))
     offset, last_status = 0, ""

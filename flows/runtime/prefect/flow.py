@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import platform
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -21,6 +22,7 @@ from pydantic import Field
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import FlowOption, FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
+from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, quiet_engine_logs, write_run_log
 from flows.runtime.prefect.run import API_RETRY_SECONDS, PrefectRun, use_prefect_run
 from flows.runtime.prefect.schedules import scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
@@ -31,7 +33,7 @@ from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import Block, Text
 from tasks.output.errors import render_error
 from tasks.output.events import publish_event
-from tasks.output.plain import format_state_message
+from tasks.output.plain import format_plain, format_state_message
 from tasks.output.report import Report
 from tasks.run import THREADS, current_run
 
@@ -59,12 +61,8 @@ class RunnableFlow(Protocol):
         """Run the flow as part of the current run."""
 
 
-def build_prefect_flow(cluster_flow: RunnableFlow, *, end_in_state: bool = False) -> Flow[..., Any]:
-    """Create the Prefect flow. A run of a deployment ends in a state that describes its report.
-
-    Args:
-        end_in_state: Other runs do so too, instead of returning their report.
-    """
+def build_prefect_flow(cluster_flow: RunnableFlow) -> Flow[..., Any]:
+    """Create the Prefect flow. However it is started, it ends in the state of :func:`run_to_prefect_state`."""
     options_class, signature = cluster_flow.options_class, _build_signature(cluster_flow.options_class)
 
     def run(*args: Any, **kwargs: Any) -> Any:
@@ -74,11 +72,9 @@ def build_prefect_flow(cluster_flow: RunnableFlow, *, end_in_state: bool = False
         def run_flow() -> Report:
             return cluster_flow.run(cluster_name, options_class.from_parameters(parameters))
 
+        quiet_engine_logs(str(flow_run.id))
         with use_prefect_run():
-            if current_run().deployed:
-                return run_to_prefect_state(run_flow, options_class.options())
-            report = run_flow()
-            return report_to_prefect_state(report) if end_in_state else report
+            return run_to_prefect_state(run_flow, options_class.options())
 
     run.__name__ = run.__qualname__ = options_class.flow.module_name
     run.__module__ = cluster_flow.function.__module__
@@ -159,9 +155,9 @@ class RunPaused(BaseException):
 
 
 def run_to_prefect_state(run: Callable[[], Report], options: Iterable[FlowOption] = ()) -> State[Any]:
-    """Run a flow of a deployment, and end in a state that matches the report and exit code on the command line.
+    """Run a flow, and return the state that matches its output and exit code on the command line.
 
-    Otherwise the UI would show a partial backup as completed.
+    The state's data is the report or the error, which Prefect returns to the flow's caller, or raises there.
 
     Args:
         options: The flow's options, for :func:`render_parameter_names`.
@@ -172,34 +168,28 @@ def run_to_prefect_state(run: Callable[[], Report], options: Iterable[FlowOption
         suspend_until_approved(approval)
     except Pause:
         raise RunPaused("it was paused in the middle; rerun the flow to resume") from None
-    wait_for_prefect_api()
+    if current_run().deployed:
+        wait_for_prefect_api()
     return state
 
 
 def _run_unless_skipped(run: Callable[[], Report], options: Iterable[FlowOption]) -> State[Any]:
     try:
         if reason := scheduled_run_skip_reason():
+            write_run_log(RESULT_LOGGER_NAME, logging.INFO, reason)
             return Completed(name="Skipped", message=reason)
         report = run()
     except EtcdFlowsError as error:
-        _publish_invalid_file_event(error)
+        if current_run().deployed:
+            _publish_invalid_file_event(error)
         blocks = list(render_error(error))
         if error.exit_code > 1:  # bad input or a refusal, whose remedy is often another option
             blocks += render_parameter_names(options)
-        return _make_failed_state(error.exit_code, blocks)
-    return report_to_prefect_state(report)
-
-
-def report_to_prefect_state(report: Report) -> State[Any]:
-    """Create the state in which a run with this report ends."""
-    if report.exit_code:
-        return _make_failed_state(report.exit_code, report.render())
-    return Completed(message=format_state_message(report.render(), failed=False))
-
-
-def _make_failed_state(exit_code: int, blocks: Iterable[Block]) -> State[Any]:
-    name = STATE_NAMES_BY_EXIT_CODE.get(exit_code, "Failed")
-    return Failed(name=name, message=format_state_message(blocks, failed=True))
+        write_run_log(RESULT_LOGGER_NAME, logging.ERROR, format_plain(blocks))
+        name = STATE_NAMES_BY_EXIT_CODE[error.exit_code]
+        return Failed(name=name, message=format_state_message(blocks, failed=True), data=error)
+    write_run_log(RESULT_LOGGER_NAME, logging.INFO, str(report))
+    return Completed(message=format_state_message(report.render(), failed=False), data=report)
 
 
 def render_parameter_names(options: Iterable[FlowOption]) -> Iterator[Block]:

@@ -28,12 +28,11 @@ from prefect.client.schemas.objects import ArtifactCollection
 from prefect.client.schemas.sorting import ArtifactCollectionSort, TaskRunSort
 from prefect.context import FlowRunContext
 from prefect.events import emit_event
-from prefect.exceptions import MissingContextError
-from prefect.logging import get_run_logger
-from prefect.runtime import deployment, flow_run
+from prefect.runtime import flow_run
 
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.graph import TaskGraph
+from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
 from tasks.output.artifacts import artifact_key
 from tasks.output.blocks import Table
 from tasks.output.markdown import defuse_markdown, format_markdown_table
@@ -43,8 +42,6 @@ from tasks.run import Pending, Run, TaskCall
 
 T = TypeVar("T")
 
-#: End of the name of our own logger, to distinguish its lines from Prefect's.
-STEP_LOGGER_NAME = "steps"
 _LEVELS = {"warning": logging.WARNING, "failed": logging.ERROR, "start": logging.DEBUG}
 
 
@@ -55,7 +52,9 @@ class PrefectRun(Run):
         super().__init__()
         self.id = str(flow_run.id)
         self.url = flow_run.ui_url or ""
-        self.deployed = deployment.id is not None
+        # Not prefect.runtime.deployment: in a subflow, that is the deployment of the caller.
+        context = FlowRunContext.get()
+        self.deployed = bool(context and context.flow_run and context.flow_run.deployment_id)
         self.attempt = flow_run.run_count or 1
         self._outbox = ArtifactOutbox()
         self._graph = TaskGraph()
@@ -117,11 +116,7 @@ def use_prefect_run() -> Iterator[None]:
 
 
 def _to_run_log(event: ProgressEvent) -> None:
-    try:
-        logger = get_run_logger()
-    except MissingContextError:
-        return
-    logger.getChild(STEP_LOGGER_NAME).log(_LEVELS.get(event.kind, logging.INFO), format_progress_event(event).strip())  # type: ignore[union-attr]
+    write_run_log(STEP_LOGGER_NAME, _LEVELS.get(event.kind, logging.INFO), format_progress_event(event).strip())
 
 
 #: Seconds between two attempts to send.

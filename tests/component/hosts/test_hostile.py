@@ -39,6 +39,7 @@ from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, 
 from tasks.output.blocks import Block
 from tasks.output.plain import format_plain
 from tasks.output.progress import subscribe_to_progress
+from tasks.output.report import FlowFailed
 from tasks.pki.authority import load_ca
 from tasks.plans.model import HostAction, Outcome, Plan, RunContext
 from tasks.plans.render import render_plan
@@ -338,7 +339,8 @@ def test_no_flow_executes_or_prints_hostile_text(
     monkeypatch.setattr("tasks.ssh.parallel.classify_ssh_error", record_foreign_error)
     file = members.root / "changed.yaml"
     file.write_text(members.file.read_text().replace("\netcd:\n", "\netcd:\n  heartbeat_ms: 200\n"))
-    flow(str(file), options)
+    with suppress(FlowFailed):
+        flow(str(file), options)
     assert published_plans or isinstance(options, clusters.CheckCluster)
     for _ in wire.lies(9):
         printed = list[str]()
@@ -351,6 +353,8 @@ def test_no_flow_executes_or_prints_hostile_text(
                 wire.otherwise = 0
                 for plan in published_plans:
                     printed += map(str, apply_steps(plan, load_cluster(file).cluster))
+        except FlowFailed as failure:
+            printed += [str(failure.report), format_plain(failure.report.render_details())]
         except EtcdFlowsError as error:
             printed.append(str(error))
         assert not foreign, wire.lie

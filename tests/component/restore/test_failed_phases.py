@@ -17,6 +17,7 @@ from flows.disaster_restore import disaster_restore
 from flows.reports.restore import RestoreReport
 from tasks.cluster.inspect import inspect_cluster
 from tasks.errors import CommandFailed, EtcdFlowsError, LockLost
+from tasks.output.report import FlowFailed
 from tasks.restore.hooks import pending_hook_names
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
@@ -172,8 +173,10 @@ def test_a_failure_after_the_commit_rolls_nothing_back_and_bootstrap_finishes(
 
 @extended
 def test_a_failed_hook_after_the_verification_is_reported_and_stays_pending(backed_up: BackedUpCluster) -> None:
-    with failing_step("hook-start-app"):
-        report = backed_up.restore()
+    with failing_step("hook-start-app"), pytest.raises(FlowFailed) as failure:
+        backed_up.restore()
+    report = failure.value.report
+    assert isinstance(report, RestoreReport)
     assert (report.exit_code, [*report.hooks_failed]) == (1, ["start-app"])
     backed_up.assert_serves("restored")
     assert backed_up.hooks() == (["stop"], ("start-app",))

@@ -86,6 +86,7 @@ def test_an_invalid_cluster_file_is_reported_once_an_hour(
     context = FlowRunContext.model_construct(flow=flow.prefect, flow_run=scheduled, parameters=scheduled.parameters)
     monkeypatch.setattr(FlowRunContext, "get", lambda: context)
     with scripted_api({"GET /health": (200, True)}), RecordingRun() as run:
+        run.deployed = True
         state = prefect_flow.run_to_prefect_state(lambda: pytest.fail("the flow was started"))
     assert (state.name, run.events) == ("BadInput", sent)
     for payload in run.payloads.values():

@@ -15,7 +15,7 @@ from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Ve
 from tasks.output.errors import render_error
 from tasks.output.markdown import format_markdown
 from tasks.output.plain import format_plain
-from tasks.output.report import RenderOnly, Report, Seconds
+from tasks.output.report import FlowFailed, RenderOnly, Report, Seconds
 from tests.support.cli.subprocess_runner import GOOD
 from tests.support.prefect.recording_run import RecordingRun
 
@@ -92,3 +92,19 @@ def test_a_flow_publishes_its_report_as_an_artifact(tmp_path: Path) -> None:
     with RecordingRun() as run:
         ClusterFlow(CheckCluster, lambda _cluster, _options: REPORT).run(str(file), CheckCluster(deep=False))
     assert run.artifacts == {"prod-a-check-cluster": format_markdown(REPORT.render())}
+
+
+class FailedReport(SampleReport):
+    @property
+    def exit_code(self) -> int:
+        return 1
+
+
+def test_a_flow_whose_report_shows_a_failure_raises_it_after_publishing_it(tmp_path: Path) -> None:
+    file = tmp_path / "prod-a.yaml"
+    file.write_text(GOOD)
+    report = FailedReport(seconds=1, secret=None)
+    with RecordingRun() as run, pytest.raises(FlowFailed) as failure:
+        ClusterFlow(CheckCluster, lambda _cluster, _options: report).run(str(file), CheckCluster(deep=False))
+    assert (failure.value.report, failure.value.exit_code, str(failure.value)) == (report, 1, str(report))
+    assert run.artifacts == {"prod-a-check-cluster": format_markdown(report.render())}
