@@ -167,23 +167,30 @@ def test_data_owned_by_root_is_repaired_in_one_run(scenario: RestoreScenario) ->
     assert_one_cluster(scenario.hosts, AFTER)
 
 
-@pytest.mark.extended  # the test before has a crash loop, too
-def test_members_in_a_crash_loop_are_restored_at_the_first_attempt(scenario: RestoreScenario) -> None:
-    """Each has a process for half of the time, so the hosts look different whenever they are observed."""
-    drop_in = """[Service]
+#: Makes etcd's process live for half of each round of a crash loop.
+SLOW_CRASHES = """[Service]
 RestartSec=1
 ExecStart=
-ExecStart=/bin/sh -c 'test -e ${ETCD_DATA_DIR}/crashes || exec /opt/bin/etcd; sleep 1; exit 1'
+ExecStart=/bin/sh -c 'sleep 1; exec /opt/bin/etcd'
 """
+
+
+@pytest.mark.extended  # the test before has a crash loop, too
+def test_members_in_a_crash_loop_get_the_same_plan_whenever_they_are_observed(scenario: RestoreScenario) -> None:
+    """Otherwise, a run is refused because its plan has changed."""
+    drop_ins = "/etc/systemd/system/etcd.service.d"
     for host in scenario.hosts:
-        host.exec(f". {STATE_FILE}; touch $ETCD_DATA_DIR/crashes; mkdir -p /etc/systemd/system/etcd.service.d")
-        host.exec(f"printf %s {shlex.quote(drop_in)} >/etc/systemd/system/etcd.service.d/crash.conf")
-        host.exec("systemctl daemon-reload; systemctl restart --no-block etcd")
+        host.exec(f"mkdir -p {drop_ins}; printf %s {shlex.quote(SLOW_CRASHES)} >{drop_ins}/slow.conf")
+        host.exec("systemctl daemon-reload; systemctl stop etcd; chown -R root:root /var/lib/etcd")
+        host.exec("systemctl start --no-block etcd")
     for host in scenario.hosts:
         wait_until("etcd has crashed", partial(has_restarted, host), 30)
-    scenario.product.must("disaster-restore", "--file", str(scenario.file), "--confirm", "prod-a", "--again")
-    assert_one_cluster(scenario.hosts, BEFORE)
-    scenario.write_more()
+    digests = {scenario.product.bootstrap("--plan").json["plan"]["digest"] for _ in range(5)}
+    assert len(digests) == 1
+    scenario.product.bootstrap()
+    for host in scenario.hosts:
+        host.exec(f"rm -r {drop_ins}; systemctl daemon-reload")
+    assert_one_cluster(scenario.hosts, AFTER)
 
 
 def test_the_store_restores_the_cluster_onto_new_machines(scenario: RestoreScenario) -> None:
