@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -9,6 +10,7 @@ from typing import Any, Literal
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowInfo
 from tasks.config.cluster import Cluster
+from tasks.errors import InputError
 from tasks.plans.model import fingerprint
 
 #: Work queue of scheduled runs. It has a limit, and workers have none, so that a restore starts even while all clusters
@@ -111,16 +113,28 @@ def diff_registrations(
     return dict(sorted(changes.items()))
 
 
+#: A password, a query, or a user name in an http URL, where Git hosts also take tokens. Not ``git@`` of SSH.
+_URL_WITH_CREDENTIALS = re.compile(r"^\s*https?://[^/]*@|://[^@]*:[^@]*@|\?", re.IGNORECASE)
+
+
 def build_git_pull_steps(git: str, token: str) -> list[dict[str, Any]]:
     """What a run does first, as in Prefect: clone the repository with the cluster files into its working directory.
 
     Args:
         git: Address of the repository, ``URL`` or ``URL#BRANCH``; ``none`` for files on the worker.
         token: Name of a Prefect Secret block with a token to log in; may be empty.
+
+    Raises:
+        InputError: The URL has credentials, which all who can see a deployment would read.
     """
     if git == "none":
         return []
     url, _, branch = git.partition("#")
+    if _URL_WITH_CREDENTIALS.search(url):
+        raise InputError(
+            "the URL of --git has a password or a token, which all who can see a deployment would read",
+            remedy="remove it from the URL, store it in a Secret block, and add --git-token BLOCK",
+        )
     step = {"repository": url, "branch": branch, "access_token": token and f"{{{{ prefect.blocks.secret.{token} }}}}"}
     return [{"prefect.deployments.steps.git_clone": {name: value for name, value in step.items() if value}}]
 

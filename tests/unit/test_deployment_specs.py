@@ -33,6 +33,7 @@ from deployments.server.specs import (
     SCHEDULED_QUEUE,
     SNAPSHOTS_QUEUE,
     build_deployment_specs,
+    build_git_pull_steps,
     diff_registrations,
 )
 from flows.declarations import FLOWS
@@ -437,3 +438,24 @@ def test_parameter_values_are_parsed_as_json_or_kept_as_text() -> None:
     }
     with pytest.raises(InputError):
         parse_flow_parameters(["--plan"])
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "https://joe:hunter2@git.example.com/clusters.git",
+        "HTTPS://hunter2@git.example.com/clusters.git#main",
+        "https://joe:hunter2/x@git.example.com/clusters.git",
+        "ssh://joe:hunter2@git.example.com/clusters.git",
+        "https://git.example.com/clusters.git?private_token=hunter2",
+    ],
+)
+def test_a_git_url_with_credentials_is_refused_without_repeating_them(url: str) -> None:
+    with pytest.raises(InputError, match="--git-token") as refusal:
+        build_git_pull_steps(url, "")
+    assert "hunter2" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("url", ["git@example.com:a.git", "ssh://git@example.com:22/a.git", "https://example.com:8/a"])
+def test_a_git_url_without_credentials_is_accepted(url: str) -> None:
+    assert build_git_pull_steps(url, "") == [{"prefect.deployments.steps.git_clone": {"repository": url}}]

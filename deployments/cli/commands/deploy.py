@@ -70,6 +70,7 @@ def run_deploy(
     """
     if token and not git:
         raise InputError("--git-token is only used together with --git", remedy="add --git URL")
+    pull_steps = build_git_pull_steps(git, token) if git else None
     files = {file.stem: file for file in list_cluster_files(cluster_file_directories(os.environ))}
     if with_files := sorted(files.keys() & {*remove}):
         raise InputError(
@@ -101,7 +102,7 @@ def run_deploy(
             pool,
             remove,
             named,
-            build_git_pull_steps(git, token) if git else None,
+            pull_steps,
             files,
         )
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
