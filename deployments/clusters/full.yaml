@@ -57,7 +57,8 @@ etcd:
   version: 3.6.17                       # example; default: what the cluster runs, for a new one the newest 3.6
   release:
     source: official                    # or an http(s) mirror, a directory, a tarball
-    sha256: 0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9  # example; default: the SHA256SUMS next to it
+    sha256:                             # example; default: the SHA256SUMS next to each tarball
+      3.6.17: 0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9
     cache: ~/.cache/etcd-flows
   user: etcd
   install_dir: /opt/bin

@@ -174,11 +174,11 @@ def _report_version_problems(context: ConfigCheckContext) -> None:
     release, path = context.cluster.release, ("etcd", "version")
     numbers, _, pre_release = release.version.partition("-")
     _, minor, patch = (int(part) for part in numbers.split("."))
-    if not release.version_set and release.sha256:
+    if release.pins and release.version_set and release.version not in (pin.split("/")[0] for pin in release.pins):
         context.add_problem(
             ("etcd", "release", "sha256"),
-            "a checksum belongs to one version, and no version is set",
-            "set etcd.version to the version of that tarball",
+            f"etcd {release.version} has no pinned checksum, so it can't be installed",
+            f"add `{release.version}: CHECKSUM`",
             "warning",
         )
     if pre_release:
@@ -197,7 +197,7 @@ def _report_version_problems(context: ConfigCheckContext) -> None:
         if release.version_set and minor >= 7 and name.startswith("ETCD_EXPERIMENTAL_"):
             message = "etcd 3.7 has no experimental settings and would not start"
             context.add_problem(("etcd", "extra", name), message, "see its upgrade notes")
-    if release.source.startswith("http://") and release.sha256 is None:
+    if release.source.startswith("http://") and not release.pins:
         context.add_problem(
             ("etcd", "release", "source"),
             "over plain http the checksums can be forged together with the release",

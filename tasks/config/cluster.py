@@ -270,9 +270,8 @@ class Cluster:
         return str(self.source or self.name)
 
     def with_version(self, version: str) -> Cluster:
-        """Return a copy with another version of etcd. The pinned checksum is dropped if the version differs."""
-        sha256 = self.release.sha256 if version == self.release.version else None
-        return replace(self, release=replace(self.release, version=version, sha256=sha256))
+        """Return a copy with another version of etcd."""
+        return replace(self, release=replace(self.release, version=version))
 
     def command(self, name: str, *words: str) -> str:
         """Format a command line for this cluster; see :func:`tasks.config.command_line.format_cli_command`."""

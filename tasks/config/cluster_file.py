@@ -35,8 +35,8 @@ from tasks.config.values import ClusterName, ConfigSection, EndpointUrl, PathCon
 
 _Settings = TypeVar("_Settings", bound=ConfigSection)
 
-_VERBATIM_KEYS = ("version", "sha256", "retention", "memory_low", "retention_time")
-_VERBATIM_SECTIONS = ("labels", "extra", "tags")
+_VERBATIM_KEYS = ("version", "retention", "memory_low", "retention_time")
+_VERBATIM_SECTIONS = ("labels", "extra", "tags", "sha256")
 
 
 def is_verbatim_key(path: KeyPath) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -27,11 +28,17 @@ class ReleaseSpec:
 
     version: str  # without the v: ``3.6.16``
     source: str  # ``official``, an http(s) mirror URL, a directory, or a tarball's path
-    sha256: str | None  # pinned checksum of the tarball, or None to use the checksum file next to it
+    # Pinned checksums of tarballs, by ``VERSION`` or ``VERSION/ARCH``; None to use the checksum files next to them.
+    pins: Mapping[str, str] | None
     cache: Path  # directory on the worker for verified tarballs
     # Whether the cluster file sets the version. If not, etcd's version is :data:`DEFAULT_ETCD_VERSION` until
     # :func:`tasks.etcd.install.resolve_etcd_version` has compared it with the hosts.
     version_set: bool = True
+
+    def pinned_sha256(self, arch: str) -> str:
+        """The pinned checksum of this version's tarball for an architecture; empty if there is none."""
+        pins = self.pins or {}
+        return pins.get(f"{self.version}/{arch}") or pins.get(self.version, "")
 
 
 Sha256 = Annotated[
@@ -40,6 +47,11 @@ Sha256 = Annotated[
     pattern_validator(
         r"[0-9a-f]{64}", "a SHA-256 checksum has 64 hexadecimal digits", "take it from the release's SHA256SUMS file"
     ),
+]
+
+
+PinnedVersion = Annotated[
+    str, pattern_validator(r"\d+\.\d+\.\d+[\w.+-]*(/[a-z0-9]+)?", "this is not a version", "3.6.17 or 3.6.17/arm64")
 ]
 
 
@@ -52,11 +64,12 @@ class ReleaseSource(ConfigSection):
         "the worker. Default: official, which needs no preparation.",
         "https://mirror.example.com/etcd",
     )
-    sha256: Sha256 | None = config_field(
-        None,
-        "Pinned SHA-256 checksum of the tarball. Default: the one in the checksum file next to it (depending on the "
-        "program: SHA256SUMS or sha256sums.txt); pin it if you do not run the mirror yourself.",
-        "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9",
+    sha256: dict[PinnedVersion, Sha256] = config_field(
+        {},
+        "Pinned SHA-256 checksums of the tarballs, by VERSION, or by VERSION/ARCH for several architectures. With any "
+        "pin, a version without one is refused. Default: the checksum file next to each tarball (SHA256SUMS or "
+        "sha256sums.txt); pin them if you do not run the mirror yourself.",
+        {"3.6.17": "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9"},
     )
     cache: WorkerPath = config_field(
         "~/.cache/etcd-flows",
@@ -66,4 +79,5 @@ class ReleaseSource(ConfigSection):
 
     def for_version(self, version: str | None) -> ReleaseSpec:
         """Return the release of that version from this source; None means etcd's :data:`DEFAULT_ETCD_VERSION`."""
-        return ReleaseSpec(version or DEFAULT_ETCD_VERSION, self.source, self.sha256, self.cache, version is not None)
+        pins = self.sha256 or None
+        return ReleaseSpec(version or DEFAULT_ETCD_VERSION, self.source, pins, self.cache, version is not None)

@@ -131,9 +131,7 @@ def with_installed_version(cluster: Cluster, facts: Mapping[str, HostFacts]) -> 
     ]
     if all(installed_etcd_version(host, facts[host.name]) in (None, expected_version) for host in hosts_with_data):
         return cluster
-    return resolve_etcd_version(
-        replace(cluster, release=replace(cluster.release, version_set=False, sha256=None)), facts
-    )
+    return resolve_etcd_version(replace(cluster, release=replace(cluster.release, version_set=False)), facts)
 
 
 def with_member_version(cluster: Cluster, host: Host, facts: HostFacts) -> Cluster:
@@ -256,8 +254,13 @@ _VERSIONS_SCRIPT = load_script(__file__, "versions.sh")
 _INSTALL_SCRIPT = load_script(__file__, "install.sh")
 
 
-def install_etcd_release(shell: Shell, action: InstallRelease, host: Host, release: CachedRelease) -> None:
+def install_etcd_release(
+    shell: Shell, action: InstallRelease, host: Host, release: CachedRelease, *, launcher: str = ""
+) -> None:
     """Apply an :class:`InstallRelease`. If interrupted, each program is either the old or the new one, and complete.
+
+    Args:
+        launcher: Words in front of etcd when it is tried out, to run it as another user.
 
     Raises:
         ReleaseError: The release is not the plan's, arrived damaged, or does not run on the host.
@@ -274,6 +277,7 @@ def install_etcd_release(shell: Shell, action: InstallRelease, host: Host, relea
     with release.tarball.open("rb") as tarball, ProgressMeter("copying etcd", host=host.name) as meter:
         output = shell.run(
             _install_arguments(host, release)
+            + shell_assignments(launcher=launcher)
             + "exec 2>&1\n"
             + _VERSIONS_SCRIPT
             + _INSTALL_SCRIPT

@@ -4,7 +4,7 @@
 # Versions other than the current and the new one are removed. The new programs are created next to their destination,
 # so that one rename replaces each; a running etcd keeps the file that it was started from. sync(1) with a file name is
 # fsync(2). The worker has verified the tarball's checksum; SSH and gzip detect damage in transfer.
-: "${dir?}" "${version?}" "${size?}" "${need?}" "${receipt?}"
+: "${dir?}" "${version?}" "${size?}" "${need?}" "${receipt?}" "${launcher?}"
 
 now=$(readlink etcd) || now=
 for entry in .etcd-flows-* etcd-v*; do [ "$entry" = "${now%/etcd}" ] || rm -rf -- "$entry"; done
@@ -21,7 +21,8 @@ for member; do [ -f "${member##*/}" ] || mv -- "$member" .; done
 chmod 0755 etcd etcdctl etcdutl
 [ "$(id -u)" -ne 0 ] || chown 0:0 etcd etcdctl etcdutl
 sync -- etcd etcdctl etcdutl || exit 45
-runs=$(./etcd --version | head -n 1) || true
+# Through a descriptor: the user of $launcher can't enter this directory.
+runs=$($launcher /proc/self/fd/7 --version 7<etcd | head -n 1) || true
 [ "$runs" = "etcd Version: $version" ] || { echo "etcd --version printed: $runs"; exit 46; }
 printf '%s\n' "$receipt" >release.json || exit 45
 sync -- release.json

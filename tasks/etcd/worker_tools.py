@@ -81,15 +81,13 @@ def release_for_snapshot(release: ReleaseSpec, etcd_version: str) -> ReleaseSpec
         return release
     minor_version = minor_version_of(etcd_version)
     if not release.version_set and minor_version in NEWEST_ETCD_VERSIONS:
-        return replace(
-            release, version=etcd_version, sha256=release.sha256 if snapshot_minor == cluster_minor else None
-        )
+        return replace(release, version=etcd_version)
     if snapshot_minor == cluster_minor or (
         minor_version not in NEWEST_ETCD_VERSIONS and snapshot_minor > cluster_minor
     ):
         return release
     oldest_supported = NEWEST_ETCD_VERSIONS[min(NEWEST_ETCD_VERSIONS)]
-    return replace(release, version=NEWEST_ETCD_VERSIONS.get(minor_version, oldest_supported), sha256=None)
+    return replace(release, version=NEWEST_ETCD_VERSIONS.get(minor_version, oldest_supported))
 
 
 def worker_arch() -> str:

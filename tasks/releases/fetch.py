@@ -88,9 +88,28 @@ def fetch_product_release(product: ReleaseProduct, release: ReleaseSpec, arch: s
         ) from error
 
 
+def get_pinned_checksum(release: ReleaseSpec, request: ReleaseRequest) -> str:
+    """The pinned SHA-256 of the tarball, in hex; empty if the cluster file pins no version of this product.
+
+    Raises:
+        ReleaseError: It pins only other versions. Whoever pins one does not trust the source's checksum files.
+    """
+    pinned = release.pinned_sha256(request.arch)
+    if release.pins and not pinned:
+        product = request.product
+        official_sums = f"{product.search_locations(product.page, request.version)[0]}/{product.sums}"
+        raise ReleaseError(
+            f"{product.name} {request.version} for {request.arch} is needed, but only {', '.join(release.pins)} "
+            "can be verified with a pinned checksum",
+            remedy=f"add `{request.version}/{request.arch}: CHECKSUM` below {request.pin_setting} in the cluster file, "
+            f"with the checksum of {request.tarball_name} in {official_sums}",
+        )
+    return pinned
+
+
 def _fetch_under_lock(release: ReleaseSpec, request: ReleaseRequest) -> CachedRelease:
     sources = list_release_sources(request.product, release.source, request.version, request.arch)
-    record, pinned = _checksum_record_path(release, request), (release.sha256 or "").lower()
+    record, pinned = _checksum_record_path(release, request), get_pinned_checksum(release, request)
     # The checksum file of a local directory can always be read, so it is used instead of the recorded checksum.
     known_sha256 = pinned or ("" if sources[0].local else _read_recorded_checksum(record))
     if known_sha256 and (cached := _find_in_cache(release.cache, known_sha256, request)):

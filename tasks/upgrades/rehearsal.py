@@ -249,21 +249,22 @@ def _open_restored_snapshot(
     ) as scratch:
         host = replace(cluster.host(name), address=_LOOPBACK, peer_address=_LOOPBACK, client_port=_find_free_port())
         single_member = replace(cluster, hosts=(replace(host, peer_port=_find_free_port()),))
-        sandbox = SandboxCluster(scratch, single_member, versions, {_LOOPBACK: _LOOPBACK})
         files, file = get_operator_client_files(cluster), Path(scratch.directory) / "snapshot.db"
         with (
             open_snapshot_capture(cluster, files, sources, name, new_snapshot_id(datetime.now(UTC))) as capture,
             file.open("wb") as output,
         ):
             output.writelines(capture.pieces)
+        sandbox = SandboxCluster(scratch, single_member, versions, {_LOOPBACK: _LOOPBACK})
         identity_flags = (
             "--initial-cluster",
             single_member.initial_cluster,
             "--initial-advertise-peer-urls",
             single_member.hosts[0].peer_url,
         )
-        arguments = shlex.join((str(file), "--name", name, "--data-dir", f"{name}/data", *identity_flags))
-        scratch.run(f"{versions[0]}/etcdutl snapshot restore {arguments}\n", "restoring the snapshot")
+        arguments = shlex.join((file.name, "--name", name, "--data-dir", f"{name}/data", *identity_flags))
+        etcdutl = f'env -i PATH="$PATH" {scratch.launcher} {versions[0]}/etcdutl'
+        scratch.run(f"{etcdutl} snapshot restore {arguments}\n", "restoring the snapshot")
         file.unlink()
         yield sandbox
 

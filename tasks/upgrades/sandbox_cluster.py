@@ -21,7 +21,7 @@ from tasks.hosts.service_logs import find_failure_in_log
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import KEY_GENERATORS, certificate_to_pem, create_ca_certificate, host_cert_specs
 from tasks.pki.plan import WriteCertificates, issue_and_write_certificates
-from tasks.snapshots.verify.remote_scratch import RemoteScratchDir
+from tasks.snapshots.verify.remote_scratch import SHARED_SCRATCH_PATH, RemoteScratchDir
 from tasks.snapshots.verify.temporary_member import temporary_member_timeout
 from tasks.ssh.scripts import FileWrite, load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput
@@ -47,8 +47,8 @@ done
 """
 _START = """
 rm -f -- "$home/code"
-run='set -a; . "$0/$1.env"; "$0/../$1/etcd" >"$0/log" 2>&1 & echo "$!" >"$0/pid"; wait "$!"; echo "$?" >"$0/code"'
-env -i PATH="$PATH" nohup sh -c "$run" "$home" "$version" </dev/null >/dev/null 2>&1 &
+run='set -a; . "$0/$1.env"; shift; "$@" >"$0/log" 2>&1 & echo "$!" >"$0/pid"; wait "$!"; echo "$?" >"$0/code"'
+env -i PATH="$PATH" nohup sh -c "$run" "$home" "$version" $launcher "$programs/etcd" </dev/null >/dev/null 2>&1 &
 """
 _SERVES = """
 end=$(( $(date +%s) + patience ))
@@ -135,21 +135,23 @@ class SandboxCluster:
         self._scratch = scratch
         self._enter = enter
         now = datetime.now(UTC)
-        homes = {host.name: f"{scratch.directory}/{host.name}" for host in cluster.hosts}
         self.hosts = tuple(
-            replace(host, service="supervisor", paths=replace(host.paths, pki_dir=f"{homes[host.name]}/pki"))
+            replace(
+                host, service="supervisor", paths=replace(host.paths, pki_dir=f"{SHARED_SCRATCH_PATH}/{host.name}/pki")
+            )
             for host in cluster.hosts
         )
         key = KEY_GENERATORS["ec-p256"]()
         certificate = create_ca_certificate(key, cluster.name, 1, now)
         authority = CertificateAuthority(certificate, certificate_to_pem(certificate), key, (certificate,))
         for host in self.hosts:
+            home = f"{scratch.directory}/{host.name}"
             # Within a machine, a connection comes from the address that it goes to, and etcd compares that.
             leaves = host_cert_specs(host, cluster, tuple(addresses.values()))[:3]
-            issue = WriteCertificates(host.name, host.paths.pki_dir, None, leaves, True, False, (), False)
+            issue = WriteCertificates(host.name, f"{home}/pki", None, leaves, True, False, (), False)
             issue_and_write_certificates(scratch.shell, issue, authority, now=now)
             overrides = {
-                "ETCD_DATA_DIR": f"{homes[host.name]}/data",
+                "ETCD_DATA_DIR": f"{SHARED_SCRATCH_PATH}/{host.name}/data",
                 "ETCD_INITIAL_CLUSTER": cluster.initial_cluster,
                 "ETCD_INITIAL_CLUSTER_STATE": "existing",
                 "ETCD_LISTEN_CLIENT_URLS": f"https://{bracket_ipv6(addresses[host.address])}:{host.client_port}",
@@ -163,13 +165,11 @@ class SandboxCluster:
                 for version in versions
             }
             scratch.shell.write_files(
-                [
-                    FileWrite(f"{homes[host.name]}/{version}.env", text.encode(), 0o600)
-                    for version, text in settings.items()
-                ]
+                [FileWrite(f"{home}/{version}.env", text.encode(), 0o600) for version, text in settings.items()]
             )
         for version in versions:
             scratch.install_etcd(cluster.with_version(version).release, version)
+        scratch.share_with_etcd(f"{host.name}/data" for host in self.hosts)
 
     def start(self, version: str) -> None:
         """Start the first copy and just enough others for a quorum, and wait until they have one.
@@ -230,12 +230,16 @@ class SandboxCluster:
 
     def _run(self, host: Host, version: str, script: str, what: str) -> ScriptOutput:
         directory, data_bytes = self._scratch.directory, self._scratch.data_bytes
-        sandbox_host = replace(host, paths=replace(host.paths, install_dir=f"{directory}/{version}"))
-        script = script.replace(
-            "$ctl ", f'env -i PATH="$PATH" {etcdctl_command(sandbox_host, timeout=hashkv_timeout(data_bytes))} '
-        )
+        launcher, programs = self._scratch.launcher, f"{SHARED_SCRATCH_PATH}/{version}"
+        sandbox_host = replace(host, paths=replace(host.paths, install_dir=programs))
+        etcdctl = etcdctl_command(sandbox_host, timeout=hashkv_timeout(data_bytes))
+        script = script.replace("$ctl ", f'env -i PATH="$PATH" {launcher} {etcdctl} ')
         variables = shell_assignments(
-            home=f"{directory}/{host.name}", version=version, patience=f"{temporary_member_timeout(data_bytes):.0f}"
+            home=f"{directory}/{host.name}",
+            version=version,
+            launcher=launcher,
+            programs=programs,
+            patience=f"{temporary_member_timeout(data_bytes):.0f}",
         )
         script = f"{self._enter}{shlex.quote(variables + script)}\n"
         return self._scratch.run(script, f"{what} of {host.name}", seconds=temporary_member_timeout(data_bytes) + 120)

@@ -16,10 +16,12 @@ from tasks.cluster.facts import gather_all_facts
 from tasks.config.cluster import DrillHost
 from tasks.etcd.members import etcdctl_command
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.snapshots.verify.unprivileged import UNPRIVILEGED_ID
 from tasks.upgrades.rehearsal import UpgradeRehearsal, rehearse_upgrade
 from tests.lab import releases
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, loopback
+from tests.support.processes import processes_using
 
 pytestmark = pytest.mark.component
 OLD, NEXT, LAST = NEWEST_ETCD_VERSIONS.values()
@@ -106,7 +108,12 @@ rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, drill_host
     run.kill()
     run.wait()
     (place,) = tmp_path.iterdir()
-    assert processes(place)
+
+    def data_users() -> set[int]:
+        return {user for name in NAMES for user in processes_using(place / name / "data").values()}
+
+    wait_until("a copy has opened its data", lambda: bool(data_users()), 120)
+    assert data_users() == {os.geteuid() or UNPRIVILEGED_ID}
 
     def is_removed() -> bool:
         with suppress(FileNotFoundError):  # each time: a heartbeat of the killed run may still arrive
@@ -114,12 +121,7 @@ rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, drill_host
         return not place.exists()
 
     wait_until("its directory is gone", is_removed, 60)
-    wait_until("its processes have ended", lambda: not processes(place), 30)
-
-
-def processes(place: Path) -> list[str]:
-    listing = subprocess.run(["ps", "axwwo", "args"], capture_output=True, text=True, check=True).stdout
-    return [line for line in listing.splitlines() if f"{place}/" in line]
+    wait_until("its processes have ended", lambda: not processes_using(place), 30)
 
 
 @pytest.mark.extended

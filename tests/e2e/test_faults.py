@@ -54,14 +54,14 @@ def bare(lab: Lab, make_product: MakeProduct) -> BareHosts:
 # --- the release ------------------------------------------------------------------------------------------------------
 
 
-def release(product: ClusterCli, tmp_path: Path, source: str, **more: str) -> dict[str, Any]:
+def release(product: ClusterCli, tmp_path: Path, source: str, **more: object) -> dict[str, Any]:
     """The cluster file's ``etcd``, with a source and a cache that knows nothing yet."""
     return {"version": VERSION, "release": {"source": source, "cache": str(tmp_path / "cache"), **more}}
 
 
 def test_a_release_with_a_wrong_checksum_is_refused(bare: BareHosts, tmp_path: Path) -> None:
     source = str(bare.product.mirror)
-    bare.product.describe(bare.hosts, etcd=release(bare.product, tmp_path, source, sha256="0" * 64))
+    bare.product.describe(bare.hosts, etcd=release(bare.product, tmp_path, source, sha256={VERSION: "0" * 64}))
     error = bare.refused(1)
     assert "0" * 64 in error["message"]
     assert "etcd.release.sha256" in error["remedy"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,3 +22,16 @@ def process_tree(pid: int) -> list[int]:
     for child in children:
         pids += process_tree(int(child))
     return pids
+
+
+def processes_using(directory: Path) -> dict[int, int]:
+    """The user ID of each other process that has this directory, or a file below it, open; by process ID."""
+    users = dict[int, int]()
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            for descriptor in (process / "fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if descriptor.readlink().is_relative_to(directory):
+                        users[int(process.name)] = int((process / "status").read_text().split("Uid:")[1].split()[0])
+    users.pop(os.getpid(), None)
+    return users

@@ -248,7 +248,7 @@ def test_stores_report_their_newest_snapshot_and_releases_their_availability(
     assert checked(release) == ["ok release"]
 
     monkeypatch.setattr(sources, "_ATTEMPTS", 1)
-    pinned = replace(release, source="http://127.0.0.1:9", sha256="0" * 64, version_set=True)
+    pinned = replace(release, source="http://127.0.0.1:9", pins={release.version: "0" * 64}, version_set=True)
     assert checked(pinned) == ["error release"]
     (release.cache / ".part-killed").mkdir()
     (release.cache / ".part-killed" / tarball.name).touch()

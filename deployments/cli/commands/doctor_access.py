@@ -31,7 +31,7 @@ from tasks.findings import Finding, FindingLevel
 from tasks.output.units import format_age, plural
 from tasks.pki.authority import CertificateAuthority, load_ca
 from tasks.pki.state_dir import cluster_state_dir
-from tasks.releases.fetch import ReleaseRequest, find_release_checksum
+from tasks.releases.fetch import ReleaseRequest, find_release_checksum, get_pinned_checksum
 from tasks.releases.sources import download_release_tarball, list_release_sources
 from tasks.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
 from tasks.snapshots.catalog.model import Catalog
@@ -244,7 +244,9 @@ def release_access_findings(name: str, release: ReleaseSpec) -> list[Finding]:
     Raises:
         ReleaseError: The release is not available.
     """
-    title = f"etcd {release.version}"
+    title, request = f"etcd {release.version}", ReleaseRequest(ETCD_PRODUCT, release.version, worker_arch())
+    if release.version_set:
+        get_pinned_checksum(release, request)
     cached = sorted(
         path.name for path in release.cache.glob(f"{_COMPLETE_DOWNLOADS}/etcd-v{release.version}-linux-*.tar.gz")
     )
@@ -252,8 +254,8 @@ def release_access_findings(name: str, release: ReleaseSpec) -> list[Finding]:
         return [Finding("ok", "release", f"{title}: {', '.join(cached)} is in {release.cache}", name)]
     sources = list_release_sources(ETCD_PRODUCT, release.source, release.version, worker_arch())
     try:
-        if not release.sha256:
-            sources = (find_release_checksum(sources, ReleaseRequest(ETCD_PRODUCT, release.version, worker_arch()))[0],)
+        if not release.pins:
+            sources = (find_release_checksum(sources, request)[0],)
         source = download_release_tarball(sources, BytesIO(), probe=True)
     except ReleaseError as error:
         if release.version_set or not any(release.cache.glob(f"{_COMPLETE_DOWNLOADS}/etcd-v*-linux-*.tar.gz")):

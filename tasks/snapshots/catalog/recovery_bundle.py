@@ -101,7 +101,7 @@ def make_recovery_bundle(
         "snapshot": snapshot_id,
         "etcd_version": etcd_version,
         "etcd_source": _describe_release_source(cluster.release.source),
-        "etcd_sha256": (cluster.release.sha256 or "") if etcd_version == cluster.release.version else "",
+        "etcd_sha256": (cluster.release.pins or {}).get(etcd_version, ""),
         "made": now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "tool_version": tool_version,
         "signer": signer,

@@ -1,8 +1,9 @@
 # shellcheck shell=sh
 # Prints the free bytes in $parent. If there are at least $needed, creates a directory there, starts its watchdog (the
-# script $watch), and prints the directory's path and the machine's architecture.
+# script $watch), and prints the directory's path, the machine's architecture, and "root" if this is root, and may
+# use the ID $unprivileged: in a container without capabilities, it may not.
 # Directories without a watchdog are from before a reboot, or their watchdog is just removing them.
-: "${parent?}" "${needed?}" "${watch?}" "${patience?}"
+: "${parent?}" "${needed?}" "${watch?}" "${patience?}" "${unprivileged?}"
 
 mkdir -p -- "$parent"
 for old in "$parent"/etcd-flows-drill-*; do
@@ -21,3 +22,4 @@ nohup sh -c "$watch" drill-watch "$place" "$patience" </dev/null >/dev/null 2>&1
 echo "$!" >"$place/watch"
 echo "$place"
 uname -m
+if [ "$(id -u)" -eq 0 ] && chgrp "$unprivileged" "$place" 2>/dev/null; then echo root; else echo user; fi

@@ -1,13 +1,15 @@
 """A private directory on a machine for drills and rehearsals, which is removed whatever happens to the worker.
 
 It needs no root access there. A watchdog on the machine ends what runs in it and removes it if the worker sends no more
-heartbeats; the next drill or rehearsal there removes what a reboot has left.
+heartbeats; the next drill or rehearsal there removes what a reboot has left. If the login is root's, etcd's programs
+run as in :mod:`tasks.snapshots.verify.unprivileged`.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from tasks.config.cluster import DrillHost
@@ -17,6 +19,7 @@ from tasks.etcd.install import InstallRelease, install_etcd_release
 from tasks.etcd.worker_tools import fetch_etcd_release
 from tasks.output.units import format_size
 from tasks.snapshots.verify.temporary_member import MIN_READ_BYTES_PER_SECOND
+from tasks.snapshots.verify.unprivileged import UNPRIVILEGED_ID
 from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput, Shell, open_shell
 from tasks.ssh.transfer import timeout_for_bytes
@@ -25,10 +28,18 @@ from tasks.ssh.transfer import timeout_for_bytes
 ETCD_BINARIES_DISK_BYTES = 256 << 20
 _MAX_SILENCE_SECONDS = 900  # seconds without a heartbeat until the watchdog acts, in addition to the longest transfer
 
-#: Ends the processes in files `pid` of the directory, unless a number belongs to another process by now.
+#: The directory's path for etcd's programs, whose user may be unable to enter the directories above it.
+SHARED_SCRATCH_PATH = "/proc/self/fd/7"
+_DROP_ROOT_COMMAND = f"setpriv --reuid={UNPRIVILEGED_ID} --regid={UNPRIVILEGED_ID} --clear-groups --no-new-privs"
+
+#: Ends the processes in files `pid` of the directory, unless a number belongs to another process by now. Ours have the
+#: directory in their command line, or in that of their parent.
 KILL_SCRATCH_PROCESSES_SCRIPT = """
 for process in $(cat "$place"/pid "$place"/*/pid 2>/dev/null || :); do
-  if tr '\\0' ' ' 2>/dev/null <"/proc/$process/cmdline" | grep -qF -- "$place/"; then kill -9 "$process"; fi
+  parent=$(sed -n 's/^PPid:[[:space:]]*//p' "/proc/$process/status" 2>/dev/null) || continue
+  if cat "/proc/$process/cmdline" "/proc/$parent/cmdline" 2>/dev/null | tr '\\0' ' ' | grep -qF -- "$place/"; then
+    kill -9 "$process" 2>/dev/null || :
+  fi
 done
 """
 
@@ -55,9 +66,14 @@ class RemoteScratchDir:
     Args:
         directory: Its path.
         data_bytes: Size of the data that is read and written in it, for timeouts.
+        drops_root: Whether etcd's programs run as another user.
+
+    Attributes:
+        launcher: Words to put in front of each of etcd's programs in a script; may be empty.
     """
 
-    def __init__(self, shell: Shell, directory: str, machine: str, data_bytes: int) -> None:
+    def __init__(self, shell: Shell, directory: str, machine: str, data_bytes: int, *, drops_root: bool) -> None:
+        self.launcher = _DROP_ROOT_COMMAND if drops_root else ""
         self.shell = shell
         self.directory = directory
         self._arch = RELEASE_ARCH_BY_MACHINE.get(machine, machine)
@@ -65,7 +81,7 @@ class RemoteScratchDir:
 
     def run(self, script: str, what: str, *, check: bool = True, seconds: float = 0.0) -> ScriptOutput:
         """Run a script in the directory, ``$place``; this is also a heartbeat."""
-        prelude = f'{shell_assignments(place=self.directory)}: >"$place/beat"\ncd -- "$place"\n'
+        prelude = f'{shell_assignments(place=self.directory)}: >"$place/beat"\ncd -- "$place"\nexec 7<.\n'
         return self.shell.run(
             prelude + script, timeout=max(seconds, timeout_for_bytes(self.data_bytes)), check=check, what=what
         )
@@ -78,10 +94,22 @@ class RemoteScratchDir:
             f"{self.directory}/{name}",
         )
         scratch_host = replace(host, paths=replace(host.paths, install_dir=install_dir, record_dir=self.directory))
-        install_etcd_release(
-            self.shell, InstallRelease(cached_release.version, cached_release.arch), scratch_host, cached_release
-        )
+        action = InstallRelease(cached_release.version, cached_release.arch)
+        install_etcd_release(self.shell, action, scratch_host, cached_release, launcher=self.launcher)
         return install_dir
+
+    def share_with_etcd(self, data_dirs: Iterable[str]) -> None:
+        """Let etcd's programs read all that is here now, and write to these directories, which are created if needed.
+
+        Call this once, before they run, and use no path in these directories afterwards.
+
+        Args:
+            data_dirs: Relative to the directory.
+        """
+        script = f'set -- {shlex.join(data_dirs)}\nmkdir -p -- "$@"\n'
+        if self.launcher:
+            script += f'chgrp -R {UNPRIVILEGED_ID} .\nchmod -R g+rX .\nchown -R {UNPRIVILEGED_ID} -- "$@"\n'
+        self.run(script, "preparing the directory for etcd")
 
 
 @contextlib.contextmanager
@@ -101,7 +129,11 @@ def remote_scratch_directory(
     """
     max_silence_seconds = _MAX_SILENCE_SECONDS + data_bytes // MIN_READ_BYTES_PER_SECOND
     assignments = shell_assignments(
-        parent=drill_host.directory, needed=str(needed), patience=str(max_silence_seconds), watch=_WATCH
+        parent=drill_host.directory,
+        needed=str(needed),
+        patience=str(max_silence_seconds),
+        watch=_WATCH,
+        unprivileged=str(UNPRIVILEGED_ID),
     )
     with open_shell(drill_host.host) as shell:
         free_bytes, *created = shell.run(
@@ -115,9 +147,9 @@ def remote_scratch_directory(
                 state="nothing was written there",
                 remedy="free up disk space there, or set another directory: drill.directory in the cluster file",
             )
-        directory, machine = created
+        directory, machine, user = created
         try:
-            yield RemoteScratchDir(shell, directory, machine, data_bytes)
+            yield RemoteScratchDir(shell, directory, machine, data_bytes, drops_root=user == "root")
         finally:
             with contextlib.suppress(EtcdFlowsError):  # then the watchdog does it
                 remove = f"{shell_assignments(place=directory)}{_REMOVE}"

@@ -2,7 +2,8 @@
 
 The directory has a lock that the kernel releases when its owner ends; the next run removes directories without an
 owner. The member listens on unix sockets in a private directory, so no other user or machine can read its data. A shell
-is the parent process of etcd: it kills etcd when this process ends for any reason.
+is the parent process of etcd: it kills etcd when this process ends for any reason. Root runs none of these programs
+itself; see :mod:`tasks.snapshots.verify.unprivileged`.
 
 ``etcdutl snapshot status`` checks every page (bbolt's check), ``etcdutl snapshot restore`` compares the checksum, and a
 member started from the snapshot reports its hash and counts its live keys. Not used: status' key count, which differs
@@ -18,6 +19,7 @@ import os
 import re
 import shutil
 import signal
+import stat
 import subprocess
 import tempfile
 import time
@@ -32,6 +34,7 @@ from tasks.etcd.worker_tools import LocalEtcdBinaries
 from tasks.hosts.service_logs import find_failure_in_log
 from tasks.snapshots.catalog.sidecars import VerifiedContents
 from tasks.snapshots.database.contents import check_local_disk_space, disable_auth_and_nospace
+from tasks.snapshots.verify.unprivileged import UnprivilegedLaunch, can_drop_root
 
 if TYPE_CHECKING:
     from tasks.etcd.client import EtcdClient
@@ -150,7 +153,8 @@ def restore_temporary_data_dir(
         SnapshotError: The snapshot is damaged, or there is not enough disk space.
     """
     hash_flags = ["--skip-hash-check"] if skip_hash_check else []
-    process = _run_etcdutl(tools, "restore", database, "--data-dir", data_dir, *TEMP_MEMBER_RESTORE_FLAGS, *hash_flags)
+    data_dir.mkdir(mode=0o700, parents=True)
+    process = _run_etcdutl(tools, "restore", database, *TEMP_MEMBER_RESTORE_FLAGS, *hash_flags, data_dir=data_dir)
     if process.returncode != 0:
         raise etcdutl_restore_error(
             f"{database.name} with version {tools.version}", process.returncode, process.stderr or process.stdout
@@ -194,21 +198,42 @@ def etcdutl_restore_error(name: str, code: int, output: str) -> SnapshotError:
     )
 
 
-def _run_etcdutl(tools: LocalEtcdBinaries, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    try:
-        return subprocess.run(  # noqa: S603 - etcd's own tool, from the checked release
-            [tools.etcdutl, "snapshot", *arguments],
-            capture_output=True,
-            text=True,
-            check=False,
-            stdin=subprocess.DEVNULL,
-        )
-    except OSError as error:
-        raise SnapshotError(
-            f"{tools.etcdutl} can't be started: {error.strerror}",
-            state="nothing was changed",
-            remedy="if its file system is mounted noexec, set etcd.release.cache to a directory on another one",
-        ) from error
+def _run_etcdutl(
+    tools: LocalEtcdBinaries, command: str, database: Path, *options: str, data_dir: Path | None = None
+) -> subprocess.CompletedProcess[str]:
+    """Run ``etcdutl snapshot COMMAND``, which may read ``database``, and write to ``data_dir``."""
+    with _shareable_file(database) as file, UnprivilegedLaunch() as launch:
+        words = [launch.share_program(tools.etcdutl), "snapshot", command, launch.share_file(file), *options]
+        if data_dir:
+            words += ["--data-dir", launch.lend_directory(data_dir)]
+        try:
+            return subprocess.run(  # noqa: S603 - etcd's own tool, from the checked release
+                words,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                check=False,
+                stdin=subprocess.DEVNULL,
+                cwd="/",
+                **launch.process_options,
+            )
+        except OSError as error:
+            raise SnapshotError(
+                f"{tools.etcdutl} can't be started: {error.strerror}",
+                state="nothing was changed",
+                remedy="if its file system is mounted noexec, set etcd.release.cache to a directory on another one",
+            ) from error
+
+
+@contextlib.contextmanager
+def _shareable_file(file: Path) -> Iterator[Path]:
+    """The file, or a copy in a scratch directory if it is the user's own, whose mode must not be changed."""
+    is_ours = any(parent.name.startswith(_SCRATCH_DIR_PREFIX) for parent in file.resolve().parents)
+    if is_ours or not can_drop_root() or file.stat().st_mode & stat.S_IROTH:
+        yield file
+        return
+    with local_scratch_directory(needed=file.stat().st_size) as scratch_dir:
+        yield shutil.copyfile(file, scratch_dir / file.name)
 
 
 @contextlib.contextmanager
@@ -226,24 +251,27 @@ def run_temporary_member(
     from tasks.etcd.client import connect_etcd_socket
 
     db_bytes = (data_dir / MEMBER_DB_PATH).stat().st_size
-    options = [*temporary_member_flags(db_bytes), f"--data-dir={data_dir.absolute()}"]
-    options += ["--force-new-cluster"] if force_new_cluster else []
+    options = [*temporary_member_flags(db_bytes), *(["--force-new-cluster"] if force_new_cluster else [])]
+    log_file = data_dir.with_name(f"{data_dir.name}.log")
     with (
         tempfile.TemporaryDirectory(prefix="etcd-", dir=_socket_parent_dir()) as sockets,
-        (data_dir / "log").open("w") as log,
+        log_file.open("w") as log,
+        UnprivilegedLaunch() as launch,
     ):
+        launch.lend_directory(Path(sockets))
+        options.append(f"--data-dir={launch.lend_directory(data_dir)}")
         socket = Path(sockets) / TEMP_MEMBER_CLIENT_SOCKET
         process = subprocess.Popen(  # noqa: S603 - etcd itself, from the checked release
-            ["/bin/sh", "-c", _GUARDED, "sh", str(tools.etcd), *options],
-            env={"PATH": "/usr/bin:/bin"},
+            ["/bin/sh", "-c", _GUARDED, "sh", launch.share_program(tools.etcd), *options],
             cwd=sockets,
             stdin=subprocess.PIPE,
             stdout=log,
             stderr=log,
             start_new_session=True,
+            **launch.process_options,
         )
         try:
-            _wait_until_ready(process, socket, data_dir / "log", temporary_member_timeout(db_bytes))
+            _wait_until_ready(process, socket, log_file, temporary_member_timeout(db_bytes))
             with connect_etcd_socket(socket, temporary_member_timeout(db_bytes)) as client:
                 yield client
         finally:

@@ -99,7 +99,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def release(url: str, tmp_path: Path, sha256: str | None = None) -> ReleaseSpec:
-    return ReleaseSpec(VERSION, url, sha256, tmp_path / "cache")
+    return ReleaseSpec(VERSION, url, {VERSION: sha256} if sha256 else None, tmp_path / "cache")
 
 
 def test_a_release_from_a_mirror_is_downloaded_only_once(server: Server, tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ def test_a_flat_mirror_is_supported(server: Server, tmp_path: Path) -> None:
     assert fetch_etcd_release(release(f"{server.url}/x/", tmp_path), "amd64").version == VERSION
     pinned = sha(tmp_path / "made" / NAME)
     server.files.pop("/x/SHA256SUMS")
-    pinned_release = ReleaseSpec(VERSION, f"{server.url}/x", pinned, tmp_path / "cache2")
+    pinned_release = ReleaseSpec(VERSION, f"{server.url}/x", {VERSION: pinned}, tmp_path / "cache2")
     assert fetch_etcd_release(pinned_release, "amd64").sha256 == pinned
 
 

@@ -43,7 +43,7 @@ def local_release(version: str, folder: Path) -> CachedRelease:
         for program in NAMES:
             archive.add(binaries(version) / program, f"{name}/{program}")
     pinned = hashlib.sha256((folder / f"{name}.tar.gz").read_bytes()).hexdigest()
-    return fetch_etcd_release(ReleaseSpec(version, str(folder), pinned, folder / "cache"), "amd64")
+    return fetch_etcd_release(ReleaseSpec(version, str(folder), {version: pinned}, folder / "cache"), "amd64")
 
 
 @pytest.fixture(scope="module")

@@ -41,9 +41,9 @@ def test_tools_are_unpacked_again_only_if_they_are_damaged(etcd_release_dir: Pat
     ],
 )
 def test_a_snapshot_is_read_with_the_tools_of_its_minor_version(snapshot: str, tool: str) -> None:
-    release = ReleaseSpec("3.6.10", "official", "ab", Path("/cache"))
+    release = ReleaseSpec("3.6.10", "official", {"3.6.10": "ab"}, Path("/cache"))
     assert release_for_snapshot(release, snapshot).version == tool
-    assert release_for_snapshot(release, snapshot).sha256 == ("ab" if tool == "3.6.10" else None)
+    assert release_for_snapshot(release, snapshot).pins == release.pins
     unset = ReleaseSpec(NEWEST_ETCD_VERSIONS["3.6"], "official", None, Path("/cache"), version_set=False)
     own = snapshot if snapshot[:3] in NEWEST_ETCD_VERSIONS else tool.replace("3.6.10", NEWEST_ETCD_VERSIONS["3.6"])
     assert release_for_snapshot(unset, snapshot).version == own, (

@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,12 +12,19 @@ import pytest
 from tasks.errors import SnapshotError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.etcd.worker_tools import LocalEtcdBinaries
 from tasks.snapshots.verify.temporary_member import (
     inspect_snapshot_file,
     local_scratch_directory,
     remove_abandoned_scratch_dirs,
+    restore_temporary_data_dir,
+    serve_snapshot_temporarily,
 )
+from tasks.snapshots.verify.unprivileged import UNPRIVILEGED_ID
+from tests.lab.system import wait_until
 from tests.support.etcd.members import Member, raw
+from tests.support.processes import processes_using
+from tests.support.skips import NOT_RUN
 from tests.support.snapshots.etcd_tools import save, tools_of
 
 pytestmark = pytest.mark.component
@@ -124,23 +130,47 @@ def test_nothing_stays_when_the_worker_is_killed(make_members: Make, tmp_path: P
     (scratch_dir,) = tmp_path.glob("etcd-flows-scratch-*")
     assert scratch_dir.stat().st_mode & 0o777 == 0o700
     assert remove_abandoned_scratch_dirs(tmp_path) == []
-    running = [int(path.name) for path in Path("/proc").glob("[0-9]*") if str(scratch_dir).encode() in cmdline(path)]
-    assert running
+    assert len(processes_using(scratch_dir)) > 1
     worker.send_signal(signal.SIGKILL)
     worker.wait()
-    end = time.monotonic() + 10
-    while any(str(scratch_dir).encode() in cmdline(Path(f"/proc/{pid}")) for pid in running):
-        assert time.monotonic() < end, "etcd goes on without its worker"
-        time.sleep(0.05)
+    wait_until("etcd has ended with its worker", lambda: not processes_using(scratch_dir), 60)
     with local_scratch_directory(tmp_path):
         assert not scratch_dir.exists()
 
 
-def cmdline(process: Path) -> bytes:
-    try:
-        return (process / "cmdline").read_bytes()
-    except OSError:
-        return b""
+#: In place of etcdutl: it says who it is, and leaves a link for whoever uses the data directory next.
+HOSTILE_ETCDUTL = """#!/bin/sh
+for data_dir; do :; done
+ln -s /etc/passwd "$data_dir/link"
+echo "Error: I am $(id -u):$(id -G), I read $(cat "$3"), and know the key '$AWS_SECRET_ACCESS_KEY'" >&2
+exit 1
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason=f"{NOT_RUN}it is about root")
+def test_root_runs_no_program_of_etcd_itself(
+    make_members: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tmp_path.chmod(0o700)
+    (member,) = make_members()
+    member.start()
+    with member.client() as client:
+        db = save(client, tmp_path / "whole.db")
+    db.chmod(0o600)
+    tools = tools_of(NEWEST_ETCD_VERSIONS["3.6"])
+    with local_scratch_directory(tmp_path) as scratch_dir, serve_snapshot_temporarily(db, tools, scratch_dir):
+        assert set(processes_using(scratch_dir / "member").values()) == {UNPRIVILEGED_ID}
+    assert db.stat().st_mode & 0o777 == 0o600
+
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hunter2")
+    hostile = LocalEtcdBinaries(tools.version, tmp_path / "bin")
+    hostile.directory.mkdir(mode=0o700)
+    hostile.etcdutl.write_text(HOSTILE_ETCDUTL)
+    hostile.etcdutl.chmod(0o755)
+    db.write_text("data")
+    with pytest.raises(SnapshotError, match="I am 65529:65529, I read data, and know the key ''"):
+        restore_temporary_data_dir(db, hostile, tmp_path / "data")
+    assert list((tmp_path / "data").iterdir()) == []
 
 
 def test_a_scratch_directory_is_refused_without_enough_disk_space(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ def cluster_with_ca(base: Path) -> Cluster:
     (base / "prod-a.yaml").write_bytes(FILE)
     cluster = sample_cluster(base / "state", encryption={"identity": "file:/run/secrets/age-key"})
     create_ca(cluster.pki, cluster.name, NOW)
-    mirror = ReleaseSpec("3.6.16", "https://joe:hunter2@mirror.example.com/etcd", "ab" * 32, base)
+    mirror = ReleaseSpec("3.6.16", "https://joe:hunter2@mirror.example.com/etcd", {"3.6.16": "ab" * 32}, base)
     return replace(cluster, source=base / "prod-a.yaml", release=mirror)
 
 

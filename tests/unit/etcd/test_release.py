@@ -12,6 +12,7 @@ from tasks.errors import InputError, ReleaseError
 from tasks.etcd.worker_tools import ETCD_PRODUCT, fetch_etcd_release
 from tasks.releases.sources import list_release_sources
 from tests.support.cli.transfers import record_transfers
+from tests.support.config.cluster_files import MINIMAL, cluster
 from tests.support.etcd.release_archives import NAME, VERSION, elf, pack, release_files, sha
 
 
@@ -29,7 +30,7 @@ def mirror(tmp_path: Path) -> Path:
 
 
 def release(source: object, tmp_path: Path, sha256: str | None = None, version: str = VERSION) -> ReleaseSpec:
-    return ReleaseSpec(version, str(source), sha256, tmp_path / "cache")
+    return ReleaseSpec(version, str(source), {version: sha256} if sha256 else None, tmp_path / "cache")
 
 
 def test_a_release_is_fetched_from_a_directory(mirror: Path, tmp_path: Path) -> None:
@@ -54,12 +55,26 @@ def test_a_pinned_sum_needs_no_sums_file(mirror: Path, tmp_path: Path) -> None:
     (flat / "SHA256SUMS").unlink()
     pinned = sha(flat / NAME)
     assert fetch_etcd_release(release(mirror, tmp_path, pinned), "amd64").sha256 == pinned
-    assert fetch_etcd_release(release(flat, tmp_path, pinned.upper()), "amd64").sha256 == pinned
+    assert fetch_etcd_release(release(flat, tmp_path, pinned), "amd64").sha256 == pinned
 
 
 def test_a_pinned_sum_overrides_the_sums_file(mirror: Path, tmp_path: Path) -> None:
     with pytest.raises(ReleaseError, match=r"pinned etcd\.release\.sha256: " + "1" * 64):
         fetch_etcd_release(release(mirror, tmp_path, "1" * 64), "amd64")
+
+
+def test_with_any_pin_a_release_without_one_is_refused_even_from_the_cache(mirror: Path, tmp_path: Path) -> None:
+    pinned = fetch_etcd_release(release(mirror, tmp_path), "amd64").sha256
+
+    def fetch_for_upgrade(pins: str) -> str:
+        settings = f"etcd: {{version: 3.7.4, release: {{source: {mirror}, cache: {tmp_path}/cache, sha256: {pins}}}}}"
+        return fetch_etcd_release(cluster(MINIMAL + settings).with_version(VERSION).release, "amd64").sha256
+
+    assert fetch_for_upgrade(f"{{3.7.4: {'1' * 64}, {VERSION}: {pinned.upper()}}}") == pinned
+    assert fetch_for_upgrade(f"{{{VERSION}: {'1' * 64}, {VERSION}/amd64: {pinned}}}") == pinned
+    for pins in (f"{{3.7.4: {pinned}}}", f"{{{VERSION}/arm64: {pinned}}}"):
+        with pytest.raises(ReleaseError, match=f"add `{VERSION}/amd64: CHECKSUM` below etcd.release.sha256"):
+            fetch_for_upgrade(pins)
 
 
 def test_a_pinned_release_in_the_cache_needs_no_source(mirror: Path, tmp_path: Path) -> None:

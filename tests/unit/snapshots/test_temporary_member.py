@@ -22,6 +22,7 @@ def test_a_program_that_can_not_be_executed_is_not_reported_as_damage(tmp_path: 
     """As on a file system that is mounted noexec."""
     program = tmp_path / "etcdutl"
     program.write_text("#!/bin/sh\n")
+    (tmp_path / "snapshot.db").touch()
     with pytest.raises(SnapshotError, match="can't be started") as raised:
         check_database_pages(tmp_path / "snapshot.db", LocalEtcdBinaries("3.6.17", tmp_path))
     assert "etcd.release.cache" in (raised.value.remedy or "")

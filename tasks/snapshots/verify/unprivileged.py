@@ -1,0 +1,107 @@
+"""Run etcd's programs on this machine without root's rights: they parse data from elsewhere.
+
+Root runs them with a user ID that no account has, so that no other process can read their memory or their files. That
+user can't enter our private directories, nor perhaps root's home. So it gets each file as an open descriptor, and uses
+it as ``/proc/self/fd/N``, a path that passes through no directory above the file (proc_pid_fd(5)).
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from tasks.errors import SnapshotError
+
+#: User and group ID. In a range that nothing assigns (systemd.io/UIDS-GIDS), but that containers have.
+UNPRIVILEGED_ID = 65529
+_IDENTITY: dict[str, Any] = {"user": UNPRIVILEGED_ID, "group": UNPRIVILEGED_ID, "extra_groups": []}
+
+
+@cache
+def can_drop_root() -> bool:
+    """Whether this process is root, and may change its user. In a container without capabilities, it may not."""
+    if os.geteuid() != 0:
+        return False
+    try:
+        subprocess.run(["/bin/sh", "-c", ":"], check=False, **_IDENTITY)
+    except OSError:
+        return False
+    return True
+
+
+class UnprivilegedLaunch(ExitStack):
+    """What one program may use. Each method returns the path that the program needs; end it within the block.
+
+    The methods raise ``SnapshotError`` if a file can't be handed over.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._descriptors: list[int] = []
+
+    @property
+    def process_options(self) -> dict[str, Any]:
+        """Arguments for ``subprocess``. Our environment is not passed on: it may have secrets."""
+        identity = _IDENTITY if can_drop_root() else {}
+        return {"env": {"PATH": "/usr/bin:/bin"}, "pass_fds": self._descriptors, **identity}
+
+    def share_program(self, program: Path) -> str:
+        """Let it run a program."""
+        return f"{self._share(program.parent, add_mode=stat.S_IXOTH)}/{program.name}"
+
+    def share_file(self, file: Path) -> str:
+        """Let it read a file in a private directory."""
+        return self._share(file, add_mode=stat.S_IROTH)
+
+    def lend_directory(self, directory: Path) -> str:
+        """Let it write to a directory of ours until the block ends. Don't use paths in it meanwhile."""
+        if can_drop_root():
+            self.callback(_take_back_directory, directory)
+            try:
+                for path in (*directory.rglob("*"), directory):
+                    os.chown(path, UNPRIVILEGED_ID, UNPRIVILEGED_ID, follow_symlinks=False)
+            except OSError as error:
+                raise _handover_error(directory, error) from error
+        return self._share(directory)
+
+    def _share(self, path: Path, add_mode: int = 0) -> str:
+        if not can_drop_root():
+            return str(path.absolute())
+        try:
+            descriptor = os.open(path, os.O_RDONLY)
+            self.callback(os.close, descriptor)
+            mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
+            if add_mode & ~mode:
+                os.fchmod(descriptor, mode | add_mode)
+        except OSError as error:
+            raise _handover_error(path, error) from error
+        self._descriptors.append(descriptor)
+        return f"/proc/self/fd/{descriptor}"
+
+
+def _handover_error(path: Path, error: OSError) -> SnapshotError:
+    return SnapshotError(
+        f"{path} can't be handed to the user {UNPRIVILEGED_ID}, which runs etcd instead of root: {error.strerror}",
+        state="this says nothing about the snapshot",
+        remedy="use a local file system for it, or run this as another user than root",
+    )
+
+
+def _take_back_directory(directory: Path) -> None:
+    """Make a tree ours again, from the top, so that it can't change meanwhile. Links in it are removed."""
+    if directory.stat().st_uid == UNPRIVILEGED_ID:
+        os.chown(directory, 0, 0)
+        directory.chmod(0o700)
+    for path in directory.iterdir():
+        status = path.lstat()
+        if stat.S_ISDIR(status.st_mode):
+            _take_back_directory(path)
+        elif not stat.S_ISREG(status.st_mode):
+            path.unlink()
+        elif status.st_uid == UNPRIVILEGED_ID:
+            os.chown(path, 0, 0)
