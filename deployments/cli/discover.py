@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from tasks.config.cluster import Host
 from tasks.etcd.identity import KUBEADM_MANIFEST_PATH
+from tasks.hosts.facts import EtcdEnvironment
 from tasks.ssh.shell import open_shell
+from tasks.ssh.validation import build_validated, translate_parse_errors
 
 # With the functions of tasks/ssh/existing.sh. Prints the control group, kubeadm's manifest if there is one, and the
 # settings.
@@ -45,7 +46,7 @@ class DiscoveredEtcd:
 
     control_group: str
     manifest: str
-    settings: Mapping[str, str]
+    settings: EtcdEnvironment
 
     @property
     def name(self) -> str:
@@ -93,9 +94,8 @@ def parse_discovered_etcd(output: str) -> DiscoveredEtcd | None:
     if not output.strip():
         return None
     group, manifest, *settings = output.splitlines()
-    return DiscoveredEtcd(
-        group, manifest, {name: value for name, _, value in (setting.partition("=") for setting in settings)}
-    )
+    values = {name: value for name, _, value in (setting.partition("=") for setting in settings) if name}
+    return build_validated(DiscoveredEtcd, control_group=group, manifest=manifest, settings=values)
 
 
 def discover_etcd(host: Host) -> DiscoveredEtcd | None:
@@ -105,7 +105,9 @@ def discover_etcd(host: Host) -> DiscoveredEtcd | None:
         HostError: The host can't be reached, or refuses the login.
     """
     with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
-        return parse_discovered_etcd(shell.run(_DISCOVER_SCRIPT, what="looking for etcd").text)
+        output = shell.run(_DISCOVER_SCRIPT, what="looking for etcd").text
+    with translate_parse_errors(host.name):
+        return parse_discovered_etcd(output)
 
 
 def fetch_existing_client_cert(host: Host) -> tuple[str, ...]:

@@ -8,6 +8,8 @@ asks for quotes.
 
 from __future__ import annotations
 
+import json
+import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -70,6 +72,17 @@ def parse_unquoted_scalar(text: str) -> str | int | float | bool | AmbiguousScal
     if _FLOAT.fullmatch(text):
         return float(text)
     return text if kind == "str" else AmbiguousScalar()
+
+
+def format_yaml_value(value: object) -> str:
+    """Format a value for a cluster file, on one line, so that it is read back as it is.
+
+    Use it for all that a host has reported: it can't add keys, nor refer to this machine's environment.
+    """
+    text = yaml.safe_dump([value], default_flow_style=True, sort_keys=False, width=math.inf).strip()
+    if "\n" in text:
+        text = json.dumps([value])
+    return text[1:-1].replace("${", "$${")
 
 
 def is_secret_key_name(key: str) -> bool:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
 from deployments.cli.commands.init import SshConfigEntry, render_cluster_file
 from deployments.cli.discover import parse_discovered_etcd
+from tasks.errors import InputError
+from tests.support.config.cluster_files import parse
 
 KUBEADM = """ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.21:2379
 ETCD_DATA_DIR=/var/lib/etcd
@@ -52,8 +56,8 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://etcd.example.com:4002
                 "existing: db.service ",
             ],
         ),
-        (f"{POD}\n\n{KUBEADM}", ["endpoints: [https://10.0.0.21:2379]"]),
-        (f"0::/system.slice/docker-4be8c1.scope\n\n{KUBEADM}", ["endpoints: [https://10.0.0.21:2379]"]),
+        (f"{POD}\n\n{KUBEADM}", ["endpoints: ['https://10.0.0.21:2379']"]),
+        (f"0::/system.slice/docker-4be8c1.scope\n\n{KUBEADM}", ["endpoints: ['https://10.0.0.21:2379']"]),
     ],
     ids=["kubeadm", "cgroupsPerQOS: false", "kubespray", "by hand", "rke2", "Docker"],
 )
@@ -69,3 +73,23 @@ def test_the_generated_cluster_file_describes_the_running_etcd(discovery_output:
 
 def test_without_an_etcd_there_is_nothing_to_describe() -> None:
     assert parse_discovered_etcd("") is None
+
+
+@pytest.mark.parametrize(
+    "discovery_output",
+    [
+        f"{POD}\n{MANIFEST}\n{KUBEADM}ETCD_DATA_DIR=/var/lib/etcd/${{TOKEN:-x}}",
+        f"{POD}\n{MANIFEST}\n{KUBEADM}ETCD_NAME=${{TOKEN}}",
+        f"{POD}\n/etc/${{TOKEN}}/etcd.yaml\n{KUBEADM}",
+        f"0::/system.slice/${{TOKEN}}.service\n\n{KUBEADM}",
+        f"{POD}\n\n{KUBEADM}ETCD_ADVERTISE_CLIENT_URLS='https://${{TOKEN}}.example.com:2379'",
+    ],
+    ids=["data directory", "name", "manifest", "unit", "endpoint"],
+)
+def test_a_host_gets_nothing_of_our_environment_into_the_cluster_file(discovery_output: str) -> None:
+    with suppress(ValueError, InputError):  # to refuse it is fine
+        discovered = parse_discovered_etcd(discovery_output)
+        assert discovered
+        logins = {"cp-1": SshConfigEntry("10.0.0.21", "root")}
+        text = render_cluster_file("prod-a", logins, "/srv/backups", {"cp-1": discovered}, certificate=True)
+        assert "hunter2" not in repr(parse(text, {"TOKEN": "hunter2"}).cluster)

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import click
-import yaml
 
 from deployments.cli.discover import DiscoveredEtcd, discover_etcd, fetch_existing_client_cert
 from deployments.cli.output import print_message, print_report
 from tasks.config.cluster import Host
 from tasks.config.command_line import format_cli_command
 from tasks.config.load import parse_cluster
+from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import HostError, InputError
 from tasks.output.blocks import Block, Command, Headline
 from tasks.output.report import Report
@@ -105,7 +105,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
         InputError: The file exists, or a value is invalid in a cluster file. Nothing was written.
     """
     file = Path(f"{name}.yaml")
-    if file.exists():
+    if os.path.lexists(file):
         raise InputError(f"{file} exists already", remedy="choose another name, or edit that file")
     logins = {host: SshConfigEntry.from_ssh_config(host) for host in hosts}
     backups = backups or click.prompt("Directory or s3://BUCKET for backups", default="/srv/backups", err=True)
@@ -117,7 +117,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
         directory.mkdir(mode=0o700, parents=True)
     running = {host: _discover_or_warn(cluster_host) for host, cluster_host in zip(logins, cluster.hosts, strict=True)}
     if not any(running.values()):
-        file.write_text(render_cluster_file(name, logins, backups))
+        write_file_atomically(file, render_cluster_file(name, logins, backups).encode(), 0o644)
         return print_report(InitReport(file=file, is_existing_cluster=False), as_json=False)
     existing = {host: etcd for host, etcd in running.items() if etcd}
     if lacking := [host for host in hosts if host not in existing]:
@@ -128,7 +128,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
     parse_cluster(text.encode(), file, os.environ)
     for part, pem in zip(_CERTIFICATE_FILES.values(), pems, strict=False):
         write_file_atomically(Path(f"{name}-{part}"), pem.encode(), 0o600)
-    file.write_text(text)
+    write_file_atomically(file, text.encode(), 0o644)
     return print_report(InitReport(file=file, is_existing_cluster=True), as_json=False)
 
 
@@ -161,7 +161,7 @@ def render_cluster_file(
     """
     lines = [f"name: {name}"]
     if existing and not all(etcd.is_manageable for etcd in existing.values()):
-        lines.append(f"endpoints: [{', '.join(etcd.client_url for etcd in existing.values())}]")
+        lines.append(f"endpoints: {format_yaml_value([etcd.client_url for etcd in existing.values()])}")
     else:
         lines += _render_host_sections(logins, existing)
     if certificate:
@@ -200,15 +200,12 @@ def _render_host_sections(
         host_login = login.ssh_section[1:-1] if other_logins else ""
         if member["address"] != login.address:
             host_login = f"address: {login.address}{host_login and f', {host_login}'}"
-        # What a host reports must not become more than one value.
-        words = [
-            yaml.safe_dump({key: value}, default_flow_style=True, width=1000)[1:-2] for key, value in member.items()
-        ]
+        words = [f"{key}: {format_yaml_value(value)}" for key, value in member.items()]
         words += [f"ssh: {{{host_login}}}"] if host_login else []
         lines.append(f"  - {{{', '.join(words)}}}")
     lines += [] if other_logins else [f"ssh: {first_login}"]
     if existing:
-        manager = next(iter(existing.values())).manager
+        manager = format_yaml_value(next(iter(existing.values())).manager)
         lines += ["etcd:", f"  existing: {manager}".ljust(40) + " # another tool's: etcd-flows never changes its setup"]
     return lines
 
