@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import cache
 from pathlib import Path
 
+from deployments.cli.output import print_message
 from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
+from tasks.config.load import FOREIGN_FILE_HINT, load_cluster
+from tasks.config.ownership import describe_foreign_control
 from tasks.config.secrets import set_secret_block_reader
 from tasks.errors import EtcdFlowsError, InputError, raise_if_errors
+from tasks.output.units import replace_unprintable
 
 #: Examples that are shipped with the package; they are not real clusters.
 _EXAMPLES_DIRECTORY = Path(__file__).resolve().parents[1] / "clusters"
@@ -22,20 +26,37 @@ def cluster_file_directories(environ: Mapping[str, str]) -> list[Path]:
     return [directory.expanduser().resolve() for directory in configured or [Path("deployments/clusters")]]
 
 
-def list_cluster_files(directories: Iterable[Path]) -> list[Path]:
+@cache
+def _warn_once(file: Path, problem: str) -> None:
+    text = f"warning: {file} is ignored, since {problem}; {FOREIGN_FILE_HINT}"
+    print_message(replace_unprintable(text), "warning", stderr=True)
+
+
+def list_cluster_files(directories: Iterable[Path], on_foreign: Callable[[Path, str], None] = _warn_once) -> list[Path]:
     """The cluster files in these directories, without the shipped examples.
 
     A file that also has links there is listed once, by its own name.
+
+    Args:
+        on_foreign: Called with each file that is left out because another user controls it, and with the reason.
     """
     files = [file for directory in directories for file in (*directory.glob("*.yaml"), *directory.glob("*.yml"))]
     files = [file for file in files if file.parent != _EXAMPLES_DIRECTORY or file.stem not in _EXAMPLE_NAMES]
-    links_first = sorted(files, key=lambda file: (not file.is_symlink(), file))
+    trusted_files = list[Path]()
+    for file in files:
+        if problem := describe_foreign_control(file):
+            on_foreign(file, problem)
+        else:
+            trusted_files.append(file)
+    links_first = sorted(trusted_files, key=lambda file: (not file.is_symlink(), file))
     return sorted({os.path.realpath(file): file for file in links_first}.values())
 
 
-def discover_cluster_files(environ: Mapping[str, str]) -> list[Path]:
+def discover_cluster_files(
+    environ: Mapping[str, str], on_foreign: Callable[[Path, str], None] = _warn_once
+) -> list[Path]:
     """The cluster files in the clusters directories; if there are none, those in the current directory."""
-    return list_cluster_files(cluster_file_directories(environ)) or list_cluster_files([Path()])
+    return list_cluster_files(cluster_file_directories(environ), on_foreign) or list_cluster_files([Path()], on_foreign)
 
 
 def load_all_clusters(

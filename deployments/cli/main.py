@@ -28,6 +28,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.commands.snapshots import snapshots
 from flows.declarations.backups import RestoreKeys
+from tasks.config.ownership import refuse_foreign_prefect_settings
 
 _EPILOG = (
     "Exit codes: 0 done; 1 the work failed; 2 invalid input, nothing was changed; "
@@ -460,6 +461,7 @@ def run_cli() -> None:
     At its end, Python would free all objects one by one, for 0.1 s. If Prefect took part, it has something left to
     send, and would try for over a minute to reach a lost server: it gets :data:`PREFECT_FLUSH_SECONDS` seconds.
     """
+    refuse_foreign_prefect_settings()
     try:
         main(prog_name="etcd-flows")
     except SystemExit as end:

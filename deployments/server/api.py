@@ -13,7 +13,7 @@ import secrets
 import ssl
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit, urlunsplit
 
 from tasks.config.command_line import format_cli_command
+from tasks.config.ownership import PREFECT_SETTINGS_FILES, describe_foreign_control
 from tasks.config.values import PathContext
 from tasks.errors import EtcdFlowsError, InputError, PkiError
 from tasks.pki.state_dir import write_file_atomically
@@ -92,7 +93,7 @@ def require_listener_owner(owner: int, address: str, port: int) -> None:
 
     While ``serve`` is stopped, any user can listen there, and would get the password with the first request. Python
     reports each connection before it is made (``socket.connect`` in its table of audit events), so this includes those
-    of Prefect's clients. To them, it looks like a stopped server. Without /proc (not on Linux), nothing is refused.
+    of Prefect's clients. To them, it looks like a stopped server. If /proc does not show the owner, all are refused.
 
     Args:
         owner: User ID.
@@ -100,22 +101,18 @@ def require_listener_owner(owner: int, address: str, port: int) -> None:
     """
 
     def check(event: str, arguments: tuple[Any, ...]) -> None:
-        if (
-            event == "socket.connect"
-            and arguments[1][:2] == (address, port)
-            and owner not in _listener_uids(port, owner)
-        ):
+        if event == "socket.connect" and arguments[1][:2] == (address, port) and owner not in _listener_uids(port):
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"user {owner} does not listen on port {port}")
 
     sys.addaudithook(check)
 
 
-def _listener_uids(port: int, unknown: int) -> set[int]:
-    """IDs of the users who listen on a port (see proc_pid_net(5)); ``unknown`` if that can't be read."""
-    try:
-        rows = [row.split() for name in ("tcp", "tcp6") for row in Path("/proc/net", name).read_text().splitlines()]
-    except OSError:
-        return {unknown}
+def _listener_uids(port: int) -> set[int]:
+    """IDs of the users who are known to listen on a port (see proc_pid_net(5)). Without IPv6, there is no tcp6."""
+    rows = list[list[str]]()
+    for name in ("tcp", "tcp6"):
+        with suppress(OSError):
+            rows += [line.split() for line in Path("/proc/net", name).read_text().splitlines()]
     return {int(row[7]) for row in rows if row[3] == "0A" and row[1].endswith(f":{port:04X}")}
 
 
@@ -344,7 +341,8 @@ def apply_prefect_settings(settings: Mapping[str, str]) -> None:
 def _list_settings_files(environ: Mapping[str, str], working_directory: Path) -> list[Path]:
     home = Path(environ.get("PREFECT_HOME") or PathContext(environ=environ).home / ".prefect")
     profiles = Path(environ.get("PREFECT_PROFILES_PATH") or home / "profiles.toml")
-    return [profiles, *(working_directory / name for name in (".env", "prefect.toml", "pyproject.toml"))]
+    local_files = [working_directory / name for name in PREFECT_SETTINGS_FILES]
+    return [profiles, *(file for file in local_files if not describe_foreign_control(file))]
 
 
 def _mentions_api_url(path: Path) -> bool:

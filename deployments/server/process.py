@@ -105,6 +105,8 @@ if hasattr(ctypes.CDLL(None), "prctl"):
 if os.getppid() != int(sys.argv.pop(1)):
     sys.exit(0)
 sys.path[:] = [place for place in sys.path if place]  # what lies in the working directory is not ours
+from tasks.config.ownership import refuse_foreign_prefect_settings
+refuse_foreign_prefect_settings()
 """
 
 

@@ -19,6 +19,7 @@ from tasks.config.cluster import Cluster
 from tasks.config.cluster_file import ClusterFile, ClusterResolver, is_verbatim_key
 from tasks.config.commands import set_current_cluster
 from tasks.config.host_checks import ConfigCheckContext
+from tasks.config.ownership import describe_foreign_control
 from tasks.config.problems import ClusterFileError, ConfigProblem, KeyOffsets, KeyPath, ProblemCollector
 from tasks.config.secrets import read_regular_file
 from tasks.config.values import ConfigSection, InvalidConfigValue, PathContext
@@ -27,6 +28,7 @@ from tasks.config.yaml_reader import PLAIN_SECRET_HINT, AmbiguousScalar, Unusabl
 __all__ = ["ClusterFileError", "ConfigProblem", "LoadedCluster", "find_cluster_file", "load_cluster", "parse_cluster"]
 
 MAX_CLUSTER_FILE_BYTES = 1 << 20
+FOREIGN_FILE_HINT = "if you have read it and trust all who can change it, give its path"
 _SUFFIXES = (".yaml", ".yml")
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----|AGE-SECRET-KEY-1")
 
@@ -60,7 +62,7 @@ def find_cluster_file(path_or_name: str | Path, environ: Mapping[str, str]) -> P
     A name that exists in two directories is refused, since a guess could pick the wrong cluster.
 
     Raises:
-        ClusterFileError: There is none, or more than one.
+        ClusterFileError: There is none, or more than one; or another user controls a file that was found by its name.
     """
     name = str(path_or_name)
     if isinstance(path_or_name, Path) or "/" in name or name.endswith(_SUFFIXES):
@@ -71,6 +73,8 @@ def find_cluster_file(path_or_name: str | Path, environ: Mapping[str, str]) -> P
     in_current_dir = [path for suffix in _SUFFIXES if os.path.lexists(path := Path(name + suffix))]
     matches = list({path.resolve(): path for path in [*in_current_dir, *files] if path.stem == name}.values())
     matches = [path for path in matches if os.access(path, os.F_OK)] or matches  # a symbolic link may be broken
+    if len(matches) == 1 and (problem := describe_foreign_control(matches[0])):
+        raise _file_error(str(matches[0]), f"not used, since {problem}", FOREIGN_FILE_HINT)
     if len(matches) == 1:
         return matches[0]
     if matches:

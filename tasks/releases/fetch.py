@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO
 
+from tasks.config.ownership import describe_foreign_control
 from tasks.config.release import ReleaseSpec
 from tasks.errors import ReleaseError
 from tasks.output.progress import ProgressMeter
@@ -77,6 +78,11 @@ def fetch_product_release(product: ReleaseProduct, release: ReleaseSpec, arch: s
         )
     try:
         release.cache.mkdir(parents=True, exist_ok=True, mode=0o755)
+        if problem := describe_foreign_control(release.cache):
+            raise ReleaseError(
+                f"no program is taken from the cache {release.cache}, since {problem}",
+                remedy=f"run this as its owner, or set {product.key}.release.cache to a directory of your own",
+            )
         with (release.cache / f".lock-{product.top_directory(release.version, arch)}").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             return _fetch_under_lock(release, ReleaseRequest(product, release.version, arch))

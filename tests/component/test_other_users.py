@@ -1,8 +1,9 @@
-"""What other users of the operator's machine can do with Prefect's API: nothing."""
+"""What other users of the operator's machine can do with its commands, and with Prefect's API: nothing."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,11 +15,13 @@ import pytest
 
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.server.api import LocalPrefectServer
+from tasks.config.ownership import describe_foreign_control
 from tests.lab.system import wait_until
-from tests.support.cli.subprocess_runner import ROOT
+from tests.support.cli.subprocess_runner import CLI, ROOT
 from tests.support.config.cluster_files import CLUSTER
 from tests.support.ports import free_ports
 from tests.support.processes import NOBODY, process_tree
+from tests.support.skips import NOT_RUN
 
 pytestmark = [pytest.mark.component, pytest.mark.skipif(os.geteuid() != 0, reason="starts a process of another user")]
 
@@ -51,36 +54,103 @@ def listening(port: int, *as_user: str) -> Iterator[list[str]]:
         received += process.stdout.read().splitlines()
 
 
+#: Runs a command with a /proc/net as a kernel without IPv6 has it.
+WITHOUT_TCP6 = (
+    "unshare",
+    "--mount",
+    "sh",
+    "-ec",
+    "mkdir -p proc; mount --rbind /proc proc; mount -t tmpfs none /proc; mkdir /proc/net; "
+    'ln -s "$PWD/proc/self" /proc; ln -s "$PWD/proc/net/tcp" /proc/net; exec "$0" "$@"',
+)
+PLAN = ("prune-snapshots", "alone", "--plan")
+
+
+def run_in(directory: Path, *words: str, launcher: tuple[str, ...] = (), **environ: str) -> str:
+    """Run a command in a directory that is also the user's home; returns all that it has printed."""
+    clean = {name: value for name, value in os.environ.items() if not name.startswith("PREFECT_")}
+    places = {"XDG_STATE_HOME": str(directory), "HOME": str(directory), "PYTHONPATH": str(ROOT)}
+    environ = {**clean, **places, "PREFECT_CLIENT_MAX_RETRIES": "0", **environ}
+    result = subprocess.run([*launcher, *CLI, *words], cwd=directory, env=environ, capture_output=True, text=True)
+    return result.stdout + result.stderr
+
+
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("launcher", "words", "message"),
     [
-        (("prune-snapshots", "alone", "--plan"), "does not respond: this run will not be visible there"),
-        (("trigger", "check-cluster", "alone"), "does not respond (ConnectError)"),
+        (WITHOUT_TCP6, PLAN, "does not respond: this run will not be visible there"),
+        ((), ("trigger", "check-cluster", "alone"), "does not respond (ConnectError)"),
     ],
 )
 def test_another_user_on_the_port_of_serve_gets_no_password(
-    tmp_path: Path, words: tuple[str, ...], message: str
+    tmp_path: Path, launcher: tuple[str, ...], words: tuple[str, ...], message: str
 ) -> None:
+    if launcher and subprocess.run([*launcher, "true"], cwd=tmp_path).returncode:
+        pytest.skip(f"{NOT_RUN}mounts are not allowed here")
     served = LocalPrefectServer(tmp_path / "etcd-flows.server")
     served.ensure_credentials()
     (port,) = free_ports(1)
     served.url_file.write_text(f"http://127.0.0.1:{port}/api\n")
     (tmp_path / "alone.yaml").write_text(CLUSTER.format(name="alone", store="."))
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("PREFECT_")}
-    places = {"XDG_STATE_HOME": str(tmp_path), "HOME": str(tmp_path), "ETCD_FLOWS_CLUSTERS": str(tmp_path)}
-    environ = {**clean, **places, "PYTHONPATH": str(ROOT), "PREFECT_CLIENT_MAX_RETRIES": "0"}
-
-    def run() -> str:
-        argv = [sys.executable, "-m", "deployments.cli.main", *words]
-        result = subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
-        return result.stderr
-
     with listening(port, *NOBODY) as received:
-        assert message in run()
+        assert message in run_in(tmp_path, *words, launcher=launcher)
     assert received == []
     with listening(port) as received:
-        run()
+        run_in(tmp_path, *words, launcher=launcher)
     assert any("Basic " in line for line in received), "the owner of the password gets it"
+
+
+def plant(file: Path, text: str) -> None:
+    """Write a file as another user would, in a directory like /tmp."""
+    file.parent.chmod(0o1777)
+    file.write_text(text)
+    shutil.chown(file, "nobody")
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        (".env", "PREFECT_API_URL={url}"),
+        pytest.param("prefect.toml", "api.url = '{url}'", marks=pytest.mark.extended),
+        pytest.param("pyproject.toml", "tool.prefect.api.url = '{url}'", marks=pytest.mark.extended),
+    ],
+)
+def test_settings_of_another_user_lead_no_command_to_their_server(tmp_path: Path, name: str, text: str) -> None:
+    (port,) = free_ports(1)
+    plant(tmp_path / name, text.format(url=f"http://127.0.0.1:{port}/api"))
+    alone = CLUSTER.format(name="alone", store=".")
+    (tmp_path / "alone.yaml").write_text(alone)
+    (tmp_path / "shared.yaml").write_text(alone.replace("pki: {", "pki: {shared: true, "))
+    with listening(port, *NOBODY) as received:
+        without_prefect, with_prefect = run_in(tmp_path, *PLAN), run_in(tmp_path, "snapshots", "list", "shared")
+    assert received == []
+    assert name not in without_prefect
+    assert f"{name}, but it belongs to another user" in with_prefect
+
+
+def test_a_cluster_file_of_another_user_is_used_only_by_its_path(tmp_path: Path) -> None:
+    plant(tmp_path / "theirs.yaml", "name: theirs\nendpoints: ['http://127.0.0.1:1']\n")
+    assert "theirs.yaml is ignored, since it belongs to another user" in run_in(tmp_path, "status")
+    assert "not used, since it belongs to another user" in run_in(tmp_path, "validate", "theirs")
+    assert "another user" not in run_in(tmp_path, "validate", "theirs.yaml")
+
+
+@pytest.mark.parametrize(
+    ("command", "problem"),
+    [
+        ("chmod 1777 .", ""),
+        ("chmod g+w . file", ""),
+        ("chown nobody file", "it belongs to another user"),
+        ("mv file own; ln -s own file; chown -h nobody file", "it belongs to another user"),
+        ("mv file theirs; chown nobody theirs; ln -s theirs file", "it belongs to another user"),
+        ("chmod o+w file", "every user can change it"),
+        ("chmod 777 .", "every user can replace it in its directory"),
+        ("chown nobody .", "another user"),
+    ],
+)
+def test_each_way_to_control_a_file_is_noticed(tmp_path: Path, command: str, problem: str) -> None:
+    subprocess.run(f"touch file; {command}", shell=True, cwd=tmp_path, check=True)
+    assert describe_foreign_control(tmp_path / "file").partition(" (uid")[0] == problem
 
 
 def test_nobody_else_gets_the_port_or_the_files_of_serve(tmp_path: Path) -> None:

@@ -83,13 +83,19 @@ def test_cluster_files_are_found_and_their_errors_reported(tmp_path: Path) -> No
     open_file = tmp_path / "open.yaml"
     open_file.write_text(FILE)
     open_file.chmod(0o646)
+    (tmp_path / "twin.yaml").write_text(FILE)
     environ = {"ETCD_FLOWS_CLUSTERS": f"{tmp_path}:{tmp_path / 'none'}", "HOME": str(tmp_path)}
     clusters, findings = load_clusters_with_findings(None, environ)
-    assert set(clusters) == {"good", "open"}
+    assert set(clusters) == {"good", "twin"}
     wrong = {(finding.host, finding.level) for finding in findings if finding.level != "ok"}
-    assert wrong == {(None, "error"), ("bad", "error"), ("open", "error")}
+    assert wrong == {(None, "error"), ("bad", "error")}
+    assert f"{open_file} is ignored, since every user can change it" in [finding.text for finding in findings]
+    assert "error cluster file" in levels(load_clusters_with_findings(str(open_file), environ)[1])
     assert any(f"{tmp_path / 'bad.yaml'}:2:1: error: host: " in finding.text for finding in findings)
-    assert any(f"both {tmp_path / 'good.yaml'} and {open_file} have `name: " in finding.text for finding in findings)
+    assert any(
+        f"both {tmp_path / 'good.yaml'} and {tmp_path / 'twin.yaml'} have `name: " in finding.text
+        for finding in findings
+    )
 
 
 def test_no_cluster_file_is_no_error(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ from deployments.cli.output import print_report
 from deployments.server.api import find_prefect_api
 from tasks.config.cluster import Cluster, find_secret_references
 from tasks.config.commands import set_current_cluster
-from tasks.config.load import ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
+from tasks.config.load import FOREIGN_FILE_HINT, ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
 from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.findings import Finding, FindingLevel, worst_finding_level
@@ -184,7 +184,12 @@ def _find_all_files(environ: Mapping[str, str]) -> tuple[dict[str, Path], list[F
                     remedy,
                 )
             )
-    for file in discover_cluster_files(environ):
+
+    def report_foreign(file: Path, problem: str) -> None:
+        text = f"{file} is ignored, since {problem}"
+        findings.append(Finding("error", CLUSTER_FILE_CHECK, text, None, FOREIGN_FILE_HINT))
+
+    for file in discover_cluster_files(environ, report_foreign):
         if (other := files.setdefault(file.stem, file)) != file:
             text = f"{other} and {file} have the same name"
             findings.append(Finding("error", CLUSTER_FILE_CHECK, text, file.stem, "rename one"))

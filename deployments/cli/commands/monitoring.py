@@ -19,6 +19,7 @@ import yaml
 from deployments.cli.output import print_report
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
+from tasks.config.ownership import describe_foreign_control
 from tasks.errors import InputError
 from tasks.etcd.unit import MANAGED_FILE_HEADER
 from tasks.monitoring.alertmanager import render_inhibit_rules
@@ -82,6 +83,8 @@ def run_monitoring_export(cluster_name: str, *, as_json: bool, **options: Any) -
     cluster = load_cluster(cluster_name).cluster
     request = MonitoringExportRequest(**options)
     directory = request.directory or Path(f"etcd-{cluster.name}")
+    if not request.directory and (problem := describe_foreign_control(directory)):
+        raise InputError(f"{directory} is not used, since {problem}", remedy="name a directory for the files")
     client_files = _load_client_files(cluster)
     files = _render_files(cluster, request, str(directory.resolve()), client_files)
     changed = write_changed_files(directory, files)

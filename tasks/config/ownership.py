@@ -1,0 +1,66 @@
+"""Files that a command finds without being told their path must not come from other users of this machine.
+
+A cluster file decides which secrets are sent where, and Prefect's settings decide which server gets the shared keys.
+Git has the same rule for repositories (``safe.directory``).
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from tasks.errors import InputError
+
+#: Prefect reads its settings from these files in the working directory.
+PREFECT_SETTINGS_FILES = (".env", "prefect.toml", "pyproject.toml")
+
+
+def describe_foreign_control(path: Path) -> str:
+    """Say how another user decides what a file or directory contains; empty if none does, or if it does not exist.
+
+    Trusted are root, this user, the one who ran sudo, and the owner of this code. So is the group of a file that one of
+    them has made writable for it.
+    """
+    trusted_users = {0, os.geteuid(), Path(__file__).stat().st_uid}
+    if os.geteuid() == 0 and os.environ.get("SUDO_UID", "").isdecimal():
+        trusted_users.add(int(os.environ["SUDO_UID"]))
+    try:
+        entry, target, directory = path.lstat(), path.stat(), path.parent.stat()
+    except OSError:
+        return ""
+    for owner in (entry.st_uid, target.st_uid):
+        if owner not in trusted_users:
+            return f"it belongs to another user (uid {owner})"
+    if target.st_mode & stat.S_IWOTH:
+        return "every user can change it"
+    if directory.st_uid not in trusted_users:
+        return f"another user (uid {directory.st_uid}) owns its directory, and can replace it"
+    if directory.st_mode & stat.S_IWOTH and not directory.st_mode & stat.S_ISVTX:
+        return "every user can replace it in its directory"
+    return ""
+
+
+@cache
+def refuse_foreign_prefect_settings() -> None:
+    """From now on, opening one of :data:`PREFECT_SETTINGS_FILES` of another user raises ``InputError``.
+
+    Prefect can't be told to ignore them, and reads them again and again, so a check at the start would miss a file that
+    appears later. Python reports each file before it is opened (``open`` in its table of audit events).
+    """
+
+    def check(event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "open" or not isinstance(arguments[0], (str, Path)):
+            return
+        if not str(arguments[0]).endswith(PREFECT_SETTINGS_FILES):
+            return
+        file = Path(arguments[0]).absolute()
+        if file.name in PREFECT_SETTINGS_FILES and (problem := describe_foreign_control(file)):
+            raise InputError(
+                f"Prefect would take its settings from {file}, but {problem}", remedy="run this in another directory"
+            )
+
+    sys.addaudithook(check)
