@@ -46,7 +46,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     file_version = state.cluster.release.version
     # Members keep their version: only upgrade-cluster changes it.
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
-    checks.check_cluster_can_be_created(state)
+    checks.check_bootstrap_can_help(state)
     if snapshot_request:
         checks.check_all_hosts_reachable(state, waived_checks)
         if not is_created_from_snapshot(state, snapshot_request.request):
@@ -72,7 +72,8 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         return report_bootstrap_plan(plan, findings)
     check_preflight_passed(findings)
 
-    outcome = apply_plan(state.cluster, plan, cluster_lock(state.cluster, FLOW), compute_plan)
+    with checks.advising_if_members_fail(state):
+        outcome = apply_plan(state.cluster, plan, cluster_lock(state.cluster, FLOW), compute_plan)
     return report_bootstrap(state, plan, findings, outcome)
 
 
@@ -112,5 +113,6 @@ def start_stopped_members_then_refuse(state: ClusterState, *, plan_only: bool) -
         return report_bootstrap_plan(plan, ())
     reachable = state.cluster.with_only_hosts(state.facts)
     lock = cluster_lock(reachable, FLOW)
-    apply_plan(reachable, plan, lock, lambda facts: phases.plan_start_stopped_members(refresh_state(state, facts)))
+    with checks.advising_if_members_fail(state):
+        apply_plan(reachable, plan, lock, lambda facts: phases.plan_start_stopped_members(refresh_state(state, facts)))
     raise checks.remaining_work_error(state, plan)

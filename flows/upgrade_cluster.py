@@ -1,7 +1,7 @@
 """upgrade-cluster: move a cluster to the etcd version in its file, one minor version at a time.
 
 Manual equivalent: read the release notes, take a snapshot, install the new programs next to the old ones, and restart
-one member after the other, the leader last. Wait until each is healthy; otherwise, roll back.
+one member after the other, the leader last. Wait until each is healthy; otherwise, roll back. Take another snapshot.
 """
 
 from __future__ import annotations
@@ -82,7 +82,9 @@ def plan_upgrade(state: ClusterState, accept: Collection[str] = ()) -> Plan:
             plan_remaining=lambda _: _plan_rest(verify_members_unchanged(state), accept),
         )
         stages = [plan_version_stage(state, change, accept, is_last=change is changes[-1]) for change in changes]
-        return make_plan(FLOW, cluster.name, [rehearsal, *stages], upgrade_notes(changes))
+        return make_plan(
+            FLOW, cluster.name, [rehearsal, *stages, phases.plan_final_backup(state)], upgrade_notes(changes)
+        )
 
     repair = Stage(
         *plan_upgrade_repair(state), plan_remaining=lambda _: _plan_rest(verify_upgrade_repair(state), accept)
@@ -95,6 +97,7 @@ def plan_version_stage(state: ClusterState, change: VersionChange, accept: Colle
     """The stage for one version. If it fails, all members are rolled back to the previous one."""
     members = [host.name for host in state.cluster.hosts]
     final_comparison = [plan_hash_comparison("compare the data of the members again", members)] if is_last else []
+    final_backup = [phases.plan_final_backup(state)] if is_last else []
     return Stage(
         plan_hash_comparison("compare the data of the members", members),
         phases.plan_snapshot_before_upgrade(state, accept),
@@ -102,7 +105,7 @@ def plan_version_stage(state: ClusterState, change: VersionChange, accept: Colle
         *final_comparison,
         title=f"from etcd {change.previous_version} to {change.version}",
         on_failure=roll_back_all_members(state, change, plan_version_change),
-        plan_remaining=lambda _: _plan_rest(verify_version_change(state, change.version), accept),
+        plan_remaining=lambda _: (*_plan_rest(verify_version_change(state, change.version), accept), *final_backup),
     )
 
 

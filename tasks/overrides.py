@@ -13,7 +13,7 @@ class Override(StrEnum):
     OTHER_CLUSTER = "other-cluster"
     #: The file has no checksum (a copy of member/snap/db).
     NO_CHECKSUM = "no-checksum"
-    #: The snapshot is from the previous minor version.
+    #: The snapshot is from an older minor version.
     OTHER_VERSION = "other-version"
     #: etcdutl before 3.5.10 can't raise revisions: clients that cache them will silently work with wrong data.
     NO_BUMP = "no-bump"

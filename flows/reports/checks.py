@@ -7,12 +7,15 @@ from dataclasses import replace
 
 from pydantic import computed_field
 
-from tasks.cluster.advice import Advice
+from tasks.cluster.advice_model import Advice, AdvisedAction
 from tasks.findings import Finding, FindingLevel, worst_finding_level
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.findings import findings_table, format_remedies
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import plural
+
+#: Checks whose errors end when the right members are rebuilt or restored.
+_MEMBER_CHECKS = ("member", "membership", "leader", "data")
 
 
 class FindingsReport(Report):
@@ -34,7 +37,11 @@ class FindingsReport(Report):
 
     def render_details(self) -> Iterator[Block]:
         """Yield the checks that have passed."""
-        yield findings_table([finding for finding in self.findings if finding.level == "ok"], every="all hosts")
+        yield self._table_of([finding for finding in self.findings if finding.level == "ok"])
+
+    def _table_of(self, findings: Iterable[Finding]) -> Block:
+        all_hosts = {finding.host for finding in self.findings if finding.host}
+        return findings_table(findings, all_hosts=all_hosts)
 
     def render_first_error(self) -> Iterator[Block]:
         """Yield the first error as a headline, if there is one."""
@@ -48,7 +55,7 @@ class FindingsReport(Report):
     def render_problems(self, success_word: str) -> Iterator[Block]:
         """Yield the findings that are not ok, and the counts; ``success_word`` is the verdict if nothing has failed."""
         problems = [finding for finding in self.findings if finding.level != "ok"]
-        yield findings_table(problems, every="all hosts")
+        yield self._table_of(problems)
         verdict_parts = [] if self.exit_code else [success_word]
         for level in ("error", "warning"):
             if count := sum(finding.level == level for finding in problems):
@@ -80,6 +87,13 @@ class CheckReport(FindingsReport):
     """State of the cluster in one sentence."""
     command: str
     """Command to run next; empty if there is none."""
+    action: AdvisedAction
+    """Kind of the next step. With `fix`, `mount`, `disk`, `connect` and `respond`, a person has to do what the headline
+    says before the command can succeed; with `wait`, another run has to end."""
+    members: tuple[str, ...]
+    """Names of the members that the next step is about."""
+    alternatives: tuple[str, ...]
+    """Commands that a person may choose instead; the headline says when."""
     advice: RenderOnly[Advice]
 
     @classmethod
@@ -90,6 +104,9 @@ class CheckReport(FindingsReport):
             findings=tuple(findings),
             headline=advice.headline,
             command=advice.command,
+            action=advice.action,
+            members=advice.members,
+            alternatives=advice.alternatives,
             advice=advice,
         )
 
@@ -116,7 +133,9 @@ class CheckReport(FindingsReport):
     def _drop_competing_remedy(self, finding: Finding) -> Finding:
         """The finding, without its remedy if that would compete with the advised command.
 
-        That command deals with members that are stopped, and warnings can wait for the next check.
+        That command deals with the members, and warnings can wait for the next check.
         """
-        is_covered = finding.level != "error" or finding.check == "service" or finding.remedy == self.command
+        is_covered = finding.level != "error" or finding.remedy == self.command
+        if finding.check == "service" or (finding.check in _MEMBER_CHECKS and self.action in ("replace", "restore")):
+            is_covered = True
         return replace(finding, remedy="") if self.command and is_covered else finding

@@ -8,8 +8,10 @@ from datetime import UTC, datetime
 
 from tasks.checks.hooks import restart_hook_findings
 from tasks.checks.renewal import advise_renewal, read_next_rotation_stage
-from tasks.cluster.advice import Advice, advise_from_endpoints
+from tasks.cluster.advice import advise_from_endpoints
+from tasks.cluster.advice_model import Advice
 from tasks.cluster.facts import gather_facts
+from tasks.cluster.failed_runs import forget_failed_runs
 from tasks.cluster.inspect import advise_from_live_state, inspect_members
 from tasks.cluster.member_status import attribute_corrupt_alarms, hosts_with_running_member
 from tasks.cluster.state import ClusterState
@@ -112,6 +114,8 @@ def _advise(
     if advice.action == "none" and pending_hook_names(state.facts, cluster):
         headline = "The members are healthy, but their clients may still be stopped after a restore. Start them."
         return Advice("start", headline, cluster.command("bootstrap-cluster"))
+    if advice.action == "none":
+        forget_failed_runs(cluster)
     return advice
 
 

@@ -1,23 +1,33 @@
 """The next step for a cluster. Pure; all commands use this advice, so none refuses what another one recommends.
 
 :func:`tasks.timelines.rules.advise_recovery` decides. This module adds what the rules don't know (hosts of others,
-disks that are not mounted, full databases), and says it in words.
+disks that are not mounted, full databases, members that do not start or serve), and says it in words.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, replace
 
+from tasks.cluster.advice_model import Advice
+from tasks.cluster.fault_advice import (
+    advise_on_faults,
+    advise_on_stalled_members,
+    describe_reasons,
+    with_last_failure,
+    with_quorum_prefix,
+)
+from tasks.cluster.faults import find_failing_members, find_stalled_members, has_never_served, usable_timelines
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
-from tasks.errors import Refused
 from tasks.etcd.members import ClusterView
 from tasks.output.units import format_age, plural
 from tasks.overrides import Override
 from tasks.timelines import rules
 from tasks.timelines.record import timeline_start_time
+
+#: Nothing but etcd's log shows whether it fails because of its data.
+_CORRECT_HOST_FIRST = "If the cause is on the host or in the cluster file, correct it, and check again."
 
 
 @dataclass(frozen=True)
@@ -50,70 +60,33 @@ class NewestBackup:
         return f"{text}; there may be a newer one: {self.unreadable_reason}" if self.unreadable_reason else text
 
 
-AdvisedAction = Literal[
-    "none",  # the cluster is healthy
-    "wait",  # until another run has ended
-    "fix",  # needs a manual correction
-    "mount",
-    "start",
-    "repair",  # etcd runs, but does not serve
-    "respond",  # hosts have to be brought back
-    "replace",
-    "restore",
-    "bootstrap",
-]
-
-
-@dataclass(frozen=True)
-class Advice:
-    """The next step.
-
-    Args:
-        members: Names of the members that it is about.
-        command: The command to run next; empty if the headline describes a manual step.
-    """
-
-    action: AdvisedAction
-    headline: str
-    command: str = ""
-    members: tuple[str, ...] = ()
-
-    @property
-    def text(self) -> str:
-        """Headline and command in one line."""
-        return f"{self.headline} Run: {self.command}" if self.command else self.headline
-
-    def to_error(self, state: str = "nothing was changed", otherwise: str = "") -> Refused:
-        """Return the advice as a refusal, for a command that must not continue; ``otherwise`` is a further remedy."""
-        remedy = "; ".join(part for part in (self.command, otherwise) if part)
-        return Refused(self.headline.rstrip("."), state=state, remedy=remedy or None)
-
-
 def advise_next_step(state: ClusterState, backup: NewestBackup | None = None) -> Advice:
     """Decide what the operator should do next; the action is "none" for a healthy cluster.
 
     Args:
         backup: The newest backup; None if no store is configured, or if it was not read.
     """
-    cluster, quorum = state.cluster, state.quorum
-    if blocking_advice := _advise_manual_fix(state):
-        return blocking_advice
+    advice = _advise_manual_fix(state) or advise_on_faults(state) or _advise_by_rules(state, backup)
+    return with_last_failure(state, advice)
+
+
+def _advise_by_rules(state: ClusterState, backup: NewestBackup | None) -> Advice:
+    """Advise what the rules for timelines say, given which members really start and serve."""
+    failing = find_failing_members(state)
+    stalled = tuple(name for name in find_stalled_members(state) if name not in failing)
+    state = replace(state, observed=usable_timelines(state), damaged={**failing, **state.damaged})
     action = rules.advise_recovery(
         state.observed._replace(store=_backup_versions(backup), store_up=not (backup and backup.problem))
     )
     if action == "start":
         return _advise_start(state)
-    if action in ("healthy", "bring hosts back") and quorum:
-        return _advise_on_alarms(state) or _advise_on_unreachable_hosts(state)
-    if action == "replace":
+    if stalled and rules.has_timeline_quorum(state.observed, state.current_timeline_number):
+        return advise_on_stalled_members(state, stalled)
+    if state.quorum and action == "replace":
         return _advise_replacement(state)
-    if action == "healthy":
-        names = tuple(host.name for host in state.observed.hosts if host.etcd)
-        headline = (
-            f"No quorum, although etcd runs on {_join(names)}. The next command starts again, and reports the reason."
-        )
-        return Advice("repair", _with_quorum_prefix(state, headline), cluster.command("bootstrap-cluster"), names)
-    if action == "bring hosts back":
+    if state.quorum and action in ("healthy", "bring hosts back"):
+        return _advise_on_alarms(state) or _advise_on_unreachable_hosts(state)
+    if state.unreachable_hosts:
         return _advise_on_unreachable_hosts(state)
     return _advise_restore(state, backup)
 
@@ -146,14 +119,6 @@ def _backup_versions(backup: NewestBackup | None) -> tuple[rules.DataVersion, ..
 
 def _join(names: Iterable[str]) -> str:
     return ", ".join(names)
-
-
-def _with_quorum_prefix(state: ClusterState, headline: str) -> str:
-    """A headline; it starts with QUORUM LOST if clients can't write."""
-    may_have_quorum = any(host.reach == "cut" for host in state.observed.hosts)
-    if state.quorum or may_have_quorum or not state.current_timeline_number:
-        return headline
-    return f"QUORUM LOST: {headline}"
 
 
 def _advise_manual_fix(state: ClusterState) -> Advice | None:
@@ -204,12 +169,22 @@ def _advise_start(state: ClusterState) -> Advice:
     names = tuple(dict.fromkeys(step.host.name for step in steps))
     switched = [step.host.name for step in steps if step.what == "switch"]
     held = [step.host.name for step in steps if step.what == "lift the hold"]
+    failures = {name: state.facts[name].service.failure for name in names if state.facts[name].service.exits}
     if switched:
         headline = (
             f"A restore was interrupted after the first member was switched to its data. Left: {_join(switched)}."
         )
     elif held:
         headline = f"A restore was interrupted before it changed anything, and {_join(held)} is still held."
+    elif set(names) <= set(state.serving_members):
+        headline = f"{_join(names)} serves, but could not restart: its state file is missing. Write it again."
+    elif all(has_never_served(state.cluster.host(name), state.facts[name]) for name in names):
+        headline = f"The cluster was created, but etcd has never served on {_join(names)}. Finish the bootstrap."
+        return Advice("start", headline, state.cluster.command("bootstrap-cluster"), names)
+    elif failures:
+        headline = (
+            f"etcd does not stay up. {describe_reasons(failures)}. The hosts differ from the cluster file: repair them."
+        )
     elif not any(host_facts.service.known for host_facts in state.facts.values()):
         headline = (
             f"etcd is not installed, but its data is still on {_join(names)}. "
@@ -220,7 +195,7 @@ def _advise_start(state: ClusterState) -> Advice:
         headline = f"{_join(names)} stopped, but the data is still there. Start etcd"
         # After --force-new-cluster, its peers would be told that they were removed, and exit.
         headline += ", unless it has run with --force-new-cluster: then use replace-member." if state.quorum else "."
-    return Advice("start", _with_quorum_prefix(state, headline), state.cluster.command("bootstrap-cluster"), names)
+    return Advice("start", with_quorum_prefix(state, headline), state.cluster.command("bootstrap-cluster"), names)
 
 
 def _advise_on_alarms(state: ClusterState) -> Advice | None:
@@ -278,7 +253,7 @@ def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
             f"{names} unreachable; the other members still serve clients. Bring {names} back. "
             f"If {unreachable[0]} is permanently lost, put a new machine in its place, and run: {replace_command}"
         )
-        return Advice("respond", headline, members=unreachable)
+        return Advice("respond", headline, members=unreachable, alternatives=(replace_command,))
     if any(host.reach == "cut" for host in state.observed.hosts):
         headline = (
             f"{names} unreachable from here, but the cluster has a quorum and serves clients. "
@@ -295,10 +270,11 @@ def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
         f"{len(unreachable)} of {plural(len(cluster.hosts), 'host')} unreachable. "
         f"Bring {names} back: the newest data may be there."
     )
+    alternatives: tuple[str, ...] = ()
     if rules.can_skip_unreachable_hosts(state.observed._replace(store=((1, 1),))):
-        restore = cluster.command("disaster-restore", *_dead_host_args(unreachable), "--plan")
-        headline += f" Only if that is impossible, run: {restore}"
-    return Advice("respond", _with_quorum_prefix(state, headline), members=unreachable)
+        alternatives = (cluster.command("disaster-restore", *_dead_host_args(unreachable), "--plan"),)
+        headline += f" Only if that is impossible, run: {alternatives[0]}"
+    return Advice("respond", with_quorum_prefix(state, headline), members=unreachable, alternatives=alternatives)
 
 
 def _describe_split_cluster(state: ClusterState) -> str:
@@ -330,21 +306,13 @@ def _advise_replacement(state: ClusterState) -> Advice:
     name, cluster = step.host.name, state.cluster
     member = state.member(name)
     entry = state.quorum.membership_by_host.get(name) if state.quorum else None
+    if entry is None:
+        return _advise_addition(state, name)
     if reason := state.damaged.get(name):
-        headline = f"{name} can't use its data: {reason}"
-    elif state.quorum and entry is None:  # during an election, the member list is unknown
-        headline = f"{name} is not a member. (If that is intended, delete it from the cluster file.) The others serve."
-        if split_warning := _describe_split_cluster(state):
-            path = state.facts[name].data_dir.path
-            restore_command = cluster.command("disaster-restore", *from_data_dir_args(name, path), "--plan")
-            headline = (
-                f"{split_warning}. To use their data instead: {restore_command}. Otherwise add {name}, whose data "
-                "is kept."
-            )
-        return Advice("replace", headline, cluster.member_change_command("add-member", name), (name,))
+        headline = f"{name} does not serve its data: {reason.rstrip('.')}"
     elif member.unsaved:
         headline = f"{name} has deleted data, which is only in the running etcd"
-    elif entry and entry.learner:
+    elif entry.learner:
         headline = f"{name} is only a learner: adding or replacing it was interrupted"
     elif member.runs == state.current_timeline_number:
         headline = f"{name} has lost its data"
@@ -354,9 +322,26 @@ def _advise_replacement(state: ClusterState) -> Advice:
             headline += f", from before {timeline_start_time(state.current_timeline_number):%Y-%m-%d %H:%M:%S} UTC"
     else:
         headline = f"{name} has no data"
-    if not (state.quorum and state.quorum.has_any_corrupt_alarm):
+    if state.quorum and not state.quorum.has_any_corrupt_alarm:
         headline += "; the other members still serve clients"
+        if reason:
+            headline += f". {_CORRECT_HOST_FIRST} Otherwise rebuild the member; its data stays on its host"
     return Advice("replace", f"{headline}.", cluster.member_change_command("replace-member", name), (name,))
+
+
+def _advise_addition(state: ClusterState, name: str) -> Advice:
+    """Advise to add a host that the serving members do not list."""
+    cluster = state.cluster
+    add_command = cluster.member_change_command("add-member", name)
+    if split_warning := _describe_split_cluster(state):
+        source = from_data_dir_args(name, state.facts[name].data_dir.path)
+        restore_command = cluster.command("disaster-restore", *source, "--plan")
+        headline = (
+            f"{split_warning}. To use their data instead: {restore_command}. Otherwise add {name}, whose data is kept."
+        )
+        return Advice("replace", headline, add_command, (name,), (restore_command,))
+    headline = f"{name} is not a member. (If that is intended, delete it from the cluster file.) The others serve."
+    return Advice("replace", headline, add_command, (name,))
 
 
 def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
@@ -371,18 +356,20 @@ def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
             f"A restore was interrupted while it held {_join(with_data)}. Their data is still there: restore the "
             "newest."
         )
-        return Advice("restore", _with_quorum_prefix(state, headline), restore, tuple(with_data))
+        return Advice("restore", with_quorum_prefix(state, headline), restore, tuple(with_data))
     if with_data:
         headline = (
             f"No usable data on {len(without_data)} of {plural(len(cluster.hosts), 'member')} ({_join(without_data)})."
         )
         if state.damaged:
-            headline += " " + " ".join(f"{name}: {reason}." for name, reason in state.damaged.items())
+            headline += f" {describe_reasons(state.damaged)}. {_CORRECT_HOST_FIRST}"
         headline += f" Restore the newest data, from {_join(with_data)} or a backup."
-        return Advice("restore", _with_quorum_prefix(state, headline), restore, without_data)
+        return Advice("restore", with_quorum_prefix(state, headline), restore, without_data)
     if state.damaged:
-        reasons = "; ".join(f"{name}: {reason}" for name, reason in state.damaged.items())
-        headline = f"No member can use its data: {reasons}."
+        headline = (
+            f"No member serves its data. {describe_reasons(state.damaged)}. {_CORRECT_HOST_FIRST} "
+            "Otherwise restore the newest data that can be read."
+        )
         return Advice("restore", f"QUORUM LOST: {headline}{_describe_newest_backup(backup)}", restore, without_data)
     is_new = not (cluster.is_externally_managed or any(host.runs for host in state.observed.hosts))
     if backup is None or backup.stores_empty:

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
 
-from tasks.cluster.advice import Advice, NewestBackup, advise_next_step
+from tasks.cluster.advice import NewestBackup, advise_next_step
+from tasks.cluster.advice_model import Advice
 from tasks.cluster.facts import gather_facts
+from tasks.cluster.failed_runs import read_failed_runs
+from tasks.cluster.fault_advice import advise_on_blocked_connections
+from tasks.cluster.faults import find_hosts_with_drift, find_separate_members
 from tasks.cluster.fencing import find_responding_urls
 from tasks.cluster.member_status import get_cluster_views, get_member_list
 from tasks.cluster.state import ClusterState, build_cluster_state
@@ -17,6 +23,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
 from tasks.output.progress import emit
 from tasks.pki.client import client_cert_paths
+from tasks.preflight.run import blocked_peer_findings
 from tasks.run import current_run, task
 from tasks.snapshots.catalog.latest import (
     find_latest_stored_state,
@@ -82,13 +89,19 @@ def inspect_members(
         lost_hosts: Names of hosts that the operator has declared permanently lost.
     """
     views = get_cluster_views(cluster, facts) if views is None else views
-    return build_cluster_state(
-        cluster, facts, errors, views, () if views else get_member_list(cluster, facts), lost_hosts
-    )
+    member_list = () if views else get_member_list(cluster, facts)
+    state = build_cluster_state(cluster, facts, errors, views, member_list, lost_hosts)
+    started_in_vain = {
+        name: host_facts
+        for name, host_facts in facts.items()
+        if name not in views and host_facts.service.active != "inactive"
+    }
+    hosts_with_drift = find_hosts_with_drift(cluster, started_in_vain, datetime.now(UTC))
+    return replace(state, hosts_with_drift=hosts_with_drift, failed_runs=read_failed_runs(cluster))
 
 
 def advise_from_live_state(state: ClusterState, store: str = "") -> Advice:
-    """What to do next with this cluster. The stores and the lock are read only if the advice depends on them.
+    """What to do next with this cluster. Lock, network and stores are checked only if the advice depends on them.
 
     Args:
         store: Consider only backups in this store; empty for all stores.
@@ -96,6 +109,10 @@ def advise_from_live_state(state: ClusterState, store: str = "") -> Advice:
     advice = advise_next_step(state)
     if advice.action != "none" and (advice_to_wait := advise_if_locked(state)):
         return advice_to_wait
+    # Two clusters must not be connected: after --force-new-cluster, one would remove the members of the other.
+    needs_network = advice.action in ("repair", "replace", "restore") and not find_separate_members(state)
+    if needs_network and (blocked := blocked_peer_findings(state.cluster, state.facts)):
+        return advise_on_blocked_connections(state, blocked)
     if advice.action in ("restore", "bootstrap"):
         return advise_next_step(state, find_newest_backup(state.cluster, store))
     return advice

@@ -121,6 +121,8 @@ def _build_group(cluster: Cluster, view: ClusterView, views: Mapping[str, Cluste
         if other.status.cluster_id == view.status.cluster_id
         and other.status.member_id in ids
         and other.status.leader_id != "0"
+        # After --force-new-cluster, a member has the same ids, but lists only itself.
+        and view.status.member_id in {member.member_id for member in other.members}
     }
     return Quorum(
         members=view.members,

@@ -2,31 +2,25 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from statistics import multimode
 
+from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.quorum import Quorum, find_quorum
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, EtcdFlowsError, Refused
-from tasks.etcd.bootstrap import moved_data_dir_errors, unmounted_data_disk
+from tasks.etcd.bootstrap import force_new_cluster_errors, moved_data_dir_errors, unmounted_data_disk
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match_hosts_to_members
 from tasks.etcd.unmanaged import has_unmanaged_etcd, member_conflict_errors, unmanageable_data_errors
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import get_data_dir_timeline, get_state_file, running_timeline_number
-from tasks.timelines.record import Timeline
+from tasks.timelines.record import StateFile, Timeline
 from tasks.timelines.rules import HostTimelineState, ObservedTimelines
 
 #: Number that stands for the data of a cluster that etcd-flows did not create, until it gets its first timeline.
 UNMANAGED_TIMELINE = 1
-
-#: What etcd reports about damaged data when it does not start: an incomplete log, a missing or damaged database.
-_DAMAGED_DATA_ERROR = re.compile(
-    r"crc mismatch|snapshot file doesn't exist|(recover|find|load) .*snapshot|failed to open database|"
-    r"page \d+ already freed|invalid page type|Page expected to be|fatal error: fault|freepages|invalid database|"
-    r"wal: (slice bounds|max entry size|file not found)|tocommit\(\d+\) is out of range"
-)
 
 
 @dataclass(frozen=True)
@@ -40,10 +34,14 @@ class ClusterState:
         views: What the members report that respond and have a quorum.
         blocking_errors: Why nothing can be done on a host before someone corrects that, by host.
         unmounted: Mount point of each data disk that is not mounted, by host.
-        damaged: Why etcd can't use its data, by host.
+        damaged: Why a member's data must not be used, by host; see also :mod:`tasks.cluster.faults`.
         unreachable_hosts: Hosts that do not respond.
         lost_hosts: Hosts that the operator has declared permanently lost.
         host_errors: Why there are no facts of a host, by name.
+        member_list: As running members know it without a quorum; empty if there is a quorum, or if none responds.
+        hosts_with_drift: Of the members that do not serve, those on whose host bootstrap-cluster has to repair
+            something.
+        failed_runs: The repairs that have just failed.
     """
 
     cluster: Cluster
@@ -57,6 +55,9 @@ class ClusterState:
     unreachable_hosts: tuple[str, ...] = ()
     lost_hosts: tuple[str, ...] = ()
     host_errors: Mapping[str, EtcdFlowsError] = field(default_factory=dict)
+    member_list: tuple[MemberListEntry, ...] = ()
+    hosts_with_drift: frozenset[str] = frozenset()
+    failed_runs: tuple[FailedRun, ...] = ()
 
     @property
     def current_timeline_number(self) -> int:
@@ -67,6 +68,15 @@ class ClusterState:
     def statuses(self) -> dict[str, MemberStatus]:
         """Status of each member that responds and has a quorum."""
         return {name: view.status for name, view in self.views.items()}
+
+    @property
+    def serving_members(self) -> tuple[str, ...]:
+        """Names of the members through which a linearizable read has succeeded; of two clusters, the larger one's."""
+        return self.quorum.healthy if self.quorum else tuple(self.views)
+
+    def last_failure_of(self, flow: str) -> FailedRun | None:
+        """Return the run of this flow that has just failed; None if there is none."""
+        return next((run for run in self.failed_runs if run.flow == flow), None)
 
     def member(self, name: str) -> HostTimelineState:
         """Return the state of the host with this name."""
@@ -98,7 +108,7 @@ def build_cluster_state(
         listed: The member list, if it is known without a quorum.
         lost_hosts: Names of the hosts that the operator has declared permanently lost.
     """
-    errors, views = errors or {}, views or {}
+    errors, views, member_list = errors or {}, views or {}, tuple(listed)
     quorum = find_quorum(cluster, views)
     blocking_errors: dict[str, EtcdFlowsError] = {
         name: error for name, error in errors.items() if isinstance(error, AccessDenied | Refused)
@@ -106,16 +116,13 @@ def build_cluster_state(
     for host in cluster.hosts:
         if error := _find_blocking_error(cluster, host, facts.get(host.name)):
             blocking_errors[host.name] = error
-    damaged = {
-        name: reason for name, host_facts in facts.items() if (reason := _describe_damage(host_facts, quorum, name))
-    }
+    damaged = {name: reason for name, reason in _find_corrupt_members(quorum).items() if name in facts}
     unmanaged = unmanaged_timeline_number(facts.values())
-    votes = _voters_by_timeline(cluster, facts, views, tuple(listed), unmanaged)
+    votes = _voters_by_timeline(cluster, facts, views, member_list, unmanaged)
     hosts = [
         _build_host_state(host, facts.get(host.name), host.name in damaged, votes, unmanaged) for host in cluster.hosts
     ]
-    if quorum is None:
-        hosts = _mark_partitioned_hosts(hosts, facts, views)
+    hosts = _trust_quorum(hosts, quorum, damaged) if quorum else _mark_partitioned_hosts(hosts, facts, views)
     unmounted = {host.name: unmounted_data_disk(host, facts[host.name]) for host in cluster.hosts if host.name in facts}
     return ClusterState(
         cluster,
@@ -129,6 +136,7 @@ def build_cluster_state(
         unreachable_hosts=tuple(host.name for host in cluster.hosts if host.name not in {*facts, *blocking_errors}),
         lost_hosts=tuple(lost_hosts),
         host_errors=dict(errors),
+        member_list=member_list,
     )
 
 
@@ -137,20 +145,18 @@ def _find_blocking_error(cluster: Cluster, host: Host, facts: HostFacts | None) 
         return None
     errors = (
         *moved_data_dir_errors(host, facts),
+        *force_new_cluster_errors(host, facts),
         *(member_conflict_errors(cluster, host, facts) or unmanageable_data_errors(cluster, host, facts)),
     )
     return errors[0] if errors else None
 
 
-def _describe_damage(facts: HostFacts, quorum: Quorum | None, name: str) -> str:
-    """Why a member's data is unusable; empty if it may be intact."""
-    entry = quorum.membership_by_host.get(name) if quorum else None
-    if quorum and entry and quorum.has_corrupt_alarm(entry.member_id):
-        return "its data differs from that of the others (alarm CORRUPT)"
-    if quorum and name in quorum.healthy:
-        return ""
-    reason = facts.service.failure
-    return reason if facts.data_dir.has_wal and _DAMAGED_DATA_ERROR.search(reason) else ""
+def _find_corrupt_members(quorum: Quorum | None) -> dict[str, str]:
+    """The members that a CORRUPT alarm is about, each with that as a reason."""
+    if quorum is None:
+        return {}
+    names = [name for name, entry in quorum.membership_by_host.items() if quorum.has_corrupt_alarm(entry.member_id)]
+    return dict.fromkeys(names, "it differs from that of the others (alarm CORRUPT)")
 
 
 def from_data_dir_args(host: str, path: str) -> tuple[str, str]:
@@ -191,7 +197,7 @@ def _build_host_state(
     data, ready = dict[int, int](), list[tuple[int, int, int]]()
     for directory in facts.data_dir.all:
         timeline, number = get_data_dir_timeline(directory), data_dir_timeline_number(directory, facts, unmanaged)
-        if directory.prepared and timeline:
+        if timeline and (directory.prepared or _awaits_first_start(directory, state_file)):
             ready.append((number, timeline.source.revision, timeline.source.timeline))
         elif number and directory.log and not (damaged and directory.path == facts.data_dir.path):
             data[number] = 1
@@ -212,6 +218,37 @@ def _build_host_state(
         unsaved=int(bool(etcd) and not damaged and not facts.data_dir.has_wal),
         votes=voting,
     )
+
+
+def _awaits_first_start(directory: DataDir, state_file: StateFile | None) -> bool:
+    """Whether the directory is that of a new cluster's member, and etcd has not written to it yet."""
+    if state_file is None or state_file.joins or state_file.data_dir != directory.path:
+        return False
+    return directory.start_empty and not directory.log
+
+
+def _trust_quorum(hosts: list[HostTimelineState], quorum: Quorum, corrupt: Collection[str]) -> list[HostTimelineState]:
+    """Correct what the hosts' files say by what the quorum shows: its members run one timeline, and it lists the
+    voters.
+
+    The files are wrong if someone has rebuilt a member by hand.
+    """
+    serving = [host for host in hosts if host.name in quorum.healthy and host.name not in corrupt]
+    numbers = [host.etcd for host in serving if host.etcd] or [host.runs for host in serving if host.runs]
+    if not numbers:
+        return hosts
+    recorded_numbers = [number for number in numbers if number != UNMANAGED_TIMELINE]
+    number = max(multimode(recorded_numbers or numbers))
+    voters = {name for name, entry in quorum.membership_by_host.items() if not entry.learner}
+    corrected = []
+    for host in hosts:
+        votes = {*host.votes, number} if host.name in voters else {*host.votes} - {number}
+        member = host._replace(votes=tuple(sorted(votes)))
+        if host in serving and host.etcd != number:
+            data = {**dict(host.data), number: 1}
+            member = member._replace(runs=number, etcd=number, data=tuple(sorted(data.items())), unsaved=0)
+        corrected.append(member)
+    return corrected
 
 
 def _voters_by_timeline(

@@ -66,6 +66,7 @@ def bootstrap_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[
             cluster, host, host_facts
         )
         errors += unmounted_disk_errors(host, host_facts)
+        errors += force_new_cluster_errors(host, host_facts)
     return tuple(errors or user_change_errors(cluster, facts))
 
 
@@ -240,8 +241,26 @@ FIRST_START_SETTINGS = frozenset(
 )
 
 
+def force_new_cluster_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+    """Refuse to go on if a manual recovery has left ``--force-new-cluster`` where the next start of etcd reads it.
+
+    Our own env file does not count here: it is written again before any restart.
+    """
+    paths = [path for path in facts.service.force_new_cluster_in if host.existing or path != host.paths.env_file]
+    if not paths:
+        return ()
+    reload = ", then run `systemctl daemon-reload`" if host.service == "systemd" else ""
+    return (
+        Refused(
+            f"--force-new-cluster is set in {', '.join(paths)}: at its next start, etcd removes all other members",
+            host=host.name,
+            remedy=f"delete it there{reload}",
+        ),
+    )
+
+
 def has_force_new_cluster(host: Host, facts: HostFacts) -> bool:
-    """Whether the member will form a new cluster at its next start: a manual recovery has left etcd's flag set."""
+    """Whether a manual recovery has left ``--force-new-cluster`` in the env file."""
     return is_setting_true(parse_env_file(facts.file(host.paths.env_file).text).get("ETCD_FORCE_NEW_CLUSTER"))
 
 

@@ -58,6 +58,8 @@ class MemberStatus:
     errors: tuple[SanitizedText, ...]  # errors that the member reports (alarms among them)
     # Version to which a downgrade of the cluster is enabled, such as 3.6.0; empty if none is.
     downgrade: SanitizedText = ""
+    # Version whose format its data has, such as 3.5.0; empty before etcd 3.6.
+    storage_version: SanitizedText = ""
 
     @property
     def is_leader(self) -> bool:
@@ -185,6 +187,7 @@ def parse_member_status(name: str, text: str) -> MemberStatus:
             revision=header.get("revision", 0),
             errors=status.get("errors", ()),
             downgrade=(status.get("downgradeInfo") or {}).get("targetVersion", ""),
+            storage_version=status.get("storageVersion", ""),
         )
 
 

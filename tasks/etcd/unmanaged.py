@@ -20,6 +20,7 @@ from tasks.etcd.previous_setup import has_managed_config, read_previous_setup
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDirProcess, HostFacts
 from tasks.hosts.services import SYSTEMD_UNIT
+from tasks.timelines.host_timelines import get_timeline_in_use
 
 #: Users in a unit file that mean root; a unit without a user runs as root, too.
 ROOT_USER_NAMES = frozenset({"", "root", "0"})
@@ -38,6 +39,9 @@ def migrate_data_remedy() -> str:
 def has_unmanaged_etcd(host: Host, facts: HostFacts) -> bool:
     """Whether etcd runs or has data here, but was not installed by etcd-flows."""
     has_etcd = facts.data_dir.kind == "etcd" or facts.service.running
+    timeline = get_timeline_in_use(facts)
+    if host.existing and not facts.state and timeline and timeline.source.kind == "adopted":
+        return has_etcd  # a run was interrupted between the record and the state file; its own unit needs neither
     return has_etcd and not has_managed_etcd(facts)
 
 

@@ -81,6 +81,11 @@ class ServiceFact:
     exe_replaced: bool | None = None
     # Why a unit that should run does not, see :mod:`tasks.hosts.service_logs`; empty if it runs or was stopped.
     failure: SanitizedText = ""
+    # Whether etcd has ended by itself after it was started, so that it would do so again: it was neither stopped nor
+    # killed. Only systemd reports this.
+    exits: bool = False
+    # Files with --force-new-cluster, or the same as a variable, that its next start reads.
+    force_new_cluster_in: tuple[SanitizedText, ...] = ()
 
     @property
     def running(self) -> bool:
@@ -129,6 +134,7 @@ class DataDirFact:
     # Mount point for it in /etc/fstab where nothing is mounted; empty if there is none.
     not_mounted: str = ""
     base_owner: str = ""  # owner of the cluster file's data directory
+    read_only: bool = False  # whether the cluster file's data directory exists, and can't be written
     all: tuple[DataDir, ...] = ()  # every data directory, also those that are not in use
 
     @property

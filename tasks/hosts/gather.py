@@ -12,8 +12,9 @@ import math
 import posixpath
 import re
 import shlex
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 from tasks.config.cluster import Host
@@ -129,6 +130,10 @@ _ACTIVE_STATE_BY_SUPERVISOR_STATE = {
     "STOPPING": "deactivating",
     "FATAL": "failed",
 }
+
+
+#: By systemd's ExecMainCode, which is si_code of waitid(2).
+_PROCESS_ENDINGS = {"1": "exited", "2": "killed", "3": "exited"}
 
 
 def read_host_facts(shell: Shell, query: FactQuery) -> HostFacts:
@@ -303,6 +308,7 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         purged_by=[row[0] for row in lines.rows("data_package", 1)],
         mounted_on=lines.first_text("data_mounted_on"),
         not_mounted=lines.first_text("data_not_mounted"),
+        read_only=lines.first("data_read_only") == "yes",
         base_owner=lines.first("data_base_owner") or "",
         all=[_parse_data_dir(lines, row) for row in lines.rows("data", 3)],
     )
@@ -325,8 +331,8 @@ def _parse_service(query: FactQuery, lines: FactLines) -> ServiceFact:
     environ = None
     if lines.first("service_environ") is not None:
         environ = dict(pair.partition("=")[::2] for pair in lines.first_text("service_environ").splitlines())
-    parsers = {
-        "systemd": _parse_systemd_service,
+    parsers: dict[str, Callable[[FactLines], ServiceFact]] = {
+        "systemd": partial(_parse_systemd_service, existing=query.existing),
         "static-pod": _parse_static_pod,
         "supervisor": _parse_supervisor_service,
     }
@@ -336,7 +342,8 @@ def _parse_service(query: FactQuery, lines: FactLines) -> ServiceFact:
     if program:
         replaced = program.endswith(" (deleted)") or _runs_previous_version(program, lines.first_text("etcd_program"))
     process_facts = {"environ": environ, "program": program.removesuffix(" (deleted)"), "exe_replaced": replaced}
-    return build_validated(ServiceFact, **vars(service) | process_facts)
+    forcing_files = sorted({lines.decode_text(row[0]) for row in lines.rows("service_forces", 1)})
+    return build_validated(ServiceFact, **vars(service) | process_facts | {"force_new_cluster_in": forcing_files})
 
 
 def _runs_previous_version(running: str, installed: str) -> bool:
@@ -344,10 +351,14 @@ def _runs_previous_version(running: str, installed: str) -> bool:
     return running != installed and re.search(r"/etcd-v[^/]+/etcd$", running) is not None
 
 
-def _parse_systemd_service(lines: FactLines) -> ServiceFact:
+def _parse_systemd_service(lines: FactLines, *, existing: bool) -> ServiceFact:
     states = dict(line.partition("=")[::2] for line in lines.first_text("service_systemd").splitlines())
     if states.get("LoadState", "not-found") == "not-found":
         return ServiceFact(known=False)
+    exits = _exits_by_itself(states, existing=existing)
+    failure = "etcd has ended by itself, as a member does that the others have removed" if exits else ""
+    if report := lines.first_text("service_failure"):
+        failure = explain_service_failure(report)
     return ServiceFact(
         known=True,
         active=states.get("ActiveState", "inactive"),
@@ -356,8 +367,26 @@ def _parse_systemd_service(lines: FactLines) -> ServiceFact:
         stale=states.get("NeedDaemonReload") == "yes",
         unit_settings=tuple(re.findall(r"\b(ETCD_[A-Z0-9_]+)=", states.get("Environment", ""))),
         drop_ins=tuple(states.get("DropInPaths", "").split()),
-        failure=explain_service_failure(report) if (report := lines.first_text("service_failure")) else "",
+        failure=failure,
+        exits=exits,
     )
+
+
+def _exits_by_itself(states: Mapping[str, str], *, existing: bool) -> bool:
+    """Whether etcd ends by itself whenever it is started, from the properties of its unit.
+
+    Args:
+        existing: Whether the unit is another tool's. It may run a wrapper, which also exits when etcd is stopped.
+    """
+    if int(states.get("MainPID") or 0):
+        return False
+    ending = _PROCESS_ENDINGS.get(states.get("ExecMainCode", ""), "not started")
+    restarts = int(states.get("NRestarts") or 0)
+    if states.get("ActiveState") == "activating":
+        # "not started" is also the moment in which systemd restarts a process that was killed once.
+        return (ending == "exited" and restarts >= 1) or (ending == "not started" and restarts >= 2)
+    # A member that the others have removed exits with status 0, and is not restarted; one that is stopped kills itself.
+    return not existing and ending == "exited" and states.get("ExecMainStatus") == "0"
 
 
 def _parse_static_pod(lines: FactLines) -> ServiceFact:

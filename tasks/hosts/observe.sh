@@ -116,6 +116,7 @@ report_data_dir() {
   done
   blob data_path "$current"
   [ ! -d "$base" ] || plain data_base_owner "$(stat -L -c %U -- "$base")"
+  [ ! -d "$base" ] || [ -w "$base" ] || plain data_read_only yes
   set -- "$current"
   near=$1
   while [ -n "$near" ] && [ ! -e "$near" ]; do near=${near%/*}; done
@@ -204,9 +205,16 @@ ends_soon() {
   done
 }
 
+# Arguments: files that the next start of etcd reads. Prints those that make it form a cluster of its own.
+report_force_new_cluster() {
+  grep -ilsE -e '^[^#]*(-force-new-cluster([^=]|$)|force.new.cluster=.?(t|1))' -- "$@" </dev/null |
+    while IFS= read -r path; do blob service_forces "$path"; done
+}
+
 report_systemd() {
   states=$(systemctl show -p LoadState -p ActiveState -p UnitFileState -p MainPID -p NeedDaemonReload \
-    -p Environment -p DropInPaths -p NRestarts -- "$1" 2>/dev/null) || return 0
+    -p Environment -p DropInPaths -p NRestarts -p ExecMainCode -p ExecMainStatus -p FragmentPath -p EnvironmentFiles \
+    -- "$1" 2>/dev/null) || return 0
   pid=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do [ "$name" != MainPID ] || echo "$value"; done)
   # A unit in a crash loop has a process for a moment of each round. It is reported as between two rounds, whenever it
   # is observed: otherwise a plan would change from one second to the next.
@@ -214,7 +222,7 @@ report_systemd() {
     *NRestarts=[1-9]*)
       if [ "${pid:-0}" != 0 ] && ends_soon "$pid"; then
         pid=0 states=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do
-          case $name in MainPID) value=0 ;; ActiveState) value=activating ;; esac
+          case $name in MainPID) value=0 ;; ActiveState) value=activating ;; ExecMainCode) value=1 ;; esac
           printf '%s=%s\n' "$name" "$value"
         done)
       fi
@@ -222,6 +230,9 @@ report_systemd() {
   esac
   blob service_systemd "$states"
   [ "${pid:-0}" = 0 ] || report_process "$pid"
+  # shellcheck disable=SC2046 # paths, separated by spaces; systemd may not have read a drop-in yet
+  report_force_new_cluster "/etc/systemd/system/$1.d"/*.conf \
+    $(printf '%s\n' "$states" | sed -nE 's/^(FragmentPath|DropInPaths|EnvironmentFiles)=([^(]*).*/\2/p')
   case $states in
     *LoadState=not-found* | *ActiveState=active* | *LoadState=loaded*ActiveState=inactive*) ;;
     *) blob service_failure "$(unit_report "$1")" ;;
@@ -231,6 +242,7 @@ report_systemd() {
 report_pod() {
   states=$(pod_status)
   blob service_pod "$states"
+  report_force_new_cluster "$(etcd_manifest)"
   case $states in
     active*) report_process "${etcd_pid?}" ;;
     activating*) blob service_failure "$(echo; echo; pod_log 40)" ;;

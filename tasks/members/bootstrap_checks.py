@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from tasks.cluster.advice import advise_next_step
 from tasks.cluster.facts import add_lost_host_remedies, gather_all_facts
+from tasks.cluster.failed_runs import find_unready_members
+from tasks.cluster.faults import (
+    find_stalled_members,
+    have_all_addresses_changed,
+)
 from tasks.cluster.inspect import (
     advise_from_live_state,
     advise_if_locked,
@@ -26,20 +31,24 @@ from tasks.run import task
 from tasks.timelines import rules
 
 
-def check_cluster_can_be_created(state: ClusterState) -> None:
-    """Refuse if no host has data, and only the tool that has set up etcd can create a new cluster."""
-    if state.cluster.is_externally_managed and not state.current_timeline_number:
+def check_bootstrap_can_help(state: ClusterState) -> None:
+    """Refuse if only the tool that has set up etcd can create the cluster, or if its members can't find each other."""
+    needs_other_tool = state.cluster.is_externally_managed and not state.current_timeline_number
+    if needs_other_tool or have_all_addresses_changed(state):
         raise advise_from_live_state(state).to_error()
 
 
 def can_only_start_members(state: ClusterState) -> bool:
-    """Whether members can be started, but the cluster is not healthy afterwards: other hosts are lost or broken.
+    """Whether members can be started or waited for, but the cluster is not healthy afterwards: other hosts are lost or
+    broken.
 
     Raises:
         Refused: One of these members already runs at another address.
     """
     steps, after_start = rules.sequence(state.observed, rules.next_start_step)
-    if not steps or rules.advise_recovery(after_start) == "healthy" or state.blocking_errors or state.unmounted:
+    if not steps and not find_stalled_members(state):
+        return False
+    if rules.advise_recovery(after_start) == "healthy" or state.blocking_errors or state.unmounted:
         return False
     check_not_running_elsewhere(state, [step.host.name for step in steps])
     return True
@@ -50,6 +59,27 @@ def remaining_work_error(state: ClusterState, start_plan: Plan) -> EtcdFlowsErro
     """After a plan that has only started members: the error that says what the other hosts need."""
     facts = gather_all_facts(state.cluster.with_only_hosts(state.facts))
     return advise_from_live_state(refresh_state(state, facts)).to_error(f"started: {', '.join(start_plan.hosts)}")
+
+
+@contextmanager
+def advising_if_members_fail(state: ClusterState) -> Iterator[None]:
+    """For the block that applies a plan: if members do not become ready, the error says what to do if they never do."""
+    try:
+        yield
+    except EtcdFlowsError as error:
+        if find_unready_members(error):
+            with suppress(EtcdFlowsError):  # the first error matters more
+                _add_next_step(error, state)
+        raise
+
+
+@task("inspect-cluster")
+def _add_next_step(error: EtcdFlowsError, previous_state: ClusterState) -> None:
+    facts = gather_all_facts(previous_state.cluster.with_only_hosts(previous_state.facts))
+    advice = advise_from_live_state(refresh_state(previous_state, facts))
+    if advice.action in ("replace", "restore", "disk", "connect"):
+        error.remedy = advice.headline
+        error.command = advice.command
 
 
 def check_all_hosts_reachable(state: ClusterState, waived_checks: Iterable[str]) -> None:

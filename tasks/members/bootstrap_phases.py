@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
+from tasks.cluster.faults import find_stalled_members
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -170,6 +171,13 @@ def start_members_with_current_data(state: ClusterState, milestone: str = "") ->
 def plan_start_stopped_members(state: ClusterState) -> Plan:
     """The plan that only starts members with current data, while other hosts need more than that."""
     phases = start_members_with_current_data(state) if rules.next_start_step(state.observed) else []
-    plan = make_plan("bootstrap-cluster", state.cluster.name, phases)
+    cluster = state.cluster
+    started = {name for phase in phases if phase.task == "start-member" for name in phase.hosts}
+    # Without a quorum nothing else waits for them, and one that fails again would be advised to be started again.
+    restarting = cluster.with_only_hosts([name for name in started if state.facts[name].service.active != "inactive"])
+    liveness_checks = (plan_liveness_check(cluster, host) for host in restarting.hosts)
+    phases.append(host_phase("check-member", "verify that the members stay up", liveness_checks))
+    phases.append(wait_for_members(cluster, find_stalled_members(state)))
+    plan = make_plan("bootstrap-cluster", cluster.name, phases)
     other_hosts = ", ".join(host.name for host in state.cluster.hosts if host.name not in plan.hosts)
     return plan.with_notes(f"{other_hosts}: not changed by this run")

@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+from tasks.cluster.faults import usable_timelines
 from tasks.cluster.hashes import has_member_diverged
 from tasks.cluster.inspect import advise_from_live_state, check_not_running_elsewhere
 from tasks.cluster.member_status import get_member_statuses
@@ -245,7 +246,7 @@ def list_join_notes(join: MemberJoin) -> list[str]:
         notes.append(f"until it is promoted, {remaining // 2 + 1} of {plural(remaining, 'member')} must stay up")
     if join.facts.data_dir.has_wal:
         notes.append(f"its data in {join.facts.data_dir.path} is kept")
-        start_steps, _ = rules.sequence(join.state.observed, rules.next_start_step)
+        start_steps, _ = rules.sequence(usable_timelines(join.state), rules.next_start_step)
         if any(step.host.name == name for step in start_steps):
             notes.append("its data is current: if it is intact, bootstrap-cluster starts it, without a replacement")
     return notes

@@ -115,6 +115,7 @@ def plan_rolling_restart(
     raise_if_errors(
         (
             *_unhealthy_member_errors(cluster, quorum),
+            *(error for name in steps for error in bootstrap.force_new_cluster_errors(cluster.host(name), facts[name])),
             *unlisted_quorum_risk_errors(cluster, quorum),
             *(() if undo else unintended_upgrade_errors(cluster, facts, quorum, steps)),
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from tasks.findings import Finding, FindingLevel
 from tasks.output.blocks import Table, Tone
@@ -13,22 +13,21 @@ from tasks.output.units import format_host_names
 _TONES: dict[FindingLevel, Tone] = {"error": "error", "waived": "warning", "warning": "warning", "ok": "ok"}
 
 
-def findings_table(findings: Iterable[Finding], place: str = "host", every: str = "") -> Table:
+def findings_table(findings: Iterable[Finding], place: str = "host", all_hosts: Collection[str] = ()) -> Table:
     """Create a table of findings, the most severe first. The same finding on several hosts is one row.
 
     Args:
         place: Heading of the column with the hosts.
-        every: Text instead of the names if a finding applies to all hosts and there are several.
+        all_hosts: Names of all hosts that were checked; if there are several, a finding on each says "all hosts".
     """
     findings = sorted(findings, key=lambda finding: list(_TONES).index(finding.level))
-    all_hosts = {finding.host for finding in findings if finding.host}
     hosts_by_result = defaultdict[tuple[FindingLevel, str, str], list[str]](list)
     for finding in findings:
         hosts_by_result[finding.level, finding.check, finding.text].append(finding.host or "")
     rows = []
     for (level, check, text), hosts in hosts_by_result.items():
-        is_everywhere = len(all_hosts) > 1 and all_hosts <= set(hosts)
-        rows.append((level, check, every if every and is_everywhere else format_host_names(hosts), text))
+        is_everywhere = len(all_hosts) > 1 and set(all_hosts) <= set(hosts)
+        rows.append((level, check, "all hosts" if is_everywhere else format_host_names(hosts), text))
     tones = [_TONES[level] for level, _check, _text in hosts_by_result]
     return Table.of(("", "check", place, "result"), rows, row_tones=tones)
 

@@ -47,7 +47,10 @@ def run_preflight_checks(
     probes, probe_errors = collect_task_results({name: probe_host.submit(query) for name, query in queries.items()})
     connections = _probe_all_connections(cluster, facts)
     findings = apply_waivers(preflight_findings(cluster, facts, probes, connections, {**errors, **probe_errors}), waive)
-    blocks = (findings_table(findings, every="all hosts"), Notes(format_remedies(cluster.name, findings)))
+    blocks = (
+        findings_table(findings, all_hosts=[host.name for host in cluster.hosts]),
+        Notes(format_remedies(cluster.name, findings)),
+    )
     publish_blocks("preflight", cluster.name, blocks, f"Preflight of {cluster.name}")
     return findings
 
@@ -73,6 +76,12 @@ def check_preflight_passed(findings: Iterable[Finding], host_errors: Iterable[Et
 def add_waiver_notes(plan: Plan, findings: Iterable[Finding]) -> Plan:
     """Add the waived checks to the plan's notes. Its steps, and so its digest, stay the same."""
     return replace(plan, notes=(*plan.notes, *waived_check_notes(findings)))
+
+
+def blocked_peer_findings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Finding]:
+    """Let the hosts connect to each other; return a finding for each member whose peer port a host does not reach."""
+    findings = connectivity_findings(cluster, _probe_all_connections(cluster, facts))
+    return [finding for finding in findings if finding.level == "error" and finding.check == "connectivity"]
 
 
 def blocked_peer_errors(cluster: Cluster, facts: Mapping[str, HostFacts], member: str = "") -> list[Refused]:

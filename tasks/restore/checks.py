@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from tasks.cluster.faults import usable_timelines
 from tasks.cluster.fencing import check_old_members_fenced, unfenced_members_error
 from tasks.cluster.inspect import advise_from_live_state
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.command_line import format_cli_command
 from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
 from tasks.etcd.identity import find_cluster_uuid
 from tasks.etcd.install import plan_install_etcd
@@ -60,7 +60,7 @@ def find_completed_restore(state: ClusterState, choice: SnapshotChoice) -> Timel
     is_id_prefix = bool(choice.snapshot) and timeline.source.name.startswith(name)
     if timeline.source.name != name and not is_id_prefix:
         return None
-    if rules.next_start_step(state.observed):
+    if rules.next_start_step(usable_timelines(state)):
         raise advise_from_live_state(state).to_error("this data was being restored when the run was interrupted")
     return timeline if state.quorum else None
 
@@ -123,12 +123,14 @@ def _check_all_hosts_accounted_for(state: ClusterState, lost_hosts: Collection[s
 
 
 def _check_restore_needed(state: ClusterState) -> None:
-    with_any_backup = state.observed._replace(store=((1, 1),))
+    with_any_backup = usable_timelines(state)._replace(store=((1, 1),))
     if rules.advise_recovery(with_any_backup) not in ("start", "replace", "healthy"):
         return
     list_command = state.cluster.command("snapshots list")
     otherwise = f"to replace all data on purpose, add --snapshot latest, or an id from `{list_command}`"
     advice = advise_from_live_state(state)
+    if not state.quorum:  # the members have their data, and a backup would only be older
+        raise replace(advice, headline=f"a restore is not the next step: {advice.headline}").to_error()
     raise replace(advice, headline=f"no restore is needed: {advice.headline}").to_error(otherwise=otherwise)
 
 
@@ -227,22 +229,7 @@ def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[
         )
         return
     message = f"the snapshot is from etcd {source.version}, this cluster has {version}"
-    if cluster_minor == (source_minor[0], source_minor[1] + 1):
-        if Override.OTHER_VERSION not in accept:
-            yield Refused(message, remedy=f"to restore it with etcd {version}: --accept other-version")
-    elif source_minor < cluster_minor:
-        yield Refused(message, remedy=_old_snapshot_remedy(cluster, source, f"{source_minor[0]}.{source_minor[1]}"))
-
-
-def _old_snapshot_remedy(cluster: Cluster, source: RestoreSource, minor_version: str) -> str:
-    """What to do with a snapshot that is two or more minor versions older than the cluster."""
-    remedy = f"set `version` below `etcd` in the cluster file to a release of etcd {minor_version}"
-    if source.is_file:
-        return remedy
-    keys_command = cluster.command("restore-keys", "--from", source.name, "--prefix", "")
-    clone_options = ("--from-snapshot", source.name, "--from-cluster", cluster.cli_argument, "--clone", "--plan")
-    clone_command = format_cli_command("bootstrap-cluster", "new.yaml", *clone_options)
-    return (
-        f"{remedy}; or restore only keys: {keys_command}; or write a cluster file new.yaml for another cluster, and "
-        f"run: {clone_command}"
-    )
+    # Unlike an upgrade, a restore may skip minor versions: it starts a new log (seen: 3.5.36 to 3.7.4). The trial start
+    # shows before the outage whether this etcd opens the data.
+    if source_minor < cluster_minor and Override.OTHER_VERSION not in accept:
+        yield Refused(message, remedy=f"to restore it with etcd {version}: --accept other-version")

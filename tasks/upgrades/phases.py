@@ -21,9 +21,11 @@ from tasks.members.rolling import plan_rolling_restart
 from tasks.output.progress import emit
 from tasks.output.units import format_duration
 from tasks.overrides import Override
-from tasks.plans.model import Phase, Plan, Step, make_plan
+from tasks.plans.executor import warn_and_continue
+from tasks.plans.model import Phase, Plan, RunContext, Stage, Step, make_plan
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.releases.fetch import CachedRelease
+from tasks.snapshots.backup.run import take_snapshot
 from tasks.upgrades.actions import CheckV2Store, RewriteVotingMembers, RunDowngradeCommand, WaitForStorageVersion
 from tasks.upgrades.rehearsal import rehearse_upgrade
 from tasks.upgrades.versions import (
@@ -83,6 +85,22 @@ def plan_snapshot_before_upgrade(state: ClusterState, accept: Collection[str]) -
     step = Step(state.cluster.hosts[0].name, "backup", "store the members' current data")
     snapshot = plan_safety_snapshot(state, accept, "before an upgrade of etcd")
     return replace(snapshot, name="store a snapshot", steps=(step,))
+
+
+def plan_final_backup(state: ClusterState) -> Stage:
+    """Take a backup, if there is a store: a restore after the upgrade should not need one of the previous version."""
+
+    def back_up(context: RunContext) -> None:
+        timeline = state.find_timeline(state.current_timeline_number)
+        take_snapshot(context.cluster, timeline, "manual", "after an upgrade of etcd", context.lock)
+
+    step = Step("", "back-up", "take a snapshot, and write it to all stores")
+    steps = (step,) if state.cluster.snapshots.stores else ()
+    return Stage(
+        ClusterPhase("back-up", "back up the upgraded data", steps, back_up),
+        title="the upgrade is complete",
+        on_failure=warn_and_continue("no backup was taken after the upgrade", state.cluster, "snapshot-backup"),
+    )
 
 
 def plan_prepared_restart_cleanup(
@@ -176,7 +194,11 @@ def plan_downgrade_switch(change: VersionChange) -> list[Phase]:
 
 
 def plan_restarts_with_new_version(change: VersionChange) -> list[Phase]:
-    """Restart one member after the other, the leader last. One that stays unhealthy gets its previous version again."""
+    """Restart one member after the other, the leader last. One that stays unhealthy gets its previous version again.
+
+    Except the last one of a new minor version: as soon as it has joined, all members convert their data, and the
+    previous version can't start any more. :mod:`tasks.upgrades.recovery` asks the others whether that has happened.
+    """
     cluster = change.cluster
     facts = {  # after plan_prepared_restart_cleanup
         name: predict_host_facts(cluster.with_version(version), cluster.host(name), change.facts[name])
@@ -198,12 +220,19 @@ def plan_restarts_with_new_version(change: VersionChange) -> list[Phase]:
             bootstrap.plan_restart_member(cluster, host, host_facts, (undo_reason,), rolled_back=True),
             bootstrap.plan_readiness_check(cluster, host, host_facts),
         ]
-    return plan_rolling_restart(cluster, facts, change.quorum, change.leader, steps, undo_steps)
+    phases = plan_rolling_restart(cluster, facts, change.quorum, change.leader, steps, undo_steps)
+    if steps and _is_new_minor_version(change) and change.quorum.tolerates_failures(1):
+        phases[-1] = replace(phases[-1], undo=())
+    return phases
+
+
+def _is_new_minor_version(change: VersionChange) -> bool:
+    return parse_version(change.previous_version)[:2] < parse_version(change.version)[:2]
 
 
 def plan_wait_for_new_format(change: VersionChange) -> list[Phase]:
     """After an upgrade to a new minor version: wait until all members have converted their data."""
-    if parse_version(change.previous_version)[:2] < parse_version(change.version)[:2]:
+    if _is_new_minor_version(change):
         return [_plan_wait_for_storage_version(change.cluster)]
     return []
 

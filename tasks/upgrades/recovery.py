@@ -17,6 +17,7 @@ from tasks.errors import (
 from tasks.etcd import bootstrap
 from tasks.etcd.actions import WriteConfig
 from tasks.etcd.versions import (
+    minor_version_of,
     parse_version,
 )
 from tasks.output.progress import emit
@@ -42,16 +43,31 @@ def roll_back_all_members(state: ClusterState, change: VersionChange, plan_chang
 
     def recover(context: RunContext, failure: PhaseFailure) -> None:
         error = failure.error
-        if failure.phase.undo and not isinstance(error, TransientHostError):
-            error.remedy = f"correct the cause, which is in etcd's log on {error.host}"
+        if failure.phase.task != "restart-member" or isinstance(error, TransientHostError):
+            raise error
+        error.remedy = f"correct the cause, which is in etcd's log on {error.host}"
+        current_state = _inspect_for_rollback(state, change.previous_version)
+        if failure.phase.undo or _has_previous_format(current_state):
             error.command = state.cluster.command("upgrade-cluster")
-            current_state = _inspect_for_rollback(state, change.previous_version)
             error.state = _roll_back(current_state, plan_change, context) or error.state
+        else:
+            error.command = state.cluster.command("check-cluster")
+            error.state = (
+                f"all members have etcd {change.version}. Nothing was rolled back: etcd {change.previous_version} "
+                "can't start once the last member has joined"
+            )
         raise error
 
     return Recovery(
         f"if a member stays unhealthy, all return to etcd {change.previous_version}; the run stops", recover
     )
+
+
+def _has_previous_format(state: ClusterState) -> bool:
+    """Whether a member is down, and the data of the others still has the format of the version of ``state.cluster``."""
+    formats = {status.storage_version.rpartition(".")[0] for status in state.statuses.values()}
+    is_member_down = len(state.statuses) < len(state.cluster.hosts)
+    return is_member_down and formats == {minor_version_of(state.cluster.release.version)}
 
 
 @task("inspect-cluster")
@@ -61,20 +77,20 @@ def _inspect_for_rollback(state: ClusterState, version: str) -> ClusterState:
 
 
 def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunContext) -> str:
-    """Return all members to the version of ``state.cluster``, which is possible as long as one of them runs it.
+    """Return all members to the version of ``state.cluster``, which is possible until all have run a newer one.
 
     Returns:
         The resulting state, for the error; empty if nothing was tried.
     """
     version = state.cluster.release.version
     running_versions = {status.version for status in state.statuses.values()}
-    if running_versions == {version} or version not in running_versions:
+    if running_versions == {version} or not (version in running_versions or _has_previous_format(state)):
         return ""
     emit("phase", f"roll back to etcd {version}")
     try:
         changes = find_version_changes(state)
         if not changes:  # a member is unhealthy
-            run_phases(plan_upgrade_repair(state), context)
+            run_phases(plan_upgrade_repair(state, version), context)
             changes = find_version_changes(_inspect_for_rollback(state, version))
         for change in changes:
             run_phases(plan_change(change), context)
@@ -85,11 +101,14 @@ def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunCont
     return f"all members run etcd {version} again, and are healthy"
 
 
-def plan_upgrade_repair(state: ClusterState) -> list[Phase]:
+def plan_upgrade_repair(state: ClusterState, version: str = "") -> list[Phase]:
     """Undo what an interrupted run has left; the cluster must have a quorum.
 
     Unhealthy members return to the oldest version of the others. If all are healthy, programs and settings that were
     prepared for a restart are undone.
+
+    Args:
+        version: The version for unhealthy members, instead of that of the others.
 
     Raises:
         Refused: An unhealthy member already has that version, so an upgrade is not the cause.
@@ -98,7 +117,7 @@ def plan_upgrade_repair(state: ClusterState) -> list[Phase]:
     unhealthy_hosts = [host for host in state.cluster.hosts if host.name not in running_versions]
     if not unhealthy_hosts:
         return [plan_prepared_restart_cleanup(state.cluster, running_versions, facts)]
-    version = min(running_versions.values(), key=parse_version)
+    version = version or min(running_versions.values(), key=parse_version)
     if any(facts[host.name].etcd_version == version for host in unhealthy_hosts):
         raise advise_next_step(state).to_error()
     cluster = state.cluster.with_version(version)

@@ -14,6 +14,7 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import (
+    CLI,
     KILLED,
     RunningCluster,
     assert_healthy,
@@ -92,6 +93,7 @@ def test_an_upgrade_passes_through_all_minor_versions_without_losing_a_write(
     assert refused.errors[0]["remedy"] == f"etcd-flows upgrade-cluster {trio.product.file}"
     trio.product.must("upgrade-cluster")
     assert versions(trio) == [NEW] * 3
+    assert NEW in trio.product.must("show", "latest", program=(*CLI, "snapshots")).stdout
     assert_healthy(trio.hosts)
 
 
@@ -143,3 +145,44 @@ def test_a_cluster_from_etcd_3_4_upgrades_after_replacements_and_restores(lab: L
         old.product.must("disaster-restore", "--confirm", "prod-a")
     replace(old.hosts[0])
     upgrade(NEW)
+
+
+@pytest.mark.extended  # a cluster of its own
+def test_the_last_member_is_rolled_back_only_until_it_has_joined(lab: Lab, make_product: MakeProduct) -> None:
+    """First its new program does not start; then it joins, and a hook fails. At last, a snapshot of 3.5 is restored."""
+    hooks = {"after_restart": "! test -e /root/fail"}
+    old = bootstrap_with_store(make_product(), lab.fresh(3), version=OLD, maintenance=hooks)
+    product, upgrade = old.product, ("upgrade-cluster", "--accept", "no-rehearsal")
+    etcdctl(old.hosts[0], "put from 3.5")
+    old.change(version=NEXT)
+
+    last = old.leader()
+    assert product.run(*upgrade, program=(*KILLED, f"start/{last.name}/leadership")).code < 0
+    program = f"/opt/bin/etcd-v{NEXT}/etcd"
+    last.exec(f"mv {program} /root/etcd; printf '#!/bin/sh\\n[ \"$1\" = --version ] || exit 1\\n' >{program}")
+    last.exec(f"echo 'exec echo etcd Version: {NEXT}' >>{program}; chmod 755 {program}")
+    (error,) = product.run(*upgrade).errors
+    assert error["state"] == f"all members run etcd {OLD} again, and are healthy", error
+    assert versions(old) == [OLD] * 3
+    last.exec(f"mv /root/etcd {program}")
+
+    last = old.leader()
+    last.exec("touch /root/fail")
+    (error,) = product.run(*upgrade).errors
+    assert error["state"].startswith(f"all members have etcd {NEXT}. Nothing was rolled back"), error
+    assert versions(old) == [NEXT] * 3
+    last.exec("rm /root/fail")
+
+    old.change(version=NEW)
+    product.must(*upgrade)
+    assert NEW in product.must("show", "latest", program=(*CLI, "snapshots")).stdout
+    etcdctl(old.hosts[0], "put from 3.7")
+    (snapshot_id, *_) = (
+        snapshot["id"]
+        for snapshot in product.must("list", program=(*CLI, "snapshots")).json["snapshots"]
+        if snapshot["etcd_version"] == OLD
+    )
+    restore = ("disaster-restore", "--snapshot", snapshot_id, "--confirm", "prod-a")
+    assert product.run(*restore).errors[0]["remedy"].endswith("--accept other-version")
+    product.must(*restore, "--accept", "other-version")
+    assert (versions(old), etcdctl(old.hosts[1], "get from --print-value-only")) == ([NEW] * 3, "3.5\n")

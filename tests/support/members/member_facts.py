@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster, Host
@@ -41,7 +41,12 @@ Condition = Literal[
     "emptied",
     "deleted",  # the data of a running member
     "by hand",  # a running member that etcd-flows did not create
-    "damaged",
+    "damaged",  # etcd exits whenever it is started
+    "restarting",  # nothing says whether it would stay up
+    "stalled",  # it runs, but no read through it succeeds
+    "alone",  # it serves with a member list of its own, as after --force-new-cluster
+    "read-only",  # its filesystem
+    "never started",  # a member of a new cluster, whose etcd exits before it writes anything
     "corrupt",  # it differs from that of the others
     "reinstalled",  # the data disk was kept
     "new",
@@ -51,6 +56,9 @@ Condition = Literal[
     "foreign",  # another cluster's data
     "off",
 ]
+_VARIANTS = ("restarting", "stalled", "alone", "read-only", "never started")
+#: Without those that differ from others only in what is advised.
+BASIC_CONDITIONS: tuple[Condition, ...] = tuple(name for name in get_args(Condition) if name not in _VARIANTS)
 
 
 def member(host: Host, *, running: bool = True, timeline: Timeline = NOW, **changes: Any) -> HostFacts:
@@ -80,6 +88,7 @@ def facts_in(host: Host, condition: Condition, cluster: Cluster = CLUSTER) -> Ho
     prepared = DataDir(
         timeline_data_dir(host, current.number), prepared=True, record=current.for_member(host.name).to_bytes().decode()
     )
+    unused = replace(prepared, prepared=False, start_empty=True)
     old = member(host, running=False, timeline=first)
     restored = replace(old.data_dir, all=(*old.data_dir.all, prepared))
     empty = member(host, running=False, timeline=current, log=False)
@@ -94,7 +103,7 @@ def facts_in(host: Host, condition: Condition, cluster: Cluster = CLUSTER) -> Ho
         files={**running.files, settings.path: settings},
         service=replace(running.service, environ=own),
     )
-    failed = ServiceFact(True, "failed", enabled=True, failure="walpb: crc mismatch")
+    failed = ServiceFact(True, "activating", enabled=True, failure="a reason that nobody has seen before", exits=True)
     known: dict[Condition, HostFacts | EtcdFlowsError] = {
         "runs": running,
         "corrupt": running,
@@ -107,6 +116,11 @@ def facts_in(host: Host, condition: Condition, cluster: Cluster = CLUSTER) -> Ho
         "deleted": replace(running, data_dir=empty.data_dir),
         "by hand": by_hand,
         "damaged": replace(stopped, service=failed),
+        "restarting": replace(stopped, service=replace(failed, exits=False)),
+        "stalled": running,
+        "alone": running,
+        "read-only": replace(stopped, data_dir=replace(stopped.data_dir, read_only=True)),
+        "never started": replace(stopped, service=failed, data_dir=replace(empty.data_dir, all=(unused,))),
         "reinstalled": replace(stopped, state="", service=ServiceFact(False), etcd_version=None),
         "new": bare(CLUSTER, host),
         "unmounted": replace(empty, data_dir=replace(empty.data_dir, not_mounted="/var/lib/etcd")),
@@ -134,13 +148,19 @@ def make_cluster_views(
     ]
     unknown = MemberListEntry("b9", "etcd-09", ("https://x:2380",), ("https://x:2379",), False)
     members += [unknown] * (listed - len(cluster.hosts))
+    status = MemberStatus("", "", "", "", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1, ())
+    views = {}
+    for entry, condition in zip(members, (other for other in conditions if other != "removed"), strict=False):
+        if condition == "alone":
+            own_status = replace(status, name=entry.name, member_id=entry.member_id, leader_id=entry.member_id)
+            views[entry.name] = ClusterView(own_status, (entry,), ())
     if 2 * len(up) <= len(members):
-        return {}
+        return views
     all_alarms = (*alarms, *(f"memberID:{int(f'a{n}', 16)} alarm:CORRUPT" for n in up if conditions[n] == "corrupt"))
-    status = MemberStatus("", "", "", f"a{up[0]}", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1, ())
-    return {
-        names[n]: ClusterView(replace(status, name=names[n], member_id=f"a{n}"), tuple(members), all_alarms) for n in up
-    }
+    for n in up:
+        own_status = replace(status, name=names[n], member_id=f"a{n}", leader_id=f"a{up[0]}")
+        views[names[n]] = ClusterView(own_status, tuple(members), all_alarms)
+    return views
 
 
 def make_cluster_state(

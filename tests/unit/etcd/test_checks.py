@@ -13,7 +13,8 @@ from tasks.checks.backups import newest_backup_finding
 from tasks.checks.certificates import first_expiry_finding
 from tasks.checks.data import data_findings
 from tasks.checks.inspection import HealthInspection, advise_on_refused_status
-from tasks.cluster.advice import Advice, NewestBackup
+from tasks.cluster.advice import NewestBackup
+from tasks.cluster.advice_model import Advice
 from tasks.errors import CommandFailed
 from tasks.etcd.health import member_health_findings
 from tasks.etcd.members import ClusterView, MemberStatus, auth_remedy, get_view_via_etcdctl

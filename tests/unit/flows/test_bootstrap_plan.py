@@ -133,6 +133,7 @@ def test_a_member_without_data_is_refused_with_the_command_that_rebuilds_it(
         hosts.facts["etcd-03"] = lost
         assert refused(hosts).remedy == "etcd-flows replace-member prod-a etcd-03 --confirm prod-a"
     hosts.stop(hosts.cluster.hosts[1])
+    hosts.answers(leader="")
     assert [step.key for step in plan_start_stopped_members(hosts.inspect()).steps] == ["etcd-02/start", "etcd-02/gate"]
 
 

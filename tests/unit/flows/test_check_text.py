@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from flows.reports.checks import CheckReport
-from tasks.cluster.advice import Advice
+from tasks.cluster.advice_model import Advice
 from tasks.findings import Finding
 from tasks.output.plain import format_plain
 
@@ -29,3 +31,9 @@ def test_nothing_competes_with_the_advised_command(advice: Advice, first: str, r
     assert text.splitlines()[0] == first
     assert [finding for finding in (STOPPED, OVERDUE, FULL) if finding.remedy in text] == remedies
     assert (CLOCKS.text in text, CLOCKS.text in format_plain(report.render_details())) == (False, True)
+
+
+def test_a_finding_on_some_hosts_is_not_said_of_all() -> None:
+    serving = Finding("ok", "service", "etcd is running", "etcd-01")
+    findings = (serving, STOPPED, replace(STOPPED, host="etcd-03"))
+    assert "all hosts" not in str(CheckReport.from_findings("prod-a", findings, Advice("start", "Start etcd.", "this")))

@@ -46,6 +46,25 @@ def output(*more: str, without: str = "\0") -> bytes:
     return "\n".join([*(line for line in BASE if not line.startswith(without)), *more]).encode()
 
 
+@pytest.mark.parametrize(
+    ("active", "code", "status", "restarts", "exits"),
+    [
+        ("activating", 1, 2, 1, True),
+        ("activating", 1, 2, 0, False),  # it has crashed once, perhaps after months
+        ("activating", 2, 9, 5, False),  # killed
+        ("activating", 0, 0, 2, True),  # it is not even executed
+        ("inactive", 1, 0, 0, True),  # the others have removed it
+        ("inactive", 2, 15, 0, False),  # stopped
+        ("inactive", 1, 2, 3, False),  # stopped in a crash loop, perhaps to repair it
+    ],
+)
+def test_only_an_etcd_that_ends_by_itself_counts_as_exiting(
+    active: str, code: int, status: int, restarts: int, exits: bool
+) -> None:
+    unit = f"LoadState=loaded\nActiveState={active}\nExecMainCode={code}\nExecMainStatus={status}\nNRestarts={restarts}"
+    assert parse_host_facts(QUERY, output(f"service_systemd\t{blob(unit)}")).service.exits == exits
+
+
 def test_all_facts_are_parsed_from_complete_output() -> None:
     more = (f"service_systemd\t{blob(UNIT)}", f"service_environ\t{blob('ETCD_NAME=a=b' + chr(10) + 'GOMAXPROCS=2')}")
     program = f"service_program\t{blob('/opt/bin/etcd (deleted)')}"

@@ -4,19 +4,34 @@ from __future__ import annotations
 
 import itertools
 import re
+import time
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import get_args
 
 import pytest
 
-from tasks.cluster import advice
 from tasks.cluster.advice import NewestBackup, advise_next_step
-from tasks.cluster.state import ClusterState
+from tasks.cluster.advice_model import Advice
+from tasks.cluster.failed_runs import FailedRun
+from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.etcd.members import MemberListEntry
+from tasks.members.bootstrap_checks import can_only_start_members
 from tasks.members.bootstrap_phases import plan_start_stopped_members
 from tasks.restore import checks
 from tasks.restore.model import RestoreRequest, SnapshotChoice
 from tasks.timelines import rules
 from tests.support.members.join_plans import plan_join_of
-from tests.support.members.member_facts import HOSTS, Condition, make_cluster_state
+from tests.support.members.member_facts import (
+    BASIC_CONDITIONS,
+    CLUSTER,
+    HOSTS,
+    OLD,
+    Condition,
+    make_cluster_state,
+    make_cluster_views,
+    member,
+)
 
 BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
 UNREAD, NONE = (
@@ -44,6 +59,13 @@ REPLACE = "replace-member prod-a etcd-03 --confirm prod-a"
         ("runs runs deleted", None, "replace", REPLACE),
         ("runs runs damaged", None, "replace", REPLACE),
         ("runs runs corrupt", None, "replace", REPLACE),
+        ("runs runs alone", None, "replace", REPLACE),
+        ("runs runs restarting", None, "start", BOOTSTRAP),
+        ("runs runs read-only", None, "disk", BOOTSTRAP),
+        ("runs runs stalled", None, "repair", BOOTSTRAP),
+        ("stalled stalled emptied", None, "repair", BOOTSTRAP),
+        ("stalled stalled off", None, "repair", BOOTSTRAP),
+        ("stalled damaged damaged", BACKUP, "restore", RESTORE),
         ("runs runs new", None, "replace", REPLACE),
         ("runs runs removed", None, "replace", "add-member prod-a etcd-03 --confirm prod-a"),
         ("runs runs off", None, "respond", ""),
@@ -66,6 +88,68 @@ def test_each_cluster_state_gets_the_expected_action_and_command(
     assert (next_step.action, next_step.command) == (action, f"etcd-flows {command}" if command else ""), (
         next_step.headline
     )
+
+
+@pytest.mark.parametrize(
+    ("conditions", "action", "command"),
+    [
+        ("runs runs restarting", "replace", REPLACE),
+        ("runs runs stalled", "replace", REPLACE),
+        ("stalled stalled stalled", "restore", RESTORE),
+        ("stalled stalled emptied", "restore", RESTORE),
+        ("stalled stalled off", "respond", ""),
+        ("restarting restarting restarting", "restore", RESTORE),
+    ],
+)
+def test_members_that_a_bootstrap_has_waited_for_in_vain_get_the_next_remedy(
+    conditions: str, action: str, command: str
+) -> None:
+    next_step = advise_next_step(after_failed_bootstrap(make_cluster_state(*conditions.split())), BACKUP)  # type: ignore[arg-type]
+    assert (next_step.action, next_step.command) == (action, f"etcd-flows {command}" if command else "")
+
+
+def after_failed_bootstrap(state: ClusterState) -> ClusterState:
+    """The same state, after a run of bootstrap-cluster in which no member became ready."""
+    return replace(
+        state, failed_runs=(FailedRun("bootstrap-cluster", time.time(), "it failed", "", tuple(state.facts)),)
+    )
+
+
+def test_a_command_that_has_just_failed_is_advised_only_with_what_to_correct() -> None:
+    failed_run = FailedRun("replace-member", time.time(), "etcd-03: its unit is masked", "unmask it")
+    next_step = advise_next_step(replace(make_cluster_state("runs", "runs", "emptied"), failed_runs=(failed_run,)))
+    assert next_step.headline.endswith(
+        "ago: etcd-03: its unit is masked. Make sure first that this is corrected (unmask it)."
+    )
+
+
+def test_a_host_that_differs_from_the_cluster_file_is_repaired_before_its_data_is_blamed() -> None:
+    state = replace(make_cluster_state("runs", "runs", "damaged"), hosts_with_drift=frozenset({"etcd-03"}))
+    assert advise_next_step(state).command == f"etcd-flows {BOOTSTRAP}"
+
+
+def test_a_new_cluster_that_does_not_start_has_lost_no_quorum() -> None:
+    state = make_cluster_state("never started", "never started", "never started")
+    corrected = replace(state, hosts_with_drift=frozenset(state.facts))
+    for next_step, action in ((advise_next_step(state), "fix"), (advise_next_step(corrected), "start")):
+        assert (next_step.action, next_step.command) == (action, f"etcd-flows {BOOTSTRAP}")
+        assert next_step.headline.startswith("The cluster was created, but etcd has never served")
+
+
+@pytest.mark.parametrize(("moved", "command"), [(3, RESTORE), (2, BOOTSTRAP)])
+def test_only_members_that_all_have_new_addresses_are_restored_for_that(moved: int, command: str) -> None:
+    previous_urls = [f"https://192.0.2.{n}:2380" if n < moved else host.peer_url for n, host in enumerate(HOSTS)]
+    member_list = tuple(
+        MemberListEntry(f"a{n}", host.name, (previous_urls[n],), (), False) for n, host in enumerate(HOSTS)
+    )
+    state = replace(make_cluster_state("stalled", "stalled", "stalled"), member_list=member_list)
+    assert advise_next_step(state, BACKUP).command == f"etcd-flows {command}"
+
+
+def test_a_member_that_votes_and_serves_is_healthy_although_its_files_name_an_older_timeline() -> None:
+    facts = {**make_cluster_state("runs", "runs", "runs").facts, "etcd-03": member(HOSTS[2], timeline=OLD)}
+    state = build_cluster_state(CLUSTER, facts, views=make_cluster_views(["runs"] * 3))
+    assert advise_next_step(state).action == "none"
 
 
 def test_a_login_that_all_hosts_refuse_is_explained_once() -> None:
@@ -101,9 +185,12 @@ def test_an_alarm_gets_the_command_that_clears_it(last: Condition, alarm: str, c
     )
 
 
-def check_advised_flow_accepts(state: ClusterState, next_step: advice.Advice) -> None:
+def check_advised_flow_accepts(state: ClusterState, next_step: Advice) -> None:
     """Raise the error of the flow that the advice names, if it refuses this."""
-    if next_step.action == "start":
+    if next_step.action == "repair":
+        _, after_start = rules.sequence(state.observed, rules.next_start_step)
+        assert can_only_start_members(state) or rules.advise_recovery(after_start) == "healthy"
+    elif next_step.action == "start":
         assert not plan_start_stopped_members(state).empty
     elif next_step.action == "replace":
         flow, _, name, *_ = next_step.command.split()[1:]
@@ -115,15 +202,29 @@ def check_advised_flow_accepts(state: ClusterState, next_step: advice.Advice) ->
         checks.check_restore_allowed(state, RestoreRequest(SnapshotChoice(data_dir=source), accept, dead))
 
 
-def test_no_command_refuses_what_is_advised() -> None:
+@pytest.mark.parametrize(
+    "choices",
+    [BASIC_CONDITIONS, pytest.param(get_args(Condition), marks=pytest.mark.extended)],
+    ids=["basic conditions", "all conditions"],
+)
+def test_no_command_refuses_what_is_advised(choices: Sequence[Condition]) -> None:
     """Nor is a restore advised while a majority of the hosts serves."""
-    for conditions in itertools.combinations_with_replacement(get_args(Condition), len(HOSTS)):
+    for conditions in itertools.combinations_with_replacement(choices, len(HOSTS)):
         state = make_cluster_state(*conditions)
-        next_step = advise_next_step(state, BACKUP)
-        try:
-            check_advised_flow_accepts(state, next_step)
-        except Exception as error:
-            raise AssertionError(f"{' '.join(conditions)}: {next_step.text}") from error
-        if rules.majority_timeline(state.observed):
-            assert "disaster-restore" not in next_step.text, (conditions, next_step.text)
-        assert next_step.command or next_step.action in ("none", "fix", "respond"), (conditions, next_step)
+        check_advice(state, conditions)
+        if {"stalled", "restarting"} & set(conditions):
+            check_advice(after_failed_bootstrap(state), conditions)
+
+
+def check_advice(state: ClusterState, conditions: Sequence[str]) -> None:
+    """Assert that the advice has a command that is accepted, or says what a person has to do."""
+    next_step = advise_next_step(state, BACKUP)
+    try:
+        check_advised_flow_accepts(state, next_step)
+    except Exception as error:
+        raise AssertionError(f"{' '.join(conditions)}: {next_step.text}") from error
+    if len({*state.serving_members} - {*state.damaged}) > len(HOSTS) // 2:
+        assert "disaster-restore" not in next_step.command, (conditions, next_step.text)
+    if not state.views:
+        assert "still serve" not in next_step.text, (conditions, next_step.text)
+    assert next_step.command or next_step.action in ("none", "fix", "respond"), (conditions, next_step)

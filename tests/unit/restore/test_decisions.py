@@ -100,12 +100,11 @@ def test_a_version_that_cannot_raise_revisions_is_refused_unless_accepted() -> N
     assert restore_source_errors(old, replace(GOOD, version="3.5.9"), "uuid-1", ["no-bump"]) == ()
 
 
-def test_a_snapshot_that_is_two_minor_versions_older_is_not_restored() -> None:
-    (reason,) = restore_source_errors(
-        specs.cluster(version="3.7.4"), replace(GOOD, version="3.5.36"), "uuid-1", tuple(Override)
-    )
-    assert "--accept" not in str(reason.remedy)
-    assert "restore-keys" in str(reason.remedy)
+def test_a_snapshot_that_is_two_minor_versions_older_is_restored_with_the_override_that_is_named() -> None:
+    newest, source = specs.cluster(version="3.7.4"), replace(GOOD, version="3.5.36")
+    (reason,) = restore_source_errors(newest, source, "uuid-1", ())
+    assert reason.remedy == "to restore it with etcd 3.7.4: --accept other-version"
+    assert restore_source_errors(newest, source, "uuid-1", ["other-version"]) == ()
 
 
 # --- verification -----------------------------------------------------------------------------------------------------

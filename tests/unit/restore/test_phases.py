@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
-from typing import get_args
 
 import pytest
 from hypothesis import assume, given
@@ -20,7 +19,7 @@ from tasks.restore.hooks import RunHook
 from tasks.restore.model import Restore
 from tasks.restore.unpack import UnpackSnapshot
 from tasks.timelines import rules
-from tests.support.members.member_facts import Condition
+from tests.support.members.member_facts import BASIC_CONDITIONS, Condition
 from tests.support.plans.examples import plan_example_bootstrap_from_snapshot, plan_example_restore
 from tests.support.plans.outline import outline_plan
 from tests.support.restore.restores import RESTORED_TIMELINE, make_restore, make_state
@@ -136,10 +135,9 @@ def test_no_hold_is_lifted_if_a_member_was_held_before_this_run() -> None:
 
 # --- properties -------------------------------------------------------------------------------------------------------
 
-CONDITIONS: tuple[Condition, ...] = get_args(Condition)
 #: A host in one of these conditions has to be corrected before any restore.
 REFUSED: tuple[Condition, ...] = ("unmounted", "foreign")
-USABLE = tuple(condition for condition in CONDITIONS if condition not in REFUSED)
+USABLE = tuple(condition for condition in BASIC_CONDITIONS if condition not in REFUSED)
 #: For five hosts, whose combinations would take too long otherwise: without variants of broken and unreachable hosts.
 DISTINCT = tuple(
     condition for condition in USABLE if condition not in ("corrupt", "damaged", "removed", "denied", "reinstalled")

@@ -88,7 +88,7 @@ def test_each_member_is_restarted_once_for_each_version_the_leader_last() -> Non
     for stage, previous_version in zip(stages, ["3.5.36", "3.6.17"], strict=True):
         assert restarted_hosts(stage) == ["etcd-02", "etcd-03", "etcd-01"]
         first_undo_steps = [phase.undo[0].summary for phase in stage.phases if phase.undo]
-        assert first_undo_steps == [f"use the programs of etcd {previous_version}"] * 3
+        assert first_undo_steps == [f"use the programs of etcd {previous_version}"] * 2  # not the last one's
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,100 @@
+"""The repairs that have just failed, so that the advice does not send the operator into the same failure again.
+
+They are noted on the machine that ran them, until a repair succeeds or check-cluster finds the cluster healthy. The
+note only improves the advice: if it can't be written or read, a command is recommended once more.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, HealthCheckFailed, MultipleErrors, PkiError
+from tasks.pki.state_dir import cluster_state_dir, write_file_atomically
+
+#: The flows that the advice recommends to get a healthy cluster.
+REPAIR_FLOW_NAMES = frozenset(
+    {
+        "add-member",
+        "bootstrap-cluster",
+        "disaster-restore",
+        "maintain-cluster",
+        "renew-certificates",
+        "replace-member",
+        "rotate-ca",
+    }
+)
+#: Seconds after which a failure says nothing about the present.
+_MAX_AGE_SECONDS = 3600
+
+
+@dataclass(frozen=True)
+class FailedRun:
+    """The last run of a flow, which has failed while it applied its plan.
+
+    Args:
+        ended: Unix time.
+        summary: What has failed, and where.
+        remedy: What to correct; empty if that is unknown.
+        unready_members: Names of the members that it has waited for in vain.
+    """
+
+    flow: str
+    ended: float
+    summary: str
+    remedy: str = ""
+    unready_members: tuple[str, ...] = ()
+
+
+def read_failed_runs(cluster: Cluster) -> tuple[FailedRun, ...]:
+    """Return the repairs of the last hour that have failed since the last one succeeded; at most one per flow."""
+    try:
+        runs = TypeAdapter(tuple[FailedRun, ...]).validate_json(_notes_path(cluster).read_bytes())
+    except (OSError, PkiError, ValidationError):
+        return ()
+    return tuple(run for run in runs if time.time() - run.ended < _MAX_AGE_SECONDS)
+
+
+def forget_failed_runs(cluster: Cluster) -> None:
+    """Remove the notes, since the cluster has been repaired."""
+    with suppress(OSError, PkiError):
+        _notes_path(cluster).unlink(missing_ok=True)
+
+
+@contextmanager
+def noting_outcome(cluster: Cluster, flow: str) -> Iterator[None]:
+    """For the block that applies the plan of a flow: if that is a repair, note whether it has failed."""
+    try:
+        yield
+    except EtcdFlowsError as error:
+        if flow in REPAIR_FLOW_NAMES:
+            _note_failure(cluster, flow, error)
+        raise
+    if flow in REPAIR_FLOW_NAMES:
+        forget_failed_runs(cluster)
+
+
+def find_unready_members(error: EtcdFlowsError) -> tuple[str, ...]:
+    """Return the names of the members that did not become healthy, according to the error of a run."""
+    errors = error.errors if isinstance(error, MultipleErrors) else (error,)
+    return tuple(cause.host for cause in errors if isinstance(cause, HealthCheckFailed) and cause.host)
+
+
+def _note_failure(cluster: Cluster, flow: str, error: EtcdFlowsError) -> None:
+    first_error = error.errors[0] if isinstance(error, MultipleErrors) else error
+    failed_run = FailedRun(
+        flow, time.time(), first_error.summary, first_error.remedy or "", find_unready_members(error)
+    )
+    runs = (*(run for run in read_failed_runs(cluster) if run.flow != flow), failed_run)
+    with suppress(PkiError):
+        write_file_atomically(_notes_path(cluster), TypeAdapter(tuple[FailedRun, ...]).dump_json(runs), 0o600)
+
+
+def _notes_path(cluster: Cluster) -> Path:
+    return cluster_state_dir(cluster) / "failed-runs.json"

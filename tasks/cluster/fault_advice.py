@@ -1,0 +1,145 @@
+"""The advice for members that have their data, but do not serve; :mod:`tasks.cluster.faults` finds them. Pure."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from statistics import mode
+
+from tasks.cluster import faults
+from tasks.cluster.advice_model import Advice
+from tasks.cluster.state import ClusterState, from_data_dir_args
+from tasks.findings import Finding
+from tasks.output.units import format_age
+
+
+def with_quorum_prefix(state: ClusterState, headline: str) -> str:
+    """Return a headline that starts with QUORUM LOST if there is a cluster, and no member has answered a read."""
+    if state.views or not state.current_timeline_number:
+        return headline
+    return f"QUORUM LOST: {headline}"
+
+
+def describe_reasons(reasons: Mapping[str, str]) -> str:
+    """Return one clause for each different reason, after the names of the members that it applies to."""
+    names_by_reason = dict[str, list[str]]()
+    for name, reason in reasons.items():
+        names_by_reason.setdefault(reason.rstrip("."), []).append(name)
+    return "; ".join(f"{', '.join(names)}: {reason}" for reason, names in names_by_reason.items())
+
+
+def advise_on_faults(state: ClusterState) -> Advice | None:
+    """Advise on what neither starting nor replacing a member corrects; None if there is nothing of that kind."""
+    return (
+        _advise_on_two_clusters(state)
+        or _advise_on_disks(state)
+        or _advise_on_first_start(state)
+        or _advise_on_changed_addresses(state)
+    )
+
+
+def _advise_on_two_clusters(state: ClusterState) -> Advice | None:
+    names = faults.find_separate_members(state)
+    if not names or state.quorum is None:
+        return None
+    name, majority = names[0], ", ".join(state.quorum.healthy)
+    restore = _restore_command(state, name)
+    headline = (
+        f"TWO CLUSTERS serve clients: {majority}; and {', '.join(names)}. Each may have writes that the other lacks. "
+        f"To keep the data of {name}: {restore}. To keep that of {majority}, "
+    )
+    if state.damaged:  # too few members have valid data to rebuild one from
+        source = next((other for other in state.quorum.healthy if other not in state.damaged), state.quorum.healthy[0])
+        return Advice("restore", f"{headline}restore it.", _restore_command(state, source), names, (restore,))
+    flow = "replace-member" if name in state.quorum.membership_by_host else "add-member"
+    command = state.cluster.member_change_command(flow, name)
+    return Advice("replace", f"{headline}rebuild {name}; its data stays on its host.", command, names, (restore,))
+
+
+def _restore_command(state: ClusterState, name: str) -> str:
+    source = from_data_dir_args(name, state.facts[name].data_dir.path)
+    return state.cluster.command("disaster-restore", *source, "--plan")
+
+
+def _advise_on_disks(state: ClusterState) -> Advice | None:
+    disk_faults = faults.find_disk_faults(state)
+    if not disk_faults:
+        return None
+    problems = {
+        name: f"the filesystem of {state.cluster.host(name).paths.data_dir} is {fault}"
+        for name, fault in disk_faults.items()
+    }
+    remedies = {
+        "read-only": "Check the disk (`dmesg` shows why), and mount it read-write, or mount a new, empty one there.",
+        "full": "Free up disk space.",
+    }
+    steps = " ".join(remedies[fault] for fault in dict.fromkeys(disk_faults.values()))
+    headline = with_quorum_prefix(state, f"{describe_reasons(problems)}. {steps} Then start etcd.")
+    return Advice("disk", headline, state.cluster.command("bootstrap-cluster"), tuple(disk_faults))
+
+
+def _advise_on_first_start(state: ClusterState) -> Advice | None:
+    """Advise on voters of a new cluster that do not start: other data would not help them."""
+    cluster = state.cluster
+    reasons = {
+        name: reason
+        for name, reason in faults.find_failing_members(state).items()
+        if faults.has_never_served(cluster.host(name), state.facts[name])
+        and state.current_timeline_number in state.member(name).votes
+    }
+    if not reasons:
+        return None
+    headline = (
+        f"The cluster was created, but etcd has never served on {describe_reasons(reasons)}. "
+        "Correct that first, in the cluster file or on the host."
+    )
+    return Advice("fix", headline, cluster.command("bootstrap-cluster"), tuple(reasons))
+
+
+def _advise_on_changed_addresses(state: ClusterState) -> Advice | None:
+    if not faults.have_all_addresses_changed(state):
+        return None
+    headline = (
+        "QUORUM LOST: all members have other addresses in the cluster file than they know of each other, and only a "
+        "quorum could update those. If the file is right, restore the members' own newest data at the new addresses."
+    )
+    return Advice("restore", headline, state.cluster.command("disaster-restore", "--plan"), tuple(state.facts))
+
+
+def advise_on_stalled_members(state: ClusterState, names: tuple[str, ...]) -> Advice:
+    """Advise on members that run, but do not serve, before anything is known to be wrong with them."""
+    headline = (
+        f"etcd runs on {', '.join(names)}, but does not serve clients there. "
+        "The next command corrects settings and certificates, waits for it, and reports the reason."
+    )
+    return Advice("repair", with_quorum_prefix(state, headline), state.cluster.command("bootstrap-cluster"), names)
+
+
+def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding]) -> Advice:
+    """Advise to restore the connections between members, without which no command can succeed.
+
+    Args:
+        blocked: One finding for each host and member that it does not reach; at least one.
+    """
+    sources = [finding.host for finding in blocked if finding.host]
+    most_isolated = mode(sources)
+    connections = "; ".join(finding.text for finding in blocked if finding.host == most_isolated)
+    names = tuple(dict.fromkeys(sources))
+    headline = (
+        f"Members are cut off from each other: {most_isolated} {connections}. Restore the connections from "
+        f"{', '.join(names)} (firewall, routes, addresses in the cluster file), then check again: "
+        f"{state.cluster.command('check-cluster')}"
+    )
+    return Advice("connect", with_quorum_prefix(state, headline), members=names)
+
+
+def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
+    """Return the advice; if its command has just failed, with what has to be corrected first."""
+    run = state.last_failure_of(advice.flow)
+    if run is None or advice.action in ("fix", "disk", "mount"):  # these say it already
+        return advice
+    age = format_age(max(0.0, time.time() - run.ended))
+    remedy = f" ({run.remedy})" if run.remedy else ""
+    warning = f"{run.flow} failed {age} ago: {run.summary}. Make sure first that this is corrected{remedy}."
+    return replace(advice, headline=f"{advice.headline} {warning}")

@@ -1,0 +1,198 @@
+"""Members that have their data, but do not start or serve: the printed advice is followed, and it ends.
+
+The tests share one cluster, and run in order. Each leaves it healthy.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.lab.hosts import LabHost
+from tests.lab.lab import Lab
+from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import (
+    STATE_FILE,
+    RunningCluster,
+    assert_healthy,
+    data_dir,
+    etcdctl,
+    lose_data,
+    state_of,
+)
+from tests.support.cli.fixtures import MakeProduct
+
+pytestmark = pytest.mark.extended  # a cluster of its own
+
+DROP_IN = "/etc/systemd/system/etcd.service.d/recovery.conf"
+
+
+@pytest.fixture(scope="module")
+def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
+    """Three members, whose first bootstrap has failed because of a setting, which was corrected then."""
+    product, hosts = make_product(), lab.fresh(3)
+    for host in hosts:
+        host.small_disk(2048)
+    etcd = {"start_timeout": 20, "extra": {"ETCD_MAX_REQUEST_BYTES": "10MB"}}
+    product.describe(hosts, snapshots=product.snapshots, etcd=etcd)
+    trio = RunningCluster(product, hosts)
+    assert product.run("bootstrap-cluster").code == 1
+    report = check(trio)
+    assert (report["action"], "10MB" in report["headline"]) == ("fix", True), report["headline"]
+    trio.change(extra={"ETCD_MAX_REQUEST_BYTES": "10485760"})
+    assert follow_advice(trio) == ["bootstrap-cluster"]
+    return trio
+
+
+def check(trio: RunningCluster) -> dict[str, Any]:
+    """Return the report of check-cluster."""
+    return trio.product.run("check-cluster").json
+
+
+def follow_advice(trio: RunningCluster) -> list[str]:
+    """Run what check-cluster advises until the cluster is healthy, and return the names of these commands."""
+    names = list[str]()
+    while (report := check(trio))["action"] != "none":
+        assert report["command"], report["headline"]
+        assert len(names) < 4, names
+        result = trio.product.type(report["command"])
+        assert result.code == 0, result.output
+        names.append(report["command"].split()[1])
+    assert_healthy(trio.hosts)
+    return names
+
+
+def wait_for_crash_loop(host: LabHost) -> None:
+    """Wait until systemd has restarted etcd twice."""
+    wait_until("etcd fails again", lambda: int(host.exec("systemctl show -p NRestarts --value etcd")) > 1, 90)
+
+
+def member_id(trio: RunningCluster, host: LabHost) -> str:
+    """Return the id of a host's member, as the others list it."""
+    lines = etcdctl(trio.others(host)[0], "member list").splitlines()
+    return next(line.partition(",")[0] for line in lines if host.name in line)
+
+
+def remove_and_add_by_hand(trio: RunningCluster, host: LabHost) -> None:
+    """Give a stopped member another id in the member list. etcd refuses both changes for seconds after a restart."""
+    other = trio.others(host)[0]
+    peer_url = f"https://{host.address}:2380"
+    for change in (f"remove {member_id(trio, host)}", f"add {host.name} --peer-urls={peer_url}"):
+        other.exec(f"until etcdctl member {change}; do sleep 1; done")
+
+
+def test_a_first_bootstrap_that_has_failed_is_finished_after_the_correction(trio: RunningCluster) -> None:
+    assert trio.product.bootstrap().json["plan"]["empty"]
+
+
+def test_a_member_with_a_damaged_database_is_replaced_and_its_directory_is_kept(trio: RunningCluster) -> None:
+    host = trio.hosts[2]
+    database = f"{data_dir(host)}/member/snap/db"
+    host.exec(f"systemctl stop etcd; dd if=/dev/urandom of={database} bs=16K count=1 conv=notrunc")
+    assert check(trio)["action"] == "start"
+    failed = trio.product.run("bootstrap-cluster")
+    assert (failed.code, "replace-member" in failed.errors[0]["command"]) == (1, True), failed.output
+    assert follow_advice(trio) == ["replace-member"]
+    host.exec(f"test -s {database}")
+
+
+def test_without_a_read_there_is_no_quorum_and_the_connection_comes_first(trio: RunningCluster) -> None:
+    first, cut, emptied = trio.hosts
+    cut.cut_from(first, emptied)
+    lose_data(emptied)
+    try:
+        report = check(trio)
+        assert (report["action"], report["command"]) == ("connect", "")
+        assert report["headline"].startswith("QUORUM LOST: Members are cut off from each other")
+    finally:
+        cut.reconnect()
+    wait_until("a quorum", lambda: all(h.exec_result("etcdctl get x").returncode == 0 for h in (first, cut)), 90)
+    assert follow_advice(trio) == ["replace-member"]
+
+
+def test_a_member_that_was_added_again_with_its_old_data_is_replaced(trio: RunningCluster) -> None:
+    host = trio.hosts[1]
+    host.exec("systemctl stop etcd")
+    remove_and_add_by_hand(trio, host)
+    host.exec("systemctl start etcd || :")
+    wait_until("etcd ends", lambda: not host.exec("pidof etcd", check=False), 60)
+    assert follow_advice(trio) == ["replace-member"]
+
+
+def test_a_member_that_was_rebuilt_by_hand_is_healthy_whatever_its_files_say(trio: RunningCluster) -> None:
+    host = trio.hosts[0]
+    directory, state = data_dir(host), host.read(STATE_FILE)
+    host.exec(f"systemctl stop etcd; cd {directory}; rm -r member timeline.json; touch start-empty")
+    remove_and_add_by_hand(trio, host)
+    older = state.replace(f"TIMELINE={state_of(host)['TIMELINE']}", "TIMELINE=20200101000000")
+    host.write(STATE_FILE, older.replace("STATE=new", "STATE=existing"))
+    host.exec("systemctl start etcd")
+    assert follow_advice(trio) == []
+    host.write(STATE_FILE, state)
+
+
+def test_a_read_only_filesystem_is_named_before_etcd_is_started(trio: RunningCluster) -> None:
+    host = trio.hosts[2]
+    host.exec("systemctl stop etcd; mount -o remount,ro /var/lib/etcd")
+    report = check(trio)
+    assert (report["action"], report["members"]) == ("disk", [host.name])
+    table = trio.product.run("check-cluster", as_json=False).stdout
+    assert "all hosts" not in next(line for line in table.splitlines() if "etcd is inactive" in line)
+    host.exec("mount -o remount,rw /var/lib/etcd")
+    assert follow_advice(trio) == ["bootstrap-cluster"]
+
+
+def test_force_new_cluster_in_a_drop_in_has_to_be_deleted_before_any_restart(trio: RunningCluster) -> None:
+    host = trio.hosts[0]
+    host.exec(f"mkdir -p $(dirname {DROP_IN})")
+    host.write(DROP_IN, "[Service]\nExecStart=\nExecStart=/opt/bin/etcd --force-new-cluster\n")
+    report = check(trio)
+    assert (report["action"], DROP_IN in report["headline"]) == ("fix", True)
+    assert trio.product.run("bootstrap-cluster").code == 3
+    host.exec(f"rm {DROP_IN}; systemctl daemon-reload")
+    assert follow_advice(trio) == []
+
+
+def test_two_clusters_that_both_serve_get_one_command_and_one_alternative(trio: RunningCluster) -> None:
+    host = trio.hosts[1]
+    directory, peer_url = data_dir(host), f"https://{host.address}:2380"
+    options = f"--name {host.name} --initial-cluster {host.name}={peer_url} --initial-advertise-peer-urls {peer_url}"
+    host.exec(
+        f"etcdctl snapshot save /root/db; systemctl stop etcd; cd {directory}; rm -r member;"
+        f" /opt/bin/etcdutl snapshot restore /root/db --data-dir /root/alone {options};"
+        " mv /root/alone/member .; chown -R etcd: .; systemctl start etcd"
+    )
+    report = check(trio)
+    assert report["headline"].startswith("TWO CLUSTERS serve clients: etcd-01, etcd-03; and etcd-02.")
+    assert [f"--from-data-dir {host.name}:{directory}" in command for command in report["alternatives"]] == [True]
+    assert follow_advice(trio) == ["replace-member"]
+
+
+def test_a_majority_in_a_crash_loop_is_restored_from_the_survivor(trio: RunningCluster) -> None:
+    etcdctl(trio.hosts[0], "put kept in-the-survivor")
+    etcdctl(trio.hosts[2], "get kept")
+    for host in trio.hosts[:2]:
+        log = f"{data_dir(host)}/member/wal/*.wal"
+        host.exec(f"systemctl stop etcd; for f in {log}; do echo damaged >$f; done; systemctl start --no-block etcd")
+    for host in trio.hosts[:2]:
+        wait_for_crash_loop(host)
+    assert follow_advice(trio) == ["disaster-restore"]
+    assert etcdctl(trio.hosts[0], "get kept --print-value-only") == "in-the-survivor\n"
+
+
+def test_members_that_all_have_new_addresses_are_restored_from_their_own_data(trio: RunningCluster) -> None:
+    trio.product.must("snapshot-backup")
+    etcdctl(trio.hosts[0], "put kept after-the-backup")
+    content = yaml.safe_load(trio.product.file.read_text())
+    for host, entry in zip(trio.hosts, content["hosts"], strict=True):
+        host.exec("systemctl stop etcd; ip address flush dev eth0; systemctl start --no-block etcd")
+        entry["address"] = host.address2
+    trio.product.write(content)
+    refused = trio.product.run("bootstrap-cluster")
+    assert (refused.code, "disaster-restore" in refused.errors[0]["remedy"]) == (3, True), refused.output
+    result = trio.product.type(check(trio)["command"])
+    assert result.code == 0, result.output
+    assert check(trio)["action"] == "none"
+    assert {etcdctl(host, "get kept --print-value-only") for host in trio.hosts} == {"after-the-backup\n"}
