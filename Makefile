@@ -4,6 +4,7 @@
 # make lint       style, types, imports, shell scripts        make bench       measurements
 # make audit      known vulnerabilities of the packages that constraints.txt pins; asks the network
 # make interruptions  every step of all flows killed or powered off, and the services: an hour
+# make robustness  random histories of faults on real hosts, then the advice: SEED=1 COUNT=150, or HISTORY='empty 1 2'
 # make lab-up N=3 hosts to play with                          make lab-status, make lab-down
 #
 # Each target sets up what it needs: a virtual environment in .venv and, when root on Debian or Ubuntu, packages.
@@ -25,7 +26,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo test test-all test-fast interruptions lint bench audit audit-here docs pictures dashboards test-tools lab-tools lab-up lab-down lab-status releases s3-server prometheus clean
+.PHONY: help venv dev demo test test-all test-fast interruptions robustness lint bench audit audit-here docs pictures dashboards test-tools lab-tools lab-up lab-down lab-status releases s3-server prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -82,6 +83,10 @@ test-fast: $(VENV)/.dev test-tools s3-server prometheus
 interruptions: $(VENV)/.dev lab-tools releases
 	$(PYTEST) -v tests/e2e/every_interruption.py tests/e2e/every_restore.py \
 		tests/e2e/every_operation.py tests/e2e/every_service.py
+
+robustness: $(VENV)/.dev test-tools lab-tools releases
+	$(BIN)/python -m tests.support.robustness $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT)) \
+		$(if $(HISTORY),--history '$(HISTORY)')
 
 bench: $(VENV)/.dev lab-tools releases s3-server
 	$(PYTEST) -s tests/bench

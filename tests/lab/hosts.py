@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
+import shutil
 import subprocess
 import sys
 from dataclasses import dataclass, field
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from tests.lab.machine import NICS, Machine
-from tests.lab.system import LabError, Process, run, wait_until
+from tests.lab.system import LabError, Process, mounts_below, run, thaw_below, unmount_below, wait_until
 
 Sudo = Literal["none", "nopasswd", "password"]
 _RELAY = Path(__file__).with_name("relay.py")
@@ -30,6 +31,21 @@ while True:
     time.sleep(free)
     fcntl.ioctl(place, FREEZE, 0)
 """
+
+
+@dataclass(frozen=True)
+class DiskImage:
+    """The disks of a host at one moment, like the snapshot of a virtual machine.
+
+    Args:
+        layers: Its root file system without the installed system, as layers of an overlay, topmost first.
+        disks: A directory with the files of its other disks.
+        mount_points: Where these were mounted on the host.
+    """
+
+    layers: tuple[Path, ...]
+    disks: Path
+    mount_points: tuple[str, ...]
 
 
 @dataclass
@@ -92,6 +108,12 @@ class LabHost(Machine):
         for index, nic in enumerate(NICS):
             self._lab_link("set", self._switch_port(nic), "master", f"br{index}")
         self._drop_rules("cut_from")
+
+    def reset_network(self) -> None:
+        """Power cut; it gets new network cards, with its first addresses and without any rule."""
+        self.power_cut()
+        self._rules.clear()
+        self._plug_in()
 
     def cut_ssh(self) -> None:
         """Drop packets to port 22 only; etcd goes on. Also open sessions hang. Ends with :meth:`open_ssh`."""
@@ -226,3 +248,33 @@ class LabHost(Machine):
         with contextlib.suppress(LabError):
             for _ in range(3):
                 run("fsfreeze", "--unfreeze", self.root / path.lstrip("/"))
+
+    # --- images -------------------------------------------------------------------------------------------------
+
+    def save_image(self, directory: Path) -> DiskImage:
+        """Copy its disks to a new directory, which has to stay as long as the image is used.
+
+        The host may run. Disks made by :meth:`small_disk` are then frozen for the copy; the root file system is not.
+        """
+        mounts = mounts_below(self.root)[:-1]
+        directory.mkdir(parents=True)
+        run("cp", "-a", self.directory / "up", directory)
+        try:
+            for mount in mounts:
+                run("fsfreeze", "--freeze", mount)
+            run("cp", "-a", self.directory / "disks", directory)
+        finally:
+            thaw_below(self.root)
+        mount_points = tuple(mount.removeprefix(str(self.root)) for mount in reversed(mounts))
+        return DiskImage((directory / "up", *self.layers), directory / "disks", mount_points)
+
+    def load_image(self, image: DiskImage) -> None:
+        """Power cut, and reset its disks to an image. Not booted; its network stays as it is."""
+        self.power_cut()
+        unmount_below(self.directory)
+        for part in ("up", "work", "disks"):
+            shutil.rmtree(self.directory / part)
+        run("cp", "-a", image.disks, self.directory)
+        self._mount_root(image.layers)
+        for mount_point in image.mount_points:
+            self.plug_in_disk(mount_point)

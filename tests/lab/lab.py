@@ -49,9 +49,12 @@ def lab_unavailable_reason() -> str | None:
 
 
 class Lab:
-    """Hosts that boot on demand. Owned by this process unless ``keep``: then it lives until ``make lab-down``."""
+    """Hosts that boot on demand. Owned by this process unless ``keep``: then it lives until ``make lab-down``.
 
-    def __init__(self, lab_id: str, keep: bool = False) -> None:
+    With ``in_memory``, their disks are in this machine's memory, so that nothing waits for a real one.
+    """
+
+    def __init__(self, lab_id: str, keep: bool = False, in_memory: bool = False) -> None:
         if reason := lab_unavailable_reason():
             raise LabError(reason)
         self.id = lab_id
@@ -65,6 +68,8 @@ class Lab:
             if self.directory.exists():
                 raise LabError(f"there is a lab {lab_id} already (python -m tests.lab down {lab_id})")
             self.directory.mkdir(mode=0o755)
+            if in_memory:
+                run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", self.directory)
             self.record()
         self._build_network()
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", f"lab {lab_id}", "-f", self.client_key)

@@ -64,7 +64,8 @@ class Machine:
     """A host; ``number`` decides its addresses: 198.18.0.(10+number), fd00:198:18::(10+number), the same on eth1.
 
     Args:
-        base: The disk image that its own disk lies over.
+        base: The installed system that its own disk lies over.
+        layers: What lies in between, topmost first, after it was reset to an image.
     """
 
     place: LabContext
@@ -76,6 +77,7 @@ class Machine:
     _ports: dict[str, str] = field(default_factory=dict, repr=False)
     helpers: list[Process] = field(default_factory=list, repr=False)
     used: bool = False
+    layers: tuple[Path, ...] = ()
 
     # --- what it is ---------------------------------------------------------------------------------------------
 
@@ -142,11 +144,7 @@ class Machine:
 
     def create(self) -> None:
         """Make its disk, identity and network cards. Nothing runs yet."""
-        for part in ("up", "work", "root", "disks"):
-            (self.directory / part).mkdir(parents=True, exist_ok=True)
-        layers = f"lowerdir={self.base},upperdir={self.directory}/up,workdir={self.directory}/work"
-        run("mount", "-t", "overlay", "-o", layers, "overlay", self.root)
-        run("mount", "--make-shared", self.root)  # so that disks plugged in later are seen inside
+        self._mount_root(layers=())
         etc = self.root / "etc"
         (etc / "hostname").write_text(f"{self.name}\n")
         (etc / "hosts").write_text(f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n127.0.1.1 {self.name}\n")
@@ -157,6 +155,15 @@ class Machine:
         self.authorize(self.root / "root", 0, 0)
         self._plug_in()
 
+    def _mount_root(self, layers: tuple[Path, ...]) -> None:
+        self.layers = layers
+        for part in ("up", "work", "root", "disks"):
+            (self.directory / part).mkdir(parents=True, exist_ok=True)
+        lower = ":".join(map(str, (*layers, self.base)))
+        options = f"lowerdir={lower},upperdir={self.directory}/up,workdir={self.directory}/work"
+        run("mount", "-t", "overlay", "-o", options, "overlay", self.root)
+        run("mount", "--make-shared", self.root)  # so that disks plugged in later are seen inside
+
     def new_host_key(self, reload: bool = True) -> None:
         """Give sshd another identity, as a reinstalled or impersonated host has."""
         key = self.root / "etc/ssh/ssh_host_ed25519_key"
@@ -166,8 +173,15 @@ class Machine:
         if reload:
             self.exec("systemctl reload ssh")
 
-    def _plug_in(self) -> None:
+    def _unplug(self) -> None:
+        # Connections that are still closing keep the namespace, and so its cards, for a minute.
+        for port in self._ports.values():
+            run("ip", "-n", self.place.namespace, "link", "del", port, check=False)
+        self._ports = {}
         delete_namespace(self.namespace)
+
+    def _plug_in(self) -> None:
+        self._unplug()
         run("ip", "netns", "add", self.namespace)
         generation = secrets.token_hex(2)
         self._ports = {nic: f"h{self.number}-{nic[-1]}-{generation}" for nic in NICS}
@@ -286,10 +300,7 @@ class Machine:
         self.stop_helpers()
         self.power_cut()
         unmount_below(self.directory)
-        # Connections that are still closing keep the namespace, and so its cards, for a minute.
-        for port in self._ports.values():
-            run("ip", "-n", self.place.namespace, "link", "del", port, check=False)
-        delete_namespace(self.namespace)
+        self._unplug()
         shutil.rmtree(self.directory)
 
     def reset(self) -> None:

@@ -1,0 +1,1 @@
+"""Random histories of faults on real hosts, after which the advice is followed and judged: ``make robustness``."""

@@ -1,0 +1,106 @@
+"""Explore histories, or replay them. Each that fails is shortened, and printed with the command that replays it.
+
+What the commands of a failed history have printed is kept in ``build/robustness``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import secrets
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from tests.lab import releases
+from tests.lab.lab import Lab, remove_abandoned_labs
+from tests.support.cli.cluster_cli import ROOT, ClusterCli
+from tests.support.cli.fork_server import FIRST_RUNS
+from tests.support.robustness.histories import History, format_history, generate_history, parse_history, shrink_history
+from tests.support.robustness.judge import Violation
+from tests.support.robustness.replay import replay_history
+from tests.support.robustness.site import Site
+
+_OUTPUTS = ROOT / "build/robustness"
+
+
+def main() -> int:
+    """Return 1 if a history has failed."""
+    options = _parse_arguments()
+    histories = [(options.seed, history) for history in options.history]
+    if not histories:
+        histories = [(seed, generate_history(seed)) for seed in range(options.seed, options.seed + options.count)]
+    mirror = releases.mirror()
+    remove_abandoned_labs()
+    lab = Lab(f"robustness-{os.getpid()}", in_memory=True)
+    try:
+        lab.enter()
+        site = _build_site(lab, mirror)
+        failed_count = sum(not _explore(site, history, seed, options) for seed, history in histories)
+    finally:
+        lab.close()
+    print(f"{len(histories) - failed_count} of {len(histories)} histories have passed")
+    return 1 if failed_count else 0
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.robustness", description=__doc__)
+    parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9), help="the first one; default: random")
+    parser.add_argument("--count", type=int, default=150, help="how many seeds")
+    parser.add_argument(
+        "--history",
+        type=parse_history,
+        action="append",
+        default=[],
+        help="replay this one, such as 'backup; empty 1 2; restore @hold'; the seed then only makes the choices",
+    )
+    parser.add_argument("--no-shrink", action="store_true", help="don't shorten the histories that fail")
+    parser.add_argument("--verbose", action="store_true", help="also print the steps of the histories that pass")
+    return parser.parse_args()
+
+
+def _build_site(lab: Lab, mirror: Path) -> Site:
+    home, cache, scratch = (Path(tempfile.mkdtemp(dir=lab.directory)) for _ in range(3))
+    os.environ["PREFECT_HOME"] = os.environ[FIRST_RUNS] = str(scratch)
+    return Site(ClusterCli(lab, home, mirror, cache, {"PREFECT_HOME": str(home / "prefect")}))
+
+
+def _explore(site: Site, history: History, seed: int, options: argparse.Namespace) -> bool:
+    """Run a history, print how it has ended, and return whether it has passed."""
+    violation = _replay_and_print(site, history, seed, verbose=options.verbose)
+    if violation is None:
+        return True
+
+    def still_fails(candidate: History) -> bool:
+        other_violation = _replay_and_print(site, candidate, seed, verbose=False)
+        return other_violation is not None and other_violation.rule == violation.rule
+
+    if not options.no_shrink:
+        print("shortening it", flush=True)
+        history = shrink_history(history, still_fails)
+    print(f"to replay it: make robustness SEED={seed} HISTORY='{format_history(history)}'\n", flush=True)
+    return False
+
+
+def _replay_and_print(site: Site, history: History, seed: int, *, verbose: bool) -> Violation | None:
+    print(f"seed {seed}: {format_history(history)}: ", end="", flush=True)
+    started = time.monotonic()
+    try:
+        violation = replay_history(site, history, seed)
+    except BaseException:
+        print("not finished", *site.log, sep="\n", flush=True)
+        raise
+    print(f"{'FAILED' if violation else 'passed'} in {time.monotonic() - started:.0f} s", flush=True)
+    if violation or verbose:
+        print("\n".join(site.log), flush=True)
+    if violation:
+        _OUTPUTS.mkdir(parents=True, exist_ok=True)
+        path = _OUTPUTS / f"{seed} {format_history(history)}.log".replace(";", "").replace(" ", "_")
+        path.write_text("\n".join([*site.outputs, str(violation)]))
+        print(f"{violation}\nall output: {path}", flush=True)
+    return violation
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,98 @@
+"""A client that writes to every member all the time, and records which writes were acknowledged."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import re
+import ssl
+import time
+from base64 import b64encode
+from threading import Event, Thread
+
+from tests.lab.system import LabError, wait_until
+from tests.support.robustness.site import Site, has_started
+
+_KEY = re.compile(rb"written/etcd-\d\d/\d{6}")
+_PAUSE_SECONDS = 0.2
+_REQUEST_SECONDS = 2.0
+#: Enough for etcd to elect a leader.
+_ELECTION_SECONDS = 3.0
+
+
+def find_written_keys(data: bytes) -> set[str]:
+    """Return the client's keys in the bytes of a database, or of a listing.
+
+    No key is ever deleted, so a database has exactly those that occur in its file.
+    """
+    return {key.decode() for key in _KEY.findall(data)}
+
+
+class RecordingClient:
+    """Writes a new key through each member five times a second, during a ``with`` block.
+
+    Members are asked separately, so that both halves of a split cluster get writes.
+    """
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._writes_by_host: dict[str, dict[str, float]] = {name: {} for name in site.addresses}
+        self._has_ended = Event()
+        self._threads = [Thread(target=self._keep_writing, args=(name,), daemon=True) for name in site.addresses]
+        pki = site.product.state
+        self._tls = ssl.create_default_context(cafile=pki / "ca.crt")
+        self._tls.load_cert_chain(pki / "client.crt", pki / "client.key")
+
+    def __enter__(self) -> RecordingClient:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._has_ended.set()
+        for thread in self._threads:
+            thread.join()
+
+    @property
+    def acknowledged(self) -> dict[str, float]:
+        """The keys whose write has succeeded, and when, in seconds since the start of the history."""
+        return {key: at for writes in self._writes_by_host.values() for key, at in writes.copy().items()}
+
+    def wait_for_writes(self) -> None:
+        """Wait until each running member has acknowledged more writes, or has had the time for that."""
+        goals = {host.name: len(self._writes_by_host[host.name]) + 2 for host in self._site.hosts if has_started(host)}
+
+        def have_all_written() -> bool:
+            return all(len(self._writes_by_host[name]) >= goal for name, goal in goals.items())
+
+        with contextlib.suppress(LabError):
+            wait_until("all members accept writes", have_all_written, _ELECTION_SECONDS)
+
+    def _keep_writing(self, name: str) -> None:
+        connection = self._connect(name)
+        number = 0
+        while not self._has_ended.wait(_PAUSE_SECONDS):
+            number += 1
+            key = f"written/{name}/{number:06d}"
+            if _put(connection, key):
+                self._writes_by_host[name][key] = time.monotonic() - self._site.started
+            else:
+                connection.close()
+                connection = self._connect(name)
+        connection.close()
+
+    def _connect(self, name: str) -> http.client.HTTPSConnection:
+        address = self._site.addresses[name]
+        return http.client.HTTPSConnection(address, 2379, timeout=_REQUEST_SECONDS, context=self._tls)
+
+
+def _put(connection: http.client.HTTPSConnection, key: str) -> bool:
+    body = {"key": b64encode(key.encode()).decode(), "value": b64encode(b"x").decode()}
+    try:
+        connection.request("POST", "/v3/kv/put", json.dumps(body))
+        response = connection.getresponse()
+        response.read()
+    except (OSError, http.client.HTTPException):
+        return False
+    return response.status == http.client.OK

@@ -1,0 +1,233 @@
+"""What happens to a cluster without etcd-flows: accidents, and what people do by hand.
+
+Each function gets the site and the hosts that are hit. A fault that lasts leaves a repair, for when the advice asks.
+"""
+
+from __future__ import annotations
+
+import shutil
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from tests.lab.hosts import LabHost
+from tests.lab.system import run
+from tests.support.cli.cluster_cli import STATE_FILE
+from tests.support.robustness.site import DATA_DISK, Repair, Site, boot_in_turn, on_each, serves
+
+_ENTER_DATA_DIR = f'cd "$(sed -n s/^ETCD_DATA_DIR=//p {STATE_FILE})"'
+_DROP_IN = "/etc/systemd/system/etcd.service.d/by-hand.conf"
+_REMOVE_DROP_IN = f"rm -f {_DROP_IN}; systemctl daemon-reload"
+#: The words with which the advice asks for hosts that do not respond.
+UNREACHABLE = r"unreachable|bring .* back|no host responds"
+
+
+def _while_stopped(site: Site, hosts: list[LabHost], script: str) -> None:
+    """Kill the members, run a script on each host, and let systemd try to start them."""
+    site.stop_members(hosts)
+    on_each(hosts, partial(site.try_script, script=script))
+    site.start_members(hosts)
+
+
+# --- processes and networks -----------------------------------------------------------------------------------------
+
+
+def kill(site: Site, hosts: list[LabHost]) -> None:
+    """Kill etcd; it stays stopped."""
+    site.stop_members(hosts)
+
+
+def power_cycle(site: Site, hosts: list[LabHost]) -> None:
+    """Cut the power, which comes back at once."""
+    on_each(hosts, LabHost.power_cut)
+    on_each(hosts, LabHost.boot)
+
+
+def power_off(site: Site, hosts: list[LabHost]) -> None:
+    """Cut the power; the hosts stay off."""
+    on_each(hosts, LabHost.power_cut)
+    site.repairs.append(Repair("switch the hosts on", UNREACHABLE, partial(on_each, hosts, site.switch_on)))
+
+
+def partition(site: Site, hosts: list[LabHost]) -> None:
+    """Cut each host off from its peers; clients and the operator still reach it."""
+    for host in hosts:
+        site.switch_on(host)
+        host.cut_from(*(other for other in site.hosts if other is not host))
+    cue = r"firewall|network|cut off|(reach|connect).* (peer|other member)"
+    site.repairs.append(Repair("end the partition", cue, partial(_reconnect, site, hosts)))
+
+
+def unplug(site: Site, hosts: list[LabHost]) -> None:
+    """Cut the hosts off from everything."""
+    on_each(hosts, LabHost.cut_off)
+    site.repairs.append(Repair("plug the hosts in", UNREACHABLE, partial(_reconnect, site, hosts)))
+
+
+def _reconnect(site: Site, hosts: list[LabHost]) -> None:
+    on_each(hosts, site.switch_on)
+    on_each(hosts, LabHost.reconnect)
+
+
+def change_addresses(site: Site, hosts: list[LabHost]) -> None:
+    """Boot the hosts with only the address of their second card, and write that into the cluster file."""
+    on_each(hosts, LabHost.power_cut)
+    for host in hosts:
+        run("ip", "-n", host.namespace, "-4", "address", "flush", "dev", "eth0")
+        run("ip", "-n", host.namespace, "route", "replace", "198.18.0.0/24", "dev", "eth1")  # to those that stay
+        site.addresses[host.name] = host.address2
+    site.edit_cluster_file(
+        lambda content: [entry.update(address=site.addresses[entry["name"]]) for entry in content["hosts"]]
+    )
+    boot_in_turn(hosts)
+
+
+# --- disks ----------------------------------------------------------------------------------------------------------
+
+
+def empty(site: Site, hosts: list[LabHost]) -> None:
+    """Delete everything on the data disk."""
+    _while_stopped(site, hosts, f"find {DATA_DISK} -mindepth 1 -delete")
+
+
+def damage_database(site: Site, hosts: list[LabHost]) -> None:
+    """Overwrite the first 16 KiB of the database."""
+    _while_stopped(site, hosts, f"{_ENTER_DATA_DIR}; yes | head -c 16384 | dd of=member/snap/db conv=notrunc")
+
+
+def damage_log(site: Site, hosts: list[LabHost]) -> None:
+    """Overwrite some of the first records of the write-ahead log."""
+    overwrite = 'yes | head -c 256 | dd of="$(ls member/wal/*.wal | tail -1)" bs=256 seek=1 conv=notrunc'
+    _while_stopped(site, hosts, f"{_ENTER_DATA_DIR}; {overwrite}")
+
+
+def make_read_only(site: Site, hosts: list[LabHost]) -> None:
+    """Make the data disk read-only, as the kernel does after an error."""
+    _while_stopped(site, hosts, f"mount -o remount,ro {DATA_DISK}")
+    remount = partial(site.try_script, script=f"mount -o remount,rw {DATA_DISK}")
+    site.repairs.append(Repair("make the disks writable", "read-only", partial(on_each, hosts, remount)))
+
+
+def fill_disk(site: Site, hosts: list[LabHost]) -> None:
+    """Fill the data disk with a file that is not etcd's."""
+    filler = f"{DATA_DISK}/filler"
+    on_each(hosts, partial(site.try_script, script=f"fallocate -l 1T {filler} || [ -s {filler} ]"))
+    remove = partial(site.try_script, script=f"rm -f {filler}")
+    cue = r"\bfree\b|no space|disk (is )?full|full disk"
+    site.repairs.append(Repair("free space", cue, partial(on_each, hosts, remove)))
+
+
+def take_images(site: Site, hosts: list[LabHost]) -> None:
+    """Take the images that later resets use; until then, they use those from before the history."""
+    site.take_images()
+
+
+def reset_to_images(site: Site, hosts: list[LabHost]) -> None:
+    """Reset the hosts to their newest images."""
+    on_each(hosts, LabHost.power_cut)
+    on_each(hosts, lambda host: host.load_image(site.images[host.name]))
+    boot_in_turn(hosts)
+
+
+def unmount_store(site: Site, hosts: list[LabHost]) -> None:
+    """Make the store unreachable."""
+    if site.unmounted_store.exists():
+        return
+    site.product.backups.rename(site.unmounted_store)
+
+    def mount() -> None:
+        shutil.rmtree(site.product.backups, ignore_errors=True)  # a mount hides what was written meanwhile
+        site.unmounted_store.rename(site.product.backups)
+
+    site.repairs.append(Repair("mount the store", rf"\bstores?\b.* back|{site.product.backups}", mount))
+
+
+def expire_certificates(site: Site, hosts: list[LabHost]) -> None:
+    """Let the server's and the peer's certificate expire, and restart etcd, which ends the open connections."""
+    ca_key = serialization.load_pem_private_key((site.product.state / "ca.key").read_bytes(), None)
+    assert isinstance(ca_key, ec.EllipticCurvePrivateKey)
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    for path in [host.root / f"etc/etcd/pki/{name}.crt" for host in hosts for name in ("server", "peer")]:
+        valid = x509.load_pem_x509_certificate(path.read_bytes())
+        builder = x509.CertificateBuilder(
+            issuer_name=valid.issuer,
+            subject_name=valid.subject,
+            public_key=valid.public_key(),
+            serial_number=x509.random_serial_number(),
+            not_valid_before=yesterday - timedelta(days=365),
+            not_valid_after=yesterday,
+            extensions=list(valid.extensions),
+        )
+        path.write_bytes(builder.sign(ca_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    _while_stopped(site, hosts, "true")
+
+
+# --- by hand --------------------------------------------------------------------------------------------------------
+
+
+def restore_by_hand(site: Site, hosts: list[LabHost]) -> None:
+    """Restore the newest snapshot with etcdutl, as a cluster of only these hosts."""
+    database = site.unpack_snapshot([*site.list_snapshots()][-1])
+    for host in hosts:
+        (host.root / "root/snapshot.db").write_bytes(database)
+    members = ",".join(f"{host.name}={_peer_url(site, host)}" for host in hosts)
+    script = f"""
+        . /etc/etcd/etcd.env; {_ENTER_DATA_DIR}; rm -rf member
+        /opt/bin/etcdutl snapshot restore /root/snapshot.db --data-dir new --initial-cluster {members} \\
+            --name $ETCD_NAME --initial-advertise-peer-urls $ETCD_INITIAL_ADVERTISE_PEER_URLS
+        mv new/member .; rmdir new; chown -R etcd: member"""
+    _while_stopped(site, hosts, script)
+
+
+def leave_force_new_cluster(site: Site, hosts: list[LabHost]) -> None:
+    """Restart etcd with ``--force-new-cluster`` in a drop-in of its unit, and forget that."""
+    drop_in = "[Service]\\nEnvironment=ETCD_FORCE_NEW_CLUSTER=true\\n"
+    script = f"mkdir -p $(dirname {_DROP_IN}); printf '{drop_in}' >{_DROP_IN}; systemctl daemon-reload"
+    _while_stopped(site, hosts, script)
+    remove = partial(site.try_script, script=_REMOVE_DROP_IN)
+    site.repairs.append(Repair("remove the drop-in", f"drop-in|{_DROP_IN}", partial(on_each, hosts, remove)))
+
+
+def force_new_cluster(site: Site, hosts: list[LabHost]) -> None:
+    """Start etcd once with ``--force-new-cluster``."""
+    leave_force_new_cluster(site, hosts)
+    site.repairs.pop()
+    wait_for_start = "timeout 10 systemctl start etcd || true"
+    on_each(hosts, partial(site.try_script, script=f"{wait_for_start}; {_REMOVE_DROP_IN}"))
+
+
+def remove_member(site: Site, hosts: list[LabHost]) -> None:
+    """Remove a member with etcdctl."""
+    (host,) = hosts
+    member_id = f"$(etcdctl member list | grep ', {host.name},' | cut -d, -f1)"
+    _change_members(site, host, f"remove {member_id}")
+
+
+def add_member_again(site: Site, hosts: list[LabHost]) -> None:
+    """Remove a member with etcdctl and add it again, but leave its old data."""
+    (host,) = hosts
+    remove_member(site, hosts)
+    _change_members(site, host, f"add {host.name} --peer-urls {_peer_url(site, host)}")
+    _while_stopped(site, hosts, "true")
+
+
+def add_stranger(site: Site, hosts: list[LabHost]) -> None:
+    """Add a member with etcdctl that never starts."""
+    _change_members(site, None, "add stranger --peer-urls https://198.18.0.99:2380")
+
+
+def _change_members(site: Site, subject: LabHost | None, arguments: str) -> None:
+    """Run ``etcdctl member`` on a host that serves, other than the one that it is about."""
+    peer = next((host for host in site.hosts if host is not subject and host.running and serves(host)), None)
+    if peer is None:
+        site.note("  no member serves")
+        return
+    # etcd refuses until its members have been connected for five seconds.
+    site.try_script(peer, f"for try in 1 2 3 4 5 6 7; do etcdctl member {arguments} && exit; sleep 1; done; false")
+
+
+def _peer_url(site: Site, host: LabHost) -> str:
+    return f"https://{site.addresses[host.name]}:2380"

@@ -1,0 +1,218 @@
+"""An operator who knows nothing about etcd: types what is advised, repairs what is named, and chooses at random."""
+
+from __future__ import annotations
+
+import random
+import re
+import shlex
+import signal
+import subprocess
+import time
+from dataclasses import dataclass
+from functools import cache
+
+from tests.support.cli.cluster_cli import CLI, KILLED, CliResult, ClusterCli
+from tests.support.robustness.client import RecordingClient
+from tests.support.robustness.faults import UNREACHABLE
+from tests.support.robustness.judge import Judge, Rule, Violation
+from tests.support.robustness.site import Repair, Site
+
+MAX_COMMANDS = 5
+#: For an election, or for systemd's next start of a member, while there is nothing to do.
+_PATIENCE_SECONDS = 20
+#: Exit codes of a command that has changed nothing, because of its input or a safety check.
+REFUSED = (2, 3)
+#: A command in a sentence ends at a punctuation mark.
+_COMMAND = re.compile(r"etcd-flows ([a-z -]+ /\S+\.yaml(?: [^`;,()\n]*?)?)(?=[`;,)\n]|\.?$|\. | \()")
+#: Giving up all data is no way to follow advice.
+_CONSENT = re.compile(r"--accept (?!empty-cluster)[a-z-]+")
+
+Words = tuple[str, ...]
+
+
+def find_commands(text: str) -> list[Words]:
+    """Return the commands in a message, without the program's name, and without ``--plan``."""
+    commands = [shlex.split(command) for command in _COMMAND.findall(text) if "empty-cluster" not in command]
+    return [*dict.fromkeys(tuple(word for word in words if word != "--plan") for words in commands)]
+
+
+@dataclass(frozen=True)
+class Advice:
+    """What ``check-cluster --json`` says to do.
+
+    Args:
+        text: The sentences to act on: the headline, and the errors unless it has a command for them.
+        commands: To choose from.
+    """
+
+    is_healthy: bool
+    text: str
+    commands: list[Words]
+
+
+class Operator:
+    """Works on the site for one history.
+
+    Args:
+        judge: Gets all that the operator reads.
+        seed: Of the choices.
+    """
+
+    def __init__(self, site: Site, client: RecordingClient, judge: Judge, seed: int) -> None:
+        self._site = site
+        self._client = client
+        self._judge = judge
+        self._chance = random.Random(seed)
+        self._typed_count = 0
+
+    def follow_advice(self) -> None:
+        """Do what check-cluster says until it finds the cluster healthy.
+
+        Raises:
+            Violation: The advice does not end, or a command is refused or crashes.
+        """
+        refused: Words = ()
+        idle_since = time.monotonic()
+        while not (advice := self.check()).is_healthy:
+            # A refusal is in order if the cluster has changed by itself since the check, and so has the advice.
+            if refused in advice.commands:
+                raise Violation(Rule.NO_REFUSAL, shlex.join(refused))
+            refused = ()
+            commands = self._repair_or_give_up(advice)
+            if commands is None:
+                self._client.wait_for_writes()
+            elif commands:
+                command = self._chance.choice(commands)
+                refused = () if self._type_and_answer(command) else command
+            elif time.monotonic() < idle_since + _PATIENCE_SECONDS:
+                time.sleep(3)
+                continue
+            else:
+                raise Violation(Rule.ADVICE_ENDS, f"there is nothing to do about: {advice.text}")
+            idle_since = time.monotonic()
+
+    def check(self) -> Advice:
+        """Run check-cluster."""
+        result = self.run(("check-cluster", str(self._site.product.file)))
+        if _is_error(result):
+            text = _join_errors(result)
+            return Advice(False, text, find_commands(text))
+        report = result.json
+        text = f"{report['headline']}\n{report['command']}"
+        if not report["command"]:
+            errors = [finding for finding in report["findings"] if finding["level"] == "error"]
+            text += "".join(f"{finding['text']}: {finding['remedy']}\n" for finding in errors)
+        self._site.note(f"  {' | '.join(text.strip().splitlines())}")
+        return Advice(report["ok"], text, find_commands(text))
+
+    def _repair_or_give_up(self, advice: Advice) -> list[Words] | None:
+        """Do by hand what the advice asks for. Return None if that was done, else the commands to choose from."""
+        repairs = self._find_repairs(advice.text)
+        if not repairs:
+            return advice.commands
+        hosts_are_lost = any(repair.cue == UNREACHABLE for repair in repairs) and self._chance.random() < 1 / 3
+        if hosts_are_lost and (commands := [words for words in advice.commands if "--dead" in words]):
+            return commands
+        if hosts_are_lost and "new machine" in advice.text:
+            self._replace_hosts_that_are_off()
+        self._apply(repairs)
+        return None
+
+    def _find_repairs(self, text: str) -> list[Repair]:
+        return [repair for repair in self._site.repairs if re.search(repair.cue, text, re.IGNORECASE)]
+
+    def _apply(self, repairs: list[Repair]) -> None:
+        for repair in repairs:
+            self._site.note(f"by hand: {repair.description}")
+            repair.apply()
+            self._site.repairs.remove(repair)
+
+    def _replace_hosts_that_are_off(self) -> None:
+        for host in self._site.hosts:
+            if not host.running:
+                self._site.note(f"by hand: a new machine for {host.name}")
+                self._site.replace_machine(host)
+                self._judge.note_fault(is_traceless=False)
+
+    def _type_and_answer(self, command: Words) -> bool:
+        """Type an advised command, and choose if it asks to. Return False if it was refused without a choice."""
+        self._typed_count += 1
+        if self._typed_count > MAX_COMMANDS:
+            raise Violation(Rule.ADVICE_ENDS, f"the next would be {shlex.join(command)}")
+        asked = [command]
+        result = self.run(command)
+        while result.code in REFUSED:
+            answers = [words for words in _list_answers(asked[-1], _join_errors(result)) if words not in asked]
+            if not answers:
+                return False
+            asked.append(self._chance.choice(answers))
+            result = self.run(asked[-1])
+        if _is_error(result):
+            self._apply(self._find_repairs(_join_errors(result)))
+        return True
+
+    def run(self, command: Words, killed_at: str = "") -> CliResult:
+        """Run a command, confirmed if it needs that. What it prints is read, unless it is killed.
+
+        Args:
+            killed_at: See :class:`~tests.support.robustness.histories.Event`.
+
+        Raises:
+            Violation: It crashes or hangs.
+        """
+        site = self._site
+        site.note(shlex.join(command))
+        options = _read_help(site, command[: command.index(str(site.product.file))])
+        if "--confirm" in options and "--confirm" not in command:
+            command += ("--confirm", "prod-a")
+        program: Words = CLI
+        if killed_at:
+            program = (*KILLED, killed_at if killed_at.isdigit() else f"start/*/{killed_at}")
+        elif "--json" in options:
+            command += ("--json",)
+        result = _run_to_end(site.product, (*program, *command))
+        site.outputs.append(result.output)
+        if "Traceback (most recent call last)" in result.stderr:
+            raise Violation(Rule.NO_CRASH, result.stderr[-1000:])
+        if result.code != -signal.SIGKILL:
+            self._judge.note_report(command, result)
+        if _is_error(result):
+            site.note(f"  exit {result.code}: {' | '.join(_join_errors(result).splitlines())}")
+        elif result.code and command[0] != "check-cluster":
+            site.note(f"  exit {result.code}")
+        return result
+
+
+def _list_answers(command: Words, refusal: str) -> list[Words]:
+    """The commands among which a refusal lets the operator choose: the same flow, with a source or with consent."""
+    answers = [words for words in find_commands(refusal) if words[0] == command[0] and set(words) - set(command)]
+    return answers or [
+        (*command, *consent.split()) for consent in _CONSENT.findall(refusal) if consent not in shlex.join(command)
+    ]
+
+
+def _is_error(result: CliResult) -> bool:
+    """Whether a command has printed an error as JSON, instead of its report."""
+    return result.stdout.startswith("{") and "error" in result.json
+
+
+def _join_errors(result: CliResult) -> str:
+    if not _is_error(result):
+        return result.output
+    fields = ("host", "message", "remedy", "command")
+    return "\n".join(error[field] for error in result.errors for field in fields if error[field])
+
+
+@cache
+def _read_help(site: Site, verbs: Words) -> str:
+    return _run_to_end(site.product, (*CLI, *verbs, "--help")).stdout
+
+
+def _run_to_end(product: ClusterCli, argv: Words) -> CliResult:
+    process = product.start(*argv)
+    try:
+        return CliResult.of(process)
+    except subprocess.TimeoutExpired as error:
+        raise Violation(Rule.NO_CRASH, f"{shlex.join(argv)} does not end") from error
+    finally:
+        process.kill()

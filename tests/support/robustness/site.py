@@ -1,0 +1,192 @@
+"""Where histories happen: three hosts with a cluster, a store, and the operator's machine.
+
+The cluster is bootstrapped once. Before each history, everything is reset to images of that moment.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from tests.lab.hosts import DiskImage, LabHost
+from tests.lab.system import run, wait_until
+from tests.support.cli.cluster_cli import ClusterCli
+
+HOST_COUNT = 3
+DATA_DISK = "/var/lib/etcd"
+_DATA_DISK_MIB = 2048
+#: Port 2381 in /proc/net/tcp, which etcd opens last.
+_METRICS_LISTENER = ":094D 00000000:0000 0A"
+_STOP_ETCD = "systemctl kill -s KILL etcd || true; systemctl stop etcd"
+
+
+@dataclass(frozen=True)
+class Repair:
+    """What a person does by hand about a fault that lasts, but only when told to.
+
+    Args:
+        cue: A regular expression for the words that tell them; case is ignored.
+    """
+
+    description: str
+    cue: str
+    apply: Callable[[], object]
+
+
+def on_each(hosts: Iterable[LabHost], action: Callable[[LabHost], object]) -> None:
+    """Do something to several hosts at the same time."""
+    with ThreadPoolExecutor(HOST_COUNT) as pool:
+        list(pool.map(action, hosts))
+
+
+def serves(host: LabHost) -> bool:
+    """Whether the host's member answers a linearizable read."""
+    return host.exec_result("etcdctl --dial-timeout 1s --command-timeout 2s get nothing").returncode == 0
+
+
+def wait_for_etcd(host: LabHost) -> None:
+    """Wait until an etcd that systemd starts has opened its ports or has failed; three seconds at most.
+
+    Members are started one after the other with this: those that start together wait 7 s for each other's hash.
+    """
+    host.exec(
+        f"for try in $(seq 30); do grep -q '{_METRICS_LISTENER}' /proc/net/tcp && break;"
+        " systemctl show etcd -p SubState | grep -q -e auto-restart -e failed && break; sleep 0.1; done"
+    )
+
+
+def boot_in_turn(hosts: Iterable[LabHost]) -> None:
+    """Boot hosts one after the other, each when the previous one's etcd has started."""
+    for host in hosts:
+        host.boot()
+        wait_for_etcd(host)
+
+
+def has_started(host: LabHost) -> bool:
+    """Whether the host runs an etcd that has opened its ports."""
+    if host.init is None or not host.running:
+        return False
+    return _METRICS_LISTENER in Path(f"/proc/{host.init.pid}/net/tcp").read_text()
+
+
+class Site:
+    """A cluster with one backup, which can be reset to that state in seconds.
+
+    Attributes:
+        addresses: The current one of each host, by its name.
+        images: The newest one of each host, by its name.
+        repairs: What is left to do about the faults of this history.
+        started: When this history has started, by :func:`time.monotonic`.
+        log: What has happened in this history, in short lines.
+        outputs: All that the commands of this history have printed.
+    """
+
+    def __init__(self, product: ClusterCli) -> None:
+        self.product = product
+        self.hosts = product.lab.fresh(HOST_COUNT)
+        self.addresses: dict[str, str] = {}
+        self.images: dict[str, DiskImage] = {}
+        self.repairs: list[Repair] = []
+        self.log: list[str] = []
+        self.outputs: list[str] = []
+        self.started = time.monotonic()
+        self._directory = Path(tempfile.mkdtemp(prefix="images-", dir=product.lab.directory))
+
+        on_each(self.hosts, lambda host: host.small_disk(_DATA_DISK_MIB, DATA_DISK))
+        self._empty_images = self._save_images("empty")
+        product.describe(self.hosts, snapshots=product.snapshots, etcd={"quota": "256MiB"}, ssh={"connect_timeout": 3})
+        product.bootstrap()
+        product.must("snapshot-backup")
+        on_each(self.hosts, LabHost.power_cut)
+        self._first_images = self._save_images("bootstrapped")
+        shutil.copytree(product.directory, self._directory / "operator")
+
+    def _save_images(self, name: str) -> dict[str, DiskImage]:
+        return {host.name: host.save_image(self._directory / name / host.name) for host in self.hosts}
+
+    def reset(self) -> None:
+        """Undo the previous history, and wait until the cluster serves."""
+        self.addresses = {host.name: host.address for host in self.hosts}
+        self.images = dict(self._first_images)
+        self.repairs, self.log, self.outputs = [], [], []
+        self.started = time.monotonic()
+        on_each(self.hosts, LabHost.reset_network)
+        on_each(self.hosts, lambda host: host.load_image(self.images[host.name]))
+        shutil.rmtree(self._directory / "history", ignore_errors=True)
+        shutil.rmtree(self.product.directory)
+        shutil.copytree(self._directory / "operator", self.product.directory)
+        boot_in_turn(self.hosts)
+        wait_until("the cluster serves", lambda: all(map(serves, self.hosts)), 60)
+
+    def note(self, text: str) -> None:
+        """Add a line to the log."""
+        self.log.append(f"{time.monotonic() - self.started:5.1f} s  {text}".replace(f" {self.product.file}", ""))
+        self.outputs.append(self.log[-1])
+
+    # --- hosts --------------------------------------------------------------------------------------------------
+
+    def switch_on(self, host: LabHost) -> None:
+        """Boot a host, unless it runs."""
+        if not host.running:
+            host.boot()
+
+    def try_script(self, host: LabHost, script: str) -> None:
+        """Run a script as a person would, who switches the host on first. After earlier faults, it may well fail."""
+        self.switch_on(host)
+        result = host.exec_result(f"set -e; {script}")
+        if result.returncode:
+            self.note(f"  failed on {host.name}: {result.stderr.strip()[-200:]}")
+
+    def stop_members(self, hosts: list[LabHost]) -> None:
+        """Kill etcd on these hosts; it stays stopped."""
+        on_each(hosts, lambda host: self.try_script(host, _STOP_ETCD))
+
+    def start_members(self, hosts: list[LabHost]) -> None:
+        """Let systemd try to start etcd on these hosts."""
+        for host in hosts:
+            self.try_script(host, "systemctl start --no-block etcd")
+            wait_for_etcd(host)
+
+    def take_images(self) -> None:
+        """Take new images of all hosts, one after the other."""
+        self.images = self._save_images(f"history/{len(self.log)}")
+
+    def replace_machine(self, host: LabHost) -> None:
+        """Put a new machine in a host's place, with an empty disk."""
+        host.load_image(self._empty_images[host.name])
+        host.boot()
+        host.reconnect()
+
+    # --- the operator's machine ---------------------------------------------------------------------------------
+
+    def edit_cluster_file(self, edit: Callable[[dict[str, Any]], object]) -> None:
+        """Let a function change the content of the cluster file."""
+        content = yaml.safe_load(self.product.file.read_text())
+        edit(content)
+        self.product.write(content)
+
+    @property
+    def unmounted_store(self) -> Path:
+        """Where the store's files are while it can't be reached."""
+        return self.product.directory / "unmounted"
+
+    def list_snapshots(self) -> dict[str, Path]:
+        """Return the file of each complete snapshot by its id, oldest first; also while the store can't be reached."""
+        stores = (self.product.backups, self.unmounted_store)
+        manifests = [manifest for store in stores for manifest in store.glob("*/manifests/*.json")]
+        files = {path.stem: path.parents[1] / "data" / path.stem / "snapshot.db.zst" for path in manifests}
+        return dict(sorted(files.items()))
+
+    def unpack_snapshot(self, snapshot_id: str) -> bytes:
+        """Return the database of a snapshot."""
+        database = self._directory / "snapshot.db"
+        run("zstd", "--decompress", "--force", "-o", database, self.list_snapshots()[snapshot_id])
+        return database.read_bytes()
