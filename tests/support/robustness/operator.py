@@ -98,12 +98,14 @@ class Operator:
             text = _join_errors(result)
             return Advice(False, text, find_commands(text))
         report = result.json
-        text = f"{report['headline']}\n{report['command']}"
+        text = f"{report['headline']}\n"
         if not report["command"]:
             errors = [finding for finding in report["findings"] if finding["level"] == "error"]
             text += "".join(f"{finding['text']}: {finding['remedy']}\n" for finding in errors)
-        self._site.note(f"  {' | '.join(text.strip().splitlines())}")
-        return Advice(report["ok"], text, find_commands(text))
+        self._site.note(f"  {' | '.join(text.splitlines())}")
+        # Other findings have their command only in their remedy.
+        commands = find_commands("\n".join([report["command"], *report["alternatives"]])) or find_commands(text)
+        return Advice(report["ok"], text, [words for words in commands if words[0] != "check-cluster"])
 
     def _repair_or_give_up(self, advice: Advice) -> list[Words] | None:
         """Do by hand what the advice asks for. Return None if that was done, else the commands to choose from."""
@@ -146,6 +148,8 @@ class Operator:
             if not answers:
                 return False
             asked.append(self._chance.choice(answers))
+            if "old-members-off" in asked[-1]:
+                self._replace_hosts_that_are_off()
             result = self.run(asked[-1])
         if _is_error(result):
             self._apply(self._find_repairs(_join_errors(result)))

@@ -49,7 +49,7 @@ def replay_history(site: Site, history: History, seed: int) -> Violation | None:
 def _run_flow(site: Site, operator: Operator, judge: Judge, event: Event, kind: FlowKind) -> None:
     """Run a flow as an event. It may be refused or fail: nobody has said that it fits the cluster's state."""
     if not kind.words:
-        for command in operator.check().commands[-1:]:
+        for command in operator.check().commands[:1]:
             operator.run(command, event.killed_at)
         return
     previous_file = site.product.file.read_text()
