@@ -18,7 +18,7 @@ from tasks.cluster.fault_advice import (
     with_quorum_prefix,
 )
 from tasks.cluster.faults import find_failing_members, find_stalled_members, has_never_served, usable_timelines
-from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, from_data_dir_args
+from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, dead_host_args, from_data_dir_args
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import ClusterView
 from tasks.output.units import format_age, plural
@@ -214,7 +214,7 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
             "Then restore the data of a member that has the right values."
         )
         source = from_data_dir_args(source_member, state.facts[source_member].data_dir.path)
-        arguments = (*source, *_dead_host_args(state.unreachable_hosts), "--accept", Override.CORRUPT, "--plan")
+        arguments = (*source, *dead_host_args(state.unreachable_hosts), "--accept", Override.CORRUPT, "--plan")
         return Advice("fix", headline, cluster.command("disaster-restore", *arguments), names)
     full_members = tuple(
         name
@@ -272,7 +272,7 @@ def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
     )
     alternatives: tuple[str, ...] = ()
     if rules.can_skip_unreachable_hosts(state.observed._replace(store=((1, 1),))):
-        alternatives = (cluster.command("disaster-restore", *_dead_host_args(unreachable), "--plan"),)
+        alternatives = (cluster.command("disaster-restore", *dead_host_args(unreachable), "--plan"),)
         headline += f" Only if that is impossible, run: {alternatives[0]}"
     return Advice("respond", with_quorum_prefix(state, headline), members=unreachable, alternatives=alternatives)
 
@@ -390,10 +390,6 @@ def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
         command = cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--plan")
         return Advice("restore", headline, command, without_data)
     return Advice("restore", f"QUORUM LOST: {headline}", restore, without_data)
-
-
-def _dead_host_args(names: Iterable[str]) -> list[str]:
-    return [word for name in names for word in ("--dead", name)]
 
 
 def _describe_newest_backup(backup: NewestBackup | None) -> str:

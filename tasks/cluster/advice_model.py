@@ -19,6 +19,7 @@ AdvisedAction = Literal[
     "respond",  # hosts have to be brought back
     "replace",
     "restore",
+    "choose",  # between the cluster's data and data that it lacks; the commands are the alternatives
     "bootstrap",
 ]
 

@@ -9,7 +9,7 @@ from statistics import mode
 
 from tasks.cluster import faults
 from tasks.cluster.advice_model import Advice
-from tasks.cluster.state import ClusterState, from_data_dir_args
+from tasks.cluster.state import ClusterState, dead_host_args, from_data_dir_args
 from tasks.findings import Finding
 from tasks.output.units import format_age
 
@@ -43,23 +43,30 @@ def _advise_on_two_clusters(state: ClusterState) -> Advice | None:
     names = faults.find_separate_members(state)
     if not names or state.quorum is None:
         return None
-    name, majority = names[0], ", ".join(state.quorum.healthy)
-    restore = _restore_command(state, name)
-    headline = (
-        f"TWO CLUSTERS serve clients: {majority}; and {', '.join(names)}. Each may have writes that the other lacks. "
-        f"To keep the data of {name}: {restore}. To keep that of {majority}, "
+    name, others = names[0], state.quorum.healthy
+    sides = "; and ".join(
+        f"{', '.join(side)} (revision {state.statuses[side[0]].revision})" for side in (others, names)
     )
-    if state.damaged:  # too few members have valid data to rebuild one from
-        source = next((other for other in state.quorum.healthy if other not in state.damaged), state.quorum.healthy[0])
-        return Advice("restore", f"{headline}restore it.", _restore_command(state, source), names, (restore,))
+    headline = f"TWO CLUSTERS serve clients: {sides}. Each may have writes that the other lacks."
+    if state.unreachable_hosts:
+        headline += f" First bring {', '.join(state.unreachable_hosts)} back, if possible."
+    if 2 * len({*others} - {*state.damaged}) <= len(state.cluster.hosts):  # too few to rebuild a member from
+        sources = [host for host, facts in state.facts.items() if facts.data_dir.has_wal and host not in state.damaged]
+        restores = tuple(_restore_command(state, source) for source in sources)
+        headline += f" Choose the data to keep: {'; or '.join(restores)}"
+        return Advice("choose", headline, members=(*others, *names), alternatives=restores)
+    restore = _restore_command(state, name)
+    headline += (
+        f" To keep the data of {name}: {restore}. To keep that of {', '.join(others)}, rebuild {name}; its data stays "
+        "on its host."
+    )
     flow = "replace-member" if name in state.quorum.membership_by_host else "add-member"
-    command = state.cluster.member_change_command(flow, name)
-    return Advice("replace", f"{headline}rebuild {name}; its data stays on its host.", command, names, (restore,))
+    return Advice("replace", headline, state.cluster.member_change_command(flow, name), names, (restore,))
 
 
 def _restore_command(state: ClusterState, name: str) -> str:
     source = from_data_dir_args(name, state.facts[name].data_dir.path)
-    return state.cluster.command("disaster-restore", *source, "--plan")
+    return state.cluster.command("disaster-restore", *source, *dead_host_args(state.unreachable_hosts), "--plan")
 
 
 def _advise_on_disks(state: ClusterState) -> Advice | None:

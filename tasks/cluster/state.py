@@ -164,6 +164,11 @@ def from_data_dir_args(host: str, path: str) -> tuple[str, str]:
     return "--from-data-dir", f"{host}:{path}"
 
 
+def dead_host_args(names: Iterable[str]) -> list[str]:
+    """The options of disaster-restore that give up these hosts."""
+    return [word for name in names for word in ("--dead", name)]
+
+
 def unmanaged_timeline_number(host_facts: Iterable[HostFacts]) -> int:
     """Number that stands for data without a timeline: if an adoption was interrupted, that of the adopted timeline."""
     timelines = (get_data_dir_timeline(directory) for facts in host_facts for directory in facts.data_dir.all)
@@ -231,11 +236,12 @@ def _trust_quorum(hosts: list[HostTimelineState], quorum: Quorum, corrupt: Colle
     """Correct what the hosts' files say by what the quorum shows: its members run one timeline, and it lists the
     voters.
 
-    The files are wrong if someone has rebuilt a member by hand.
+    The files are wrong if someone has rebuilt a member by hand. A minority of the hosts is not trusted: it may be an
+    emptied member that has formed a cluster of its own.
     """
     serving = [host for host in hosts if host.name in quorum.healthy and host.name not in corrupt]
     numbers = [host.etcd for host in serving if host.etcd] or [host.runs for host in serving if host.runs]
-    if not numbers:
+    if not numbers or 2 * len(quorum.healthy) <= len(hosts):
         return hosts
     recorded_numbers = [number for number in numbers if number != UNMANAGED_TIMELINE]
     number = max(multimode(recorded_numbers or numbers))

@@ -47,11 +47,14 @@ def check_host_reachable(state: ClusterState, host: Host) -> None:
 
 
 def disk_space_errors(host: Host, facts: HostFacts, needed_bytes: int, purpose: str) -> list[Refused]:
-    """Return an error if a member's disk has too little free space for its new data.
+    """Return an error if a member's disk is read-only, or has too little free space for its new data.
 
     Args:
         purpose: What the space is needed for; the message has it in parentheses.
     """
+    if facts.data_dir.read_only:
+        message = f"the filesystem of {host.paths.data_dir} is read-only"
+        return [Refused(message, host=host.name, remedy="check the disk (`dmesg`), and mount it read-write")]
     free_bytes = facts.data_dir.free_bytes
     if free_bytes is None or free_bytes >= needed_bytes:
         return []

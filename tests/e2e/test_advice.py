@@ -106,6 +106,8 @@ def test_without_a_read_there_is_no_quorum_and_the_connection_comes_first(trio: 
         report = check(trio)
         assert (report["action"], report["command"]) == ("connect", "")
         assert report["headline"].startswith("QUORUM LOST: Members are cut off from each other")
+        refused = trio.product.run("replace-member", emptied.name, "--confirm", "prod-a")
+        assert (refused.code, "etcd-flows replace-member" in refused.output) == (3, False), refused.output
     finally:
         cut.reconnect()
     wait_until("a quorum", lambda: all(h.exec_result("etcdctl get x").returncode == 0 for h in (first, cut)), 90)
@@ -140,8 +142,30 @@ def test_a_read_only_filesystem_is_named_before_etcd_is_started(trio: RunningClu
     assert (report["action"], report["members"]) == ("disk", [host.name])
     table = trio.product.run("check-cluster", as_json=False).stdout
     assert "all hosts" not in next(line for line in table.splitlines() if "etcd is inactive" in line)
+    assert trio.product.run("replace-member", host.name, "--confirm", "prod-a").code == 3
     host.exec("mount -o remount,rw /var/lib/etcd")
     assert follow_advice(trio) == ["bootstrap-cluster"]
+
+
+def test_a_member_that_hangs_is_waited_for_once_and_then_replaced(trio: RunningCluster) -> None:
+    host = trio.others(trio.leader())[0]
+    host.exec("kill -STOP $(pidof etcd)")
+    report = check(trio)
+    assert (report["action"], report["members"]) == ("repair", [host.name])
+    assert trio.product.type(report["command"]).code == 1
+    assert follow_advice(trio) == ["replace-member"]
+
+
+def test_a_full_disk_is_named_instead_of_the_data(trio: RunningCluster) -> None:
+    host = trio.hosts[2]
+    host.exec("systemctl stop etcd; cd /var/lib/etcd; rm -f */member/wal/*.tmp")
+    host.exec("cd /var/lib/etcd; fallocate -l $(($(df -B1 --output=avail . | tail -n 1) - 1000000)) filler")
+    host.exec("systemctl start --no-block etcd")
+    wait_for_crash_loop(host)
+    assert check(trio)["action"] == "disk"
+    host.exec("rm /var/lib/etcd/filler")
+    wait_until("etcd serves", lambda: host.exec_result("etcdctl get x").returncode == 0, 60)
+    assert follow_advice(trio) == []
 
 
 def test_force_new_cluster_in_a_drop_in_has_to_be_deleted_before_any_restart(trio: RunningCluster) -> None:
@@ -165,7 +189,7 @@ def test_two_clusters_that_both_serve_get_one_command_and_one_alternative(trio: 
         " mv /root/alone/member .; chown -R etcd: .; systemctl start etcd"
     )
     report = check(trio)
-    assert report["headline"].startswith("TWO CLUSTERS serve clients: etcd-01, etcd-03; and etcd-02.")
+    assert report["headline"].startswith("TWO CLUSTERS serve clients: etcd-01, etcd-03 (revision")
     assert [f"--from-data-dir {host.name}:{directory}" in command for command in report["alternatives"]] == [True]
     assert follow_advice(trio) == ["replace-member"]
 

@@ -60,6 +60,7 @@ REPLACE = "replace-member prod-a etcd-03 --confirm prod-a"
         ("runs runs damaged", None, "replace", REPLACE),
         ("runs runs corrupt", None, "replace", REPLACE),
         ("runs runs alone", None, "replace", REPLACE),
+        ("alone alone stopped", None, "choose", ""),
         ("runs runs restarting", None, "start", BOOTSTRAP),
         ("runs runs read-only", None, "disk", BOOTSTRAP),
         ("runs runs stalled", None, "repair", BOOTSTRAP),
@@ -227,4 +228,4 @@ def check_advice(state: ClusterState, conditions: Sequence[str]) -> None:
         assert "disaster-restore" not in next_step.command, (conditions, next_step.text)
     if not state.views:
         assert "still serve" not in next_step.text, (conditions, next_step.text)
-    assert next_step.command or next_step.action in ("none", "fix", "respond"), (conditions, next_step)
+    assert next_step.command or next_step.action in ("none", "fix", "respond", "choose"), (conditions, next_step)
