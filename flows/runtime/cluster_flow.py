@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from flows.declarations.options import FlowOptions
 from flows.runtime.load import load_flow_cluster
+from tasks.cluster.failed_runs import noting_refusal
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.output.artifacts import publish_blocks
@@ -59,7 +60,8 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
-                report = self.function(loaded_cluster, options)
+                with noting_refusal(loaded_cluster, self.options_class.flow.name):
+                    report = self.function(loaded_cluster, options)
                 self._publish_report(loaded_cluster, report)
                 if report.exit_code:
                     raise FlowFailed(report)

@@ -11,7 +11,8 @@ from tasks.checks.renewal import advise_renewal, read_next_rotation_stage
 from tasks.cluster.advice import advise_from_endpoints
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.facts import gather_facts
-from tasks.cluster.failed_runs import forget_failed_runs
+from tasks.cluster.failed_runs import forget_failed_runs, note_advised_flow
+from tasks.cluster.fault_advice import with_last_failure
 from tasks.cluster.inspect import advise_from_live_state, inspect_members
 from tasks.cluster.member_status import attribute_corrupt_alarms, hosts_with_running_member
 from tasks.cluster.state import ClusterState
@@ -99,6 +100,9 @@ def _inspect_hosts(cluster: Cluster) -> HealthInspection:
     state = inspect_members(cluster, facts, host_errors, views)
     expiries = {name: host_cert_expiries(cluster.host(name), host_facts) for name, host_facts in facts.items()}
     advice = _advise(state, views, member_errors)
+    if advice.action == "none":
+        forget_failed_runs(cluster)
+    note_advised_flow(cluster, advice.flow)
     return HealthInspection(cluster, state, views, member_errors, expiries, advice, hook_findings)
 
 
@@ -109,13 +113,11 @@ def _advise(
     if not views and (advice := advise_on_refused_status(cluster, member_errors)):
         return advice
     if state.quorum is None and (advice := _advise_on_invalid_certificates(cluster, state.facts)):
-        return advice
+        return with_last_failure(state, advice)
     advice = advise_from_live_state(state)
     if advice.action == "none" and pending_hook_names(state.facts, cluster):
         headline = "The members are healthy, but their clients may still be stopped after a restore. Start them."
-        return Advice("start", headline, cluster.command("bootstrap-cluster"))
-    if advice.action == "none":
-        forget_failed_runs(cluster)
+        return with_last_failure(state, Advice("start", headline, cluster.command("bootstrap-cluster")))
     return advice
 
 

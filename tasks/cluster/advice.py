@@ -67,6 +67,8 @@ def advise_next_step(state: ClusterState, backup: NewestBackup | None = None) ->
         backup: The newest backup; None if no store is configured, or if it was not read.
     """
     advice = _advise_manual_fix(state) or advise_on_faults(state) or _advise_by_rules(state, backup)
+    if advice.action in ("fix", "mount", "disk"):  # it names what to correct first
+        return advice
     return with_last_failure(state, advice)
 
 

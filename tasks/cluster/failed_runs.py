@@ -12,10 +12,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import BaseModel, ValidationError
 
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, HealthCheckFailed, MultipleErrors, PkiError
+from tasks.errors import EtcdFlowsError, HealthCheckFailed, LockHeld, MultipleErrors, PkiError
 from tasks.pki.state_dir import cluster_state_dir, write_file_atomically
 
 #: The flows that the advice recommends to get a healthy cluster.
@@ -36,7 +36,7 @@ _MAX_AGE_SECONDS = 3600
 
 @dataclass(frozen=True)
 class FailedRun:
-    """The last run of a flow, which has failed while it applied its plan.
+    """The last run of a flow, which has failed.
 
     Args:
         ended: Unix time.
@@ -52,13 +52,23 @@ class FailedRun:
     unready_members: tuple[str, ...] = ()
 
 
+class _Notes(BaseModel):
+    """The content of the file."""
+
+    advised_flow: str = ""  # what check-cluster has recommended, until a repair has succeeded or failed
+    failed_runs: tuple[FailedRun, ...] = ()
+
+
 def read_failed_runs(cluster: Cluster) -> tuple[FailedRun, ...]:
     """Return the repairs of the last hour that have failed since the last one succeeded; at most one per flow."""
-    try:
-        runs = TypeAdapter(tuple[FailedRun, ...]).validate_json(_notes_path(cluster).read_bytes())
-    except (OSError, PkiError, ValidationError):
-        return ()
-    return tuple(run for run in runs if time.time() - run.ended < _MAX_AGE_SECONDS)
+    return tuple(run for run in _read_notes(cluster).failed_runs if time.time() - run.ended < _MAX_AGE_SECONDS)
+
+
+def note_advised_flow(cluster: Cluster, flow: str) -> None:
+    """Note which flow check-cluster recommends; empty for none."""
+    notes = _read_notes(cluster)
+    if notes.advised_flow != flow:
+        _write_notes(cluster, _Notes(advised_flow=flow, failed_runs=notes.failed_runs))
 
 
 def forget_failed_runs(cluster: Cluster) -> None:
@@ -80,6 +90,20 @@ def noting_outcome(cluster: Cluster, flow: str) -> Iterator[None]:
         forget_failed_runs(cluster)
 
 
+@contextmanager
+def noting_refusal(cluster: Cluster, flow: str) -> Iterator[None]:
+    """For a whole run: if check-cluster has recommended this flow, note an error from before it has applied a plan.
+
+    Other refusals are not noted: "no restore is needed" must not be quoted once one is needed.
+    """
+    try:
+        yield
+    except EtcdFlowsError as error:
+        if flow in REPAIR_FLOW_NAMES and not isinstance(error, LockHeld) and _read_notes(cluster).advised_flow == flow:
+            _note_failure(cluster, flow, error)
+        raise
+
+
 def find_unready_members(error: EtcdFlowsError) -> tuple[str, ...]:
     """Return the names of the members that did not become healthy, according to the error of a run."""
     errors = error.errors if isinstance(error, MultipleErrors) else (error,)
@@ -92,8 +116,19 @@ def _note_failure(cluster: Cluster, flow: str, error: EtcdFlowsError) -> None:
         flow, time.time(), first_error.summary, first_error.remedy or "", find_unready_members(error)
     )
     runs = (*(run for run in read_failed_runs(cluster) if run.flow != flow), failed_run)
+    _write_notes(cluster, _Notes(failed_runs=runs))
+
+
+def _read_notes(cluster: Cluster) -> _Notes:
+    try:
+        return _Notes.model_validate_json(_notes_path(cluster).read_bytes())
+    except (OSError, PkiError, ValidationError):
+        return _Notes()
+
+
+def _write_notes(cluster: Cluster, notes: _Notes) -> None:
     with suppress(PkiError):
-        write_file_atomically(_notes_path(cluster), TypeAdapter(tuple[FailedRun, ...]).dump_json(runs), 0o600)
+        write_file_atomically(_notes_path(cluster), notes.model_dump_json().encode(), 0o600)
 
 
 def _notes_path(cluster: Cluster) -> Path:

@@ -144,7 +144,7 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
 def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
     """Return the advice; if its command has just failed, with what has to be corrected first."""
     run = state.last_failure_of(advice.flow)
-    if run is None or advice.action in ("fix", "disk", "mount"):  # these say it already
+    if run is None:
         return advice
     age = format_age(max(0.0, time.time() - run.ended))
     remedy = f" ({run.remedy})" if run.remedy else ""

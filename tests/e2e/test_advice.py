@@ -168,6 +168,16 @@ def test_a_full_disk_is_named_instead_of_the_data(trio: RunningCluster) -> None:
     assert follow_advice(trio) == []
 
 
+def test_a_command_that_was_refused_is_advised_again_only_with_what_to_correct(trio: RunningCluster) -> None:
+    host = trio.hosts[2]
+    lose_data(host)
+    host.exec("cd /var/lib/etcd; fallocate -l $(($(df -B1 --output=avail . | tail -n 1) - 200000000)) 0-filler")
+    assert trio.product.type(check(trio)["command"]).code == 3
+    assert "this is corrected (free up disk space there" in check(trio)["headline"]
+    host.exec("rm /var/lib/etcd/0-filler")
+    assert follow_advice(trio) == ["replace-member"]
+
+
 def test_force_new_cluster_in_a_drop_in_has_to_be_deleted_before_any_restart(trio: RunningCluster) -> None:
     host = trio.hosts[0]
     host.exec(f"mkdir -p $(dirname {DROP_IN})")

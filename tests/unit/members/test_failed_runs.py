@@ -1,0 +1,55 @@
+"""Which failures are noted for the advice, and for how long."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tasks.cluster.failed_runs import note_advised_flow, noting_outcome, noting_refusal, read_failed_runs
+from tasks.config.cluster import Cluster
+from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed, LockHeld, MultipleErrors, Refused
+from tests.support.members.member_facts import CLUSTER
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Cluster:
+    return replace(CLUSTER, pki=CLUSTER.pki.replace(state_dir=tmp_path))
+
+
+def fail(
+    noting: Callable[[Cluster, str], AbstractContextManager[None]], cluster: Cluster, flow: str, error: EtcdFlowsError
+) -> None:
+    with suppress(EtcdFlowsError), noting(cluster, flow):
+        raise error
+
+
+def test_a_failed_repair_is_noted_until_another_one_succeeds(cluster: Cluster) -> None:
+    errors = [HealthCheckFailed("it exits", host="etcd-02"), CommandFailed("no sudo", host="etcd-03")]
+    fail(noting_outcome, cluster, "bootstrap-cluster", MultipleErrors("two hosts", errors))
+    with noting_outcome(cluster, "enable-monitoring"):
+        pass
+    (run,) = read_failed_runs(cluster)
+    assert (run.flow, run.summary, run.unready_members) == ("bootstrap-cluster", "etcd-02: it exits", ("etcd-02",))
+    with noting_outcome(cluster, "replace-member"):
+        pass
+    assert read_failed_runs(cluster) == ()
+
+
+@pytest.mark.parametrize(
+    ("advised", "error", "is_noted"),
+    [
+        ("disaster-restore", Refused("the disk is full"), True),
+        ("disaster-restore", LockHeld("another run"), False),
+        ("replace-member", Refused("no restore is needed"), False),
+    ],
+)
+def test_only_the_refusal_of_an_advised_command_is_noted(
+    cluster: Cluster, advised: str, error: EtcdFlowsError, is_noted: bool
+) -> None:
+    note_advised_flow(cluster, advised)
+    fail(noting_refusal, cluster, "disaster-restore", error)
+    assert bool(read_failed_runs(cluster)) == is_noted
