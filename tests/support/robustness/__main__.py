@@ -15,6 +15,7 @@ from pathlib import Path
 
 from tests.lab import releases
 from tests.lab.lab import Lab, remove_abandoned_labs
+from tests.lab.system import LabError
 from tests.support.cli.cluster_cli import ROOT, ClusterCli
 from tests.support.cli.fork_server import FIRST_RUNS
 from tests.support.robustness.histories import History, format_history, generate_history, parse_history, shrink_history
@@ -68,7 +69,11 @@ def _build_site(lab: Lab, mirror: Path) -> Site:
 
 def _explore(site: Site, history: History, seed: int, options: argparse.Namespace) -> bool:
     """Run a history, print how it has ended, and return whether it has passed."""
-    violation = _replay_and_print(site, history, seed, verbose=options.verbose)
+    try:
+        violation = _replay_and_print(site, history, seed, verbose=options.verbose)
+    except LabError as error:
+        print(f"the lab has failed: {error}\n", flush=True)
+        return False
     if violation is None:
         return True
 

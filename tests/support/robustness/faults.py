@@ -18,7 +18,7 @@ from tests.lab.system import run
 from tests.support.cli.cluster_cli import STATE_FILE
 from tests.support.robustness.site import DATA_DISK, Repair, Site, boot_in_turn, on_each, serves
 
-_ENTER_DATA_DIR = f'cd "$(sed -n s/^ETCD_DATA_DIR=//p {STATE_FILE})"'
+_DATA_DIR = f'"$(sed -n s/^ETCD_DATA_DIR=//p {STATE_FILE})"'
 _DROP_IN = "/etc/systemd/system/etcd.service.d/by-hand.conf"
 _REMOVE_DROP_IN = f"rm -f {_DROP_IN}; systemctl daemon-reload"
 #: The words with which the advice asks for hosts that do not respond.
@@ -95,13 +95,13 @@ def empty(site: Site, hosts: list[LabHost]) -> None:
 
 def damage_database(site: Site, hosts: list[LabHost]) -> None:
     """Overwrite the first 16 KiB of the database."""
-    _while_stopped(site, hosts, f"{_ENTER_DATA_DIR}; yes | head -c 16384 | dd of=member/snap/db conv=notrunc")
+    _while_stopped(site, hosts, f"cd {_DATA_DIR}; yes | head -c 16384 | dd of=member/snap/db conv=notrunc")
 
 
 def damage_log(site: Site, hosts: list[LabHost]) -> None:
     """Overwrite some of the first records of the write-ahead log."""
     overwrite = 'yes | head -c 256 | dd of="$(ls member/wal/*.wal | tail -1)" bs=256 seek=1 conv=notrunc'
-    _while_stopped(site, hosts, f"{_ENTER_DATA_DIR}; {overwrite}")
+    _while_stopped(site, hosts, f"cd {_DATA_DIR}; {overwrite}")
 
 
 def make_read_only(site: Site, hosts: list[LabHost]) -> None:
@@ -175,10 +175,10 @@ def restore_by_hand(site: Site, hosts: list[LabHost]) -> None:
         (host.root / "root/snapshot.db").write_bytes(database)
     members = ",".join(f"{host.name}={_peer_url(site, host)}" for host in hosts)
     script = f"""
-        . /etc/etcd/etcd.env; {_ENTER_DATA_DIR}; rm -rf member
+        . /etc/etcd/etcd.env; [ -d {_DATA_DIR} ] || install -d -o etcd -m 700 {_DATA_DIR}; cd {_DATA_DIR}
         /opt/bin/etcdutl snapshot restore /root/snapshot.db --data-dir new --initial-cluster {members} \\
             --name $ETCD_NAME --initial-advertise-peer-urls $ETCD_INITIAL_ADVERTISE_PEER_URLS
-        mv new/member .; rmdir new; chown -R etcd: member"""
+        rm -rf member; mv new/member .; rmdir new; chown -R etcd: member"""
     _while_stopped(site, hosts, script)
 
 
