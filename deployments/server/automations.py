@@ -21,7 +21,8 @@ from prefect.events.schemas.automations import AutomationCore, EventTrigger, Pos
 from prefect.events.schemas.events import ResourceSpecification
 from prefect.exceptions import ObjectNotFound
 
-from deployments.server.register import iter_all_pages, run_requests_in_parallel
+from deployments.server.register import run_requests_in_parallel
+from deployments.server.registered import iter_all_pages
 from deployments.server.specs import RegistrationChange, diff_registrations
 from flows.declarations import FLOWS
 from flows.declarations.options import DEPLOYMENT_TAG
@@ -256,7 +257,7 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
         type="run-deployment",
         source="inferred",
         deployment_id=None,
-        parameters=None,
+        parameters={"cluster": "{{ flow_run.parameters.cluster }}"},  # a shared deployment has no default
         job_variables=None,
         schedule_after=timedelta(minutes=1),
     )

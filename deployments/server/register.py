@@ -4,77 +4,80 @@ from __future__ import annotations
 
 import importlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import cache, partial
+from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any, TypeVar
 from uuid import UUID
 
 from prefect import Flow
 from prefect.client.orchestration import SyncPrefectClient
-from prefect.client.schemas.actions import DeploymentScheduleCreate, WorkPoolCreate
-from prefect.client.schemas.filters import (
-    DeploymentFilter,
-    DeploymentFilterTags,
-    FlowFilter,
-    FlowFilterId,
-)
-from prefect.client.schemas.schedules import CronSchedule
+from prefect.client.orchestration.base import HTTP_METHODS
+from prefect.client.schemas.actions import WorkPoolCreate
 from prefect.exceptions import ObjectNotFound
 from prefect.workers.process import ProcessWorker
 
+from deployments.server.registered import RegisteredDeployment, read_registered_deployments
 from deployments.server.specs import (
-    DEFAULT_WORK_POOL,
     QUEUE_CONCURRENCY_LIMITS,
-    SCHEDULE_SLUG,
     SCHEDULED_QUEUE,
+    ClusterEntry,
     DeploymentSpec,
+    Placement,
     RegistrationChange,
+    build_deployment_specs,
     build_parameter_schema,
     diff_registrations,
-    prefect_deployment_name,
 )
-from flows.declarations.options import DEPLOYMENT_TAG
+from flows.declarations import FLOWS_BY_NAME
+from flows.declarations.deployments import DEFAULT_WORK_POOL
+from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.run import get_form_snapshot_choices, set_form_snapshot_choices, update_overview_page
+from tasks.config.cluster import Cluster
 from tasks.config.command_line import format_cli_command
+from tasks.errors import InputError
 from tasks.output.blocks import Block, Command, Text
 from tasks.output.progress import ProgressMeter
 from tasks.output.units import plural
-
-#: Maximum deployments per request.
-_PAGE_SIZE = 200
 
 _Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True)
+class ScheduleChange:
+    """How a cluster's schedule differs from its file. Both are as in Prefect's API; None if there is none."""
+
+    cluster_name: str
+    registered: Mapping[str, Any] | None
+    desired: Mapping[str, Any] | None
+
+    def describe(self) -> str:
+        """Describe the new schedule, and the previous one: an outdated file may make backups rarer."""
+        text = f"{self.desired['schedule']['cron']} UTC" if self.desired else "no schedule"
+        if self.registered is None:
+            return text
+        previous_cron = self.registered["schedule"].get("cron")  # the UI also has schedules without one
+        if previous_cron and not text.startswith(f"{previous_cron} "):
+            text += f", instead of {previous_cron}"
+        return f"{text}, stays paused" if self.desired and not self.registered["active"] else text
+
+
+@dataclass(frozen=True)
 class RegistrationPlan:
-    """The planned changes to the deployments on a Prefect server.
+    """The planned changes to the deployments on a Prefect server, each by the name of the deployment.
 
     Args:
-        registered: Existing deployments by name, as JSON from the API.
-        pull: Prefect's steps by which runs get the cluster files; empty if the workers have them.
         left: Clusters that are not changed because a schedule would be removed; with these schedules.
     """
 
     changes: Mapping[str, RegistrationChange]
     desired: Mapping[str, DeploymentSpec]
-    registered: Mapping[str, Mapping[str, Any]]
+    registered: Mapping[str, RegisteredDeployment]
     pool: str
-    pull: Sequence[Mapping[str, Any]] = ()
+    schedule_changes: Mapping[str, Sequence[ScheduleChange]] = field(default_factory=dict)
     left: Mapping[str, str] = field(default_factory=dict)
-
-    def existing_schedules(self, name: str) -> Sequence[Mapping[str, Any]]:
-        """The existing schedules of a deployment."""
-        return self.registered[name]["schedules"] if name in self.registered else ()
-
-    def is_paused(self, name: str) -> bool:
-        """Whether the schedule from the cluster file is paused; it then stays paused."""
-        return any(
-            schedule["slug"] == SCHEDULE_SLUG and not schedule["active"] for schedule in self.existing_schedules(name)
-        )
 
     @property
     def is_empty(self) -> bool:
@@ -85,13 +88,12 @@ class RegistrationPlan:
         """Yield one line per change, and what is left unchanged."""
         for name, change in self.changes.items():
             if change != "keep":
-                yield Text(f"{change:<7} {name}{self._describe_schedule(name)}", indent=2)
+                yield from self._render_change(name)
         unchanged = [name for name, change in self.changes.items() if change == "keep"]
         if unchanged:
             yield Text(f"{plural(len(unchanged), 'deployment')} unchanged", indent=2)
-        other_clusters = sorted(
-            {name.partition("/")[2] for name in unchanged if name not in self.desired} - self.left.keys()
-        )
+        other_owners = {self.registered[name].cluster_name for name in unchanged if name not in self.desired}
+        other_clusters = sorted(other_owners - {"", *self.left})
         if other_clusters:
             yield Text(f"other registered clusters, unchanged: {', '.join(other_clusters)}", indent=2)
             purpose = f"to unregister one that no longer exists, such as {other_clusters[0]}"
@@ -104,22 +106,20 @@ class RegistrationPlan:
             purpose = "to remove them anyway, if the cluster file and state directory here are up to date"
             yield Command(format_cli_command("deploy", cluster_name), purpose, indent=2)
 
-    def _describe_schedule(self, name: str) -> str:
-        """Describe a deployment's new schedule, and its previous one: an outdated file may make backups rarer."""
-        deployment = self.desired.get(name)
-        if deployment is None or not deployment.cron:
-            return ""
-        text = f"{deployment.cron} UTC"
-        for schedule in self.existing_schedules(name):
-            previous_cron = schedule["schedule"].get("cron")  # the UI also has schedules without one
-            if schedule["slug"] == SCHEDULE_SLUG and previous_cron and previous_cron != deployment.cron:
-                text += f", instead of {previous_cron}"
-        return f"  ({text}, stays paused)" if self.is_paused(name) else f"  ({text})"
+    def _render_change(self, name: str) -> Iterator[Block]:
+        """A cluster's own deployment has its schedule in the same line, a shared one has a line for each cluster."""
+        line, schedules = f"{self.changes[name]:<7} {name}", self.schedule_changes.get(name, ())
+        if schedules and self.desired[name].cluster_name:
+            yield Text(f"{line}  ({schedules[0].describe()})", indent=2)
+            return
+        yield Text(line, indent=2)
+        for schedule in schedules:
+            yield Text(f"{schedule.cluster_name}: {schedule.describe()}", indent=12)
 
 
 def plan_registration(
     client: SyncPrefectClient,
-    desired: tuple[DeploymentSpec, ...],
+    clusters: Mapping[str, Cluster],
     pool: str,
     remove: Collection[str] = (),
     named: Collection[str] = (),
@@ -129,26 +129,23 @@ def plan_registration(
     """Compare the declared deployments with those on the server. Deployments in a different work pool are changed.
 
     Args:
+        clusters: By the name of their file.
         pool: Work pool; empty for the current one.
         remove: Clusters without a file here whose deployments are removed. Those of others are kept.
         named: Compare only these clusters, whose schedules may be removed; other files may be outdated copies.
-        pull: See :class:`RegistrationPlan`; None for the current steps.
+        pull: See :class:`Placement`; None for the current steps.
         local_clusters: All clusters with a file here, also those that are not named.
+
+    Raises:
+        InputError: Other clusters in the work pool get their files from another place.
     """
-    tag_filter = DeploymentFilter(
-        tags=DeploymentFilterTags(all_=[DEPLOYMENT_TAG], any_=[*named, *remove] if named else None)
-    )
-    registered = {
-        f"{flow.name}/{existing['name'].removesuffix(prefect_deployment_name(flow.name, ''))}": existing
-        for flow in iter_all_pages(partial(client.read_flows, deployment_filter=tag_filter))
-        for existing in _iter_flow_deployments(client, flow.id, tag_filter)
-    }
-    lost_schedules = _find_lost_schedules(desired, registered, named)
-    by_name = {deployment.name: deployment for deployment in desired if deployment.cluster_name not in lost_schedules}
-    changeable_clusters = {*remove, *(deployment.cluster_name for deployment in by_name.values())}
+    registered = read_registered_deployments(client, [*named, *remove, SHARED_DEPLOYMENT_TAG] if named else None)
+    left = _find_lost_schedules({name: clusters[name] for name in clusters.keys() - {*named}}, registered.values())
+    clusters = {name: cluster for name, cluster in clusters.items() if name not in left}
+    changeable_clusters = {*remove, *clusters}
 
     # Without options, clusters stay where they run, and a new cluster runs where the others do.
-    examples = [existing for name, existing in registered.items() if name in by_name]
+    examples = [existing.fields for existing in registered.values() if existing.cluster_name in clusters]
     if not examples and local_clusters:
         local_filter = {"tags": {"all_": [DEPLOYMENT_TAG], "any_": [*local_clusters]}}
         examples = client.request("POST", "/deployments/filter", json={"deployments": local_filter, "limit": 1}).json()
@@ -156,66 +153,84 @@ def plan_registration(
     if pull is None:
         pull = _get_first_value(examples, "pull_steps") or []
 
-    desired_versions = {
-        name: (_compute_version(deployment), pool, list(pull), [(deployment.cron, "UTC")] if deployment.cron else [])
-        for name, deployment in by_name.items()
-    }
-    registered_versions = {
-        name: (existing["version"], existing["work_pool_name"], existing["pull_steps"] or [], _list_crons(existing))
+    desired = {deployment.name: deployment for deployment in build_deployment_specs(clusters, Placement(pool, pull))}
+    affected = {
+        name: existing
         for name, existing in registered.items()
+        if name in desired or changeable_clusters & {existing.cluster_name, *existing.shared_clusters}
+    }
+    for name, existing in affected.items():
+        others = {other: entry for other, entry in existing.shared_clusters.items() if other not in changeable_clusters}
+        if others and existing.flow in FLOWS_BY_NAME:  # otherwise it is from another version of etcd-flows
+            desired[name] = _keep_other_clusters(existing, others, desired.get(name))
+    schedule_changes = {
+        name: _diff_schedules(deployment, registered.get(name), changeable_clusters)
+        for name, deployment in desired.items()
     }
     changes = diff_registrations(
-        desired_versions, registered_versions, lambda name: name.partition("/")[2] not in changeable_clusters
+        {name: (_compute_version(deployment), deployment.placement, []) for name, deployment in desired.items()},
+        {name: (old.fields["version"], old.placement, schedule_changes.get(name)) for name, old in registered.items()},
+        lambda name: name not in affected,
     )
-    return RegistrationPlan(changes, by_name, registered, pool, list(pull), lost_schedules)
+    return RegistrationPlan(changes, desired, registered, pool, schedule_changes, left)
 
 
-def _find_lost_schedules(
-    desired: Sequence[DeploymentSpec], registered: Mapping[str, Mapping[str, Any]], named: Collection[str]
-) -> dict[str, str]:
-    """Describe the schedules that registering would remove, for each cluster that was not named."""
-    scheduled = {deployment.name for deployment in desired if deployment.cron}
-    unnamed_clusters = {deployment.cluster_name for deployment in desired} - set(named)
-    schedules = defaultdict[str, list[str]](list)
-    for name in sorted(registered.keys() - scheduled):
-        flow, _, cluster_name = name.partition("/")
-        if cluster_name in unnamed_clusters:
-            for cron, _timezone in _list_crons(registered[name]):
-                schedules[cluster_name].append(f"{flow} (now {cron} UTC)")
-    return {cluster_name: ", ".join(descriptions) for cluster_name, descriptions in schedules.items()}
+def _keep_other_clusters(
+    existing: RegisteredDeployment, others: Mapping[str, ClusterEntry], desired: DeploymentSpec | None
+) -> DeploymentSpec:
+    """A shared deployment that still runs for the clusters that are not registered from here.
+
+    Args:
+        desired: The deployment for only the clusters that are; None if none of them needs it.
+
+    Raises:
+        InputError: The others get their files from another place.
+    """
+    if desired is None:
+        return DeploymentSpec(FLOWS_BY_NAME[existing.flow], existing.placement, others)
+    if desired.placement.pull != existing.placement.pull:
+        raise InputError(
+            f"{min(others)} is in the work pool {desired.placement.pool}, too, and gets its file from another place; "
+            "the clusters of a pool share deployments, so all have to get their files from the same place",
+            remedy="use the same --git for all of them, and change it for all at once; or use another pool: --pool",
+        )
+    return replace(desired, clusters={**others, **desired.clusters})
+
+
+def _diff_schedules(
+    desired: DeploymentSpec, existing: RegisteredDeployment | None, clusters: Set[str]
+) -> list[ScheduleChange]:
+    """The schedules of these clusters that differ from their files."""
+    registered = existing.schedules if existing else {}
+    changes = (
+        ScheduleChange(name, registered.get(name), desired.schedules.get(name))
+        for name in sorted({*registered, *desired.schedules} & clusters)
+    )
+    return [change for change in changes if _get_settings(change.registered) != _get_settings(change.desired)]
+
+
+def _get_settings(schedule: Mapping[str, Any] | None) -> object:
+    """The parts of a schedule that the cluster file decides."""
+    if schedule is None:
+        return None
+    return schedule["schedule"].get("cron"), schedule["schedule"].get("timezone"), schedule["parameters"]
+
+
+def _find_lost_schedules(clusters: Mapping[str, Cluster], registered: Iterable[RegisteredDeployment]) -> dict[str, str]:
+    """Describe the schedules that registering these clusters would remove, by cluster."""
+    desired = build_deployment_specs(clusters, Placement(DEFAULT_WORK_POOL))
+    kept = {(deployment.flow.name, name) for deployment in desired for name in deployment.schedules}
+    lost = defaultdict[str, list[str]](list)
+    for existing in registered:
+        for name, schedule in existing.schedules.items():
+            if name in clusters and (existing.flow, name) not in kept:
+                lost[name].append(f"{existing.flow} (now {schedule['schedule'].get('cron')} UTC)")
+    return {name: ", ".join(sorted(descriptions)) for name, descriptions in lost.items()}
 
 
 def _get_first_value(deployments: Sequence[Mapping[str, Any]], key: str) -> Any:
     """Return the first value of a key that is not empty; None if there is none."""
     return next((deployment[key] for deployment in deployments if deployment[key]), None)
-
-
-def _list_crons(deployment: Mapping[str, Any]) -> list[tuple[str | None, str | None]]:
-    """Cron expression and time zone of the schedule from the cluster file; it can be edited and deleted in the UI."""
-    schedules = (entry["schedule"] for entry in deployment["schedules"] if entry["slug"] == SCHEDULE_SLUG)
-    return [(schedule.get("cron"), schedule.get("timezone")) for schedule in schedules]
-
-
-def _iter_flow_deployments(
-    client: SyncPrefectClient, flow: UUID, tag_filter: DeploymentFilter
-) -> Iterator[dict[str, Any]]:
-    """The deployments of one flow. The server sorts only by name: pages of all flows may miss some with equal names.
-
-    They are read as JSON: Prefect's own objects take seconds for some hundred schedules, and are not needed.
-    """
-    flow_filter = FlowFilter(id=FlowFilterId(any_=[flow])).model_dump(mode="json")
-    body = {"flows": flow_filter, "deployments": tag_filter.model_dump(mode="json")}
-    return iter_all_pages(lambda **page: client.request("POST", "/deployments/filter", json={**body, **page}).json())
-
-
-def iter_all_pages(read_page: Callable[..., Sequence[_Item]]) -> Iterator[_Item]:
-    """All items, requested page by page with ``limit`` and ``offset``."""
-    offset = 0
-    while page := read_page(limit=_PAGE_SIZE, offset=offset):
-        yield from page
-        offset += len(page)
-        if len(page) < _PAGE_SIZE:
-            return
 
 
 def register_deployments(
@@ -245,15 +260,17 @@ def register_deployments(
     def apply_change(name: str) -> None:
         if changes[name] == "remove":
             with suppress(ObjectNotFound):  # already deleted by another process
-                client.delete_deployment(UUID(registration.registered[name]["id"]))
+                client.delete_deployment(UUID(registration.registered[name].fields["id"]))
+            return
+        deployment, existing = registration.desired[name], registration.registered.get(name)
+        fields = _build_fields(deployment, existing, f"../../artifacts/artifact/{page}")
+        if existing:
+            _update_deployment(client, existing, fields, registration.schedule_changes[name])
         else:
-            deployment = registration.desired[name]
-            _create_deployment(
-                client, deployment, flows[deployment.flow.entrypoint], registration, f"../../artifacts/artifact/{page}"
-            )
+            _create_deployment(client, deployment, fields, flows[deployment.flow.entrypoint])
 
-    # Schedules first: with hundreds of clusters, the rest takes minutes.
-    scheduled = {name for name, deployment in registration.desired.items() if deployment.cron}
+    # Schedules first: backups matter most if this is interrupted.
+    scheduled = {name for name, deployment in registration.desired.items() if deployment.schedules}
     run_requests_in_parallel(sorted(changes, key=lambda name: name not in scheduled), apply_change)
 
 
@@ -300,54 +317,58 @@ def _get_flow_parameters(entrypoint: str) -> dict[str, Any]:
 
 
 def _build_form_schema(deployment: DeploymentSpec) -> dict[str, Any]:
-    members = [host.name for host in deployment.cluster.hosts]
-    stores = [store.name for store in deployment.cluster.snapshots.stores]
-    parameters = _get_flow_parameters(deployment.flow.entrypoint)
-    return build_parameter_schema(parameters, deployment.cluster_name, members, stores)
+    return build_parameter_schema(_get_flow_parameters(deployment.flow.entrypoint), deployment)
+
+
+def _build_fields(deployment: DeploymentSpec, existing: RegisteredDeployment | None, page: str) -> dict[str, Any]:
+    """The fields of a deployment that can be changed, except its schedules, for Prefect's API.
+
+    Args:
+        page: Link to the page of all clusters.
+    """
+    schema = _build_form_schema(deployment)
+    if existing and (stored := get_form_snapshot_choices(existing.schema)):
+        set_form_snapshot_choices(schema, stored)
+    return {
+        "version": _compute_version(deployment),
+        "description": f"{_get_flow_summary(deployment.flow.entrypoint)}\n\n[All clusters]({page})",
+        "entrypoint": deployment.flow.entrypoint,
+        "tags": deployment.tags,
+        "parameters": deployment.parameters,
+        "parameter_openapi_schema": schema,
+        "enforce_parameter_schema": True,
+        "work_pool_name": deployment.placement.pool,
+        "work_queue_name": deployment.queue,
+        "pull_steps": deployment.placement.pull,
+    }
 
 
 def _create_deployment(
-    client: SyncPrefectClient, deployment: DeploymentSpec, flow_id: UUID, registration: RegistrationPlan, page: str
+    client: SyncPrefectClient, deployment: DeploymentSpec, fields: Mapping[str, Any], flow_id: UUID
 ) -> None:
-    other_schedules = (
-        existing for existing in registration.existing_schedules(deployment.name) if existing["slug"] != SCHEDULE_SLUG
-    )
-    fields = ("schedule", "active", "parameters", "slug")  # Prefect replaces all schedules with the given ones
-    schedules = [
-        DeploymentScheduleCreate.model_validate({name: existing[name] for name in fields})
-        for existing in other_schedules
-    ]
-    if deployment.cron:
-        schedule = CronSchedule(cron=deployment.cron, timezone="UTC")
-        active = not registration.is_paused(deployment.name)
-        schedules.append(
-            DeploymentScheduleCreate(
-                schedule=schedule,
-                slug=SCHEDULE_SLUG,
-                active=active,
-                parameters=dict(deployment.flow.scheduled_parameters),
+    identity = {"flow_id": str(flow_id), "name": deployment.name.partition("/")[2]}
+    client.request("POST", "/deployments/", json={**identity, **fields, "schedules": [*deployment.schedules.values()]})
+
+
+def _update_deployment(
+    client: SyncPrefectClient,
+    existing: RegisteredDeployment,
+    fields: Mapping[str, Any],
+    schedule_changes: Sequence[ScheduleChange],
+) -> None:
+    """Change single schedules, never the whole list: the others are those of other clusters, or of the operator."""
+    ids = {"id": existing.fields["id"]}
+    if new_schedules := [change.desired for change in schedule_changes if change.registered is None]:
+        client.request("POST", "/deployments/{id}/schedules", path_params=ids, json=new_schedules)
+    for change in schedule_changes:
+        if change.registered:
+            method: HTTP_METHODS = "PATCH" if change.desired else "DELETE"
+            schedule_ids = {**ids, "schedule_id": change.registered["id"]}
+            client.request(
+                method, "/deployments/{id}/schedules/{schedule_id}", path_params=schedule_ids, json=change.desired
             )
-        )
-    schema = _build_form_schema(deployment)
-    if stored := get_form_snapshot_choices(
-        registration.registered.get(deployment.name, {}).get("parameter_openapi_schema") or {}
-    ):
-        set_form_snapshot_choices(schema, stored)
-    client.create_deployment(
-        flow_id=flow_id,
-        name=deployment.prefect_name,
-        version=_compute_version(deployment),
-        schedules=schedules,
-        parameters=deployment.parameters,
-        description=f"{_get_flow_summary(deployment.flow.entrypoint)}\n\n[All clusters]({page})",
-        work_pool_name=registration.pool,
-        work_queue_name=deployment.queue,
-        tags=[DEPLOYMENT_TAG, deployment.cluster_name],
-        entrypoint=deployment.flow.entrypoint,
-        parameter_openapi_schema=schema,
-        enforce_parameter_schema=True,
-        pull_steps=[dict(step) for step in registration.pull],
-    )
+    # Last, since this makes Prefect's scheduler plan the runs anew within seconds.
+    client.request("PATCH", "/deployments/{id}", path_params=ids, json=fields)
 
 
 #: Parallel requests: as many as Prefect's client keeps connections open.

@@ -1,14 +1,16 @@
-"""All deployments for ``serve`` and ``deploy``: one per flow and cluster, each with its own form."""
+"""All deployments for ``serve`` and ``deploy``: a few for each cluster, and one of each other flow for all of them."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from functools import cached_property
 from typing import Any, Literal
 
-from flows.declarations import FLOWS
-from flows.declarations.options import FlowInfo
+from flows.declarations import FLOWS_BY_NAME
+from flows.declarations.deployments import deployment_name
+from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG, FlowInfo
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.plans.model import fingerprint
@@ -23,16 +25,35 @@ DEFAULT_QUEUE = "default"
 #: Default limits for parallel runs, by queue.
 QUEUE_CONCURRENCY_LIMITS = {SCHEDULED_QUEUE: 10, SNAPSHOTS_QUEUE: 2}
 
-#: Default work pool.
-DEFAULT_WORK_POOL = "etcd-flows"
-
-#: Slug of the schedule from the cluster file. Other schedules are the operator's own and are kept.
+#: Slug of the schedule from the cluster file; in a shared deployment, a colon and the cluster's name follow. Other
+#: schedules are the operator's own and are kept.
 SCHEDULE_SLUG = "cluster-file"
 
 
-def prefect_deployment_name(flow: str, cluster_name: str) -> str:
-    """Name of a deployment in Prefect; see :attr:`DeploymentSpec.prefect_name`."""
-    return f"{cluster_name}-{flow}"
+@dataclass(frozen=True)
+class ClusterEntry:
+    """What a deployment takes from one cluster file.
+
+    Args:
+        members, stores: The names that its form offers.
+        cron: Cron expression of the cluster's schedule; None if the flow runs only on demand.
+    """
+
+    members: list[str]
+    stores: list[str]
+    cron: str | None = None
+
+
+@dataclass(frozen=True)
+class Placement:
+    """Where runs take place.
+
+    Args:
+        pull: Prefect's steps by which runs get the cluster files; empty if the workers have them.
+    """
+
+    pool: str
+    pull: Sequence[Mapping[str, Any]] = ()
 
 
 @dataclass(frozen=True)
@@ -40,55 +61,78 @@ class DeploymentSpec:
     """The deployment of a flow.
 
     Args:
-        cluster_name: Name of the cluster file; also the flow's parameter.
-        cluster: Content of that file.
+        clusters: Those that it runs for, by the name of their file, which is the flow's parameter ``cluster``.
     """
 
     flow: FlowInfo
-    cluster_name: str
-    cluster: Cluster
+    placement: Placement
+    clusters: Mapping[str, ClusterEntry]
 
     @property
-    def cron(self) -> str | None:
-        """Cron expression of its schedule; None if it runs only on demand."""
-        return self.flow.schedule(self.cluster)
-
-    @property
-    def parameters(self) -> dict[str, str]:
-        """Default parameters of its runs."""
-        return {"cluster": self.cluster_name}
+    def cluster_name(self) -> str:
+        """The cluster that it belongs to; empty if it is shared."""
+        return min(self.clusters) if self.flow.deployment == "per cluster" else ""
 
     @property
     def name(self) -> str:
-        """Name of the deployment in our output."""
-        return f"{self.flow.name}/{self.cluster_name}"
+        """``FLOW/DEPLOYMENT``, as Prefect's API and commands take it."""
+        return deployment_name(self.flow.name, self.cluster_name, self.placement.pool)
 
     @property
-    def prefect_name(self) -> str:
-        """Name of the deployment in Prefect. Its UI shows the name of the flow in small letters only."""
-        return prefect_deployment_name(self.flow.name, self.cluster_name)
+    def parameters(self) -> dict[str, str]:
+        """Default parameters of its runs. A run of a shared deployment has to name its cluster."""
+        return {"cluster": self.cluster_name} if self.cluster_name else {}
+
+    @property
+    def tags(self) -> list[str]:
+        """Its tags, which its runs get, too."""
+        return [DEPLOYMENT_TAG, self.cluster_name or SHARED_DEPLOYMENT_TAG]
+
+    @cached_property
+    def schedules(self) -> dict[str, dict[str, Any]]:
+        """Its schedules as Prefect's API takes them, by the cluster's name."""
+        return {
+            name: {
+                "slug": SCHEDULE_SLUG if self.cluster_name else f"{SCHEDULE_SLUG}:{name}",
+                "schedule": {"cron": entry.cron, "timezone": "UTC"},
+                "parameters": {"cluster": name, **self.flow.scheduled_parameters},
+            }
+            for name, entry in sorted(self.clusters.items())
+            if entry.cron
+        }
 
     @property
     def queue(self) -> str:
         """Work queue of its runs."""
-        if not self.cron or self.flow.always_running:
+        if not self.schedules or self.flow.always_running:
             return DEFAULT_QUEUE
         return SNAPSHOTS_QUEUE if self.flow.name in ("verify-snapshots", "restore-drill") else SCHEDULED_QUEUE
 
     def version(self, schema: Mapping[str, Any], summary: str) -> str:
         """A version that changes whenever the deployment changes, but not with each release of etcd-flows."""
-        settings = self.name, self.cron, self.flow.scheduled_parameters, self.queue, self.flow.entrypoint
-        return fingerprint(*settings, schema, summary)[:12]
+        return fingerprint(self.name, self.schedules, self.queue, self.flow.entrypoint, schema, summary)[:12]
 
 
-def build_deployment_specs(clusters: Mapping[str, Cluster]) -> tuple[DeploymentSpec, ...]:
+def build_deployment_specs(clusters: Mapping[str, Cluster], placement: Placement) -> tuple[DeploymentSpec, ...]:
     """All deployments of these clusters (by the name of their file), in a stable order."""
-    return tuple(
-        DeploymentSpec(options.flow, name, clusters[name])
-        for name in sorted(clusters)
-        for options in FLOWS
-        if options.flow.applies_to(clusters[name]) and clusters[name].supports(options.flow.needs)
-    )
+    deployments = list[DeploymentSpec]()
+    for flow in FLOWS_BY_NAME.values():
+        entries = {
+            name: _build_cluster_entry(flow, cluster)
+            for name, cluster in sorted(clusters.items())
+            if flow.applies_to(cluster) and cluster.supports(flow.needs)
+        }
+        if flow.deployment == "per cluster":
+            deployments += [DeploymentSpec(flow, placement, {name: entry}) for name, entry in entries.items()]
+        elif entries:
+            deployments.append(DeploymentSpec(flow, placement, entries))
+    return tuple(deployments)
+
+
+def _build_cluster_entry(flow: FlowInfo, cluster: Cluster) -> ClusterEntry:
+    members = [host.name for host in cluster.hosts]
+    stores = [store.name for store in cluster.snapshots.stores]
+    return ClusterEntry(members, stores, flow.schedule(cluster))
 
 
 RegistrationChange = Literal["create", "change", "keep", "remove"]
@@ -143,22 +187,28 @@ def build_git_pull_steps(git: str, token: str) -> list[dict[str, Any]]:
 FIRST_FORM_FIELDS = ("cluster", "plan_only")
 
 
-def build_parameter_schema(
-    schema: Mapping[str, Any], cluster_name: str, members: Sequence[str] = (), stores: Sequence[str] = ()
-) -> dict[str, Any]:
-    """The parameters' schema for one cluster's deployment, with the cluster's name, members and stores as choices."""
+#: Key in the schema of a shared deployment with the entry of each cluster, so that one cluster can be registered or
+#: removed without the files of the others. JSON Schema ignores keys that it does not know.
+CLUSTERS_KEY = "x-clusters"
+
+
+def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec) -> dict[str, Any]:
+    """The parameters' schema for a deployment, with the names of its clusters, their members and stores as choices."""
     properties = {name: _make_form_field(name, value) for name, value in schema["properties"].items()}
-    properties["cluster"] |= {
-        "enum": [cluster_name],
-        "default": cluster_name,
-        "description": "The cluster of this deployment.",
-    }
+    clusters = sorted(deployment.clusters)
+    members = [member for name in clusters for member in deployment.clusters[name].members]
+    stores = [store for name in clusters for store in deployment.clusters[name].stores]
+    properties["cluster"] |= {"enum": clusters, "description": "The cluster, by the name of its file."}
+    if len(clusters) == 1:
+        properties["cluster"]["default"] = clusters[0]
     if members and "member" in properties:
-        properties["member"]["enum"] = list(members)
+        properties["member"]["enum"] = list(dict.fromkeys(members))
     if stores and "store" in properties and "from_cluster" not in properties:  # may be another cluster's store
-        properties["store"]["enum"] = ["", *stores]
+        properties["store"]["enum"] = ["", *dict.fromkeys(stores)]
     if "snapshot" in properties:
-        properties["snapshot"]["description"] += f" See the artifact {cluster_name}-snapshots."
+        properties["snapshot"]["description"] += f" See the artifact {deployment.cluster_name or 'CLUSTER'}-snapshots."
+    if not deployment.cluster_name:
+        schema = {**schema, CLUSTERS_KEY: {name: asdict(deployment.clusters[name]) for name in clusters}}
     field_names = [name for name in FIRST_FORM_FIELDS if name in properties]
     field_names += [name for name in properties if name not in FIRST_FORM_FIELDS]
     for position, name in enumerate(field_names):

@@ -8,7 +8,7 @@ These modules do not use ``from __future__ import annotations``, so that the typ
 """
 
 from flows.declarations import backups, clusters
-from flows.declarations.options import FlowOptions
+from flows.declarations.options import FlowInfo, FlowOptions
 
 #: In the order of their declaration, as in the output of ``etcd-flows --help``.
 FLOWS: tuple[type[FlowOptions], ...] = tuple(
@@ -17,3 +17,5 @@ FLOWS: tuple[type[FlowOptions], ...] = tuple(
     for declaration in vars(module).values()
     if hasattr(declaration, "flow")
 )
+#: What is declared about each flow, by its name.
+FLOWS_BY_NAME: dict[str, FlowInfo] = {declaration.flow.name: declaration.flow for declaration in FLOWS}

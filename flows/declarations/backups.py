@@ -41,6 +41,7 @@ class SnapshotBackup(FlowOptions):
         name="snapshot-backup",
         run_name="back up {cluster}",
         section="Back up",
+        deployment="per cluster",
         needs="members",
         examples=("prod-a", "prod-a --reason 'before the upgrade' --requested-by alice"),
         schedule=lambda cluster: cluster.snapshots.schedule if cluster.snapshots.stores else None,
@@ -134,6 +135,7 @@ class RestoreDrill(FlowOptions):
         name="restore-drill",
         run_name="restore drill of {cluster} with {snapshot}",
         section="Back up",
+        deployment="per cluster",
         needs="members",
         examples=("prod-a", "prod-a --snapshot 20261124T1554 --store offsite --scratch /mnt/big"),
         schedule=lambda cluster: cluster.drill.schedule if _can_read_snapshots(cluster) else None,
@@ -162,6 +164,7 @@ class DisasterRestore(FlowOptions):
         name="disaster-restore",
         run_name="restore {cluster}",
         section="Restore",
+        deployment="per cluster",
         examples=(
             "prod-a --plan",
             "prod-a --confirm prod-a --reason 'disks lost' --requested-by alice",
@@ -244,6 +247,7 @@ class RestoreKeys(FlowOptions):
         name="restore-keys",
         run_name="compare keys of {cluster}",
         section="Restore",
+        deployment="shared",
         needs="members",
         examples=(
             "prod-a --undo 58211",

@@ -50,6 +50,7 @@ class BootstrapCluster(FlowOptions):
         name="bootstrap-cluster",
         run_name="set up {cluster}",
         section="Set up",
+        deployment="shared",
         examples=(
             "prod-a.yaml --plan",
             "prod-a.yaml",
@@ -181,6 +182,7 @@ class ReplaceMember(FlowOptions):
         name="replace-member",
         run_name="replace {member} of {cluster}",
         section="Restore",
+        deployment="shared",
         examples=("prod-a etcd-02 --plan", "prod-a etcd-02 --confirm prod-a"),
     )
     member: str = option("Name of the member in the cluster file; its host may be a new machine.", argument=True)
@@ -294,6 +296,7 @@ class CheckCluster(FlowOptions):
         name="check-cluster",
         run_name="check {cluster}",
         section="Monitor",
+        deployment="per cluster",
         needs="members",
         examples=("prod-a", "prod-a --json"),
         schedule=lambda cluster: expand_hashed_cron("H * * * *", cluster.name, "check"),
@@ -312,6 +315,7 @@ class EnableMonitoring(FlowOptions):
         name="enable-monitoring",
         run_name="set up monitoring of {cluster}",
         section="Monitor",
+        deployment="shared",
         needs="setup",
         examples=("prod-a --plan", "prod-a"),
         applies_to=lambda cluster: cluster.monitoring is not None and cluster.monitoring.host is not None,

@@ -1,15 +1,28 @@
-"""The names of deployments in Prefect. Every name that is registered, looked up or printed comes from here."""
+"""The names of deployments in Prefect. Every name that is registered, looked up or printed comes from here.
+
+Prefect's UI lists deployments by name, ten on a page, and shows their flows in small letters only. So each name
+contains that of its flow, and those of rarely used flows come last.
+"""
+
+from flows.declarations import FLOWS_BY_NAME
 
 #: The work pool, unless ``deploy`` or ``serve`` is given another one.
 DEFAULT_WORK_POOL = "etcd-flows"
+#: Sorts after the names of clusters. Punctuation would not: most collations of PostgreSQL put it first, or ignore it.
+RARE_FLOW_PREFIX = "zz."
 
 
 def deployment_name(flow: str, cluster: str, pool: str = DEFAULT_WORK_POOL) -> str:
-    """Return the deployment that runs a flow for a cluster on demand, as ``FLOW/DEPLOYMENT``.
+    """Return the deployment that runs a flow for a cluster, as ``FLOW/DEPLOYMENT``.
 
     Args:
         flow: Name of the flow, such as ``disaster-restore``.
         cluster: Name of the cluster file without its suffix; runs need it as their parameter ``cluster``.
-        pool: The cluster's work pool.
+        pool: The cluster's work pool; a deployment is shared only by the clusters of one pool.
     """
-    return f"{flow}/{cluster}-{flow}"
+    kind = FLOWS_BY_NAME[flow].deployment
+    if kind == "per cluster":
+        return f"{flow}/{cluster}-{flow}"
+    prefix = RARE_FLOW_PREFIX if kind == "rare" else ""
+    suffix = "" if pool == DEFAULT_WORK_POOL else f"@{pool}"
+    return f"{flow}/{prefix}{flow}{suffix}"

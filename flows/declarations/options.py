@@ -25,6 +25,8 @@ class FlowInfo:
         run_name: Name of its runs in Prefect's UI, with options in braces.
         section: Section in the output of ``etcd-flows --help``; empty for a flow without a command.
         examples: Arguments for the examples in its help.
+        deployment: Whether each cluster has its own deployment, or all share one; those of ``rare`` flows are shared,
+            and listed last. A shared deployment has one schedule for each cluster that wants one.
         schedule: Cron expression (UTC) for a cluster; None to run on demand only.
         scheduled_parameters: Parameters of scheduled runs.
         needs: What it can't do without: ``members`` that respond, also with `endpoints`; ``hosts`` with SSH access; or
@@ -40,6 +42,7 @@ class FlowInfo:
     run_name: str
     section: Literal["Set up", "Maintain", "Monitor", "Back up", "Restore", ""]
     examples: tuple[str, ...] = ()
+    deployment: Literal["per cluster", "shared", "rare"] = "rare"
     schedule: Callable[[Cluster], str | None] = lambda cluster: None
     scheduled_parameters: Mapping[str, Any] = field(default_factory=dict)
     needs: ClusterCapability = "hosts"
@@ -60,6 +63,8 @@ class FlowInfo:
 
 #: Tag of all our deployments; others are never changed.
 DEPLOYMENT_TAG = "etcd-flows"
+#: Tag of the deployments that clusters share; the others have the name of their cluster instead.
+SHARED_DEPLOYMENT_TAG = "any-cluster"
 
 
 @dataclass(eq=False)

@@ -2,6 +2,7 @@
 
 ``BENCH_CLUSTERS=500 BENCH_WORKERS=10 BENCH_MINUTES=16 pytest -s tests/bench/test_fleet.py`` gives the figures of
 docs/operations.md. All cluster files have the `endpoints` of the same three members, and their own names and stores.
+With ``-k deploy``, only the time of ``deploy`` is measured.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ import httpx
 import pytest
 import yaml
 
-from deployments.server.register import iter_all_pages
-from deployments.server.specs import DEFAULT_WORK_POOL
+from deployments.server.registered import iter_all_pages
 from flows.declarations.backups import SnapshotBackup
+from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.runtime.prefect.run import OVERVIEW_ROW_KEY_PREFIX
 from flows.snapshot_backup import snapshot_backup
 from tasks.cluster.summary import ClusterOverview
@@ -64,15 +65,18 @@ def describe(site: Fleet, name: str, **settings: Any) -> Path:
 
 def deploy(site: Fleet) -> None:
     """For the first time, and after changes of one file."""
+    before = site.cpu() | {"deploy": os.times().children_user + os.times().children_system}
     seconds, output = site.run("deploy", "--json")
+    after = site.cpu() | {"deploy": os.times().children_user + os.times().children_system}
     print(f"\nfirst deploy, {len(json.loads(output)['deployments'])} deployments: {seconds:.0f} s")
+    print("CPU seconds:", {name: round(after[name] - before[name]) for name in ("deploy", "server", "PostgreSQL")})
     for day, words in enumerate([(), (NAMES[0],)], 1):
         describe(site, NAMES[0], drill={"schedule": f"H H {day} * *"})
         seconds, output = site.run("deploy", *words, "--json")
         changed = [
             deployment["name"] for deployment in json.loads(output)["deployments"] if deployment["change"] != "keep"
         ]
-        assert changed == [f"restore-drill/{NAMES[0]}"]
+        assert changed == [deployment_name("restore-drill", NAMES[0])]
         print(f"{' '.join(('deploy', *words))} after a change of one file: {seconds:.1f} s")
 
 

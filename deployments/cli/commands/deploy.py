@@ -13,7 +13,7 @@ from deployments.cli.cluster_files import (
 )
 from deployments.cli.output import print_blocks, print_report, print_warning
 from deployments.server.api import REGISTRATION_INCOMPLETE, configure_prefect_client, translate_api_errors
-from deployments.server.specs import RegistrationChange, build_deployment_specs, build_git_pull_steps
+from deployments.server.specs import RegistrationChange, build_git_pull_steps
 from tasks.errors import InputError, raise_if_errors
 from tasks.output.blocks import Block, Command, Headline, Notes
 from tasks.output.report import Report, ReportPart
@@ -98,7 +98,7 @@ def run_deploy(
     with translate_api_errors(url, state), get_client(sync_client=True) as client:
         plan = plan_registration(
             client,
-            build_deployment_specs(clusters),
+            clusters,
             pool,
             remove,
             named,

@@ -45,7 +45,6 @@ from deployments.server.process import (
     child_python_command,
     terminate_process,
 )
-from deployments.server.specs import build_deployment_specs
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import Command
@@ -275,7 +274,7 @@ def _register(clusters: dict[str, Cluster], url: str, options: ServeOptions) -> 
     from flows.runtime.prefect.run import update_overview_page
 
     with translate_api_errors(url, REGISTRATION_INCOMPLETE), get_client(sync_client=True) as client:
-        plan = plan_registration(client, build_deployment_specs(clusters), options.pool)
+        plan = plan_registration(client, clusters, options.pool)
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
         print_blocks(plan.render())
         register_deployments(client, plan, options.limit)

@@ -12,8 +12,8 @@ import httpx
 
 from deployments.cli.output import print_message, print_report
 from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
-from deployments.server.specs import prefect_deployment_name
-from flows.declarations.deployments import deployment_name
+from flows.declarations import FLOWS_BY_NAME
+from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from tasks.config.command_line import format_cli_command
 from tasks.errors import InputError, Refused
 from tasks.output.blocks import Block, Text, Verbatim
@@ -96,9 +96,10 @@ def run_trigger(
         from prefect.client.orchestration import get_client
 
         with translate_api_errors(url), get_client(sync_client=True) as client:
-            run = _start_run(client, flow, cluster_name, parameters, key)
+            name = _find_deployment(client, flow, cluster_name)
+            run = _start_run(client, name, {**parameters, "cluster": cluster_name}, key)
             if not as_json:
-                print_message(f"{flow}/{cluster_name}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", stderr=True)
+                print_message(f"{name}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", stderr=True)
             if not detach:
                 try:
                     run = _follow_run(client, run.id, quiet=as_json)
@@ -124,30 +125,40 @@ def run_trigger(
     return print_report(report, as_json=as_json)
 
 
-def _start_run(
-    client: SyncPrefectClient, flow: str, cluster_name: str, parameters: dict[str, Any], key: str | None
-) -> FlowRun:
-    from prefect.client.schemas.filters import FlowFilter, FlowFilterName
-    from prefect.exceptions import ObjectNotFound
+def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) -> str:
+    """Name of the deployment that runs a flow for a cluster, in whichever work pool the cluster is.
 
-    from flows.declarations import FLOWS
+    Raises:
+        InputError: There is no such flow, the cluster is not registered, or the flow is not deployed for it.
+    """
+    from deployments.server.registered import read_registered_deployments
 
-    name = f"{flow}/{cluster_name}"
-    try:
-        deployment = client.read_deployment_by_name(deployment_name(flow, cluster_name))
-    except ObjectNotFound as error:
-        if flow not in (flows := [options_class.flow.name for options_class in FLOWS]):
-            similar = difflib.get_close_matches(flow, flows, 1)
-            remedy = f"did you mean {similar[0]}?" if similar else f"the flows are {', '.join(flows)}"
-            raise InputError(f"no flow is called {flow!r}", remedy=remedy) from error
-        deployments = client.read_deployments(flow_filter=FlowFilter(name=FlowFilterName(any_=[flow])), limit=200)
-        clusters = sorted(registered.name.removesuffix(prefect_deployment_name(flow, "")) for registered in deployments)
-        similar = difflib.get_close_matches(cluster_name, clusters, 1)
-        remedy = (
-            f"did you mean {similar[0]}?" if similar else f"after adding a cluster file: {format_cli_command('deploy')}"
-        )
-        raise InputError(f"there is no deployment {name}", remedy=remedy) from error
+    flows = list(FLOWS_BY_NAME)
+    if flow not in flows:
+        similar = difflib.get_close_matches(flow, flows, 1)
+        remedy = f"did you mean {similar[0]}?" if similar else f"the flows are {', '.join(flows)}"
+        raise InputError(f"no flow is called {flow!r}", remedy=remedy)
+    for name, deployment in read_registered_deployments(client, [cluster_name, SHARED_DEPLOYMENT_TAG], flow).items():
+        if deployment.runs_for(cluster_name):
+            return name
+    deployments = read_registered_deployments(client, None, flow).values()
+    clusters = {name for deployment in deployments for name in (deployment.cluster_name, *deployment.shared_clusters)}
+    similar = difflib.get_close_matches(cluster_name, clusters, 1)
+    remedy = (
+        f"did you mean {similar[0]}?" if similar else f"after adding a cluster file: {format_cli_command('deploy')}"
+    )
+    raise InputError(f"{flow} is not deployed for {cluster_name}", remedy=remedy)
+
+
+def _start_run(client: SyncPrefectClient, name: str, parameters: dict[str, Any], key: str | None) -> FlowRun:
+    deployment = client.read_deployment_by_name(name)
     run = client.create_flow_run_from_deployment(deployment.id, parameters=parameters, idempotency_key=key)
+    if run.parameters["cluster"] != parameters["cluster"]:  # Prefect's keys count for a flow, not for a deployment
+        raise Refused(
+            f"the idempotency key {key!r} was already used for run {run.id}, of {run.parameters['cluster']}",
+            state="nothing was started",
+            remedy="use another key for each cluster",
+        )
     if key and run.state is not None and run.state.is_final():
         raise Refused(
             f"the idempotency key {key!r} was already used for run {run.id}, which has ended: {run.state.name}",

@@ -84,7 +84,9 @@ def _is_outdated(client: SyncPrefectClient, run: FlowRun) -> bool:
         tags=FlowRunFilterTags(all_=["auto-scheduled"]),
         expected_start_time=FlowRunFilterExpectedStartTime.model_validate(due),
     )
-    return any(
-        other.id != run.id and other.parameters == run.parameters
-        for other in client.read_flow_runs(flow_run_filter=newer)
-    )
+    offset = 0
+    while page := client.read_flow_runs(flow_run_filter=newer, offset=offset):  # a shared deployment may have many
+        if any(other.id != run.id and other.parameters == run.parameters for other in page):
+            return True
+        offset += len(page)
+    return False
