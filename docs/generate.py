@@ -23,6 +23,7 @@ from deployments.cli.main import main
 from deployments.server.automations import APPROVAL_AUTOMATIONS, EVENT_NOTIFICATIONS, AutomationSpec, crash_automations
 from deployments.server.automations import AUTOMATION_PREFIX as OURS
 from flows.declarations import FLOWS
+from flows.declarations.deployments import deployment_name
 from flows.declarations.options import FlowOption, FlowOptions
 from tasks.config.cluster import Cluster
 from tasks.config.load import parse_cluster
@@ -79,7 +80,8 @@ def cluster_file_page() -> str:
         "All keys of the cluster file. A key is either required or has a default; its description gives the reason for",
         "that default. `[]` is a list. Every `ssh` section has the same keys; `after_verification` has those of",
         "`before_stop`; a `jump` may contain another. The worker is the machine that runs the flow. `${NAME}` is taken",
-        "from the environment. Secrets are set by reference: `env:NAME`, `file:PATH`, `block:NAME` (Prefect Secret).",
+        "from the environment. Secrets are set by reference: `env:NAME`, `file:PATH`, `block:NAME` ([in "
+        "Prefect](prefect.md#credentials-from-blocks)).",
         "",
         "`etcd-flows validate FILE` reports all problems in one run; `etcd-flows schema` prints the JSON Schema for",
         "your editor; `deployments/clusters/full.yaml` shows all keys in place.",
@@ -200,10 +202,14 @@ def _usage(declared: type[FlowOptions]) -> Iterator[str]:
     if declared.flow.always_running:
         second = "waits for the first one to end"
     name = declared.flow.name
+    owner = "is shared by all clusters, and needs the parameter `cluster`"
+    if declared.flow.deployment == "per cluster":
+        owner = "is that of the cluster prod-a; each cluster has its own"
     if name in UNLOCKED:
         second = "is allowed"
     yield (
-        f"Its deployment `{name}/CLUSTER` runs {when}; a second run at the same time {second}. Start it in Prefect's "
+        f"Its deployment `{deployment_name(name, 'prod-a')}` {owner}. It runs {when}; a second run at the same time "
+        f"{second}. Start it in Prefect's "
         f"UI, through its API, or with `etcd-flows trigger {name} CLUSTER -p PARAMETER=VALUE`."
     )
 

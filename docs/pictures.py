@@ -33,6 +33,7 @@ from playwright.sync_api import Locator, Page, expect, sync_playwright
 from deployments.cli.commands import demo
 from deployments.cli.commands.demo import render_demo_cluster_file
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
+from flows.declarations.deployments import deployment_name
 from tests.lab import releases
 from tests.support.ports import free_port
 
@@ -178,7 +179,8 @@ class Pictures:
 
     def form(self, flow: str) -> None:
         """Open the run form of a flow's deployment."""
-        self.go(f"deployments/deployment/{self.site.ask(f'/deployments/name/{flow}/{CLUSTER}-{flow}')['id']}/run")
+        deployment = self.site.ask(f"/deployments/name/{deployment_name(flow, CLUSTER)}")
+        self.go(f"deployments/deployment/{deployment['id']}/run")
         expect(self.page.get_by_role("button", name="Submit")).to_be_visible(timeout=TIMEOUT_MS)
 
     def artifact(self, key: str) -> None:
@@ -280,7 +282,7 @@ def main() -> None:
         pictures = Pictures(running_site, browser.new_page(viewport={"width": WIDTH, "height": HEIGHT}))
         pictures.log_in()
         pictures.go("deployments")
-        pictures.take("ui-deployments", f"{CLUSTER}-check-cluster")
+        pictures.take("ui-deployments", f"{CLUSTER}-snapshot-backup", f"{CLUSTER}-disaster-restore")
         pictures.artifact("clusters")
         pictures.take("ui-clusters", "needs attention", "healthy")
         pictures.artifact(f"{CLUSTER}-drills")

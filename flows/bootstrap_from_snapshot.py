@@ -15,13 +15,13 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.reports.common import PlanModel
 from flows.reports.restore import RestoreReport, report_restore
 from flows.runtime.apply import apply_plan
+from flows.runtime.load import load_cluster_parameter
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.metrics import update_prometheus_targets
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.commands import set_current_cluster
-from tasks.config.load import load_cluster
 from tasks.errors import InputError
 from tasks.members.bootstrap_checks import run_preflight_for_plan
 from tasks.overrides import Override
@@ -116,7 +116,7 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     choice = SnapshotChoice(snapshot=name, store=options.store, option="--from-snapshot")
     if "/" in name or Path(name).is_file():
         choice = replace(choice, snapshot="", file=name)
-    owner = load_cluster(options.from_cluster).cluster if options.from_cluster else cluster
+    owner = load_cluster_parameter(options.from_cluster).cluster if options.from_cluster else cluster
     check_store_configured(owner, choice)
     set_current_cluster(cluster)  # loading the owner's file has made messages be about that cluster
     accept = (*options.accept, Override.OTHER_CLUSTER, Override.NO_BUMP) if options.clone else options.accept

@@ -1,19 +1,35 @@
-"""All flows as Prefect flows, created when they are first used: ``from flows.for_prefect import snapshot_backup``.
+"""Flows and tasks for Prefect: ``from flows.for_prefect import snapshot_backup, run_command``. See docs/prefect.md.
 
-Prefect's workers load them from here, too (:attr:`flows.declarations.options.FlowInfo.entrypoint`).
+Each is created when it is first used. Prefect's workers load the flows from here, too
+(:attr:`flows.declarations.options.FlowInfo.entrypoint`). The tasks are in :mod:`flows.runtime.prefect.tasks`.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from prefect import Flow
+from flows.declarations import FLOWS_BY_NAME
+
+_FLOWS = [flow.module_name for flow in FLOWS_BY_NAME.values()]
+_TASKS = [
+    "list_members",
+    "run_command",
+    "stop_member",
+    "start_member",
+    "reboot_host",
+    "wait_until_healthy",
+    "take_snapshot",
+]
 
 
-def __getattr__(name: str) -> Flow[..., Any]:
-    if name.startswith("_"):
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    flow: Flow[..., Any] = getattr(import_module(f"flows.{name}"), name).prefect
-    return flow
+def __getattr__(name: str) -> Any:
+    if name in _FLOWS:
+        return getattr(import_module(f"flows.{name}"), name).prefect
+    if name in _TASKS:
+        return getattr(import_module("flows.runtime.prefect.tasks"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return [*_FLOWS, *_TASKS]

@@ -21,6 +21,7 @@ from prefect.workers.process import ProcessWorker
 
 from deployments.server.registered import RegisteredDeployment, read_registered_deployments
 from deployments.server.specs import (
+    GIT_CLONE_STEP,
     QUEUE_CONCURRENCY_LIMITS,
     SCHEDULED_QUEUE,
     ClusterEntry,
@@ -151,7 +152,8 @@ def plan_registration(
         examples = client.request("POST", "/deployments/filter", json={"deployments": local_filter, "limit": 1}).json()
     pool = pool or _get_first_value(examples, "work_pool_name") or DEFAULT_WORK_POOL
     if pull is None:
-        pull = _get_first_value(examples, "pull_steps") or []
+        steps = _get_first_value(examples, "pull_steps") or []
+        pull = steps if any(GIT_CLONE_STEP in step for step in steps) else []  # `prefect deploy` always adds a step
 
     desired = {deployment.name: deployment for deployment in build_deployment_specs(clusters, Placement(pool, pull))}
     affected = {

@@ -159,6 +159,7 @@ def diff_registrations(
 
 #: A password, a query, or a user name in an http URL, where Git hosts also take tokens. Not ``git@`` of SSH.
 _URL_WITH_CREDENTIALS = re.compile(r"^\s*https?://[^/]*@|://[^@]*:[^@]*@|\?", re.IGNORECASE)
+GIT_CLONE_STEP = "prefect.deployments.steps.git_clone"
 
 
 def build_git_pull_steps(git: str, token: str) -> list[dict[str, Any]]:
@@ -180,7 +181,7 @@ def build_git_pull_steps(git: str, token: str) -> list[dict[str, Any]]:
             remedy="remove it from the URL, store it in a Secret block, and add --git-token BLOCK",
         )
     step = {"repository": url, "branch": branch, "access_token": token and f"{{{{ prefect.blocks.secret.{token} }}}}"}
-    return [{"prefect.deployments.steps.git_clone": {name: value for name, value in step.items() if value}}]
+    return [{GIT_CLONE_STEP: {name: value for name, value in step.items() if value}}]
 
 
 #: Parameters that the form shows first, in this order.

@@ -66,7 +66,10 @@ class BootstrapCluster(FlowOptions):
         "",
         metavar="WHICH|FILE",
     )
-    from_cluster: str = option("Cluster file of the cluster that the snapshot is from. Default: this cluster.", "")
+    from_cluster: str = option(
+        "Cluster file of the cluster that the snapshot is from; in a deployment, only its name. Default: this cluster.",
+        "",
+    )
     store: str = store_option()
     clone: bool = option(
         "Create a separate cluster from the snapshot, with its own identity and the snapshot's revision numbers.", False

@@ -65,7 +65,7 @@ def find_cluster_file(path_or_name: str | Path, environ: Mapping[str, str]) -> P
         ClusterFileError: There is none, or more than one; or another user controls a file that was found by its name.
     """
     name = str(path_or_name)
-    if isinstance(path_or_name, Path) or "/" in name or name.endswith(_SUFFIXES):
+    if isinstance(path_or_name, Path) or is_cluster_path(name):
         return Path(path_or_name)
     configured_dirs = environ.get("ETCD_FLOWS_CLUSTERS", "").split(os.pathsep)
     search_dirs = [Path("deployments/clusters"), *(Path(item) for item in configured_dirs if item)]
@@ -89,6 +89,11 @@ def find_cluster_file(path_or_name: str | Path, environ: Mapping[str, str]) -> P
         else f"give the path of a file; known names: {', '.join(known_names) or 'none'}"
     )
     raise _file_error(name, f"no cluster file of that name in {searched}", hint)
+
+
+def is_cluster_path(path_or_name: str) -> bool:
+    """Whether a text is taken for the path of a cluster file, not for its name."""
+    return "/" in path_or_name or path_or_name.endswith(_SUFFIXES)
 
 
 def _list_directory(directory: Path) -> list[Path]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster, Host
@@ -66,17 +67,18 @@ def wrap_in_restart_hooks(
     Args:
         after: Whether ``before_restart`` has already run, and is left out.
     """
-    hooks = cluster.maintenance
-    wrapped_steps = list(steps)
-    if hooks.before_restart and not after:
-        wrapped_steps.insert(0, _plan_restart_hook(host, "before_restart", hooks.before_restart))
-    if hooks.after_restart:
-        wrapped_steps.append(_plan_restart_hook(host, "after_restart", hooks.after_restart))
-    return tuple(wrapped_steps)
+    before = () if after else plan_restart_hook(cluster, host, "before_restart")
+    return (*before, *steps, *plan_restart_hook(cluster, host, "after_restart"))
 
 
-def _plan_restart_hook(host: Host, key: str, command: str) -> Step:
-    return Step(host.name, key, f"run maintenance.{key}", RunRestartHook(key, command), changes=(command,))
+def plan_restart_hook(
+    cluster: Cluster, host: Host, key: Literal["before_restart", "after_restart"]
+) -> tuple[Step, ...]:
+    """The step that runs a command of the section ``maintenance``; none if it is not set."""
+    command = getattr(cluster.maintenance, key)
+    if not command:
+        return ()
+    return (Step(host.name, key, f"run maintenance.{key}", RunRestartHook(key, command), changes=(command,)),)
 
 
 def plan_pending_restart_hooks(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Phase:

@@ -31,6 +31,7 @@ from tests.support.leaks.canaries import WorkerSampler, find_leaks_on_disk
 from tests.support.leaks.server_scan import Secrets, find_secrets_in_api, readable_by_others, unexpected_leaks
 from tests.support.ports import free_ports
 from tests.support.prefect.database import copy_database
+from tests.support.prefect.names import find_deployment_names
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 from tests.support.processes import process_tree
 
@@ -309,6 +310,10 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     """Twice, since the member loses its data while the plan waits."""
     site.start("--notify", "custom-webhook/on-call")
     assert "there is no notification block" in site.output, "it can only be made while the server runs"
+    printed_names = find_deployment_names(site.output)
+    assert len(printed_names) == site.ask("POST", "/deployments/count", {})
+    for name in printed_names:
+        site.ask("GET", f"/deployments/name/{name}")
     site.python(SAVE_SECRET, stdin=site.secrets.block)
     page = "/artifacts/clusters/latest"
     assert "No cluster has been checked yet" in site.ask("GET", page)["data"]
@@ -457,9 +462,9 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     site.write_cluster("alpha", etcd_release_dir, "15 * * * *")
     (site.directory / "clusters/beta.yaml").unlink()
     site.start()
-    assert "change  snapshot-backup/alpha  (15 * * * * UTC" in site.output
+    assert "change  snapshot-backup/alpha-snapshot-backup  (15 * * * * UTC" in site.output
     assert "other registered clusters, unchanged: beta" in site.output
-    assert "remove  snapshot-backup/beta" in site.run("deploy", "--remove", "beta").stdout
+    assert "remove  snapshot-backup/beta-snapshot-backup" in site.run("deploy", "--remove", "beta").stdout
     assert site.auth.split(":")[1] not in site.output.replace(str(site.directory), ""), "not shown again"
     assert site.ask("GET", f"/flow_runs/{left}")["state"]["type"] in ("CRASHED", "COMPLETED", "FAILED", "CANCELLED")
     plan = assert_as_published("deploy", site.run("deploy", "--plan", "--json").stdout)

@@ -46,11 +46,10 @@ with get_client(sync_client=True) as client:
 PLANNED = """
 import json, os
 from prefect.client.orchestration import get_client
-from deployments.server import register
-from deployments.server.specs import build_deployment_specs
+from deployments.server import register, registered
 from deployments.cli.cluster_files import load_all_clusters
-register._PAGE = 2
-wanted = build_deployment_specs(load_all_clusters(os.environ))
+registered._PAGE_SIZE = 2
+wanted = load_all_clusters(os.environ)
 with get_client(sync_client=True) as client:
     plans = [register.plan_registration(client, wanted, pool).changes for pool in ("etcd-flows", "others")]
 print(json.dumps(plans))
@@ -191,7 +190,7 @@ def test_the_other_worker_takes_the_backups_of_a_killed_one(site: WorkerSite, et
     site.run(*CLI, "deploy")
     same, moved = json.loads(site.run(sys.executable, "-c", PLANNED))
     assert {*same.values()} == {"keep"}
-    assert moved == dict.fromkeys(same, "change")
+    assert {moved[name] for name in same} == {"change", "remove"}, "another pool has other shared deployments"
     site.run(sys.executable, "-c", MARK_SOON)
     cluster_by_run = {}
     for name in names:
@@ -225,6 +224,7 @@ def test_a_new_cluster_that_is_deployed_alone_runs_where_the_others_do(
     first, second, *_ = site.describe(etcd_release_dir)
     site.run(*CLI, "deploy", first, "--pool", "own", "--git", "https://git.example.com/clusters")
     changed = json.loads(site.run(*CLI, "deploy", second, "--json"))["deployments"]
-    assert {(change["name"].partition("/")[2], change["change"]) for change in changed} == {(second, "create")}
+    kinds = {(f"/{second}-" in change["name"], change["name"].endswith("@own"), change["change"]) for change in changed}
+    assert kinds == {(True, False, "create"), (False, True, "change")}
     deployment = site.ask(f"/deployments/name/check-cluster/{second}-check-cluster")
     assert (deployment["work_pool_name"], len(deployment["pull_steps"])) == ("own", 1)

@@ -5,6 +5,7 @@ The tests go on where the last ended.
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -121,7 +122,8 @@ def test_the_documented_server_backs_up_and_restores_through_the_api(newcomer: T
     assert "completed: prod-a: snapshot" in tutorial.follow("6")
     # So soon after a restore one has to say that it is meant.
     automation.replace('"confirm": "prod-a",', '"confirm": "prod-a", "again": true,')
-    restore = next(block.text for block in automation.chapter("With curl"))  # then approvals
+    plan, restore, _approval = (block.text for block in automation.chapter("With curl"))
+    assert json.loads(automation.type(plan))["state_type"] == "SCHEDULED"
     for _ in range(2):
         etcdctl(hosts[0], "put greeting changed")
         assert "restored" in automation.type(restore)

@@ -234,8 +234,13 @@ def test_the_schema_is_json() -> None:
 
 def test_losing_the_api_while_following_a_run_reports_that_it_may_still_be_running() -> None:
     """Otherwise a second restore would be started."""
-    created = {"id": uuid4(), "flow_id": uuid4(), "name": "prod-a"}
-    responses = {"GET /deployments/name/": (200, created), f"POST /deployments/{created['id']}/": (201, created)}
+    deployment = {"id": uuid4(), "name": "prod-a-disaster-restore"}
+    run = {"id": uuid4(), "flow_id": uuid4(), "parameters": {"cluster": "prod-a"}}
+    responses: dict[str, tuple[int, object]] = {
+        "POST /flows/filter": (200, [{"id": uuid4(), "name": "disaster-restore"}]),
+        "POST /deployments/filter": (200, [deployment]),
+        f"POST /deployments/{deployment['id']}/": (201, run),
+    }
     with scripted_api(responses), pytest.raises(PrefectApiError) as failed:
         trigger.run_trigger("disaster-restore", "prod-a", (), None, None, detach=False, as_json=False)
     assert failed.value.state == "the run was started, and may still be running"

@@ -11,10 +11,11 @@ from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import httpx
 import pytest
+import yaml
 from cronsim import CronSim
 from hypothesis import given
 from hypothesis import strategies as st
@@ -26,20 +27,23 @@ from deployments.cli.commands.deploy import run_deploy
 from deployments.cli.commands.trigger import parse_flow_parameters
 from deployments.server.api import REGISTRATION_INCOMPLETE, PrefectApiError, translate_api_errors
 from deployments.server.automations import build_automation_specs, missed_backup_automation, register_automations
-from deployments.server.register import RegistrationPlan, _compute_version, plan_registration, register_deployments
+from deployments.server.register import RegistrationPlan, _build_fields, plan_registration, register_deployments
 from deployments.server.specs import (
     DEFAULT_QUEUE,
-    SCHEDULE_SLUG,
     SCHEDULED_QUEUE,
     SNAPSHOTS_QUEUE,
+    ClusterEntry,
+    DeploymentSpec,
+    Placement,
     build_deployment_specs,
     build_git_pull_steps,
     diff_registrations,
 )
-from flows.declarations import FLOWS
+from flows.declarations import FLOWS, FLOWS_BY_NAME
+from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.declarations.options import FlowOptions
 from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
+from tasks.config.load import load_cluster, parse_cluster
 from tasks.config.schedule import expand_hashed_cron
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleErrors
@@ -47,8 +51,11 @@ from tasks.output.plain import format_plain
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
 from tests.support.config import etcd_specs
 from tests.support.ports import free_port
+from tests.support.prefect.names import find_deployment_names
 from tests.support.prefect.scripted_api import scripted_api
 
+ROOT = Path(__file__).parents[2]
+BACKUP, VERIFICATION = "snapshot-backup/prod-a-snapshot-backup", "verify-snapshots/zz.verify-snapshots"
 HOSTS = "hosts: [{name: etcd-01, address: 10.0.0.11}]\n"
 
 
@@ -59,14 +66,69 @@ def continuous() -> Cluster:
     return replace(bare, snapshots=bare.snapshots.replace(schedule="0 */6 * * *", stores=stores, continuous=more))
 
 
-def server(*names: str, pool: str = "own") -> Any:
-    """Prefect's API with deployments of snapshot-backup for these clusters."""
-    client = Mock(read_flows=lambda **_: [SimpleNamespace(id=uuid4(), name="snapshot-backup")])
-    plain = {"version": "1", "work_pool_name": pool, "schedules": [], "pull_steps": []}
-    client.request.return_value.json.return_value = [
-        {**plain, "id": str(uuid4()), "name": f"{name}-snapshot-backup"} for name in names
-    ]
-    return client
+def specs(clusters: dict[str, Cluster], pool: str = DEFAULT_WORK_POOL) -> tuple[DeploymentSpec, ...]:
+    return build_deployment_specs(clusters, Placement(pool))
+
+
+def crons(clusters: dict[str, Cluster], flow: str) -> dict[str, str | None]:
+    """The schedule of each cluster that a flow is deployed for."""
+    deployments = (deployment for deployment in specs(clusters) if deployment.flow.name == flow)
+    return {name: entry.cron for deployment in deployments for name, entry in deployment.clusters.items()}
+
+
+def register(clusters: dict[str, Cluster], pool: str = DEFAULT_WORK_POOL) -> dict[str, dict[str, Any]]:
+    """The deployments that Prefect's API returns after a registration, by name."""
+    return {
+        deployment.name: {
+            **_build_fields(deployment, None, ""),
+            "name": deployment.name.partition("/")[2],
+            "schedules": [{**schedule, "active": True} for schedule in deployment.schedules.values()],
+        }
+        for deployment in specs(clusters, pool)
+    }
+
+
+def server(registered: dict[str, dict[str, Any]]) -> Any:
+    """A client that reads these deployments."""
+    flows = {uuid4(): name for name in FLOWS_BY_NAME}
+
+    def request(_method: str, _path: str, json: dict[str, Any]) -> Any:
+        flow = flows[UUID(json["flows"]["id"]["any_"][0])]
+        return Mock(json=lambda: [fields for name, fields in registered.items() if name.startswith(f"{flow}/")])
+
+    return Mock(
+        read_flows=lambda **_: [SimpleNamespace(id=id, name=name) for id, name in flows.items()], request=request
+    )
+
+
+def test_each_further_cluster_adds_only_four_deployments() -> None:
+    one, two = ({deployment.name for deployment in specs(dict.fromkeys(names, continuous()))} for names in ("a", "ab"))
+    flows = ("check-cluster", "disaster-restore", "restore-drill", "snapshot-backup")
+    assert two - one == {f"{flow}/b-{flow}" for flow in flows}
+
+
+@pytest.mark.parametrize("name", ["alpha", "prod-a", "zurich"])
+def test_the_first_page_has_the_main_flows_and_not_destroy_cluster(name: str) -> None:
+    by_name = sorted(specs({name: full_example()}), key=lambda deployment: deployment.name.partition("/")[2])
+    first_page = {deployment.flow.name for deployment in by_name[:10]}
+    assert first_page >= {"bootstrap-cluster", "enable-monitoring", "snapshot-backup", "disaster-restore"}
+    assert "destroy-cluster" not in first_page
+
+
+def full_example() -> Cluster:
+    file = ROOT / "deployments/clusters/full.yaml"
+    return parse_cluster(file.read_bytes(), file, {"HOME": "/root"}).cluster
+
+
+def test_every_deployment_that_a_page_or_prefect_yaml_names_is_registered() -> None:
+    registered = {deployment.name: deployment for deployment in specs({"prod-a": full_example()})}
+    assert registered.keys() == {deployment_name(flow, "prod-a") for flow in FLOWS_BY_NAME}
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("deployments/*.md")]
+    assert {name for page in pages for name in find_deployment_names(page.read_text())} == registered.keys()
+    by_entrypoint = {deployment.flow.entrypoint: deployment for deployment in registered.values()}
+    for declared in yaml.safe_load((ROOT / "deployments/prefect.yaml").read_text())["deployments"]:
+        deployment = by_entrypoint[declared["entrypoint"]]
+        assert (f"{deployment.flow.name}/{declared['name']}", declared["tags"]) == (deployment.name, deployment.tags)
 
 
 def test_backups_are_scheduled_only_for_clusters_with_a_store() -> None:
@@ -75,12 +137,10 @@ def test_backups_are_scheduled_only_for_clusters_with_a_store() -> None:
         schedule="0 */6 * * *", stores=(StoreSettings(name="local", directory=Path("/srv")),)
     )
     stored = replace(bare, snapshots=wanted)
-    deployments = {deployment.name: deployment for deployment in build_deployment_specs({"b": stored, "a": bare})}
-    assert len(deployments) == 2 * (len(FLOWS) - 1), "no monitoring host"
-    assert deployments["snapshot-backup/a"].cron is None
-    assert deployments["snapshot-backup/b"].cron == "0 */6 * * *"
-    assert deployments["check-cluster/a"].cron
-    assert deployments["disaster-restore/b"].cron is None
+    clusters = {"b": stored, "a": bare}
+    assert crons(clusters, "snapshot-backup") == {"a": None, "b": "0 */6 * * *"}
+    assert crons(clusters, "check-cluster")["a"]
+    assert crons(clusters, "disaster-restore")["b"] is None
 
 
 @pytest.mark.parametrize("options", FLOWS, ids=lambda options: options.flow.name)
@@ -102,7 +162,7 @@ def test_a_flow_that_another_tools_cluster_does_not_offer_refuses_it_and_gets_no
     file = tmp_path / "kube.yaml"
     file.write_text(f"name: kube\n{members}\npki: {{state_dir: state}}\n")
     cluster = load_cluster(file).cluster
-    deployed = {deployment.flow.name for deployment in build_deployment_specs({"kube": cluster})}
+    deployed = {deployment.flow.name for deployment in specs({"kube": cluster})}
     assert (options.flow.name in deployed) is (options.flow.needs in offered and options.flow.applies_to(cluster))
     if options.flow.needs not in offered:
         run = resolve_name(f"flows.{options.flow.module_name}:{options.flow.module_name}")
@@ -114,7 +174,7 @@ def test_a_flow_that_another_tools_cluster_does_not_offer_refuses_it_and_gets_no
 
 def test_long_runs_take_no_slots_of_backups() -> None:
     """A verification takes up to an hour."""
-    deployments = build_deployment_specs({"a": continuous()})
+    deployments = specs({"a": continuous()})
     queues = {deployment.flow.name: deployment.queue for deployment in deployments}
     assert {name for name, queue in queues.items() if queue == SNAPSHOTS_QUEUE} == {"verify-snapshots", "restore-drill"}
     assert (queues["snapshot-backup"], queues["continuous-backup"]) == (SCHEDULED_QUEUE, DEFAULT_QUEUE)
@@ -138,9 +198,7 @@ def test_drills_are_scheduled_only_if_snapshots_can_be_decrypted(tmp_path: Path)
     }
     for name, text in files.items():
         (tmp_path / f"{name}.yaml").write_text(f"name: {name}\n{HOSTS}{text}\n")
-    deployments = build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))
-    drills = [deployment for deployment in deployments if deployment.flow.name == "restore-drill"]
-    assert {drill.cluster_name: drill.cron for drill in drills} == {
+    assert crons(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}), "restore-drill") == {
         "clear": expand_hashed_cron("H H * * 0", "clear", "drill"),
         "monthly": "0 5 1 * *",
         "never": None,
@@ -169,9 +227,9 @@ def test_the_runs_of_many_clusters_are_spread_over_the_day(tmp_path: Path) -> No
         text = f"name: c{number}\n{HOSTS}snapshots: {{stores: [{{name: local, directory: /srv}}]}}\n"
         (tmp_path / f"c{number}.yaml").write_text(text)
     sunday, starts = datetime(2026, 1, 3, 23, 59, 59, tzinfo=UTC), Counter[datetime]()
-    for deployment in build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)})):
-        if deployment.cron:
-            starts.update(takewhile(lambda time: time < sunday + timedelta(days=1), CronSim(deployment.cron, sunday)))
+    for deployment in specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)})):
+        for cron in filter(None, (entry.cron for entry in deployment.clusters.values())):
+            starts.update(takewhile(lambda time: time < sunday + timedelta(days=1), CronSim(cron, sunday)))
     assert starts.total() == 200 * (24 + 4 + 3), "checks, backups, and a verification, a renewal and a drill"
     assert max(starts.values()) < 20
 
@@ -179,12 +237,7 @@ def test_the_runs_of_many_clusters_are_spread_over_the_day(tmp_path: Path) -> No
 def test_monitoring_is_deployed_only_for_clusters_with_a_monitoring_host(tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text("name: alpha\n" + HOSTS + "monitoring: {}\n")
     (tmp_path / "b.yaml").write_text("name: beta\n" + HOSTS + "monitoring: {host: {machine: local}}\n")
-    deployments = {
-        deployment.name
-        for deployment in build_deployment_specs(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}))
-    }
-    assert "enable-monitoring/b" in deployments
-    assert "enable-monitoring/a" not in deployments
+    assert [*crons(load_all_clusters({"ETCD_FLOWS_CLUSTERS": str(tmp_path)}), "enable-monitoring")] == ["b"]
 
 
 def test_every_flow_is_offered() -> None:
@@ -195,12 +248,12 @@ def test_every_flow_is_offered() -> None:
 
 
 def test_any_change_of_a_deployment_changes_its_version() -> None:
-    (deployment, *_) = build_deployment_specs({"a": etcd_specs.cluster()})
+    (deployment, *_) = specs({"a": etcd_specs.cluster()})
     versions = {
         deployment.version({}, "1"),
         deployment.version({}, "2"),
         deployment.version({"more": 1}, "1"),
-        replace(deployment, flow=replace(deployment.flow, schedule=lambda _: "1 * * * *")).version({}, "1"),
+        replace(deployment, clusters={"a": ClusterEntry([], [], "1 * * * *")}).version({}, "1"),
     }
     assert len(versions) == 4
     assert deployment.version({}, "1") in versions
@@ -239,80 +292,75 @@ def test_applying_the_diff_yields_the_wanted_registrations(wanted: dict[str, str
 
 def test_clusters_of_another_machine_stay() -> None:
     """Their backups would end, and so would the alert that says so."""
-    wanted, client = build_deployment_specs({"prod-a": continuous()}), server("prod-a", "prod-b")
-    plan = plan_registration(client, wanted, "")
-    assert (plan.changes["snapshot-backup/prod-b"], plan.pool) == ("keep", "own")
-    assert "etcd-flows deploy --remove" in format_plain(plan.render())
-    removed = plan_registration(client, wanted, "", ["prod-b"])
-    assert removed.changes["snapshot-backup/prod-b"] == "remove"
+    here, client = {"prod-a": continuous()}, server(register(dict.fromkeys(["prod-a", "prod-b"], continuous()), "own"))
+    plan = plan_registration(client, here, "")
+    assert (plan.is_empty, plan.pool) == (True, "own")
+    assert "etcd-flows deploy --remove prod-b" in format_plain(plan.render())
+    assert plan_registration(client, {}, "").is_empty
+
+    removed = plan_registration(client, here, "", ["prod-b"])
+    assert removed.changes["snapshot-backup/prod-b-snapshot-backup"] == "remove"
+    assert [*removed.desired[f"{VERIFICATION}@own"].clusters] == ["prod-a"]
+    (schedule,) = removed.schedule_changes[f"{VERIFICATION}@own"]
+    assert (schedule.cluster_name, schedule.desired) == ("prod-b", None)
     assert "--remove" not in format_plain(removed.render())
-    assert (
-        plan_registration(server("prod-a"), build_deployment_specs({}), "").changes["snapshot-backup/prod-a"] == "keep"
-    )
+    assert {*plan_registration(client, {}, "", ["prod-a", "prod-b"]).changes.values()} == {"remove"}
 
 
-def test_a_schedule_that_was_deleted_or_edited_in_the_ui_is_restored() -> None:
+@pytest.mark.parametrize("name", [BACKUP, VERIFICATION])
+@pytest.mark.parametrize(
+    ("edit", "change"),
+    [({}, "keep"), (None, "change"), ({"cron": "0 0 * * *"}, "change"), ({"timezone": "Asia/Tokyo"}, "change")],
+)
+def test_a_schedule_that_was_deleted_or_edited_in_the_ui_is_restored(
+    name: str, edit: dict[str, str] | None, change: str
+) -> None:
     """Backups would have ended, and no restart of `serve` would bring them back."""
-    backup = next(
-        deployment
-        for deployment in build_deployment_specs({"prod-a": continuous()})
-        if deployment.name == "snapshot-backup/prod-a"
-    )
-    client, wanted_schedule = server("prod-a"), {"cron": backup.cron, "timezone": "UTC"}
-    (registered,) = client.request.return_value.json.return_value
-    registered["version"] = _compute_version(backup)
-    own = {"slug": "own", "active": True, "schedule": {"interval": 60.0}}
-    cases = {
-        "keep": [[wanted_schedule]],
-        "change": [[], [wanted_schedule | {"cron": "0 0 * * *"}], [wanted_schedule | {"timezone": "Asia/Tokyo"}]],
-    }
-    for change, lists in cases.items():
-        for schedules in lists:
-            registered["schedules"] = [
-                own,
-                *({"slug": SCHEDULE_SLUG, "active": False, "schedule": schedule} for schedule in schedules),
-            ]
-            assert plan_registration(client, (backup,), "").changes == {"snapshot-backup/prod-a": change}
+    clusters = {"prod-a": continuous()}
+    registered = register(clusters)
+    (schedule,) = registered[name]["schedules"]
+    registered[name]["schedules"] = [{"slug": "own", "active": True, "schedule": {"interval": 60.0}}]
+    if edit is not None:
+        registered[name]["schedules"].append(schedule | {"active": False, "schedule": schedule["schedule"] | edit})
+    assert plan_registration(server(registered), clusters, "").changes[name] == change
 
 
 def test_an_old_copy_of_a_cluster_file_does_not_end_backups() -> None:
-    client, flows = server("prod-a"), ("restore-drill", "snapshot-backup", "verify-snapshots")
-    client.read_flows = lambda **_: [SimpleNamespace(id=uuid4(), name=name) for name in flows]
-    schedule = {"slug": SCHEDULE_SLUG, "active": True, "schedule": {"cron": "0 */6 * * *"}}
-    answer = client.request.return_value.json
-    (registered,) = answer.return_value
-    answer.side_effect = [[{**registered, "name": f"prod-a-{name}", "schedules": [schedule]}] for name in flows] * 2
-    old = build_deployment_specs({"prod-a": etcd_specs.cluster()})
+    client, old = server(register({"prod-a": continuous()})), {"prod-a": etcd_specs.cluster()}
     plan = plan_registration(client, old, "")
-    assert plan.changes["snapshot-backup/prod-a"] == "keep"
-    assert "prod-a is left as it is" in format_plain(plan.render())
-    ending = ", ".join(f"{name} (now 0 */6 * * * UTC)" for name in flows)
-    assert f"the schedules of {ending}\n" in format_plain(plan.render()), "the command that it names ends all of them"
-    assert "--remove" not in format_plain(plan.render())
+    assert plan.is_empty
+    text = format_plain(plan.render())
+    assert "prod-a is left as it is" in text
+    for flow in ("restore-drill", "snapshot-backup", "verify-snapshots", "continuous-backup"):
+        cron = crons({"prod-a": continuous()}, flow)["prod-a"]
+        assert f"{flow} (now {cron} UTC)" in text, "the command that it names ends all of them"
+    assert "--remove" not in text
     meant = plan_registration(client, old, "", named=["prod-a"])
-    assert (meant.changes["snapshot-backup/prod-a"], dict(meant.left)) == ("change", {})
+    assert (meant.changes[BACKUP], meant.changes[VERIFICATION], dict(meant.left)) == ("change", "change", {})
 
 
 def test_a_plan_shows_if_an_old_copy_would_make_backups_rarer() -> None:
-    client, wanted = server("prod-a"), build_deployment_specs({"prod-a": continuous()})
-    schedule = {"slug": SCHEDULE_SLUG, "active": True, "schedule": {"cron": "*/15 * * * *"}}
-    client.request.return_value.json.return_value[0]["schedules"] = [schedule]
-    text = format_plain(plan_registration(client, wanted, "").render())
-    assert "snapshot-backup/prod-a  (0 */6 * * * UTC, instead of */15 * * * *)" in text
+    clusters = {"prod-a": continuous()}
+    registered = register(clusters)
+    (schedule,) = registered[BACKUP]["schedules"]
+    schedule["schedule"] = {"cron": "*/15 * * * *"}
+    text = format_plain(plan_registration(server(registered), clusters, "").render())
+    assert f"{BACKUP}  (0 */6 * * * UTC, instead of */15 * * * *)" in text
     schedule["schedule"] = {"interval": 900.0}  # edited in the UI
-    assert "snapshot-backup/prod-a  (0 */6 * * * UTC)" in format_plain(plan_registration(client, wanted, "").render())
+    text = format_plain(plan_registration(server(registered), clusters, "").render())
+    assert f"{BACKUP}  (0 */6 * * * UTC)" in text
 
 
 def test_automations_are_kept_unless_a_change_is_requested() -> None:
-    specs, block = build_automation_specs({"a": continuous()}), uuid4()
+    automations, block = build_automation_specs({"a": continuous()}), uuid4()
     present = [
         automation.to_prefect(block)
-        for automation in (*specs, missed_backup_automation("prod-b", timedelta(hours=9), "beta"))
+        for automation in (*automations, missed_backup_automation("prod-b", timedelta(hours=9), "beta"))
     ]
     client = Mock(read_automations=lambda **_: present)
 
     def planned(notify: str, *clusters: str) -> dict[str, str]:
-        return dict(register_automations(client, specs, notify, clusters=clusters, plan_only=True))
+        return dict(register_automations(client, automations, notify, clusters=clusters, plan_only=True))
 
     assert "etcd-flows: backup missed: a" in planned(""), "`deploy --remove` takes the file's name"
     assert {*planned("").values()} == {"keep"}, "messages are sent to the same block, and prod-b has a file elsewhere"

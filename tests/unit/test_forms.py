@@ -8,17 +8,16 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from deployments.server.register import import_prefect_flow
-from deployments.server.specs import build_parameter_schema
+from deployments.server.specs import ClusterEntry, DeploymentSpec, Placement, build_parameter_schema
 from flows.declarations import FLOWS
 
-#: Its members and its stores.
-OF_CLUSTER = (("etcd-01", "etcd-02"), ("local", "offsite"))
+ENTRY = ClusterEntry(["etcd-01", "etcd-02"], ["local", "offsite"])
 
 
-def form_of(entrypoint: str) -> dict[str, Any]:
-    return build_parameter_schema(
-        import_prefect_flow(entrypoint).parameters.model_dump(exclude_unset=True), "prod-a", *OF_CLUSTER
-    )
+def form_of(entrypoint: str, **other_clusters: ClusterEntry) -> dict[str, Any]:
+    flow = next(declaration.flow for declaration in FLOWS if declaration.flow.entrypoint == entrypoint)
+    deployment = DeploymentSpec(flow, Placement("pool"), {"prod-a": ENTRY, **other_clusters})
+    return build_parameter_schema(import_prefect_flow(entrypoint).parameters.model_dump(exclude_unset=True), deployment)
 
 
 @pytest.mark.parametrize("entrypoint", [declaration.flow.entrypoint for declaration in FLOWS])
@@ -45,6 +44,14 @@ def test_a_form_offers_only_the_members_of_its_cluster() -> None:
     check = Draft202012Validator(form_of("flows.for_prefect.replace_member"))
     assert check.is_valid({"cluster": "prod-a", "member": "etcd-02"})
     assert not check.is_valid({"cluster": "prod-a", "member": "etcd-2"})
+
+
+def test_a_shared_form_offers_all_clusters_and_their_members_and_preselects_none() -> None:
+    form = form_of("flows.for_prefect.replace_member", other=ClusterEntry(["etcd-01", "node"], []))
+    assert form["properties"]["cluster"]["enum"] == ["other", "prod-a"]
+    assert "default" not in form["properties"]["cluster"]
+    assert form["properties"]["member"]["enum"] == ["etcd-01", "node", "etcd-02"]
+    assert not Draft202012Validator(form).is_valid({"member": "node"})
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tasks.threads import ContextThreadPool
 from tests.support.config import etcd_specs
 
 ROOT = Path(__file__).parents[2]
-PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("deployments/*.md")]
 SOURCES = [path for package in ("flows", "tasks", "deployments") for path in (ROOT / package).rglob("*.py")]
 
 #: Stands for a value that is filled in when the message is made.

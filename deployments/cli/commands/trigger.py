@@ -7,6 +7,7 @@ import json
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 import httpx
 
@@ -20,10 +21,10 @@ from tasks.output.blocks import Block, Text, Verbatim
 from tasks.output.report import RenderOnly, Report
 
 if TYPE_CHECKING:
-    from uuid import UUID
-
     from prefect.client.orchestration import SyncPrefectClient
     from prefect.client.schemas.objects import FlowRun
+
+    from deployments.server.registered import RegisteredDeployment
 
 #: Seconds between two requests for a run's state.
 _POLL_SECONDS = 1.0
@@ -96,10 +97,10 @@ def run_trigger(
         from prefect.client.orchestration import get_client
 
         with translate_api_errors(url), get_client(sync_client=True) as client:
-            name = _find_deployment(client, flow, cluster_name)
-            run = _start_run(client, name, {**parameters, "cluster": cluster_name}, key)
+            deployment = _find_deployment(client, flow, cluster_name)
+            run = _start_run(client, UUID(deployment.fields["id"]), {**parameters, "cluster": cluster_name}, key)
             if not as_json:
-                print_message(f"{name}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", stderr=True)
+                print_message(f"{deployment.name}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", stderr=True)
             if not detach:
                 try:
                     run = _follow_run(client, run.id, quiet=as_json)
@@ -125,8 +126,8 @@ def run_trigger(
     return print_report(report, as_json=as_json)
 
 
-def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) -> str:
-    """Name of the deployment that runs a flow for a cluster, in whichever work pool the cluster is.
+def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) -> RegisteredDeployment:
+    """The deployment that runs a flow for a cluster, in whichever work pool the cluster is.
 
     Raises:
         InputError: There is no such flow, the cluster is not registered, or the flow is not deployed for it.
@@ -138,9 +139,9 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
         similar = difflib.get_close_matches(flow, flows, 1)
         remedy = f"did you mean {similar[0]}?" if similar else f"the flows are {', '.join(flows)}"
         raise InputError(f"no flow is called {flow!r}", remedy=remedy)
-    for name, deployment in read_registered_deployments(client, [cluster_name, SHARED_DEPLOYMENT_TAG], flow).items():
+    for deployment in read_registered_deployments(client, [cluster_name, SHARED_DEPLOYMENT_TAG], flow).values():
         if deployment.runs_for(cluster_name):
-            return name
+            return deployment
     deployments = read_registered_deployments(client, None, flow).values()
     clusters = {name for deployment in deployments for name in (deployment.cluster_name, *deployment.shared_clusters)}
     similar = difflib.get_close_matches(cluster_name, clusters, 1)
@@ -150,9 +151,8 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
     raise InputError(f"{flow} is not deployed for {cluster_name}", remedy=remedy)
 
 
-def _start_run(client: SyncPrefectClient, name: str, parameters: dict[str, Any], key: str | None) -> FlowRun:
-    deployment = client.read_deployment_by_name(name)
-    run = client.create_flow_run_from_deployment(deployment.id, parameters=parameters, idempotency_key=key)
+def _start_run(client: SyncPrefectClient, deployment_id: UUID, parameters: dict[str, Any], key: str | None) -> FlowRun:
+    run = client.create_flow_run_from_deployment(deployment_id, parameters=parameters, idempotency_key=key)
     if run.parameters["cluster"] != parameters["cluster"]:  # Prefect's keys count for a flow, not for a deployment
         raise Refused(
             f"the idempotency key {key!r} was already used for run {run.id}, of {run.parameters['cluster']}",

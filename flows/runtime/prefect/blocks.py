@@ -1,4 +1,4 @@
-"""Secrets and shared keys in Prefect's Secret blocks. Prefect is imported only when a block is used."""
+"""Secrets and shared keys in Prefect's blocks. Prefect is imported only when a block is used."""
 
 from __future__ import annotations
 
@@ -15,26 +15,35 @@ from tasks.pki.shared_keys import LAST_SYNC_FILE, KeyFileContents, SharedKeys
 
 @cache
 def read_secret_block(name: str) -> str:
-    """The value of a Prefect Secret block, read once per process: Prefect's API may be unavailable later.
+    """A secret in a Prefect block, read once per process: Prefect's API may be unavailable later.
 
     Args:
-        name: As in Prefect, ``secret/etcd-sudo``; the type is optional.
+        name: ``secret/NAME`` or ``NAME`` for a Secret block; ``TYPE/NAME/FIELD`` for a field of any block, whose
+            Python package need not be installed.
 
     Raises:
         InputError: There is no such block, or it contains no text. The value is never part of the message.
     """
-    kind, _, name = name.rpartition("/")
-    value = _block(name) if kind in ("", "secret") else None
+    match name.split("/"):
+        case [secret] | ["secret", secret]:
+            value = _block(secret)
+            missing = f"there is no Prefect Secret block {secret!r} that contains text"
+            remedy = f"create it in Prefect's UI (Blocks, Secret), and refer to it as block:secret/{secret}"
+        case [kind, block, field]:
+            value = _block(block, kind=kind, field=field)
+            missing = f"there is no Prefect block {kind}/{block} with text in its field {field}"
+            remedy = f"`prefect block ls` lists the blocks, and `prefect block-type inspect {kind}` their fields"
+        case _:
+            value = None
+            missing = f"block:{name} does not name a secret"
+            remedy = "write block:secret/NAME, or block:TYPE/NAME/FIELD"
     if not isinstance(value, str):
-        raise InputError(
-            f"there is no Prefect Secret block {name!r} that contains text",
-            remedy=f"create it in Prefect's UI (Blocks, Secret), and refer to it as block:secret/{name}",
-        )
+        raise InputError(missing, remedy=remedy)
     return value
 
 
-def _block(name: str, new: str | None = None) -> object:
-    """The value of a Secret block, None if it does not exist; with ``new``, it is created or replaced first."""
+def _block(name: str, new: str | None = None, *, kind: str = "secret", field: str = "value") -> object:
+    """A field of a block, None if it does not exist; with ``new``, a Secret block is created or replaced first."""
     import httpx
     from prefect.blocks.system import Secret
     from prefect.client.orchestration import get_client
@@ -52,7 +61,7 @@ def _block(name: str, new: str | None = None) -> object:
             Secret(value=SecretStr(new)).save(name, overwrite=True)
         # Secret.load sends an event, which a command would have to wait for at its end.
         with suppress(ObjectNotFound), get_client(sync_client=True) as client:
-            return client.read_block_document_by_name(name, "secret").data["value"]
+            return client.read_block_document_by_name(name, kind).data.get(field)
     except httpx.HTTPError as error:
         raise InputError(
             f"the Prefect Secret block {name!r} can't be used: Prefect's API does not respond",

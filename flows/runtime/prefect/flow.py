@@ -22,13 +22,13 @@ from pydantic import Field
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import FlowOption, FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
+from flows.runtime.load import load_cluster_parameter
 from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, quiet_engine_logs, write_run_log
 from flows.runtime.prefect.run import API_RETRY_SECONDS, PrefectRun, use_prefect_run
 from flows.runtime.prefect.schedules import scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
 from tasks.config.cluster import Cluster
 from tasks.config.command_line import format_cli_command
-from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import Block, Text
 from tasks.output.errors import render_error
@@ -39,7 +39,7 @@ from tasks.run import THREADS, current_run
 
 #: Characters of a run's name that Prefect's lists still show on one line.
 MAX_RUN_NAME_LENGTH = 100
-_CLUSTER_HELP = "Path of a cluster file, or the name of one in the clusters directory."
+_CLUSTER_HELP = "Name of a file in the clusters directory, without .yaml; except in a deployment, also a path."
 
 
 class RunnableFlow(Protocol):
@@ -96,8 +96,9 @@ def _interruption_hooks(on_interrupted: Callable[[Cluster, str, str], None] | No
         return []
 
     def report_interruption(flow: object, flow_run: FlowRun, state: State[Any]) -> None:
-        cluster = load_cluster(str(flow_run.parameters["cluster"])).cluster
-        with PrefectRun():  # the hook is called after the run
+        with PrefectRun() as run:  # the hook is called after the run, maybe without its context
+            run.deployed = flow_run.deployment_id is not None
+            cluster = load_cluster_parameter(str(flow_run.parameters["cluster"])).cluster
             on_interrupted(cluster, str(flow_run.id), state.name or "")
 
     return [report_interruption]

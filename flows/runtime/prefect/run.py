@@ -30,7 +30,7 @@ from prefect.context import FlowRunContext
 from prefect.events import emit_event
 from prefect.runtime import flow_run
 
-from flows.declarations.options import DEPLOYMENT_TAG
+from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.graph import TaskGraph
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
 from tasks.output.artifacts import artifact_key
@@ -58,6 +58,13 @@ class PrefectRun(Run):
         self.attempt = flow_run.run_count or 1
         self._outbox = ArtifactOutbox()
         self._graph = TaskGraph()
+
+    def tag_with_cluster(self, cluster: str) -> None:
+        """Tag a run of a shared deployment with its cluster, as the runs of a cluster's own deployments are."""
+        tags = list(flow_run.tags)
+        if self.deployed and SHARED_DEPLOYMENT_TAG in tags:
+            tags = [cluster if tag == SHARED_DEPLOYMENT_TAG else tag for tag in tags]
+            self._outbox.add_request("tags", lambda client: client.update_flow_run(UUID(self.id), tags=tags))
 
     def resume_after_approval(self) -> None:
         """Also let the first phase depend on the last task from before the approval."""
@@ -111,11 +118,13 @@ class PrefectRun(Run):
 @contextmanager
 def use_prefect_run() -> Iterator[None]:
     """Make Prefect's current flow run the one that executes tasks and gets reports, and write progress to its log."""
-    with PrefectRun(), subscribe_to_progress(throttle_progress(_to_run_log)):
+    with PrefectRun() as run, subscribe_to_progress(throttle_progress(write_progress_to_run_log)):
+        run.tag_with_cluster(str((flow_run.parameters or {}).get("cluster")))
         yield
 
 
-def _to_run_log(event: ProgressEvent) -> None:
+def write_progress_to_run_log(event: ProgressEvent) -> None:
+    """Write an event to the log of the current flow run or task run."""
     write_run_log(STEP_LOGGER_NAME, _LEVELS.get(event.kind, logging.INFO), format_progress_event(event).strip())
 
 

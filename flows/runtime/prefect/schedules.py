@@ -21,7 +21,7 @@ from prefect.context import FlowRunContext
 from prefect.runtime import flow_run
 
 from flows.declarations import FLOWS
-from tasks.config.load import load_cluster
+from flows.runtime.load import load_cluster_parameter
 from tasks.output.events import publish_event
 from tasks.output.units import format_duration
 
@@ -63,7 +63,7 @@ def scheduled_run_skip_reason() -> str:
     if run is None or not run.auto_scheduled or run.run_count > 1:
         return ""
     info = next(declaration.flow for declaration in FLOWS if declaration.flow.name == flow_run.flow_name)
-    name = load_cluster(str(run.parameters["cluster"])).cluster.name
+    name = load_cluster_parameter(str(run.parameters["cluster"])).cluster.name
     with get_client(sync_client=True) as client:
         until = None if info.always_running else read_pause_end(client, name)
         if until:

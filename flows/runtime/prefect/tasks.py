@@ -93,7 +93,7 @@ def take_snapshot(cluster: str, reason: str = "") -> str:
         reason: Stored in its manifest.
     """
     with _own_run():
-        report = snapshot_backup.run(cluster, SnapshotBackup(reason=reason))
+        report = snapshot_backup.run(cluster, SnapshotBackup.from_parameters({"reason": reason}))
     assert isinstance(report, BackupReport)  # noqa: S101 - the other type is that of a plan
     return report.snapshot
 

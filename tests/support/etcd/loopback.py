@@ -38,11 +38,19 @@ class LoopbackCluster:
 
     root: Path
     environ: dict[str, str]
+    name: str = "demo"
 
     @property
     def file(self) -> Path:
-        """The cluster file; the cluster is called ``demo``."""
-        return self.root / "demo.yaml"
+        """The cluster file."""
+        return self.root / f"{self.name}.yaml"
+
+    def rename(self, name: str) -> None:
+        """Give another name to a cluster that is not built yet, and to its file."""
+        text = self.file.read_text().replace(f"name: {self.name}\n", f"name: {name}\n", 1)
+        self.file.unlink()
+        self.name = name
+        self.file.write_text(text)
 
     @property
     def cluster(self) -> Cluster:

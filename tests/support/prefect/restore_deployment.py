@@ -15,6 +15,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+from flows.declarations.deployments import deployment_name
 from tasks.timelines.record import parse_state_file
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
@@ -51,14 +52,15 @@ def write_sitecustomize(directory: Path) -> str:
 class RestoreDeployment:
     """The deployment, and the API that the UI uses."""
 
-    def __init__(self, server: PrefectServer, members: LoopbackCluster) -> None:
+    def __init__(self, server: PrefectServer, members: LoopbackCluster, *, register: bool = True) -> None:
         self.members = members
         self.url = server.url
         self.worker: subprocess.Popen[bytes] | None = None
         self.point = members.root / "point" / "event"
         self.point.parent.mkdir()
         self.customized = write_sitecustomize(members.root / "customized")
-        self.command("deploy")
+        if register:
+            self.command("deploy")
 
     def environment(self) -> dict[str, str]:
         """Return the environment of the worker and of commands."""
@@ -158,7 +160,8 @@ class RestoreDeployment:
 
     def begin(self, flow: str = "disaster-restore", **parameters: Any) -> str:
         """Create a run of the flow's deployment, and return its id."""
-        deployment = self.ask(f"/deployments/name/{flow}/demo-{flow}")["id"]
+        deployment = self.ask(f"/deployments/name/{deployment_name(flow, self.members.name)}")["id"]
+        parameters["cluster"] = self.members.name
         return str(self.ask(f"/deployments/{deployment}/create_flow_run", {"parameters": parameters})["id"])
 
     def state(self, run: str) -> tuple[str, str]:
