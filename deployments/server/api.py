@@ -7,7 +7,6 @@ runs on this machine is used; its address and credentials are in its directory.
 from __future__ import annotations
 
 import errno
-import json
 import os
 import secrets
 import ssl
@@ -20,6 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit, urlunsplit
 
+from pydantic_core import from_json
+
+from tasks.bounded_http import read_response
 from tasks.config.command_line import format_cli_command
 from tasks.config.ownership import PREFECT_SETTINGS_FILES, describe_foreign_control
 from tasks.config.values import PathContext
@@ -194,7 +196,7 @@ def translate_api_errors(url: str, state: str = "") -> Iterator[None]:
 def _read_error_detail(error: Exception) -> str:
     response = getattr(error, "response", None)
     try:
-        detail = json.loads(response.text)["detail"] if response is not None else ""
+        detail = from_json(response.text)["detail"] if response is not None else ""
     except (ValueError, KeyError, TypeError):
         detail = ""
     return str(detail or error)
@@ -263,14 +265,8 @@ class PrefectApi:
         login = httpx.BasicAuth(user, password) if self.auth else None
         headers = {"authorization": f"Bearer {self.key}"} if self.key and not login else {}
         url = f"{self.url.rstrip('/')}/{path}"
-        return httpx.get(
-            url,
-            auth=login,
-            headers=headers,
-            verify=verify,
-            timeout=timeout,
-            follow_redirects=True,
-        )
+        with httpx.Client(auth=login, headers=headers, verify=verify, timeout=timeout, follow_redirects=True) as client:
+            return read_response(client, "GET", url)
 
     def probe_problem(self, timeout: float) -> str:
         """Why a run can't use the API, for messages; empty if it can.

@@ -6,6 +6,7 @@ without details. Each call here is one request with one deadline.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
@@ -35,10 +36,22 @@ _HASH_TIMEOUT_SECONDS = 120.0
 etcd3 = import_etcd3()
 _rpc = etcd3.etcdrpc
 
+#: Maximum bytes of one answer, by gRPC service; "" is for all others. Only keys and values are large: a page of them
+#: (see tasks.keys.keyspace), or the 1,000 revisions that etcd sends at once to a watch that is behind.
+_MAX_ANSWER_BYTES = {"": 256 << 10, "etcdserverpb.KV": 1 << 30, "etcdserverpb.Watch": (2 << 30) - 1}
+_SERVICE_CONFIG = {
+    "methodConfig": [
+        {"name": [{"service": service}], "maxResponseMessageBytes": size} for service, size in _MAX_ANSWER_BYTES.items()
+    ]
+}
+
 _GRPC_OPTIONS = (
     # The thread that requests a stream also reads it: faster than through one of gRPC's threads.
     (grpc.experimental.ChannelOptions.SingleThreadedUnaryStream, 1),
     ("grpc.max_receive_message_length", -1),
+    ("grpc.service_config", json.dumps(_SERVICE_CONFIG)),
+    ("grpc.service_config_disable_resolution", 1),  # DNS could replace the limits
+    ("grpc.per_message_decompression", 0),  # a small answer could become a large one; etcd compresses none
     # Bytes that a member may send before they are read. By default, gRPC measures the connection and buffers what fits
     # it: up to 60 MB of a snapshot with a fast network and a slow store. At 50 ms latency, this still allows 80 MB/s.
     ("grpc.http2.bdp_probe", 0),

@@ -94,7 +94,7 @@ def scrape_endpoint_metrics(endpoint: MemberEndpoint) -> MemberMetrics:
             timeout=_TIMEOUT_SECONDS,
             trust_env=False,
         ) as client:
-            return scrape_member_metrics(client)
+            return scrape_member_metrics(endpoint.name, client)
     except httpx.HTTPError as error:
         raise CommandFailed(
             f"no metrics at {endpoint.scrape_url}: {error}",

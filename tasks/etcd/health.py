@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from tasks.bounded_http import read_response
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, EtcdFlowsError
@@ -34,6 +35,7 @@ from tasks.output.units import plural
 from tasks.ssh.parallel import run_on_hosts
 from tasks.ssh.shell import Shell
 from tasks.ssh.tunnel import open_http_client_via_host
+from tasks.ssh.validation import translate_parse_errors
 
 if TYPE_CHECKING:
     import httpx
@@ -302,7 +304,7 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
             file.write(Shell(host).run(script, what="reading the member's certificate").stdout)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         with open_http_client_via_host(host, host.peer_url, context, 5) as client:
-            return parse_member_list(host.name, client.get("/members").text)
+            return parse_member_list(host.name, read_response(client, "GET", "/members").text)
 
     member_lists, _ = run_on_hosts(hosts, list_members)
     return min(member_lists.values(), key=count_voters, default=())
@@ -313,7 +315,7 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
 # Sources: etcd's tuning guide (heartbeat about the average round trip, election timeout ten times that), its hardware
 # guide (99% of the writes to the log on disk within 10 ms), and etcd-io/etcd#22264 (a slow watcher blocks writes).
 
-_SAMPLE = re.compile(r'^(etcd_\w+?)(?:_bucket\{([^}]*,)?le="([^"]+)"\}|(?:\{[^}]*\})?) (\S+)$', re.MULTILINE)
+_SAMPLE = re.compile(r'^(etcd_\w+?)(?:_bucket\{([^}\n]*,)?le="([^"\n]+)"\}|(?:\{[^}\n]*\})?) (\S+)$', re.MULTILINE)
 _FSYNC_METRIC = "etcd_disk_wal_fsync_duration_seconds"
 _ROUND_TRIP_METRIC = "etcd_network_peer_round_trip_time_seconds"
 _SLOW_WATCHERS_METRIC = "etcd_debugging_mvcc_slow_watcher_total"
@@ -349,27 +351,37 @@ def scrape_host_metrics(host: Host) -> MemberMetrics:
     no_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # httpx would read all CAs of the system, in 0.1 s
     try:
         with open_http_client_via_host(host, host.metrics_url, no_tls, 10) as client:
-            return scrape_member_metrics(client)
+            return scrape_member_metrics(host.name, client)
     except httpx.HTTPError as error:
         raise CommandFailed(
             f"the member does not report its metrics: {error}", host=host.name, remedy=_see_log_remedy(host)
         ) from error
 
 
-def scrape_member_metrics(client: httpx.Client) -> MemberMetrics:
-    """Read the metrics of the member to which the client is connected."""
-    metrics = parse_member_metrics(client.get("/metrics").text)
+def scrape_member_metrics(name: str, client: httpx.Client) -> MemberMetrics:
+    """Read the metrics of the member with that name, to which the client is connected."""
+    metrics = parse_member_metrics(name, read_response(client, "GET", "/metrics").text)
     if metrics.slow_watchers:  # those that have just connected catch up within moments
         time.sleep(1)
-        metrics = parse_member_metrics(client.get("/metrics").text)
+        metrics = parse_member_metrics(name, read_response(client, "GET", "/metrics").text)
     return metrics
 
 
-def parse_member_metrics(text: str) -> MemberMetrics:
-    """Parse etcd's metrics in Prometheus's text format."""
+def parse_member_metrics(name: str, text: str) -> MemberMetrics:
+    """Parse the metrics of the member with that name, in Prometheus's text format.
+
+    Raises:
+        CommandFailed: A value is invalid.
+    """
+    with translate_parse_errors(name, "the report of its metrics"):
+        return _parse_samples(text)
+
+
+def _parse_samples(text: str) -> MemberMetrics:
     histograms = defaultdict[str, dict[str, dict[float, float]]](lambda: defaultdict(dict))
     values: dict[str, float] = {}
-    for name, peer, bucket_limit, value in _SAMPLE.findall(text):
+    for sample in _SAMPLE.finditer(text):
+        name, peer, bucket_limit, value = sample.groups("")
         if bucket_limit:
             histograms[name][peer][float(bucket_limit)] = float(value)
         else:

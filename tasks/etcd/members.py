@@ -5,7 +5,6 @@ Requests are made on the member's host with the etcdctl that is installed there,
 
 from __future__ import annotations
 
-import json
 import posixpath
 import re
 import shlex
@@ -13,6 +12,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import urlsplit
+
+from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command, get_current_cluster
@@ -166,7 +167,7 @@ def parse_member_status(name: str, text: str) -> MemberStatus:
         CommandFailed: The output is not in etcdctl's format.
     """
     with translate_parse_errors(name, "the member's status"):
-        entry = json.loads(text)[0]
+        entry = from_json(text)[0]
         status: dict[str, Any] = entry["Status"]
         header: dict[str, Any] = status["header"]
         return build_validated(
@@ -201,7 +202,7 @@ def parse_member_list(name: str, text: str) -> tuple[MemberListEntry, ...]:
         CommandFailed: The output is not in that format.
     """
     with translate_parse_errors(name, "the member list"):
-        response = json.loads(text)
+        response = from_json(text)
         return tuple(
             build_validated(
                 MemberListEntry,
@@ -236,7 +237,7 @@ def parse_hashkv(name: str, text: str, revision: int = 0) -> HashKV:
         CommandFailed: The output is not in etcdctl's format.
     """
     with translate_parse_errors(name, "the hash of the member's data"):
-        response = json.loads(text)[0]["HashKV"]
+        response = from_json(text)[0]["HashKV"]
         hashed_revision = response.get("hash_revision") or revision or response["header"]["revision"]
         return build_validated(
             HashKV,

@@ -143,8 +143,9 @@ def parse_stored_key_value(record: bytes) -> KeyValue:
     return key_value_from_proto(type(_rpc.PutResponse().prev_kv).FromString(record))
 
 
-#: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes).
-_TOO_LARGE_PHRASES = ("request is too large", "larger than max")
+#: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes). Our
+#: own limit for answers is reported with a capital R.
+_TOO_LARGE_PHRASES = ("request is too large", "received message larger than max")
 
 
 @contextmanager
@@ -182,7 +183,7 @@ def error_from_grpc_status(
         error_type, remedy = TransientHostError, f"the member has no leader, or is too slow; run: {check_command}"
     elif code in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
         error_type, remedy = AccessDenied, "use a client certificate with that permission"
-    elif any(phrase in lower_details for phrase in _TOO_LARGE_PHRASES):
+    elif any(phrase in details for phrase in _TOO_LARGE_PHRASES):
         error_type, remedy = RequestTooLarge, "start all members with a higher --max-request-bytes"
         if (cluster := get_current_cluster()) and cluster.hosts:
             remedy = (

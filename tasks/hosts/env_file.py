@@ -22,8 +22,9 @@ _QUOTED_PART = re.compile(r"""'([^']*)'?|"((?:\\.|[^"\\])*\\?)"?""", re.DOTALL)
 _LINE = re.compile(
     r"""
     [ \t\n\r]*
-    (?: [#;] [^\n\r]*
-      | (?P<name> [^=\n\r]*? ) [ \t]* =
+    (?: \Z
+      | [#;] [^\n\r]*
+      | (?P<name> [^=\n\r]* ) =
         (?P<quoted> (?: [ \t]* (?: '[^']*(?:'|\Z) | "(?:\\.|[^"\\])*(?:"|\\?\Z) ) )* )
         [ \t]* (?P<bare> (?: [ \t]* (?: \\(?:.|\Z) | [^ \t\\\n\r] ) )* )
       | [^\n\r]+
@@ -63,11 +64,12 @@ def parse_env_file(text: str) -> dict[str, str]:
     """Parse an environment file as systemd does (src/basic/env-file.c); the last of two settings counts."""
     settings = {}
     for line in _LINE.finditer(text):
-        if _NAME.fullmatch(line["name"] or ""):
+        name = (line["name"] or "").rstrip(" \t")
+        if _NAME.fullmatch(name):
             pieces = [
                 single or _ESCAPED.sub(_unescape, double) for single, double in _QUOTED_PART.findall(line["quoted"])
             ]
-            settings[line["name"]] = "".join(pieces) + re.sub(r"(?s)\\(.?)", _unescape, line["bare"])
+            settings[name] = "".join(pieces) + re.sub(r"(?s)\\(.?)", _unescape, line["bare"])
     return settings
 
 

@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
+from pydantic_core import from_json
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -19,7 +20,7 @@ T = TypeVar("T", bound="DataclassInstance")
 def parse_json_object(content: str | bytes | None) -> dict[str, Any]:
     """The JSON object in a file; empty if there is none, or it is damaged."""
     with contextlib.suppress(ValueError):
-        if isinstance(data := json.loads(content or ""), dict):
+        if isinstance(data := from_json(content or ""), dict):
             return data
     return {}
 

@@ -31,6 +31,8 @@ from contextvars import copy_context
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 
+from pydantic_core import from_json
+
 from tasks.config.cluster import Host
 from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, EtcdFlowsError, LockHeld, LockLost, TransientHostError, raise_if_errors
@@ -103,7 +105,7 @@ def new_lock_owner(run: str, flow: str, cluster: str, url: str = "") -> LockOwne
 
 def _parse_lock_owner(text: str) -> LockOwner:
     try:
-        return build_validated(LockOwner, **json.loads(text))
+        return build_validated(LockOwner, **from_json(text))
     except (ValueError, TypeError, RecursionError):
         return UNKNOWN_LOCK_OWNER
 

@@ -6,9 +6,10 @@ program. A program that was never executed has logged nothing; for a masked unit
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
+
+from pydantic_core import from_json
 
 from tasks.config.cluster import Host
 
@@ -139,10 +140,10 @@ def _classify_log_line(line: str) -> tuple[int, str]:
         return 0, ""
     if line.startswith("{"):
         try:
-            entry = json.loads(line)
+            entry = from_json(line)
         except ValueError:
             return 0, ""
         parts = (str(entry[key]) for key in ("msg", "error", "panic", "remote-peer-id") if entry.get(key))
-        return _SEVERITY_BY_LEVEL.get(entry.get("level", ""), 0), ": ".join(parts)
+        return _SEVERITY_BY_LEVEL.get(str(entry.get("level")), 0), ": ".join(parts)
     severity = next((severity for pattern, severity in _SEVERITY_BY_PATTERN if pattern.search(line)), 0)
     return severity, re.sub(r"^etcd\.service: ", "", line)

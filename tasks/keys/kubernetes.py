@@ -8,12 +8,13 @@ kubernetes/pkg/kubeapiserver).
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
+
+from pydantic_core import from_json
 
 from tasks.snapshots.database.contents import (
     K8S_ENCRYPTED_PREFIX_REGEX,
@@ -181,14 +182,17 @@ def parse_kubernetes_metadata(value: bytes) -> KubernetesMetadata:
         return KubernetesMetadata(encrypted=" ".join(part.decode() for part in encryption.groups() if part))
     try:
         if value.startswith(KUBERNETES_PROTOBUF_MAGIC):
-            return _parse_protobuf_metadata(value[len(KUBERNETES_PROTOBUF_MAGIC) :])
-        return _parse_json_metadata(value) if value[:1] == b"{" else KubernetesMetadata()
-    except (ValueError, TypeError, AttributeError, IndexError):
+            metadata = _parse_protobuf_metadata(value[len(KUBERNETES_PROTOBUF_MAGIC) :])
+        else:
+            metadata = _parse_json_metadata(value) if value[:1] == b"{" else KubernetesMetadata()
+        datetime.fromtimestamp(metadata.terminating, UTC)  # refuses what is not a time
+        return metadata
+    except (ValueError, TypeError, AttributeError, LookupError, OverflowError, OSError):
         return KubernetesMetadata()  # it only looked like an object
 
 
 def _parse_json_metadata(value: bytes) -> KubernetesMetadata:
-    metadata = json.loads(value).get("metadata") or {}
+    metadata = from_json(value).get("metadata") or {}
     references, fields = metadata.get("ownerReferences") or (), ("kind", "name", "uid", "apiVersion")
     owners = [
         OwnerReference(
@@ -202,7 +206,7 @@ def _parse_json_metadata(value: bytes) -> KubernetesMetadata:
 
 def _iter_service_account_owner(annotations: Mapping[str, str]) -> Iterator[OwnerReference]:
     if uid := annotations.get(f"{_ACCOUNT}uid"):
-        yield OwnerReference("ServiceAccount", annotations.get(f"{_ACCOUNT}name", ""), uid, "v1")
+        yield OwnerReference("ServiceAccount", str(annotations.get(f"{_ACCOUNT}name", "")), str(uid), "v1")
 
 
 def _deletion_request_time(metadata: Mapping[str, Any]) -> int:
@@ -212,7 +216,7 @@ def _deletion_request_time(metadata: Mapping[str, Any]) -> int:
     """
     if not (end := metadata.get("deletionTimestamp")):
         return 0
-    return int(datetime.fromisoformat(end).timestamp()) - (metadata.get("deletionGracePeriodSeconds") or 0)
+    return int(datetime.fromisoformat(end).timestamp()) - int(metadata.get("deletionGracePeriodSeconds") or 0)
 
 
 def _parse_protobuf_metadata(unknown: bytes) -> KubernetesMetadata:

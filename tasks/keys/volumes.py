@@ -10,12 +10,13 @@ sig-storage-lib-external-provisioner), so such a volume is never written.
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+
+from pydantic_core import from_json
 
 from tasks.config.commands import format_command
 from tasks.errors import Refused
@@ -75,7 +76,7 @@ def _read_text_field(value: bytes, path: Mapping[str, int]) -> str:
         AttributeError: The JSON has another structure than expected.
     """
     if not value.startswith(KUBERNETES_PROTOBUF_MAGIC):
-        node = json.loads(value)
+        node = from_json(value)
         for name in path:
             node = node.get(name) or {}
         return str(node or "")

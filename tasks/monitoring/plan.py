@@ -7,9 +7,10 @@ completes an interrupted one.
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
+
+from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.config.command_line import format_cli_command
@@ -179,7 +180,7 @@ def _find_install_reason(setup: _Setup, program: MonitoringProgram, version: str
     if receipt is None:
         return "it is not installed"
     try:
-        checksums = json.loads(receipt)["binaries"]
+        checksums = from_json(receipt)["binaries"]
     except (ValueError, KeyError, TypeError):
         return "the installed files are not recorded"
     for name in program.product.programs:

@@ -7,12 +7,12 @@ no file requires the newer one. For all other settings the last run wins, and th
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
 from packaging.version import Version
+from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import Refused
@@ -28,7 +28,7 @@ def parse_alertmanager_fragment(path: str, text: str) -> dict[str, Any]:
         Refused: etcd-flows did not write it, or it was changed.
     """
     try:
-        fragment = json.loads(text)
+        fragment = from_json(text)
         if isinstance(fragment, dict) and all(key in fragment for key in _FRAGMENT_KEYS):
             return fragment
     except ValueError:

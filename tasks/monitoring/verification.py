@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 import ssl
 import time
@@ -10,6 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from pydantic_core import from_json
+
+from tasks.bounded_http import read_response
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command
 from tasks.errors import AccessDenied, CommandFailed, HostUnreachable, raise_if_errors
@@ -333,7 +335,7 @@ def summarize_health_responses(responses: Mapping[str, tuple[int, str]]) -> str:
 
 def _parse_reason(text: str) -> str:
     try:
-        return str(json.loads(text)["reason"])
+        return str(from_json(text)["reason"])[:200]
     except (ValueError, LookupError, TypeError):
         return " ".join(text.split())[:200]
 
@@ -352,7 +354,7 @@ def _probe_member(host: Host, monitor_host: Host, files: ClientCertPaths) -> str
             _create_ssl_context(files) if url.startswith("https:") else False
         )  # member certificates are valid for loopback, too
         with open_http_client_via_host(monitor_host, url, verify, _HEALTH_TIMEOUT_SECONDS) as client:
-            responses = {path: client.get(f"/{path}") for path in _HEALTH_PATHS}
+            responses = {path: read_response(client, "GET", f"/{path}") for path in _HEALTH_PATHS}
     except AccessDenied:
         return None
     except (HostUnreachable, httpx.TransportError, OSError) as error:
@@ -385,7 +387,7 @@ def query_prometheus(shell: Shell, prometheus: ProgramCli, expr: str) -> tuple[P
     command = shlex.join([*prometheus.build_command("query", "instant"), "-o", "json", prometheus.url, expr])
     output = shell.run(f"{command} </dev/null\n", what="querying Prometheus")
     try:
-        rows = json.loads(output.stdout or b"[]")
+        rows = from_json(output.stdout or b"[]")
         return tuple(
             PromqlSample({str(label): str(value) for label, value in row["metric"].items()}, float(row["value"][1]))
             for row in rows

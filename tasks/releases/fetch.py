@@ -20,6 +20,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO
 
+from pydantic_core import from_json
+
 from tasks.config.ownership import describe_foreign_control
 from tasks.config.release import ReleaseSpec
 from tasks.errors import ReleaseError
@@ -139,7 +141,7 @@ def _checksum_record_path(release: ReleaseSpec, request: ReleaseRequest) -> Path
 def _read_recorded_checksum(record: Path) -> str:
     """The recorded checksum; empty if there is none, or the record is incomplete because a run was killed."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        text = json.loads(record.read_text())["sha256"]
+        text = from_json(record.read_text())["sha256"]
         return text if re.fullmatch(r"[0-9a-f]{64}", text) else ""
     return ""
 
@@ -188,7 +190,7 @@ def _list_binaries(cache_dir: Path, tarball: Path, request: ReleaseRequest) -> M
     """The programs in a tarball. They are recorded in the cache, since reading a tarball takes a while."""
     record = cache_dir / "binaries.json"
     with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
-        return {name: BinaryInfo(**info) for name, info in json.loads(record.read_text()).items()}
+        return {name: BinaryInfo(**info) for name, info in from_json(record.read_text()).items()}
     binaries = inspect_release_tarball(request.product, tarball, request.version, request.arch)
     record.write_text(json.dumps({name: asdict(info) for name, info in binaries.items()}))
     return binaries

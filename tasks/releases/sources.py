@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO
 from urllib.parse import urlsplit
 
+from tasks.bounded_http import MAX_RESPONSE_BYTES, discard_redirect_body
 from tasks.errors import ReleaseError
 from tasks.output.progress import ProgressMeter
 
@@ -23,6 +24,7 @@ _FIRST_WAIT = 0.5  # seconds; doubled each time
 _READ_TIMEOUT, _CONNECT_TIMEOUT = 30.0, 10.0  # seconds without data; the whole download has no limit
 _TRANSIENT_HTTP_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
 _CHUNK_BYTES = 1 << 18
+_MAX_TARBALL_BYTES = 2 << 30
 _HTTP_SCHEMES = ("http://", "https://")
 _BARE_SUM = re.compile(r"[0-9a-fA-F]{64}")  # a checksum file for a single tarball may contain only this
 _SUM_LINE = re.compile(r"([0-9a-fA-F]{64})[ \t]+[*]?(\S+)")
@@ -94,7 +96,7 @@ def read_release_checksums(source: TarballSource) -> dict[str, str] | None:
     """
     content = BytesIO()
     try:
-        download_release_file(source.sums, source.key, content)
+        download_release_file(source.sums, source.key, content, max_bytes=MAX_RESPONSE_BYTES)
     except ReleaseFileMissing:
         return None
     lines = content.getvalue().decode(errors="replace").splitlines()
@@ -138,6 +140,7 @@ def download_release_file(
     meter: ProgressMeter | None = None,
     *,
     probe: bool = False,
+    max_bytes: int = _MAX_TARBALL_BYTES,
 ) -> None:
     """Copy a file from a source. An interrupted download starts over.
 
@@ -148,13 +151,19 @@ def download_release_file(
 
     Raises:
         ReleaseFileMissing: The file does not exist.
-        ReleaseError: The file can't be read, or the download was interrupted too often.
+        ReleaseError: The file can't be read or exceeds ``max_bytes``, or the download was interrupted too often.
     """
     for attempt in range(1, _ATTEMPTS + 1):
         output.seek(0)
         output.truncate()
         try:
             for chunk, total in _read_chunks(location, product_key):
+                if output.tell() + len(chunk) > max_bytes:
+                    raise ReleaseError(
+                        f"{_redact_query(location)} is larger than {max_bytes >> 20} MiB, so it is no part of "
+                        "a release",
+                        remedy=f"correct {product_key}.release.source",
+                    )
                 output.write(chunk)
                 if meter:
                     meter.update(output.tell(), total)
@@ -213,7 +222,13 @@ def _download_chunks(url: str, product_key: str) -> Iterator[tuple[bytes, int | 
     headers = {"accept-encoding": "identity", "user-agent": "etcd-flows"}
     try:
         with (
-            httpx.Client(verify=_make_tls_context(), timeout=timeout, follow_redirects=True, headers=headers) as client,
+            httpx.Client(
+                verify=_make_tls_context(),
+                timeout=timeout,
+                follow_redirects=True,
+                headers=headers,
+                event_hooks={"response": [discard_redirect_body]},
+            ) as client,
             client.stream("GET", url) as response,
         ):
             _check_http_status(response.status_code, url, product_key)

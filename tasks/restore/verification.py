@@ -8,10 +8,11 @@ clients have already compacted it, a later revision is compared, without the num
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+
+from pydantic_core import from_json
 
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.config.cluster import Host
@@ -94,7 +95,7 @@ class CompareRevision:
             message = f"the revision of {self.database} can't be read: {last_error_line(output.stderr)}"
             raise CommandFailed(message, host=host.name, remedy="run it again")
         with translate_parse_errors(host.name):
-            revision = int(json.loads(output.text)["revision"])
+            revision = int(from_json(output.text)["revision"])
         if revision > self.revision:
             raise Refused(
                 f"the member accepted writes until it was stopped: it has revision {revision}, but {self.revision} "

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import importlib.util
-import json
 import os
 import platform
 import re
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from pydantic_core import from_json
 
 from deployments.cli.output import print_blocks, print_message
 from tasks.config.command_line import format_cli_command
@@ -122,7 +122,7 @@ class Demo:
     def _lose_leader(self) -> int:
         _print_title("Lose the leader")
         self._write_keys("etcd-01", "order")
-        status = json.loads(self.etcdctl("etcd-01", "endpoint status --cluster -w json"))
+        status = from_json(self.etcdctl("etcd-01", "endpoint status --cluster -w json"))
         leader_status = next(
             member for member in status if member["Status"]["header"]["member_id"] == member["Status"]["leader"]
         )
@@ -144,7 +144,7 @@ class Demo:
 
     def _undo_deletion(self) -> None:
         _print_title("Undo a mistake")
-        deleted = json.loads(self.etcdctl("etcd-01", "del order/ --prefix -w json"))["header"]["revision"]
+        deleted = from_json(self.etcdctl("etcd-01", "del order/ --prefix -w json"))["header"]["revision"]
         print_message("etcdctl del order/ --prefix: all orders are gone", "error")
         self.run_command("history", "order/001")
         self.run_command("restore-keys", "--undo", str(deleted))

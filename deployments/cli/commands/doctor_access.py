@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import stat
@@ -17,6 +16,7 @@ from io import BytesIO
 from urllib.parse import quote
 
 from packaging.version import InvalidVersion, Version
+from pydantic_core import from_json
 
 from deployments.server.api import CREDENTIALS_REJECTED, LocalPrefectServer, PrefectApi
 from tasks.config.cluster import Cluster, Host, MemberEndpoint, find_secret_references
@@ -373,7 +373,7 @@ def server_password_findings(environ: Mapping[str, str]) -> list[Finding]:
 
 def _version_finding(api_name: str, body: str, installed: str) -> Finding:
     try:
-        server_version, client_version = Version(str(json.loads(body))), Version(installed)
+        server_version, client_version = Version(str(from_json(body))), Version(installed)
     except (ValueError, InvalidVersion):
         return Finding(
             "warning", PREFECT_API_CHECK, f"{api_name} does not report its version", None, "is it Prefect's API?"

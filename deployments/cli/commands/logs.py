@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from pydantic_core import from_json
+
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.output import print_report
 from tasks.config.cluster import Host
@@ -62,7 +64,7 @@ class LogsReport(Report):
 _SEVERITIES = {"debug": 0, "info": 1, "warn": 2, "error": 3, "panic": 4, "fatal": 4}
 _LEVEL_TONES: dict[str, Tone] = {"warn": "warning", "error": "error", "panic": "error", "fatal": "error"}
 #: A line of `journalctl -o short-unix`: time, host, program, message.
-_JOURNAL_LINE = re.compile(r"(\d+\.\d+) \S+ [^:]+: (.*)")
+_JOURNAL_LINE = re.compile(r"([0-9]{1,11}\.[0-9]+) \S+ [^:]+: (.*)")
 #: Fields of etcd's log entries that are not appended to the message.
 _STANDARD_FIELDS = ("ts", "level", "msg", "caller", "logger", "stacktrace")
 
@@ -131,9 +133,9 @@ def parse_member_log(member: str, log: str) -> Iterator[LogLine]:
 def _parse_entry(line: str) -> dict[str, Any]:
     """Return the fields of a line that etcd has logged as JSON; empty for other lines."""
     try:
-        entry = json.loads(line) if line.startswith("{") else {}
-        datetime.fromisoformat(str(entry["ts"]))
-    except (ValueError, KeyError):
+        entry = from_json(line) if line.startswith("{") else {}
+        datetime.fromisoformat(str(entry["ts"])).astimezone(UTC)
+    except (ValueError, KeyError, OverflowError):
         return {}
     return dict(entry)
 

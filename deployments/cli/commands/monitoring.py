@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from pydantic_core import from_json
 
 from deployments.cli.output import print_report
 from tasks.config.cluster import Cluster
@@ -251,7 +252,7 @@ def _render_operator_files(cluster: Cluster, release: str, client: Mapping[str, 
             "v1",
             f"etcd-flows-{file.removesuffix('.json')}",
             {"grafana_dashboard": "1"},
-            {"data": {file: json.dumps(json.loads(text), ensure_ascii=False)}},
+            {"data": {file: json.dumps(from_json(text), ensure_ascii=False)}},
         )
         for file, text in read_grafana_dashboards().items()
     ]

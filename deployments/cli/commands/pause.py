@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Iterator
 from datetime import UTC, datetime
+
+from pydantic_core import from_json
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.output import print_report
@@ -100,7 +101,7 @@ def _replace_silence(cluster_name: str, alertmanager: ProgramCli, shell: Shell, 
         what="asking for silences",
     )
     previous_ids = [
-        silence["id"] for silence in json.loads(output.text or "[]") if silence.get("createdBy") == _SILENCE_AUTHOR
+        silence["id"] for silence in from_json(output.text or "[]") if silence.get("createdBy") == _SILENCE_AUTHOR
     ]
     if end is not None:
         options = [

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import difflib
-import json
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import httpx
+from pydantic_core import from_json
 
 from deployments.cli.output import print_message, print_report
 from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
@@ -71,7 +71,7 @@ def parse_flow_parameters(words: Sequence[str]) -> dict[str, Any]:
         if not equals or not name:
             raise InputError(f"{word!r} is not a parameter", remedy="write name=value, such as plan_only=true")
         try:
-            parameters[name] = json.loads(value)
+            parameters[name] = from_json(value)
         except ValueError:
             parameters[name] = value
     return parameters

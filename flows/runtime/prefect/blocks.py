@@ -7,6 +7,8 @@ from contextlib import suppress
 from functools import cache
 from typing import cast
 
+from pydantic_core import from_json
+
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.output.progress import emit
@@ -76,7 +78,7 @@ def sync_shared_keys(cluster: Cluster) -> None:
     shared = SharedKeys(
         cluster.pki.state_dir,
         f"the Prefect block {name}",
-        lambda: cast(KeyFileContents, json.loads(str(text))) if (text := _block(name)) else None,
+        lambda: cast(KeyFileContents, from_json(str(text))) if (text := _block(name)) else None,
         lambda files: _block(name, json.dumps(files)),
     )
     try:

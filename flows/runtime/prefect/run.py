@@ -29,6 +29,7 @@ from prefect.client.schemas.sorting import ArtifactCollectionSort, TaskRunSort
 from prefect.context import FlowRunContext
 from prefect.events import emit_event
 from prefect.runtime import flow_run
+from pydantic_core import from_json
 
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.graph import TaskGraph
@@ -286,7 +287,7 @@ def render_overview_page(lines: Sequence[tuple[dict[str, str], timedelta]]) -> s
 
 
 def _cells(line: ArtifactCollection | ArtifactCreate) -> dict[str, str]:
-    return dict(json.loads(str(line.data))[0])
+    return dict(from_json(str(line.data))[0])
 
 
 def _age(artifact: ArtifactCollection) -> timedelta:

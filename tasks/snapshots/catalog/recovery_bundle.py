@@ -34,6 +34,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import yaml
+from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, find_secret_references
 from tasks.config.command_line import format_cli_command
@@ -131,7 +132,7 @@ def open_recovery_bundle(data: bytes, sha256: str, keys: DecryptionKeys | None) 
     check_bundle_checksum(data, sha256)
     with tarfile.open(fileobj=io.BytesIO(decrypt_and_decompress(data, "none", "age", keys)), mode="r:") as archive:
         files = {entry.name: opened.read() for entry in archive if (opened := archive.extractfile(entry))}
-    return RecoveryBundle(json.loads(files.pop(BUNDLE_FACTS_FILE)), files)
+    return RecoveryBundle(from_json(files.pop(BUNDLE_FACTS_FILE)), files)
 
 
 def check_bundle_checksum(data: bytes, sha256: str) -> None:

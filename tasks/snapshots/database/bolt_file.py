@@ -44,6 +44,19 @@ class _LeafItem(NamedTuple):
     offset: int = 0
 
 
+class _Page(NamedTuple):
+    """Where a page starts and ends in the file."""
+
+    offset: int
+    end: int
+    is_leaf: bool
+
+
+def _inline_page(bucket: _LeafItem) -> _Page:
+    """The only page of a small bucket, which is part of the bucket's value."""
+    return _Page(bucket.offset + _BUCKET.size, bucket.offset + len(bucket.value), is_leaf=True)
+
+
 class _Meta(NamedTuple):
     page_size: int
     root: int
@@ -87,12 +100,12 @@ class BoltFile:
         return {name: item.value for name, item in self._bucket_items().items()}
 
     def _bucket_items(self) -> dict[bytes, _LeafItem]:
-        items = (
-            item
-            for page_offset in self._leaf_page_offsets(self.meta.root)
-            for item in self._parse_leaf_page(page_offset)
-        )
-        return {item.key: item for item in items if item.flags & _IS_BUCKET}
+        items = (item for page in self._leaf_pages(self.meta.root) for item in self._parse_leaf_page(page))
+        buckets = {item.key: item for item in items if item.flags & _IS_BUCKET}
+        for bucket in buckets.values():
+            if len(bucket.value) < _BUCKET.size:
+                raise self.damage_error("has a broken bucket")
+        return buckets
 
     def items(self, bucket: bytes) -> Iterator[BoltItem]:
         """Yield the keys and values of a bucket, sorted by key; nothing if there is no such bucket."""
@@ -115,78 +128,110 @@ class BoltFile:
         if bucket_item is None:
             return
         root, _ = _BUCKET.unpack_from(bucket_item.value)
-        page_offsets = self._leaf_page_offsets(root, start) if root else (bucket_item.offset + _BUCKET.size,)
-        data, header_size, item_size = self.data, _PAGE.size, _LEAF_ITEM.size
-        try:
-            for page_offset in page_offsets:
-                offset = page_offset + header_size
-                table = data[offset : offset + _PAGE.unpack_from(data, page_offset)[2] * item_size]
-                for _, position, key_size, value_size in _LEAF_ITEM.iter_unpack(table):
-                    key = offset + position
-                    value = key + key_size
-                    yield key, value, value + value_size
-                    offset += item_size
-        except struct.error as error:
-            raise self.damage_error(f"has a broken page: {error}") from error
+        for page in self._leaf_pages(root, start) if root else (_inline_page(bucket_item),):
+            yield from self._leaf_item_offsets(page)
 
     def last_key(self, bucket: bytes) -> bytes:
         """Return the last key of a bucket; empty if it has none. Reads one page of each level."""
         bucket_item = self._bucket_items().get(bucket)
         if bucket_item is None:
             return b""
-        page, _ = _BUCKET.unpack_from(bucket_item.value)
-        while page and (children := self.child_pages(page)) is not None:
-            page = children[-1][1]
-        items = self.leaf_items(page) if page else self._parse_leaf_page(bucket_item.offset + _BUCKET.size)
+        root, _ = _BUCKET.unpack_from(bucket_item.value)
+        items = self.leaf_items(self.right_edge(root)[1]) if root else self._parse_leaf_page(_inline_page(bucket_item))
         return items[-1].key if items else b""
+
+    def right_edge(self, page: int) -> tuple[list[list[tuple[bytes, int]]], int]:
+        """Return the children of each branch page on the way from a page to its last leaf, and that leaf's number."""
+        edge = list[list[tuple[bytes, int]]]()
+        while (children := self.child_pages(page)) is not None:
+            if len(edge) > _MAX_TREE_DEPTH:
+                raise self.damage_error("has a page that refers to itself")
+            edge.append(children)
+            page = children[-1][1]
+        return edge, page
 
     def child_pages(self, page: int) -> list[tuple[bytes, int]] | None:
         """Return the first key and the page number of each child of a branch page; None for a leaf page."""
-        page_offset = self._page_offset(page)
-        _, flags, count, _ = _PAGE.unpack_from(self.data, page_offset)
-        if flags & _LEAF:
-            return None
-        children = []
-        for offset in range(
-            page_offset + _PAGE.size, page_offset + _PAGE.size + count * _BRANCH_ITEM.size, _BRANCH_ITEM.size
-        ):
-            position, key_size, child = _BRANCH_ITEM.unpack_from(self.data, offset)
-            children.append((self.data[offset + position : offset + position + key_size], child))
-        return children
+        extent = self._locate_page(page)
+        return None if extent.is_leaf else self._parse_branch_page(extent)
 
     def leaf_items(self, page: int) -> list[_LeafItem]:
         """Return the items of the leaf page with this page number."""
-        return self._parse_leaf_page(self._page_offset(page))
+        return self._parse_leaf_page(self._locate_page(page))
 
-    def _parse_leaf_page(self, page_offset: int) -> list[_LeafItem]:
-        items, offset = list[_LeafItem](), page_offset + _PAGE.size
-        for _ in range(_PAGE.unpack_from(self.data, page_offset)[2]):
-            flags, position, key_size, value_size = _LEAF_ITEM.unpack_from(self.data, offset)
-            key, value = offset + position, offset + position + key_size
-            items.append(_LeafItem(flags, self.data[key:value], self.data[value : value + value_size], value))
-            offset += _LEAF_ITEM.size
-        return items
+    def _leaf_pages(self, root: int, start: bytes = b"") -> Iterator[_Page]:
+        """Yield all leaf pages below a page, in order; skips those that have only keys before ``start``.
 
-    def _leaf_page_offsets(self, page: int, start: bytes = b"", depth: int = 0) -> Iterator[int]:
-        """Offsets of all leaf pages below a page, in order; skips those that have only keys before ``start``."""
-        if depth > _MAX_TREE_DEPTH:
-            raise self.damage_error("has a page that refers to itself")
-        children = self.child_pages(page)
-        if children is None:
-            yield self._page_offset(page)
-            return
-        separators = [key for key, _ in children[1:]]
-        for _, child in children[bisect_right(separators, start) :]:
-            yield from self._leaf_page_offsets(child, start, depth + 1)
+        No page is in a tree twice, so a walk that covers more bytes than the file has is in a circle.
+        """
+        pending, unread_bytes = [root], len(self.data)
+        while pending:
+            page = self._locate_page(pending.pop())
+            unread_bytes -= page.end - page.offset
+            if unread_bytes < 0:
+                raise self.damage_error("has a page that refers to itself")
+            if page.is_leaf:
+                yield page
+                continue
+            children = self._parse_branch_page(page)
+            separators = [key for key, _ in children[1:]]
+            pending += [child for _, child in reversed(children[bisect_right(separators, start) :])]
 
-    def _page_offset(self, page: int) -> int:
-        """Offset of a branch or leaf page."""
-        page_offset = page * self.meta.page_size
+    # The elements of a page must be in it, and must not overlap: then all that is read is no larger than the file.
+
+    def _read_element_table(self, page: _Page) -> bytes:
+        """The elements that follow a page's header; those of branches and leaves have the same size."""
+        start = page.offset + _PAGE.size
+        if start <= page.end:
+            end = start + _PAGE.unpack_from(self.data, page.offset)[2] * _LEAF_ITEM.size
+            if end <= page.end:
+                return self.data[start:end]
+        raise self._broken_page_error(page)
+
+    def _parse_branch_page(self, page: _Page) -> list[tuple[bytes, int]]:
+        children = list[tuple[bytes, int]]()
+        offset = end = page.offset + _PAGE.size
+        for position, key_size, child in _BRANCH_ITEM.iter_unpack(self._read_element_table(page)):
+            key = offset + position
+            if key < end or key + key_size > page.end:
+                raise self._broken_page_error(page)
+            end = key + key_size
+            children.append((self.data[key:end], child))
+            offset += _BRANCH_ITEM.size
+        if not children:
+            raise self._broken_page_error(page)
+        return children
+
+    def _leaf_item_offsets(self, page: _Page) -> Iterator[tuple[int, int, int]]:
+        page_end, item_size = page.end, _LEAF_ITEM.size
+        offset = end = page.offset + _PAGE.size
+        for _, position, key_size, value_size in _LEAF_ITEM.iter_unpack(self._read_element_table(page)):
+            key = offset + position
+            value = key + key_size
+            if key < end or value + value_size > page_end:
+                raise self._broken_page_error(page)
+            end = value + value_size
+            yield key, value, end
+            offset += item_size
+
+    def _parse_leaf_page(self, page: _Page) -> list[_LeafItem]:
+        elements = _LEAF_ITEM.iter_unpack(self._read_element_table(page))
+        return [
+            _LeafItem(flags, self.data[key:value], self.data[value:end], value)
+            for (flags, *_), (key, value, end) in zip(elements, self._leaf_item_offsets(page), strict=True)
+        ]
+
+    def _locate_page(self, page: int) -> _Page:
+        """Find the branch or leaf page with this number."""
+        offset = page * self.meta.page_size
         if 2 <= page < self.meta.pages:
-            number, flags, _, overflow = _PAGE.unpack_from(self.data, page_offset)
+            number, flags, _, overflow = _PAGE.unpack_from(self.data, offset)
             if number == page and flags in (_BRANCH, _LEAF) and page + overflow < self.meta.pages:
-                return page_offset
+                return _Page(offset, offset + (1 + overflow) * self.meta.page_size, flags == _LEAF)
         raise self.damage_error(f"has a broken page ({page})")
+
+    def _broken_page_error(self, page: _Page) -> SnapshotDamaged:
+        return self.damage_error(f"has a broken page ({page.offset // self.meta.page_size})")
 
     def _read_newest_meta(self) -> _Meta:
         metas = []
@@ -198,6 +243,7 @@ class BoltFile:
             (checksum,) = struct.unpack_from("<Q", self.data, page_offset + _PAGE.size + _META.size)
             if (
                 (magic, version) == (_MAGIC, _VERSION)
+                and page_size in _PAGE_SIZES
                 and page_offset in (0, page_size)
                 and checksum == _fnv1a_hash(raw)
             ):
@@ -263,10 +309,7 @@ class BoltEditor:
                 bucket, self._write_tree([*(_LeafItem(0, *item) for item in self._original.items(bucket)), *added])
             )
             return
-        edge: list[list[tuple[bytes, int]]] = []
-        while (children := self._original.child_pages(page)) is not None:
-            edge.append(children)
-            page = children[-1][1]
+        edge, page = self._original.right_edge(page)
         level = self._write_leaves([*self._original.leaf_items(page), *added])
         for children in reversed(edge):
             level[0] = (children[-1][0], level[0][1])  # keep the parent's separator: it is not above the first key
@@ -279,9 +322,14 @@ class BoltEditor:
         if not root:
             self.replace(bucket, [item for item in self._original.items(bucket) if item[0] < end])
             return
-        level = [(b"", int(root))]
+        level, visited = [(b"", int(root))], set[int]()
         while self._original.child_pages(level[0][1]) is not None:
-            below = [child for _, page in level for child in self._original.child_pages(page) or ()]
+            below = list[tuple[bytes, int]]()
+            for _, page in level:
+                if page in visited:
+                    raise self._original.damage_error("has a page that refers to itself")
+                visited.add(page)
+                below += self._original.child_pages(page) or ()
             level = [child for child in below if child[0] < end] or below[:1]
         _, last = level.pop()
         rest = [item for item in self._original.leaf_items(last) if item.key < end]

@@ -13,9 +13,7 @@ the rest.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import json
 import mmap
 import re
 import shutil
@@ -25,6 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tasks.errors import SnapshotError
+from tasks.hosts.json_records import parse_json_object
 from tasks.output.progress import report_if_slow
 from tasks.output.units import format_size
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
@@ -79,7 +78,7 @@ REVISION_KEY_STRUCT = struct.Struct(">QcQ")
 COMPACTION_META_KEYS = (b"scheduledCompactRev", b"finishedCompactRev")
 _UINT64 = struct.Struct(">Q")
 _TOMBSTONE_KEY_BYTES = 18
-_VARINT = rb"[\x80-\xff]*[\x00-\x7f]"
+_VARINT = rb"[\x80-\xff]{0,9}[\x00-\x7f]"
 #: Start of a value that Kubernetes has encrypted: provider, version, and the name of the key.
 K8S_ENCRYPTED_PREFIX_REGEX = rb"k8s:enc:([\w-]+):v\d+:(?:([\w.-]{1,100}):)?"
 #: A record after its key: create_revision, mod_revision, version, and the length of the value unless it is empty.
@@ -204,8 +203,9 @@ def _read_contents(file: BoltFile) -> DatabaseContents:
 def _member_identifiers(key: bytes, value: bytes) -> Iterator[str]:
     """Id and peer URLs of a member."""
     yield key.decode(errors="replace")
-    with contextlib.suppress(ValueError):
-        yield from json.loads(value).get("peerURLs") or ()
+    urls = parse_json_object(value).get("peerURLs")
+    if isinstance(urls, list):
+        yield from map(str, urls)
 
 
 def edit_database(path: Path, edits: DatabaseEdits) -> None:
@@ -369,6 +369,8 @@ def iter_mvcc_records(
         if key_size > _MAX_FINAL_VARINT_BYTE:
             key_size, key_start = read_varint(data, value + 1)
         key_end = key_start + key_size
+        if key_end > end:
+            raise file.damage_error(f"has an unreadable record at revision {revision}")
         key = data[key_start:key_end]
         if value - offset == _TOMBSTONE_KEY_BYTES:
             yield revision, key, True, False, 0, None
@@ -448,15 +450,21 @@ def parse_protobuf_varints(message: bytes) -> dict[int, int]:
 
 
 def read_varint(data: bytes | mmap.mmap, offset: int) -> tuple[int, int]:
-    """Decode a protobuf varint; returns the number and the offset after it."""
+    """Decode a protobuf varint; returns the number and the offset after it.
+
+    Raises:
+        IndexError: It is truncated.
+        ValueError: It has more than ten bytes.
+    """
     number = shift = 0
-    while True:
+    while shift < 70:
         byte = data[offset]
         offset += 1
         number |= (byte & 0x7F) << shift
         if byte < 0x80:
             return number, offset
         shift += 7
+    raise ValueError("a number is too long")
 
 
 def encode_varint(number: int) -> bytes:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import os
 import re
 import shutil
@@ -27,6 +26,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from pydantic_core import from_json
 
 from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, last_error_line
@@ -409,9 +410,9 @@ def parse_etcdutl_status(name: str, code: int, stdout: str, stderr: str) -> Etcd
         SnapshotError: It could not be checked.
     """
     try:
-        output = json.loads(stdout) if code == 0 else {}
+        output = from_json(stdout) if code == 0 else {}
         return EtcdutlSnapshotStatus(int(output["revision"]), str(output.get("version", "")))
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, OverflowError) as error:
         reason = stderr or stdout
         if not is_snapshot_damage_message(reason):
             raise _machine_problem_error(f"etcdutl could not check {name}", code, last_error_line(reason)) from error

@@ -31,8 +31,8 @@ etcd_debugging_lease_revoked_total 2
 
 def test_latencies_watchers_and_leases_are_parsed_from_the_metrics() -> None:
     """A few slow messages, or too few messages, say nothing about the timeouts that the network needs."""
-    assert parse_member_metrics(TEXT) == MemberMetrics(0.064, 0.0512, 1200, 3, 10)
-    assert parse_member_metrics("") == MemberMetrics(None, None, 0, 0, 0)
+    assert parse_member_metrics("etcd-01", TEXT) == MemberMetrics(0.064, 0.0512, 1200, 3, 10)
+    assert parse_member_metrics("etcd-01", "") == MemberMetrics(None, None, 0, 0, 0)
 
 
 @pytest.mark.parametrize(
