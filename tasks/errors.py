@@ -22,8 +22,13 @@ def replace_control_chars(text: str) -> str:
     return _CONTROL.sub("\ufffd", text)
 
 
+def to_single_line(text: str) -> str:
+    """As :func:`replace_control_chars`, and show line breaks as bars, so that no text can pass for a line of ours."""
+    return replace_control_chars(text.strip("\n").replace("\n", " | "))
+
+
 class EtcdFlowsError(Exception):
-    """Base class of all errors that etcd-flows raises on purpose.
+    """Base class of all errors that etcd-flows raises on purpose. Each of its texts becomes a single line.
 
     Args:
         message: What failed and why, in one sentence, without secrets.
@@ -37,15 +42,16 @@ class EtcdFlowsError(Exception):
     exit_code = 1
     usual_state: str | None = None
     command = ""
+    has_multiline_message = False  # only for lines that we have put together ourselves
 
     def __init__(
         self, message: str, *, host: str | None = None, state: str | None = None, remedy: str | None = None
     ) -> None:
-        self.message = replace_control_chars(message)
+        self.message = replace_control_chars(message) if self.has_multiline_message else to_single_line(message)
         super().__init__(self.message)
         self.host = host
-        self.state = replace_control_chars(state) if state else self.usual_state
-        self.remedy = replace_control_chars(remedy) if remedy else remedy
+        self.state = to_single_line(state) if state else self.usual_state
+        self.remedy = to_single_line(remedy) if remedy else remedy
 
     @property
     def summary(self) -> str:

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
+from tasks.errors import to_single_line
+
 FindingLevel = Literal["ok", "waived", "warning", "error"]
 
 
@@ -24,6 +26,10 @@ class Finding:
     """Null for the whole cluster, or for this machine."""
     remedy: str = ""
     """What to do; empty if nothing."""
+
+    def __post_init__(self) -> None:
+        for name in ("text", "remedy"):  # they repeat what hosts and members have reported
+            object.__setattr__(self, name, to_single_line(getattr(self, name)))
 
 
 def worst_finding_level(findings: Iterable[Finding]) -> FindingLevel:

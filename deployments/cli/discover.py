@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 from tasks.config.cluster import Host
 from tasks.etcd.identity import KUBEADM_MANIFEST_PATH
 from tasks.hosts.facts import EtcdEnvironment
+from tasks.hosts.services import is_service_name
 from tasks.ssh.shell import open_shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
 
@@ -65,7 +66,7 @@ class DiscoveredEtcd:
         """
         unit = self.control_group.rpartition("/")[2]
         contained = "kubepods" in self.control_group or "docker" in self.control_group
-        return unit if unit.endswith(".service") and not contained else self.manifest
+        return unit if is_service_name(unit) and not contained else self.manifest
 
     @property
     def is_manageable(self) -> bool:

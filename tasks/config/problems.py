@@ -46,6 +46,8 @@ class ClusterFileError(InputError):
         problems: All problems, including warnings, in the order of the file.
     """
 
+    has_multiline_message = True
+
     def __init__(self, problems: Sequence[ConfigProblem]) -> None:
         first = problems[0]
         if len(problems) == 1 and first.line is None and not first.key:  # of the file as a whole: it can't be read

@@ -11,6 +11,7 @@ import posixpath
 from collections.abc import Mapping
 
 from tasks.config.cluster import Cluster, Host
+from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig, readiness_timeout
 from tasks.etcd.config import member_config_dirs, member_config_paths, render_config_files
@@ -102,8 +103,8 @@ def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
             f"etcd keeps its data in {actual_dir}, but the cluster file has {host.paths.data_dir}",
             host=host.name,
             state="nothing was changed; the data is where it was",
-            remedy=f"set data_dir: {actual_dir} again for this host, or etcd.data_dir for all. To use another "
-            "disk, mount it there (see EtcdSyncSlow in docs/alerts.md)",
+            remedy=f"set data_dir: {format_yaml_value(actual_dir)} again for this host, or etcd.data_dir for all. "
+            "To use another disk, mount it there (see EtcdSyncSlow in docs/alerts.md)",
         ),
     )
 

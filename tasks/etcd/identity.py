@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tasks.config.cluster import Cluster, Host
+from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
@@ -66,13 +67,17 @@ def member_identity_error(cluster: Cluster, host: Host, facts: HostFacts) -> Etc
     elif timeline and timeline.cluster != cluster.name:
         message = f"this host belongs to the cluster {timeline.cluster!r}, not to {cluster.name!r}"
         remedy = (
-            f"if the name was changed in the cluster file, set `name: {timeline.cluster}` again: an existing cluster "
+            f"if the name was changed in the cluster file, set `name: {format_yaml_value(timeline.cluster)}` "
+            "again: an existing cluster "
         )
         remedy += "can't be renamed. Otherwise correct the address of this host. If its data is not needed, move the "
         remedy += f"contents of {host.paths.data_dir} to another place, and remove {host.paths.state_file}"
     elif member and member != host.name:
         message = f"this host is the member {member!r}, the cluster file calls it {host.name!r}"
-        remedy = f"set `name: {member}` for this host again, or correct its address: a member can't be renamed. If the "
+        remedy = (
+            f"set `name: {format_yaml_value(member)}` for this host again, or correct its address: a member can't "
+            "be renamed. If the "
+        )
         remedy += "disk of another host is attached here, attach this host's own disk"
     else:
         return None

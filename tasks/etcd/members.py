@@ -18,19 +18,20 @@ from pydantic_core import from_json
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command, get_current_cluster
 from tasks.config.etcd import OPERATOR_COMMON_NAME, admin_common_names
-from tasks.errors import CommandFailed, replace_control_chars
+from tasks.errors import CommandFailed
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.services import describe_log_location
 from tasks.ssh.scripts import shell_function
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import (
+    ForeignText,
     HexId,
     MemberUrl,
-    SanitizedText,
     UInt64,
     VersionString,
     build_validated,
+    defuse_foreign_text,
     translate_parse_errors,
 )
 
@@ -43,7 +44,7 @@ class MemberStatus:
     """One member's response to ``endpoint status``."""
 
     name: str
-    endpoint: SanitizedText
+    endpoint: ForeignText
     member_id: HexId  # hexadecimal, as etcdctl prints it
     leader_id: HexId  # ID of the leader that it knows; ``"0"`` if none
     cluster_id: HexId
@@ -56,11 +57,11 @@ class MemberStatus:
     raft_term: UInt64
     learner: bool
     revision: UInt64
-    errors: tuple[SanitizedText, ...]  # errors that the member reports (alarms among them)
+    errors: tuple[ForeignText, ...]  # errors that the member reports (alarms among them)
     # Version to which a downgrade of the cluster is enabled, such as 3.6.0; empty if none is.
-    downgrade: SanitizedText = ""
+    downgrade: ForeignText = ""
     # Version whose format its data has, such as 3.5.0; empty before etcd 3.6.
-    storage_version: SanitizedText = ""
+    storage_version: ForeignText = ""
 
     @property
     def is_leader(self) -> bool:
@@ -73,7 +74,7 @@ class MemberListEntry:
     """One entry of the member list."""
 
     member_id: HexId
-    name: SanitizedText
+    name: ForeignText
     peer_urls: tuple[MemberUrl, ...]
     client_urls: tuple[MemberUrl, ...]  # empty until the member has started for the first time
     learner: bool
@@ -356,8 +357,8 @@ class ClusterView:
 
     status: MemberStatus
     members: tuple[MemberListEntry, ...]
-    alarms: tuple[SanitizedText, ...]
-    refused: SanitizedText = ""  # why it refuses reads although it has a quorum; empty if it does not
+    alarms: tuple[ForeignText, ...]
+    refused: ForeignText = ""  # why it refuses reads although it has a quorum; empty if it does not
     auth_revision: UInt64 = 0  # revision of users and roles; 0 if authentication is disabled, or if that is unknown
 
     @property
@@ -425,6 +426,6 @@ def last_error_line(text: str) -> str:
         return "no message"
     for line in reversed(lines):
         if not line.startswith("{"):
-            return line
+            return defuse_foreign_text(line)
     entry = parse_json_object(lines[-1])
-    return replace_control_chars(": ".join(str(entry[key]) for key in ("msg", "error") if entry.get(key)) or lines[-1])
+    return defuse_foreign_text(": ".join(str(entry[key]) for key in ("msg", "error") if entry.get(key)) or lines[-1])

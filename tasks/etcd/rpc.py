@@ -35,6 +35,7 @@ from tasks.errors import (
     TransientHostError,
 )
 from tasks.etcd.members import auth_remedy, is_auth_error
+from tasks.ssh.validation import defuse_foreign_text
 
 _PACKAGE = "etcd3.etcdrpc"
 _PROTO_FILES = ("kv", "auth", "rpc")  # each after those it depends on
@@ -166,7 +167,11 @@ def error_from_grpc_status(
     what: str, endpoint: str, host: str | None, timeout: float, code: Any, details: str
 ) -> EtcdFlowsError:
     """The error for a gRPC status (grpc.io/docs/guides/status-codes, etcd's rpctypes)."""
-    message, lower_details, state = f"{what} on {endpoint} failed: {details}", details.lower(), None
+    message, lower_details, state = (
+        f"{what} on {endpoint} failed: {defuse_foreign_text(details)}",
+        details.lower(),
+        None,
+    )
     unavailable = code is grpc.StatusCode.UNAVAILABLE
     error_type: type[EtcdFlowsError] = HostError
     check_command = format_command("check-cluster")

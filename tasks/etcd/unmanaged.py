@@ -13,13 +13,14 @@ from statistics import mode
 from tasks.config.cluster import Cluster, Host
 from tasks.config.command_line import format_cli_command
 from tasks.config.commands import format_command
+from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.identity import KUBEADM_MANIFEST_PATH, has_managed_etcd, member_identity_error
 from tasks.etcd.members import MemberStatus
 from tasks.etcd.previous_setup import has_managed_config, read_previous_setup
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDirProcess, HostFacts
-from tasks.hosts.services import SYSTEMD_UNIT
+from tasks.hosts.services import SYSTEMD_UNIT, format_disable_command, is_service_name
 from tasks.timelines.host_timelines import get_timeline_in_use
 
 #: Users in a unit file that mean root; a unit without a user runs as root, too.
@@ -81,7 +82,7 @@ def data_dir_in_use_errors(host: Host, facts: HostFacts) -> tuple[EtcdFlowsError
 def systemd_unit_of_process(process: DataDirProcess) -> str:
     """The systemd service that runs a process; empty if a container or something else does."""
     unit = process.cgroup.rpartition("/")[2]
-    return unit if unit.endswith(".service") and "kubepods" not in process.cgroup else ""
+    return unit if is_service_name(unit) and "kubepods" not in process.cgroup else ""
 
 
 def _manage_in_place_remedy(existing: str) -> str:
@@ -132,7 +133,7 @@ def _data_in_use_error(host: Host, facts: HostFacts, process: DataDirProcess) ->
             f"{_manage_in_place_remedy(unit)}. To take full control of it: "
             f"{format_command('adopt-cluster', '--plan')}. Only "
         )
-        remedy += f"if nobody uses it (installing a package may have started it): systemctl disable --now {unit}"
+        remedy += f"if nobody uses it (installing a package may have started it): {format_disable_command(unit)}"
     return Refused(
         f"{process.directory} is in use by a running etcd that etcd-flows did not start: process {process.pid} "
         f"({process.program or 'program unknown'}), {_describe_cgroup(process.cgroup)}",
@@ -182,7 +183,10 @@ def user_change_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list
 
 
 def _describe_user_mismatch(cluster: Cluster, user: str) -> tuple[str, str]:
-    return f"etcd runs as {user}, but the cluster file has {cluster.etcd.user}", f"set etcd.user: {user}"
+    return (
+        f"etcd runs as {user}, but the cluster file has {cluster.etcd.user}",
+        f"set etcd.user: {format_yaml_value(user)}",
+    )
 
 
 def required_data_owner(cluster: Cluster, host: Host, facts: HostFacts) -> str:
@@ -221,7 +225,7 @@ def _data_location_problems(host: Host, facts: HostFacts) -> Iterator[tuple[str,
     if data_dir != _strip_slash(host.paths.data_dir):
         yield (
             f"etcd keeps its data in {data_dir}, but the cluster file has {host.paths.data_dir}",
-            f"set data_dir: {data_dir} for this host, or etcd.data_dir for all",
+            f"set data_dir: {format_yaml_value(data_dir)} for this host, or etcd.data_dir for all",
         )
     elif facts.service.running and facts.data_dir.kind != "etcd":
         deleted = "ETCD_DATA_DIR" in effective_etcd_settings(host, facts)

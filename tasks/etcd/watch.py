@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, HostError, TransientHostError
 from tasks.etcd.rpc import import_etcd3, translate_grpc_errors
+from tasks.ssh.validation import defuse_foreign_text
 
 _rpc = import_etcd3().etcdrpc
 
@@ -195,7 +196,7 @@ class ChangeStream:
     def _cancel_error(self, response: Any) -> EtcdFlowsError:
         if response.compact_revision:
             return RevisionCompacted(response.compact_revision, self._host)
-        message = f"{self._endpoint} refuses the watch: {response.cancel_reason}"
+        message = f"{self._endpoint} refuses the watch: {defuse_foreign_text(response.cancel_reason)}"
         return TransientHostError(message, host=self._host, remedy=f"run: {format_command('check-cluster')}")
 
     def _buffer_response(self, response: Any) -> None:

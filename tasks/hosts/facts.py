@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
@@ -13,7 +14,7 @@ from pydantic import AfterValidator, Field
 
 from tasks.errors import replace_control_chars
 from tasks.findings import Finding
-from tasks.ssh.validation import AbsolutePathOrEmpty, SanitizedText, UInt64, VersionString, validate_member_url
+from tasks.ssh.validation import AbsolutePathOrEmpty, ForeignText, UInt64, VersionString, validate_member_url
 
 FileKind = Literal["absent", "file", "dir", "link", "other"]
 DataDirKind = Literal["absent", "empty", "etcd", "foreign"]
@@ -42,8 +43,8 @@ class FileFact:
     path: str
     kind: FileKind
     mode: PermissionBits = 0  # permission bits (0o640), 0 when absent
-    owner: str = ""
-    group: str = ""
+    owner: ForeignText = ""
+    group: ForeignText = ""
     size: UInt64 = 0
     sha256: str | None = None  # of a regular file's content; None if not requested, absent or unreadable
     # Content of a regular file; None unless it was requested. Never requested for private keys.
@@ -65,7 +66,9 @@ class ServiceFact:
     """A unit of the service manager."""
 
     known: bool
-    active: str = "inactive"  # systemd's ActiveState (``active``, ``activating``, ``inactive``, ``failed``) or similar
+    active: ForeignText = (
+        "inactive"  # systemd's ActiveState (``active``, ``activating``, ``inactive``, ``failed``) or similar
+    )
     enabled: bool = False  # whether it starts at boot
     main_pid: UInt64 = 0  # 0 if it is not running
     stale: bool = False  # the unit file changed since the manager read it (systemd's NeedDaemonReload)
@@ -74,18 +77,18 @@ class ServiceFact:
     environ: EtcdEnvironment | None = None
     # Names of the ETCD_* variables that the unit itself sets, also in drop-ins; the env file overrides them.
     unit_settings: tuple[str, ...] = ()
-    drop_ins: tuple[str, ...] = ()  # paths of the files that change its unit
-    program: str = ""  # path of the running program; empty if nothing runs or it can't be read
+    drop_ins: tuple[ForeignText, ...] = ()  # paths of the files that change its unit
+    program: ForeignText = ""  # path of the running program; empty if nothing runs or it can't be read
     # Whether a restart would start another program than the running one, which was replaced (/proc/PID/exe is
     # "(deleted)") or is of a version that is no longer the current one.
     exe_replaced: bool | None = None
     # Why a unit that should run does not, see :mod:`tasks.hosts.service_logs`; empty if it runs or was stopped.
-    failure: SanitizedText = ""
+    failure: ForeignText = ""
     # Whether etcd has ended by itself after it was started, so that it would do so again: it was neither stopped nor
     # killed. Only systemd reports this.
     exits: bool = False
     # Files with --force-new-cluster, or the same as a variable, that its next start reads.
-    force_new_cluster_in: tuple[SanitizedText, ...] = ()
+    force_new_cluster_in: tuple[ForeignText, ...] = ()
 
     @property
     def running(self) -> bool:
@@ -98,9 +101,11 @@ class DataDirProcess:
     """A process that has an etcd database open in the data directory or one level below."""
 
     pid: UInt64
-    program: str  # path of its program as the process sees it; in a container that is a path inside the container
-    cgroup: str  # control group path: the systemd unit, container or pod that it belongs to
-    directory: str
+    program: (
+        ForeignText  # path of its program as the process sees it; in a container that is a path inside the container
+    )
+    cgroup: ForeignText  # control group path: the systemd unit, container or pod that it belongs to
+    directory: ForeignText
 
 
 @dataclass(frozen=True)
@@ -122,18 +127,18 @@ class DataDirFact:
 
     # ``absent``, ``empty`` (lost+found does not count), ``etcd`` (has member/), ``foreign`` (anything else).
     kind: DataDirKind
-    entries: tuple[str, ...]  # up to ten names found in it
-    owner: str
+    entries: tuple[ForeignText, ...]  # up to ten names found in it
+    owner: ForeignText
     mode: PermissionBits
     mount_point: bool
     free_bytes: UInt64 | None  # free on the filesystem that it is, or would be, on
     path: AbsolutePathOrEmpty = ""  # the directory in use; inside the cluster file's, except before the first restore
     users: tuple[DataDirProcess, ...] = ()
-    purged_by: tuple[str, ...] = ()  # installed Debian packages whose purge deletes /var/lib/etcd
-    mounted_on: str = ""  # mount point of the filesystem that it is, or would be, on; empty if unknown
+    purged_by: tuple[ForeignText, ...] = ()  # installed Debian packages whose purge deletes /var/lib/etcd
+    mounted_on: ForeignText = ""  # mount point of the filesystem that it is, or would be, on; empty if unknown
     # Mount point for it in /etc/fstab where nothing is mounted; empty if there is none.
-    not_mounted: str = ""
-    base_owner: str = ""  # owner of the cluster file's data directory
+    not_mounted: ForeignText = ""
+    base_owner: ForeignText = ""  # owner of the cluster file's data directory
     read_only: bool = False  # whether the cluster file's data directory exists, and can't be written
     all: tuple[DataDir, ...] = ()  # every data directory, also those that are not in use
 
@@ -153,20 +158,20 @@ class HostFacts:
     """All facts of one host."""
 
     host: str
-    hostname: str
-    arch: str  # release architecture: ``amd64``, ``arm64``, ...; from ``uname -m``
-    machine: str
-    os_id: str
-    os_version: str
-    kernel: str
+    hostname: ForeignText
+    arch: ForeignText  # release architecture: ``amd64``, ``arm64``, ...; from ``uname -m``
+    machine: ForeignText
+    os_id: ForeignText
+    os_version: ForeignText
+    kernel: ForeignText
     systemd: UInt64 | None
-    login_user: str
+    login_user: ForeignText
     cpus: UInt64
     memory_bytes: UInt64
     clock_offset: float | None  # seconds that the host's clock is ahead of the worker's, None if unknown
     clock_error: float  # half the round trip: the maximum error of ``clock_offset``, in seconds
-    missing_tools: tuple[str, ...]
-    etcd_version: str | None  # version of the installed program; None if there is none that runs
+    missing_tools: tuple[ForeignText, ...]
+    etcd_version: ForeignText | None  # version of the installed program; None if there is none that runs
     etcd_user: bool
     service: ServiceFact
     data_dir: DataDirFact
@@ -177,7 +182,7 @@ class HostFacts:
     etcd_kept: tuple[VersionString, ...] = ()
     # Identifies the running system: the kernel's boot id and the process namespace (containers can share the first).
     # Equal on two hosts only if they are one machine; empty if unknown.
-    boot: str = ""
+    boot: ForeignText = ""
 
     def file(self, path: str) -> FileFact:
         """The fact about one path.
@@ -195,9 +200,10 @@ def package_purge_findings(data_dir: str, facts: HostFacts) -> tuple[Finding, ..
             Finding(
                 "warning",
                 "data-dir",
-                f"the package {package} is installed: `apt purge {package}` would delete {data_dir}",
+                f"the package {package} is installed: `apt purge {shlex.quote(package)}` would delete {data_dir}",
                 facts.host,
-                f"leave it installed, and never purge it: even `apt remove {package}` stops etcd on this host",
+                f"leave it installed, and never purge it: even `apt remove {shlex.quote(package)}` stops etcd "
+                "on this host",
             )
             for package in facts.data_dir.purged_by
         )

@@ -8,6 +8,7 @@ can be active while its member is not.
 
 from __future__ import annotations
 
+import re
 import shlex
 import sys
 from dataclasses import dataclass
@@ -30,6 +31,16 @@ def get_service_manager(host: Host) -> SystemdScripts | StaticPodScripts | Super
     if host.service == "static-pod":
         return StaticPodScripts()
     return SystemdScripts(host.unit, existing=bool(host.existing))
+
+
+def is_service_name(name: str) -> bool:
+    """Whether it is the name of a service (systemd.unit(5)), and can't be taken for an option or a pattern."""
+    return re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9:_.@\\-]*\.service", name) is not None
+
+
+def format_disable_command(unit: str) -> str:
+    """The command with which a person stops a service for good; see :func:`is_service_name`."""
+    return shlex.join(["systemctl", "disable", "--now", unit])
 
 
 def describe_log_location(host: Host) -> str:

@@ -7,11 +7,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-import yaml
-
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.config.etcd import MANAGED_SETTINGS
+from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd import unmanaged
 from tasks.etcd.identity import member_identity_error
@@ -172,8 +171,7 @@ def lost_capability_errors(
     if missing_sans := [san for san in certificate_sans(server_chain[0]) if san not in planned_sans]:
         missing_sections["pki"] = {"extra_sans": missing_sans}
     if missing_sections:
-        flow_mapping = yaml.safe_dump(missing_sections, default_flow_style=True, width=10_000, sort_keys=False)
-        without_braces = flow_mapping.strip()[1:-1]
+        without_braces = format_yaml_value(missing_sections)[1:-1]
         message = "etcd has settings that the cluster file lacks"
         yield Refused(message, host=host.name, remedy=f"add them, with these values or others: {without_braces}")
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
+from tasks.hosts.services import format_disable_command, is_service_name
 from tasks.monitoring.alertmanager import alertmanager_fragment_path
 from tasks.monitoring.facts import MonitoringFacts, program_unit_fact
 from tasks.monitoring.files import MAIN_CONFIG_PATHS, has_managed_header, monitoring_host, prometheus_client_cert_dir
@@ -69,8 +70,8 @@ def _port_errors(monitor: MonitoringHost, facts: MonitoringFacts) -> Iterator[Re
             if is_ours or not socket.conflicts_with(address.strip("[]"), int(port)):
                 continue
             remedy = f"set `monitoring.{program.product.name}.port` to a free port"
-            if socket.unit.endswith(".service"):
-                remedy += f"; or, only if nobody needs {socket.unit}: systemctl disable --now {socket.unit}"
+            if is_service_name(socket.unit):
+                remedy += f"; or, only if nobody needs {socket.unit}: {format_disable_command(socket.unit)}"
             message = f"port {port}, for {program.title}, is in use by {socket.holder}"
             yield Refused(message, host=monitor.host.name, remedy=remedy)
             break

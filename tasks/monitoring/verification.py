@@ -30,6 +30,7 @@ from tasks.plans.model import PlainAction, RunContext
 from tasks.ssh.scripts import FileWrite
 from tasks.ssh.shell import Shell
 from tasks.ssh.tunnel import open_http_client_via_host
+from tasks.ssh.validation import defuse_foreign_text
 
 _POLL_SECONDS = 2.0  # seconds between two checks
 _SCRAPE_TIMEOUT_SECONDS = 120.0  # a target is scraped within one interval; a busy host takes longer
@@ -328,7 +329,9 @@ def summarize_health_responses(responses: Mapping[str, tuple[int, str]]) -> str:
     """
     supported = {path: response for path, response in responses.items() if response[0] != 404 or path == "health"}
     failures = [
-        f"/{path}: {_parse_reason(text) or status}" for path, (status, text) in supported.items() if status != 200
+        f"/{path}: {defuse_foreign_text(_parse_reason(text)) or status}"
+        for path, (status, text) in supported.items()
+        if status != 200
     ]
     return "; ".join(failures) or HEALTH_OK
 

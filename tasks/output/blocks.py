@@ -7,8 +7,10 @@ is wrapped or marked up by its author.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, fields, replace
+from typing import Any, Literal
+
+from tasks.errors import replace_control_chars
 
 #: How good the news is. A terminal shows it as a colour; the text must be clear without it.
 Tone = Literal["neutral", "ok", "warning", "error"]
@@ -119,8 +121,20 @@ Block = Headline | Text | Notes | Table | Command | Verbatim
 
 
 def drop_empty(blocks: Iterable[Block]) -> list[Block]:
-    """Leave out the lists without items, the tables without rows, and the empty commands."""
-    return [block for block in blocks if not _is_empty(block)]
+    """Leave out the lists without items, the tables without rows, and the empty commands.
+
+    Every format starts with this, so control characters are also replaced here, wherever they come from.
+    """
+    return [_sanitize(block) for block in blocks if not _is_empty(block)]
+
+
+def _sanitize(block: Block) -> Block:
+    def clean(value: Any) -> Any:
+        if isinstance(value, str):
+            return replace_control_chars(value)
+        return tuple(map(clean, value)) if isinstance(value, tuple | list) else value
+
+    return replace(block, **{field.name: clean(getattr(block, field.name)) for field in fields(block)})
 
 
 def _is_empty(block: Block) -> bool:

@@ -69,6 +69,8 @@ class FlowFailed(EtcdFlowsError):
         report: What the flow would have returned. Its text is the message, and its exit code that of the error.
     """
 
+    has_multiline_message = True
+
     def __init__(self, report: Report) -> None:
         super().__init__(str(report))
         self.report = report

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import math
+import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from statistics import median
@@ -327,7 +328,8 @@ def _find_write_obstacle(probe: PathProbe) -> tuple[str, str] | None:
         return f"{probe.existing_path} is not a directory", f"move it away, {alternative}"
     if "ro" in probe.options:
         remedy = (
-            f"{_DISK_ERROR_REMEDY}. Otherwise: `mount -o remount,rw {probe.mount}` (and see /etc/fstab), {alternative}"
+            f"{_DISK_ERROR_REMEDY}. Otherwise: `mount -o remount,rw {shlex.quote(probe.mount)}` (and see "
+            f"/etc/fstab), {alternative}"
         )
         return f"{probe.mount} is mounted read-only", remedy
     if not probe.writable:

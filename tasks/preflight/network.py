@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from tasks.config.cluster import Cluster, Host, bracket_ipv6, is_ip_address
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.services import SYSTEMD_UNIT
+from tasks.hosts.services import SYSTEMD_UNIT, format_disable_command, is_service_name
 from tasks.output.units import plural
 from tasks.preflight.connectivity import ConnectionResult, MemberPort
 from tasks.preflight.probe import PORT_KINDS, HostProbe, ListeningSocket, listen_address_and_port
@@ -63,8 +63,8 @@ def _port_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[F
         remedy = f"set {_port_setting(host, socket.port)} for {host.name} to a free port"
         if socket.program == "etcd":
             remedy += ", or use another host; leave that etcd running, others may depend on it"
-        elif socket.unit.endswith(".service"):
-            remedy += f"; or, only if nobody needs {socket.unit}: systemctl disable --now {socket.unit}"
+        elif is_service_name(socket.unit):
+            remedy += f"; or, only if nobody needs {socket.unit}: {format_disable_command(socket.unit)}"
         yield Finding("error", "ports", text, host.name, remedy)
 
 

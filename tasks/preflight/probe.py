@@ -15,7 +15,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactLines
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
-from tasks.ssh.validation import build_validated, translate_parse_errors
+from tasks.ssh.validation import ForeignText, build_validated, translate_parse_errors
 
 _FUNCTIONS = load_script(__file__, "probe.sh")
 #: Duration of the disk measurement in seconds, and its maximum if there are too few samples by then (rule 26).
@@ -146,9 +146,8 @@ def parse_listening_sockets(lines: FactLines, big_endian: bool) -> tuple[Listeni
     for address, port, inode in lines.rows("socket", 3):
         pid, program, unit = holders.get(inode, ["0", "", ""])
         ip_address = parse_proc_net_address(address, big_endian)
-        sockets.append(
-            ListeningSocket(ip_address, int(port, 16), int(pid), lines.decode_text(program), lines.decode_text(unit))
-        )
+        holder = {"pid": int(pid), "program": lines.decode_text(program), "unit": lines.decode_text(unit)}
+        sockets.append(build_validated(ListeningSocket, address=ip_address, port=int(port, 16), **holder))
     return tuple(sockets)
 
 
@@ -175,13 +174,14 @@ def _parse_paths(lines: FactLines, paths: tuple[str, ...]) -> dict[str, PathProb
     probes = {}
     for number, kind, write in lines.rows("path", 3):
         free, mount = disks[int(number)] if len(disks) == len(paths) else ("", "")
-        probes[paths[int(number)]] = PathProbe(
-            existing_paths[int(number)],
-            kind == "dir",
-            write == "yes",
-            mount,
-            options.get(mount, frozenset()),
-            int(free) if free.isdigit() else None,
+        probes[paths[int(number)]] = build_validated(
+            PathProbe,
+            existing_path=existing_paths[int(number)],
+            directory=kind == "dir",
+            writable=write == "yes",
+            mount=mount,
+            options=options.get(mount, frozenset()),
+            free_bytes=int(free) if free.isdigit() else None,
         )
     if len(probes) != len(paths):
         raise ValueError("a path is missing")
@@ -207,8 +207,8 @@ class ListeningSocket:
     address: str
     port: int
     pid: int = 0  # of the process that holds it; 0 if unknown
-    program: str = ""  # its name; the kernel keeps only 15 characters
-    unit: str = ""
+    program: ForeignText = ""  # its name; the kernel keeps only 15 characters
+    unit: ForeignText = ""
 
     @property
     def holder(self) -> str:
@@ -229,10 +229,10 @@ class ListeningSocket:
 class PathProbe:
     """A path that will be written to, checked at the path itself or its nearest existing parent."""
 
-    existing_path: str  # with links resolved
+    existing_path: ForeignText  # with links resolved
     directory: bool
     writable: bool
-    mount: str
+    mount: ForeignText
     options: frozenset[str]  # mount options; empty if unknown
     free_bytes: int | None  # free on that filesystem, None if unknown
 
@@ -256,7 +256,7 @@ class HostProbe:
     paths: Mapping[str, PathProbe]
     names: Mapping[str, NameLookup]
     fsync_ms: tuple[FiniteFloat, ...] | None
-    fsync_failed: str
+    fsync_failed: ForeignText
     timesync: bool | None  # whether a time service is running
     container: bool  # whether it is a container, which has its host's clock
     selinux: Literal["enforcing", "permissive", "off"]

@@ -14,6 +14,7 @@ import fnmatch
 import hashlib
 import hmac
 import os
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -200,8 +201,9 @@ def _add_key_command(trust: HostKeyTrust, presented_key: SshPublicKey) -> str:
     A user who has never used ssh has no directory for keys yet.
     """
     directory = trust.known_hosts.parent
-    create = "" if directory.is_dir() else f"mkdir -p -m 700 {directory} && "
-    return f"{create}echo '{trust.known_hosts_name} {presented_key.line}' >> {trust.known_hosts}"
+    create = "" if directory.is_dir() else f"mkdir -p -m 700 {shlex.quote(str(directory))} && "
+    line = f"{trust.known_hosts_name} {presented_key.line}"
+    return f"{create}echo {shlex.quote(line)} >> {shlex.quote(str(trust.known_hosts))}"
 
 
 def _unknown_key_error(trust: HostKeyTrust, presented_key: SshPublicKey) -> EtcdFlowsError:

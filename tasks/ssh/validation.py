@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 
-from tasks.errors import CommandFailed, replace_control_chars
+from tasks.errors import CommandFailed, to_single_line
 
 T = TypeVar("T")
 
@@ -34,6 +34,11 @@ def validate_member_url(url: str) -> str:
     return url
 
 
+def defuse_foreign_text(text: str) -> str:
+    """Keep a text on one line, and take out its backticks, which mark the commands in our messages."""
+    return to_single_line(text).replace("`", "'")
+
+
 SafeName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,252}$")]
 MemberUrl = Annotated[str, AfterValidator(validate_member_url)]
 SafeWord = Annotated[str, Field(pattern=r"^[A-Za-z0-9._:@+-]{0,100}$")]
@@ -42,8 +47,8 @@ VersionString = Annotated[str, Field(pattern=r"^[0-9]+\.[0-9]+\.[0-9]+([-+][A-Za
 HexId = Annotated[str, Field(pattern=r"^[0-9a-f]{1,16}$")]
 #: Text that a user has typed. It is only displayed.
 PrintableText = Annotated[str, Field(max_length=500, pattern=r"^[^\x00-\x1f\x7f-\x9f]*$")]
-#: Text that a program has printed. It is only displayed.
-SanitizedText = Annotated[str, AfterValidator(replace_control_chars)]
+#: Text that a host or a member has chosen. Quote it in a command, and use ``format_yaml_value`` in a setting.
+ForeignText = Annotated[str, AfterValidator(defuse_foreign_text)]
 AbsolutePathOrEmpty = Annotated[str, Field(pattern=r"^(/[^\x00-\x1f\x7f]*)?$", max_length=4096)]
 #: Counts, sizes and revisions.
 UInt64 = Annotated[int, Field(ge=0, lt=1 << 64)]

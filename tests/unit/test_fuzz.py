@@ -12,6 +12,7 @@ import struct
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import islice, product
 from pathlib import Path
 
@@ -151,7 +152,7 @@ def use_database(path: Path) -> Iterator[Callable[[], object]]:
     yield lambda: read_database_contents(path)
     with BoltFile(path) as file:
         yield lambda: file.last_key(b"key")
-        yield lambda: list(file.items(b"key"))
+        yield partial(list, file.items(b"key"))
     with BoltEditor(path) as editor:
         yield lambda: editor.append(b"key", [(b"z", b"")])
         yield lambda: editor.truncate(b"key", b"z")

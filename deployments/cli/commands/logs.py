@@ -14,7 +14,7 @@ from pydantic_core import from_json
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.output import print_report
 from tasks.config.cluster import Host
-from tasks.errors import replace_control_chars
+from tasks.errors import to_single_line
 from tasks.members.checks import find_host
 from tasks.output.blocks import Block, Text, Tone
 from tasks.output.errors import ErrorDetails
@@ -126,8 +126,8 @@ def parse_member_log(member: str, log: str) -> Iterator[LogLine]:
         if entry:
             fields = [f"{name}={_format_value(value)}" for name, value in entry.items() if name not in _STANDARD_FIELDS]
             text = " ".join([str(entry.get("msg", "")), *fields]).strip()
-        level = replace_control_chars(str(entry.get("level", "")))
-        yield LogLine(time=time, member=member, level=level, text=replace_control_chars(text))
+        level = to_single_line(str(entry.get("level", "")))
+        yield LogLine(time=time, member=member, level=level, text=to_single_line(text))
 
 
 def _parse_entry(line: str) -> dict[str, Any]:

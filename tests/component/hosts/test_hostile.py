@@ -30,7 +30,7 @@ from flows.declarations.options import FlowOptions
 from tasks.cluster.facts import member_fact_query
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
-from tasks.errors import CommandFailed, EtcdFlowsError, raise_if_errors, replace_control_chars
+from tasks.errors import CommandFailed, EtcdFlowsError, raise_if_errors, replace_control_chars, to_single_line
 from tasks.etcd.members import get_hash_via_etcdctl, get_status_via_etcdctl, get_view_via_etcdctl
 from tasks.etcd.releases import fetch_etcd_releases
 from tasks.hosts.facts import HostFacts
@@ -60,7 +60,7 @@ PATH_IS_SET = "export PATH\n"
 BAD = NAMES[1]
 #: Creates the file $P if a shell runs it: unquoted, or in quotes of either kind. Also moves a terminal's cursor.
 EVIL = "$(:>$P)`:>$P`';:>$P;'\";:>$P;\"\x1b[2J\u202e"
-TEXTS = (EVIL, "\n:>$P\n", "", "-1", "9" * 5000, "nan", "\0", "../../x")
+TEXTS = (EVIL, "\n:>$P\n:", "", "-1", "9" * 5000, "nan", "\0", "../../x")
 OTHERS: tuple[Any, ...] = (-1, 1 << 70, 1.5, None, [], {}, [[]], [{}], True)
 
 
@@ -238,8 +238,12 @@ READERS: dict[str, Callable[[Cluster, Shell, HostFacts], Any]] = {
 }
 
 
+#: Fields with the text of a file, which is parsed later.
+FILE_CONTENTS = ("state", "record", "unconfirmed_record")
+
+
 def strings(value: Any) -> Iterator[str]:
-    """All texts in a value."""
+    """All texts in a value that may be shown."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict):
@@ -247,7 +251,7 @@ def strings(value: Any) -> Iterator[str]:
     elif isinstance(value, tuple | list | frozenset):
         yield from (text for element in value for text in strings(element))
     elif hasattr(value, "__dataclass_fields__"):
-        yield from strings(vars(value))
+        yield from strings([field_value for name, field_value in vars(value).items() if name not in FILE_CONTENTS])
 
 
 @pytest.mark.parametrize("name", READERS)
@@ -266,8 +270,8 @@ def test_each_value_is_valid_or_refused(members: LoopbackCluster, wire: Wire, na
             result = READERS[name](cluster, shell, facts)
         except EtcdFlowsError as error:
             assert error.host == BAD, error  # noqa: PT017 - some values are accepted
-            result, refused = str(error), refused + 1
-        assert all(replace_control_chars(text) == text for text in strings(result)), wire.lie
+            result, refused = (error.message, error.remedy), refused + 1
+        assert [text for text in strings(result) if to_single_line(text) != text] == [], wire.lie
     assert refused or name == "locks"  # an owner that can't be read is called unknown
 
 
