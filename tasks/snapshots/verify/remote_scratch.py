@@ -19,7 +19,7 @@ from tasks.etcd.install import InstallRelease, install_etcd_release
 from tasks.etcd.worker_tools import fetch_etcd_release
 from tasks.output.units import format_size
 from tasks.snapshots.verify.temporary_member import MIN_READ_BYTES_PER_SECOND
-from tasks.snapshots.verify.unprivileged import UNPRIVILEGED_ID
+from tasks.snapshots.verify.unprivileged import DROP_ROOT_COMMAND, UNPRIVILEGED_ID
 from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput, Shell, open_shell
 from tasks.ssh.transfer import timeout_for_bytes
@@ -30,7 +30,6 @@ _MAX_SILENCE_SECONDS = 900  # seconds without a heartbeat until the watchdog act
 
 #: The directory's path for etcd's programs, whose user may be unable to enter the directories above it.
 SHARED_SCRATCH_PATH = "/proc/self/fd/7"
-_DROP_ROOT_COMMAND = f"setpriv --reuid={UNPRIVILEGED_ID} --regid={UNPRIVILEGED_ID} --clear-groups --no-new-privs"
 
 #: Ends the processes in files `pid` of the directory, unless a number belongs to another process by now. Ours have the
 #: directory in their command line, or in that of their parent.
@@ -73,7 +72,7 @@ class RemoteScratchDir:
     """
 
     def __init__(self, shell: Shell, directory: str, machine: str, data_bytes: int, *, drops_root: bool) -> None:
-        self.launcher = _DROP_ROOT_COMMAND if drops_root else ""
+        self.launcher = shlex.join(DROP_ROOT_COMMAND) if drops_root else ""
         self.shell = shell
         self.directory = directory
         self._arch = RELEASE_ARCH_BY_MACHINE.get(machine, machine)

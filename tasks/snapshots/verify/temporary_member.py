@@ -207,23 +207,16 @@ def _run_etcdutl(
         words = [launch.share_program(tools.etcdutl), "snapshot", command, launch.share_file(file), *options]
         if data_dir:
             words += ["--data-dir", launch.lend_directory(data_dir)]
-        try:
-            return subprocess.run(  # noqa: S603 - etcd's own tool, from the checked release
-                words,
-                capture_output=True,
-                text=True,
-                errors="replace",
-                check=False,
-                stdin=subprocess.DEVNULL,
-                cwd="/",
-                **launch.process_options,
-            )
-        except OSError as error:
-            raise SnapshotError(
-                f"{tools.etcdutl} can't be started: {error.strerror}",
-                state="nothing was changed",
-                remedy="if its file system is mounted noexec, set etcd.release.cache to a directory on another one",
-            ) from error
+        return subprocess.run(  # noqa: S603 - etcd's own tool, from the checked release
+            [*launch.launcher, *words],
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            stdin=subprocess.DEVNULL,
+            cwd="/",
+            **launch.process_options,
+        )
 
 
 @contextlib.contextmanager
@@ -255,15 +248,17 @@ def run_temporary_member(
     options = [*temporary_member_flags(db_bytes), *(["--force-new-cluster"] if force_new_cluster else [])]
     log_file = data_dir.with_name(f"{data_dir.name}.log")
     with (
-        tempfile.TemporaryDirectory(prefix="etcd-", dir=_socket_parent_dir()) as sockets,
+        tempfile.TemporaryDirectory(prefix="etcd-", dir=_socket_parent_dir()) as private_dir,
         log_file.open("w") as log,
         UnprivilegedLaunch() as launch,
     ):
-        launch.lend_directory(Path(sockets))
+        sockets = Path(private_dir, "s")
+        sockets.mkdir(mode=0o700)
+        launch.lend_directory(sockets)
         options.append(f"--data-dir={launch.lend_directory(data_dir)}")
-        socket = Path(sockets) / TEMP_MEMBER_CLIENT_SOCKET
+        socket = sockets / TEMP_MEMBER_CLIENT_SOCKET
         process = subprocess.Popen(  # noqa: S603 - etcd itself, from the checked release
-            ["/bin/sh", "-c", _GUARDED, "sh", launch.share_program(tools.etcd), *options],
+            [*launch.launcher, "/bin/sh", "-c", _GUARDED, "sh", launch.share_program(tools.etcd), *options],
             cwd=sockets,
             stdin=subprocess.PIPE,
             stdout=log,

@@ -16,10 +16,19 @@ from pathlib import Path
 from typing import Any
 
 from tasks.errors import SnapshotError
+from tasks.output.progress import emit
 
 #: User and group ID. In a range that nothing assigns (systemd.io/UIDS-GIDS), but that containers have.
 UNPRIVILEGED_ID = 65529
-_IDENTITY: dict[str, Any] = {"user": UNPRIVILEGED_ID, "group": UNPRIVILEGED_ID, "extra_groups": []}
+#: Runs the command after it as that user. Python's own way needs fork(2), which is not safe next to gRPC's threads.
+DROP_ROOT_COMMAND = (
+    "setpriv",
+    f"--reuid={UNPRIVILEGED_ID}",
+    f"--regid={UNPRIVILEGED_ID}",
+    "--clear-groups",
+    "--no-new-privs",
+)
+_ENVIRONMENT = {"PATH": "/usr/bin:/bin"}
 
 
 @cache
@@ -27,11 +36,11 @@ def can_drop_root() -> bool:
     """Whether this process is root, and may change its user. In a container without capabilities, it may not."""
     if os.geteuid() != 0:
         return False
-    try:
-        subprocess.run(["/bin/sh", "-c", ":"], check=False, **_IDENTITY)
-    except OSError:
-        return False
-    return True
+    probe = ["/bin/sh", "-c", '"$@" true', "sh", *DROP_ROOT_COMMAND]
+    result = subprocess.run(probe, env=_ENVIRONMENT, capture_output=True, text=True, check=False)  # noqa: S603 - fixed
+    if result.returncode:
+        emit("warning", f"etcd's programs run as root on this machine: {result.stderr.strip()}")
+    return result.returncode == 0
 
 
 class UnprivilegedLaunch(ExitStack):
@@ -45,13 +54,23 @@ class UnprivilegedLaunch(ExitStack):
         self._descriptors: list[int] = []
 
     @property
+    def launcher(self) -> tuple[str, ...]:
+        """The words in front of its command."""
+        return DROP_ROOT_COMMAND if can_drop_root() else ()
+
+    @property
     def process_options(self) -> dict[str, Any]:
         """Arguments for ``subprocess``. Our environment is not passed on: it may have secrets."""
-        identity = _IDENTITY if can_drop_root() else {}
-        return {"env": {"PATH": "/usr/bin:/bin"}, "pass_fds": self._descriptors, **identity}
+        return {"env": _ENVIRONMENT, "pass_fds": self._descriptors}
 
     def share_program(self, program: Path) -> str:
         """Let it run a program."""
+        if not os.access(program, os.X_OK):
+            raise SnapshotError(
+                f"{program} can't be started",
+                state="nothing was changed",
+                remedy="if its file system is mounted noexec, set etcd.release.cache to a directory on another one",
+            )
         return f"{self._share(program.parent, add_mode=stat.S_IXOTH)}/{program.name}"
 
     def share_file(self, file: Path) -> str:
@@ -59,7 +78,7 @@ class UnprivilegedLaunch(ExitStack):
         return self._share(file, add_mode=stat.S_IROTH)
 
     def lend_directory(self, directory: Path) -> str:
-        """Let it write to a directory of ours until the block ends. Don't use paths in it meanwhile."""
+        """Let it write to a directory inside a private one, until the block ends. Don't use paths in it meanwhile."""
         if can_drop_root():
             self.callback(_take_back_directory, directory)
             try:
