@@ -49,8 +49,10 @@ def listening(port: int, *as_user: str) -> Iterator[list[str]]:
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, cwd="/") as process:
         assert process.stdout
         assert process.stdout.readline() == "listening\n"
-        yield received
-        process.terminate()
+        try:
+            yield received
+        finally:
+            process.terminate()
         received += process.stdout.read().splitlines()
 
 
