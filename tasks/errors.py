@@ -37,12 +37,14 @@ class EtcdFlowsError(Exception):
 
     Attributes:
         command: The command that continues the work once that is corrected, if the flow knows it.
+        retry_deadline: If a host or a store did not respond: until when (``time.monotonic``) it is worth waiting for.
     """
 
     exit_code = 1
     usual_state: str | None = None
     command = ""
     has_multiline_message = False  # only for lines that we have put together ourselves
+    retry_deadline: float | None = None
 
     def __init__(
         self, message: str, *, host: str | None = None, state: str | None = None, remedy: str | None = None

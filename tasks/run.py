@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import inspect
 import threading
+import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
@@ -22,14 +23,12 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
-from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_exponential, wait_random
+from tasks.config.commands import get_retry_settings
 
 P = ParamSpec("P")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-#: How often a task is retried, after about 1, 2 and 4 seconds.
-RETRIES = 3
 #: Tasks that run at the same time: more than a cluster has members.
 THREADS = 32
 
@@ -42,6 +41,26 @@ class Pending(Protocol[T_co]):
 
     def result(self) -> T_co:
         """Wait for the result. Raises the task's error."""
+
+
+def call_with_retries(
+    function: Callable[[], T], retry_if: RetryCondition, sleep: Callable[[float], None] = time.sleep
+) -> T:
+    """Call a function, and repeat it after errors that ``retry_if`` accepts, as the cluster file's `retries` say.
+
+    Args:
+        function: Must be safe to repeat.
+    """
+    failed_attempts = 0
+    while True:
+        try:
+            return function()
+        except Exception as error:
+            failed_attempts += 1
+            delay = get_retry_settings().next_delay(error, failed_attempts)
+            if delay is None or not retry_if(error):
+                raise
+        sleep(delay)
 
 
 _inside_task: ContextVar[bool] = ContextVar("inside_task", default=False)
@@ -163,14 +182,7 @@ class Run:
         """Execute a task, and retry it after errors that its ``retry_if`` accepts."""
         if call.retry_if is None:
             return call.attempt()
-        attempts = Retrying(
-            stop=stop_after_attempt(RETRIES + 1),
-            wait=wait_exponential() + wait_random(0, 0.5),
-            retry=retry_if_exception(call.retry_if),
-            sleep=self._pause,
-            reraise=True,
-        )
-        return attempts(call.attempt)
+        return call_with_retries(call.attempt, call.retry_if, self._pause)
 
     def _pause(self, seconds: float) -> None:
         if self._ended.wait(seconds):

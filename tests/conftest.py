@@ -13,6 +13,7 @@ import hypothesis
 import pytest
 
 from tasks.config.commands import set_current_cluster
+from tasks.config.retries import RetrySettings
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab, lab_unavailable_reason, remove_abandoned_labs
@@ -58,8 +59,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
-    """Set the cluster that printed commands name in tests that load no cluster file."""
-    set_current_cluster(replace(etcd_specs.cluster(), source=None))
+    """Set the cluster that printed commands name, and short delays between retries, for tests that load no cluster
+    file.
+    """
+    set_current_cluster(replace(etcd_specs.cluster(), source=None, retries=RetrySettings(attempts=6, delays=(0.05,))))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -130,6 +130,12 @@ drill:
   ssh: {user: drill}                    # example; overrides the top-level ssh; no sudo unless set here
   directory: /var/tmp                   # on that machine; needs free space for twice the database
 
+retries:                                # after temporary errors; a task ends at whichever limit comes first
+  attempts: 10
+  delays: [1, 2, 4, 8, 15]              # seconds; the last value is repeated
+  outage_timeout: 100                   # seconds, for a host or a bucket that has responded in this run
+  timeout: 8                            # seconds, for all else, such as a host that was down from the start
+
 maintenance:
   schedule: "30 2 * * 6"                # example: when databases are defragmented, which restarts members; default: never
   before_restart: systemctl stop kube-apiserver    # example: before maintain-cluster or rotate-ca restarts etcd; default: none

@@ -27,6 +27,7 @@ from tasks.config.monitoring import (
 )
 from tasks.config.release import ReleaseSpec
 from tasks.config.restore import DrillSettings, MaintenanceSettings
+from tasks.config.retries import RetrySettings
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import SnapshotSettings
 from tasks.errors import InputError
@@ -217,6 +218,7 @@ class Cluster:
     release: ReleaseSpec
     etcd: EtcdSettings
     pki: PkiSettings
+    retries: RetrySettings = field(default_factory=RetrySettings)
     snapshots: SnapshotSettings = field(default_factory=SnapshotSettings)
     restore: RestoreHooks = RestoreHooks()
     drill: DrillSettings = field(default_factory=DrillSettings)

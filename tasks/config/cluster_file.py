@@ -29,6 +29,7 @@ from tasks.config.hosts import ClientCertificate, HostSection, JumpSection, SshS
 from tasks.config.monitoring import MonitoringSettings
 from tasks.config.problems import KeyPath
 from tasks.config.restore import DrillSettings, HookSection, MaintenanceSettings, RestoreSection
+from tasks.config.retries import RetrySettings
 from tasks.config.schedule import expand_hashed_cron
 from tasks.config.snapshots import SnapshotSettings
 from tasks.config.values import ClusterName, ConfigSection, EndpointUrl, PathContext, config_field, config_section
@@ -68,6 +69,9 @@ class ClusterFile(ConfigSection):
         {"ca": "ca.crt", "cert": "healthcheck-client.crt", "key": "healthcheck-client.key"},
     )
     ssh: SshSection = config_section("How to log in to all hosts.", {"user": "ubuntu"})
+    retries: RetrySettings = config_section(
+        "How often, and for how long, tasks are repeated after temporary errors.", {"attempts": 20}
+    )
     etcd: EtcdSettings = config_section("Version and settings of etcd, the same on all members.", {"quota": "8GiB"})
     pki: PkiSettings = config_section(
         "Certificates: lifetimes, key types, where the CA's key is kept.", {"leaf_days": 90}
@@ -115,6 +119,7 @@ class ClusterResolver:
             client_certificate=file.client_certificate,
             release=file.etcd.release.for_version(file.etcd.version),
             etcd=file.etcd,
+            retries=file.retries,
             pki=file.pki.model_copy(update={"state_dir": state_dir}),
             snapshots=self._expand_schedules(file.snapshots, schedule="backup", verify_schedule="verification"),
             restore=RestoreHooks(

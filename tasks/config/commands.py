@@ -1,4 +1,4 @@
-"""The cluster that messages refer to, and command lines for it where no cluster is at hand."""
+"""The current cluster, for command lines in messages and for retries, where no cluster is at hand."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from tasks.config.command_line import format_cli_command
+from tasks.config.retries import RetrySettings
 
 if TYPE_CHECKING:
     from tasks.config.cluster import Cluster
@@ -24,6 +25,12 @@ def set_current_cluster(cluster: Cluster) -> None:
 def get_current_cluster() -> Cluster | None:
     """Return the cluster that messages refer to; None before a cluster file was loaded."""
     return _current_cluster.get(_last_set_cluster)
+
+
+def get_retry_settings() -> RetrySettings:
+    """Return the current cluster's settings for retries; the defaults before a cluster file was loaded."""
+    cluster = get_current_cluster()
+    return cluster.retries if cluster else RetrySettings()
 
 
 def format_command(name: str, *words: str) -> str:

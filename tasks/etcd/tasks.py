@@ -7,6 +7,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.contact import get_contact
+from tasks.errors import HostUnreachable
 from tasks.etcd.endpoints import (
     connect_endpoint,
     get_endpoint_hash,
@@ -40,7 +42,8 @@ def _query_member(
 ) -> T:
     """Ask a member: with etcdctl on its host, or from here if only its client port can be reached."""
     if isinstance(member, MemberEndpoint):
-        with connect_endpoint(member) as client:
+        contact = get_contact(member.client_url, member.name)
+        with contact.watch(lambda error: isinstance(error, HostUnreachable)), connect_endpoint(member) as client:
             return via_client(client)
     with open_shell(member) as shell:
         return via_etcdctl(shell)

@@ -8,6 +8,10 @@
 : "${lock?}" "${run?}" "${owner?}" "${lease?}" "${again?}"
 
 read -r _
+# After a network outage, the process of this run's previous connection has noticed nothing, and still holds the lock.
+if [ "$again" ] && { read -r holder && read -r pid; } 2>/dev/null <"$lock"; then
+  if [ "$holder" = "$owner" ] && [ "/proc/$pid/fd/9" -ef "$lock" ]; then kill -KILL "$pid" || :; fi
+fi
 until [ "$lock" -ef /proc/self/fd/9 ]; do
   (umask 022; mkdir -p -- "${lock%/*}")
   exec 9<>"$lock"
@@ -19,7 +23,7 @@ if [ "$again" ]; then
   [ "${id#?}" = "${run#?}" ] || exit 98
   printf '%s\n' "$run" 1<>"$lock.run"
 fi
-printf '%s\n' "$owner" 1<>"$lock"
+printf '%s\n%s\n' "$owner" "$$" 1<>"$lock"
 echo "locked $run"
 end=0
 while [ "$end" = 0 ]; do

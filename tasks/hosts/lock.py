@@ -4,7 +4,7 @@ All runs lock the hosts in the same order, so no two runs wait for each other: t
 common host continues. The process on a host ends, which frees the lock, as soon as the run's connection ends (also by
 ``kill -9``), or after :data:`LOCK_LEASE_SECONDS` seconds without a heartbeat. ``record_dir`` contains two files:
 
-* ``lock`` is locked by that process, and names the run.
+* ``lock`` is locked by that process, and names the run; its second line is the ID of the process.
 * ``lock.run`` contains the ID of the run that may change the host. Each command compares it, and holds a shared lock
   until it has ended. When a run has locked all hosts, it writes its ID under an exclusive lock: then the last command
   of the previous run has ended, and no other can start. No clocks are compared.
@@ -34,9 +34,10 @@ from datetime import UTC, datetime
 from pydantic_core import from_json
 
 from tasks.config.cluster import Host
-from tasks.config.commands import format_command
+from tasks.config.commands import format_command, get_retry_settings
 from tasks.errors import CommandFailed, EtcdFlowsError, LockHeld, LockLost, TransientHostError, raise_if_errors
-from tasks.ssh.errors import is_transient_host_error, retry_transient_errors
+from tasks.run import call_with_retries
+from tasks.ssh.errors import is_transient_host_error
 from tasks.ssh.parallel import run_on_hosts
 from tasks.ssh.pool import PooledConnection
 from tasks.ssh.scripts import WaitForOutput, load_script, shell_assignments
@@ -46,7 +47,6 @@ from tasks.ssh.validation import PrintableText, SafeName, SafeWord, UInt64, buil
 LOCK_LEASE_SECONDS = 120.0  # seconds without a heartbeat after which a host frees the lock
 LOCK_HEARTBEAT_SECONDS = 15.0  # seconds between two heartbeats
 LOCK_RETRY_SECONDS = 2.0  # seconds between two attempts to take the lock on a host
-LOCK_CONNECT_ATTEMPTS = 4  # to reach a host when the run starts
 EARLIER_COMMAND_WAIT_SECONDS = 30  # seconds to wait for the last command of an earlier run
 RELOCK_WAIT_SECONDS = 20.0  # seconds that a command waits until the run has the lock on its host again
 BACKUP_LOCK_WAIT_SECONDS = 300.0  # seconds that other flows wait for a backup, which only reads
@@ -120,8 +120,8 @@ def read_lock_owners(hosts: Sequence[Host]) -> tuple[dict[str, LockOwner | None]
     def read_owner(host: Host) -> LockOwner | None:
         file = shlex.quote(_lock_path(host))
         script = f"[ ! -e {file} ] || flock -n {file} true || head -n 1 -- {file}\n"
-        owner_json = retry_transient_errors(
-            lambda: Shell(host).run(script, what="reading the lock"), LOCK_CONNECT_ATTEMPTS
+        owner_json = call_with_retries(
+            lambda: Shell(host).run(script, what="reading the lock"), is_transient_host_error
         ).text
         return _parse_lock_owner(owner_json) if owner_json else None
 
@@ -190,8 +190,8 @@ class ClusterLock:
             script = (
                 shell_assignments(lock=_lock_path(host), run=self.id) + _WRITE_RUN_ID_SCRIPT + then.get(host.name, "")
             )
-            output = retry_transient_errors(
-                lambda: Shell(host).run(script, check=False, what="taking the lock"), LOCK_CONNECT_ATTEMPTS
+            output = call_with_retries(
+                lambda: Shell(host).run(script, check=False, what="taking the lock"), is_transient_host_error
             )
             if output.code == _EXIT_HELD:
                 raise LockHeld(
@@ -251,12 +251,15 @@ class HostLock:
     def wrap(self, script: str) -> str:
         """See :class:`tasks.ssh.shell.ScriptGuard`."""
         if not self._holding.wait(RELOCK_WAIT_SECONDS):
-            raise TransientHostError(
+            error = TransientHostError(
                 f"the lock is not held there any more: {self._error.message if self._error else 'no response'}",
                 host=self.host.name,
                 state="the command was not run",
                 remedy="run again to resume",
             )
+            if connection_error := self._error:
+                error.retry_deadline = connection_error.retry_deadline
+            raise error
         self._cluster_lock.check_held()
         values = shell_assignments(
             lock=_lock_path(self.host), run=self._cluster_lock.id, lock_lost_message=_LOST_MESSAGE
@@ -280,11 +283,13 @@ class HostLock:
                 except EtcdFlowsError as error:
                     self._error = error
                 self._holding.clear()
-                if not self._first_attempt_ended.is_set() and (
-                    attempt == LOCK_CONNECT_ATTEMPTS or not is_transient_host_error(self._error)
-                ):
+                if self._first_attempt_ended.is_set():  # a lock that was held is taken again until the run ends
+                    self._cluster_lock.closed.wait(LOCK_RETRY_SECONDS)
+                    continue
+                delay = get_retry_settings().next_delay(self._error, attempt)
+                if delay is None or not is_transient_host_error(self._error):
                     break
-                self._cluster_lock.closed.wait(LOCK_RETRY_SECONDS)
+                self._cluster_lock.closed.wait(delay)
         self._first_attempt_ended.set()
         self._holding.set()  # commands that wait for it are told that the lock is lost
         connection.disconnect()

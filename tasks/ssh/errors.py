@@ -12,9 +12,6 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from typing import TypeVar
-
-import tenacity
 
 from tasks.errors import (
     AccessDenied,
@@ -26,8 +23,6 @@ from tasks.errors import (
     MultipleErrors,
     TransientHostError,
 )
-
-T = TypeVar("T")
 
 NOTHING_RUN_STATE = "nothing was run on the host"
 _UNKNOWN_STATE = "the command may have run completely, partly or not at all"
@@ -90,23 +85,6 @@ def is_transient_host_error(error: BaseException) -> bool:
     if isinstance(error, MultipleErrors):
         return all(is_transient_host_error(inner_error) for inner_error in error.errors)
     return isinstance(error, TransientHostError) and not isinstance(error, CommandTimeout)
-
-
-def retry_transient_errors(function: Callable[[], T], attempts: int, base_seconds: float = 0.5) -> T:
-    """Call a function, and repeat it after transient errors; for code outside Prefect's tasks.
-
-    Args:
-        function: Must be safe to repeat.
-        base_seconds: The longest first wait; it doubles each time, up to 30 s. Each wait is a random part of that, so
-            that many callers do not retry at the same moment.
-    """
-    retry = tenacity.Retrying(
-        stop=tenacity.stop_after_attempt(attempts),
-        wait=tenacity.wait_random_exponential(multiplier=base_seconds, max=30.0),
-        retry=tenacity.retry_if_exception(is_transient_host_error),
-        reraise=True,
-    )
-    return retry(function)
 
 
 def _host_error(

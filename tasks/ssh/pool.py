@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING
 
 from tasks.config.cluster import Host
 from tasks.config.secrets import SecretRef, resolve_secret
+from tasks.contact import forget_contacts, get_contact
+from tasks.ssh.errors import is_transient_host_error
 
 if TYPE_CHECKING:
     from tasks.ssh.connection import VerifiedConnection
@@ -40,7 +42,8 @@ class PooledConnection:
 
             link = VerifiedConnection(build_ssh_login(host))
             try:
-                link.open()
+                with watch_host(host):
+                    link.open()
             except BaseException:
                 link.close()
                 raise
@@ -70,6 +73,11 @@ def _pool_key(host: Host) -> Hashable:
     return ("ssh", host.ssh) if host.connection == "ssh" else ("local", host.name, host.paths.prefix)
 
 
+def watch_host(host: Host) -> contextlib.AbstractContextManager[None]:
+    """Record whether the host responds to what the block sends; see :class:`tasks.contact.Contact`."""
+    return get_contact(_pool_key(host), host.name).watch(is_transient_host_error)
+
+
 @contextlib.contextmanager
 def reserve_connection(host: Host) -> Iterator[PooledConnection]:
     """Reserve the host's connection for one operation; other threads wait until the block ends."""
@@ -84,6 +92,7 @@ def close_all_connections() -> None:
     with _connections_lock:
         connections = list(_connections.values())
         _connections.clear()
+    forget_contacts()
     for connection in connections:
         is_locked = connection.lock.acquire(timeout=5.0)
         try:

@@ -29,7 +29,7 @@ from tasks.errors import (
 from tasks.ssh import scripts
 from tasks.ssh.errors import SshTarget, classify_ssh_error
 from tasks.ssh.existing_etcd import existing_etcd_prelude
-from tasks.ssh.pool import PooledConnection, close_all_connections, reserve_connection
+from tasks.ssh.pool import PooledConnection, close_all_connections, reserve_connection, watch_host
 from tasks.ssh.runner import LocalProcess, ProcessResult, RemoteProcess, run_process
 from tasks.ssh.scripts import EXIT_SCRIPT_INCOMPLETE, FileWrite, build_write_files_script
 
@@ -161,7 +161,8 @@ class Shell:
         command = scripts.build_remote_command(marker, timeout, sudo=sudo, sudo_password=password is not None)
         started = time.monotonic()
         counted_stdin = _CountedInput(scripts.build_script_stdin(marker, script, stdin, password))
-        result = self._send(connection, command, counted_stdin, timeout + TIMEOUT_GRACE_SECONDS)
+        with watch_host(self.host):
+            result = self._send(connection, command, counted_stdin, timeout + TIMEOUT_GRACE_SECONDS)
         seconds, ended = time.monotonic() - started, time.time()
         stderr = replace_control_chars(result.stderr.decode(errors="replace"))
         stdout = scripts.extract_script_output(marker, result.stdout)

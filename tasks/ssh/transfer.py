@@ -19,6 +19,7 @@ from io import BufferedReader
 from pathlib import Path
 from typing import TypeVar
 
+from tasks.config.commands import get_retry_settings
 from tasks.errors import CommandTimeout, HostError, InputError, TransientHostError
 from tasks.output.progress import MeteredFile, ProgressMeter
 from tasks.ssh.compression import (
@@ -274,14 +275,13 @@ def _checksum_error(shell: Shell, remote: str, reason: str) -> HostError:
     )
 
 
-TRANSFER_RETRY_DELAYS = (1.0, 2.0, 4.0, 8.0, 15.0)  # seconds between attempts without progress
 MIN_BYTES_PER_SECOND = 256 << 10  # bytes per second; a slower command is ended and started from scratch
 
 T = TypeVar("T")
 
 
 class TransferRetryPolicy:
-    """Waits between attempts, and gives up after several attempts in a row without progress."""
+    """Retries as the cluster file says, but counts only the attempts since the last progress."""
 
     def __init__(self) -> None:
         self._failed_attempts = 0
@@ -292,10 +292,11 @@ class TransferRetryPolicy:
 
     def wait_or_raise(self, error: TransientHostError) -> None:
         """Wait before the next attempt, or give up and raise the error."""
-        if self._failed_attempts == len(TRANSFER_RETRY_DELAYS):
-            raise error
-        time.sleep(TRANSFER_RETRY_DELAYS[self._failed_attempts])
         self._failed_attempts += 1
+        delay = get_retry_settings().next_delay(error, self._failed_attempts)
+        if delay is None:
+            raise error
+        time.sleep(delay)
 
     def run(self, command: Callable[[], T], *, retry_timeouts: bool = False) -> T:
         """Repeat a command, which must be safe to repeat, until it succeeds.

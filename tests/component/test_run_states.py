@@ -42,7 +42,9 @@ def test_a_failure_raises_in_the_calling_flow_and_is_one_readable_message(
     server: PrefectServer, tmp_path: Path
 ) -> None:
     (tmp_path / "called.yaml").write_text(CLUSTER.format(name="called", store="."))
-    (tmp_path / "broken.yaml").write_text(f"name: broken\nendpoints: [http://127.0.0.1:{free_port()}]\n")
+    (tmp_path / "broken.yaml").write_text(
+        f"name: broken\nendpoints: [http://127.0.0.1:{free_port()}]\nretries: {{attempts: 3, delays: [0.1]}}\n"
+    )
     environ = os.environ | {"PREFECT_HOME": str(tmp_path / "prefect"), "PREFECT_API_URL": server.url}
     environ["XDG_STATE_HOME"] = str(tmp_path / "state")
     result = subprocess.run(

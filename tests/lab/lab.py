@@ -142,8 +142,10 @@ class Lab:
         return path
 
     def cluster(self, name: str, hosts: list[LabHost], **keys: Any) -> dict[str, Any]:
-        """A cluster file's content for these hosts: root over SSH, host keys pinned; more keys as arguments."""
-        return {"name": name, "hosts": [host.ssh_spec() for host in hosts]} | keys
+        """A cluster file's content for these hosts: root over SSH, host keys pinned, few retries; more keys as
+        arguments.
+        """
+        return {"name": name, "hosts": [host.ssh_spec() for host in hosts], "retries": {"attempts": 4}} | keys
 
     def close(self) -> None:
         """Power cut everything and remove every trace."""

@@ -13,9 +13,10 @@ from prefect.cache_policies import NO_CACHE
 from prefect.client.schemas.objects import State, StateDetails, TaskRun
 from prefect.futures import PrefectFuture
 from prefect.states import Completed
-from prefect.tasks import exponential_backoff
 
-from tasks.run import RETRIES, Pending, RetryCondition, TaskCall
+from tasks.config.commands import get_retry_settings
+from tasks.config.retries import RetrySettings
+from tasks.run import Pending, RetryCondition, TaskCall
 
 T = TypeVar("T")
 
@@ -66,13 +67,13 @@ class TaskGraph:
 
     def submit(self, call: TaskCall[T]) -> Pending[T]:
         """Start a task in one of Prefect's threads."""
-        node, prefect_task = _Node(self, call, self._last_nodes), _prefect_task(call.name, call.retry_if)
+        node, prefect_task = _Node(self, call, self._last_nodes), _get_prefect_task(call)
         node.future_or_state = prefect_task.submit(call.label, node.attempt, wait_for=node.edges)
         return node
 
     def run(self, call: TaskCall[T]) -> T:
         """Execute a task in this thread, and return its result."""
-        node, prefect_task = _Node(self, call, self._last_nodes), _prefect_task(call.name, call.retry_if)
+        node, prefect_task = _Node(self, call, self._last_nodes), _get_prefect_task(call)
         node.future_or_state = prefect_task(call.label, node.attempt, wait_for=node.edges, return_state=True)
         return node.result()
 
@@ -90,24 +91,29 @@ class TaskGraph:
             self._last_nodes = (*others, node)
 
 
+def _get_prefect_task(call: TaskCall[Any]) -> prefect.Task[..., Any]:
+    return _build_prefect_task(call.name, call.retry_if, get_retry_settings())
+
+
 @cache
-def _prefect_task(name: str, retry_if: RetryCondition | None) -> prefect.Task[..., Any]:
+def _build_prefect_task(name: str, retry_if: RetryCondition | None, settings: RetrySettings) -> prefect.Task[..., Any]:
     """The Prefect task with this name. It is never cached: Prefect does not know the state of a host."""
 
     def run(label: str, work: Callable[[], None]) -> None:
         work()
 
-    def may_retry(_task: prefect.Task[..., Any], _run: TaskRun, state: State[Any]) -> bool:
+    def may_retry(_task: prefect.Task[..., Any], task_run: TaskRun, state: State[Any]) -> bool:
         error = state.result(raise_on_failure=False)
-        return retry_if is not None and isinstance(error, BaseException) and retry_if(error)
+        if retry_if is None or not isinstance(error, BaseException) or not retry_if(error):
+            return False
+        return settings.next_delay(error, task_run.run_count) is not None
 
     run.__name__ = run.__qualname__ = name.replace("-", "_")  # Prefect derives the task's key from this
     return prefect.task(
         name=name,
         task_run_name="{label}",
-        retries=RETRIES if retry_if else 0,
-        retry_delay_seconds=exponential_backoff(backoff_factor=1),
-        retry_jitter_factor=0.5,
+        retries=settings.attempts - 1 if retry_if else 0,
+        retry_delay_seconds=list(settings.delays),
         retry_condition_fn=may_retry if retry_if else None,
         cache_policy=NO_CACHE,
         persist_result=False,

@@ -18,6 +18,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from tasks.config.secrets import resolve_secret
 from tasks.config.snapshots import S3Settings
+from tasks.contact import Contact
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
 from tasks.snapshots.stores.s3_errors import parse_s3_error_response, translate_s3_errors
 
@@ -147,6 +148,10 @@ class S3Bucket:
     _cached_client: Any = None
     _credentials_hash: int = 0  # hash of the client's credentials
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
+    _contact: Contact = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        self._contact = Contact(self.store)
 
     @property
     def key_prefix(self) -> str:
@@ -168,7 +173,10 @@ class S3Bucket:
         """Turn boto3's exceptions into a :class:`tasks.errors.StoreError` that names this bucket."""
         bucket, region = self.settings.bucket, self.settings.region
         endpoint = self.settings.endpoint or f"AWS ({region})"
-        with translate_s3_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), action):
+        with (
+            self._contact.watch(lambda error: isinstance(error, StoreUnavailable)),
+            translate_s3_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), action),
+        ):
             yield
 
     def call(self, operation: str, **params: Any) -> dict[str, Any]:

@@ -28,7 +28,6 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ranges of a size for tests."""
     monkeypatch.setattr(transfer, "PUSH_RANGE_BYTES", MIB)
     monkeypatch.setattr(transfer, "PULL_RANGE_BYTES", MIB)
-    monkeypatch.setattr(transfer, "TRANSFER_RETRY_DELAYS", (0.01,) * 5)
 
 
 @pytest.fixture

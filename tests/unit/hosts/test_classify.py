@@ -19,13 +19,13 @@ from tasks.errors import (
     MultipleErrors,
     TransientHostError,
 )
+from tasks.run import call_with_retries
 from tasks.ssh.errors import (
     ConnectionLost,
     ProcessTimedOut,
     SshTarget,
     classify_ssh_error,
     is_transient_host_error,
-    retry_transient_errors,
 )
 from tasks.ssh.shell import script_not_started_error
 from tests.support.ssh.sshd import local_host
@@ -110,12 +110,12 @@ def test_transient_errors_are_retried_until_the_call_succeeds() -> None:
             raise HostUnreachable("down")
         return "up"
 
-    assert retry_transient_errors(flaky, attempts=4, base_seconds=0.001) == "up"
+    assert call_with_retries(flaky, is_transient_host_error) == "up"
     assert len(calls) == 3
 
 
 @pytest.mark.parametrize(
-    ("error", "expected"), [(HostUnreachable("down"), 3), (AccessDenied("no"), 1), (KeyError(), 1)]
+    ("error", "expected"), [(HostUnreachable("down"), 6), (AccessDenied("no"), 1), (KeyError(), 1)]
 )
 def test_retries_end_after_a_permanent_error_or_the_last_attempt(error: Exception, expected: int) -> None:
     calls: list[int] = []
@@ -125,7 +125,7 @@ def test_retries_end_after_a_permanent_error_or_the_last_attempt(error: Exceptio
         raise error
 
     with pytest.raises(type(error)) as caught:
-        retry_transient_errors(failing, attempts=3, base_seconds=0.001)
+        call_with_retries(failing, is_transient_host_error)
     assert caught.value is error
     assert len(calls) == expected
 

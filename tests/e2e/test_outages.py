@@ -1,0 +1,80 @@
+"""With the default `retries`, a run outlasts an outage of a host, but does not wait for one that never responded."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from tests.lab.hosts import LabHost
+from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import CliResult, ClusterCli, assert_healthy
+from tests.support.prefect.server import PrefectServer, query_api
+
+pytestmark = pytest.mark.extended
+
+PAUSED_CLI = (sys.executable, "-m", "tests.support.interruptions.paused_run")
+
+
+def stop_sshd(host: LabHost) -> None:
+    host.drop_ssh_sessions()
+    host.exec("systemctl stop ssh")
+
+
+def bootstrap_during_outage(
+    product: ClusterCli, begin: Callable[[], object], seconds: float, end: Callable[[], object]
+) -> CliResult:
+    """Bootstrap a cluster, with an outage that begins once its hosts are locked."""
+    flag = product.directory / "continue"
+    process = product.start(*PAUSED_CLI, "locked on", str(flag), "bootstrap-cluster", str(product.file))
+    try:
+        wait_until("the hosts are locked", flag.with_name("continue.paused").exists, 120)
+        begin()
+        flag.touch()
+        time.sleep(seconds)
+        end()
+        return CliResult.of(process)
+    finally:
+        process.kill()
+
+
+def test_a_prefect_task_outlasts_a_restart_of_sshd(
+    fresh_hosts: Callable[[int], list[LabHost]], visible_product: ClusterCli, prefect_server: PrefectServer
+) -> None:
+    (host,) = fresh_hosts(1)
+    visible_product.describe([host], retries={})
+    start_sshd = partial(host.exec, "systemctl start ssh")
+    result = bootstrap_during_outage(visible_product, partial(stop_sshd, host), 35, start_sshd)
+    assert result.code == 0, result.output
+    assert_healthy([host])
+    messages = [line["message"] for line in query_api(prefect_server, "/logs/filter", {})]
+    assert len([message for message in messages if "etcd-01: contact lost" in message]) == 1
+    assert not [message for message in messages if "Traceback" in message]
+
+
+def test_a_run_outlasts_a_network_outage_that_ends_its_connections(
+    fresh_hosts: Callable[[int], list[LabHost]], product: ClusterCli
+) -> None:
+    """The host notices nothing, so it still holds the lock for the connection that is gone."""
+    (host,) = fresh_hosts(1)
+    product.describe([host], retries={})
+    result = bootstrap_during_outage(product, host.cut_off, 60, host.reconnect)
+    assert result.code == 0, result.output
+    assert "etcd-01: responds again" in result.output
+    assert_healthy([host])
+
+
+@pytest.mark.parametrize("take_down", [stop_sshd, LabHost.cut_off])
+def test_a_host_that_is_down_from_the_start_is_not_waited_for(
+    fresh_hosts: Callable[[int], list[LabHost]], product: ClusterCli, take_down: Callable[[LabHost], None]
+) -> None:
+    """If it were, the run would not end."""
+    (host,) = fresh_hosts(1)
+    product.describe([host], retries={"attempts": 1000, "outage_timeout": 86400})
+    take_down(host)
+    result = product.run("bootstrap-cluster")
+    assert result.code != 0
+    assert result.errors[0]["host"] == host.name
