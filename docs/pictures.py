@@ -284,7 +284,7 @@ def main() -> None:
         pictures.go("deployments")
         pictures.take("ui-deployments", f"{CLUSTER}-snapshot-backup", f"{CLUSTER}-disaster-restore")
         pictures.artifact("clusters")
-        pictures.take("ui-clusters", "needs attention", "healthy")
+        pictures.take("ui-clusters", "No cluster needs attention", "healthy")
         pictures.artifact(f"{CLUSTER}-drills")
         pictures.take("ui-drills", "result", "passed")
         pictures.artifact(f"{CLUSTER}-check")

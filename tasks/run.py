@@ -19,9 +19,12 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Generic, Literal, ParamSpec, Protocol, Self, TypeVar
+
+from pydantic import BaseModel
 
 from tasks.config.commands import get_retry_settings
 
@@ -140,11 +143,34 @@ def task(name: str, label: str = "", retry_if: RetryCondition | None = None) -> 
     return lambda function: Task(function, name, label or name.replace("-", " "), retry_if)
 
 
+#: What a run may change, and what a part of a line on the page with all clusters is about.
+LineSubject = Literal["members", "backups"]
+
+
+class LinePart(BaseModel, frozen=True, defer_build=True):
+    """What a run has observed about a cluster's members or backups, for the page with all clusters."""
+
+    cluster: str
+    subject: LineSubject
+    run: str
+    """Id of the run."""
+    observed: datetime
+    """When it began to read this."""
+    state: str
+    """In a few words; for backups, empty unless they are degraded."""
+    attention: str
+    """What needs attention, and what to do; may be empty."""
+    cells: dict[str, str]
+    """Further texts, by heading."""
+
+
 class Run:
     """A run of a flow in this process, without Prefect. Nobody sees its reports except the caller.
 
     Attributes:
         id: Identifies the run in locks, manifests and records.
+        started: When it began.
+        changed: What it has begun to change; the page with all clusters is updated when it ends.
         url: Its page in Prefect's UI; empty if there is none.
         deployed: Whether a Prefect worker started it from a deployment: no person waits for this process.
         attempt: 1, or more if Prefect has started the same run again.
@@ -159,6 +185,8 @@ class Run:
 
     def __init__(self) -> None:
         self.id = str(uuid.uuid4())
+        self.started = datetime.now(UTC)
+        self.changed: set[LineSubject] = set()
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="task")
         self._ended = threading.Event()
 
@@ -191,12 +219,12 @@ class Run:
     def publish(self, key: str, data: str | float, description: str) -> None:
         """Publish an artifact in Prefect's UI: a Markdown text, or progress (0 to 100). Returns immediately."""
 
-    def publish_line(self, cluster: str, cells: Mapping[str, str]) -> None:
-        """Replace a cluster's line in the table of all clusters. Returns immediately.
+    def publish_line(self, part: LinePart) -> None:
+        """Replace a part of a cluster's line on the page with all clusters. Returns immediately."""
 
-        Args:
-            cells: Texts by heading.
-        """
+    def format_advice(self, text: str) -> str:
+        """Return a message as Prefect's UI shows it; there, commands may be deployments."""
+        return text
 
     def offer(self, snapshots: Sequence[str]) -> None:
         """Offer these snapshots in the forms of the cluster's deployments. Returns immediately."""

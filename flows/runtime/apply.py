@@ -14,6 +14,7 @@ from flows.runtime.approval_model import ApprovalRequest
 from tasks.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
 from tasks.cluster.failed_runs import noting_outcome
 from tasks.cluster.locking import Locked
+from tasks.cluster.summary import announce_change
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.etcd.releases import fetch_etcd_releases
@@ -74,6 +75,7 @@ def apply_plan(
         ensure_operator_certificate(cluster, authority)
         context = RunContext(cluster, locked.lock, Outcome(current_plan), releases, authority)
         current_run().repeats_planning = False
+        announce_change(cluster, current_plan.flow)
         with noting_outcome(cluster, plan.flow), while_applying(context):
             run_stages(current_plan.stages, context)
         return context.outcome

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Generic, TypeVar
@@ -11,7 +12,7 @@ from flows.declarations.options import FlowOptions
 from flows.runtime.load import load_flow_cluster
 from tasks.cluster.failed_runs import noting_refusal
 from tasks.config.cluster import Cluster
-from tasks.errors import InputError
+from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.artifacts import publish_blocks
 from tasks.output.progress import report_slow_steps
 from tasks.output.report import FlowFailed, Report
@@ -60,7 +61,7 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
-                with noting_refusal(loaded_cluster, self.options_class.flow.name):
+                with _keep_overview_current(loaded_cluster), noting_refusal(loaded_cluster, self.options_class.flow.name):
                     report = self.function(loaded_cluster, options)
                 self._publish_report(loaded_cluster, report)
                 if report.exit_code:
@@ -84,6 +85,24 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
         from flows.runtime.prefect.flow import build_prefect_flow
 
         return build_prefect_flow(self)
+
+
+@contextmanager
+def _keep_overview_current(cluster: Cluster) -> Iterator[None]:
+    """After a flow has ended or failed, show its changes on the page with all clusters; not if it is cancelled."""
+    try:
+        yield
+    except EtcdFlowsError:
+        _update_overview(cluster)
+        raise
+    _update_overview(cluster)
+
+
+def _update_overview(cluster: Cluster) -> None:
+    if current_run().url and current_run().changed:
+        from tasks.checks.overview import update_overview  # takes time, and runs without Prefect don't need it
+
+        update_overview(cluster)
 
 
 def cluster_flow(

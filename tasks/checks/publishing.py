@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 from tasks.checks.inspection import HealthInspection
+from tasks.checks.overview import format_errors, publish_inspection, publish_unknown_state
 from tasks.cluster.metrics import publish_metrics
-from tasks.cluster.summary import ClusterOverview, publish_overview
+from tasks.cluster.summary import publish_backup_overview
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.errors import EtcdFlowsError, InputError
@@ -16,7 +17,7 @@ from tasks.findings import Finding
 from tasks.monitoring.flow_metrics import member_host_metrics, prometheus_cert_metrics
 from tasks.monitoring.tasks import read_prometheus_cert_expiry
 from tasks.output.events import publish_event
-from tasks.run import task
+from tasks.run import current_run, task
 from tasks.ssh.parallel import collect_task_results
 
 
@@ -29,7 +30,8 @@ def publish_check_failure(cluster: Cluster) -> Iterator[None]:
         raise  # reported at the end of a deployment's run, as an invalid cluster file is
     except EtcdFlowsError as error:
         publish_event("cluster.unhealthy", cluster.name, {"why": error.message})
-        publish_overview(cluster, ClusterOverview(cluster.name, cluster.cli_argument, attention=[error.message]))
+        publish_unknown_state(cluster, error, current_run().started)
+        publish_backup_overview(cluster)
         raise
 
 
@@ -73,16 +75,12 @@ def _prometheus_cert_finding(cluster: Cluster, host_name: str, expiry: datetime,
 
 
 @task("publish-health")
-def publish_health(cluster: Cluster, inspection: HealthInspection, findings: Iterable[Finding]) -> None:
+def publish_health(cluster: Cluster, inspection: HealthInspection, findings: Sequence[Finding]) -> None:
     """Send the event ``cluster.healthy`` or ``cluster.unhealthy``, and update the page with all clusters."""
     advice = inspection.advice
-    errors = [f"{finding.host or cluster.name}: {finding.text}" for finding in findings if finding.level == "error"]
+    errors = format_errors(cluster, findings)
     payload = {"errors": errors, "advice": advice.text}
     is_healthy = not errors and advice.action == "none"
     publish_event("cluster.healthy" if is_healthy else "cluster.unhealthy", cluster.name, payload)
-    overview = ClusterOverview(cluster.name, cluster.cli_argument)
-    statuses = [view.status for view in inspection.views.values()]
-    expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
-    overview.add_members(inspection.cluster, statuses, expiries)
-    overview.attention = errors if advice.action == "none" else [advice.text]
-    publish_overview(cluster, overview)
+    publish_inspection(inspection, errors, current_run().started)
+    publish_backup_overview(cluster)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Literal
 
 from tasks.config.cluster import Cluster
@@ -16,13 +16,13 @@ from tasks.etcd.health import QUOTA_WARNING_RATIO
 from tasks.etcd.members import MemberStatus
 from tasks.monitoring.flow_metrics import last_drill_metrics, max_backup_age_seconds
 from tasks.output.units import format_age, format_duration, format_size, plural
-from tasks.run import current_run
+from tasks.run import LinePart, LineSubject, current_run
 from tasks.snapshots.backup.pruning import offer_snapshots_in_forms
-from tasks.snapshots.catalog.latest import find_latest_stored_state
+from tasks.snapshots.catalog.latest import find_latest_stored_state, find_stores_without_newest_backup
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 
-ClusterHealth = Literal["healthy", "degraded", "no quorum", "unknown"]
+ClusterHealth = Literal["healthy", "backups degraded", "degraded", "no quorum", "unknown"]
 
 
 @dataclass
@@ -32,6 +32,7 @@ class ClusterOverview:
     Args:
         backup_seconds, drill_seconds_ago: Age of the newest backup, and of the last drill that succeeded.
         lost_seconds: If all members were lost now: how old the restored data would be.
+        are_backups_degraded: Whether the newest backup is too old or missing from a store, or a store can't be read.
         attention: What needs attention.
     """
 
@@ -49,6 +50,7 @@ class ClusterOverview:
     drill_seconds_ago: float | None = None
     drill_seconds: float | None = None
     certificate_days: float | None = None
+    are_backups_degraded: bool = False
     attention: list[str] = field(default_factory=list)
 
     def add_members(self, cluster: Cluster, statuses: Collection[MemberStatus], expiries: Iterable[datetime]) -> None:
@@ -81,7 +83,7 @@ class ClusterOverview:
             self.attention.append(f"a certificate expires in {plural(max(0, int(self.certificate_days)), 'day')}")
 
     def add_backups(self, cluster: Cluster) -> None:
-        """Read the stores, and add the age of the newest backup and of the last drill.
+        """Read the stores, and add the age of the newest backup and of the last drill. Call it after ``add_members``.
 
         Raises:
             EtcdFlowsError: There is no backup, or no store can be read.
@@ -91,20 +93,30 @@ class ClusterOverview:
             return
         now = time.time()
         with open_repository(cluster) as repository:
-            self.attention += [error.message for error in repository.failed.values()]
+            for error in repository.failed.values():
+                self._add_backup_problem(error.message)
             offer_snapshots_in_forms(repository.catalogs)
             latest = find_latest_stored_state(repository.catalogs)
             drill = last_drill_metrics(repository.catalogs)
+            if missed_stores := find_stores_without_newest_backup(repository.catalogs):
+                problem = f"the newest backup is not in {', '.join(missed_stores)}"
+                self._add_backup_problem(f"{problem}; run: {cluster.command('snapshot-backup')}")
         self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
         self.lost_seconds = now - latest.as_of
         if self.backup_seconds > max_backup_age_seconds(cluster):
-            self.attention.append("the newest backup is too old")
+            self._add_backup_problem("the newest backup is too old")
         drill_values = (
             {sample.name.removeprefix("etcd_flows_drill_"): sample.value for sample in drill.samples} if drill else {}
         )
         if "succeeded_timestamp_seconds" in drill_values:
             self.drill_seconds_ago = now - drill_values["succeeded_timestamp_seconds"]
             self.drill_seconds = drill_values["duration_seconds"]
+
+    def _add_backup_problem(self, problem: str) -> None:
+        self.attention.append(problem)
+        self.are_backups_degraded = True
+        if self.state == "healthy":
+            self.state = "backups degraded"
 
     @property
     def cells(self) -> dict[str, str]:
@@ -129,16 +141,61 @@ class ClusterOverview:
         }
 
 
-def publish_overview(cluster: Cluster, overview: ClusterOverview) -> None:
-    """Update the cluster's line on the page with all clusters in Prefect's UI."""
-    run = current_run()
-    if not run.url:
+def publish_member_overview(overview: ClusterOverview, observed: datetime) -> None:
+    """Show the state of a cluster's members on the page with all clusters in Prefect's UI.
+
+    Args:
+        observed: When the run began to read it; the page keeps what another run has read later.
+    """
+    cells = {heading: overview.cells[heading] for heading in ("etcd", "data, quota", "certificate")}
+    _publish_part(overview, "members", observed, overview.cells["state"], cells)
+
+
+def publish_backup_overview(cluster: Cluster) -> None:
+    """Read the stores, and show the newest backup and the last drill on that page; does nothing if there is none."""
+    if not current_run().url:
         return
+    now, overview = datetime.now(UTC), ClusterOverview(cluster.name, cluster.cli_argument)
     try:
         overview.add_backups(cluster)
     except EtcdFlowsError as error:
         overview.attention.append(error.message)
-    attention = "; ".join(overview.attention) or "-"
-    run.publish_line(
-        cluster.name, {**overview.cells, "needs attention": attention, "checked": f"{datetime.now(UTC):%F %R}"}
+
+    def format_time(seconds_ago: float) -> str:  # not an age: the page is read long after it was written
+        return f"{now - timedelta(seconds=seconds_ago):%b %d %R}"
+
+    cells = {"last drill, took": "never"}
+    if overview.backup_seconds is not None and overview.lost_seconds is not None:
+        cells["last backup"] = f"{format_time(overview.backup_seconds)}, {overview.backup_level}"
+        cells["stored until"] = format_time(overview.lost_seconds)
+    if overview.drill_seconds_ago is not None and overview.drill_seconds is not None:
+        duration = format_duration(overview.drill_seconds)
+        cells["last drill, took"] = f"{format_time(overview.drill_seconds_ago)}, {duration}"
+    _publish_part(overview, "backups", now, "backups degraded" if overview.are_backups_degraded else "", cells)
+
+
+def announce_change(cluster: Cluster, flow: str) -> None:
+    """Replace the advice on that page by the run that begins to change the cluster. It stays if the run is killed."""
+    current_run().changed.add("members")
+    overview = ClusterOverview(cluster.name, cluster.cli_argument)
+    overview.attention.append(f"{flow} has started. If that run has ended, run: {cluster.command('check-cluster')}")
+    _publish_part(overview, "members", datetime.now(UTC), "being changed", {})
+
+
+def _publish_part(
+    overview: ClusterOverview, subject: LineSubject, observed: datetime, state: str, cells: dict[str, str]
+) -> None:
+    run = current_run()
+    if not run.url:
+        return
+    attention = "; ".join(overview.attention)
+    part = LinePart(
+        cluster=overview.cluster,
+        subject=subject,
+        run=run.id,
+        observed=observed,
+        state=state,
+        attention=attention,
+        cells=cells,
     )
+    run.publish_line(part)

@@ -51,10 +51,8 @@ class RetrySettings(ConfigSection):
         delays = [self.delays[min(index, len(self.delays) - 1)] for index in range(failed_attempts)]
         deadline = _find_retry_deadline(error)
         if deadline is None:
-            is_in_time = sum(delays) <= self.timeout
-        else:
-            is_in_time = time.monotonic() + delays[-1] <= deadline
-        return delays[-1] if is_in_time else None
+            return delays[-1] if sum(delays) <= self.timeout else None
+        return delays[-1] if time.monotonic() + delays[-1] <= deadline else None
 
 
 def _find_retry_deadline(error: BaseException) -> float | None:

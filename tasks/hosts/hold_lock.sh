@@ -9,8 +9,11 @@
 
 read -r _
 # After a network outage, the process of this run's previous connection has noticed nothing, and still holds the lock.
-if [ "$again" ] && { read -r holder && read -r pid; } 2>/dev/null <"$lock"; then
-  if [ "$holder" = "$owner" ] && [ "/proc/$pid/fd/9" -ef "$lock" ]; then kill -KILL "$pid" || :; fi
+if [ "$again" ] && { read -r holder && read -r pid; } 2>/dev/null <"$lock" && [ "$holder" = "$owner" ]; then
+  # The ID may have been reused. Any descriptor: a shell moves 9 while a command runs without it.
+  for descriptor in "/proc/$pid/fd/"*; do
+    if [ "$descriptor" -ef "$lock" ]; then kill -KILL "$pid" || :; fi
+  done
 fi
 until [ "$lock" -ef /proc/self/fd/9 ]; do
   (umask 022; mkdir -p -- "${lock%/*}")

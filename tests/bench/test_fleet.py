@@ -7,6 +7,7 @@ With ``-k deploy``, only the time of ``deploy`` is measured.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import socket
@@ -26,10 +27,10 @@ import yaml
 from deployments.server.registered import iter_all_pages
 from flows.declarations.backups import SnapshotBackup
 from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
-from flows.runtime.prefect.run import OVERVIEW_ROW_KEY_PREFIX
+from flows.runtime.prefect.overview import build_line_artifact
 from flows.snapshot_backup import snapshot_backup
-from tasks.cluster.summary import ClusterOverview
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.run import LinePart
 from tasks.snapshots.backup.source_member import get_operator_client_files
 from tests.lab.system import wait_until
 from tests.support.bench.fleet import Fleet, fleet
@@ -153,10 +154,12 @@ def idle(site: Fleet) -> None:
 
 def add_lines(site: Fleet) -> None:
     """Give each cluster its line on the page with all clusters, as the checks of the last hour would have."""
-    cells = ClusterOverview("", "", "healthy").cells | {"needs attention": "-", "checked": "before"}
-    for name in NAMES:
-        data = json.dumps([cells | {"cluster": name}])
-        ask(site, "/artifacts/", key=f"{OVERVIEW_ROW_KEY_PREFIX}-{name}", type="table", data=data)
+    for name, subject in itertools.product(NAMES, ("members", "backups")):
+        state = "healthy" if subject == "members" else ""
+        observed = datetime.now(UTC)
+        part = LinePart(cluster=name, subject=subject, run="", observed=observed, state=state, attention="", cells={})
+        artifact = build_line_artifact(part)
+        ask(site, "/artifacts/", key=artifact.key, type=artifact.type, data=artifact.data)
 
 
 def report(runs: Sequence[Run], broken: dict[str, str], flows: dict[str, str]) -> None:
@@ -209,7 +212,7 @@ def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
         status["cluster"] for status in json.loads(output)["clusters"] if status["state"] != "healthy"
     } == broken.keys()
     print(f"status: {seconds:.0f} s")
-    lines = ask(site, "/artifacts/clusters/latest")["data"].partition("\n\n")[0].splitlines()[2:]
+    lines = ask(site, "/artifacts/clusters/latest")["data"].split("\n\n")[-2].splitlines()[2:]
     assert lines[0].split()[1] in broken
     assert len(lines) == CLUSTERS
 

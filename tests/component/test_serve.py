@@ -283,7 +283,7 @@ def back_up_with_a_broken_store(site: ServeSite) -> dict[str, Any]:
     cluster_file.write_text(original_text)
     assert backup["code"] == 1, backup
     completed = ["rank members", "read timeline", "capture snapshot", "upload snapshot local"]
-    completed += ["review retention", "prune local", "publish result"]
+    completed += ["review retention", "prune local", "publish result", "update overview"]
     expected_states = {**dict.fromkeys(completed, "Completed"), "upload snapshot nfs": "Failed"}
     check_task_states(site, "snapshot-backup", expected_states)
     return backup
@@ -293,7 +293,8 @@ def run_drill_with_named_tasks(site: ServeSite) -> None:
     drill = site.run("restore-drill", "alpha")  # not a deployment: that would take five times the CPU time
     assert drill.returncode == 0, drill
     labels = ["read stores", "download snapshot", "restore snapshot", "start temporary member", "verify data"]
-    check_task_states(site, "restore-drill", dict.fromkeys([*labels, "record result", "publish result"], "Completed"))
+    labels += ["record result", "publish result", "update overview"]
+    check_task_states(site, "restore-drill", dict.fromkeys(labels, "Completed"))
 
 
 def restore_by_http(site: ServeSite, **parameters: str) -> str:
@@ -319,6 +320,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert "No cluster has been checked yet" in site.ask("GET", page)["data"]
     bootstrap(site)
     backup = back_up_with_a_broken_store(site)
+    assert "[backups degraded](" in site.ask("GET", page)["data"]
     run_drill_with_named_tasks(site)
     form = site.ask("GET", "/deployments/name/disaster-restore/alpha-disaster-restore")["parameter_openapi_schema"]
     (snapshot,) = form["properties"]["snapshot"]["anyOf"][0]["enum"]
@@ -326,7 +328,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert site.trigger("check-cluster", "alpha")["code"] == 0
     line, more = (line for line in site.ask("GET", page)["data"].splitlines() if line.startswith("| alpha"))
     assert "| 3." in more, "the version of etcd"
-    assert "[healthy](http" in line
+    assert "[healthy](../../runs/flow-run/" in line
     run = restore_by_http(site, snapshot="latest")
 
     def answer(**fields: str) -> str:
@@ -343,11 +345,12 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert answer(cluster="alpha", reason="second yes", requested_by="J. Doe") == "ACCEPT"
     state = site.ended(run)
     assert state["type"] == "COMPLETED", state
+    assert f"[healthy](../../runs/flow-run/{run})" in site.ask("GET", page)["data"]
     record = json.loads(max((site.directory / "hosts/alpha/var/lib/etcd").glob("*/timeline.json")).read_text())
     assert (record["requested_by"], record["reason"]) == ("J. Doe", "second yes")
     labels = ["inspect cluster", "check preconditions", "fetch snapshot", "prepare restore"]  # once, in three attempts
     labels += [f"{verb} etcd-01" for verb in ("copy data", "stop", "start")]
-    labels += ["trial start", "verify data", "back up", "read members"]
+    labels += ["trial start", "verify data", "back up", "read members", "update overview"]
     check_task_states(site, "disaster-restore", dict.fromkeys(labels, "Completed"))
     task_runs = site.ask("POST", "/task_runs/filter", {"flow_runs": {"id": {"any_": [run]}}})
     first_tasks = [task_run["name"] for task_run in task_runs if not any(task_run["task_inputs"].values())]

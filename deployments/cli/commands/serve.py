@@ -45,6 +45,7 @@ from deployments.server.process import (
     child_python_command,
     terminate_process,
 )
+from flows.runtime.prefect.links import format_ui_link
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import Command
@@ -271,16 +272,15 @@ def _register(clusters: dict[str, Cluster], url: str, options: ServeOptions) -> 
 
     from deployments.server import automations
     from deployments.server.register import plan_registration, register_deployments
-    from flows.runtime.prefect.run import update_overview_page
+    from flows.runtime.prefect.overview import update_overview_page
 
     with translate_api_errors(url, REGISTRATION_INCOMPLETE), get_client(sync_client=True) as client:
         plan = plan_registration(client, clusters, options.pool)
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
         print_blocks(plan.render())
         register_deployments(client, plan, options.limit)
-        print_message(
-            f"all clusters on one page: {url.removesuffix('/api')}/artifacts/artifact/{update_overview_page(client)}"
-        )
+        page = f"artifacts/artifact/{update_overview_page(client)}"
+        print_message(f"all clusters on one page: {format_ui_link(url.removesuffix('/api'), page)}")
         specs = automations.build_automation_specs(clusters)
         names = {*clusters, *(cluster.name for cluster in clusters.values())}
         try:

@@ -87,7 +87,7 @@ class StatusReport(Report):
 
     @property
     def exit_code(self) -> int:
-        """1 if a cluster is not healthy."""
+        """1 if a cluster or its backups are not healthy."""
         return 0 if all(status.state == "healthy" for status in self.clusters) else 1
 
     def render(self) -> Iterator[Block]:

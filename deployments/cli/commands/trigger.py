@@ -15,6 +15,7 @@ from deployments.cli.output import print_message, print_report
 from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
 from flows.declarations import FLOWS_BY_NAME
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
+from flows.runtime.prefect.links import format_ui_link
 from tasks.config.command_line import format_cli_command
 from tasks.errors import InputError, Refused
 from tasks.output.blocks import Block, Text, Verbatim
@@ -100,7 +101,8 @@ def run_trigger(
             deployment = _find_deployment(client, flow, cluster_name)
             run = _start_run(client, UUID(deployment.fields["id"]), {**parameters, "cluster": cluster_name}, key)
             if not as_json:
-                print_message(f"{deployment.name}: {url.removesuffix('/api')}/runs/flow-run/{run.id}", stderr=True)
+                link = format_ui_link(url.removesuffix("/api"), f"runs/flow-run/{run.id}")
+                print_message(f"{deployment.name}: {link}", stderr=True)
             if not detach:
                 try:
                     run = _follow_run(client, run.id, quiet=as_json)

@@ -23,6 +23,7 @@ from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import FlowOption, FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_cluster_parameter
+from flows.runtime.prefect.advice import DeployedCluster, find_deployed_cluster
 from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, quiet_engine_logs, write_run_log
 from flows.runtime.prefect.run import API_RETRY_SECONDS, PrefectRun, use_prefect_run
 from flows.runtime.prefect.schedules import scheduled_run_skip_reason
@@ -73,7 +74,7 @@ def build_prefect_flow(cluster_flow: RunnableFlow) -> Flow[..., Any]:
             return cluster_flow.run(cluster_name, options_class.from_parameters(parameters))
 
         quiet_engine_logs(str(flow_run.id))
-        with use_prefect_run():
+        with use_prefect_run(find_deployed_cluster(cluster_name)):
             return run_to_prefect_state(run_flow, options_class.options())
 
     run.__name__ = run.__qualname__ = options_class.flow.module_name
@@ -96,9 +97,12 @@ def _interruption_hooks(on_interrupted: Callable[[Cluster, str, str], None] | No
         return []
 
     def report_interruption(flow: object, flow_run: FlowRun, state: State[Any]) -> None:
-        with PrefectRun() as run:  # the hook is called after the run, maybe without its context
+        cluster_argument = str(flow_run.parameters["cluster"])
+        pool = flow_run.work_pool_name
+        deployed_cluster = DeployedCluster(cluster_argument, pool) if pool else None
+        with PrefectRun(deployed_cluster) as run:  # the hook is called after the run, maybe without its context
             run.deployed = flow_run.deployment_id is not None
-            cluster = load_cluster_parameter(str(flow_run.parameters["cluster"])).cluster
+            cluster = load_cluster_parameter(cluster_argument).cluster
             on_interrupted(cluster, str(flow_run.id), state.name or "")
 
     return [report_interruption]
@@ -187,10 +191,11 @@ def _run_unless_skipped(run: Callable[[], Report], options: Iterable[FlowOption]
         if error.exit_code > 1:  # bad input or a refusal, whose remedy is often another option
             blocks += render_parameter_names(options)
         write_run_log(RESULT_LOGGER_NAME, logging.ERROR, format_plain(blocks))
-        name = STATE_NAMES_BY_EXIT_CODE[error.exit_code]
-        return Failed(name=name, message=format_state_message(blocks, failed=True), data=error)
+        message = current_run().format_advice(format_state_message(blocks, failed=True))
+        return Failed(name=STATE_NAMES_BY_EXIT_CODE[error.exit_code], message=message, data=error)
     write_run_log(RESULT_LOGGER_NAME, logging.INFO, str(report))
-    return Completed(message=format_state_message(report.render(), failed=False), data=report)
+    message = current_run().format_advice(format_state_message(report.render(), failed=False))
+    return Completed(message=message, data=report)
 
 
 def render_parameter_names(options: Iterable[FlowOption]) -> Iterator[Block]:

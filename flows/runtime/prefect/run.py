@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextvars
-import json
 import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -17,29 +15,26 @@ import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.actions import ArtifactCreate, ArtifactUpdate, DeploymentUpdate
 from prefect.client.schemas.filters import (
-    ArtifactCollectionFilter,
-    ArtifactCollectionFilterKey,
     DeploymentFilter,
     DeploymentFilterTags,
     FlowRunFilter,
     FlowRunFilterId,
 )
-from prefect.client.schemas.objects import ArtifactCollection
-from prefect.client.schemas.sorting import ArtifactCollectionSort, TaskRunSort
+from prefect.client.schemas.sorting import TaskRunSort
 from prefect.context import FlowRunContext
 from prefect.events import emit_event
 from prefect.runtime import flow_run
-from pydantic_core import from_json
+from prefect.settings import get_current_settings
 
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
+from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.graph import TaskGraph
+from flows.runtime.prefect.links import format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
-from tasks.output.artifacts import artifact_key
-from tasks.output.blocks import Table
-from tasks.output.markdown import defuse_markdown, format_markdown_table
+from flows.runtime.prefect.overview import update_line
 from tasks.output.progress import ProgressEvent, emit, format_progress_event, subscribe_to_progress, throttle_progress
 from tasks.output.units import plural
-from tasks.run import Pending, Run, TaskCall
+from tasks.run import LinePart, Pending, Run, TaskCall
 
 T = TypeVar("T")
 
@@ -47,12 +42,18 @@ _LEVELS = {"warning": logging.WARNING, "failed": logging.ERROR, "start": logging
 
 
 class PrefectRun(Run):
-    """The current flow run of Prefect."""
+    """The current flow run of Prefect.
 
-    def __init__(self) -> None:
+    Args:
+        deployed_cluster: Its cluster, if that has deployments.
+    """
+
+    def __init__(self, deployed_cluster: DeployedCluster | None = None) -> None:
         super().__init__()
         self.id = str(flow_run.id)
-        self.url = flow_run.ui_url or ""
+        ui_url = get_current_settings().ui_url
+        self.url = format_ui_link(ui_url, f"runs/flow-run/{self.id}") if ui_url and flow_run.id else ""
+        self._deployed_cluster = deployed_cluster
         # Not prefect.runtime.deployment: in a subflow, that is the deployment of the caller.
         context = FlowRunContext.get()
         self.deployed = bool(context and context.flow_run and context.flow_run.deployment_id)
@@ -85,13 +86,16 @@ class PrefectRun(Run):
 
     def publish(self, key: str, data: str | float, description: str) -> None:
         """Create an artifact, or replace the one with this key that is waiting to be sent."""
-        self._outbox.put_artifact(key, data, description)
+        self._outbox.put_artifact(key, self.format_advice(data) if isinstance(data, str) else data, description)
 
-    def publish_line(self, cluster: str, cells: Mapping[str, str]) -> None:
-        """Replace a cluster's line in the table of all clusters."""
-        state = f"[{cells['state']}]({self.url})" if self.url else cells["state"]
-        line = {heading: defuse_markdown(cell) for heading, cell in cells.items()} | {"state": state}
-        self._outbox.put_artifact(artifact_key(cluster, OVERVIEW_ROW_KEY_PREFIX), [line], f"State of {cluster}")
+    def publish_line(self, part: LinePart) -> None:
+        """Replace a part of a cluster's line on the page with all clusters."""
+        reworded = part.model_copy(update={"attention": self.format_advice(part.attention)})
+        self._outbox.add_request(f"{part.cluster}: {part.subject}", lambda client: update_line(client, reworded))
+
+    def format_advice(self, text: str) -> str:
+        """Replace commands by deployments, if the run's cluster has them."""
+        return self._deployed_cluster.reword_commands(text) if self._deployed_cluster else text
 
     def offer(self, snapshots: Sequence[str]) -> None:
         """Offer these snapshots in the forms of the cluster's deployments."""
@@ -101,8 +105,11 @@ class PrefectRun(Run):
 
     def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
         """Send an event. If this fails, only warn."""
+        reworded = {
+            key: self.format_advice(value) if isinstance(value, str) else value for key, value in payload.items()
+        }
         try:
-            emit_event(event=event, resource=dict(resource), payload=dict(payload))
+            emit_event(event=event, resource=dict(resource), payload=reworded)
         except Exception as error:  # noqa: BLE001 - an event must never fail the run
             emit("warning", f"the event could not be sent ({type(error).__name__}: {error})")
 
@@ -117,9 +124,9 @@ class PrefectRun(Run):
 
 
 @contextmanager
-def use_prefect_run() -> Iterator[None]:
+def use_prefect_run(deployed_cluster: DeployedCluster | None = None) -> Iterator[None]:
     """Make Prefect's current flow run the one that executes tasks and gets reports, and write progress to its log."""
-    with PrefectRun() as run, subscribe_to_progress(throttle_progress(write_progress_to_run_log)):
+    with PrefectRun(deployed_cluster) as run, subscribe_to_progress(throttle_progress(write_progress_to_run_log)):
         run.tag_with_cluster(str((flow_run.parameters or {}).get("cluster")))
         yield
 
@@ -158,11 +165,10 @@ class ArtifactOutbox:
         run = contextvars.copy_context().run
         threading.Thread(target=run, args=(self._send_all,), daemon=True, name="outbox").start()
 
-    def put_artifact(self, key: str, data: str | float | list[dict[str, str]], description: str) -> None:
+    def put_artifact(self, key: str, data: str | float, description: str) -> None:
         """Send an artifact; returns immediately."""
-        kind = "markdown" if isinstance(data, str) else "table" if isinstance(data, list) else "progress"
-        content = json.dumps(data) if isinstance(data, list) else data
-        artifact = ArtifactCreate(key=key, type=kind, data=content, description=description, flow_run_id=self._run)
+        kind = "markdown" if isinstance(data, str) else "progress"
+        artifact = ArtifactCreate(key=key, type=kind, data=data, description=description, flow_run_id=self._run)
         self.add_request(key, lambda client: self._send(client, key, artifact))
 
     def add_request(self, key: str, request: Callable[[SyncPrefectClient], object]) -> None:
@@ -211,9 +217,6 @@ class ArtifactOutbox:
             return None if self._closed else next(iter(self._waiting.items()))
 
     def _send(self, client: SyncPrefectClient, key: str, artifact: ArtifactCreate) -> None:
-        if artifact.type == "table":
-            _update_line(client, artifact)
-            return
         if key in self._progress:
             update = ArtifactUpdate(data=artifact.data, description=artifact.description)
             client.update_artifact(self._progress[key], update)
@@ -229,82 +232,6 @@ def _available(client: SyncPrefectClient) -> bool:
         return client.request("GET", "/ready").is_success
     except httpx.HTTPError:
         return False
-
-
-#: Key of the page with all clusters, and beginning of the keys of its lines, which are artifacts, too.
-OVERVIEW_PAGE_KEY, OVERVIEW_ROW_KEY_PREFIX = "clusters", "state-of"
-_ATTENTION = "needs attention"
-#: The columns of ``status``, in two tables: no more fit next to Prefect's own column.
-OVERVIEW_TABLE_COLUMNS = (
-    ("cluster", "state", _ATTENTION, "last backup", "at risk", "checked"),
-    ("cluster", "etcd", "data, quota", "last drill, took", "certificate"),
-)
-#: Time after which a cluster that is no longer checked disappears from the page.
-_FORGOTTEN = timedelta(days=7)
-#: Time after which a cluster has missed its hourly check, for example because its file is invalid.
-_UNCHECKED = timedelta(minutes=90)
-#: How old the page may get for each of its lines, if only ages have changed. Writing it reads all lines; this way,
-#: that costs the same each hour for any number of clusters.
-_REST = timedelta(seconds=0.05)
-
-
-def _update_line(client: SyncPrefectClient, line: ArtifactCreate) -> None:
-    before, page = _latest(client, line.key), _latest(client, OVERVIEW_PAGE_KEY)
-    _replace(client, line, before)
-    same = before and _cells(before)[_ATTENTION] == _cells(line)[_ATTENTION]
-    if not same or not page or _age(page) > _REST * str(page.data).count("\n"):
-        update_overview_page(client)
-
-
-def update_overview_page(client: SyncPrefectClient) -> UUID:
-    """Write the page with all clusters from their lines; returns its id, which stays the same."""
-    lines, row_filter = (
-        list[ArtifactCollection](),
-        ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(like_=f"{OVERVIEW_ROW_KEY_PREFIX}-%")),
-    )
-    order = ArtifactCollectionSort.KEY_ASC
-    while batch := client.read_latest_artifacts(artifact_filter=row_filter, sort=order, offset=len(lines), limit=200):
-        lines += batch
-    text = render_overview_page([(_cells(line), _age(line)) for line in lines])
-    page = ArtifactCreate(key=OVERVIEW_PAGE_KEY, type="markdown", data=text, description="All clusters")
-    return _replace(client, page, _latest(client, OVERVIEW_PAGE_KEY))
-
-
-def render_overview_page(lines: Sequence[tuple[dict[str, str], timedelta]]) -> str:
-    """The page in Markdown, from the cells and the age of each line. Clusters that need attention come first."""
-    rows = [
-        cells | {_ATTENTION: "not checked on schedule"} if age > _UNCHECKED and cells[_ATTENTION] == "-" else cells
-        for cells, age in lines
-        if age < _FORGOTTEN
-    ]
-    if not rows:
-        return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
-    rows.sort(key=lambda row: row[_ATTENTION] == "-")
-    return "\n\n".join(
-        format_markdown_table(Table.of(part, [[row.get(heading, "") for heading in part] for row in rows]))
-        for part in OVERVIEW_TABLE_COLUMNS
-    )
-
-
-def _cells(line: ArtifactCollection | ArtifactCreate) -> dict[str, str]:
-    return dict(from_json(str(line.data))[0])
-
-
-def _age(artifact: ArtifactCollection) -> timedelta:
-    return datetime.now(UTC) - artifact.updated if artifact.updated else timedelta.max
-
-
-def _latest(client: SyncPrefectClient, key: str | None) -> ArtifactCollection | None:
-    same = ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(any_=[key or ""]))
-    return next(iter(client.read_latest_artifacts(artifact_filter=same)), None)
-
-
-def _replace(client: SyncPrefectClient, artifact: ArtifactCreate, old: ArtifactCollection | None) -> UUID:
-    """Change an artifact, or create the first: with one per check, the server's database would grow."""
-    if old:
-        client.update_artifact(old.latest_id, ArtifactUpdate(data=artifact.data, description=artifact.description))
-        return old.latest_id
-    return client.create_artifact(artifact).id
 
 
 #: Number of snapshots to choose from.

@@ -64,6 +64,16 @@ def find_latest_stored_state(catalogs: Sequence[Catalog], now: datetime | None =
     return max(newer, key=lambda state: (state.revision, state.taken_at, state.store == latest.store), default=latest)
 
 
+def find_stores_without_newest_backup(catalogs: Sequence[Catalog]) -> list[str]:
+    """Return the names of the stores that have no valid copy of the newest regular backup."""
+    backup_ids_by_store = {
+        catalog.store: {entry.id for entry in catalog.entries if entry.is_regular_backup}
+        for catalog in filter_to_newest_timeline(catalogs)
+    }
+    newest_id = max((backup_id for ids in backup_ids_by_store.values() for backup_id in ids), default=None)
+    return [store for store, ids in backup_ids_by_store.items() if newest_id and newest_id not in ids]
+
+
 def find_stored_state(catalogs: Sequence[Catalog], selector: str, now: datetime | None = None) -> CatalogEntry:
     """Like :func:`tasks.snapshots.catalog.find.find_snapshot`, but ``latest`` includes all later changes."""
     return (

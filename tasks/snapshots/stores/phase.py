@@ -12,7 +12,7 @@ from tasks.output.progress import emit
 from tasks.plans.executor import run_stages
 from tasks.plans.model import NoLock, Outcome, Phase, Plan, RunContext, Step
 from tasks.plans.phases import format_task_label
-from tasks.run import Pending, RetryCondition, TaskCall
+from tasks.run import Pending, RetryCondition, TaskCall, current_run
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.ssh.parallel import collect_task_results
 
@@ -104,5 +104,6 @@ def apply_store_plan(cluster: Cluster, plan: Plan, stores: Mapping[str, Snapshot
         EtcdFlowsError: A phase that is not a :class:`StorePhase` has failed, and its stage has not recovered.
     """
     results = StoreResults()
+    current_run().changed.add("backups")
     run_stages(plan.stages, StoreContext(cluster, NoLock(plan), Outcome(plan), stores=stores, results=results))
     return results

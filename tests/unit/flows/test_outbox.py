@@ -8,7 +8,6 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -19,7 +18,7 @@ from prefect.settings import (
     temporary_settings,
 )
 
-from flows.runtime.prefect.run import ArtifactOutbox, render_overview_page
+from flows.runtime.prefect.run import ArtifactOutbox
 
 
 class Api(http.server.ThreadingHTTPServer):
@@ -98,17 +97,3 @@ def test_a_command_ends_without_the_api(api: Api, monkeypatch: pytest.MonkeyPatc
     outbox.close(wait=False)
     assert time.monotonic() - began < 20
     assert api.taken == []
-
-
-def test_the_page_with_all_clusters_begins_with_those_that_need_attention() -> None:
-    checks = [("a", "-", 0.5), ("b", "no quorum", 0.5), ("c", "-", 2), ("d", "no quorum", 2), ("e", "no quorum", 200)]
-    page = render_overview_page(
-        [({"cluster": name, "needs attention": why}, timedelta(hours=old)) for name, why, old in checks]
-    )
-    rows = [[" ".join(cell.split()) for cell in line.split("|")] for line in page.partition("\n\n")[0].splitlines()[2:]]
-    assert [(row[1], row[3]) for row in rows] == [
-        ("b", "no quorum"),
-        ("c", "not checked on schedule"),
-        ("d", "no quorum"),
-        ("a", "-"),
-    ]

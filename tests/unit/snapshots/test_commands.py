@@ -16,6 +16,8 @@ import pytest
 from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from tasks.cluster.summary import ClusterOverview
+from tasks.config.load import load_cluster
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
@@ -76,6 +78,21 @@ def cli(tmp_path: Path) -> SnapshotsCli:
     file.write_text(CLUSTER)
     stores = [DirectoryStore(name, tmp_path / name, "prod-a") for name in ("local", "offsite")]
     return SnapshotsCli(file, *stores)
+
+
+def test_status_is_not_healthy_while_a_store_lacks_the_newest_backup(cli: SnapshotsCli) -> None:
+    def read_overview() -> ClusterOverview:
+        overview = ClusterOverview("prod-a", "prod-a", "healthy")
+        overview.add_backups(load_cluster(cli.file).cluster)
+        return overview
+
+    add_stored_snapshot(cli.offsite, TODAY - 2 * HOUR)
+    add_stored_snapshot(cli.local, TODAY - HOUR)
+    overview = read_overview()
+    assert overview.state == "backups degraded"
+    assert overview.attention == [f"the newest backup is not in offsite; run: etcd-flows snapshot-backup {cli.file}"]
+    add_stored_snapshot(cli.offsite, TODAY - HOUR)
+    assert read_overview().state == "healthy"
 
 
 def test_list_shows_each_snapshot_once_with_all_stores_and_hides_nothing(cli: SnapshotsCli) -> None:

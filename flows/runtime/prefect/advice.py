@@ -1,0 +1,111 @@
+"""Advice for people in Prefect's UI, who have no shell on the worker: a command becomes a deployment to run.
+
+Only what is sent to Prefect is reworded. Plans, files on hosts and the errors that callers get keep their commands.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import PurePath
+from typing import Any, get_origin
+
+import httpx
+from prefect.client.orchestration import get_client
+from prefect.context import FlowRunContext
+from prefect.exceptions import ObjectNotFound
+
+from flows.declarations import FLOWS
+from flows.declarations.clusters import CheckCluster
+from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
+from flows.declarations.options import FlowOption
+from tasks.config.command_line import format_cli_command, list_formatted_commands
+from tasks.config.load import find_cluster_file
+from tasks.errors import InputError
+
+
+@dataclass(frozen=True)
+class DeployedCluster:
+    """A cluster that has deployments.
+
+    Args:
+        name: Name of its file, without the suffix.
+        pool: Its work pool.
+    """
+
+    name: str
+    pool: str
+
+    def reword_commands(self, text: str) -> str:
+        """Replace each command for this cluster that was formatted in this process; nothing is parsed."""
+        commands = [command for command in list_formatted_commands() if command.line in text]
+        commands.sort(key=lambda command: len(command.line), reverse=True)  # one may be the beginning of another
+        for command in commands:
+            if command.words and _get_file_name(command.words[0]) == self.name:
+                text = text.replace(command.line, self._format_advice(command.name, command.words[1:]))
+        return text
+
+    def _format_advice(self, command_name: str, words: Sequence[str]) -> str:
+        """The deployment with its parameters. A command that is no flow stays one, with a name instead of a path."""
+        declaration = next((declared for declared in FLOWS if declared.flow.name == command_name), None)
+        parameters = convert_to_parameters(declaration.options(), words) if declaration else None
+        if parameters is None:
+            return format_cli_command(command_name, self.name, *words)
+        values = {"cluster": self.name, **parameters}
+        assignments = ", ".join(f"{name}={_format_value(value)}" for name, value in values.items())
+        return f"deployment {deployment_name(command_name, self.name, self.pool)} with {assignments}"
+
+
+def find_deployed_cluster(cluster_argument: str) -> DeployedCluster | None:
+    """Return the cluster of the current flow run; None if it has no deployments, or if that is unknown.
+
+    Args:
+        cluster_argument: The run's parameter ``cluster``: a name, or the path of a file.
+    """
+    context = FlowRunContext.get()
+    flow_run = context.flow_run if context else None
+    name = _get_file_name(cluster_argument)
+    if flow_run and flow_run.deployment_id and flow_run.work_pool_name:
+        return DeployedCluster(name, flow_run.work_pool_name)
+    try:
+        # Another file with the same name is another cluster.
+        if not find_cluster_file(name, os.environ).samefile(find_cluster_file(cluster_argument, os.environ)):
+            return None
+        with get_client(sync_client=True) as client:
+            deployment = client.read_deployment_by_name(deployment_name(CheckCluster.flow.name, name))
+    except (InputError, OSError, ObjectNotFound, httpx.HTTPError):
+        return None
+    return DeployedCluster(name, deployment.work_pool_name or DEFAULT_WORK_POOL)
+
+
+def _get_file_name(cluster_argument: str) -> str:
+    return PurePath(cluster_argument).name.removesuffix(".yaml").removesuffix(".yml")
+
+
+def convert_to_parameters(options: Sequence[FlowOption], words: Iterable[str]) -> dict[str, Any] | None:
+    """Return the parameters that mean the same as these words of a command line; None if a word has none."""
+    options_by_flag = {flag: option for option in options for flag in option.cli_flags}
+    arguments = (option for option in options if option.argument)
+    parameters: dict[str, Any] = {}
+    remaining_words = iter(words)
+    for word in remaining_words:
+        option = options_by_flag.get(word) if word.startswith("-") else next(arguments, None)
+        if option is None:
+            return None
+        if option.type is bool:
+            parameters[option.name] = not option.default
+            continue
+        value = word if option.argument else next(remaining_words, "")
+        if get_origin(option.type) is tuple:
+            parameters.setdefault(option.name, []).append(value)
+        else:
+            parameters[option.name] = value
+    return parameters
+
+
+def _format_value(value: object) -> str:
+    """A single word as it is; anything else as JSON."""
+    is_word = isinstance(value, str) and len(value.split()) == 1
+    return str(value) if is_word else json.dumps(value, ensure_ascii=False)

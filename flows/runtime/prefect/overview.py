@@ -1,0 +1,158 @@
+"""The page with all clusters, an artifact that is written from their lines.
+
+Each line has two parts, members and backups. Each is an artifact of its own, so that a backup and a restore that end at
+the same time can't overwrite what the other has observed.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from uuid import UUID
+
+from prefect.client.orchestration import SyncPrefectClient
+from prefect.client.schemas.actions import ArtifactCreate, ArtifactUpdate
+from prefect.client.schemas.filters import ArtifactCollectionFilter, ArtifactCollectionFilterKey
+from prefect.client.schemas.objects import ArtifactCollection
+from prefect.client.schemas.sorting import ArtifactCollectionSort
+from pydantic_core import from_json
+
+from tasks.output.artifacts import artifact_key
+from tasks.output.blocks import Table
+from tasks.output.markdown import defuse_markdown, format_markdown_table
+from tasks.run import LinePart
+
+#: Key of the page, and beginning of the keys of its lines.
+OVERVIEW_PAGE_KEY, OVERVIEW_ROW_KEY_PREFIX = "clusters", "state-of"
+#: The columns, in two tables: no more fit next to Prefect's own column.
+OVERVIEW_TABLE_COLUMNS = (
+    ("cluster", "state", "checked", "last backup", "stored until"),
+    ("cluster", "etcd", "data, quota", "last drill, took", "certificate"),
+)
+#: Time after which a cluster that no run reports about disappears from the page.
+_FORGOTTEN = timedelta(days=7)
+#: Time after which a cluster has missed its hourly check, for example because its file is invalid.
+_UNCHECKED = timedelta(minutes=90)
+#: How old a long page may get for each of its lines, if no state has changed. Writing it reads all lines; this way,
+#: that costs the same each hour for any number of clusters.
+_REST = timedelta(seconds=0.05)
+#: A page with at most this many lines of text is written after every run.
+_SHORT_PAGE_LINES = 100
+
+
+def build_line_artifact(part: LinePart) -> ArtifactCreate:
+    """Return the artifact that stores a part of a cluster's line."""
+    key = artifact_key(f"{part.cluster}-{part.subject}", OVERVIEW_ROW_KEY_PREFIX)
+    data = json.dumps([part.model_dump(mode="json")])
+    return ArtifactCreate(
+        key=key, type="table", data=data, description=f"State of the {part.subject} of {part.cluster}"
+    )
+
+
+def update_line(client: SyncPrefectClient, part: LinePart) -> None:
+    """Store a part of a line, unless another run has observed it later, and write the page."""
+    artifact = build_line_artifact(part)
+    stored_artifact = _read_latest(client, artifact.key)
+    stored_part = _parse_part(stored_artifact) if stored_artifact else None
+    if stored_part and stored_part.observed > part.observed:
+        return
+    _replace(client, artifact, stored_artifact)
+    is_unchanged = stored_part and (stored_part.state, stored_part.attention) == (part.state, part.attention)
+    if not is_unchanged or _is_page_due(_read_latest(client, OVERVIEW_PAGE_KEY)):
+        update_overview_page(client)
+
+
+def _is_page_due(page: ArtifactCollection | None) -> bool:
+    if page is None or page.updated is None:
+        return True
+    line_count = str(page.data).count("\n")
+    return line_count <= _SHORT_PAGE_LINES or datetime.now(UTC) - page.updated > _REST * line_count
+
+
+def update_overview_page(client: SyncPrefectClient) -> UUID:
+    """Write the page from the lines of all clusters; returns its id, which stays the same."""
+    parts = _read_parts(client)
+    while True:
+        text = render_overview_page(parts, datetime.now(UTC))
+        page = ArtifactCreate(key=OVERVIEW_PAGE_KEY, type="markdown", data=text, description="All clusters (UTC)")
+        page_id = _replace(client, page, _read_latest(client, OVERVIEW_PAGE_KEY))
+        # Another run may have written a newer page between our read and our write.
+        written_parts, parts = parts, _read_parts(client)
+        if _list_problems(parts) == _list_problems(written_parts):
+            return page_id
+
+
+def _list_problems(parts: Iterable[LinePart]) -> list[tuple[str, str]]:
+    return [(part.cluster, part.attention) for part in parts if part.attention]
+
+
+def render_overview_page(parts: Iterable[LinePart], now: datetime) -> str:
+    """Return the page in Markdown. What needs attention is a list above the tables, whose cells would cut it off."""
+    parts_by_cluster: dict[str, dict[str, LinePart]] = {}
+    for part in parts:
+        if now - part.observed < _FORGOTTEN:
+            parts_by_cluster.setdefault(part.cluster, {})[part.subject] = part
+    if not parts_by_cluster:
+        return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
+    rows = [_build_row(cluster, by_subject, now) for cluster, by_subject in parts_by_cluster.items()]
+    rows.sort(key=lambda row: (not row["attention"], row["cluster"]))
+    problems = [f"* **{row['cluster']}**: {row['attention']}" for row in rows if row["attention"]]
+    summary = "\n".join(["### Needs attention", "", *problems]) if problems else "No cluster needs attention."
+    tables = [
+        format_markdown_table(Table.of(columns, [[row.get(heading, "-") for heading in columns] for row in rows]))
+        for columns in OVERVIEW_TABLE_COLUMNS
+    ]
+    return "\n\n".join([summary, *tables])
+
+
+def _build_row(cluster: str, parts: dict[str, LinePart], now: datetime) -> dict[str, str]:
+    """The cells of a cluster's line in Markdown, by heading."""
+    members, backups = parts.get("members"), parts.get("backups")
+    problems = [part.attention for part in (members, backups) if part and part.attention]
+    if members is None:
+        problems.append("not checked yet")
+    elif now - members.observed > _UNCHECKED:
+        problems.append("not checked on schedule")
+    cells = {heading: cell for part in parts.values() for heading, cell in part.cells.items()}
+    cells |= {"cluster": cluster, "attention": " ".join("; ".join(problems).split())}
+    row = {heading: defuse_markdown(cell) for heading, cell in cells.items()}
+    if members:
+        decisive = backups if backups and backups.state and members.state == "healthy" else members
+        # Relative, so that it stays in the same UI, also behind a proxy.
+        row["state"] = f"[{defuse_markdown(decisive.state)}](../../runs/flow-run/{decisive.run})"
+        row["checked"] = f"{members.observed:%b %d %R}"
+    return row
+
+
+def _read_parts(client: SyncPrefectClient) -> list[LinePart]:
+    key_filter = ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(like_=f"{OVERVIEW_ROW_KEY_PREFIX}-%"))
+    order = ArtifactCollectionSort.KEY_ASC
+    artifacts = list[ArtifactCollection]()
+    while batch := client.read_latest_artifacts(
+        artifact_filter=key_filter, sort=order, offset=len(artifacts), limit=200
+    ):
+        artifacts += batch
+    return [part for artifact in artifacts if (part := _parse_part(artifact))]
+
+
+def _parse_part(artifact: ArtifactCollection) -> LinePart | None:
+    """The part that an artifact stores; None if it is someone else's artifact with a similar key."""
+    try:
+        (row,) = from_json(str(artifact.data))
+        return LinePart.model_validate(row)
+    except (ValueError, TypeError):
+        return None
+
+
+def _read_latest(client: SyncPrefectClient, key: str | None) -> ArtifactCollection | None:
+    key_filter = ArtifactCollectionFilter(key=ArtifactCollectionFilterKey(any_=[key or ""]))
+    return next(iter(client.read_latest_artifacts(artifact_filter=key_filter)), None)
+
+
+def _replace(client: SyncPrefectClient, artifact: ArtifactCreate, old: ArtifactCollection | None) -> UUID:
+    """Change an artifact, or create the first: with one per check, the server's database would grow."""
+    if old:
+        client.update_artifact(old.latest_id, ArtifactUpdate(data=artifact.data, description=artifact.description))
+        return old.latest_id
+    return client.create_artifact(artifact).id

@@ -1,0 +1,48 @@
+"""Keeping a cluster's line on the page with all clusters current: after each check, and after each change."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from tasks.checks.inspection import HealthInspection, inspect_health
+from tasks.checks.members import member_findings
+from tasks.cluster.summary import ClusterOverview, publish_backup_overview, publish_member_overview
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
+from tasks.findings import Finding
+from tasks.run import current_run, task
+
+
+@task("update-overview")
+def update_overview(cluster: Cluster) -> None:
+    """Read again what this run has changed, and publish it. What can't be read is shown there, and raises no error."""
+    if "members" in current_run().changed:
+        observed = datetime.now(UTC)
+        try:
+            inspection = inspect_health(cluster)
+            publish_inspection(inspection, format_errors(cluster, member_findings(inspection)), observed)
+        except EtcdFlowsError as error:
+            publish_unknown_state(cluster, error, observed)
+    publish_backup_overview(cluster)
+
+
+def format_errors(cluster: Cluster, findings: Sequence[Finding]) -> list[str]:
+    """Return one sentence for each finding that is an error."""
+    return [f"{finding.host or cluster.name}: {finding.text}" for finding in findings if finding.level == "error"]
+
+
+def publish_inspection(inspection: HealthInspection, errors: Sequence[str], observed: datetime) -> None:
+    """Publish the state of the members, with the advice; if there is none, with the errors that were found."""
+    cluster, advice = inspection.cluster, inspection.advice
+    overview = ClusterOverview(cluster.name, cluster.cli_argument)
+    statuses = [view.status for view in inspection.views.values()]
+    expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
+    overview.add_members(cluster, statuses, expiries)
+    overview.attention = [*errors] if advice.action == "none" else [advice.text]
+    publish_member_overview(overview, observed)
+
+
+def publish_unknown_state(cluster: Cluster, error: EtcdFlowsError, observed: datetime) -> None:
+    """Publish why the state of the members could not be read."""
+    publish_member_overview(ClusterOverview(cluster.name, cluster.cli_argument, attention=[error.message]), observed)

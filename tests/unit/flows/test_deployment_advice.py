@@ -1,0 +1,37 @@
+"""In Prefect's UI, advice names deployments instead of commands with a path on the worker."""
+
+from __future__ import annotations
+
+import pytest
+
+from flows.declarations.deployments import deployment_name
+from flows.runtime.prefect.advice import DeployedCluster
+from tasks.config.command_line import format_cli_command
+from tests.support.config.cluster_files import MINIMAL, cluster
+
+PROD = DeployedCluster("prod-a", "etcd-flows")
+
+
+@pytest.mark.parametrize(
+    ("flow", "words", "parameters"),
+    [
+        ("snapshot-backup", (), ""),
+        ("replace-member", ("etcd-02", "--confirm", "prod-a"), ", member=etcd-02, confirm=prod-a"),
+        ("disaster-restore", ("--dead", "a", "--dead", "b", "--plan"), ', dead=["a", "b"], plan_only=true'),
+        ("disaster-restore", ("--snapshot", "at revision 7"), ', snapshot="at revision 7"'),
+    ],
+)
+def test_a_flow_becomes_its_deployment_with_parameters(flow: str, words: tuple[str, ...], parameters: str) -> None:
+    prod = cluster(MINIMAL)
+    prod.command(flow)  # the beginning of the longer command
+    advice = f"deployment {deployment_name(flow, 'prod-a')} with cluster=prod-a{parameters}"
+    assert PROD.reword_commands(f"run: {prod.command(flow, *words)}; then wait") == f"run: {advice}; then wait"
+
+
+def test_a_command_that_is_no_flow_names_the_cluster_instead_of_a_path() -> None:
+    assert PROD.reword_commands(cluster(MINIMAL).command("snapshots list")) == "etcd-flows snapshots list prod-a"
+
+
+def test_a_command_for_another_cluster_is_unchanged() -> None:
+    command = format_cli_command("check-cluster", "/srv/clusters/prod-b.yaml")
+    assert PROD.reword_commands(command) == command
