@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, get_args
 
 import httpx
 import pytest
@@ -30,7 +30,7 @@ from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.runtime.prefect.overview import build_line_artifact
 from flows.snapshot_backup import snapshot_backup
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
-from tasks.run import LinePart
+from tasks.run import LinePart, LineSubject
 from tasks.snapshots.backup.source_member import get_operator_client_files
 from tests.lab.system import wait_until
 from tests.support.bench.fleet import Fleet, fleet
@@ -154,7 +154,7 @@ def idle(site: Fleet) -> None:
 
 def add_lines(site: Fleet) -> None:
     """Give each cluster its line on the page with all clusters, as the checks of the last hour would have."""
-    for name, subject in itertools.product(NAMES, ("members", "backups")):
+    for name, subject in itertools.product(NAMES, get_args(LineSubject)):
         state = "healthy" if subject == "members" else ""
         observed = datetime.now(UTC)
         part = LinePart(cluster=name, subject=subject, run="", observed=observed, state=state, attention="", cells={})

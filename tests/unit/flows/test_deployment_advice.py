@@ -23,7 +23,7 @@ PROD = DeployedCluster("prod-a", "etcd-flows")
 )
 def test_a_flow_becomes_its_deployment_with_parameters(flow: str, words: tuple[str, ...], parameters: str) -> None:
     prod = cluster(MINIMAL)
-    prod.command(flow)  # the beginning of the longer command
+    prod.command("disaster-restore", "--dead", "a")  # the beginning of a longer command
     advice = f"deployment {deployment_name(flow, 'prod-a')} with cluster=prod-a{parameters}"
     assert PROD.reword_commands(f"run: {prod.command(flow, *words)}; then wait") == f"run: {advice}; then wait"
 
