@@ -48,7 +48,8 @@ class Contact:
                 return self._silent_since + settings.timeout
             if self._silent_since is None:
                 self._silent_since = time.monotonic()
-                emit("warning", f"contact lost: {error.message}", host=self._name)
+                limit = format_duration(settings.outage_timeout)
+                emit("warning", f"contact lost: {error.message}; tasks are retried for up to {limit}", host=self._name)
             return self._silent_since + settings.outage_timeout
 
     def _record_response(self) -> None:
