@@ -36,9 +36,11 @@ def publish_inspection(inspection: HealthInspection, errors: Sequence[str], obse
     """Publish the state of the members, with the advice; if there is none, with the errors that were found."""
     cluster, advice = inspection.cluster, inspection.advice
     overview = ClusterOverview(cluster.name, cluster.cli_argument)
-    statuses = [view.status for view in inspection.views.values()]
+    statuses = {name: view.status for name, view in inspection.views.items()}
+    if inspection.state:  # without a quorum, members have a status, but no view
+        statuses = inspection.state.statuses | statuses
     expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
-    overview.add_members(cluster, statuses, expiries)
+    overview.add_members(cluster, statuses.values(), expiries)
     overview.attention = [*errors] if advice.action == "none" else [advice.text]
     publish_member_overview(overview, observed)
 

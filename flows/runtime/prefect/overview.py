@@ -95,9 +95,10 @@ def render_overview_page(parts: Iterable[LinePart], now: datetime) -> str:
             parts_by_cluster.setdefault(part.cluster, {})[part.subject] = part
     if not parts_by_cluster:
         return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
-    rows = [_build_row(cluster, by_subject, now) for cluster, by_subject in parts_by_cluster.items()]
-    rows.sort(key=lambda row: (not row["attention"], row["cluster"]))
-    problems = [f"* **{row['cluster']}**: {row['attention']}" for row in rows if row["attention"]]
+    advice = {cluster: _list_advice(by_subject, now) for cluster, by_subject in parts_by_cluster.items()}
+    clusters = sorted(advice, key=lambda cluster: (not advice[cluster], cluster))
+    rows = [_build_row(cluster, parts_by_cluster[cluster]) for cluster in clusters]
+    problems = [defuse_markdown(f"* **{cluster}**: {text}") for cluster in clusters for text in advice[cluster]]
     summary = "\n".join(["### Needs attention", "", *problems]) if problems else "No cluster needs attention."
     tables = [
         format_markdown_table(Table.of(columns, [[row.get(heading, "-") for heading in columns] for row in rows]))
@@ -106,16 +107,23 @@ def render_overview_page(parts: Iterable[LinePart], now: datetime) -> str:
     return "\n\n".join([summary, *tables])
 
 
-def _build_row(cluster: str, parts: dict[str, LinePart], now: datetime) -> dict[str, str]:
+def _list_advice(parts: dict[str, LinePart], now: datetime) -> list[str]:
+    """What needs attention about a cluster, each on one line; members come first."""
+    members, backups = parts.get("members"), parts.get("backups")
+    advice = [" ".join(part.attention.split()) for part in (members, backups) if part and part.attention]
+    if members is None:
+        advice.append("not checked yet")
+    elif now - members.observed > _UNCHECKED:
+        advice.append("not checked on schedule")
+    return advice
+
+
+def _build_row(cluster: str, parts: dict[str, LinePart]) -> dict[str, str]:
     """The cells of a cluster's line in Markdown, by heading."""
     members, backups = parts.get("members"), parts.get("backups")
-    problems = [part.attention for part in (members, backups) if part and part.attention]
-    if members is None:
-        problems.append("not checked yet")
-    elif now - members.observed > _UNCHECKED:
-        problems.append("not checked on schedule")
-    cells = {heading: cell for part in parts.values() for heading, cell in part.cells.items()}
-    cells |= {"cluster": cluster, "attention": " ".join("; ".join(problems).split())}
+    cells = {"cluster": cluster}
+    for part in parts.values():
+        cells |= part.cells
     row = {heading: defuse_markdown(cell) for heading, cell in cells.items()}
     if members:
         decisive = backups if backups and backups.state and members.state == "healthy" else members

@@ -32,7 +32,8 @@ def test_the_page_begins_with_all_that_needs_attention() -> None:
     ]
     _, problems, table, _ = render_overview_page(parts, NOW).split("\n\n")
     assert problems.splitlines() == [
-        "* **b**: restore it; not in s3",
+        "* **b**: restore it",
+        "* **b**: not in s3",
         "* **c**: not checked on schedule",
         "* **d**: not in s3",
     ]
