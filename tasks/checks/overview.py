@@ -36,11 +36,11 @@ def publish_inspection(inspection: HealthInspection, errors: Sequence[str], obse
     """Publish the state of the members, with the advice; if there is none, with the errors that were found."""
     cluster, advice = inspection.cluster, inspection.advice
     overview = ClusterOverview(cluster.name, cluster.cli_argument)
-    statuses = {name: view.status for name, view in inspection.views.items()}
-    if inspection.state:  # without a quorum, members have a status, but no view
-        statuses = inspection.state.statuses | statuses
+    statuses = [view.status for view in inspection.views.values()]
     expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
-    overview.add_members(cluster, statuses.values(), expiries)
+    overview.add_members(cluster, statuses, expiries)
+    if not statuses and advice.action == "restore":  # members without a quorum report no view
+        overview.state = "no quorum"
     overview.attention = [*errors] if advice.action == "none" else [advice.text]
     publish_member_overview(overview, observed)
 
