@@ -61,7 +61,10 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
-                with _keep_overview_current(loaded_cluster), noting_refusal(loaded_cluster, self.options_class.flow.name):
+                with (
+                    _keep_overview_current(loaded_cluster),
+                    noting_refusal(loaded_cluster, self.options_class.flow.name),
+                ):
                     report = self.function(loaded_cluster, options)
                 self._publish_report(loaded_cluster, report)
                 if report.exit_code:
