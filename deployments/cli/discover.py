@@ -9,13 +9,14 @@ from tasks.config.cluster import Host
 from tasks.etcd.identity import KUBEADM_MANIFEST_PATH
 from tasks.hosts.facts import EtcdEnvironment
 from tasks.hosts.services import is_service_name
+from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import open_shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
 
-# With the functions of tasks/ssh/existing.sh. Prints the control group, kubeadm's manifest if there is one, and the
-# settings.
+_FIND_ETCD_SCRIPT = load_script(__file__, "discover.sh")
+
+# Prints the control group, kubeadm's manifest if there is one, and the settings.
 _DISCOVER_SCRIPT = """
-etcd_find
 if [ "$etcd_pid" != 0 ] && ! grep -qs 'Written by etcd-flows' /etc/systemd/system/etcd.service; then
   tail -n 1 "/proc/$etcd_pid/cgroup"
   ls -- "$etcd_runs" 2>/dev/null || echo
@@ -25,7 +26,6 @@ fi
 
 # Prints client certificate and key that other tools leave next to the members' own: kubeadm, etcdadm, rke2, kubespray.
 _CLIENT_CERTIFICATE_SCRIPT = """
-etcd_find
 ca=$(etcd_file ETCD_TRUSTED_CA_FILE /nowhere/ca.crt)
 cd -- "${ca%/*}"
 for cert in healthcheck-client.crt etcdctl-etcd-client.crt client.crt admin-*.pem; do
@@ -106,7 +106,7 @@ def discover_etcd(host: Host) -> DiscoveredEtcd | None:
         HostError: The host can't be reached, or refuses the login.
     """
     with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
-        output = shell.run(_DISCOVER_SCRIPT, what="looking for etcd").text
+        output = shell.run(_FIND_ETCD_SCRIPT + _DISCOVER_SCRIPT, what="looking for etcd").text
     with translate_parse_errors(host.name):
         return parse_discovered_etcd(output)
 
@@ -114,5 +114,7 @@ def discover_etcd(host: Host) -> DiscoveredEtcd | None:
 def fetch_existing_client_cert(host: Host) -> tuple[str, ...]:
     """CA, certificate and key (PEM) of a client, which the other tool has left on the host; empty if there is none."""
     with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
-        output = shell.run(_CLIENT_CERTIFICATE_SCRIPT, check=False, what="reading its client certificate").text
+        output = shell.run(
+            _FIND_ETCD_SCRIPT + _CLIENT_CERTIFICATE_SCRIPT, check=False, what="reading its client certificate"
+        ).text
     return tuple(part.strip() + "\n" for part in output.split("\n==\n")) if output.count("BEGIN") >= 3 else ()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -15,14 +14,15 @@ from tasks.etcd.identity import same_machine_errors
 from tasks.etcd.install import resolve_etcd_version
 from tasks.etcd.members import lost_member_remedy
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.gather import FactQuery
+from tasks.hosts.gather import FactQuery, read_host_facts
 from tasks.hosts.lock import ClusterLock
 from tasks.hosts.tasks import gather_host_facts
 from tasks.output.progress import emit
 from tasks.pki import renewal
 from tasks.ssh.parallel import ErrorsByHost, collect_task_results, run_on_hosts, run_task_on_hosts
 from tasks.ssh.shell import open_shell
-from tasks.timelines.record import TIMELINE_RECORD_FILE, Timeline, parse_timeline
+from tasks.timelines.host_timelines import confirm_records, find_majority_timeline
+from tasks.timelines.record import Timeline
 
 
 def gather_all_facts(cluster: Cluster) -> dict[str, HostFacts]:
@@ -31,18 +31,20 @@ def gather_all_facts(cluster: Cluster) -> dict[str, HostFacts]:
     Raises:
         EtcdFlowsError: A host could not be observed; nothing was changed anywhere.
     """
-    return run_task_on_hosts(
+    facts = run_task_on_hosts(
         cluster.hosts,
         lambda host: gather_host_facts.submit(host, member_fact_query(cluster, host)),
         "checking the hosts",
     )
+    return confirm_records(facts, cluster.quorum)
 
 
 def gather_reachable_facts(cluster: Cluster) -> tuple[dict[str, HostFacts], ErrorsByHost]:
     """Facts of the hosts that respond, and the errors of the others, by host name."""
-    return collect_task_results(
+    facts, errors = collect_task_results(
         {host.name: gather_host_facts.submit(host, member_fact_query(cluster, host)) for host in cluster.hosts}
     )
+    return confirm_records(facts, cluster.quorum), errors
 
 
 def gather_certificate_facts(cluster: Cluster) -> dict[str, HostFacts]:
@@ -92,20 +94,14 @@ def add_lost_host_remedies(cluster: Cluster, facts: Mapping[str, HostFacts], unr
 
 
 def read_current_timeline(cluster: Cluster, lock: ClusterLock | None) -> Timeline | None:
-    """The timeline that the locked hosts use; None if they can't tell."""
+    """The timeline that a majority of all hosts uses, asking the locked ones; None if there is no such majority."""
 
-    def read(host: Host) -> str:
-        path = f'"$(. {shlex.quote(host.paths.state_file)} && echo "$ETCD_DATA_DIR")"/{TIMELINE_RECORD_FILE}'
+    def read(host: Host) -> HostFacts:
         with open_shell(host) as shell:
-            return shell.run(f"cat -- {path} 2>/dev/null || true\n", what="reading the timeline").text
+            return read_host_facts(shell, FactQuery.for_host(host, user=cluster.etcd.user, stat=(), contents=()))
 
-    contents, _ = run_on_hosts(lock.hosts if lock else (), read)
-    timelines = [
-        timeline
-        for text in contents.values()
-        if (timeline := parse_timeline(text)) and timeline.cluster == cluster.name
-    ]
-    return max(timelines, key=lambda timeline: timeline.number, default=None)
+    facts, _ = run_on_hosts(lock.hosts if lock else (), read)
+    return find_majority_timeline(cluster, confirm_records(facts, cluster.quorum))
 
 
 def member_fact_query(cluster: Cluster, host: Host) -> FactQuery:

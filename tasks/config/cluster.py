@@ -84,6 +84,11 @@ class HostPaths:
         return f"{self.record_dir}/timeline.env"
 
     @property
+    def timelines_dir(self) -> str:
+        """The directory with root's copies of the records in data directories; see :mod:`tasks.timelines.record`."""
+        return f"{self.record_dir}/timelines"
+
+    @property
     def checksums_file(self) -> str:
         """The file with the checksums of the installed etcd programs."""
         return f"{self.record_dir}/programs"

@@ -85,8 +85,8 @@ class WriteConfig:
 
 def mkdir_script(path: str, mode: int, owner: str, group: str) -> str:
     """A script that creates a directory, or changes its mode and owner."""
-    words = ["install", "-d", "-m", f"{mode:04o}", *(["-o", owner, "-g", group] if owner else []), path]
-    return shlex.join(words) + "\n"
+    chown = f"chown -- {shlex.quote(f'{owner}:{group}')} . && " if owner else ""
+    return f"(create_and_enter_dir {shlex.quote(path)} && {chown}chmod {mode:04o} .)\n"
 
 
 @dataclass(frozen=True)
@@ -109,18 +109,12 @@ class StartMember(PlainAction):
         shell.run(services.restart() if self.restart else services.start_no_block())
 
 
+_CHOWN_DATA_SCRIPT = load_script(__file__, "chown_data.sh")
+
+
 def chown_script(data_dir: str, owner: str) -> str:
     """A script that changes the owner of a data directory; the directory itself is last, when all is done."""
-    owner = shlex.quote(owner)
-    return f"""(
-  cd -- {shlex.quote(data_dir)} || exit 1
-  for entry in * .[!.]*; do
-    if [ "$entry" = lost+found ] || [ ! -e "$entry" ]; then continue; fi
-    chown -R -h -- {owner} "$entry" || exit 1
-  done
-  chmod 0700 . && chown -- {owner} .
-) || exit 1
-"""
+    return f"(\n{shell_assignments(base=data_dir, owner=owner)}{_CHOWN_DATA_SCRIPT}) || exit 1\n"
 
 
 #: Seconds that a starting member with data waits for each peer that listens but does not serve yet, when it requests

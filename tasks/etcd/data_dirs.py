@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from tasks.config.cluster import Host
-from tasks.etcd.actions import mkdir_script
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.services import SERVICE_STOP_SECONDS, SYSTEMD_UNIT, get_service_manager
 from tasks.plans.model import PlainAction, RunContext, Step, fingerprint
@@ -26,6 +25,7 @@ from tasks.timelines.record import (
     TIMELINE_RECORD_FILE,
     StateFile,
     Timeline,
+    record_copy_name,
     timeline_data_dir,
 )
 
@@ -39,6 +39,14 @@ case ${now%% *} in "$before" | "$after") ;; *)
   exit 1 ;;
 esac
 """
+
+_COPY_RECORDS_SCRIPT = load_script(__file__, "copy_records.sh")
+
+
+def record_copy_file(host: Host, timeline: Timeline) -> FileWrite:
+    """Root's copy of a record. It is written before the record; without that, it means nothing."""
+    content = timeline.to_bytes()
+    return FileWrite(f"{host.paths.timelines_dir}/{record_copy_name(content)}", content, 0o644)
 
 
 @dataclass(frozen=True)
@@ -63,6 +71,8 @@ class WriteStateFile:
         after = hashlib.sha256(content.rstrip(b"\n")).hexdigest()
         check = shell_assignments(before=before, after=after, state=path) + _CHECK_STATE_UNCHANGED_SCRIPT
         owner = "" if host.service == "supervisor" else "root"
+        if not self.before:
+            check += shell_assignments(base=host.paths.data_dir, copies=host.paths.timelines_dir) + _COPY_RECORDS_SCRIPT
         shell.write_files([FileWrite(path, content, 0o644, owner, owner)], before=check)
 
 
@@ -79,15 +89,10 @@ class StopAndHoldMember(WriteStateFile):
 
 @dataclass(frozen=True)
 class RecordTimeline(PlainAction):
-    """Record the timeline of existing data, when a cluster is adopted.
-
-    Args:
-        owner: Of the data.
-    """
+    """Record the timeline of existing data, when a cluster is adopted."""
 
     path: str
     timeline: Timeline
-    owner: str
 
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`."""
@@ -95,27 +100,25 @@ class RecordTimeline(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the file into the data directory."""
-        before = (
-            shell_assignments(path=self.path, owner=self.owner) + _LINK_EXISTING_DATA_SCRIPT if host.existing else ""
-        )
-        # With an empty group, chown(1) uses the owner's own.
-        files = [FileWrite(f"{self.path}/{TIMELINE_RECORD_FILE}", self.timeline.to_bytes(), 0o600, self.owner, "")]
-        shell.write_files(files, before=before)
+        shell.write_files([record_copy_file(host, self.timeline)])
+        link = shell_assignments(path=self.path) + _LINK_EXISTING_DATA_SCRIPT if host.existing else ""
+        record = FileWrite(f"{self.path}/{TIMELINE_RECORD_FILE}", self.timeline.to_bytes(), 0o600)
+        shell.as_owner_of(host.paths.data_dir).write_files([record], before=link)
 
 
 # The data of another tool's member gets a name here, and moves there when its member starts on other data.
 _LINK_EXISTING_DATA_SCRIPT = """
 mkdir -p -m 0700 -- "$path"
-chown -- "$owner" "$path"
-[ -e "$path/member" ] || ln -s ../member "$path/member"
+[ -e "$path/member" ] || ln -sT ../member "$path/member"
 """
 
 
 # Interrupted runs leave directories in which etcd has never started.
-_REMOVE_UNUSED_DIRS_SCRIPT = f"""
+_CREATE_DATA_DIR_SCRIPT = f"""
 for old in "$base"/{"[0-9]" * 14}*; do
   [ ! -d "$old" ] || [ -e "$old/member" ] || rm -rf -- "$old"
 done
+mkdir -p -m 0700 -- "$path"
 """
 
 
@@ -137,16 +140,15 @@ class CreateEmptyDataDir(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Create the directory."""
-        user = context.cluster.data_owner(host)
+        create_base = base_data_dir_script(host, context.cluster.data_owner(host))
+        shell.write_files([record_copy_file(host, self.timeline)], before=create_base)
         record = f"{self.path}/{TIMELINE_RECORD_FILE if self.joins else PREPARED_RECORD_FILE}"
-        files = [FileWrite(f"{self.path}/{START_EMPTY_MARKER}", b"", 0o600, user, user)]
-        files.append(FileWrite(record, self.timeline.to_bytes(), 0o600, user, user))
-        shell.write_files(
-            files,
-            before=base_data_dir_script(host, user)
-            + _REMOVE_UNUSED_DIRS_SCRIPT
-            + mkdir_script(self.path, 0o700, user, user),
-        )
+        files = [
+            FileWrite(f"{self.path}/{START_EMPTY_MARKER}", b"", 0o600),
+            FileWrite(record, self.timeline.to_bytes(), 0o600),
+        ]
+        create = shell_assignments(base=host.paths.data_dir, path=self.path) + _CREATE_DATA_DIR_SCRIPT
+        shell.as_owner_of(host.paths.data_dir).write_files(files, before=create)
 
 
 @dataclass(frozen=True)
@@ -168,13 +170,16 @@ class SwitchToEmptyDataDir(WriteStateFile):
 
 def mark_data_dir_replaced_script(directory: str) -> str:
     """Return a shell command that marks a data directory, if it exists, as that of a replaced member."""
-    marker = f"{directory}/{REPLACED_MARKER}"
-    return f"[ ! -d {shlex.quote(directory)} ] || : >{shlex.quote(marker)}"
+    path, marker = shlex.quote(directory), shlex.quote(f"{directory}/{REPLACED_MARKER}")
+    create = f"remove_tree {marker}; in_dir {path} dd if=/dev/null of={REPLACED_MARKER} conv=excl status=none"
+    return f"[ ! -d {path} ] || [ -e {marker} ] || {{ {create}; }}"
 
 
 _CREATE_BASE_DIR_SCRIPT = """
-[ -d "$base" ] || { (umask 022; mkdir -p -- "${base%/*}"); mkdir -m 0700 -- "$base"; }
-if [ -n "$user" ]; then chown -- "$user:$user" "$base"; chmod 0700 -- "$base"; fi
+[ -d "$base" ] || (create_and_enter_dir "$base" && chmod 0700 .)
+if [ -n "$user" ] && [ "$(stat -L -c %U:%a -- "$base")" != "$user:700" ]; then
+  (enter_dir "$base" && chown -- "$user:" . && chmod 0700 .)
+fi
 """
 
 
@@ -219,11 +224,12 @@ def data_dirs_to_replace(facts: HostFacts) -> tuple[str, ...]:
     return tuple(directory.path for directory in facts.data_dir.all if not directory.replaced)
 
 
-# An etcd that runs outside its unit would continue with the old data.
+# An etcd that runs outside its unit would continue with the old data. One of another user has no access to that.
 _CHECK_NO_ETCD_RUNS_SCRIPT = """
 for process in /proc/[0-9]*/exe; do
   case $(readlink "$process" 2>/dev/null || :) in
     "$etcd" | "$etcd (deleted)")
+      case $(stat -c %u -- "${process%/exe}" 2>/dev/null) in 0 | "$(stat -L -c %u -- "$base")") ;; *) continue ;; esac
       echo "etcd is running outside its unit (${process%/exe}): stop whatever runs it, then run again" >&2
       exit 1 ;;
   esac
@@ -253,10 +259,16 @@ killable() {  # what `etcd --version` prints
 }
 """
 
+# The process chooses what /proc/PID/exe is: that path is run only if it is root's, and still the running program.
+_RUNNING_VERSION_SCRIPT = """
+program=$(readlink "/proc/$pid/exe")
+[ "${program##*/}" = etcd ] && [ "$program" -ef "/proc/$pid/exe" ] && run_trusted "$program" --version
+"""
+
 _START_KILL_TIMER_SCRIPT = """
 set -- $(status)
 pid=$2 killer=
-if killable "$("/proc/$pid/exe" --version 2>/dev/null)"; then
+if killable "$(running_version 2>/dev/null)"; then
   (sleep "$seconds"; kill -KILL "$pid") >/dev/null 2>&1 &
   killer=$!
 fi
@@ -279,8 +291,10 @@ def stop_held_member_script(host: Host, kill_after: float | None = None) -> str:
         reset_failed = f"systemctl reset-failed {host.unit} 2>/dev/null || :\n" if host.service == "systemd" else ""
         status = shell_function("status", services.status())
         seconds = shell_assignments(seconds=str(kill_after))
+        version = "etcd_find; etcd_version" if host.service == "static-pod" else _RUNNING_VERSION_SCRIPT
         return (
             status
+            + shell_function("running_version", version)
             + seconds
             + SAFE_TO_KILL_SCRIPT
             + _START_KILL_TIMER_SCRIPT
@@ -296,7 +310,11 @@ def stop_held_member_script(host: Host, kill_after: float | None = None) -> str:
 if [ "$(systemctl show -p LoadState --value {SYSTEMD_UNIT})" = loaded ]; then
 {services.stop()}fi
 """
-    return stop + shell_assignments(etcd=f"{host.paths.install_dir}/etcd") + _CHECK_NO_ETCD_RUNS_SCRIPT
+    return (
+        stop
+        + shell_assignments(etcd=f"{host.paths.install_dir}/etcd", base=host.paths.data_dir)
+        + _CHECK_NO_ETCD_RUNS_SCRIPT
+    )
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,8 @@ stop "$our_unit"
 stop "$etcd_runs"
 # shellcheck source=/dev/null
 . "$etcd_state"
-etcd_move
-etcd_link
+etcd_in_data_dir move_data
+etcd_in_data_dir link_data
 rm -rf -- "$@"
 case $etcd_runs in
   "$our_unit") ;;

@@ -9,7 +9,7 @@ from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
-from tasks.timelines.host_timelines import get_data_dir_timeline, get_state_file, get_timeline_in_use
+from tasks.timelines.host_timelines import claimed_timelines, get_data_dir_timeline, get_state_file, get_timeline_in_use
 from tasks.timelines.record import Timeline
 
 #: Manifest of the pod in which kubeadm runs etcd.
@@ -49,6 +49,8 @@ def member_identity_error(cluster: Cluster, host: Host, facts: HostFacts) -> Etc
     changed identity would lose it or damage the cluster. A changed address is updated in the member list instead.
     """
     data_dir, timeline = facts.data_dir, latest_host_timeline(facts)
+    if timeline is None:  # the disk of another host has no record that root knows here
+        timeline = max(claimed_timelines(facts), key=lambda timeline: timeline.number, default=None)
     env = (facts.service.environ or {}) if host.existing else parse_env_file(facts.file(host.paths.env_file).text)
     member = ""
     if timeline:

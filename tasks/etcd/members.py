@@ -312,7 +312,12 @@ def get_hash_via_etcdctl(shell: Shell, revision: int, seconds: float) -> HashKV 
 
 
 def etcdctl_command(host: Host, *, timeout: float = 5.0) -> str:
-    """The shell command that calls etcdctl for this member's own endpoint, with its client certificate."""
+    """The shell command that calls etcdctl for this member's own endpoint, unless another user could replace it."""
+    return f"run_trusted {etcdctl_command_line(host, timeout=timeout)}"  # see privileges.sh
+
+
+def etcdctl_command_line(host: Host, *, timeout: float = 5.0) -> str:
+    """Program and options of etcdctl for this member's own endpoint, with its client certificate."""
     pki = host.paths.pki_dir
     tls_flags = (
         f"--cacert={pki}/ca.crt",

@@ -92,6 +92,7 @@ rm -rf -- "$kept"
 (umask 022; mkdir -p -- "${kept%/*/*}")
 mkdir -p -- "$kept"
 for path; do
+  require_root_path "${path%/*}"
   [ -e "$path" ] || [ -L "$path" ] || continue
   mkdir -p -- "$kept${path%/*}"
   cp -aT -- "$path" "$kept$path"

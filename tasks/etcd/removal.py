@@ -6,6 +6,7 @@ names. Data directories are kept by default; each has a record of its cluster an
 
 from __future__ import annotations
 
+import posixpath
 import shlex
 from dataclasses import dataclass
 
@@ -20,6 +21,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.services import get_service_manager
 from tasks.output.units import plural
 from tasks.plans.model import PlainAction, RunContext, Step
+from tasks.ssh.scripts import require_root_paths_script
 from tasks.ssh.shell import Shell
 
 
@@ -50,11 +52,13 @@ class RemoveMemberFiles(PlainAction):
             data_dir = shlex.quote(self.data_dir)
             # The member is stopped (StopMember). A mount point can't be removed, so the directory itself may remain.
             lines.append(f"""if [ -d {data_dir} ]; then
-  find -H {data_dir} -mindepth 1 -maxdepth 1 -exec rm -rf -- {{}} +
-  rmdir {data_dir} 2>/dev/null || :
+  in_dir {data_dir} find . -mindepth 1 -maxdepth 1 -exec rm -rf -- {{}} +
+  [ -L {data_dir} ] || remove_tree {data_dir} 2>/dev/null || :
 fi""")
         if self.files:
+            lines.append(require_root_paths_script(posixpath.dirname(path) for path in self.files))
             lines.append(f"rm -f -- {shlex.join(self.files)}")
+        lines.append(f"remove_tree {shlex.quote(host.paths.timelines_dir)}")
         lines += [f"rmdir -- {shlex.quote(path)} 2>/dev/null || :" for path in self.dirs]
         if host.service == "systemd":
             lines.append("systemctl daemon-reload")

@@ -16,9 +16,12 @@ for path; do
     [ -n "$used" ] || continue
     case $path in "$used" | "$used/member") echo "$path is in use" >&2; exit 1 ;; esac
   done
-  rm -rf -- "$path/member/wal" "$path/wal"
-  rm -rf -- "$path"
+  remove_tree "$path/member/wal"
+  remove_tree "$path/wal"
+  remove_tree "$path"
   case $path in
-    */member) rm -f -- "${path%/member}/$timeline_record" "${path%/member}/$replaced_marker" ;;
+    */member)
+      remove_tree "${path%/member}/$timeline_record"
+      remove_tree "${path%/member}/$replaced_marker" ;;
   esac
 done

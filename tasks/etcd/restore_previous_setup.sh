@@ -4,16 +4,17 @@
 : "${kept?}" "${head?}" "${unit?}" "${our_unit?}" "${alias_file?}" "${etcd_state?}"
 
 ! grep -qsF -- "$head" "$unit" || stop "$our_unit"
-for path; do [ -e "$kept$path" ] || [ -L "$kept$path" ] || rm -f -- "$path"; done
+# shellcheck source=/dev/null
+if [ -e "$etcd_state" ] && . "$etcd_state" && [ -d "$ETCD_DATA_DIR" ]; then etcd_in_data_dir link_data; fi
+for path; do [ -e "$kept$path" ] || [ -L "$kept$path" ] || remove_tree "$path"; done
 rm -f -- "$unit.d/$alias_file"
 rmdir -- "$unit.d" 2>/dev/null || :
 (cd -- "$kept" && find . ! -type d) | while IFS= read -r path; do
   path=${path#.}
+  require_root_path "${path%/*}"
   (umask 022; mkdir -p -- "${path%/*}")
   cp -aT --remove-destination -- "$kept$path" "$path.etcd-flows"
   mv -fT -- "$path.etcd-flows" "$path"
 done
 sync
 systemctl daemon-reload
-# shellcheck source=/dev/null
-if [ -e "$etcd_state" ] && . "$etcd_state" && [ -d "$ETCD_DATA_DIR" ]; then etcd_link; fi

@@ -45,7 +45,8 @@ def start_guard_script(host: Host) -> str:
     remaining data would then look damaged (seen on etcd 3.6). Without a write-ahead log etcd starts from scratch,
     whatever else exists (its ``wal.Exist``). A member that joins, or that is part of a new cluster, may do that once.
 
-    The commands use the variables of the state file, and log in the same format as etcd.
+    The commands run as etcd's user, since it can write where they work. They use the variables of the state file, and
+    log in the same format as etcd.
     """
     missing = (
         "the data of timeline $TIMELINE is missing. If its disk is not mounted, mount it. Otherwise, "
@@ -54,10 +55,13 @@ def start_guard_script(host: Host) -> str:
     lines = (
         """say() { printf '{"level":"fatal","msg":"refused to start: %s"}\\n' "$1" >&2; exit 1; }""",
         '[ "$HELD" != yes ] || say "this member is held for a restore; check-cluster shows how to continue"',
+        'for dir in "${ETCD_DATA_DIR%/*}" "$ETCD_DATA_DIR" "$ETCD_DATA_DIR/member" "$ETCD_DATA_DIR/member/wal"',
+        'do [ ! -e "$dir" ] || [ -x "$dir" ] || say "$dir: permission denied"',
+        "done",
         f'cd "$ETCD_DATA_DIR" 2>/dev/null && {{ ls member/wal/*.wal || [ -e {START_EMPTY_MARKER} ]; }} '
         ">/dev/null 2>&1 || "
         f'say "{missing}"',
-        f"[ ! -e {PREPARED_RECORD_FILE} ] || {{ mv -f {PREPARED_RECORD_FILE} {TIMELINE_RECORD_FILE} && sync .; }}",
+        f"[ ! -e {PREPARED_RECORD_FILE} ] || {{ mv -fT {PREPARED_RECORD_FILE} {TIMELINE_RECORD_FILE} && sync .; }}",
     )
     return "; ".join(lines)
 
@@ -82,6 +86,7 @@ def render_etcd_unit(cluster: Cluster, host: Host) -> str:
     private_tmp = not any(_is_below(path, "/tmp", "/var/tmp") for path in used_paths)  # noqa: S108
     hidden_home = not any(_is_below(path, "/home", "/root", "/run/user") for path in used_paths)
     data = _quote_unit_word(paths.data_dir)
+    writable = _quote_unit_word(f"-{paths.data_dir}")  # if it is missing, the check before the start says so
     return f"""# {MANAGED_FILE_HEADER}
 [Unit]
 Description=etcd member {host.name.replace("%", "%%")} of cluster {cluster.name.replace("%", "%%")}
@@ -98,9 +103,9 @@ User={cluster.etcd.user}
 Group={cluster.etcd.user}
 EnvironmentFile={paths.env_file.replace("%", "%%")}
 EnvironmentFile={paths.state_file.replace("%", "%%")}
-ExecStartPre=+{_exec_line(start_guard_script(host))}
+ExecStartPre={_exec_line(start_guard_script(host))}
 ExecStart={_quote_unit_word(paths.install_dir + "/etcd")}
-ExecStartPost=+{_exec_line(f'rm -f "$ETCD_DATA_DIR/{START_EMPTY_MARKER}"')}
+ExecStartPost={_exec_line(f'rm -f "$ETCD_DATA_DIR/{START_EMPTY_MARKER}"')}
 TimeoutStartSec=infinity
 Restart=on-failure
 RestartSec=5s
@@ -113,7 +118,7 @@ MemoryLow={cluster.etcd.memory_low}
 OOMScoreAdjust=-900
 
 UMask=0077
-{systemd_hardening_settings(data, home=hidden_home, private_tmp=private_tmp)}
+{systemd_hardening_settings(writable, home=hidden_home, private_tmp=private_tmp)}
 [Install]
 WantedBy=multi-user.target
 """

@@ -6,12 +6,12 @@
 
 umask 022
 [ ! -L "$dir" ] || dir=$(readlink -f -- "$dir")
-mkdir -p -- "$dir" "$records" || exit 41
+require_root_path "$dir" && require_root_path "$records" && mkdir -p -- "$dir" "$records" || exit 41
 cd -- "$dir" || exit 41
 # The programs of another tool are kept like a version that we have installed.
 keep() {
   if [ -L etcd ] || [ ! -x etcd ]; then return 0; fi
-  old=$(./etcd --version | sed -n 's/^etcd Version: //p')
+  old=$(as_user "$(path_owner etcd)" "$dir/etcd" --version | sed -n 's/^etcd Version: //p')
   if [ -z "$old" ] || [ -e "etcd-v$old/release.json" ]; then return 0; fi
   mkdir -p -- "etcd-v$old"
   for name in etcd etcdctl etcdutl; do [ ! -x "$name" ] || ln -f -- "$name" "etcd-v$old/$name" || exit 45; done

@@ -119,6 +119,8 @@ class DataDir:
     start_empty: bool = False  # whether etcd may start there without data
     replaced: bool = False  # whether its member was rebuilt, so that its data is no longer current
     record: str = ""  # content of its timeline.json or prepared.json; see tasks.timelines.record
+    # Instead of ``record``, if root has no copy of it: etcd's user may have written it, or the disk is from elsewhere.
+    unconfirmed_record: str = ""
 
 
 @dataclass(frozen=True)

@@ -26,12 +26,14 @@ from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, superviso
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
+from tasks.timelines.record import record_copy_name
 
 _FUNCTIONS = load_script(__file__, "observe.sh")
 #: Programs that etcd-flows calls on a host.
 _REQUIRED_PROGRAMS = (
-    "base64 cat chmod chown date dd df dirname env flock gzip head id install ln mkdir mktemp mv nproc readlink rm "
-    "rmdir sha256sum sleep sort stat sync tail tar timeout touch tr uname wc"
+    "base64 cat chmod chown date dd df dirname env find flock gzip head id install ln mkdir mktemp mv nproc "
+    "readlink rm "
+    "rmdir setpriv sha256sum sleep sort stat sync tail tar timeout touch tr uname wc"
 )
 
 
@@ -49,6 +51,7 @@ class FactQuery:
     # For ``service: supervisor``: its configuration file, then the command line of ``supervisorctl``.
     supervisor: tuple[str, ...] = ("", "supervisorctl")
     state: str = ""  # the state file
+    record_copies: str = ""  # the directory with root's copies of records
     programs: str = ""  # file with the checksums of installed programs
     unit: str = SYSTEMD_UNIT
     existing: bool = False  # whether another tool has set up etcd: its settings say where certificates are
@@ -74,6 +77,7 @@ class FactQuery:
             host.service,
             (supervisor_config_path(host), *supervisorctl_command(host)),
             host.paths.state_file,
+            host.paths.timelines_dir,
             host.paths.checksums_file,
             host.unit,
             bool(host.existing),
@@ -108,6 +112,7 @@ def build_facts_script(query: FactQuery) -> str:
             path_word = f'"$(etcd_file {setting} {path_word})"'
         calls.append(f"report_file {number} {'content' if path in query.contents else 'stat'} {path_word}")
     calls.append(f"report_data_dir {shlex.join([query.data_dir, query.state])}")
+    calls.append(f"report_record_copies {shlex.quote(query.record_copies)}")
     calls.append(f"report_data_users {shlex.quote(query.data_dir)}")
     if query.existing:
         calls.append('blob etcd "$(etcd_version)"')
@@ -319,7 +324,11 @@ def _parse_data_dir(lines: FactLines, row: list[str]) -> DataDir:
     flag_values = {
         name: name.replace("_", "-") in flags for name in ("log", "database", "prepared", "start_empty", "replaced")
     }
-    return build_validated(DataDir, path=lines.decode_text(row[1]), **flag_values, record=lines.decode_text(row[2]))
+    # Without a state file, the system may have been reinstalled: then the data disk has all that is left.
+    has_copy = [record_copy_name(lines.decode_bytes(row[2]))] in lines.rows("record_copy", 1)
+    record_field = "record" if has_copy or lines.first("state") is None else "unconfirmed_record"
+    record = {record_field: lines.decode_text(row[2])}
+    return build_validated(DataDir, path=lines.decode_text(row[1]), **flag_values, **record)
 
 
 def _parse_data_dir_process(lines: FactLines, row: list[str]) -> DataDirProcess:

@@ -8,6 +8,7 @@
 : "${lock?}" "${run?}" "${owner?}" "${lease?}" "${again?}"
 
 read -r _
+require_root_path "${lock%/*}"
 # After a network outage, the process of this run's previous connection has noticed nothing, and still holds the lock.
 if [ "$again" ] && { read -r holder && read -r pid; } 2>/dev/null <"$lock" && [ "$holder" = "$owner" ]; then
   # The ID may have been reused. Any descriptor: a shell moves 9 while a command runs without it.

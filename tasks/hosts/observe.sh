@@ -112,7 +112,7 @@ report_data_dir() {
     if [ ! -e "$record" ] && [ -e "$dir/prepared.json" ]; then record=$dir/prepared.json flags="$flags prepared"; fi
     for mark in start-empty replaced; do [ ! -e "$dir/$mark" ] || flags="$flags $mark"; done
     printf 'data\t%s\t%s\t%s\n' "$flags" "$(printf %s "$dir" | base64 -w0)" \
-      "$(head -c 65536 -- "$record" 2>/dev/null | base64 -w0)"
+      "$(read_file "$record" count=65536 2>/dev/null | base64 -w0)"
   done
   blob data_path "$current"
   [ ! -d "$base" ] || plain data_base_owner "$(stat -L -c %U -- "$base")"
@@ -143,6 +143,10 @@ report_data_dir() {
   done
   if [ "$kind" = empty ] && [ "$count" -gt 0 ] && [ "$1" = "$base" ]; then kind=foreign; fi
   plain data_dir "$kind"
+}
+
+report_record_copies() {
+  for copy in "$1"/*.json; do [ ! -f "$copy" ] || plain record_copy "${copy##*/}"; done
 }
 
 # Processes that have an etcd database open in a directory or one level below it, whoever started them. etcd locks that
@@ -300,7 +304,7 @@ report_etcd() {
   if [ "$(id -u)" = 0 ] && id -u -- "$2" >/dev/null 2>&1 && command -v runuser >/dev/null 2>&1; then
     output=$(runuser -u "$2" -- test -x "$1" 2>&1) || [ -n "$output" ] || plain etcd_closed yes
   fi
-  version=$(timeout 10 "$1" --version 2>/dev/null </dev/null | head -n 1) && blob etcd "$version"
+  version=$(as_user "$(path_owner "$1")" timeout 10 "$1" --version 2>/dev/null </dev/null | head -n 1) && blob etcd "$version"
   return 0
 }
 

@@ -132,7 +132,7 @@ def plan_first_timeline(state: ClusterState, timeline: Timeline, excluded_host: 
         path = facts.data_dir.path
         if host.existing and path == host.paths.data_dir:
             path = timeline_data_dir(host, timeline.number)
-        record = RecordTimeline(path, timeline.for_member(host.name), facts.data_dir.owner)
+        record = RecordTimeline(path, timeline.for_member(host.name))
         records.append(Step(host.name, "timeline", "record the cluster's first timeline", record, "it has none"))
         state_files[host.name] = build_state_file(host, facts, timeline, path)
         write = WriteStateFile(state_files[host.name], facts.state)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from tasks.config.cluster import Host
 from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.errors import CommandFailed, HostError, Refused, ReleaseError
+from tasks.etcd.actions import mkdir_script
 from tasks.monitoring.facts import UNIT_MARKER_SHELL_FUNCTION
 from tasks.monitoring.programs import (
     ALERTMANAGER,
@@ -152,7 +153,8 @@ class ConfigureMonitoringProgram:
             for staged_path, file in staged_files
         ]
         setup_script = (
-            f"rm -rf -- {staging_dir}\numask 077\nmkdir -p -- {staging_dir}/clusters\n"
+            f"require_root_path {program.config_dir}\nrm -rf -- {staging_dir}\numask 077\nmkdir -p -- "
+            f"{staging_dir}/clusters\n"
             f"if [ -d {program.config_dir} ]; then cp -a -- {program.config_dir}/. {staging_dir}/; fi\n"
         )
         obsolete_paths = [_staged_path(staging_dir, program, path) for path in self.remove]
@@ -163,7 +165,7 @@ class ConfigureMonitoringProgram:
         commands = [
             *_check_commands(program, staging_dir, self),
             "umask 022",
-            *(f"install -d -m 0755 -o {owner} -g {owner} -- {shlex.quote(path)}" for path, owner in self.dirs),
+            *(mkdir_script(path, 0o755, owner, owner) for path, owner in self.dirs),
             f"install -d -m 0755 -- {shlex.join([*config_dirs, MONITORING_STATE_DIR])}",
             f": >{pending_reload_path(program)}",
             f"sync -- {pending_reload_path(program)}",
@@ -209,8 +211,8 @@ def _check_commands(program: MonitoringProgram, staging_dir: str, action: Config
     """Commands that check the files with the program's own tool, if it has one; rejected files are deleted."""
     main_config = _staged_path(staging_dir, program, action.main)
     commands = {
-        PROMETHEUS: f"{action.tool} check config {main_config}",
-        ALERTMANAGER: f"{action.tool} check-config {main_config}",
+        PROMETHEUS: f"run_trusted {action.tool} check config {main_config}",
+        ALERTMANAGER: f"run_trusted {action.tool} check-config {main_config}",
     }
     if program not in commands:
         return []

@@ -439,6 +439,7 @@ def edit_remote_file(shell: Shell, path: str, edit: Callable[[str], str]) -> Non
     """
     quoted_path, directory = shlex.quote(path), shlex.quote(posixpath.dirname(path))
     read_command = f"if [ -e {quoted_path} ]; then cat {quoted_path}; fi"
+    shell = shell.as_owner_of(posixpath.dirname(path))  # often the user of node_exporter
     for _ in range(_MAX_EDIT_ATTEMPTS):
         old_content = shell.run(f"ls -d {directory} >/dev/null\n{read_command}", what="reading metrics").stdout
         write = FileWrite(path, edit(old_content.decode(errors="replace")).encode(), 0o644)

@@ -6,7 +6,7 @@
 
 exec 2>&1
 umask 022
-mkdir -p -- "$top" || exit 41
+require_root_path "$top" && mkdir -p -- "$top" || exit 41
 rm -rf -- "$top"/.etcd-flows-??????????
 stage=$(mktemp -d -- "$top/.etcd-flows-XXXXXXXXXX") || exit 41
 # shellcheck disable=SC2154 # the trap itself sets c

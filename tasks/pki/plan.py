@@ -398,6 +398,7 @@ def finish_pki_write_script(action: WriteCertificates) -> str:
         path = shlex.quote(permissions.path)
         # etcd reads its key at each handshake: in this order, the right group always can, and no other group ever can.
         user, _, group = (permissions.owner or "").partition(":")
+        lines.append(f"require_root_path {shlex.quote(action.pki_dir)}; [ ! -L {path} ] || require_root_path {path}")
         if group:
             lines.append(f"chown -- :{shlex.quote(group)} {path}")
         lines.append(f"chmod {permissions.mode:04o} -- {path}")

@@ -13,7 +13,7 @@ from pydantic import FiniteFloat
 from tasks.config.cluster import Cluster, Host, is_ip_address
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactLines
-from tasks.ssh.scripts import load_script
+from tasks.ssh.scripts import as_owner_script, load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import ForeignText, build_validated, translate_parse_errors
 
@@ -92,10 +92,10 @@ def listening_sockets_script(ports: Iterable[int]) -> str:
 
 
 def _fsync_probe_call(host: Host) -> str:
-    return (
-        f"look_fsync {shlex.quote(host.paths.data_dir)} {FSYNC_PROBE_SECONDS * 100:.0f} "
-        f"{FSYNC_PROBE_MAX_SECONDS * 100:.0f}"
-    )
+    """Return the command that measures syncs; it writes a file, so it runs as the data's owner."""
+    limits = f"{FSYNC_PROBE_SECONDS * 100:.0f} {FSYNC_PROBE_MAX_SECONDS * 100:.0f}"
+    call = f"look_fsync {shlex.quote(host.paths.data_dir)} {limits}"
+    return as_owner_script(host.paths.data_dir, f"{_FUNCTIONS}\n{call}").rstrip()
 
 
 def _format_hex_port(port: int) -> str:

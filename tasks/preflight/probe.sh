@@ -68,7 +68,7 @@ look_paths() {
     near=${near:-/}
     [ ! -d "$near" ] || kind=dir
     # access(2) and the mount options don't show that a disk became read-only after an error (seen with ext4, Linux 6.18).
-    if [ -w "$near" ] && { [ "$me" != 0 ] || touch -c -r "$near" -- "$near" 2>/dev/null; }; then write=yes; fi
+    if [ -w "$near" ] && { [ "$me" != 0 ] || in_dir "$near" touch -c -r . . 2>/dev/null; }; then write=yes; fi
     printf 'path\t%s\t%s\t%s\n' "$number" "$kind" "$write"
     set -- "$@" "$near"
     number=$((number + 1))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tasks.config.cluster import Host
-from tasks.etcd.data_dirs import base_data_dir_script
+from tasks.etcd.data_dirs import base_data_dir_script, record_copy_file
 from tasks.plans.model import RunContext, fingerprint
 from tasks.restore.model import RestoredData
 from tasks.ssh.scripts import load_script, shell_assignments
@@ -36,13 +36,11 @@ class PushSnapshot:
             HostError: The copy differs from the original, or there is not enough disk space.
         """
         file, user = pushed_snapshot_path(host, self.data), context.cluster.data_owner(host)
-        values = shell_assignments(needed=str(self.data.required_disk_bytes), file=file)
-        shell.run(
-            base_data_dir_script(host, user) + values + _CHECK_FREE_SPACE_SCRIPT,
-            what=f"preparing {host.paths.data_dir}",
-        )
-        pack = host.connection == "ssh"
-        push_file(shell, self.local, file, sha256=self.data.sha256, pack=pack)
+        what, owner_shell = f"preparing {host.paths.data_dir}", shell.as_owner_of(host.paths.data_dir)
+        shell.run(base_data_dir_script(host, user), what=what)
+        values = shell_assignments(base=host.paths.data_dir, needed=str(self.data.required_disk_bytes), file=file)
+        owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, what=what)
+        push_file(owner_shell, self.local, file, sha256=self.data.sha256, pack=host.connection == "ssh")
 
 
 def pushed_snapshot_path(host: Host, data: RestoredData) -> str:
@@ -74,12 +72,12 @@ class UnpackSnapshot:
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Create the new data directory."""
-        script = unpack_snapshot_script(host, self.data, context.cluster.data_owner(host))
-        timeout = 300.0 + self.data.bytes / MIN_UNPACK_BYTES_PER_SECOND
-        shell.run(
-            script,
-            stdin=[self.data.timeline.for_member(host.name).to_bytes()],
-            timeout=timeout,
+        record = record_copy_file(host, self.data.timeline.for_member(host.name))
+        shell.write_files([record])
+        shell.as_owner_of(host.paths.data_dir).run(
+            unpack_snapshot_script(host, self.data),
+            stdin=[record.content],
+            timeout=300.0 + self.data.bytes / MIN_UNPACK_BYTES_PER_SECOND,
             what="unpacking",
         )
 
@@ -87,7 +85,7 @@ class UnpackSnapshot:
 _UNPACK_SCRIPT = load_script(__file__, "unpack.sh")
 
 
-def unpack_snapshot_script(host: Host, data: RestoredData, user: str) -> str:
+def unpack_snapshot_script(host: Host, data: RestoredData) -> str:
     """A script that creates the new data directory, then removes the file; it reads the directory's record."""
     timeline = data.timeline
     options = [
@@ -105,6 +103,5 @@ def unpack_snapshot_script(host: Host, data: RestoredData, user: str) -> str:
         etcdutl=f"{host.paths.install_dir}/etcdutl",
         record=PREPARED_RECORD_FILE,
         size=str(len(timeline.for_member(host.name).to_bytes())),
-        user=user,
     )
     return f"{values}set -- {shlex.join(options)}\n{_UNPACK_SCRIPT}"

@@ -9,6 +9,7 @@ clients have already compacted it, a later revision is compared, without the num
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -41,7 +42,6 @@ from tasks.snapshots.verify.temporary_member import (
     serve_snapshot_temporarily,
 )
 from tasks.ssh.parallel import run_task_on_hosts
-from tasks.ssh.scripts import shell_assignments
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import translate_parse_errors
 from tasks.timelines.record import Timeline
@@ -89,8 +89,8 @@ class CompareRevision:
         Raises:
             Refused: The member has accepted writes until it was stopped.
         """
-        values = shell_assignments(etcdutl=f"{host.paths.install_dir}/etcdutl", database=self.database)
-        output = shell.run(f'{values}"$etcdutl" snapshot status "$database" -w json\n', timeout=600, check=False)
+        command = [f"{host.paths.install_dir}/etcdutl", "snapshot", "status", self.database, "-w", "json"]
+        output = shell.run(f"as_owner {shlex.join([host.paths.data_dir, *command])}\n", timeout=600, check=False)
         if not output.ok:
             message = f"the revision of {self.database} can't be read: {last_error_line(output.stderr)}"
             raise CommandFailed(message, host=host.name, remedy="run it again")

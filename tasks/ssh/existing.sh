@@ -2,10 +2,34 @@
 # Functions for hosts where another tool has set up etcd. Its unit or manifest is never changed, so etcd always uses
 # "$etcd_base/member". That becomes a link to the data of the current timeline, and is replaced only while etcd is
 # stopped. tasks/ssh/existing_etcd.py sets the variables.
-: "${etcd_base?}" "${etcd_state?}" "${etcd_bin?}" "${etcd_port?}" "${etcd_runs?}" "${etcd_aside?}"
+: "${etcd_base?}" "${etcd_state?}" "${etcd_bin?}" "${etcd_port?}" "${etcd_runs?}" "${etcd_aside?}" "${etcd_data_functions?}"
+
+etcd_is_pod() { [ "${etcd_runs%.service}" = "$etcd_runs" ]; }
+
+# Prints the user that the unit or the manifest runs etcd as; nothing if there is none of them.
+etcd_user() {
+  if etcd_is_pod; then
+    [ -e "$(etcd_manifest)" ] || return 0
+    etcd_name=$(sed -n 's/^ *runAsUser: *\([0-9]*\) *$/\1/p' "$(etcd_manifest)" | tail -n 1)
+  else
+    etcd_name=$(systemctl show -p LoadState -p User -- "$etcd_runs" 2>/dev/null) || return 0
+    case $etcd_name in *LoadState=loaded*) ;; *) return 0 ;; esac
+    etcd_name=$(printf '%s\n' "$etcd_name" | sed -n 's/^User=//p')
+  fi
+  case $etcd_name in '' | root) echo 0 ;; *) echo "$etcd_name" ;; esac
+}
+
+# Replaces the function of privileges.sh. If etcd runs as root, its files are root's, whoever owns their directory; that
+# user can already make etcd write anywhere.
+working_user() (
+  owner=$(path_owner "$1") user=
+  [ "$owner" = 0 ] || case $1/ in "$etcd_base"/*) user=$(etcd_user) ;; esac
+  case $user,$owner in 0,* | ?*,*:*) echo "$user" ;; *) echo "$owner" ;; esac
+)
 
 # Reads words, one a line: variables, `--flag=value` or `--flag value`. Prints all settings as ETCD_NAME=value. If there
-# is a configuration file, etcd uses nothing else; the argument is the root directory that its path is for.
+# is a configuration file, etcd uses nothing else; the argument is the root directory that its path is for. Without
+# one, the file is read as etcd's user, who may have replaced it with a link, and gets these settings.
 etcd_settings() {
   etcd_all=$(awk '
     /^ETCD_[A-Z0-9_]+=/ { print; next }
@@ -20,23 +44,46 @@ etcd_settings() {
     END { if (name) print name "=true" }')
   etcd_conf=$(printf '%s\n' "$etcd_all" | sed -n 's/^ETCD_CONFIG_FILE=//p' | tail -n 1)
   if [ -z "$etcd_conf" ]; then printf '%s\n' "$etcd_all"; return 0; fi
-  awk '
+  etcd_reader=0
+  [ $# -gt 0 ] || etcd_reader=$(etcd_user)
+  as_user "${etcd_reader:-0}" timeout 10 head -c 1048576 -- "${1-}$etcd_conf" | awk '
     { sub(/[ \t]+#.*/, "") }
     /^[a-z]/ { section = /^peer-transport-security:/ ? "PEER_" : "" }
     /^ *[a-z-]+: *[^ ]/ {
       at = index($0, ":"); name = substr($0, 1, at - 1); value = substr($0, at + 1)
       gsub(/ /, "", name); gsub(/-/, "_", name); gsub(/^ +["\047]?|["\047]? *$/, "", value)
       print "ETCD_" section toupper(name) "=" value
-    }' "${1-}$etcd_conf"
+    }'
 }
 
-# Finds the etcd that serves the host's client port, also in a container that shares the host's network: etcd_pid (0 if
-# none runs) and etcd_used, its settings.
+# Whether a process is the main process of a unit, or its child: a unit may run etcd from a shell.
+is_in_unit() {
+  etcd_main=$(systemctl show -p MainPID --value -- "$2" 2>/dev/null) && [ "${etcd_main:-0}" != 0 ] || return 1
+  [ "$1" = "$etcd_main" ] || grep -qx "PPid:.$etcd_main" "/proc/$1/status"
+}
+
+# Whether a process is in a static pod, which only root of the host can define. The kubelet gives these pods an id of 32
+# hex digits; those of the API server have dashes. It is in the control group, or, where the kubelet makes none, in
+# containerd's files.
+is_in_static_pod() {
+  etcd_group='(/kubelet(\.slice)?)?/(kubelet-)?kubepods(\.slice)?(/[a-z-]*(burstable|besteffort)(\.slice)?)?'
+  ! grep -qE "^[0-9]+:[^:]*:$etcd_group/[a-z-]*pod[0-9a-f]{32}(\.slice)?/" "/proc/$1/cgroup" || return 0
+  etcd_name=$(grep -slx "$1" /run/containerd/io.containerd.runtime.v2.task/k8s.io/*/init.pid) &&
+    grep -qE '"source":"/var/lib/kubelet/pods/[0-9a-f]{32}/' "${etcd_name%/*}/config.json"
+}
+
+# Whether root has started a process as the member. Name, arguments and environment prove nothing: anyone can choose them.
+etcd_is_member() {
+  if etcd_is_pod; then is_in_static_pod "$1"; else is_in_unit "$1" "$etcd_runs"; fi || is_in_unit "$1" etcd-flows-join
+}
+
+# Finds the member, which serves the host's client port: etcd_pid (0 if none runs) and etcd_used, its settings.
 etcd_find() {
   for etcd_comm in /proc/[0-9]*/comm; do
     read -r etcd_name <"$etcd_comm" && [ "$etcd_name" = etcd ] || continue
     etcd_pid=${etcd_comm%/comm} etcd_pid=${etcd_pid#/proc/}
     [ "/proc/$etcd_pid/ns/net" -ef /proc/self/ns/net ] || continue
+    etcd_is_member "$etcd_pid" || continue
     etcd_used=$(cat "/proc/$etcd_pid/environ" "/proc/$etcd_pid/cmdline" | tr '\000' '\n' \
       | etcd_settings "/proc/$etcd_pid/root")
     ! printf '%s\n' "$etcd_used" | grep -qE "_CLIENT_URLS=.*:$etcd_port(,|\$)" || return 0
@@ -46,15 +93,35 @@ etcd_find() {
 
 etcd_setting() { printf '%s\n' "$etcd_used" | sed -n "s/^$1=//p" | tail -n 1; }
 
-# Prints what `etcd --version` does; of a pod that does not run, the version of its image.
+# Prints the host's path of a program that is next to the running etcd; fails if there is none that only root can change.
+# A pod can change its own files, so its programs are taken from the layers of its image. The kernel lists these, and
+# only a process that has left the host's user namespace, to which there is no way back, can have mounted others.
+etcd_program() (
+  path=$(readlink "/proc/$etcd_pid/exe") || exit 1
+  path=${path%/*}/$1 layers=/
+  if etcd_is_pod && ! is_in_unit "$etcd_pid" etcd-flows-join; then
+    layers=$(sed -n 's/^[^ ]* [^ ]* [^ ]* [^ ]* \/ .* - overlay .*[ ,]lowerdir=\([^,]*\).*/\1/p' "/proc/$etcd_pid/mountinfo")
+    [ "/proc/$etcd_pid/ns/user" -ef /proc/self/ns/user ] || exit 1
+  fi
+  set -f
+  IFS=:
+  for layer in $layers; do
+    case $layer in /*) ;; *) continue ;; esac
+    if [ -f "${layer%/}$path" ] && require_root_path "${layer%/}$path"; then echo "${layer%/}$path"; exit 0; fi
+  done
+  exit 1
+)
+
+# Prints what `etcd --version` does. If its program can't be run, that of the unit is, or the image's version is printed.
 etcd_version() {
-  if [ "$etcd_pid" != 0 ]; then
-    "/proc/$etcd_pid/exe" --version
-  elif [ "${etcd_runs%.service}" = "$etcd_runs" ]; then
+  if etcd_name=$(etcd_program etcd); then
+    "$etcd_name" --version
+  elif etcd_is_pod; then
     sed -n 's/^ *image: .*:v*\([0-9]*\.[0-9]*\.[0-9]*\).*/etcd Version: \1/p' "$(etcd_manifest)"
   else
-    "$(systemctl show -p ExecStart --value "$etcd_runs" | sed 's/^{ path=\([^ ]*\) .*/\1/')" --version
-  fi 2>/dev/null | head -n 1
+    etcd_name=$(systemctl show -p ExecStart --value "$etcd_runs" | sed 's/^{ path=\([^ ]*\) .*/\1/')
+    as_user "$(etcd_user)" timeout 10 "$etcd_name" --version
+  fi 2>/dev/null </dev/null | head -n 1
 }
 
 # The manifest, also if it was put aside.
@@ -68,47 +135,74 @@ etcd_file() {
   if [ -n "$etcd_name" ]; then echo "/proc/$etcd_pid/root$etcd_name"; else echo "$2"; fi
 }
 
-# etcdctl with the certificate of the running member, which etcd itself also uses as a client. A program in a pod of etcd
-# is trusted: whoever can change it can also change all of Kubernetes' data.
+# etcdctl with the certificate of the running member, which etcd itself also uses as a client.
 member_etcdctl() {
   etcd_find
   if [ "$etcd_pid" = 0 ]; then echo "etcd is not running" >&2; return 1; fi
-  etcd_name=$(readlink "/proc/$etcd_pid/exe")
-  for etcd_ctl in "$etcd_bin/etcdctl" "/proc/$etcd_pid/root${etcd_name%/*}/etcdctl" etcdctl; do
-    ! command -v "$etcd_ctl" >/dev/null || break
-  done
-  "$etcd_ctl" --cacert="$(etcd_file ETCD_TRUSTED_CA_FILE)" --cert="$(etcd_file ETCD_CERT_FILE)" \
+  etcd_ctl=$etcd_bin/etcdctl
+  [ -x "$etcd_ctl" ] || etcd_ctl=$(etcd_program etcdctl) || etcd_ctl=$(command -v etcdctl) || {
+    echo "there is no etcdctl that only root can change: install one in $etcd_bin" >&2
+    return 127
+  }
+  run_trusted "$etcd_ctl" --cacert="$(etcd_file ETCD_TRUSTED_CA_FILE)" --cert="$(etcd_file ETCD_CERT_FILE)" \
     --key="$(etcd_file ETCD_KEY_FILE)" "$@"
 }
 
-# Prints the directory of the timeline whose data "$etcd_base/member" is.
-etcd_directory() {
-  for etcd_dir in "$etcd_base"/[0-9]*; do
-    if [ "$etcd_dir/member" -ef "$etcd_base/member" ]; then echo "$etcd_dir"; return 0; fi
-  done
-  etcd_dir=$etcd_base/member
-  [ ! -L "$etcd_dir" ] || etcd_dir=$(readlink -m -- "$etcd_dir")  # the data was deleted
-  echo "${etcd_dir%/member}"
+# Reads NAME=value lines in the syntax of systemd's environment files. Arguments: a unit's Environment, and its command
+# line. Prints the variables of etcd, then the words of that command, one a line. Only variables are expanded.
+etcd_unit_words() {
+  etcd_environment=$1 etcd_command=$2 awk '
+    # Removes quotes and backslashes; with `separate`, blanks end a word. Fills `words`, and sets `quote` if one is open.
+    function unquote(text, separate,    count, at, char) {
+      split("", words); count = 1; quote = ""
+      for (at = 1; at <= length(text); at++) {
+        char = substr(text, at, 1)
+        if (char == "\\" && quote != "\047") words[count] = words[count] substr(text, ++at, 1)
+        else if (char == quote) quote = ""
+        else if (!quote && char ~ /["\047]/ && (separate || words[count] == "")) quote = char
+        else if (!quote && separate && char ~ /[ \t]/) count += (words[count] != "")
+        else words[count] = words[count] char
+      }
+      return count
+    }
+    BEGIN {
+      count = unquote(ENVIRON["etcd_environment"], 1)
+      for (n = 1; n <= count; n++) if (at = index(words[n], "=")) values[substr(words[n], 1, at - 1)] = substr(words[n], at + 1)
+    }
+    /^[ \t]*[A-Za-z_][A-Za-z0-9_]*[ \t]*=/ {
+      at = index($0, "="); name = substr($0, 1, at - 1); value = substr($0, at + 1)
+      gsub(/[ \t]/, "", name); gsub(/^[ \t]+|[ \t\r]+$/, "", value)
+      while (1) {
+        continued = sub(/\\$/, "", value); unquote(value, 0)
+        if (!continued && !quote || (getline line) <= 0) break
+        value = value (continued ? "" : " ") line
+      }
+      values[name] = words[1]
+    }
+    END {
+      for (name in values) if (name ~ /^ETCD_/) print name "=" values[name]
+      rest = ENVIRON["etcd_command"]; command = ""
+      while (match(rest, /\$[{]?[A-Za-z_][A-Za-z0-9_]*[}]?/)) {
+        name = substr(rest, RSTART, RLENGTH); gsub(/[${}]/, "", name)
+        command = command substr(rest, 1, RSTART - 1) values[name]; rest = substr(rest, RSTART + RLENGTH)
+      }
+      count = unquote(command rest, 1)
+      for (n = 1; n <= count; n++) if (words[n] != "") print words[n]
+    }'
 }
 
 # The settings of a manifest or a unit, whether or not it runs.
 etcd_given() {
-  if [ "${etcd_runs%.service}" = "$etcd_runs" ]; then
+  if etcd_is_pod; then
     sed -nE "s/^ *- *[\"']?(--[^\"']*[^\"' ])[\"']? *\$/\1/p" "$(etcd_manifest)" | etcd_settings
     return 0
   fi
   etcd_name=$(systemctl show -p ExecStart --value "$etcd_runs")
   etcd_name=${etcd_name#*argv\[\]=} etcd_name=${etcd_name%% ; ignore_errors=*}
-  (
-    set +u -a
-    eval "$(systemctl show -p Environment --value "$etcd_runs")"
-    for etcd_file in $(systemctl show -p EnvironmentFiles --value "$etcd_runs" | sed 's/ (ignore_errors=.*//'); do
-      # shellcheck source=/dev/null
-      [ ! -r "$etcd_file" ] || . "$etcd_file"
-    done
-    env | grep ^ETCD_ || :
-    eval "printf '%s\\n' $etcd_name"
-  ) | etcd_settings
+  systemctl show -p EnvironmentFiles --value "$etcd_runs" | sed 's/ (ignore_errors=.*//' | while IFS= read -r etcd_file; do
+    [ ! -f "$etcd_file" ] || head -c 1048576 -- "$etcd_file"
+    echo
+  done | etcd_unit_words "$(systemctl show -p Environment --value "$etcd_runs")" "$etcd_name" | etcd_settings
 }
 
 # A member that joins needs other settings than its unit or manifest has, until it has data. So a program of our own
@@ -117,7 +211,7 @@ etcd_join() {
   systemctl reset-failed "$etcd_runs" 2>/dev/null || :  # or the member would count as failed
   etcd_given >"${etcd_state%/*}/join.env"
   grep ^ETCD_ "$etcd_state" >>"${etcd_state%/*}/join.env"
-  systemd-run -q --collect --unit=etcd-flows-join -p User="$(stat -c %U -- "$ETCD_DATA_DIR")" \
+  systemd-run -q --collect --unit=etcd-flows-join -p User="$(etcd_user)" \
     -p EnvironmentFile="${etcd_state%/*}/join.env" "$etcd_bin/etcd"
 }
 
@@ -142,34 +236,13 @@ etcd_place() {
     etcd_join
     return 0
   fi
-  rm -f -- "$ETCD_DATA_DIR/start-empty"
-  [ ! -e "$ETCD_DATA_DIR/prepared.json" ] || mv -f -- "$ETCD_DATA_DIR/prepared.json" "$ETCD_DATA_DIR/timeline.json"
-  etcd_link
+  etcd_in_data_dir mark_data_used
+  etcd_in_data_dir link_data
 }
 
-# Moves data that is still directly in "$etcd_base" into the directory of its timeline.
-etcd_move() {
-  [ -d "$etcd_base/member" ] && [ ! -L "$etcd_base/member" ] || return 0
-  etcd_dir=$(etcd_directory)
-  if [ "$etcd_dir" = "$etcd_base" ]; then
-    etcd_dir=$etcd_base/$(date -u +%Y%m%d%H%M%S)
-    mkdir -m 0700 -- "$etcd_dir"
-    [ ! -e "$etcd_base/replaced" ] || mv -- "$etcd_base/replaced" "$etcd_dir/"
-  fi
-  mv -T -- "$etcd_base/member" "$etcd_dir/data"
-}
-
-# Makes "$etcd_base/member" the data in ETCD_DATA_DIR; also ends a move that was interrupted.
-etcd_link() {
-  [ "$etcd_base/member" -ef "$ETCD_DATA_DIR/member" ] || etcd_move
-  for etcd_dir in "$etcd_base"/[0-9]*; do
-    if [ -d "$etcd_dir/data" ] && [ ! -d "$etcd_dir/member" ]; then ln -sfn data "$etcd_dir/member"; fi
-  done
-  if [ ! "$etcd_base/member" -ef "$ETCD_DATA_DIR/member" ]; then
-    ln -sfn -- "${ETCD_DATA_DIR#"$etcd_base/"}/member" "$etcd_base/.member"
-    mv -fT -- "$etcd_base/.member" "$etcd_base/member"
-  fi
-  sync -f -- "$etcd_base"
+# Runs a function of existing_data.sh as the data's owner.
+etcd_in_data_dir() {
+  as_owner "$etcd_base" env etcd_base="$etcd_base" ETCD_DATA_DIR="$ETCD_DATA_DIR" sh -euc "$etcd_data_functions$1"
 }
 
 # --- static pods: the kubelet runs what has a manifest in its directory; etcd_aside is a directory next to that one.
@@ -246,12 +319,12 @@ stop_control_plane() {
   pod_end 1 control_plane_processes
 }
 
-# Only with the host's network, and by the whole name: Calico's kube-controllers often runs on these hosts, too.
+# Only in static pods, and by the whole name: Calico's kube-controllers often runs on these hosts, too.
 control_plane_processes() {
   # shellcheck disable=SC2013 # these paths have no spaces
   for etcd_comm in $(grep -lxE 'kube-(apiserver|controller|scheduler)' /proc/[0-9]*/comm 2>/dev/null); do
     etcd_dir=${etcd_comm%/comm}
-    [ "$etcd_dir/ns/net" -ef /proc/self/ns/net ] || continue
+    is_in_static_pod "${etcd_dir#/proc/}" 2>/dev/null || continue
     ! grep -qszxE '(.*/)?kube-(apiserver|controller-manager|scheduler)' "$etcd_dir/cmdline" || echo "${etcd_dir#/proc/}"
   done
 }

@@ -94,6 +94,22 @@ def load_script(module_file: str, name: str) -> str:
     return Path(module_file).with_name(name).read_text(encoding="utf-8")
 
 
+PRIVILEGE_FUNCTIONS = load_script(__file__, "privileges.sh")
+
+
+def as_owner_script(directory: str, script: str) -> str:
+    """Return a command that runs a script as the owner of a directory.
+
+    The script is in the command line of a process, so it must not contain secrets.
+    """
+    return f"as_owner {shlex.join([directory, 'sh', '-euc', PRIVILEGE_FUNCTIONS + script])}\n"
+
+
+def require_root_paths_script(paths: Iterable[str]) -> str:
+    """Return commands that fail if another user than root can change what one of the paths refers to."""
+    return "".join(f"require_root_path {shlex.quote(path)}\n" for path in dict.fromkeys(paths))
+
+
 def new_script_marker() -> str:
     """A random marker line that occurs in no password and no login banner. It is not a secret."""
     return f"etcd-flows-{secrets.token_hex(8)}"
@@ -119,7 +135,7 @@ def build_script_stdin(marker: str, script: str, data: StdinData, sudo_password:
     Raises:
         InputError: The script contains a NUL byte.
     """
-    text = f"{_PRELUDE}{script}".encode()
+    text = f"{_PRELUDE}{PRIVILEGE_FUNCTIONS}{script}".encode()
     if b"\0" in text:
         raise InputError("a script can't contain a NUL byte")
     head = f"{marker}\n{len(text)}\n".encode() + text

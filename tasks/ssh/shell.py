@@ -4,13 +4,16 @@
         shell.run("systemctl daemon-reload")
         shell.write_files([FileWrite("/etc/etcd/etcd.env", content, 0o644)])
 
-Scripts are POSIX sh, run with ``set -eu`` and ``umask 077``, and need nothing but coreutils on the host.
+Scripts are POSIX sh, run with ``set -eu`` and ``umask 077``, and need nothing but coreutils, findutils and
+util-linux on the host. In a directory that another user can write, such as etcd's data, they use the functions of
+``privileges.sh``, or :meth:`Shell.as_owner_of`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import posixpath
 import re
 import time
 from collections.abc import Iterator, Sequence
@@ -86,14 +89,28 @@ class Shell:
 
     Args:
         connection: Used instead of the one in the pool.
+        owner_of: See :meth:`as_owner_of`.
     """
 
     def __init__(
-        self, host: Host, guard: ScriptGuard | None = None, *, connection: PooledConnection | None = None
+        self,
+        host: Host,
+        guard: ScriptGuard | None = None,
+        *,
+        connection: PooledConnection | None = None,
+        owner_of: str = "",
     ) -> None:
         self.host = host
         self.guard = guard
         self._connection = connection
+        self._owner_of = owner_of
+
+    def as_owner_of(self, directory: str) -> Shell:
+        """Return a shell whose scripts run as the user who can write a directory, so that its links gain nothing.
+
+        Other users of the host can see these scripts, but not their input.
+        """
+        return Shell(self.host, self.guard, connection=self._connection, owner_of=directory)
 
     def run(
         self,
@@ -121,6 +138,8 @@ class Shell:
             CommandFailed: Exit code other than 0, with ``check``; or more output than
                 :data:`tasks.ssh.errors.MAX_OUTPUT_BYTES`.
         """
+        if self._owner_of:
+            script = scripts.as_owner_script(self._owner_of, script)
         with (
             contextlib.nullcontext(self._connection)
             if self._connection
@@ -147,11 +166,14 @@ class Shell:
 
         Raises:
             InputError: A path is not absolute.
-            CommandFailed: The destination is a directory, the owner does not exist, the disk is full.
+            CommandFailed: The destination is a directory, the owner does not exist, the disk is full; or root would
+                write to a directory that another user can change.
             TransientHostError: Interrupted; the files written so far are complete, the others unchanged.
         """
+        if not self._owner_of:
+            before += "\n" + scripts.require_root_paths_script(posixpath.dirname(file.path) for file in files)
         script = f"{before}{build_write_files_script(files) if files else ''}{after}"
-        if script:
+        if script.strip():
             self.run(script, stdin=[file.content for file in files], timeout=120, what="writing files")
 
     def _run(self, connection: PooledConnection, script: str, stdin: scripts.StdinData, timeout: float) -> ScriptOutput:

@@ -41,7 +41,7 @@ _DD_BLOCK_BYTES = 128 << 10
 
 
 def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool = False) -> None:
-    """Copy a file to a host: complete, verified and synced, or not at all. Only its owner (root) can read it there.
+    """Copy a file to a host: complete, verified and synced, or not at all. Only its owner can read it there.
 
     The data is written to a temporary file next to the destination, which is renamed when its SHA-256 matches. A later
     call with the same content resumes where an earlier one stopped, also in another process; a complete file is only
@@ -70,6 +70,8 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
 
 def pull_file(shell: Shell, remote: str, *, growing: bool = False) -> Iterator[bytes]:
     """Read a file from a host. It must not change meanwhile: its SHA-256 is compared at the end.
+
+    A link of another user gives no access to what that user can't read.
 
     Args:
         growing: The file may change, and nothing is compared: for a log that a process writes to.
@@ -101,17 +103,16 @@ def pull_file(shell: Shell, remote: str, *, growing: bool = False) -> Iterator[b
         return
     checksum_output = retry_policy.run(
         lambda: shell.run(
-            f"{_CHECKSUM_FUNCTIONS}sum_of {path}", timeout=timeout_for_bytes(total), what=f"checking {remote}"
+            f"{_CHECKSUM_FUNCTIONS}read_file {path} | sum", timeout=timeout_for_bytes(total), what=f"checking {remote}"
         )
     )
-    if checksum_output.text != digest.hexdigest():
+    if checksum_output.text.partition(" ")[0] != digest.hexdigest():
         raise _checksum_error(shell, remote, "its SHA-256 there differs")
 
 
 def _read_range(shell: Shell, remote: str, offset: int, total: int, retry_policy: TransferRetryPolicy) -> bytes:
     count = min(PULL_RANGE_BYTES, total - offset)
-    flags = f"bs={_DD_BLOCK_BYTES} iflag=skip_bytes,count_bytes,fullblock skip={offset} count={count} status=none"
-    script = f"dd if={shlex.quote(remote)} {flags}"
+    script = f"read_file {shlex.quote(remote)} skip={offset} count={count}"
     # A range that took too long is repeated: the rest of a large file may be read faster.
     data = retry_policy.run(
         lambda: shell.run(script, timeout=timeout_for_bytes(count), what=f"reading {remote}"), retry_timeouts=True

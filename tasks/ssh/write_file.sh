@@ -3,7 +3,6 @@
 # The temporary file has mode 0600 until its content is complete and its owner is set; sync(1) with a file name is
 # fsync(2). A reader sees the old file or the new one, even after a power failure.
 
-uid=$(id -u)
 t=
 # shellcheck disable=SC2154 # the trap itself sets c
 trap 'c=$?; [ -z "$t" ] || rm -f -- "$t"; exit "$c"' EXIT
@@ -15,7 +14,7 @@ put() {
   t=$(mktemp -- "$1/.$2.etcd-flows-XXXXXXXX")
   head -c "$3" >"$t"
   if [ "$(stat -c %s -- "$t")" -ne "$3" ]; then echo "the input ended inside $1/$2" >&2; exit 74; fi
-  [ "$uid" -ne 0 ] || chown -- "$5" "$t"
+  ! is_root || chown -- "$5" "$t"
   chmod -- "$4" "$t"
   sync -- "$t"
   mv -fT -- "$t" "$1/$2"

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
+from tasks.config.cluster import Cluster
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.timelines.record import StateFile, Timeline, parse_state_file, parse_timeline
 
@@ -18,9 +21,54 @@ def get_data_dir_timeline(directory: DataDir | None) -> Timeline | None:
     return parse_timeline(directory.record) if directory and directory.record else None
 
 
+def confirm_records(facts: Mapping[str, HostFacts], quorum: int) -> dict[str, HostFacts]:
+    """Let records count that the root of their own host has no copy of, if a majority of all hosts has that timeline.
+
+    That is so if system disks were reset to images, and the data disks were not.
+
+    Args:
+        facts: By host name.
+        quorum: Number of hosts that are a majority.
+    """
+    votes = Counter[Timeline]()
+    for host_facts in facts.values():
+        votes.update({timeline.shared_part for timeline in claimed_timelines(host_facts)})
+
+    def confirm(directory: DataDir) -> DataDir:
+        timeline = parse_timeline(directory.unconfirmed_record)
+        if timeline is None or votes[timeline.shared_part] < quorum:
+            return directory
+        return replace(directory, record=directory.unconfirmed_record, unconfirmed_record="")
+
+    confirmed_facts = dict[str, HostFacts]()
+    for name, host_facts in facts.items():
+        data_dir = replace(host_facts.data_dir, all=tuple(map(confirm, host_facts.data_dir.all)))
+        confirmed_facts[name] = replace(host_facts, data_dir=data_dir)
+    return confirmed_facts
+
+
+def claimed_timelines(facts: HostFacts) -> list[Timeline]:
+    """The timelines in all records on a host, confirmed or not."""
+    records = (directory.record or directory.unconfirmed_record for directory in facts.data_dir.all)
+    return [timeline for record in records if (timeline := parse_timeline(record))]
+
+
 def get_timeline_in_use(facts: HostFacts) -> Timeline | None:
     """The timeline of the data directory that the member uses; None if it has no data, or if that is unknown."""
     return get_data_dir_timeline(facts.data_dir.in_use)
+
+
+def find_majority_timeline(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Timeline | None:
+    """The timeline that the state files and records of a majority of all hosts agree on; None if there is none."""
+    timelines = list[Timeline]()
+    for host_facts in facts.values():
+        state_file, timeline = get_state_file(host_facts), get_timeline_in_use(host_facts)
+        if state_file and timeline and (timeline.number, timeline.cluster) == (state_file.timeline, cluster.name):
+            timelines.append(timeline.shared_part)
+    for timeline, votes in Counter(timelines).items():
+        if votes >= cluster.quorum:
+            return timeline.with_members_of(cluster)
+    return None
 
 
 def find_prepared_data_dir(facts: HostFacts, number: int = 0) -> DataDir | None:

@@ -1,6 +1,10 @@
 """What a host knows about its data: ``timeline.json`` in each data directory, and the state file. Pure.
 
 Root of any member can write these files, and other hosts act on them. So each value is validated where it is read.
+
+A record is in its data directory, so that it is deleted, copied and reset together with the data. But etcd's user can
+write there. So root first keeps a copy out of that user's reach, named after its checksum, and a record counts only if
+it is confirmed (rule 6, :func:`tasks.timelines.host_timelines.confirm_records`).
 """
 
 from __future__ import annotations
@@ -81,6 +85,16 @@ class Timeline:
         """Return the record for the data directory of another member."""
         return replace(self, member=member)
 
+    def with_members_of(self, cluster: Cluster) -> Timeline:
+        """Return the record with the members of the cluster file: those in a record are the word of one host."""
+        members = tuple((host.name, host.peer_url) for host in cluster.hosts)
+        return replace(self, member=members[0][0], members=members)
+
+    @property
+    def shared_part(self) -> Timeline:
+        """What the records of all members have in common, also of those that joined later; only for comparisons."""
+        return replace(self, member="", members=())
+
     def to_bytes(self) -> bytes:
         """Content of the file."""
         return (json.dumps(asdict(self), indent=2) + "\n").encode()
@@ -123,6 +137,11 @@ def parse_timeline(text: str) -> Timeline | None:
     except ValidationError:
         return None
     return timeline if timeline.number else None
+
+
+def record_copy_name(content: bytes) -> str:
+    """File name of root's copy of a record."""
+    return f"{hashlib.sha256(content).hexdigest()}.json"
 
 
 def timeline_start_time(number: int) -> datetime:

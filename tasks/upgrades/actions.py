@@ -29,7 +29,8 @@ class CheckV2Store(PlainAction):
         """Run etcd's own check (etcd.io/docs/v3.6/upgrades/upgrade_3_6)."""
         program = f"{host.paths.install_dir}/etcd-v{self.version}/etcdutl"
         command = shlex.join([program, "check", "v2store", "--data-dir", self.data_dir])
-        output = shell.run(f"{command}\n", timeout=300, check=False, what="checking for keys of the v2 API")
+        script = f"as_owner {shlex.quote(self.data_dir)} {command}\n"
+        output = shell.run(script, timeout=300, check=False, what="checking for keys of the v2 API")
         if output.code != 0:
             raise Refused(
                 "etcd 3.6 would not start: there are keys of the v2 API",

@@ -14,7 +14,14 @@ from datetime import UTC, datetime
 from tasks.config.cluster import Cluster, Host, bracket_ipv6, is_ip_address
 from tasks.errors import CommandFailed
 from tasks.etcd.config import render_etcd_env
-from tasks.etcd.members import HashKV, MemberListEntry, etcdctl_command, hashkv_timeout, parse_hashkv, parse_member_list
+from tasks.etcd.members import (
+    HashKV,
+    MemberListEntry,
+    etcdctl_command_line,
+    hashkv_timeout,
+    parse_hashkv,
+    parse_member_list,
+)
 from tasks.etcd.versions import minor_version_of
 from tasks.hosts.env_file import render_env_file
 from tasks.hosts.service_logs import find_failure_in_log
@@ -232,7 +239,7 @@ class SandboxCluster:
         directory, data_bytes = self._scratch.directory, self._scratch.data_bytes
         launcher, programs = self._scratch.launcher, f"{SHARED_SCRATCH_PATH}/{version}"
         sandbox_host = replace(host, paths=replace(host.paths, install_dir=programs))
-        etcdctl = etcdctl_command(sandbox_host, timeout=hashkv_timeout(data_bytes))
+        etcdctl = etcdctl_command_line(sandbox_host, timeout=hashkv_timeout(data_bytes))
         script = script.replace("$ctl ", f'env -i PATH="$PATH" {launcher} {etcdctl} ')
         variables = shell_assignments(
             home=f"{directory}/{host.name}",

@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 
 from tasks.etcd.client import connect_etcd
-from tasks.etcd.members import etcdctl_command
+from tasks.etcd.members import etcdctl_command_line
 from tests.lab.releases import VERSIONS
 from tests.support.bench.measure import RUNS, Timing
 from tests.support.bench.values import json_value
@@ -67,7 +67,7 @@ def test_command_costs_are_measured_with_and_without_a_server(
         server_environ = alone | {"PREFECT_API_URL": server.url}
         file = members.root / "stock.db"
         stock = (
-            f"{etcdctl_command(members.cluster.host(NAMES[0]), timeout=60)} snapshot save {file} && zstd -q -f -3 "
+            f"{etcdctl_command_line(members.cluster.host(NAMES[0]), timeout=60)} snapshot save {file} && zstd -q -f -3 "
             f"{file}"
         )
         usual = "etcdctl snapshot save; zstd -3"

@@ -25,7 +25,8 @@ start() {  # NAME
       set -- -p BindPaths="$path" "$@"
     done
   fi
-  systemd-run -q --collect --unit="$unit" --slice=kubepods -p StandardError="append:$log/0.log" "$@"
+  systemd-run -q --collect --unit="$unit" --slice="kubepods-pod$(md5sum <"$manifest" | cut -c 1-32)" \
+    -p StandardError="append:$log/0.log" "$@"
 }
 
 while :; do

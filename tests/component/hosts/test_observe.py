@@ -19,6 +19,7 @@ from tasks.errors import AccessDenied
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactQuery, build_facts_script, parse_host_facts, read_host_facts
 from tasks.hosts.services import get_service_manager, supervisor_program_path, supervisorctl_command
+from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS
 from tasks.ssh.shell import open_shell
 from tests.support.ssh.sshd import Sshd, local_host
 
@@ -176,7 +177,7 @@ def test_an_inaccessible_path_raises_access_denied(tmp_path: Path) -> None:
         replace(query, data_dir=str(closed)),
     ):
         process = subprocess.run(
-            ["sh", "-c", build_facts_script(arguments)],
+            ["sh", "-c", PRIVILEGE_FUNCTIONS + build_facts_script(arguments)],
             capture_output=True,
             check=True,
             user="nobody",

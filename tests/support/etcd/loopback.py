@@ -18,7 +18,7 @@ from typing import Any
 from deployments.cli.commands import demo
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
-from tasks.etcd.members import etcdctl_command
+from tasks.etcd.members import etcdctl_command_line
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.cli.outputs import assert_as_published, name_of
 
@@ -87,7 +87,7 @@ class LoopbackCluster:
 
     def ctl(self, member: str, command: str) -> str:
         """Run etcdctl against one member, and return its stdout."""
-        line = f"{etcdctl_command(self.cluster.host(member))} {command}"
+        line = f"{etcdctl_command_line(self.cluster.host(member))} {command}"
         return subprocess.run(["sh", "-c", line], check=True, capture_output=True, text=True, timeout=30).stdout
 
     def pids(self) -> dict[str, int]:

@@ -21,6 +21,7 @@ from tasks.etcd.install import resolve_etcd_version
 from tasks.etcd.removal import RemoveMemberFiles
 from tasks.hosts.facts import DataDirFact
 from tasks.members.bootstrap_phases import plan_start_stopped_members
+from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS
 from tasks.timelines.host_timelines import get_timeline_in_use
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import SimulatedHosts
@@ -320,7 +321,9 @@ def test_an_interrupted_deletion_can_be_repeated(tmp_path: Path) -> None:
     host = specs.host("etcd-01", "10.0.0.11", service="supervisor", paths=specs.paths(str(tmp_path)))
     RemoveMemberFiles((str(identity),), (), str(data)).apply(shell, host, None)  # type: ignore[arg-type]
     for path, left in ((f"{tmp_path}:{os.environ['PATH']}", True), (os.environ["PATH"], False)):
-        code = subprocess.run(["sh", "-euc", scripts[0]], env={"PATH": path}, check=False).returncode
+        code = subprocess.run(
+            ["sh", "-euc", PRIVILEGE_FUNCTIONS + scripts[0]], env={"PATH": path}, check=False
+        ).returncode
         assert (code != 0, identity.exists(), (data / "member").exists()) == (left, left, left)
 
 

@@ -17,6 +17,7 @@ from tasks.etcd.data_dirs import RemoveOldDataDirs, remove_data_dirs_script
 from tasks.members.old_data_dirs import DataDirPruning, OldDataDir, require_verified_backup
 from tasks.members.store_data_dirs import StoreDataDirAsSnapshot
 from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import NUMBER, cluster, make_restored_data
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
@@ -75,7 +76,9 @@ def test_no_directory_in_use_is_removed(tmp_path: Path) -> None:
     ):
         state_file.write_text(f"ETCD_DATA_DIR={dir_in_use}\n")
         script = remove_data_dirs_script(host, [str(path) for path in paths])
-        result = subprocess.run(["sh", "-euc", script], env=os.environ, capture_output=True, text=True, check=False)
+        result = subprocess.run(
+            ["sh", "-euc", PRIVILEGE_FUNCTIONS + script], env=os.environ, capture_output=True, text=True, check=False
+        )
         assert (result.returncode, sorted(base.iterdir())) == (exit_code, remaining), result.stderr
 
 

@@ -17,7 +17,7 @@ from tasks.etcd.data_dirs import SAFE_TO_KILL_SCRIPT, base_data_dir_script
 from tasks.etcd.liveness import liveness_script
 from tasks.members.defragment import DefragmentAtStart
 from tasks.restore.unpack import _CHECK_FREE_SPACE_SCRIPT, pushed_snapshot_path, unpack_snapshot_script
-from tasks.ssh.scripts import shell_assignments
+from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS, shell_assignments
 from tasks.timelines.record import PREPARED_RECORD_FILE, parse_timeline
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import make_restored_data
@@ -66,7 +66,7 @@ def test_a_snapshot_is_unpacked_again_while_the_first_attempt_is_still_running(
     killed.mkdir(parents=True)
     runs, record = [], data.timeline.for_member(host.name)
     for nap in (first, second):
-        script = ["sh", "-euc", unpack_snapshot_script(host, data, "")]
+        script = ["sh", "-euc", PRIVILEGE_FUNCTIONS + unpack_snapshot_script(host, data)]
         runs.append(subprocess.Popen(script, env=os.environ | {"NAP": nap}, stdin=subprocess.PIPE))
         feed = runs[-1].stdin
         assert feed
@@ -83,7 +83,9 @@ def test_a_snapshot_is_unpacked_again_while_the_first_attempt_is_still_running(
 def run(script: str, programs: Path) -> subprocess.CompletedProcess[str]:
     """Run a script that finds programs of ours first."""
     path = f"{programs}:{os.environ['PATH']}"
-    return subprocess.run(["sh", "-euc", script], env={"PATH": path}, capture_output=True, text=True, check=False)
+    return subprocess.run(
+        ["sh", "-euc", PRIVILEGE_FUNCTIONS + script], env={"PATH": path}, capture_output=True, text=True, check=False
+    )
 
 
 def put_program(path: Path, script: str) -> None:
