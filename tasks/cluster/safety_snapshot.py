@@ -7,6 +7,7 @@ from collections.abc import Collection
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused
+from tasks.etcd.identity import timeline_to_sign
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import RunContext, Step
@@ -50,7 +51,7 @@ def take_safety_snapshot(state: ClusterState, accept: Collection[str], reason: s
     Raises:
         Refused: It could not be taken, and this was not accepted.
     """
-    timeline = state.find_timeline(state.current_timeline_number)
+    timeline = timeline_to_sign(state.cluster, state.facts, state.find_timeline(state.current_timeline_number))
     try:
         return take_snapshot(state.cluster, timeline, "safety", reason).manifest.id
     except EtcdFlowsError as error:

@@ -15,7 +15,12 @@ from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match
 from tasks.etcd.unmanaged import has_unmanaged_etcd, member_conflict_errors, unmanageable_data_errors
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.timelines import rules
-from tasks.timelines.host_timelines import get_data_dir_timeline, get_state_file, running_timeline_number
+from tasks.timelines.host_timelines import (
+    find_timeline_record,
+    get_data_dir_timeline,
+    get_state_file,
+    running_timeline_number,
+)
 from tasks.timelines.record import StateFile, Timeline
 from tasks.timelines.rules import HostTimelineState, ObservedTimelines
 
@@ -83,13 +88,8 @@ class ClusterState:
         return next(host for host in self.observed.hosts if host.name == name)
 
     def find_timeline(self, number: int) -> Timeline | None:
-        """Return the record of a timeline from any host's data directories; None if no host has one."""
-        for host_facts in self.facts.values():
-            for directory in host_facts.data_dir.all:
-                timeline = get_data_dir_timeline(directory)
-                if timeline and timeline.number == number:
-                    return timeline
-        return None
+        """Return the record of a timeline as most hosts have it; None if no host has one."""
+        return find_timeline_record(self.facts.values(), number)
 
 
 def build_cluster_state(

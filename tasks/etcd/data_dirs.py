@@ -60,6 +60,9 @@ class WriteStateFile:
     state: StateFile
     before: str = ""
 
+    def __post_init__(self) -> None:
+        self.state.to_bytes()  # an invalid one fails the plan, not the step
+
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`. A timeline's number is the time of the plan, so it does not count."""
         return fingerprint("state", self.state.held, self.state.joins)
@@ -133,6 +136,9 @@ class CreateEmptyDataDir(PlainAction):
     path: str
     timeline: Timeline
     joins: bool = False
+
+    def __post_init__(self) -> None:
+        self.timeline.to_bytes()  # an invalid one fails the plan, not the step
 
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import UTC, datetime
+from statistics import mode
 
 from tasks.config.cluster import Cluster, Host
 from tasks.config.yaml_reader import format_yaml_value
@@ -10,7 +12,7 @@ from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
 from tasks.timelines.host_timelines import claimed_timelines, get_data_dir_timeline, get_state_file, get_timeline_in_use
-from tasks.timelines.record import Timeline
+from tasks.timelines.record import Timeline, is_plausible_timeline_number
 
 #: Manifest of the pod in which kubeadm runs etcd.
 KUBEADM_MANIFEST_PATH = "/etc/kubernetes/manifests/etcd.yaml"
@@ -27,14 +29,29 @@ def latest_host_timeline(facts: HostFacts) -> Timeline | None:
 
 
 def find_cluster_uuid(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
-    """The cluster's UUID, from the newest timeline on its hosts; empty if none has one."""
+    """The UUID that most hosts have; among equals, that of the newest timeline. Empty if no host has one."""
     timelines = [
         timeline
         for host in cluster.hosts
         if host.name in facts and (timeline := latest_host_timeline(facts[host.name]))
     ]
-    newest = max(timelines, key=lambda timeline: timeline.number, default=None)
-    return newest.uuid if newest else ""
+    newest_first = sorted(timelines, key=lambda timeline: -timeline.number)
+    return mode(timeline.uuid for timeline in newest_first) if timelines else ""
+
+
+def timeline_to_sign(cluster: Cluster, facts: Mapping[str, HostFacts], timeline: Timeline | None) -> Timeline | None:
+    """The record for the manifest of a safety snapshot; None if it is only the word of a minority, and implausible.
+
+    Such a snapshot may have what only one host has left. Unless a majority of the state files names its timeline, that
+    has to be of the cluster that most hosts belong to, and not from the future.
+    """
+    if timeline is None:
+        return None
+    state_files = [state_file for host_facts in facts.values() if (state_file := get_state_file(host_facts))]
+    is_confirmed = sum(state_file.timeline == timeline.number for state_file in state_files) >= cluster.quorum
+    if not is_confirmed and not is_plausible_timeline_number(timeline.number, datetime.now(UTC)):
+        return None
+    return timeline.with_members_of(cluster) if timeline.uuid == find_cluster_uuid(cluster, facts) else None
 
 
 def has_managed_etcd(facts: HostFacts) -> bool:

@@ -112,6 +112,9 @@ class SavePreviousSetup(PlainAction):
     setup: PreviousSetup
     paths: tuple[str, ...] = ()
 
+    def __post_init__(self) -> None:
+        PREVIOUS_SETUP_FORMAT.to_json(self.setup)  # an invalid one fails the plan, not the step
+
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Copy the files, then write the record."""
         record = previous_setup_path(host)

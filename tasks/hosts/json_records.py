@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import from_json
 
+from tasks.ssh.validation import describe_invalid_value, unreadable_record_error
+
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
@@ -39,8 +41,17 @@ class JsonRecordFormat(Generic[T]):
         self._strict = strict
 
     def to_json(self, record: T) -> bytes:
-        """The content of the file: readable, and identical for equal records."""
-        return (json.dumps({"format": self.name, **asdict(record)}, indent=2) + "\n").encode()
+        """The content of the file: readable, and identical for equal records.
+
+        Raises:
+            InputError: :meth:`from_json` would reject it.
+        """
+        content = (json.dumps({"format": self.name, **asdict(record)}, indent=2) + "\n").encode()
+        try:
+            self.from_json(content)
+        except ValueError as error:
+            raise unreadable_record_error(f"a record of the format {self.name}", error) from None
+        return content
 
     def from_json(self, content: bytes) -> T:
         """Parse the output of :meth:`to_json`.
@@ -68,8 +79,7 @@ class JsonRecordFormat(Generic[T]):
                 return self._adapter.validate_json(json.dumps(data), strict=True)
             return self._adapter.validate_python(data)  # also accepts file names that are not UTF-8
         except ValidationError as error:
-            first_error = error.errors(include_url=False, include_input=False)[0]
-            raise ValueError(f"{'.'.join(str(part) for part in first_error['loc'])}: {first_error['msg']}") from None
+            raise ValueError(describe_invalid_value(error)) from None
 
     def unknown_fields(self, content: bytes) -> list[str]:
         """Fields that only a newer version knows, and that :meth:`from_json` ignores."""

@@ -42,7 +42,7 @@ from tasks.ssh.parallel import run_on_hosts
 from tasks.ssh.pool import PooledConnection
 from tasks.ssh.scripts import WaitForOutput, load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput, Shell
-from tasks.ssh.validation import PrintableText, SafeName, SafeWord, UInt64, build_validated
+from tasks.ssh.validation import PrintableText, SafeName, SafeWord, UInt64, build_validated, to_printable_text
 
 LOCK_LEASE_SECONDS = 120.0  # seconds without a heartbeat after which a host frees the lock
 LOCK_HEARTBEAT_SECONDS = 15.0  # seconds between two heartbeats
@@ -100,7 +100,8 @@ def new_lock_owner(run: str, flow: str, cluster: str, url: str = "") -> LockOwne
     except (KeyError, OSError):
         user = str(os.getuid())
     since = datetime.now(UTC).isoformat(timespec="seconds")
-    return LockOwner(run, flow, cluster, user, platform.node(), os.getpid(), since, url)
+    user, machine, url = map(to_printable_text, (user, platform.node(), url))
+    return LockOwner(run, flow, cluster, user, machine, os.getpid(), since, url)
 
 
 def _parse_lock_owner(text: str) -> LockOwner:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import uuid
 from dataclasses import dataclass, replace
@@ -105,6 +106,7 @@ def current_or_adopted_timeline(state: ClusterState, identity: ClusterIdentity) 
     hosts = state.cluster.with_only_hosts(state.facts).hosts
     all_settings = (unmanaged.effective_etcd_settings(host, state.facts[host.name]) for host in hosts)
     token = next(filter(None, (settings.get("ETCD_INITIAL_CLUSTER_TOKEN") for settings in all_settings)), "")
+    token = re.sub(r"[^A-Za-z0-9._:@+-]", "-", token)[:100]  # etcd takes any text, and needs it only for a new cluster
     if number <= UNMANAGED_TIMELINE:
         number = identity.number
     etcd_id = state.quorum.cluster_id if state.quorum else ""

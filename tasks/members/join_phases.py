@@ -100,8 +100,17 @@ def create_empty_data_dir(join: MemberJoin) -> Phase:
 
 
 def _timeline_with_new_member(join: MemberJoin) -> Timeline:
-    """Return the timeline with the members that the new one finds at its start, named as in the member list."""
-    peers = [(entry.name, url) for entry in join.quorum.members if entry != join.entry for url in entry.peer_urls]
+    """Return the timeline with the members that the new one finds at its start.
+
+    They have the names of their hosts: the member list may have any text, and none for members that never started.
+    """
+    names = {entry.member_id: name for name, entry in join.quorum.membership_by_host.items()}
+    peers = [
+        (names.get(entry.member_id, entry.member_id), url)
+        for entry in join.quorum.members
+        if entry != join.entry
+        for url in entry.peer_urls
+    ]
     return replace(join.timeline, members=(*peers, (join.host.name, join.host.peer_url)))
 
 

@@ -11,13 +11,14 @@ from pathlib import Path
 
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
+from tasks.errors import Refused
 from tasks.members.bootstrap import ClusterIdentity, FirstTimeline, current_or_adopted_timeline, plan_first_timeline
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.restore.estimates import LastKnownState
 from tasks.restore.source import RestoreSource
 from tasks.timelines import rules
-from tasks.timelines.host_timelines import get_state_file
+from tasks.timelines.host_timelines import get_state_file, known_timeline_numbers
 from tasks.timelines.record import StateFile, Timeline, timeline_data_dir
 
 #: Bytes for etcd's log, in addition to the data: etcd immediately creates two segments of 64 MB; plus a reserve.
@@ -196,9 +197,32 @@ class Restore:
 
     @cached_property
     def start_order(self) -> tuple[Host, ...]:
-        """The hosts that get the data, in the order in which their members are started."""
-        switches = (step for step in self.rule_steps if step.what in ("commit", "switch"))
-        return tuple(self.cluster.host(step.host.name) for step in switches)
+        """The hosts that get the data, in the order in which their members are started.
+
+        Raises:
+            Refused: The rules would leave out a host that responds; the others might then have no quorum.
+        """
+        names = [step.host.name for step in self.rule_steps if step.what in ("commit", "switch")]
+        if omitted_names := [host.name for host in self.cluster.hosts if host.name not in names]:
+            raise self._incomplete_plan_error(omitted_names)
+        return tuple(map(self.cluster.host, names))
+
+    def _incomplete_plan_error(self, omitted_names: list[str]) -> Refused:
+        number, source = self.data.timeline_number, self.data.source
+        message = f"the restore would not start {', '.join(omitted_names)}"
+        remedy = f"run: {self.cluster.command('check-cluster')}"
+        for name, facts in self.state.facts.items():
+            if (highest := max(known_timeline_numbers([facts]), default=0)) > number:
+                paths = self.cluster.host(name).paths
+                message += f": {name} has the timeline {highest}, which is in the future"
+                remedy = "correct this machine's clock if it is wrong. Otherwise, stop etcd on that host, move the "
+                remedy += f"contents of {paths.data_dir} to another place, remove {paths.state_file}, and run again"
+                return Refused(message, host=name, state="nothing was changed", remedy=remedy)
+        if source.timeline > number:
+            message += f": {source.name} is of the timeline {source.timeline}, which is in the future"
+            remedy = "correct this machine's clock if it is wrong. Otherwise, choose another snapshot from "
+            remedy += f"`{self.cluster.command('snapshots list')}`, or fetch this one and restore it with --file"
+        return Refused(message, state="nothing was changed", remedy=remedy)
 
     @cached_property
     def certificates(self) -> PkiPlan:

@@ -16,11 +16,18 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 
-from tasks.errors import CommandFailed, to_single_line
+from tasks.errors import CommandFailed, InputError, replace_control_chars, to_single_line
 
 T = TypeVar("T")
 
 _URL = re.compile(r"(https?|unixs?)://[A-Za-z0-9.:%\[\]_-]{1,300}")
+_MAX_PRINTABLE_CHARS = 500
+
+
+def to_printable_text(text: str) -> str:
+    """Make any text a :data:`PrintableText`: one line of valid Unicode, shortened if necessary."""
+    line = replace_control_chars(" ".join(text.encode(errors="replace").decode().split()))
+    return line if len(line) <= _MAX_PRINTABLE_CHARS else f"{line[: _MAX_PRINTABLE_CHARS - 3]}..."
 
 
 def validate_member_url(url: str) -> str:
@@ -39,14 +46,14 @@ def defuse_foreign_text(text: str) -> str:
     return to_single_line(text).replace("`", "'")
 
 
-SafeName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,252}$")]
+SafeName = Annotated[str, Field(pattern=r"^[A-Za-z0-9_][A-Za-z0-9._-]{0,252}$")]
 MemberUrl = Annotated[str, AfterValidator(validate_member_url)]
 SafeWord = Annotated[str, Field(pattern=r"^[A-Za-z0-9._:@+-]{0,100}$")]
 VersionString = Annotated[str, Field(pattern=r"^[0-9]+\.[0-9]+\.[0-9]+([-+][A-Za-z0-9.+-]*)?$", max_length=100)]
 #: An id of etcd.
 HexId = Annotated[str, Field(pattern=r"^[0-9a-f]{1,16}$")]
 #: Text that a user has typed. It is only displayed.
-PrintableText = Annotated[str, Field(max_length=500, pattern=r"^[^\x00-\x1f\x7f-\x9f]*$")]
+PrintableText = Annotated[str, Field(max_length=_MAX_PRINTABLE_CHARS, pattern=r"^[^\x00-\x1f\x7f-\x9f]*$")]
 #: Text that a host or a member has chosen. Quote it in a command, and use ``format_yaml_value`` in a setting.
 ForeignText = Annotated[str, AfterValidator(defuse_foreign_text)]
 AbsolutePathOrEmpty = Annotated[str, Field(pattern=r"^(/[^\x00-\x1f\x7f]*)?$", max_length=4096)]
@@ -69,6 +76,23 @@ def build_validated(kind: type[T], /, **values: Any) -> T:
     return instance
 
 
+def unreadable_record_error(what: str, problem: object) -> InputError:
+    """The error for a record that is not written, because its reader would reject it."""
+    return InputError(
+        f"{what} could not be read again: {describe_invalid_value(problem)}",
+        state="it was not written",
+        remedy="correct that value in the options or the cluster file, or on the host that it comes from",
+    )
+
+
+def describe_invalid_value(problem: object) -> str:
+    """Which value is invalid, and why; without the value itself."""
+    if not isinstance(problem, ValidationError):
+        return str(problem)
+    first_error = problem.errors(include_url=False, include_input=False)[0]
+    return f"{'.'.join(str(part) for part in first_error['loc'])}: {first_error['msg']}"
+
+
 @contextmanager
 def translate_parse_errors(host: str, what: str = "the host's report") -> Iterator[None]:
     """Turn the errors of parsing a host's output in this block into one clear error.
@@ -82,10 +106,7 @@ def translate_parse_errors(host: str, what: str = "the host's report") -> Iterat
     try:
         yield
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
-        detail = ""
-        if isinstance(error, ValidationError):
-            first_error = error.errors(include_url=False, include_input=False)[0]
-            detail = f" ({'.'.join(str(part) for part in first_error['loc'])}: {first_error['msg']})"
+        detail = f" ({describe_invalid_value(error)})" if isinstance(error, ValidationError) else ""
         raise CommandFailed(
             f"{what} is damaged or incomplete{detail}",
             host=host,

@@ -71,6 +71,16 @@ def find_majority_timeline(cluster: Cluster, facts: Mapping[str, HostFacts]) -> 
     return None
 
 
+def find_timeline_record(host_facts: Iterable[HostFacts], number: int) -> Timeline | None:
+    """The record of a timeline as most hosts have it; None if no host has one."""
+    timelines = list[Timeline]()
+    for facts in host_facts:
+        own_timelines = filter(None, map(get_data_dir_timeline, facts.data_dir.all))
+        timelines += [timeline for timeline in own_timelines if timeline.number == number][:1]
+    votes = Counter(timeline.shared_part for timeline in timelines)
+    return max(timelines, key=lambda timeline: votes[timeline.shared_part], default=None)
+
+
 def find_prepared_data_dir(facts: HostFacts, number: int = 0) -> DataDir | None:
     """The prepared directory of a timeline, by default of the newest one; None if there is none."""
     prepared = {}

@@ -21,7 +21,15 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from tasks.config.cluster import Cluster, Host
 from tasks.hosts.env_file import parse_env_file, render_env_file
-from tasks.ssh.validation import AbsolutePathOrEmpty, MemberUrl, PrintableText, SafeName, SafeWord
+from tasks.ssh.validation import (
+    AbsolutePathOrEmpty,
+    MemberUrl,
+    PrintableText,
+    SafeName,
+    SafeWord,
+    to_printable_text,
+    unreadable_record_error,
+)
 
 #: The record of a data directory that etcd has used, and of one that a restore has only prepared.
 TIMELINE_RECORD_FILE, PREPARED_RECORD_FILE = "timeline.json", "prepared.json"
@@ -29,6 +37,9 @@ TIMELINE_RECORD_FILE, PREPARED_RECORD_FILE = "timeline.json", "prepared.json"
 START_EMPTY_MARKER = "start-empty"
 #: Marks the data of a replaced member: it is used only if the operator names it.
 REPLACED_MARKER = "replaced"
+
+#: No more of a record is read from a host; see observe.sh.
+MAX_RECORD_BYTES = 65536
 
 TimelineNumber = Annotated[int, Field(ge=0, le=99991231235959)]
 Revision = Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -96,8 +107,17 @@ class Timeline:
         return replace(self, member="", members=())
 
     def to_bytes(self) -> bytes:
-        """Content of the file."""
-        return (json.dumps(asdict(self), indent=2) + "\n").encode()
+        """Content of the file.
+
+        Raises:
+            InputError: :func:`parse_timeline` would reject it.
+        """
+        content = (json.dumps(asdict(self), indent=2) + "\n").encode()
+        try:
+            _timeline_adapter().validate_json(content[:MAX_RECORD_BYTES], strict=True)
+        except ValidationError as error:
+            raise unreadable_record_error("the record of the timeline", error) from None
+        return content
 
     @property
     def initial_cluster(self) -> str:
@@ -116,12 +136,20 @@ def new_timeline(
     """A timeline whose members are all hosts of the cluster file; each host's record names its own member.
 
     Args:
-        fields: Other fields of :class:`Timeline`; they override the defaults.
+        fields: Other fields of :class:`Timeline`; they override the defaults. Free text is made one short line.
+
+    Raises:
+        InputError: A value is invalid.
     """
     members = tuple((host.name, host.peer_url) for host in cluster.hosts)
     etcd_id = compute_etcd_cluster_id([url for _, url in members], token)
     field_values = {"etcd_id": etcd_id, "member": members[0][0], "version": cluster.release.version} | fields
-    return Timeline(number, cluster.name, uuid, token, members=members, source=source, **field_values)
+    for name in field_values.keys() & {"requested_by", "reason"}:
+        field_values[name] = to_printable_text(field_values[name])
+    source = replace(source, name=to_printable_text(source.name))
+    timeline = Timeline(number, cluster.name, uuid, token, members=members, source=source, **field_values)
+    timeline.to_bytes()  # fails now, and not when hosts are being changed
+    return timeline
 
 
 @functools.cache
@@ -152,16 +180,20 @@ def timeline_start_time(number: int) -> datetime:
         return datetime.min.replace(tzinfo=UTC)
 
 
+def is_plausible_timeline_number(number: int, now: datetime) -> bool:
+    """Whether a number is less than a day in the future; a higher one is from a wrong clock, or forged."""
+    return number < int(f"{now + timedelta(days=1):%Y%m%d%H%M%S}")
+
+
 def new_timeline_number(now: datetime, known_numbers: Iterable[int]) -> int:
     """The number of a new timeline: the time, but at least one second later than every known number.
 
     Numbers more than a day in the future are ignored: a wrong clock must not use up all numbers.
     """
-    limit = now + timedelta(days=1)
     successors = (
         timeline_start_time(number) + timedelta(seconds=1)
         for number in known_numbers
-        if number and timeline_start_time(number) < limit
+        if is_plausible_timeline_number(number, now)
     )
     return int(f"{max([now, *successors]):%Y%m%d%H%M%S}")
 
@@ -197,7 +229,15 @@ class StateFile:
     joins: bool = False
 
     def to_bytes(self) -> bytes:
-        """Content of the file. systemd allows comments only on their own lines."""
+        """Content of the file. systemd allows comments only on their own lines.
+
+        Raises:
+            InputError: :func:`parse_state_file` would reject it.
+        """
+        try:
+            _state_file_adapter().validate_python(asdict(self))
+        except ValidationError as error:
+            raise unreadable_record_error("the state file", error) from None
         rows = [
             ("TIMELINE", str(self.timeline)),
             ("HELD", "yes" if self.held else ""),

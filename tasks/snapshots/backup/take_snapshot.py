@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
-from tasks.errors import EtcdFlowsError, SnapshotError, StoreConflict, StoreError
+from tasks.errors import EtcdFlowsError, ManifestError, SnapshotError, StoreConflict, StoreError
 from tasks.etcd.actions import shell_for_running_member
 from tasks.etcd.members import is_auth_error
 from tasks.output.progress import emit
@@ -31,6 +31,7 @@ from tasks.snapshots.backup.capture import (
 from tasks.snapshots.backup.fanout import all_stores_failed_error
 from tasks.snapshots.backup.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
 from tasks.snapshots.backup.source_member import RankedSourceMember, SnapshotSources
+from tasks.snapshots.catalog.listing import parse_manifest
 from tasks.snapshots.catalog.recovery_bundle import make_recovery_bundle, recovery_bundle_key
 from tasks.snapshots.catalog.repository import ensure_backup_signing_key
 from tasks.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys
@@ -46,6 +47,7 @@ from tasks.snapshots.format.manifest import (
 from tasks.snapshots.format.signing import SigningKey, format_public_key, sign_json
 from tasks.snapshots.stores.base import ObjectUpload, SnapshotStore
 from tasks.ssh.shell import Shell
+from tasks.ssh.validation import to_printable_text, unreadable_record_error
 from tasks.timelines.record import Timeline
 
 
@@ -218,6 +220,21 @@ def _start_uploads(
     return uploads, errors
 
 
+def sign_manifest(manifest: Manifest, signing_key: SigningKey) -> bytes:
+    """Return the document to store, once the catalog's reader has accepted it. A store may be write-only.
+
+    Raises:
+        InputError: The catalog would ignore it.
+    """
+    key = manifest_key(manifest.id)
+    document = sign_json(key, manifest_to_json(manifest), signing_key)
+    try:
+        parse_manifest(key, document, format_public_key(signing_key), manifest.cluster)
+    except ManifestError as error:
+        raise unreadable_record_error("the snapshot's manifest", error.message) from error
+    return document
+
+
 class _RecoveryBundle(NamedTuple):
     """The encrypted bundle; if there is none, it is empty, and the notes for the manifest say why."""
 
@@ -263,9 +280,9 @@ class _ManifestWriter:
         if bundle:
             store.put(recovery_bundle_key(self.snapshot_id), bundle)
             manifest = replace(manifest, bundle_sha256=sha256(bundle).hexdigest())
-        key = manifest_key(self.snapshot_id)
+        document = sign_manifest(manifest, self.target.signing_key)
         with suppress(StoreConflict):  # ids are unique, so this snapshot was copied there in the meantime
-            store.put(key, sign_json(key, manifest_to_json(manifest), self.target.signing_key), only_new=True)
+            store.put(manifest_key(self.snapshot_id), document, only_new=True)
         return manifest
 
     def _make_bundle(self, facts: SnapshotSourceFacts) -> _RecoveryBundle:
@@ -288,6 +305,7 @@ class _ManifestWriter:
 
     def _make_manifest(self, facts: SnapshotSourceFacts, transferred: TransferStats, proof: str) -> Manifest:
         request, codec = self.request, self.codec
+        facts = replace(facts, source=to_printable_text(facts.source), notes=tuple(map(to_printable_text, facts.notes)))
         return Manifest(
             **vars(facts),  # the fields have the same names in the manifest
             id=self.snapshot_id,
@@ -310,8 +328,8 @@ class _ManifestWriter:
             held_seconds=round(transferred.held_seconds, 3),
             tool_version=installed_version("etcd-flows"),
             run_id=request.run_id,
-            requested_by=request.requested_by,
-            reason=request.reason,
+            requested_by=to_printable_text(request.requested_by),
+            reason=to_printable_text(request.reason),
         )
 
 

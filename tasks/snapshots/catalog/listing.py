@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from tasks.errors import ManifestError, StoreCorrupt, StoreError, StoreMissing
 from tasks.output.progress import report_if_slow
@@ -218,9 +218,7 @@ def _read_snapshots(store: SnapshotStore | VersionHistory, cluster_name: str, tr
         listed = collect_listing(store.list("manifests/"))
         other_listings = listings.map(lambda folder: collect_listing(store.list(folder)), SNAPSHOT_OBJECT_PREFIXES)
         objects_by_id = _group_by_snapshot(zip(SNAPSHOT_OBJECT_PREFIXES, other_listings, strict=True))
-    manifests = _read_small_objects(
-        store, listed, lambda key, data: _parse_own_manifest(key, verify_signed_json(key, data, trusted), cluster_name)
-    )
+    manifests = _read_small_objects(store, listed, lambda key, data: parse_manifest(key, data, trusted, cluster_name))
     read_errors = [
         parsed.read_error for parsed in manifests.values() if isinstance(parsed, _UnusableObject) and parsed.read_error
     ]
@@ -276,8 +274,15 @@ def _snapshot_id_of(key: str) -> str:
     return key.removeprefix("manifests/").removesuffix(".json")
 
 
-def _parse_own_manifest(key: str, payload: Any, cluster_name: str) -> Manifest:
-    manifest = manifest_from_json(payload)
+def parse_manifest(key: str, data: bytes, trusted: str | None, cluster_name: str) -> Manifest:
+    """Read the signed manifest that is stored under a key, as the catalog does.
+
+    Raises:
+        ManifestError: The catalog ignores it.
+    """
+    if len(data) > MAX_SMALL_OBJECT_BYTES:
+        raise ManifestError(f"too large: {len(data)} bytes")
+    manifest = manifest_from_json(verify_signed_json(key, data, trusted))
     if manifest.cluster != cluster_name:
         raise ManifestError(f"of another cluster, {manifest.cluster}")
     return manifest

@@ -30,6 +30,7 @@ from tasks.hosts.json_records import JsonRecordFormat
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.snapshots.format.signing import SigningKey, sign_json
 from tasks.snapshots.stores.base import SnapshotStore
+from tasks.ssh.validation import to_printable_text
 
 #: How far a snapshot is verified, the weakest first (rule 16): its trailer was checked during the capture; the stored
 #: bytes were checked; it was opened as a database; it was restored in a drill.
@@ -196,8 +197,8 @@ def _make_sidecar(kind: SidecarKind, manifest: Manifest, now: datetime, reason: 
         manifest.id,
         manifest.object_sha256,
         now.timestamp(),
-        current_user_at_host(),
-        reason=reason,
+        to_printable_text(current_user_at_host()),
+        reason=to_printable_text(reason),
         tool_version=installed_version("etcd-flows"),
     )
 

@@ -1,0 +1,350 @@
+"""Root's scripts next to a hostile user, who owns the data directory, and plants links, programs and processes."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+
+from tasks.config.cluster import Host
+from tasks.errors import CommandFailed, EtcdFlowsError
+from tasks.etcd import data_dirs
+from tasks.etcd.actions import chown_script, mkdir_script
+from tasks.etcd.members import get_status_via_etcdctl
+from tasks.etcd.removal import RemoveMemberFiles
+from tasks.hosts.gather import FactQuery, read_host_facts
+from tasks.monitoring.flow_metrics import edit_remote_file
+from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, make_plan
+from tasks.restore.unpack import PushSnapshot, UnpackSnapshot
+from tasks.restore.verification import CompareRevision
+from tasks.ssh.shell import FileWrite, Shell
+from tasks.ssh.transfer import pull_file
+from tasks.timelines.record import StateFile
+from tests.support.config import etcd_specs
+from tests.support.restore.sources import NUMBER, make_restored_data
+from tests.support.skips import NOT_RUN
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason=f"{NOT_RUN}needs root")
+
+USER, SECRET = "nobody", b"only root may read this"
+OLD, NEW = "20200101000000", str(NUMBER)
+SNAPSHOT = b"a snapshot"
+SNAPSHOT_SHA256 = hashlib.sha256(SNAPSHOT).hexdigest()
+RECORDS = ("timeline.json", "prepared.json", "start-empty", "replaced")
+#: Every name that a flow touches in the data directory; "" is that directory itself, whose parent may be etcd's, too.
+NAMES = (
+    "",
+    *RECORDS,
+    "member",
+    ".member",
+    "1",
+    OLD,
+    *(f"{OLD}/{name}" for name in (*RECORDS, "data", "wal", "member", "member/wal", "member/snap", "member/snap/db")),
+    NEW,
+    *(f"{NEW}/{name}" for name in (*RECORDS, "member")),
+    f".{NEW}.part",
+    f".{NEW}.part/snapshot.db",
+    f".{NEW}.part/.snapshot.db.etcd-flows-{SNAPSHOT_SHA256[:8]}",
+)
+
+#: Like the real one, it writes to the database that it is given; it would write much more than this.
+ETCDUTL = """#!/bin/sh
+if [ "$2" = status ]; then echo >>"$3"; echo '{"revision": 1}'; exit; fi
+while [ $# -gt 0 ]; do [ "$1" != --data-dir ] || mkdir -p "$2/member"; shift; done
+"""
+
+
+def put(path: Path, content: str | bytes = "", mode: int = 0o644) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    path.chmod(mode)
+
+
+def give_to_user(path: Path) -> None:
+    subprocess.run(["chown", "-hR", f"{USER}:", path], check=True)
+
+
+@dataclass
+class Machine:
+    """A host below a directory: root's programs and secrets, and data that belongs to the hostile user."""
+
+    root: Path
+    host: Host
+
+    @property
+    def data(self) -> Path:
+        return Path(self.host.paths.data_dir)
+
+    @property
+    def secrets(self) -> Path:
+        return self.root / "secrets"
+
+    def reset(self) -> None:
+        """Create the data anew, and root's directory, which has all the names that scripts might look for."""
+        for directory in (self.data.parent, self.secrets, Path(self.host.paths.record_dir)):
+            shutil.rmtree(directory, ignore_errors=True)
+        for name in ("member/wal/0.wal", "member/snap/db", "prepared.json", "start-empty"):
+            put(self.data / OLD / name, name)
+        give_to_user(self.data.parent)
+        for name in ("file", "db", "snap/db", "wal/0.wal", "data/file", "member/wal/0.wal", "member/snap/db"):
+            put(self.secrets / name, SECRET, 0o600)
+            put(self.secrets / OLD / name, SECRET, 0o600)
+        put(self.secrets / "prepared.json", SECRET, 0o600)
+        put(Path(self.host.paths.state_file), f"TIMELINE={OLD}\nHELD=\nETCD_DATA_DIR={self.data / OLD}\n")
+
+    def plant(self, name: str, target: Path) -> None:
+        """Replace a name in the data directory with a link of the user."""
+        link = self.data / name
+        link.parent.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["rm", "-rf", link], check=True)
+        link.symlink_to(target)
+        give_to_user(self.data.parent)
+
+    def describe_secrets(self) -> list[tuple[Path, int, int, int, int]]:
+        statuses = {path: path.lstat() for path in (self.secrets, *self.secrets.rglob("*"))}
+        return sorted((path, s.st_uid, s.st_mode, s.st_size, s.st_mtime_ns) for path, s in statuses.items())
+
+    def apply(self, action: HostAction, host: Host | None = None) -> None:
+        host = host or self.host
+        cluster = etcd_specs.cluster(host)
+        cluster = replace(cluster, etcd=cluster.etcd.model_copy(update={"user": USER}))
+        plan = make_plan("test", cluster.name, [])
+        action.apply(Shell(host), host, RunContext(cluster, NoLock(plan), Outcome(plan)))
+
+    @property
+    def existing(self) -> Host:
+        return replace(self.host, existing="etcd-flows-test-none.service")
+
+    @property
+    def without_systemd(self) -> Host:
+        return replace(self.host, service="supervisor")
+
+
+@pytest.fixture
+def machine() -> Iterator[Machine]:
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:  # the user can't enter tmp_path
+        root = Path(directory)
+        root.chmod(0o755)
+        paths = replace(etcd_specs.paths(directory), data_dir=f"{directory}/etcd/default")
+        ssh = etcd_specs.LOCAL.model_copy(update={"sudo": "none"})
+        machine = Machine(root, etcd_specs.host(paths=paths, ssh=ssh))
+        put(Path(paths.install_dir, "etcdutl"), ETCDUTL, 0o755)
+        put(root / "snapshot.db", SNAPSHOT)
+        machine.reset()
+        yield machine
+
+
+def restore(machine: Machine) -> None:
+    data = make_restored_data(etcd_specs.cluster(machine.host))
+    data = replace(data, sha256=SNAPSHOT_SHA256, bytes=len(SNAPSHOT))
+    machine.apply(PushSnapshot(machine.root / "snapshot.db", data))
+    machine.apply(UnpackSnapshot(data))
+
+
+def create_empty(machine: Machine) -> None:
+    timeline = make_restored_data(etcd_specs.cluster(machine.host)).timeline
+    machine.apply(data_dirs.CreateEmptyDataDir(str(machine.data / NEW), timeline))
+
+
+def adopt(machine: Machine) -> None:
+    timeline = make_restored_data(etcd_specs.cluster(machine.host)).timeline
+    machine.apply(data_dirs.RecordTimeline(str(machine.data / NEW), timeline), machine.existing)
+
+
+def mark_replaced(machine: Machine) -> None:
+    state_file = Path(machine.host.paths.state_file)
+    state_file.unlink()
+    state = StateFile(NUMBER, str(machine.data / NEW), "", "")
+    machine.apply(data_dirs.SwitchToEmptyDataDir(state, "", (str(machine.data), str(machine.data / OLD))))
+    assert not any(SECRET in path.read_bytes() for path in state_file.parent.rglob("*") if path.is_file())
+
+
+def prune(machine: Machine) -> None:
+    Path(machine.host.paths.state_file).write_text("ETCD_DATA_DIR=/elsewhere\n")
+    paths = (str(machine.data / OLD), str(machine.data / "member"))
+    machine.apply(data_dirs.RemoveOldDataDirs(paths), machine.without_systemd)
+
+
+def observe(machine: Machine) -> None:
+    query = FactQuery.for_host(machine.host, user=USER, stat=(), contents=())
+    assert SECRET.decode() not in repr(read_host_facts(Shell(machine.host), query))
+
+
+def copy_database(machine: Machine) -> None:
+    assert SECRET not in b"".join(pull_file(Shell(machine.host), f"{machine.data / OLD}/member/snap/db"))
+
+
+STEPS: dict[str, Callable[[Machine], object]] = {
+    "restore": restore,
+    "create an empty directory": create_empty,
+    "adopt": adopt,
+    "mark as replaced": mark_replaced,
+    "prune": prune,
+    "observe": observe,
+    "copy a database": copy_database,
+    "compare": lambda machine: machine.apply(CompareRevision(f"{machine.data / OLD}/member/snap/db", 1)),
+    "start another tool's member": lambda machine: Shell(machine.existing).run("etcd_place"),
+    "change the owner": lambda machine: Shell(machine.host).run(chown_script(str(machine.data), "daemon:")),
+    "destroy": lambda machine: machine.apply(RemoveMemberFiles((), (), str(machine.data)), machine.without_systemd),
+}
+
+
+def find_harmful_links(machine: Machine, step: Callable[[Machine], object], names: tuple[str, ...]) -> list[str]:
+    """Return the links with which a step changes or reveals what is root's. It may fail, but not without links."""
+    step(machine)
+    harmful_links = []
+    for name in names:
+        for target in (machine.secrets, machine.secrets / "file"):
+            machine.reset()
+            machine.plant(name, target)
+            before = machine.describe_secrets()
+            try:
+                with suppress(EtcdFlowsError):
+                    step(machine)
+                assert machine.describe_secrets() == before
+            except AssertionError:
+                harmful_links.append(f"{name} -> {target.name}")
+    return harmful_links
+
+
+@pytest.mark.extended  # a minute; the next test is a sample
+@pytest.mark.parametrize("step", STEPS)
+def test_no_link_in_the_data_directory_reaches_what_is_roots(machine: Machine, step: str) -> None:
+    assert find_harmful_links(machine, STEPS[step], NAMES) == []
+
+
+@pytest.mark.parametrize(
+    ("step", "name"),
+    [("adopt", NEW), ("start another tool's member", f"{OLD}/timeline.json"), ("change the owner", "")],
+)
+def test_a_link_gives_etcd_nothing_of_roots(machine: Machine, step: str, name: str) -> None:
+    assert find_harmful_links(machine, STEPS[step], (name,)) == []
+
+
+def test_data_that_is_given_to_root_has_no_links_of_its_previous_owner(machine: Machine) -> None:
+    """A hard link is given to nobody."""
+    machine.plant(f"{OLD}/replaced", machine.secrets / "file")
+    machine.plant("member", Path(f"{OLD}/member"))
+    (machine.data / "hard").hardlink_to(machine.secrets / "file")
+    Shell(machine.host).run(chown_script(str(machine.data), "daemon:"))
+    assert (machine.secrets / "file").owner() == "root"
+    Shell(machine.host).run(chown_script(str(machine.data), "root:"))
+    assert [path.name for path in machine.data.rglob("*") if path.is_symlink()] == ["member"]
+    assert (machine.data / "member/snap/db").owner() == "root"
+
+
+@pytest.mark.parametrize("change", [f"chown {USER}", "chmod o+w", "chmod g+w"])
+def test_root_writes_no_file_where_another_user_can_replace_it(machine: Machine, change: str) -> None:
+    directory = machine.root / "etc"
+    directory.mkdir(exist_ok=True)
+    subprocess.run(["chgrp", "daemon", directory], check=True)
+    subprocess.run([*change.split(), directory], check=True)
+    with pytest.raises(CommandFailed, match=f"is not used, since .*{directory}"):
+        Shell(machine.host).write_files([FileWrite(f"{directory}/pki/server.key", b"key", 0o600)])
+
+
+def test_a_directory_is_not_taken_over_through_a_link(machine: Machine) -> None:
+    machine.plant("pki", machine.secrets)
+    with pytest.raises(CommandFailed, match="has a link"):
+        Shell(machine.host).run(mkdir_script(f"{machine.data}/pki", 0o755, USER, "daemon"))
+
+
+def test_metrics_are_written_as_the_owner_of_their_directory(machine: Machine) -> None:
+    machine.plant("etcd.prom", machine.secrets / "file")
+    with pytest.raises(CommandFailed, match="Permission denied"):
+        edit_remote_file(Shell(machine.host), f"{machine.data}/etcd.prom", str)
+    edit_remote_file(Shell(machine.host), f"{machine.data}/other.prom", lambda _: "up 1\n")
+    assert (machine.data / "other.prom").read_text() == "up 1\n"
+
+
+def test_root_runs_no_program_of_another_user(machine: Machine) -> None:
+    """Programs that were unpacked by hand often keep the user id of the tarball."""
+    for name in ("etcd", "etcdctl"):
+        program = Path(machine.host.paths.install_dir, name)
+        put(program, f"#!/bin/sh\ntouch {machine.secrets}/ran\necho etcd Version: 3.6.0\n", 0o755)
+        give_to_user(program)
+    query = FactQuery.for_host(machine.host, user=USER, stat=(), contents=())
+    assert read_host_facts(Shell(machine.host), query).etcd_version == "3.6.0"
+    assert not (machine.secrets / "ran").exists()
+    with pytest.raises(CommandFailed, match=f"etcdctl belongs to {USER}"):
+        get_status_via_etcdctl(Shell(machine.host))
+
+
+@contextmanager
+def run_impostor(machine: Machine) -> Iterator[tuple[int, Path]]:
+    """Run a program of the user that looks like etcd. Yields its process, and its file, which has no access time."""
+    program = machine.data / "etcd"
+    shutil.copy("/bin/cat", program)
+    give_to_user(program)
+    environ = {"ETCD_LISTEN_CLIENT_URLS": f"https://127.0.0.1:{machine.host.client_port}"}
+    with subprocess.Popen([program], env=environ, user=USER, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdin
+        assert process.stdout
+        process.stdin.write(b"\n")
+        process.stdin.flush()
+        process.stdout.readline()
+        os.utime(program, (0, 1))
+        yield process.pid, program
+
+
+@pytest.mark.parametrize("existing", ["etcd-flows-test-none.service", "/nowhere/etcd.yaml"])
+def test_a_process_is_not_the_member_because_of_its_name(machine: Machine, existing: str) -> None:
+    with run_impostor(machine):
+        assert Shell(replace(machine.host, existing=existing)).run('etcd_find; echo "$etcd_pid"').text == "0"
+
+
+@pytest.mark.parametrize("script", ["etcd_find; etcd_version; member_etcdctl version", "stop"])
+def test_a_member_that_has_become_another_program_is_not_run_by_root(machine: Machine, script: str) -> None:
+    if script == "stop":
+        script = data_dirs.stop_held_member_script(machine.existing, kill_after=0.1)
+    put(machine.data / "etcdctl", f"#!/bin/sh\ntouch {machine.secrets}/ran\n", 0o755)
+    with run_impostor(machine) as (pid, program):
+        answer = f"case $* in *MainPID*--value*) echo {pid} ;; *MainPID*) echo MainPID={pid} ;; esac"
+        output = Shell(machine.existing).run(f"systemctl() {{ {answer}; }}\n{script}", check=False)
+        assert program.stat().st_atime == 0, output
+    assert not (machine.secrets / "ran").exists()
+
+
+def test_the_environment_file_of_another_tool_is_parsed_as_systemd_does(machine: Machine) -> None:
+    command = f"$(touch {machine.secrets}/ran)"
+    lines = [
+        "# ETCD_COMMENT=1",
+        f'ETCD_NAME="{command}"',
+        "  ETCD_DATA_DIR = /my data ",
+        "ETCD_INITIAL_CLUSTER=a=https://a:2380,\\",
+        "b=https://b:2380",
+        "ARGS='--snapshot-count 5",
+        "  --client-cert-auth'",
+        f"touch {machine.secrets}/ran",
+    ]
+    put(machine.data / "etcd.env", "\n".join(lines))
+    put(
+        machine.root / "systemctl",
+        f"""#!/bin/sh
+case $3 in
+  EnvironmentFiles) echo "{machine.data}/etcd.env (ignore_errors=no)" ;;
+  Environment) echo 'ETCD_NAME=unused "ETCD_CORS=a b" LEVEL=warn' ;;
+  ExecStart) echo '{{ path=/etcd ; argv[]=/etcd $ARGS --log-level=${{LEVEL}} ; ignore_errors=no }}' ;;
+esac
+""",
+        0o755,
+    )
+    output = Shell(machine.existing).run(f"PATH={machine.root}:$PATH; etcd_given")
+    assert not (machine.secrets / "ran").exists()
+    assert dict(line.split("=", 1) for line in output.text.splitlines()) == {
+        "ETCD_NAME": command,
+        "ETCD_CORS": "a b",
+        "ETCD_DATA_DIR": "/my data",
+        "ETCD_INITIAL_CLUSTER": "a=https://a:2380,b=https://b:2380",
+        "ETCD_SNAPSHOT_COUNT": "5",
+        "ETCD_CLIENT_CERT_AUTH": "true",
+        "ETCD_LOG_LEVEL": "warn",
+    }

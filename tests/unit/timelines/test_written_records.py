@@ -1,0 +1,138 @@
+"""Whatever is written can be read again, whatever the options are; and one host's word is not signed."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+from pydantic import TypeAdapter, ValidationError
+
+from flows.disaster_restore import plan_restore
+from tasks.config.values import ClusterName, MemberName
+from tasks.errors import InputError, Refused
+from tasks.etcd.data_dirs import WriteStateFile, build_state_file
+from tasks.etcd.identity import find_cluster_uuid, timeline_to_sign
+from tasks.etcd.previous_setup import PREVIOUS_SETUP_FORMAT, PreviousSetup, SavePreviousSetup
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.lock import LockOwner, new_lock_owner
+from tasks.snapshots.backup.take_snapshot import sign_manifest
+from tasks.snapshots.catalog.listing import parse_manifest
+from tasks.snapshots.catalog.sidecars import make_pin_sidecar, make_verification_sidecar, write_sidecar
+from tasks.snapshots.format.manifest import manifest_key
+from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.ssh.validation import build_validated
+from tasks.timelines.host_timelines import confirm_records, find_majority_timeline, find_timeline_record
+from tasks.timelines.record import Timeline, TimelineSource, new_timeline, parse_state_file, parse_timeline
+from tests.support.config import etcd_specs as specs
+from tests.support.members.member_facts import CLUSTER, HOSTS, NOW, OLD, member
+from tests.support.restore.restores import make_restore, make_state
+from tests.support.snapshots import store_builder
+from tests.support.snapshots.samples import sample_manifest
+from tests.support.snapshots.store_builder import KEY, TRUSTED
+
+FUTURE = 20990101000000
+#: Also with surrogates, which stand for the bytes of a command line that are not UTF-8.
+TEXTS = st.text(st.characters(exclude_categories=())) | st.sampled_from(["disk lost\nticket 12", "\udcff", "x" * 2**21])
+
+
+def valid_names(kind: object) -> st.SearchStrategy[str]:
+    adapter = TypeAdapter[str](kind)
+
+    def is_valid(name: str) -> bool:
+        try:
+            return bool(adapter.validate_python(name))
+        except ValidationError:
+            return False
+
+    return st.text("a0_-.", min_size=1, max_size=3).filter(is_valid)
+
+
+@given(
+    TEXTS, TEXTS, TEXTS, valid_names(MemberName), valid_names(ClusterName), st.sampled_from(["::1", "a.b", "1.2.3.4"])
+)
+@example("disk lost\nticket 12", "\udcff", "a\tb.db", "_etcd", "a", "::1")
+def test_the_records_of_a_restore_are_read_as_written(
+    reason: str, requested_by: str, file: str, member_name: str, cluster_name: str, address: str
+) -> None:
+    host = specs.host(member_name, address)
+    cluster = replace(specs.cluster(host), name=cluster_name)
+    source = TimelineSource("file", file)
+    timeline = new_timeline(cluster, NOW.number, "uuid", "token", source, reason=reason, requested_by=requested_by)
+    assert parse_timeline(timeline.to_bytes().decode()) == timeline
+    state_file = build_state_file(host, member(HOSTS[0]), timeline)
+    assert parse_state_file(state_file.to_bytes().decode()) == state_file
+    manifest = sample_manifest(timeline=timeline)
+    assert parse_manifest(manifest_key(manifest.id), sign_manifest(manifest, KEY), TRUSTED, "prod-a") == manifest
+
+
+@given(TEXTS)
+def test_marks_and_locks_are_read_as_written(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
+    store, now = DirectoryStore("local", tmp_path_factory.mktemp("store"), "prod-a"), datetime.now(UTC)
+    store_builder.add_stored_snapshot(store, store_builder.NOW)
+    manifest = store_builder.only(store).manifest
+    write_sidecar(store, make_pin_sidecar(manifest, now, text), KEY)
+    write_sidecar(store, make_verification_sidecar(manifest, "opened", now, failure=text), KEY)
+    assert [sidecar.ignored for sidecar in store_builder.only(store).sidecars] == ["", ""]
+    owner = new_lock_owner("run", "flow", "prod-a", text)
+    assert build_validated(LockOwner, **json.loads(json.dumps(asdict(owner)))) == owner
+
+
+@given(TEXTS, st.sampled_from(["reason", "source", "etcd_version", "run_id"]))
+def test_a_manifest_is_signed_only_if_the_catalog_reads_it(text: str, field: str) -> None:
+    manifest = sample_manifest(**{field: text})
+    try:
+        document = sign_manifest(manifest, KEY)
+    except InputError:
+        assert len(text) > 1000 or not text.isascii()
+    else:
+        assert parse_manifest(manifest_key(manifest.id), document, TRUSTED, "prod-a") == manifest
+
+
+def test_a_record_that_could_not_be_read_fails_the_plan() -> None:
+    setup = PreviousSetup("etcd.service", "etcd", "3.5.1", "https://a:2380", "ca", 0, ())
+    assert PREVIOUS_SETUP_FORMAT.from_json(PREVIOUS_SETUP_FORMAT.to_json(setup)) == setup
+    with pytest.raises(InputError, match="owner"):
+        SavePreviousSetup(replace(setup, owner="two words"))
+    with pytest.raises(InputError, match="token"):
+        WriteStateFile(replace(build_state_file(HOSTS[0], member(HOSTS[0]), NOW), token="two words"))
+    with pytest.raises(InputError, match="uuid"):
+        new_timeline(CLUSTER, NOW.number, "two words", "token", TimelineSource("empty"))
+
+
+def facts_with(*timelines: Timeline) -> dict[str, HostFacts]:
+    return {host.name: member(host, timeline=timeline) for host, timeline in zip(HOSTS, timelines, strict=False)}
+
+
+@pytest.mark.parametrize(
+    "forged", [replace(NOW, number=FUTURE), replace(NOW, uuid="other"), replace(NOW, number=FUTURE, uuid="other")]
+)
+def test_the_record_of_one_host_is_outvoted(forged: Timeline) -> None:
+    facts = facts_with(forged, NOW, NOW)
+    assert find_majority_timeline(CLUSTER, facts) == NOW
+    assert find_majority_timeline(CLUSTER, facts_with(forged, NOW)) is None
+    assert find_timeline_record(facts.values(), NOW.number) == NOW.for_member(HOSTS[1].name)
+    assert find_cluster_uuid(CLUSTER, facts) == NOW.uuid
+    assert timeline_to_sign(CLUSTER, facts, forged) is None
+
+
+def test_data_that_only_one_host_has_left_keeps_its_timeline() -> None:
+    assert timeline_to_sign(CLUSTER, facts_with(OLD, OLD, NOW), NOW) == NOW
+
+
+@pytest.mark.parametrize(("hosts", "counts"), [(1, False), (2, True)])
+def test_a_record_without_roots_copy_counts_only_with_a_majority(hosts: int, counts: bool) -> None:
+    record = NOW.to_bytes().decode()
+    facts = {host.name: member(host, record="", unconfirmed_record=record) for host in HOSTS[:hosts]}
+    confirmed = confirm_records(facts, CLUSTER.quorum)
+    assert (find_timeline_record(confirmed.values(), NOW.number) is not None) is counts
+
+
+def test_a_restore_that_would_start_only_some_members_is_refused() -> None:
+    restore = make_restore(make_state("runs", "runs", "runs"))
+    data = replace(restore.data, source=replace(restore.data.source, timeline=FUTURE))
+    with pytest.raises(Refused, match=f"would not start etcd-02, etcd-03: .* {FUTURE}"):
+        plan_restore(replace(restore, data=data))
