@@ -34,7 +34,7 @@ from tests.support.skips import NOT_RUN
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason=f"{NOT_RUN}needs root")
 
-USER, SECRET = "nobody", b"only root may read this"
+USER, SECRET = "daemon", b"only root may read this"
 OLD, NEW = "20200101000000", str(NUMBER)
 SNAPSHOT = b"a snapshot"
 SNAPSHOT_SHA256 = hashlib.sha256(SNAPSHOT).hexdigest()
@@ -192,7 +192,7 @@ STEPS: dict[str, Callable[[Machine], object]] = {
     "copy a database": copy_database,
     "compare": lambda machine: machine.apply(CompareRevision(f"{machine.data / OLD}/member/snap/db", 1)),
     "start another tool's member": lambda machine: Shell(machine.existing).run("etcd_place"),
-    "change the owner": lambda machine: Shell(machine.host).run(chown_script(str(machine.data), "daemon:")),
+    "change the owner": lambda machine: Shell(machine.host).run(chown_script(str(machine.data), "bin:")),
     "destroy": lambda machine: machine.apply(RemoveMemberFiles((), (), str(machine.data)), machine.without_systemd),
 }
 
@@ -234,7 +234,7 @@ def test_data_that_is_given_to_root_has_no_links_of_its_previous_owner(machine: 
     machine.plant(f"{OLD}/replaced", machine.secrets / "file")
     machine.plant("member", Path(f"{OLD}/member"))
     (machine.data / "hard").hardlink_to(machine.secrets / "file")
-    Shell(machine.host).run(chown_script(str(machine.data), "daemon:"))
+    Shell(machine.host).run(chown_script(str(machine.data), "bin:"))
     assert (machine.secrets / "file").owner() == "root"
     Shell(machine.host).run(chown_script(str(machine.data), "root:"))
     assert [path.name for path in machine.data.rglob("*") if path.is_symlink()] == ["member"]
@@ -245,7 +245,7 @@ def test_data_that_is_given_to_root_has_no_links_of_its_previous_owner(machine: 
 def test_root_writes_no_file_where_another_user_can_replace_it(machine: Machine, change: str) -> None:
     directory = machine.root / "etc"
     directory.mkdir(exist_ok=True)
-    subprocess.run(["chgrp", "daemon", directory], check=True)
+    subprocess.run(["chgrp", "bin", directory], check=True)
     subprocess.run([*change.split(), directory], check=True)
     with pytest.raises(CommandFailed, match=f"is not used, since .*{directory}"):
         Shell(machine.host).write_files([FileWrite(f"{directory}/pki/server.key", b"key", 0o600)])
@@ -254,7 +254,7 @@ def test_root_writes_no_file_where_another_user_can_replace_it(machine: Machine,
 def test_a_directory_is_not_taken_over_through_a_link(machine: Machine) -> None:
     machine.plant("pki", machine.secrets)
     with pytest.raises(CommandFailed, match="has a link"):
-        Shell(machine.host).run(mkdir_script(f"{machine.data}/pki", 0o755, USER, "daemon"))
+        Shell(machine.host).run(mkdir_script(f"{machine.data}/pki", 0o755, USER, "bin"))
 
 
 def test_metrics_are_written_as_the_owner_of_their_directory(machine: Machine) -> None:
@@ -307,7 +307,7 @@ def test_a_member_that_has_become_another_program_is_not_run_by_root(machine: Ma
         script = data_dirs.stop_held_member_script(machine.existing, kill_after=0.1)
     put(machine.data / "etcdctl", f"#!/bin/sh\ntouch {machine.secrets}/ran\n", 0o755)
     with run_impostor(machine) as (pid, program):
-        answer = f"case $* in *MainPID*--value*) echo {pid} ;; *MainPID*) echo MainPID={pid} ;; esac"
+        answer = f"case $* in *MainPID*--value*) echo {pid} ;; *MainPID*) echo ActiveState=active MainPID={pid} ;; esac"
         output = Shell(machine.existing).run(f"systemctl() {{ {answer}; }}\n{script}", check=False)
         assert program.stat().st_atime == 0, output
     assert not (machine.secrets / "ran").exists()
@@ -317,13 +317,13 @@ def test_the_environment_file_of_another_tool_is_parsed_as_systemd_does(machine:
     command = f"$(touch {machine.secrets}/ran)"
     lines = [
         "# ETCD_COMMENT=1",
+        f"touch {machine.secrets}/ran",
         f'ETCD_NAME="{command}"',
         "  ETCD_DATA_DIR = /my data ",
         "ETCD_INITIAL_CLUSTER=a=https://a:2380,\\",
         "b=https://b:2380",
         "ARGS='--snapshot-count 5",
         "  --client-cert-auth'",
-        f"touch {machine.secrets}/ran",
     ]
     put(machine.data / "etcd.env", "\n".join(lines))
     put(

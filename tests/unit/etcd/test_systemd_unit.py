@@ -38,7 +38,8 @@ def test_the_unit_has_no_start_timeout_and_a_high_priority() -> None:
 def test_only_the_data_dir_is_writable() -> None:
     settings = unit(data_dir="/srv/etcd data")
     assert settings["ProtectSystem"] == "strict"
-    assert settings["ReadWritePaths"] == settings["RequiresMountsFor"] == '"/srv/etcd data"'
+    assert (settings["ReadWritePaths"], settings["RequiresMountsFor"]) == ('"-/srv/etcd data"', '"/srv/etcd data"')
+    assert not [name for name, value in settings.items() if name.startswith("Exec") and value[0] in "+!"], "as root"
 
 
 @pytest.mark.parametrize(

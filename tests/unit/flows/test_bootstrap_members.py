@@ -25,7 +25,7 @@ from tasks.etcd import actions
 from tasks.etcd.actions import StartMember, WaitUntilReady
 from tasks.etcd.bootstrap import drained_marker_path
 from tasks.etcd.liveness import WaitUntilLive
-from tasks.etcd.members import MemberListEntry, etcdctl_command
+from tasks.etcd.members import MemberListEntry, etcdctl_command_line
 from tasks.hosts.facts import FileFact, ServiceFact
 from tasks.hosts.lock import new_lock_owner
 from tasks.members.defragment import CompactHistory, SnapshotBeforeCompaction
@@ -206,7 +206,7 @@ def test_members_are_asked_as_they_run_until_new_settings_are_in_force(
     after, undone = ([step.action for step in steps if step.name == "gate"] for steps in (change.steps, change.undo))
     assert isinstance(before.action, WaitUntilReady)
     assert before.action.running_host
-    words = etcdctl_command(before.action.running_host)
+    words = etcdctl_command_line(before.action.running_host)
     assert words.startswith("/opt/bin/etcdctl --endpoints=https://127.0.0.1:2379 --cacert=/etc/etcd/pki/ca.crt ")
     assert undone == [before.action]
     assert after == [replace(before.action, running_host=None)]
