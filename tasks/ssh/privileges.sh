@@ -57,10 +57,14 @@ require_root_path() (
   walk "$1" "${SUDO_UID-}"
   if [ -n "$walk_foreign" ]; then
     echo "$1 is not used, since $walk_foreign belongs to $(stat -c %U -- "$walk_foreign"), not to root" >&2
+    echo "check what is there, then run on the host: chown -h root: $walk_foreign" >&2
     exit 1
   fi
   shared=$(shared_entry)
-  [ -z "$shared" ] || { echo "$1 is not used, since other users than root can write to $shared" >&2; exit 1; }
+  [ -n "$shared" ] || exit 0
+  echo "$1 is not used, since other users than root can write to $shared" >&2
+  echo "check what is there, then run on the host: chmod go-w $shared" >&2
+  exit 1
 )
 
 # Runs a program, unless another user could have replaced it.
