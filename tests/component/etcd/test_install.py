@@ -197,7 +197,9 @@ def mounted(host: Host) -> Iterator[list[str]]:
 
 def mount(host: Host, options: str) -> None:
     process = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"mode=755,{options}", "none", install_dir(host)], capture_output=True, check=False
+        ["mount", "-t", "tmpfs", "-o", f"mode=755,{options}", "none", install_dir(host)],
+        capture_output=True,
+        check=False,
     )
     if process.returncode:
         pytest.skip("NOT RUN: this machine can't mount a tmpfs")

@@ -177,7 +177,7 @@ class SimulatedHosts:
         for file in action.files:
             self.put(host, file.path, file.content, file.mode, file.owner, file.group)
 
-    def _directory(self, host: Host, path: str, timeline: Timeline, **known: bool) -> None:
+    def _directory(self, host: Host, path: str, timeline: Timeline, **known: Any) -> None:
         """Have a data directory with a record."""
         data = self.facts[host.name].data_dir
         others = tuple(directory for directory in data.all if directory.path != path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
+from typing import Any
 
 import pytest
 from hypothesis import example, given
@@ -39,7 +40,7 @@ FUTURE = 20990101000000
 TEXTS = st.text(st.characters(exclude_categories=())) | st.sampled_from(["disk lost\nticket 12", "\udcff", "x" * 2**21])
 
 
-def valid_names(kind: object) -> st.SearchStrategy[str]:
+def valid_names(kind: Any) -> st.SearchStrategy[str]:
     adapter = TypeAdapter[str](kind)
 
     def is_valid(name: str) -> bool:
