@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import UTC, datetime
+from typing import Any
 
 from flows.bootstrap_cluster import plan_bootstrap
 from tasks.cluster.facts import member_fact_query

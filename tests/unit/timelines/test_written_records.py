@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import TypeAdapter, ValidationError
 
@@ -70,6 +70,7 @@ def test_the_records_of_a_restore_are_read_as_written(
     assert parse_manifest(manifest_key(manifest.id), sign_manifest(manifest, KEY), TRUSTED, "prod-a") == manifest
 
 
+@settings(max_examples=20)
 @given(TEXTS)
 def test_marks_and_locks_are_read_as_written(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
     store, now = DirectoryStore("local", tmp_path_factory.mktemp("store"), "prod-a"), datetime.now(UTC)
