@@ -1,7 +1,7 @@
-"""enable-monitoring: set up Prometheus and Alertmanager on the monitoring host, and test the whole path of alerts.
+"""enable-monitoring: switch on the members' metrics, set up Prometheus, Alertmanager and Grafana, and test them.
 
-Manual equivalent: install Prometheus and Alertmanager, write their units, add the cluster's targets and alert rules,
-check that the rules load, configure the receivers, and send a test alert.
+Manual equivalent: add the metrics URL to each member and restart it, install the programs, write their units, add the
+cluster's targets and alert rules, add Grafana's data source and dashboards, and send a test alert.
 """
 
 from __future__ import annotations
@@ -13,16 +13,21 @@ from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
+from tasks.cluster.inspect import inspect_cluster, refresh_state
+from tasks.cluster.locking import cluster_lock
 from tasks.cluster.monitoring_lock import lock_for_monitoring_removal, lock_monitoring_host
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.monitoring.checks import check_members_scrapable, check_monitoring_host
+from tasks.members.metrics import plan_member_metrics, reporting_changed_members
+from tasks.monitoring.access import describe_monitoring_access
+from tasks.monitoring.checks import check_members_scrapable, check_monitoring_host, check_new_cluster_serves
 from tasks.monitoring.facts import MonitoringFacts
 from tasks.monitoring.files import monitoring_host, read_monitoring_inputs
 from tasks.monitoring.plan import MonitoringChanges, diff_monitoring_host
 from tasks.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
 from tasks.monitoring.tasks import fetch_monitoring_releases, inspect_monitoring_host, read_scrape_targets
 from tasks.pki.authority import load_ca_without_key
-from tasks.plans.model import Plan, make_plan
+from tasks.plans.model import Plan, concatenate_plans, make_plan
 from tasks.plans.phases import host_phase
 from tasks.plans.render import publish_plan
 
@@ -35,41 +40,64 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
     if options.remove:
         return disable_monitoring(cluster, plan_only=options.plan_only)
     inputs = read_monitoring_inputs(cluster)
+    state = inspect_cluster(cluster)
     facts = inspect_monitoring_host(cluster)
+    check_new_cluster_serves(state, facts)
+    monitored_cluster = cluster
 
-    def find_changes(facts: MonitoringFacts) -> MonitoringChanges:
+    def plan_host(facts: MonitoringFacts) -> Plan:
+        nonlocal monitored_cluster  # another cluster's run may have installed newer programs
         authority = load_ca_without_key(cluster)
         check_monitoring_host(cluster, facts, authority)
-        return diff_monitoring_host(cluster, facts, inputs, authority)
-
-    changes = find_changes(facts)
-    plan = plan_monitoring(changes)
-    publish_plan(plan)
-    if changes.scrape_verification:
-        check_members_scrapable(cluster, facts)
-    if options.plan_only:
-        return MonitoringReport(plan=PlanModel.from_plan(plan), applied=False)
-
-    def replan(facts: MonitoringFacts) -> Plan:
-        nonlocal changes  # another cluster's run may have installed newer programs meanwhile
-        changes = find_changes(facts)
+        changes = diff_monitoring_host(cluster, facts, inputs, authority)
+        monitored_cluster = changes.cluster
         return plan_monitoring(changes)
 
-    lock = lock_monitoring_host(cluster, FLOW)
-    outcome = apply_plan(cluster, plan, lock, replan, fetch_releases=fetch_monitoring_releases)
-    plan = outcome.plan if outcome else plan
-    targets = read_scrape_targets(changes.cluster)
-    return MonitoringReport(plan=PlanModel.from_plan(plan), applied=not plan.empty, host=host.name, targets=targets)
+    member_plan = plan_member_metrics(state, FLOW, load_ca_without_key(cluster))
+    host_plan = plan_host(facts)
+    plan = concatenate_plans(member_plan, host_plan)
+    publish_plan(plan)
+    if options.plan_only:
+        if member_plan.empty and not host_plan.empty:
+            check_members_scrapable(cluster, facts)
+        return MonitoringReport(plan=PlanModel.from_plan(plan), applied=False)
+
+    if not member_plan.empty:
+        fetch_monitoring_releases(cluster, host_plan)  # first: if that fails, no member was restarted
+        switch_on_metrics(state, member_plan)
+    if not host_plan.empty:
+        check_members_scrapable(cluster, facts)
+        lock = lock_monitoring_host(cluster, FLOW)
+        with reporting_changed_members(member_plan):
+            apply_plan(cluster, host_plan, lock, plan_host, fetch_releases=fetch_monitoring_releases)
+    return MonitoringReport(
+        plan=PlanModel.from_plan(plan),
+        applied=not plan.empty,
+        host=host.name,
+        targets=read_scrape_targets(monitored_cluster),
+        access=describe_monitoring_access(cluster),
+    )
+
+
+def switch_on_metrics(state: ClusterState, plan: Plan) -> None:
+    """Restart the members with their metrics, one at a time, under the cluster's lock."""
+    cluster = state.cluster
+    authority = load_ca_without_key(cluster)
+    lock = cluster_lock(cluster, FLOW)
+    apply_plan(cluster, plan, lock, lambda facts: plan_member_metrics(refresh_state(state, facts), FLOW, authority))
 
 
 def plan_monitoring(changes: MonitoringChanges) -> Plan:
-    """The phases of enable-monitoring, in order. Those with nothing to change are left out."""
+    """The phases on the monitoring host, in order. Those with nothing to change are left out."""
+    credentials = [changes.client_certificate, changes.grafana_password]
     phases = [
+        host_phase("remove-grafana", "remove Grafana", [changes.grafana_removal]),
         host_phase("install-programs", "prepare the monitoring host", [*changes.accounts, *changes.installs]),
         # Each program's own tool checks a configuration before it replaces the current one.
-        host_phase("configure-programs", "configure", [changes.client_certificate, *changes.configurations]),
+        host_phase("configure-programs", "configure", [*credentials, *changes.configurations]),
         host_phase("start-programs", "start or reload", changes.starts),
         host_phase("verify-targets", "verify", [changes.scrape_verification]),
+        host_phase("verify-grafana", "verify Grafana", [changes.grafana_verification]),
         host_phase("test-receivers", "test the receivers", [changes.receiver_test]),
     ]
     return make_plan(FLOW, changes.cluster.name, phases, changes.notes)

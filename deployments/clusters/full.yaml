@@ -157,7 +157,7 @@ monitoring:                             # example; default: none, metrics on loo
     scheme: http                        # or https: with a client certificate
     detail: basic                       # or extensive
   runbooks: https://wiki.example.com/etcd-alerts   # example; default: a page that Prometheus serves
-  host:                                 # example: where Prometheus and Alertmanager run; default: none
+  host:                                 # example: where enable-monitoring installs; default: none
     machine: 10.0.0.21                  # or a host in this file, or local
     ssh: {user: ubuntu}                 # example; overrides the top-level ssh
     listen_address: 127.0.0.1
@@ -181,6 +181,12 @@ monitoring:                             # example; default: none, metrics on loo
     version: 1.11.1
     release: {source: official}
     port: 9100
+  grafana:                              # or false, if you have your own
+    version: 12.4.2
+    release: {source: official}
+    port: 3000
+    external_url: https://grafana.example.com/       # example
+    password: env:GRAFANA_PASSWORD      # example; default: generated, and kept in the state directory
   receivers:                            # example: who is notified; default: nobody
     - name: hook
       severity: info                    # the least severe alerts that it gets; default: warning

@@ -308,10 +308,11 @@ class CheckCluster(FlowOptions):
 
 
 class EnableMonitoring(FlowOptions):
-    """Set up Prometheus and Alertmanager on a host.
+    """Set up metrics, Prometheus, Alertmanager and Grafana.
 
-    Then tests them: all members have to be scraped and, if a receiver is new or changed, all receivers have to accept a
-    test alert.
+    Members that do not serve their metrics yet are restarted, one at a time. Then it tests the result: all members have
+    to be scraped, Grafana has to have the dashboards and data and, if a receiver is new or changed, all receivers have
+    to accept a test alert.
     """
 
     flow = FlowInfo(

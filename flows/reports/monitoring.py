@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from flows.reports.common import PlannedReport
+from tasks.monitoring.access import MonitoringAccess
 from tasks.monitoring.verification import ScrapeTarget
-from tasks.output.blocks import Block, Headline, Table
+from tasks.output.blocks import Block, Command, Headline, Table, Text
 
 
 class MonitoringReport(PlannedReport):
@@ -16,6 +17,8 @@ class MonitoringReport(PlannedReport):
     """The monitoring host; empty with --plan and with --remove."""
     targets: tuple[ScrapeTarget, ...] = ()
     """The members as Prometheus sees them."""
+    access: MonitoringAccess | None = None
+    """The URLs of Grafana, Prometheus and Alertmanager, and how to reach them; null with --plan and with --remove."""
 
     @property
     def exit_code(self) -> int:
@@ -27,7 +30,11 @@ class MonitoringReport(PlannedReport):
         if not self.host:
             yield from self.render_summary("monitoring removed")
             return
-        result = "done" if self.applied else f"nothing to do: {self.host} already matches the cluster file"
+        result = (
+            f"monitored on {self.host}"
+            if self.applied
+            else f"nothing to do: {self.host} already matches the cluster file"
+        )
         yield Headline(f"{self.plan.cluster}: {result}", "warning" if self.exit_code else "ok")
         yield Table.of(
             ("member", "metrics", "state", "health"),
@@ -35,3 +42,14 @@ class MonitoringReport(PlannedReport):
             row_tones=["ok" if target.is_healthy else "error" for target in self.targets],
         )
         yield self.plan.render_notes()
+        if self.access:
+            yield from _render_access(self.access)
+
+
+def _render_access(access: MonitoringAccess) -> Iterator[Block]:
+    yield Text("")
+    for title, url in access.urls.items():
+        yield Text(f"{title}: {url}")
+    if access.grafana_user:
+        yield Text(f"log in to Grafana as {access.grafana_user}, with the password in {access.grafana_password_source}")
+    yield Command(access.tunnel, "to reach them from your machine, keep this running")

@@ -346,8 +346,11 @@ def _report_port_conflicts(context: ConfigCheckContext, monitoring: MonitoringSe
     user_by_port: dict[int, str] = {}
     if host in context.cluster.hosts:
         user_by_port = {host.client_port: "clients", host.peer_port: "peers", host.metrics_port: "etcd's metrics"}
-    for name in ("prometheus", "alertmanager", "node_exporter"):
-        port = getattr(monitoring, name).port
+    for name in ("prometheus", "alertmanager", "node_exporter", "grafana"):
+        settings = getattr(monitoring, name)
+        if settings is None:
+            continue
+        port = settings.port
         if port in user_by_port:
             context.add_problem(
                 ("monitoring", name, "port"), f"{port} is used twice, also for {user_by_port[port]}", "another port"

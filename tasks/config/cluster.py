@@ -21,6 +21,7 @@ from tasks.config.hosts import ClientCertificate, JumpSection, SshSection
 from tasks.config.monitoring import (
     AlertmanagerSettings,
     AlertReceiver,
+    GrafanaSettings,
     MonitoringSettings,
     NodeExporterSettings,
     PrometheusSettings,
@@ -210,6 +211,7 @@ class MonitoringHost:
     prometheus: PrometheusSettings
     alertmanager: AlertmanagerSettings
     node_exporter: NodeExporterSettings
+    grafana: GrafanaSettings | None  # None if the cluster file switches it off
     receivers: tuple[AlertReceiver, ...]
     rules: tuple[Path, ...]  # the operator's own rule files, on the worker
 

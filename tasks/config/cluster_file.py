@@ -257,6 +257,7 @@ class ClusterResolver:
             prometheus=monitoring.prometheus,
             alertmanager=monitoring.alertmanager,
             node_exporter=monitoring.node_exporter,
+            grafana=monitoring.grafana,
             receivers=monitoring.receivers,
             rules=monitoring.rules,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator
+from pydantic import AfterValidator, BeforeValidator
 
 from tasks.config.hosts import SshSection
 from tasks.config.release import ReleaseSource
@@ -95,8 +95,8 @@ class MonitoringHostSection(ConfigSection):
 
     machine: Address = config_field(
         ...,
-        "Where Prometheus and Alertmanager run: the name of a host in this file, `local` (the machine that the flow "
-        "runs on), or the address of another machine. Several clusters may share one.",
+        "Where Prometheus, Alertmanager and Grafana run: the name of a host in this file, `local` (the machine that "
+        "the flow runs on), or the address of another machine. Several clusters may share one.",
         "10.0.0.21",
     )
     ssh: SshSection = config_section(
@@ -104,8 +104,9 @@ class MonitoringHostSection(ConfigSection):
     )
     listen_address: IpAddress = config_field(
         "127.0.0.1",
-        "IP address for Prometheus and Alertmanager. Default: loopback, as anyone who can reach them sees all metrics "
-        "and can silence alerts. Set another address only if a firewall or a proxy with a login protects it.",
+        "IP address for Prometheus, Alertmanager and Grafana. Default: loopback, as anyone who can reach the first two "
+        "sees all metrics and can silence alerts. Set another address only if a firewall or a proxy with a login "
+        "protects it.",
         "10.0.0.21",
     )
 
@@ -116,7 +117,7 @@ _RELEASE_EXAMPLE = {"source": "/srv/prometheus-releases"}
 def _external_url_field(program: str, example: str) -> Any:
     return config_field(
         None,
-        f"URL at which people reach {program}, for the links in alerts; a reverse proxy there must strip the path of "
+        f"URL at which people reach {program}, for links to it; a reverse proxy there must strip the path of "
         "this URL. Default: from `host.listen_address`; if that is loopback, the links work only on the monitoring "
         "host.",
         example,
@@ -175,6 +176,28 @@ class NodeExporterSettings(ConfigSection):
     version: ProgramVersion = config_field("1.11.1", "Version. Default: the newest tested one.", "1.11.1")
     release: ReleaseSource = config_section("Where the release comes from.", _RELEASE_EXAMPLE)
     port: Port = config_field(9100, "Its port, on loopback. Default: 9100, node_exporter's own.", 19100)
+
+
+class GrafanaSettings(ConfigSection):
+    """Grafana."""
+
+    version: ProgramVersion = config_field("12.4.2", "Version, 11.6 or newer. Default: 12.4.2.", "12.4.2")
+    release: ReleaseSource = config_section("Where the release comes from.", {"source": "/srv/grafana-releases"})
+    port: Port = config_field(3000, "Its port. Default: 3000, Grafana's own.", 13000)
+    external_url: WebhookUrl | None = _external_url_field("Grafana", "https://grafana.example.com/")
+    password: SecretReference | None = config_field(
+        None,
+        "Password of the user admin, by reference; at least 8 characters. Default: a generated one, which is kept in "
+        "the state directory.",
+        "env:GRAFANA_PASSWORD",
+    )
+
+
+def _expand_grafana_switch(value: Any) -> Any:
+    """Turn ``true`` into the default settings, and ``false`` into None."""
+    if value is True:
+        return {}
+    return None if value is False else value
 
 
 class WebhookSettings(ConfigSection):
@@ -317,8 +340,8 @@ class MonitoringSettings(ConfigSection):
     )
     host: MonitoringHostSection | None = config_field(
         None,
-        "Where enable-monitoring installs Prometheus and Alertmanager. Default: nowhere. For your own Prometheus, "
-        "use the command `monitoring`.",
+        "Where enable-monitoring installs Prometheus, Alertmanager and Grafana. Default: nowhere. For your own "
+        "Prometheus, use the command `monitoring`.",
         {"machine": "10.0.0.21"},
     )
     prometheus: PrometheusSettings = config_section("Prometheus on the monitoring host.", {"retention_time": "90d"})
@@ -327,6 +350,12 @@ class MonitoringSettings(ConfigSection):
     )
     node_exporter: NodeExporterSettings = config_section(
         "node_exporter on the monitoring host, for metrics of the flows.", {"port": 19100}
+    )
+    grafana: Annotated[
+        GrafanaSettings | None, BeforeValidator(_expand_grafana_switch, json_schema_input_type=GrafanaSettings | bool)
+    ] = config_section(
+        "Grafana on the monitoring host, with the data source and the dashboards; `false` if you have your own.",
+        {"password": "env:GRAFANA_PASSWORD"},
     )
     receivers: tuple[AlertReceiver, ...] = config_field(
         (),

@@ -67,8 +67,8 @@ class ReleaseSource(ConfigSection):
     sha256: dict[PinnedVersion, Sha256] = config_field(
         {},
         "Pinned SHA-256 checksums of the tarballs, by VERSION, or by VERSION/ARCH for several architectures. With any "
-        "pin, a version without one is refused. Default: the checksum file next to each tarball (SHA256SUMS or "
-        "sha256sums.txt); pin them if you do not run the mirror yourself.",
+        "pin, a version without one is refused. Default: the checksum file next to each tarball (SHA256SUMS, "
+        "sha256sums.txt or TARBALL.sha256); pin them if you do not run the mirror yourself.",
         {"3.6.17": "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9"},
     )
     cache: WorkerPath = config_field(

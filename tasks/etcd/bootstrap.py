@@ -336,6 +336,15 @@ def plan_restart_member(
     return Step(host.name, "restart", summary, action, why=reasons[0], changes=reasons[1:], destructive=True)
 
 
+def plan_restart_with_previous_settings(cluster: Cluster, host: Host, facts: HostFacts) -> list[Step]:
+    """The steps that roll back a change of a healthy member's settings, and wait until it is ready again."""
+    return [
+        plan_config_rollback(cluster, host, facts),
+        plan_restart_member(cluster, host, facts, ("previous settings restored",), rolled_back=True),
+        plan_readiness_check(cluster, host, facts),
+    ]
+
+
 def plan_config_rollback(cluster: Cluster, host: Host, facts: HostFacts) -> Step:
     """Restore the settings that a healthy member runs with: the rollback of a change that makes it unhealthy.
 

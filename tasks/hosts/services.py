@@ -225,11 +225,14 @@ case $line in *RUNNING*) echo "active $pid 0" ;; *STARTING* | *BACKOFF*) echo "a
 """
 
 
-def systemd_hardening_settings(writable: str = "", *, home: bool = True, private_tmp: bool = True) -> str:
+def systemd_hardening_settings(
+    writable: str = "", *, home: bool = True, private_tmp: bool = True, deny_write_execute: bool = True
+) -> str:
     """Settings of a systemd service that drop all privileges and allow writing only to the given paths.
 
     Args:
         writable: Paths, separated by spaces; none if empty.
+        deny_write_execute: Whether to forbid memory that is both writable and executable.
     """
     paths = f"ReadWritePaths={writable}\n" if writable else ""
     return f"""CapabilityBoundingSet=
@@ -252,7 +255,7 @@ RestrictNamespaces=yes
 RestrictRealtime=yes
 RestrictSUIDSGID=yes
 LockPersonality=yes
-MemoryDenyWriteExecute=yes
+MemoryDenyWriteExecute={_word(deny_write_execute)}
 RemoveIPC=yes
 KeyringMode=private
 SystemCallArchitectures=native

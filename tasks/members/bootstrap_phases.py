@@ -111,11 +111,7 @@ def _restart_healthy_member(changes: BootstrapChanges, host: Host) -> Iterator[P
     """Move the leadership away and restart the member. If it does not become ready, it gets its settings back."""
     state = changes.state
     cluster, facts = state.cluster, state.facts[host.name]
-    undo = [
-        bootstrap.plan_config_rollback(cluster, host, facts),
-        bootstrap.plan_restart_member(cluster, host, facts, ("previous settings restored",), rolled_back=True),
-        bootstrap.plan_readiness_check(cluster, host, facts),
-    ]
+    undo = bootstrap.plan_restart_with_previous_settings(cluster, host, facts)
     entry = state.quorum.membership_of(host) if state.quorum else None
     for address_update in _plan_address_updates([host], state.quorum):
         yield address_update

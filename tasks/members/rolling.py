@@ -85,7 +85,7 @@ def plan_pending_restart_hooks(cluster: Cluster, facts: Mapping[str, HostFacts])
     """Run ``after_restart`` where an interrupted run did not."""
     steps = [
         wrap_in_restart_hooks(cluster, host, (), after=True)[0]
-        for host in cluster.hosts
+        for host in cluster.with_only_hosts(facts).hosts
         if cluster.maintenance.after_restart and facts[host.name].file(drained_marker_path(host)).present
     ]
     return HostPhase("run-hooks", "finish an interrupted restart: run maintenance.after_restart", tuple(steps))
@@ -106,7 +106,8 @@ def plan_rolling_restart(
     Args:
         leader: Name of the leader; empty if it is unknown.
         steps: By host name: the steps that restart the member, and those that belong to them.
-        undo: For an upgrade, by host name: the steps that roll the member back if it does not become healthy.
+        undo: For an upgrade or new settings, by host name: the steps that roll the member back if it does not become
+            healthy.
 
     Raises:
         Refused: A member is not healthy: the restart of another one might cost the quorum.

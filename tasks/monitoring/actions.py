@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import posixpath
+import re
 import shlex
 from dataclasses import dataclass, field
 
@@ -16,7 +17,7 @@ from tasks.monitoring.facts import UNIT_MARKER_SHELL_FUNCTION
 from tasks.monitoring.programs import (
     ALERTMANAGER,
     MONITORING_STATE_DIR,
-    NODE_EXPORTER,
+    PROGRAM_CLI_TOOLS,
     PROMETHEUS,
     MonitoringProgram,
     get_monitoring_program,
@@ -29,7 +30,10 @@ from tasks.ssh.shell import FileWrite, Shell
 
 _MIN_FREE_BYTES = 64 << 20  # bytes that must remain free
 _REJECTED_EXIT_CODE = 60  # exit code: the program's own tool rejected the new configuration
-_START_SECONDS = 90.0
+_START_SECONDS = 300.0  # Prometheus replays its log, Grafana creates its database; a program that exits fails at once
+#: Lines in a unit's log that are never the reason for a failure: the programs' progress, and that of systemd.
+_PROGRESS_LOG_LINE = re.compile(r"(?i)\blevel=(info|debug)\b|^(Starting|Started|Stopping|Stopped) \S.*etcd-flows")
+_MAX_REASON_LINES = 30  # a panic starts with its reason, and continues with the stacks of all threads
 
 _INSTALL_PROGRAM_SCRIPT = load_script(__file__, "install_program.sh")
 _START_PROGRAM_SCRIPT = load_script(__file__, "start_program.sh")
@@ -54,13 +58,15 @@ class InstallMonitoringProgram(PlainAction):
         tarball_bytes, release_dir = release.tarball.stat().st_size, program.release_dir(self.version)
         unpacked_bytes = sum(info.size for info in release.binaries.values())
         checksums = {name: info.sha256 for name, info in sorted(release.binaries.items())}
+        name, binary = next(iter(release.binaries.items()))
+        top_directory = binary.member.removesuffix(posixpath.join(program.product.program_dir, name))
         assignments = shell_assignments(
             top=posixpath.dirname(release_dir),
             home=release_dir,
             size=str(tarball_bytes),
             need=str(tarball_bytes + unpacked_bytes + _MIN_FREE_BYTES),
             sum=release.sha256,
-            strip=str(next(iter(release.binaries.values())).member.count("/")),
+            strip=str(top_directory.count("/")),
             receipt=json.dumps({"version": release.version, "tarball_sha256": release.sha256, "binaries": checksums}),
         )
         programs = shlex.join(
@@ -158,9 +164,7 @@ class ConfigureMonitoringProgram:
             f"if [ -d {program.config_dir} ]; then cp -a -- {program.config_dir}/. {staging_dir}/; fi\n"
         )
         obsolete_paths = [_staged_path(staging_dir, program, path) for path in self.remove]
-        config_dirs = (
-            [] if program is NODE_EXPORTER else [program.config_dir, program.clusters_dir]
-        )  # it has no configuration files
+        config_dirs = [program.config_dir, program.clusters_dir] if program in PROGRAM_CLI_TOOLS else []
         setup_script += f"rm -rf -- {shlex.join(obsolete_paths)}\n" if obsolete_paths else ""
         commands = [
             *_check_commands(program, staging_dir, self),
@@ -273,7 +277,7 @@ class StartOrReloadProgram(PlainAction):
     Args:
         release_dir: Directory of its release; other versions are removed.
         marker: Value of ``ETCD_FLOWS_UNIT`` in the process's environment if it was started from the current unit.
-        ready: Command that succeeds once the program is ready; empty if there is none.
+        ready: Command that succeeds once the program is ready.
     """
 
     name: str
@@ -286,10 +290,10 @@ class StartOrReloadProgram(PlainAction):
         a pending reload.
 
         Raises:
-            CommandFailed: The program does not start.
+            CommandFailed: The program has exited, or is not ready in time; the error has its own reason.
         """
         program = get_monitoring_program(self.name)
-        ready = f"{shlex.join(self.ready)} >/dev/null 2>&1 </dev/null" if self.ready else ":"
+        ready = f"{shlex.join(self.ready)} >/dev/null 2>&1 </dev/null"
         values = shell_assignments(
             unit=program.unit,
             marker=self.marker,
@@ -301,10 +305,28 @@ class StartOrReloadProgram(PlainAction):
         script = values + UNIT_MARKER_SHELL_FUNCTION + shell_function("is_ready", ready) + _START_PROGRAM_SCRIPT
         output = shell.run(script, timeout=_START_SECONDS, check=False, what=f"starting {program.title}")
         if output.code:
-            detail = " | ".join(line for line in output.stderr.splitlines() if line.strip())[:900]
-            raise CommandFailed(
-                f"{program.title} does not start: {detail or f'exit code {output.code}'}",
-                host=host.name,
-                state="its new configuration is installed",
-                remedy=f"see `journalctl -u {program.service}` there (a port may be in use), then run again",
-            )
+            raise _start_error(shell, program, output.stderr)
+
+
+def check_program_running(shell: Shell, program: MonitoringProgram) -> None:
+    """Raise ``CommandFailed``, with the program's own reason, if it has exited since it was started."""
+    if shell.run(f"systemctl -q is-active {program.unit}\n", check=False, what=f"checking {program.title}").code:
+        raise _start_error(shell, program)
+
+
+def _start_error(shell: Shell, program: MonitoringProgram, script_errors: str = "") -> CommandFailed:
+    """The error with the program's log since its start, which is the time of its marker of a pending reload."""
+    script = (
+        f"since=$(date -r {pending_reload_path(program)} +%s.%6N || date -d '-1 minute' +%s)\n"
+        "journalctl --sync || :\n"
+        f'journalctl -q -u {program.unit} --since "@$since" --all -o cat --no-pager\n'
+    )
+    log = shell.run(script, check=False, what=f"reading the log of {program.title}").text
+    lines = [line.strip() for line in log.splitlines() if not _PROGRESS_LOG_LINE.search(line)]
+    reasons = [*lines[:_MAX_REASON_LINES], *script_errors.splitlines()]
+    return CommandFailed(
+        f"{program.title} does not start: {' | '.join(filter(None, reasons)) or 'its log has no reason'}",
+        host=shell.host.name,
+        state="its new configuration is installed",
+        remedy=f"correct that, then run again; `journalctl -u {program.service}` there has the whole log",
+    )

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from tasks.cluster.inspect import advise_from_live_state
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
 from tasks.hosts.services import format_disable_command, is_service_name
 from tasks.monitoring.alertmanager import alertmanager_fragment_path
 from tasks.monitoring.facts import MonitoringFacts, program_unit_fact
 from tasks.monitoring.files import MAIN_CONFIG_PATHS, has_managed_header, monitoring_host, prometheus_client_cert_dir
-from tasks.monitoring.programs import MONITORING_PROGRAMS, program_listen_address
+from tasks.monitoring.programs import (
+    GRAFANA,
+    MONITORING_PROGRAMS,
+    MonitoringProgram,
+    list_enabled_programs,
+    program_listen_address,
+)
 from tasks.monitoring.tasks import probe_members_from_monitor
 from tasks.monitoring.verification import HEALTH_NO_RESPONSE
 from tasks.output.progress import emit
@@ -27,13 +35,14 @@ def monitoring_setup_errors(
 ) -> tuple[EtcdFlowsError, ...]:
     """Return what prevents the setup: programs that etcd-flows did not install, ports in use, or a missing CA."""
     monitor = monitoring_host(cluster)
-    remedy = (
-        f"choose another machine; for your own Prometheus, run: {cluster.command('monitoring')}. Only if nobody uses "
-        "this program, uninstall it and delete its configuration"
-    )
     errors = [
-        Refused(f"{name} already exists, and etcd-flows did not create it", host=monitor.host.name, remedy=remedy)
-        for name in _find_foreign_files(facts)
+        Refused(
+            f"{name} already exists, and etcd-flows did not create it",
+            host=monitor.host.name,
+            remedy=_foreign_program_remedy(cluster, program),
+        )
+        for program in list_enabled_programs(monitor)
+        for name in _find_foreign_files(facts, program)
     ]
     errors += _port_errors(monitor, facts)
     if prometheus_client_cert_dir(cluster) and authority is None:
@@ -47,23 +56,35 @@ def monitoring_setup_errors(
     return tuple(errors)
 
 
-def _find_foreign_files(facts: MonitoringFacts) -> Iterator[str]:
-    """Units and configurations that etcd-flows did not write."""
-    for program in MONITORING_PROGRAMS:
-        unit = program_unit_fact(facts, program)
-        unit_file = facts.host.file(program.unit_file)
-        is_loaded_from_elsewhere = unit.loaded and unit.fragment != program.unit_file
-        if is_loaded_from_elsewhere or (unit_file.content is not None and not has_managed_header(unit_file)):
-            yield f"{program.unit} ({unit.fragment})"
-    for path in MAIN_CONFIG_PATHS:
-        if facts.host.file(path).content is not None and not has_managed_header(facts.host.file(path)):
-            yield path
+def _find_foreign_files(facts: MonitoringFacts, program: MonitoringProgram) -> Iterator[str]:
+    """The program's unit and configuration, if etcd-flows did not write them."""
+    unit = program_unit_fact(facts, program)
+    unit_file = facts.host.file(program.unit_file)
+    is_loaded_from_elsewhere = unit.loaded and unit.fragment != program.unit_file
+    if is_loaded_from_elsewhere or (unit_file.content is not None and not has_managed_header(unit_file)):
+        yield f"{program.unit} ({unit.fragment})"
+    if program.config_file in MAIN_CONFIG_PATHS:
+        config_file = facts.host.file(program.config_file)
+        if config_file.present and not has_managed_header(config_file):
+            yield program.config_file
+
+
+def _foreign_program_remedy(cluster: Cluster, program: MonitoringProgram) -> str:
+    if program is GRAFANA:
+        return (
+            "set `monitoring.grafana: false`; to add the dashboards to that Grafana, run: "
+            f"{cluster.command('monitoring')}"
+        )
+    return (
+        f"choose another machine; for your own Prometheus, run: {cluster.command('monitoring')}. Only if nobody uses "
+        "this program, uninstall it and delete its configuration"
+    )
 
 
 def _port_errors(monitor: MonitoringHost, facts: MonitoringFacts) -> Iterator[Refused]:
     """Ports on which another process listens. Our own units are ignored, since they may swap ports."""
     own_units = {program.unit for program in MONITORING_PROGRAMS}
-    for program in MONITORING_PROGRAMS:
+    for program in list_enabled_programs(monitor):
         address, _, port = program_listen_address(monitor, program).rpartition(":")
         for socket in facts.sockets:
             is_ours = socket.unit in own_units or (not socket.pid and program_unit_fact(facts, program).active)
@@ -77,12 +98,22 @@ def _port_errors(monitor: MonitoringHost, facts: MonitoringFacts) -> Iterator[Re
             break
 
 
+def check_new_cluster_serves(state: ClusterState, facts: MonitoringFacts) -> None:
+    """Refuse a cluster without a quorum that is not monitored yet: on-call would be paged at once."""
+    if state.quorum is None and not _is_monitored(state.cluster, facts):
+        raise advise_from_live_state(state).to_error("nothing was changed; monitoring would send alerts at once")
+
+
+def _is_monitored(cluster: Cluster, facts: MonitoringFacts) -> bool:
+    return alertmanager_fragment_path(cluster.name) in facts.parts
+
+
 def check_members_scrapable(cluster: Cluster, facts: MonitoringFacts) -> None:
     """Warn about members that do not respond to the monitoring host: the verification at the end would time out.
 
     Raises:
         Refused: The cluster is not monitored yet, and no member responds: on-call would be paged for a cluster that is
-            not running yet.
+            healthy.
     """
     host = monitoring_host(cluster).host
     unreachable_members = {
@@ -90,17 +121,16 @@ def check_members_scrapable(cluster: Cluster, facts: MonitoringFacts) -> None:
         for name, health in probe_members_from_monitor(cluster).items()
         if health is not None and health.startswith(HEALTH_NO_RESPONSE)
     }
-    is_monitored = alertmanager_fragment_path(cluster.name) in facts.parts
-    if not is_monitored and len(unreachable_members) == len(cluster.hosts):
+    if not _is_monitored(cluster, facts) and len(unreachable_members) == len(cluster.hosts):
         raise Refused(
             f"no member of {cluster.name} responds to {host.name}, so alerts would fire as soon as monitoring runs",
-            remedy=f"{cluster.command('check-cluster')}; if the members are up, open their metrics port for "
-            f"{host.name}",
+            state="the members serve their metrics; the monitoring host was not changed",
+            remedy=f"allow connections from {host.name} to {', '.join(member.scrape_url for member in cluster.hosts)}, "
+            "then run again",
         )
     for name, health in unreachable_members.items():
         emit(
             "warning",
             f"{name}: {health} at {cluster.host(name).scrape_url}, queried from {host.name}: check that etcd is up and "
-            "no firewall blocks it. If the members serve metrics on loopback only, run "
-            f"`{cluster.command('bootstrap-cluster')}`",
+            "no firewall blocks it",
         )

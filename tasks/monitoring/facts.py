@@ -17,6 +17,7 @@ from tasks.monitoring.programs import (
     MONITORING_PROGRAMS,
     UNIT_MARKER_VARIABLE,
     MonitoringProgram,
+    list_enabled_programs,
     program_settings,
 )
 from tasks.preflight.probe import ListeningSocket, listening_sockets_script, parse_listening_sockets
@@ -84,7 +85,8 @@ def monitoring_facts_script(query: FactQuery, monitor: MonitoringHost) -> str:
             f"look_below {shlex.quote(program.clusters_dir)}",
         ]
     calls.append(f"look_parts {shlex.quote(ALERTMANAGER.clusters_dir)}")
-    calls.append(listening_sockets_script(program_settings(monitor, program).port for program in MONITORING_PROGRAMS))
+    ports = [program_settings(monitor, program).port for program in list_enabled_programs(monitor)]
+    calls.append(listening_sockets_script(ports))
     return script_for_host(query) + "\n".join([*calls, ""])
 
 

@@ -20,11 +20,13 @@ from tasks.etcd.unit import MANAGED_FILE_HEADER
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.hosts.gather import FactQuery
 from tasks.hosts.services import systemd_hardening_settings
-from tasks.monitoring import alertmanager, prometheus
-from tasks.monitoring.actions import MonitoringConfigFile
+from tasks.monitoring import alertmanager, grafana, prometheus
+from tasks.monitoring.actions import MonitoringConfigFile, secret_config_file
 from tasks.monitoring.flow_metrics import metrics_textfile_path
+from tasks.monitoring.grafana_password import read_grafana_password
 from tasks.monitoring.programs import (
     ALERTMANAGER,
+    GRAFANA,
     MONITORING_PROGRAMS,
     MONITORING_STATE_DIR,
     NODE_EXPORTER,
@@ -33,6 +35,7 @@ from tasks.monitoring.programs import (
     RELOADABLE_PROGRAMS,
     UNIT_MARKER_VARIABLE,
     MonitoringProgram,
+    list_enabled_programs,
     pending_reload_path,
     program_arguments,
     program_binary_path,
@@ -52,7 +55,7 @@ CONFIGURABLE_PROGRAMS = (PROMETHEUS, ALERTMANAGER)
 
 
 #: Main configuration files.
-MAIN_CONFIG_PATHS = tuple(program.config_file for program in CONFIGURABLE_PROGRAMS)
+MAIN_CONFIG_PATHS = tuple(program.config_file for program in (*CONFIGURABLE_PROGRAMS, GRAFANA))
 
 
 def has_managed_header(file: FileFact) -> bool:
@@ -66,7 +69,7 @@ class MonitoringInputs:
 
     Args:
         own_rules: The operator's rule files: content by path.
-        secrets: SHA-256 of each secret, by path on the monitoring host.
+        secrets: SHA-256 of each secret, by path on the monitoring host; without a password that is yet to be generated.
     """
 
     own_rules: Mapping[str, str]
@@ -119,7 +122,8 @@ def monitoring_fact_paths(cluster: Cluster) -> tuple[frozenset[str], frozenset[s
     stat_paths = {metrics_textfile_path(cluster.name), f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}"}
     stat_paths |= {secret.path for secret in alertmanager.receiver_secret_files(cluster, monitor)}
     content_paths |= {program.unit_file for program in MONITORING_PROGRAMS}
-    for program in MONITORING_PROGRAMS:
+    stat_paths |= {*grafana.list_grafana_host_paths(), grafana.GRAFANA_PASSWORD_FILE}
+    for program in list_enabled_programs(monitor):
         version = program_release(monitor, program).version
         content_paths.add(program.receipt_path(version))
         stat_paths |= {
@@ -131,6 +135,15 @@ def monitoring_fact_paths(cluster: Cluster) -> tuple[frozenset[str], frozenset[s
         stat_paths.add(f"{cert_dir}/client.key")
         content_paths |= {f"{cert_dir}/{name}" for name in ("client.crt", "ca.crt", WRITING)}
     return frozenset(stat_paths), frozenset(content_paths)
+
+
+def list_shared_paths(program: MonitoringProgram) -> tuple[str, ...]:
+    """List the files of a program that belong to no single cluster: its configuration, pages and unit."""
+    if program is GRAFANA:
+        return (*grafana.list_grafana_host_paths(), program.unit_file)
+    configs = [program.config_file] if program in CONFIGURABLE_PROGRAMS else []
+    pages = [f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}"] if program is PROMETHEUS else []
+    return (*configs, *pages, program.unit_file)
 
 
 def monitoring_fact_query(cluster: Cluster) -> FactQuery:
@@ -172,6 +185,12 @@ def render_program_files(
             MonitoringConfigFile(program.config_file, config_text.encode(), 0o640, group),
             unit,
         )
+    if program is GRAFANA and monitor.grafana:
+        texts_by_path = grafana.render_grafana_host_files(monitor)
+        files = [MonitoringConfigFile(path, text.encode()) for path, text in texts_by_path.items()]
+        if monitor.grafana.password:
+            files.append(secret_config_file(program, grafana.GRAFANA_PASSWORD_FILE, monitor.grafana.password))
+        return (*files, unit)
     return (unit,)
 
 
@@ -180,7 +199,8 @@ def render_monitoring_unit(monitor: MonitoringHost, program: MonitoringProgram) 
     command = " ".join((program_binary_path(monitor, program, program.service), *program_arguments(monitor, program)))
     writable_dir = program.data_dir if program is not NODE_EXPORTER else ""
     required_dir = TEXTFILE_DIRECTORY if program is NODE_EXPORTER else program.data_dir
-    # node_exporter does not reload anything.
+    # Grafana's own unit allows such memory, which plugins may need.
+    hardening = systemd_hardening_settings(writable_dir, deny_write_execute=program is not GRAFANA)
     reload = "ExecReload=/bin/kill -HUP $MAINPID\n" if program in RELOADABLE_PROGRAMS else ""
     text = f"""# {MANAGED_FILE_HEADER}
 [Unit]
@@ -202,7 +222,7 @@ TimeoutStopSec=60s
 LimitNOFILE=65536
 
 UMask=0027
-{systemd_hardening_settings(writable_dir)}
+{hardening}
 [Install]
 WantedBy=multi-user.target
 """
@@ -230,6 +250,8 @@ def read_monitoring_inputs(cluster: Cluster) -> MonitoringInputs:
         for file in alertmanager.receiver_secret_files(cluster, monitor)
         if file.secret
     }
+    if monitor.grafana and (password := read_grafana_password(cluster, monitor.grafana.password)):
+        secrets[grafana.GRAFANA_PASSWORD_FILE] = hashlib.sha256(password.reveal().encode()).hexdigest()
     rules = {}
     for path in monitor.rules:
         try:

@@ -1,12 +1,24 @@
-"""Files for your own Grafana: dashboards, and their provisioning with a data source."""
+"""Grafana's files, for the monitoring host and for your own Grafana: settings, data source and dashboards.
+
+Sources, below grafana.com/docs/grafana/latest: setup-grafana/configure-grafana and administration/provisioning.
+"""
 
 from __future__ import annotations
 
 import importlib.resources
 from urllib.parse import urlsplit
 
+from tasks.config.cluster import MonitoringHost
 from tasks.errors import InputError
-from tasks.monitoring.programs import render_managed_yaml
+from tasks.etcd.unit import MANAGED_FILE_HEADER
+from tasks.monitoring.programs import (
+    GRAFANA,
+    PROMETHEUS,
+    program_external_url,
+    program_local_address,
+    program_settings,
+    render_managed_yaml,
+)
 
 #: Grafana version of the dashboards' format; newer versions convert it automatically.
 MIN_GRAFANA_VERSION = "11.6"
@@ -18,6 +30,22 @@ GRAFANA_DATASOURCE_UID = "etcd-flows"
 _EXPORTED_DASHBOARDS = "grafana/dashboards"
 GRAFANA_PROVISIONING_DIR = "grafana/provisioning"
 
+GRAFANA_ADMIN_USER = "admin"
+#: Paths on the monitoring host.
+GRAFANA_PASSWORD_FILE = f"{GRAFANA.config_dir}/admin.password"
+_DASHBOARDS_DIR = f"{GRAFANA.config_dir}/dashboards"
+_PROVISIONING_DIR = f"{GRAFANA.config_dir}/provisioning"
+_PROVIDER_FILE = f"{_PROVISIONING_DIR}/dashboards/etcd-flows.yaml"
+_DATASOURCE_FILE = f"{_PROVISIONING_DIR}/datasources/{GRAFANA_DATASOURCE_UID}.yaml"
+#: The directories of these files, innermost first.
+GRAFANA_CONFIG_DIRS = (
+    f"{_PROVISIONING_DIR}/dashboards",
+    f"{_PROVISIONING_DIR}/datasources",
+    _PROVISIONING_DIR,
+    _DASHBOARDS_DIR,
+    GRAFANA.config_dir,
+)
+
 
 def read_grafana_dashboards() -> dict[str, str]:
     """All dashboards, by file name."""
@@ -26,6 +54,62 @@ def read_grafana_dashboards() -> dict[str, str]:
         file.name: file.read_text(encoding="utf-8") for file in directory.iterdir() if file.name.endswith(".json")
     }
     return dict(sorted(dashboards.items()))
+
+
+def list_grafana_host_paths() -> tuple[str, ...]:
+    """List the paths of :func:`render_grafana_host_files`."""
+    dashboard_paths = (f"{_DASHBOARDS_DIR}/{name}" for name in read_grafana_dashboards())
+    return (GRAFANA.config_file, _DATASOURCE_FILE, _PROVIDER_FILE, *dashboard_paths)
+
+
+def render_grafana_host_files(monitor: MonitoringHost) -> dict[str, str]:
+    """Grafana's files on the monitoring host, by path. All clusters share them; the dashboards select a cluster."""
+    prometheus_url = f"http://{program_local_address(monitor, PROMETHEUS)}"
+    return {
+        GRAFANA.config_file: _render_grafana_ini(monitor),
+        _DATASOURCE_FILE: render_grafana_datasource(prometheus_url, monitor.prometheus.interval),
+        _PROVIDER_FILE: render_dashboard_provider(_DASHBOARDS_DIR),
+        **{f"{_DASHBOARDS_DIR}/{name}": text for name, text in read_grafana_dashboards().items()},
+    }
+
+
+def _render_grafana_ini(monitor: MonitoringHost) -> str:
+    """What differs from Grafana's defaults: paths, address and password; and it downloads and reports nothing."""
+    return f"""# {MANAGED_FILE_HEADER}
+[paths]
+data = {GRAFANA.data_dir}
+logs = {GRAFANA.data_dir}/log
+plugins = {GRAFANA.data_dir}/plugins
+provisioning = {_PROVISIONING_DIR}
+
+[server]
+http_addr = {monitor.listen_address}
+http_port = {program_settings(monitor, GRAFANA).port}
+root_url = {program_external_url(monitor, GRAFANA)}/
+
+[security]
+admin_user = {GRAFANA_ADMIN_USER}
+admin_password = $__file{{{GRAFANA_PASSWORD_FILE}}}
+disable_gravatar = true
+
+[analytics]
+reporting_enabled = false
+check_for_updates = false
+check_for_plugin_updates = false
+
+[news]
+news_feed_enabled = false
+
+[plugins]
+preinstall_disabled = true
+public_key_retrieval_disabled = true
+
+[metrics]
+enabled = false
+
+[log]
+mode = console
+"""
 
 
 def render_grafana_files(directory: str, prometheus: str | None, interval: str) -> dict[str, str]:

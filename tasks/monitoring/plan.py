@@ -30,10 +30,10 @@ from tasks.monitoring.alertmanager import (
 )
 from tasks.monitoring.facts import MonitoringFacts, program_unit_fact
 from tasks.monitoring.files import (
-    CONFIGURABLE_PROGRAMS,
     MAIN_CONFIG_PATHS,
     MonitoringInputs,
     has_managed_header,
+    list_shared_paths,
     monitoring_host,
     parse_unit_marker,
     plan_prometheus_client_cert,
@@ -43,22 +43,28 @@ from tasks.monitoring.files import (
     render_program_files,
 )
 from tasks.monitoring.flow_metrics import metrics_textfile_path
+from tasks.monitoring.grafana import GRAFANA_PASSWORD_FILE
+from tasks.monitoring.grafana_password import EnsureGeneratedPassword
+from tasks.monitoring.grafana_verification import VerifyGrafana
 from tasks.monitoring.programs import (
     ALERTMANAGER,
-    MONITORING_PROGRAMS,
+    GRAFANA,
     NODE_EXPORTER,
     PROGRAM_CLI_TOOLS,
     PROMETHEUS,
-    PROMETHEUS_PAGES_DIR,
     RELOADABLE_PROGRAMS,
     MonitoringProgram,
     get_program_cli,
+    grafana_path_options,
+    list_enabled_programs,
     pending_reload_path,
     program_binary_path,
+    program_local_address,
     program_release,
+    program_settings,
 )
-from tasks.monitoring.rules import ALERT_RUNBOOK_FILE
 from tasks.monitoring.shared_host import shared_host_conflict_notes, with_newest_program_versions
+from tasks.monitoring.uninstall import plan_unused_grafana_removal
 from tasks.monitoring.verification import VerifyAlertReceivers, VerifyScrapeTargets
 from tasks.pki.authority import CertificateAuthority
 from tasks.plans.model import Action, Step
@@ -71,15 +77,19 @@ class MonitoringChanges:
     Args:
         cluster: With the versions of the programs that run on the host afterwards.
         starts: Start, reload or restart the programs.
+        grafana_removal: Once no cluster on the host asks for Grafana any more.
     """
 
     cluster: Cluster
     accounts: tuple[Step, ...]
     installs: tuple[Step, ...]
     client_certificate: Step | None
+    grafana_password: Step | None
+    grafana_removal: Step | None
     configurations: tuple[Step, ...]
     starts: tuple[Step, ...]
     scrape_verification: Step | None
+    grafana_verification: Step | None
     receiver_test: Step | None
     notes: tuple[str, ...]
 
@@ -121,24 +131,30 @@ def diff_monitoring_host(
     cluster = with_newest_program_versions(cluster, requested, parts, facts.below)
     setup = _Setup(cluster, monitoring_host(cluster), replace(facts, parts=parts), inputs, authority)
     client_certificate = plan_prometheus_client_cert(cluster, facts.host, authority)
+    grafana_password = _plan_generated_password(setup)
+    credentials = {PROMETHEUS: client_certificate, GRAFANA: grafana_password}
     installs, configurations, starts = list[Step | None](), list[Step | None](), list[Step | None]()
-    for program in MONITORING_PROGRAMS:
+    for program in list_enabled_programs(requested):
         install = _plan_install(setup, program, program_release(requested, program).version)
         configuration = _plan_configuration(setup, program)
-        is_changed = bool(install or configuration or (program is PROMETHEUS and client_certificate))
+        is_changed = bool(install or configuration or credentials.get(program))
         installs.append(install)
         configurations.append(configuration)
         starts.append(_plan_start(setup, program, is_changed=is_changed))
     receiver_test = _plan_receiver_test(setup)
+    needs_verification = any(starts) or receiver_test is not None
     conflict_notes = shared_host_conflict_notes(cluster, requested, setup.monitor, facts.parts)
     return MonitoringChanges(
         cluster=cluster,
         accounts=tuple(_plan_accounts(setup)),
         installs=tuple(filter(None, installs)),
         client_certificate=client_certificate,
+        grafana_password=grafana_password,
+        grafana_removal=plan_unused_grafana_removal(requested.host.name, facts, parts),
         configurations=tuple(filter(None, configurations)),
         starts=tuple(filter(None, starts)),
-        scrape_verification=_plan_scrape_verification(setup) if any(starts) or receiver_test else None,
+        scrape_verification=_plan_scrape_verification(setup) if needs_verification else None,
+        grafana_verification=_plan_grafana_verification(setup) if needs_verification else None,
         receiver_test=receiver_test,
         notes=(*conflict_notes, *_missing_alert_notes(setup)),
     )
@@ -156,7 +172,7 @@ def _missing_alert_notes(setup: _Setup) -> Iterator[str]:
 
 
 def _plan_accounts(setup: _Setup) -> Iterator[Step]:
-    for program in MONITORING_PROGRAMS:
+    for program in list_enabled_programs(setup.monitor):
         if program.service not in setup.facts.accounts:
             action = EnsureSystemUser(program.service, program.data_dir)
             summary = f"create the system user {program.service}"
@@ -190,6 +206,23 @@ def _find_install_reason(setup: _Setup, program: MonitoringProgram, version: str
         if binary.sha256 is not None and checksums.get(name) != binary.sha256:
             return f"{binary.path} has changed since it was installed"
     return ""
+
+
+def _plan_generated_password(setup: _Setup) -> Step | None:
+    """The step for Grafana's password, unless the cluster file sets it, or host and state directory have the same."""
+    if setup.monitor.grafana is None or setup.monitor.grafana.password:
+        return None
+    fact = setup.facts.host.file(GRAFANA_PASSWORD_FILE)
+    checksum = setup.inputs.secrets.get(GRAFANA_PASSWORD_FILE)
+    if checksum and (fact.sha256, fact.mode, fact.group) == (checksum, 0o640, GRAFANA.service):
+        return None
+    if fact.present:
+        summary = "copy Grafana's password to the state directory"
+    elif checksum:
+        summary = "copy Grafana's password from the state directory"
+    else:
+        summary = "generate Grafana's password, and keep it in the state directory"
+    return setup.make_step("grafana-password", summary, EnsureGeneratedPassword(), "the cluster file sets none")
 
 
 def _plan_configuration(setup: _Setup, program: MonitoringProgram) -> Step | None:
@@ -238,13 +271,6 @@ def _find_obsolete_paths(setup: _Setup, program: MonitoringProgram, managed_path
     return (*shared_paths, *cluster_paths)
 
 
-def list_shared_paths(program: MonitoringProgram) -> tuple[str, ...]:
-    """List the files of a program that belong to no single cluster: its configuration, pages and unit."""
-    configs = [program.config_file] if program in CONFIGURABLE_PROGRAMS else []
-    pages = [f"{PROMETHEUS_PAGES_DIR}/{ALERT_RUNBOOK_FILE}"] if program is PROMETHEUS else []
-    return (*configs, *pages, program.unit_file)
-
-
 def _find_missing_dirs(setup: _Setup, program: MonitoringProgram) -> tuple[tuple[str, str], ...]:
     """Path and owner of each directory to create."""
     if setup.facts.host.file(program.data_dir).present:
@@ -277,12 +303,14 @@ def start_or_reload_action(monitor: MonitoringHost, program: MonitoringProgram, 
     Args:
         marker: Of the unit from which the program must have been started; otherwise it is restarted.
     """
-    ready_command: tuple[str, ...] = ()
     if program is PROMETHEUS:
         cli = get_program_cli(monitor, program)
         ready_command = cli.build_command("check", "ready", url=cli.url)
     elif program is ALERTMANAGER:
         ready_command = get_program_cli(monitor, program).amtool_command("config", "show")
+    else:  # they come without a client, so the kernel is asked whether their port is in the state LISTEN (0A)
+        socket_pattern = f":{program_settings(monitor, program).port:04X} 0*:0000 0A "
+        ready_command = ("grep", "-qs", socket_pattern, "/proc/net/tcp", "/proc/net/tcp6")
     release_dir = program.release_dir(program_release(monitor, program).version)
     return StartOrReloadProgram(program.product.name, release_dir, marker, ready_command)
 
@@ -292,9 +320,19 @@ def _plan_scrape_verification(setup: _Setup) -> Step:
         setup.cluster.name,
         tuple((host.name, host.scrape_url) for host in setup.cluster.hosts),
         get_program_cli(setup.monitor, PROMETHEUS),
-        tuple(map(pending_reload_path, MONITORING_PROGRAMS)),
+        tuple(map(pending_reload_path, (NODE_EXPORTER, ALERTMANAGER, PROMETHEUS))),
     )
     return setup.make_step("targets", "verify that Prometheus gets metrics from every member", action)
+
+
+def _plan_grafana_verification(setup: _Setup) -> Step | None:
+    monitor = setup.monitor
+    if monitor.grafana is None:
+        return None
+    cli = (program_binary_path(monitor, GRAFANA, "grafana"), "cli", *grafana_path_options(monitor))
+    action = VerifyGrafana(setup.cluster.name, f"http://{program_local_address(monitor, GRAFANA)}", cli)
+    summary = "verify that Grafana has the data source and the dashboards, and that a query returns data"
+    return setup.make_step("grafana", summary, action)
 
 
 def _plan_receiver_test(setup: _Setup) -> Step | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from dataclasses import dataclass
 
 import yaml
@@ -10,6 +11,7 @@ from tasks.config.cluster import MonitoringHost, bracket_ipv6
 from tasks.config.monitoring import (
     TEXTFILE_DIRECTORY,
     AlertmanagerSettings,
+    GrafanaSettings,
     NodeExporterSettings,
     PrometheusSettings,
 )
@@ -34,18 +36,35 @@ def _define_product(name: str, programs: tuple[str, ...]) -> ReleaseProduct:
     )
 
 
+#: Since 12.1, Grafana's download page links to names with a build number; the names without one are published too.
+_GRAFANA_PRODUCT = ReleaseProduct(
+    name="grafana",
+    key="monitoring.grafana",
+    page="https://dl.grafana.com/oss/release",
+    tree="",
+    stem="grafana-{version}.linux-{arch}",
+    sums="{tarball}.sha256",
+    programs=("grafana",),
+    machines={arch: _MACHINES[arch] for arch in ("amd64", "arm64")},
+    program_dir="bin",
+    other_top_directories=("grafana-v{version}", "grafana-{version}"),
+)
+
+
 @dataclass(frozen=True, eq=False)
 class MonitoringProgram:
-    """Prometheus, Alertmanager or node_exporter, and its paths on a monitoring host.
+    """Prometheus, Alertmanager, Grafana or node_exporter, and its paths on a monitoring host.
 
     Args:
         service: Name of its unit (without the suffix), its system user and its directories.
         title: Display name, also used in the unit.
+        config_format: Suffix of its main configuration file.
     """
 
     product: ReleaseProduct
     service: str
     title: str
+    config_format: str = "yml"
 
     @property
     def unit(self) -> str:
@@ -65,7 +84,7 @@ class MonitoringProgram:
     @property
     def config_file(self) -> str:
         """Its main configuration file."""
-        return f"{self.config_dir}/{self.service}.yml"
+        return f"{self.config_dir}/{self.service}.{self.config_format}"
 
     @property
     def clusters_dir(self) -> str:
@@ -83,7 +102,7 @@ class MonitoringProgram:
 
     def binary_path(self, version: str, name: str) -> str:
         """Path of one binary of a version."""
-        return f"{self.release_dir(version)}/{name}"
+        return posixpath.join(self.release_dir(version), self.product.program_dir, name)
 
     def receipt_path(self, version: str) -> str:
         """File that records what was installed."""
@@ -104,8 +123,9 @@ ALERTMANAGER = MonitoringProgram(
 NODE_EXPORTER = MonitoringProgram(
     _define_product("node_exporter", ("node_exporter",)), "node_exporter", "node_exporter"
 )
+GRAFANA = MonitoringProgram(_GRAFANA_PRODUCT, "grafana", "Grafana", "ini")
 #: In the order of their setup.
-MONITORING_PROGRAMS = (NODE_EXPORTER, ALERTMANAGER, PROMETHEUS)
+MONITORING_PROGRAMS = (NODE_EXPORTER, ALERTMANAGER, PROMETHEUS, GRAFANA)
 
 #: Command-line tools that check a configuration and query the running program.
 PROGRAM_CLI_TOOLS = {ALERTMANAGER: "amtool", PROMETHEUS: "promtool"}
@@ -117,6 +137,11 @@ def render_managed_yaml(data: object, *comments: str) -> str:
     """A YAML file with the header by which :func:`tasks.monitoring.files.has_managed_header` recognizes it."""
     head = "".join(f"# {line}\n" for line in (*comments, MANAGED_FILE_HEADER))
     return head + yaml.safe_dump(data, sort_keys=False, width=10_000, allow_unicode=True)
+
+
+def list_enabled_programs(monitor: MonitoringHost) -> tuple[MonitoringProgram, ...]:
+    """List the programs that the cluster file asks for, in the order of their setup."""
+    return tuple(program for program in MONITORING_PROGRAMS if getattr(monitor, program.product.name))
 
 
 def get_monitoring_program(name: str) -> MonitoringProgram:
@@ -135,11 +160,11 @@ def program_release(monitor: MonitoringHost, program: MonitoringProgram) -> Rele
     return settings.release.for_version(settings.version)
 
 
-_Settings = PrometheusSettings | AlertmanagerSettings | NodeExporterSettings
+_Settings = PrometheusSettings | AlertmanagerSettings | NodeExporterSettings | GrafanaSettings
 
 
 def program_settings(monitor: MonitoringHost, program: MonitoringProgram) -> _Settings:
-    """The program's settings in the cluster file."""
+    """The settings in the cluster file of one of :func:`list_enabled_programs`."""
     settings: _Settings = getattr(monitor, program.product.name)
     return settings
 
@@ -187,21 +212,29 @@ def get_program_cli(monitor: MonitoringHost, program: MonitoringProgram) -> Prog
 
 
 def program_external_url(monitor: MonitoringHost, program: MonitoringProgram) -> str:
-    """URL of Prometheus or Alertmanager for users, without a trailing slash; for links in alerts."""
-    configured_url = (monitor.prometheus if program is PROMETHEUS else monitor.alertmanager).external_url
-    if configured_url:
-        return configured_url.rstrip("/")
+    """URL of a program for users, without a trailing slash; for links to it."""
+    settings = program_settings(monitor, program)
+    if not isinstance(settings, NodeExporterSettings) and settings.external_url:
+        return settings.external_url.rstrip("/")
     is_wildcard = monitor.listen_address in ("0.0.0.0", "::")  # noqa: S104 - set in the cluster file
     address = bracket_ipv6(monitor.host.address if is_wildcard else monitor.listen_address)
-    return f"http://{address}:{program_settings(monitor, program).port}"
+    return f"http://{address}:{settings.port}"
 
 
 #: Directory that Prometheus serves below ``/user/``, to everyone who can reach it.
 PROMETHEUS_PAGES_DIR = f"{PROMETHEUS.config_dir}/pages"
 
 
+def grafana_path_options(monitor: MonitoringHost) -> tuple[str, ...]:
+    """The options with which Grafana's server and its command line find the release and the configuration."""
+    release_dir = GRAFANA.release_dir(program_release(monitor, GRAFANA).version)
+    return f"--homepath={release_dir}", f"--config={GRAFANA.config_file}"
+
+
 def program_arguments(monitor: MonitoringHost, program: MonitoringProgram) -> tuple[str, ...]:
     """The command-line arguments of the program."""
+    if program is GRAFANA:
+        return ("server", *grafana_path_options(monitor))
     web_options: tuple[str, ...] = (f"--web.listen-address={program_listen_address(monitor, program)}",)
     if program is NODE_EXPORTER:
         collector_options = ("--collector.disable-defaults", "--collector.textfile")

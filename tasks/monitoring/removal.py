@@ -7,37 +7,32 @@ removed. Collected data and users are kept.
 from __future__ import annotations
 
 from tasks.config.cluster import Cluster
-from tasks.monitoring.actions import ConfigureMonitoringProgram, MonitoringConfigFile, RemoveMonitoringPrograms
+from tasks.monitoring.actions import ConfigureMonitoringProgram, MonitoringConfigFile
 from tasks.monitoring.alertmanager import render_alertmanager_config
-from tasks.monitoring.facts import MonitoringFacts, program_unit_fact
+from tasks.monitoring.facts import MonitoringFacts
 from tasks.monitoring.files import (
     CONFIGURABLE_PROGRAMS,
-    MAIN_CONFIG_PATHS,
-    has_managed_header,
     monitoring_host,
     parse_unit_marker,
     receiver_test_record_path,
 )
 from tasks.monitoring.flow_metrics import metrics_textfile_path
-from tasks.monitoring.plan import format_file_names, list_shared_paths, start_or_reload_action
+from tasks.monitoring.plan import format_file_names, start_or_reload_action
 from tasks.monitoring.programs import (
     ALERTMANAGER,
-    MONITORING_INSTALL_DIR,
     MONITORING_PROGRAMS,
-    MONITORING_STATE_DIR,
     PROGRAM_CLI_TOOLS,
     PROMETHEUS,
-    PROMETHEUS_PAGES_DIR,
-    MonitoringProgram,
     get_program_cli,
     pending_reload_path,
     program_binary_path,
 )
 from tasks.monitoring.shared_host import parse_alertmanager_fragment, with_newest_program_versions
 from tasks.monitoring.tasks import inspect_monitoring_host
+from tasks.monitoring.uninstall import plan_program_removal, plan_unused_grafana_removal
 from tasks.monitoring.verification import VerifyScrapeTargets
 from tasks.plans.model import Phase, Plan, Step, make_plan
-from tasks.plans.phases import HostPhase
+from tasks.plans.phases import host_phase
 from tasks.ssh.parallel import collect_task_results
 
 
@@ -87,11 +82,12 @@ def plan_stop_monitoring_phases(cluster: Cluster, facts: MonitoringFacts) -> tup
     cluster_paths = _list_cluster_paths(cluster, facts)
     if other_parts or _has_other_clusters(cluster, facts):
         steps = _plan_removal_from_shared_host(cluster, facts, other_parts, cluster_paths)
+        removal = plan_unused_grafana_removal(host_name, facts, other_parts)
     else:
-        steps = _plan_program_removal(host_name, facts, cluster_paths)
-    if not steps:
-        return ()
-    return (HostPhase("remove-monitoring", f"stop monitoring {cluster.name} on {host_name}", tuple(steps)),)
+        steps = []
+        removal = plan_program_removal(host_name, facts, MONITORING_PROGRAMS, cluster_paths)
+    phase = host_phase("remove-monitoring", f"stop monitoring {cluster.name} on {host_name}", [*steps, removal])
+    return (phase,) if phase.steps else ()
 
 
 def _list_cluster_paths(cluster: Cluster, facts: MonitoringFacts) -> tuple[str, ...]:
@@ -135,34 +131,3 @@ def _plan_removal_from_shared_host(
     verify = VerifyScrapeTargets(cluster.name, (), get_program_cli(monitor, PROMETHEUS), reload_markers)
     steps.append(Step(host_name, "proof", "verify that both have loaded their configuration", verify))
     return steps
-
-
-def _plan_program_removal(host_name: str, facts: MonitoringFacts, cluster_paths: tuple[str, ...]) -> list[Step]:
-    """The step that stops and removes the programs that etcd-flows installed; empty if there is nothing to remove."""
-    programs = [
-        program
-        for program in MONITORING_PROGRAMS
-        if has_managed_header(facts.host.file(program.unit_file)) or program_unit_fact(facts, program).marker
-    ]
-    if not programs and not cluster_paths:
-        return []
-    paths = [path for program in programs for path in (*list_shared_paths(program), pending_reload_path(program))]
-    paths = [path for path in paths if path not in MAIN_CONFIG_PATHS or has_managed_header(facts.host.file(path))]
-    config_dirs = [directory for program in programs for directory in _list_config_dirs(program)]
-    action = RemoveMonitoringPrograms(
-        tuple(program.unit for program in programs),
-        (*paths, *cluster_paths),
-        tuple(program.release_dir("*") for program in programs),
-        (*config_dirs, MONITORING_INSTALL_DIR, MONITORING_STATE_DIR),
-    )
-    titles = ", ".join(program.title for program in programs)
-    summary = f"stop and remove {titles}; data is kept" if programs else "remove the cluster's remaining files"
-    return [Step(host_name, "remove", summary, action, "no cluster is monitored here")]
-
-
-def _list_config_dirs(program: MonitoringProgram) -> tuple[str, ...]:
-    """Directories to remove if they are empty, innermost first."""
-    if program not in CONFIGURABLE_PROGRAMS:
-        return ()
-    page_dirs = [PROMETHEUS_PAGES_DIR] if program is PROMETHEUS else []
-    return (program.clusters_dir, *page_dirs, program.config_dir)

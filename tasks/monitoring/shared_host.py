@@ -16,7 +16,7 @@ from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import Refused
-from tasks.monitoring.programs import MONITORING_PROGRAMS, MonitoringProgram, program_settings
+from tasks.monitoring.programs import MonitoringProgram, list_enabled_programs, program_settings
 
 _FRAGMENT_KEYS = ("cluster", "routes", "receivers", "settings")
 
@@ -41,7 +41,9 @@ def parse_alertmanager_fragment(path: str, text: str) -> dict[str, Any]:
 
 def shared_host_settings(monitor: MonitoringHost) -> dict[str, str]:
     """The host settings in a cluster's file, for its part."""
-    programs = [(program.product.name, program_settings(monitor, program)) for program in MONITORING_PROGRAMS]
+    programs = [
+        (program.product.name, program_settings(monitor, program)) for program in list_enabled_programs(monitor)
+    ]
     return {
         "listen_address": monitor.listen_address,
         "retention": f"{monitor.prometheus.retention_time} {monitor.prometheus.retention_size or ''}".strip(),
@@ -50,13 +52,19 @@ def shared_host_settings(monitor: MonitoringHost) -> dict[str, str]:
     }
 
 
+def is_program_required(program: MonitoringProgram, parts: Mapping[str, str]) -> bool:
+    """Whether one of the clusters with these parts asks for the program."""
+    fragments = (parse_alertmanager_fragment(path, text) for path, text in parts.items())
+    return any(program.product.name in fragment["settings"] for fragment in fragments)
+
+
 def with_newest_program_versions(
     cluster: Cluster, monitor: MonitoringHost, parts: Mapping[str, str], installed: Collection[str]
 ) -> Cluster:
     """The cluster with the versions that will run on the host, given all clusters' parts and the installed releases."""
     fragments = [parse_alertmanager_fragment(path, text) for path, text in sorted(parts.items())]
     updated_monitor = monitor
-    for program in MONITORING_PROGRAMS:
+    for program in list_enabled_programs(monitor):
         version = _newest_version(
             monitor, program, [fragment for fragment in fragments if fragment["cluster"] != cluster.name], installed
         )
@@ -84,7 +92,7 @@ def shared_host_conflict_notes(
         f"{program.title} {program_settings(effective_monitor, program).version} is kept, since another "
         "cluster monitored here requires it; "
         f"this cluster file has {program_settings(monitor, program).version}"
-        for program in MONITORING_PROGRAMS
+        for program in list_enabled_programs(monitor)
         if program_settings(effective_monitor, program).version != program_settings(monitor, program).version
     ]
     own_settings = shared_host_settings(monitor)

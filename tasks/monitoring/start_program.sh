@@ -1,6 +1,7 @@
 # shellcheck shell=sh
 # Reloads $unit if its process was started from the current unit file ($marker), and restarts it otherwise. Waits until
-# it is ready, then removes its releases other than $home. Needs the functions started_from and is_ready.
+# it is ready, then removes its releases other than $home. Fails as soon as the process has exited. Needs the functions
+# started_from and is_ready.
 : "${unit?}" "${marker?}" "${pending_file?}" "${seconds?}" "${release_prefix?}" "${home?}"
 
 mkdir -p -- "${pending_file%/*}"
@@ -18,9 +19,9 @@ else
 fi
 end=$(($(date +%s) + seconds))
 until is_ready && systemctl -q is-active "$unit"; do
+  systemctl -q is-active "$unit" || exit 1 # systemd waits some seconds before it starts the program again
   if [ "$(date +%s)" -ge "$end" ]; then
-    echo "not ready in time; last log lines:" >&2
-    journalctl -u "$unit" -n 3 -o cat --no-pager 2>/dev/null | cut -c 1-300 >&2
+    echo "it is running, but not ready after $seconds s" >&2
     exit 1
   fi
   sleep 0.5

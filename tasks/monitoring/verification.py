@@ -13,7 +13,6 @@ from pydantic_core import from_json
 
 from tasks.bounded_http import read_response
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import AccessDenied, CommandFailed, HostUnreachable, raise_if_errors
 from tasks.monitoring.alertmanager import TEST_ALERT_LABEL, TEST_ALERT_NAME
 from tasks.monitoring.flow_metrics import (
@@ -169,9 +168,8 @@ class VerifyScrapeTargets(PlainAction):
                 "verification failed: " + "; ".join(problems),
                 host=shell.host.name,
                 state="Prometheus and Alertmanager are running and configured",
-                remedy="members: make sure that they serve metrics on that address "
-                f"(`{format_command('bootstrap-cluster')}`) and that no firewall "
-                "blocks the monitoring host. Other problems: see journalctl on that host. Then run again",
+                remedy="members: make sure that they are up, and that no firewall blocks the monitoring host. Other "
+                "problems: see journalctl on that host. Then run again",
             )
         shell.run(f"rm -f -- {shlex.join(self.reload_markers)}\n", what="recording the verification")
 

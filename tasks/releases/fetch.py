@@ -51,6 +51,11 @@ class ReleaseRequest:
         return self.product.tarball_name(self.version, self.arch)
 
     @property
+    def checksum_file_name(self) -> str:
+        """Name of the checksum file next to it."""
+        return self.product.checksum_file_name(self.tarball_name)
+
+    @property
     def pin_setting(self) -> str:
         """Key in the cluster file that pins its checksum."""
         return f"{self.product.key}.release.sha256"
@@ -166,7 +171,7 @@ def find_release_checksum(sources: Sequence[TarballSource], request: ReleaseRequ
         f"no checksum found for {request.product.name} {request.version} for {request.arch}: no "
         + " and no ".join(source.redacted_checksum_file for source in sources),
         remedy=(
-            f"put the release's {request.product.sums} next to the tarball, or set {request.pin_setting} in the "
+            f"put the release's {request.checksum_file_name} next to the tarball, or set {request.pin_setting} in the "
             "cluster file"
         ),
     )
@@ -219,7 +224,7 @@ def _download_into_cache(
         if actual != expected:
             url, checksum_file_name = (
                 request.product.search_locations(request.product.page, request.version)[0],
-                request.product.sums,
+                request.checksum_file_name,
             )
             remedy = (
                 f"get the release again: {url}/{request.tarball_name}, and {checksum_file_name} next to it; "
@@ -276,7 +281,7 @@ def inspect_release_tarball(
                 path = _check_member_path(member.name, tarball)
                 is_program = product.is_program(path.parts) and member.isfile()
                 if is_program and (content := archive.extractfile(member)) is not None:
-                    _check_top_directory(product, path, product.top_directory(version, arch), tarball)
+                    _check_top_directory(product, path, version, arch, tarball)
                     binaries[path.name] = _inspect_binary(product, content, member, arch, tarball)
     except (tarfile.TarError, zlib.error, EOFError, OSError) as error:
         raise ReleaseError(
@@ -303,10 +308,12 @@ def _check_member_path(name: str, tarball: Path) -> PurePosixPath:
     return path
 
 
-def _check_top_directory(product: ReleaseProduct, path: PurePosixPath, expected: str, tarball: Path) -> None:
+def _check_top_directory(product: ReleaseProduct, path: PurePosixPath, version: str, arch: str, tarball: Path) -> None:
     """Check the top-level directory, which identifies the release. A tarball without one is accepted."""
+    expected = product.top_directory(version, arch)
+    accepted = {expected, *(name.format(version=version) for name in product.other_top_directories)}
     top = path.parts[0] if len(path.parts) > 1 else expected
-    if top.startswith(product.stem.partition("{")[0]) and top != expected:
+    if top.startswith(product.stem.partition("{")[0]) and top not in accepted:
         raise ReleaseError(
             f"{tarball} contains {top}, expected {expected}",
             remedy=f"correct {product.key}.version or the source of the release",

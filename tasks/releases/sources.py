@@ -79,11 +79,12 @@ def list_release_sources(product: ReleaseProduct, source: str, version: str, arc
             "tarball",
         )
     if base.endswith((".tar.gz", ".tgz")):
-        sums = f"{base.rpartition('/')[0]}/{product.sums}"
+        directory, _, file_name = base.rpartition("/")
+        sums = f"{directory}/{product.checksum_file_name(file_name)}"
         return (TarballSource(base, sums, is_local, product.key),)
     locations = product.search_locations(base, version)[: 1 if source == "official" else None]
     return tuple(
-        TarballSource(f"{location}/{name}", f"{location}/{product.sums}", is_local, product.key)
+        TarballSource(f"{location}/{name}", f"{location}/{product.checksum_file_name(name)}", is_local, product.key)
         for location in locations
     )
 
@@ -100,6 +101,9 @@ def read_release_checksums(source: TarballSource) -> dict[str, str] | None:
     except ReleaseFileMissing:
         return None
     lines = content.getvalue().decode(errors="replace").splitlines()
+    if source.sums.startswith(source.tarball):
+        # A tarball's own checksum file. Grafana's names the tarball as it was called in their build (issue 124709).
+        lines = " ".join(lines).split()[:1]
     if len(lines) == 1 and _BARE_SUM.fullmatch(lines[0].strip()):
         return {source.name: lines[0].strip().lower()}
     matches = (_SUM_LINE.fullmatch(line.strip()) for line in lines)
@@ -278,11 +282,13 @@ class ReleaseProduct:
     name: str
     key: str  # key of its version and source in the cluster file: ``etcd``, ``monitoring.prometheus``
     page: str  # the project's download site, also shown in messages
-    tree: str  # directory of one version on that site and its mirrors, with ``{version}``
+    tree: str  # directory of one version on that site and its mirrors, with ``{version}``; empty for none
     stem: str  # name of the tarball without its suffix, and of its top-level directory: ``{version}``, ``{arch}``
-    sums: str  # name of the SHA-256 checksum file next to it
+    sums: str  # name of the SHA-256 checksum file next to it, with ``{tarball}`` if each has its own
     programs: tuple[str, ...]  # programs that the tarball must contain
     machines: Mapping[str, int]  # e_machine of the ELF header (elf.h), by released architecture
+    program_dir: str = ""  # directory of the programs, below the top-level one; empty for that one itself
+    other_top_directories: tuple[str, ...] = ()  # if it is not named after the tarball; with ``{version}``
 
     def top_directory(self, version: str, arch: str) -> str:
         """Return the name of the tarball's top-level directory."""
@@ -292,10 +298,18 @@ class ReleaseProduct:
         """Return the tarball's file name."""
         return f"{self.top_directory(version, arch)}.tar.gz"
 
+    def checksum_file_name(self, tarball_name: str) -> str:
+        """Return the name of the file with the checksum of this tarball."""
+        return self.sums.format(tarball=tarball_name)
+
     def search_locations(self, base: str, version: str) -> tuple[str, ...]:
         """List the directories to try below a mirror or directory: the official layout, then ``base`` itself."""
+        if not self.tree:
+            return (base,)
         return f"{base}/{self.tree.format(version=version)}", base
 
     def is_program(self, parts: tuple[str, ...]) -> bool:
         """Whether a path in the tarball is one of the programs; a flat tarball is accepted."""
+        if self.program_dir:
+            return parts[1:-1] == (self.program_dir,) and parts[-1] in self.programs
         return 0 < len(parts) <= 2 and parts[-1] in self.programs

@@ -47,7 +47,6 @@ def site(lab: Lab, make_product: MakeProduct) -> Iterator[MonitoredCluster]:
         monitored_cluster.monitored_lab_cluster(lab, make_product, hook) as monitored,
     ):
         monitored.change(metrics={"scheme": "https", "detail": "extensive"})
-        monitored.product.must("bootstrap-cluster")
         enable(monitored)
         yield monitored
 

@@ -1,6 +1,6 @@
 """enable-monitoring with real Prometheus and Alertmanager, from the members' metrics to the receivers of alerts.
 
-The tests share one cluster, and run in order.
+Grafana is a stand-in here; see test_grafana.py. The tests share one cluster, and run in order.
 """
 
 from __future__ import annotations
@@ -26,7 +26,13 @@ from tests.support.monitoring.monitored_cluster import (
 from tests.support.monitoring.sinks import WebhookSink
 from tests.support.prefect.server import PrefectServer
 
-CONFIG = ("/etc/prometheus", "/etc/alertmanager", "/etc/systemd/system", "/var/lib/etcd-flows/monitoring")
+CONFIG = (
+    "/etc/prometheus",
+    "/etc/alertmanager",
+    "/etc/grafana",
+    "/etc/systemd/system",
+    "/var/lib/etcd-flows/monitoring",
+)
 
 
 @pytest.fixture(scope="module")
@@ -45,11 +51,15 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     site: MonitoredCluster, hook: WebhookSink
 ) -> None:
     planned = site.product.must("enable-monitoring", "--plan").json["plan"]
-    assert [phase["name"] for phase in planned["phases"]] == [
+    restarts = [phase for phase in planned["phases"] if phase["task"] == "restart-member"]
+    assert sorted(phase["name"] for phase in restarts) == [f"restart {host.name}" for host in site.hosts]
+    assert [phase["name"] for phase in planned["phases"] if phase not in restarts] == [
+        "verify that all members are healthy",
         "prepare the monitoring host",
         "configure",
         "start or reload",
         "verify",
+        "verify Grafana",
         "test the receivers",
     ]
     assert site.watcher.exec("ls /etc/prometheus /opt/etcd-flows 2>/dev/null; true") == ""
@@ -57,6 +67,7 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     result = site.enable()
     assert {(target["state"], target["health"]) for target in result.json["targets"]} == {("up", "healthy")}
     assert [target["member"] for target in result.json["targets"]] == [host.name for host in site.hosts]
+    assert list(result.json["access"]["urls"]) == ["Grafana", "Prometheus", "Alertmanager"]
     assert hook.alerts("EtcdFlowsTest", "firing"), "the test alert"
     assert hook.tokens == {f"Bearer {TOKEN}"}
     (message,) = [post for post in hook.slack if "EtcdFlowsTest" in json.dumps(post)]
@@ -71,7 +82,7 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     assert "test alert from etcd-flows to mail; nothing is wrong with prod-a" in mail.text
     assert site.mail.refused == 0
     users = site.watcher.exec("ps -o user:20= -o comm= -e")
-    for name in ("prometheus", "alertmanager"):
+    for name in ("prometheus", "alertmanager", "grafana"):
         assert f"{name} {name}" in " ".join(users.split()), users
     assert leftovers(site.watcher) == []
 
@@ -177,7 +188,7 @@ def test_a_cluster_that_never_ran_pages_nobody(
     other.describe([site.watcher], name="prod-c", monitoring=monitoring)
     refused = other.run("enable-monitoring")
     assert refused.code == 3, refused.output
-    assert "no member of prod-c responds" in refused.errors[0]["message"]
+    assert "bootstrap-cluster" in refused.errors[0]["remedy"]
     assert describe_tree(site.watcher, *CONFIG) == before
 
 
@@ -245,8 +256,9 @@ def test_removing_the_last_cluster_uninstalls_the_programs(site: MonitoredCluste
     planned = site.product.must("enable-monitoring", "--remove", "--plan").json["plan"]
     assert [phase["name"] for phase in planned["phases"]] == [f"stop monitoring prod-a on {site.watcher.address}"]
     assert site.product.must("enable-monitoring", "--remove").json["applied"] is True
-    units = "prometheus alertmanager node_exporter"
+    units = " ".join(monitored_cluster.UNITS)
     assert set(site.watcher.exec(f"systemctl is-active {units}; true").split()) == {"inactive"}
-    assert site.watcher.exec("ls -d /opt/etcd-flows /etc/alertmanager /etc/prometheus 2>/dev/null; true") == ""
+    directories = "/opt/etcd-flows /etc/alertmanager /etc/prometheus /etc/grafana"
+    assert site.watcher.exec(f"ls -d {directories} 2>/dev/null; true") == ""
     assert site.watcher.exec("ls /var/lib/prometheus/wal").strip()
     assert site.product.must("enable-monitoring", "--remove").json["applied"] is False

@@ -26,12 +26,14 @@ from tests.lab.lab import Lab
 from tests.lab.system import outside
 from tests.support.cli.cluster_cli import CliResult, ClusterCli
 from tests.support.cli.fixtures import MakeProduct
+from tests.support.monitoring.grafana import stand_in_grafana_release
 from tests.support.monitoring.mirror import mirror, templates
 from tests.support.monitoring.sinks import SLACK, Mailbox, WebhookSink, mailbox
 
 TIMEOUT_SECONDS = 120.0
 PROMETHEUS = "http://127.0.0.1:9090"
 ALERTMANAGER = "http://127.0.0.1:9093"
+UNITS = ("prometheus", "alertmanager", "node_exporter", "grafana")
 LAB_GATEWAY = "198.18.0.1"
 TOKEN, SLACK_KEY = "t0p-secret", "sl4ck-secret"
 PAGING_KEY = "5f0c2d9e5f0c2d9e5f0c2d9e5f0c2d9e"
@@ -94,9 +96,9 @@ class MonitoredCluster:
         )
 
     def pids(self) -> list[str]:
-        """Processes of all three programs, and how often they were restarted."""
+        """Processes of all programs, and how often they were restarted."""
         command = "systemctl show -p MainPID -p NRestarts -p ExecMainStartTimestamp --value"
-        return [self.watcher.exec(f"{command} {unit}") for unit in ("prometheus", "alertmanager", "node_exporter")]
+        return [self.watcher.exec(f"{command} {unit}") for unit in UNITS]
 
 
 def issue_server_certificate(product: ClusterCli, name: str, address: str) -> tuple[Path, Path]:
@@ -150,6 +152,13 @@ def release_settings() -> dict[str, Any]:
     return {name: {"version": version, "release": {"source": str(top)}} for name, version in versions.items()}
 
 
+def install_alertmanager_templates(host: LabHost) -> None:
+    """Write the files without which Debian's build of Alertmanager does not start."""
+    host.exec("mkdir -p /usr/share/prometheus/alertmanager")
+    for path, text in templates().items():
+        host.write(path, text)
+
+
 def receiver_settings(hook: WebhookSink) -> list[dict[str, Any]]:
     """Return one receiver of each kind, with all secrets set by reference."""
     mail = {"to": "oncall@example.com", "sender": "etcd@example.com", "server": f"{LAB_GATEWAY}:1587"}
@@ -165,15 +174,14 @@ def receiver_settings(hook: WebhookSink) -> list[dict[str, Any]]:
 
 @contextmanager
 def monitored_lab_cluster(lab: Lab, make_product: MakeProduct, hook: WebhookSink) -> Iterator[MonitoredCluster]:
-    """The members run and show their metrics over https; enable-monitoring has not been run yet.
+    """The members run without monitoring; then the cluster file gets its section, with metrics over https.
 
     Alerts wait a thirtieth of what they do by default, for the tests' sake.
     """
     keys = release_settings()
     product, (*hosts, watcher) = make_product(), lab.fresh(4)
-    watcher.exec("mkdir -p /usr/share/prometheus/alertmanager")
-    for path, text in templates().items():
-        watcher.write(path, text)
+    install_alertmanager_templates(watcher)
+    keys["grafana"] = {"release": stand_in_grafana_release()}
     keys["prometheus"]["interval"] = "1s"
     keys["alertmanager"] |= {"group_wait": "1s", "group_interval": "1s"}
     (product.directory / "team.rules.yml").write_text(OWN_RULES)
@@ -185,8 +193,10 @@ def monitored_lab_cluster(lab: Lab, make_product: MakeProduct, hook: WebhookSink
         "alerts": {"patience": 0.03, "backup_age": "0.5m"},
         **keys,
     }
-    content = product.describe(hosts, etcd={"quota": "16MiB"}, snapshots=product.snapshots, monitoring=monitoring)
+    content = product.describe(hosts, etcd={"quota": "16MiB"}, snapshots=product.snapshots)
     product.bootstrap()
+    content["monitoring"] = monitoring
+    product.write(content)
     cert, key = issue_server_certificate(product, "mail", LAB_GATEWAY)
     watcher.exec("mkdir -p /etc/ssl/certs")  # trusted there as a company's own CA is
     watcher.write("/etc/ssl/certs/company.pem", (product.state / "ca.crt").read_text())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Iterable
 from dataclasses import replace
 
 from flows.enable_monitoring import plan_monitoring
@@ -13,9 +14,13 @@ from tasks.hosts.facts import DataDirFact, FileFact, HostFacts, ServiceFact
 from tasks.monitoring import actions
 from tasks.monitoring.facts import MonitoringFacts, MonitoringUnitFact
 from tasks.monitoring.files import MonitoringInputs, monitoring_fact_paths
+from tasks.monitoring.grafana import GRAFANA_PASSWORD_FILE
+from tasks.monitoring.grafana_password import EnsureGeneratedPassword
+from tasks.monitoring.grafana_verification import VerifyGrafana
 from tasks.monitoring.plan import diff_monitoring_host
 from tasks.monitoring.programs import (
     ALERTMANAGER,
+    GRAFANA,
     MONITORING_PROGRAMS,
     get_monitoring_program,
     pending_reload_path,
@@ -43,6 +48,7 @@ class SimulatedMonitoringHost:
         self.files: dict[str, FileFact] = {}
         self.units: dict[str, MonitoringUnitFact] = {}
         self.accounts: set[str] = set()
+        self.generated_secrets: dict[str, str] = {}  # checksums of what is in the state directory
 
     def facts(self, cluster: Cluster) -> MonitoringFacts:
         """What a run of this cluster sees."""
@@ -64,9 +70,9 @@ class SimulatedMonitoringHost:
 
     def plan(self, cluster: Cluster, inputs: MonitoringInputs | None = None) -> Plan:
         """What enable-monitoring would do now."""
-        return plan_monitoring(
-            diff_monitoring_host(cluster, self.facts(cluster), inputs or MonitoringInputs({}, {}), None)
-        )
+        inputs = inputs or MonitoringInputs({}, {})
+        inputs = replace(inputs, secrets={**self.generated_secrets, **inputs.secrets})
+        return plan_monitoring(diff_monitoring_host(cluster, self.facts(cluster), inputs, None))
 
     def put(self, path: str, content: bytes, mode: int = 0o644, group: str = "root") -> None:
         """Have a file there."""
@@ -87,8 +93,12 @@ class SimulatedMonitoringHost:
                 self.units[unit.unit] = MonitoringUnitFact(True, True, True, unit.unit_file, action.marker)
                 self.put(pending_reload_path(unit), b"")
             case VerifyScrapeTargets(reload_markers=markers):
-                for path in markers:
-                    self.files.pop(path, None)
+                self._delete(markers)
+            case EnsureGeneratedPassword():
+                self.put(GRAFANA_PASSWORD_FILE, b"generated", 0o640, GRAFANA.service)
+                self.generated_secrets[GRAFANA_PASSWORD_FILE] = hashlib.sha256(b"generated").hexdigest()
+            case VerifyGrafana():
+                self._delete([pending_reload_path(GRAFANA)])
             case VerifyAlertReceivers(record=record, digest=digest):
                 self.put(record, digest.encode())
             case actions.RemoveMonitoringPrograms() as action:
@@ -102,6 +112,10 @@ class SimulatedMonitoringHost:
         for step in steps:
             self.apply_step(step)
         return steps
+
+    def _delete(self, paths: Iterable[str]) -> None:
+        for path in paths:
+            self.files.pop(path, None)
 
     def _remove(self, action: actions.RemoveMonitoringPrograms) -> None:
         homes = tuple(home.removesuffix("*") for home in action.release_dirs)
@@ -124,8 +138,7 @@ class SimulatedMonitoringHost:
         for file in action.files:
             content = file.content if file.content is not None else str(file.secret).encode()
             self.put(file.path, content, file.mode, file.group)
-        for path in action.remove:
-            self.files.pop(path, None)
+        self._delete(action.remove)
         for path, owner in action.dirs:
             parent = path.removesuffix("/textfile")
             self.files[parent] = FileFact(parent, "dir", 0o755, owner, owner)
