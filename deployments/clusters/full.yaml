@@ -182,7 +182,7 @@ monitoring:                             # example; default: none, metrics on loo
     release: {source: official}
     port: 9100
   grafana:                              # or false, if you have your own
-    version: 12.4.2
+    version: 12.4.14
     release: {source: official}
     port: 3000
     external_url: https://grafana.example.com/       # example

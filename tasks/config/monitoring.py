@@ -181,7 +181,9 @@ class NodeExporterSettings(ConfigSection):
 class GrafanaSettings(ConfigSection):
     """Grafana."""
 
-    version: ProgramVersion = config_field("12.4.2", "Version, 11.6 or newer. Default: 12.4.2.", "12.4.2")
+    version: ProgramVersion = config_field(
+        "12.4.14", "Version; our settings are for 11.6 to 12.4. Default: 12.4.14.", "12.4.14"
+    )
     release: ReleaseSource = config_section("Where the release comes from.", {"source": "/srv/grafana-releases"})
     port: Port = config_field(3000, "Its port. Default: 3000, Grafana's own.", 13000)
     external_url: WebhookUrl | None = _external_url_field("Grafana", "https://grafana.example.com/")

@@ -96,7 +96,7 @@ class VerifyGrafana(PlainAction):
         try:
             with open_http_client_via_host(shell.host, self.url, False, _REQUEST_SECONDS) as client:
                 client.auth = httpx.BasicAuth(GRAFANA_ADMIN_USER, password)
-                return _query_grafana(client, self.cluster)
+                return find_grafana_problems(client, self.cluster)
         except (HostUnreachable, httpx.TransportError) as error:
             check_program_running(shell, GRAFANA)
             return (f"no response at {self.url} ({type(error).__name__})",)
@@ -108,8 +108,12 @@ class VerifyGrafana(PlainAction):
             return (f"unexpected response from {self.url} ({error!r})",)
 
 
-def _query_grafana(client: httpx.Client, cluster_name: str) -> tuple[str, ...]:
-    """Return what Grafana lacks. A missing data source, like any other error status, raises ``HTTPStatusError``."""
+def find_grafana_problems(client: httpx.Client, cluster_name: str) -> tuple[str, ...]:
+    """Return what Grafana lacks, one sentence each; empty if it has the dashboards and the cluster's data.
+
+    Raises:
+        httpx.HTTPStatusError: Grafana has no such data source, can't query it, or rejects the login.
+    """
     client.get(f"/api/datasources/uid/{GRAFANA_DATASOURCE_UID}").raise_for_status()
 
     uids = [json.loads(text)["uid"] for text in read_grafana_dashboards().values()]

@@ -102,7 +102,7 @@ def read_release_checksums(source: TarballSource) -> dict[str, str] | None:
         return None
     lines = content.getvalue().decode(errors="replace").splitlines()
     if source.sums.startswith(source.tarball):
-        # A tarball's own checksum file. Grafana's names the tarball as it was called in their build (issue 124709).
+        # A tarball's own checksum file. Since 12.4.3, Grafana's has the name that the tarball had in their build.
         lines = " ".join(lines).split()[:1]
     if len(lines) == 1 and _BARE_SUM.fullmatch(lines[0].strip()):
         return {source.name: lines[0].strip().lower()}

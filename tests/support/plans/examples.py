@@ -34,12 +34,13 @@ from tasks.keys.keyspace import Keyspace
 from tasks.keys.plan import KeyRestorePolicy
 from tasks.keys.selection import build_key_selection
 from tasks.members.bootstrap import ClusterIdentity
+from tasks.members.metrics import plan_member_metrics
 from tasks.members.old_data_dirs import DataDirPruning, OldDataDir
 from tasks.members.removal import prepare_removal
 from tasks.pki.authority import create_ca
 from tasks.pki.client import client_cert_paths
 from tasks.pki.rotation import prepare_rotation_stage, read_ca_rotation
-from tasks.plans.model import Plan
+from tasks.plans.model import Plan, concatenate_plans
 from tasks.snapshots.backup.phases import Backup
 from tasks.snapshots.backup.source_member import SnapshotSources, rank_snapshot_sources
 from tasks.snapshots.catalog.prune import plan_prune, review_retention
@@ -165,9 +166,13 @@ def plan_example_key_restore() -> Plan:
 
 
 def plan_example_monitoring() -> Plan:
-    """The bare machine 10.0.0.21 becomes the monitoring host, with one receiver; the members already serve metrics."""
+    """The bare machine 10.0.0.21 becomes the monitoring host, with one receiver. Three members serve no metrics yet."""
     cluster = watched("receivers: [{name: ops, webhook: {url: 'http://h/'}}]")
-    return SimulatedMonitoringHost().plan(cluster)
+    with _bootstrapped_cluster() as state:
+        members = tuple(replace(host, metrics_address=host.address) for host in state.cluster.hosts)
+        state = replace(state, cluster=replace(state.cluster, hosts=members))
+        member_plan = plan_member_metrics(state, "enable-monitoring", None)
+    return concatenate_plans(member_plan, SimulatedMonitoringHost().plan(cluster))
 
 
 @contextmanager

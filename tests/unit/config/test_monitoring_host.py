@@ -70,6 +70,8 @@ def test_webhook_slack_and_email_receivers_are_parsed() -> None:
             "another receiver has the name a",
         ),
         ("prometheus: {port: 9093}", "9093 is used twice"),
+        ("grafana: {port: 9090}", "9090 is used twice"),
+        ("grafana: {password: hunter2hunter2}", "secret"),
         ("prometheus: {retention_time: forever}", "not a duration"),
         ("alertmanager: {version: '0.33'}", "three numbers"),
     ],
@@ -77,6 +79,14 @@ def test_webhook_slack_and_email_receivers_are_parsed() -> None:
 def test_invalid_receivers_and_program_settings_are_refused(text: str, words: str) -> None:
     reported = problems(f"{MINIMAL}monitoring: {{host: {{machine: 10.0.0.21}}, {text}}}\n")
     assert any(words in str(problem) for problem in reported), reported
+
+
+@pytest.mark.parametrize(
+    ("text", "port"), [("", 3000), ("grafana: true", 3000), ("grafana: {port: 3001}", 3001), ("grafana: false", None)]
+)
+def test_grafana_is_on_unless_it_is_switched_off(text: str, port: int | None) -> None:
+    grafana = load_monitoring_host(f"host: {{machine: 10.0.0.21}}, {text}").grafana
+    assert (grafana and grafana.port) == port
 
 
 def test_a_member_as_monitoring_host_needs_free_ports_and_systemd() -> None:

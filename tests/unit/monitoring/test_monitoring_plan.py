@@ -46,16 +46,19 @@ def names(
 
 def test_a_new_host_is_installed_configured_started_verified_and_tested_in_this_order() -> None:
     plan = plan_example_monitoring()
-    services = ("node_exporter", "alertmanager", "prometheus")
+    services = ("node_exporter", "alertmanager", "prometheus", "grafana")
     accounts_and_releases = [f"{service}-{kind}" for kind in ("account", "release") for service in services]
-    assert [(phase.task, phase.name, [step.name for step in phase.steps]) for phase in plan.phases] == [
+    member_phases, host_phases = plan.phases[:4], plan.phases[4:]
+    assert [phase.task for phase in member_phases] == ["check-member", *["restart-member"] * 3]
+    assert {phase.hosts for phase in host_phases} == {("10.0.0.21",)}
+    assert [(phase.task, phase.name, [step.name for step in phase.steps]) for phase in host_phases] == [
         ("install-programs", "prepare the monitoring host", accounts_and_releases),
-        ("configure-programs", "configure", [f"{service}-config" for service in services]),
+        ("configure-programs", "configure", ["grafana-password", *(f"{service}-config" for service in services)]),
         ("start-programs", "start or reload", [f"{service}-run" for service in services]),
         ("verify-targets", "verify", ["targets"]),
+        ("verify-grafana", "verify Grafana", ["grafana"]),
         ("test-receivers", "test the receivers", ["receivers"]),
     ]
-    assert plan.hosts == ("10.0.0.21",)
 
 
 def test_one_run_sets_up_a_new_host_and_its_plan_shows_no_secret() -> None:
@@ -129,9 +132,10 @@ def test_a_changed_interval_reloads_and_a_changed_argument_restarts() -> None:
     plan = host.plan(watched("prometheus: {interval: 30s}"))
     assert {step.summary for step in plan.steps if step.name.endswith("-run")} == {
         "reload Prometheus",
+        "restart Grafana",  # whose data source has the interval
         "reload Alertmanager",  # whose part of the cluster notes what it wants of the host
     }
-    assert plan.steps[-1].name == "targets"
+    assert plan.has_task("verify-targets")
     plan = host.plan(watched("prometheus: {retention_time: 90d}"))
     assert "restart Prometheus" in [step.summary for step in plan.steps]
 
@@ -145,13 +149,13 @@ def test_a_member_added_to_the_file_becomes_a_target() -> None:
     (config,) = [step.action for step in plan.steps if isinstance(step.action, ConfigureMonitoringProgram)]
     (targets,) = [file for file in config.files if file.path.endswith("targets.yml")]
     assert b"10.0.0.14:2381" in (targets.content or b"")
-    assert plan.steps[-1].summary == "verify that Prometheus gets metrics from every member"
+    assert plan.has_task("verify-targets")
 
 
 def test_another_version_is_installed_next_to_the_old_one_and_started() -> None:
     host = settled(watched())
     step_names = names(host, watched("alertmanager: {version: 0.34.0}"))
-    assert step_names == ["alertmanager-release", "alertmanager-config", "alertmanager-run", "targets"]
+    assert step_names == ["alertmanager-release", "alertmanager-config", "alertmanager-run", "targets", "grafana"]
 
 
 def test_a_program_that_was_tampered_with_is_installed_again() -> None:
@@ -160,14 +164,14 @@ def test_a_program_that_was_tampered_with_is_installed_again() -> None:
     host.put(
         f"{PROMETHEUS.release_dir(monitoring_host(monitored_cluster).prometheus.version)}/promtool", b"other", 0o755
     )
-    assert names(host, monitored_cluster) == ["prometheus-release", "prometheus-run", "targets"]
+    assert names(host, monitored_cluster) == ["prometheus-release", "prometheus-run", "targets", "grafana"]
 
 
 def test_a_stopped_program_is_started_and_verified() -> None:
     monitored_cluster = watched()
     host = settled(monitored_cluster)
     host.units[PROMETHEUS.unit] = replace(host.units[PROMETHEUS.unit], active=False, marker="")
-    assert names(host, monitored_cluster) == ["prometheus-run", "targets"]
+    assert names(host, monitored_cluster) == ["prometheus-run", "targets", "grafana"]
 
 
 def test_only_changed_receivers_get_a_test_alert() -> None:
@@ -248,9 +252,9 @@ def test_foreign_units_and_configurations_are_refused() -> None:
     host.put("/etc/alertmanager/alertmanager.yml", b"route: {}\n")
     errors = monitoring_setup_errors(monitored_cluster, host.facts(monitored_cluster), None)
     assert [str(error).splitlines()[0] for error in errors] == [
+        "10.0.0.21: /etc/alertmanager/alertmanager.yml already exists, and etcd-flows did not create it",
         "10.0.0.21: prometheus.service (/lib/systemd/system/prometheus.service) already exists, and etcd-flows did not "
         "create it",
-        "10.0.0.21: /etc/alertmanager/alertmanager.yml already exists, and etcd-flows did not create it",
     ]
 
 
