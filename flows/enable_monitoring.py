@@ -13,14 +13,14 @@ from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.inspect import inspect_cluster, refresh_state
+from tasks.cluster.inspect import advise_from_live_state, inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.monitoring_lock import lock_for_monitoring_removal, lock_monitoring_host
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.members.metrics import plan_member_metrics, reporting_changed_members
 from tasks.monitoring.access import describe_monitoring_access
-from tasks.monitoring.checks import check_members_scrapable, check_monitoring_host, check_new_cluster_serves
+from tasks.monitoring.checks import check_members_scrapable, check_monitoring_host, is_monitored
 from tasks.monitoring.facts import MonitoringFacts
 from tasks.monitoring.files import monitoring_host, read_monitoring_inputs
 from tasks.monitoring.plan import MonitoringChanges, diff_monitoring_host
@@ -42,7 +42,8 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
     inputs = read_monitoring_inputs(cluster)
     state = inspect_cluster(cluster)
     facts = inspect_monitoring_host(cluster)
-    check_new_cluster_serves(state, facts)
+    if state.quorum is None and not is_monitored(cluster, facts):
+        raise advise_from_live_state(state).to_error("nothing was changed; monitoring would send alerts at once")
     monitored_cluster = cluster
 
     def plan_host(facts: MonitoringFacts) -> Plan:

@@ -323,6 +323,7 @@ def _start_error(shell: Shell, program: MonitoringProgram, script_errors: str = 
     )
     log = shell.run(script, check=False, what=f"reading the log of {program.title}").text
     lines = [line.strip() for line in log.splitlines() if not _PROGRESS_LOG_LINE.search(line)]
+    lines.sort(key=lambda line: "level=warn" in line.lower())  # the error first
     reasons = [*lines[:_MAX_REASON_LINES], *script_errors.splitlines()]
     return CommandFailed(
         f"{program.title} does not start: {' | '.join(filter(None, reasons)) or 'its log has no reason'}",

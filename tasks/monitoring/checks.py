@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tasks.cluster.inspect import advise_from_live_state
-from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
 from tasks.hosts.services import format_disable_command, is_service_name
@@ -98,13 +96,8 @@ def _port_errors(monitor: MonitoringHost, facts: MonitoringFacts) -> Iterator[Re
             break
 
 
-def check_new_cluster_serves(state: ClusterState, facts: MonitoringFacts) -> None:
-    """Refuse a cluster without a quorum that is not monitored yet: on-call would be paged at once."""
-    if state.quorum is None and not _is_monitored(state.cluster, facts):
-        raise advise_from_live_state(state).to_error("nothing was changed; monitoring would send alerts at once")
-
-
-def _is_monitored(cluster: Cluster, facts: MonitoringFacts) -> bool:
+def is_monitored(cluster: Cluster, facts: MonitoringFacts) -> bool:
+    """Whether the monitoring host with these facts has the cluster's configuration."""
     return alertmanager_fragment_path(cluster.name) in facts.parts
 
 
@@ -121,7 +114,7 @@ def check_members_scrapable(cluster: Cluster, facts: MonitoringFacts) -> None:
         for name, health in probe_members_from_monitor(cluster).items()
         if health is not None and health.startswith(HEALTH_NO_RESPONSE)
     }
-    if not _is_monitored(cluster, facts) and len(unreachable_members) == len(cluster.hosts):
+    if not is_monitored(cluster, facts) and len(unreachable_members) == len(cluster.hosts):
         raise Refused(
             f"no member of {cluster.name} responds to {host.name}, so alerts would fire as soon as monitoring runs",
             state="the members serve their metrics; the monitoring host was not changed",

@@ -111,6 +111,15 @@ def test_a_member_that_cannot_serve_its_metrics_gets_its_settings_back(site: Sit
     assert "has its previous settings again and is healthy" in error["state"]
 
 
+def test_a_firewall_is_named_only_once_the_member_serves_its_metrics(site: Site) -> None:
+    rule = f"INPUT -p tcp -d {site.host.address} --dport 2381 -j REJECT --reject-with tcp-reset"
+    site.host.exec(f"iptables -I {rule}")
+    (error,) = site.enable(code=3).errors
+    site.host.exec(f"iptables -D {rule}")
+    assert error["remedy"].startswith(f"allow connections from {site.host.name} to http://{site.host.address}:2381")
+    assert "etcd_server_has_leader 1" in site.host.exec(f"curl -sf http://{site.host.address}:2381/metrics")
+
+
 def test_a_program_that_does_not_start_is_reported_with_its_whole_reason(site: Site) -> None:
     """Debian's Alertmanager lacks its templates."""
     message = site.enable(code=1).errors[0]["message"]

@@ -41,7 +41,8 @@ def official_grafana_release() -> dict[str, str]:
         pytest.skip(f"{NOT_RUN}the real Grafana can't be downloaded from {GRAFANA.product.page}")
     spec = ReleaseSpec(VERSION, "official", None, cache() / "grafana")
     release = outside(lambda: fetch_product_release(GRAFANA.product, spec, arch()))
-    return {"source": str(release.tarball), "sha256": release.sha256}
+    Path(f"{release.tarball}.sha256").write_text(release.sha256)
+    return {"source": str(release.tarball)}
 
 
 def stand_in_grafana_release() -> dict[str, str]:
