@@ -5,11 +5,12 @@ Sources: grafana.com/docs/grafana/latest, "HTTP API" (data source, folder/dashbo
 
 from __future__ import annotations
 
-import json
 import shlex
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING
+
+from pydantic_core import from_json
 
 from tasks.config.cluster import Host
 from tasks.errors import AccessDenied, CommandFailed, HostUnreachable
@@ -116,7 +117,7 @@ def find_grafana_problems(client: httpx.Client, cluster_name: str) -> tuple[str,
     """
     client.get(f"/api/datasources/uid/{GRAFANA_DATASOURCE_UID}").raise_for_status()
 
-    uids = [json.loads(text)["uid"] for text in read_grafana_dashboards().values()]
+    uids = [from_json(text)["uid"] for text in read_grafana_dashboards().values()]
     dashboards = client.get("/api/search", params={"dashboardUIDs": uids}).raise_for_status().json()
     missing_uids = set(uids) - {dashboard["uid"] for dashboard in dashboards}
     problems = [f"the dashboard {uid} is missing" for uid in sorted(missing_uids)]
