@@ -8,10 +8,11 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pydantic_core import from_json
 
+from tasks.bounded_http import read_response
 from tasks.config.cluster import Host
 from tasks.errors import AccessDenied, CommandFailed, HostUnreachable
 from tasks.monitoring.actions import check_program_running
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 _VERIFICATION_SECONDS = 120.0
 _REQUEST_SECONDS = 30.0
+_MAX_ERROR_CHARS = 2000
 
 
 class _PasswordRejected(Exception):
@@ -104,8 +106,11 @@ class VerifyGrafana(PlainAction):
         except httpx.HTTPStatusError as error:
             if error.response.status_code == HTTPStatus.UNAUTHORIZED:
                 raise _PasswordRejected from None
-            return (f"{error.request.url.path}: status {error.response.status_code}, {error.response.text.strip()}",)
-        except (ValueError, LookupError, TypeError) as error:
+            return (
+                f"{error.request.url.path}: status {error.response.status_code}, "
+                f"{error.response.text[:_MAX_ERROR_CHARS]}",
+            )
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
             return (f"unexpected response from {self.url} ({error!r})",)
 
 
@@ -115,17 +120,21 @@ def find_grafana_problems(client: httpx.Client, cluster_name: str) -> tuple[str,
     Raises:
         httpx.HTTPStatusError: Grafana has no such data source, can't query it, or rejects the login.
     """
-    client.get(f"/api/datasources/uid/{GRAFANA_DATASOURCE_UID}").raise_for_status()
+    _call_api(client, "GET", f"/api/datasources/uid/{GRAFANA_DATASOURCE_UID}")
 
     uids = [from_json(text)["uid"] for text in read_grafana_dashboards().values()]
-    dashboards = client.get("/api/search", params={"dashboardUIDs": uids}).raise_for_status().json()
+    dashboards = _call_api(client, "GET", "/api/search", params={"dashboardUIDs": uids})
     missing_uids = set(uids) - {dashboard["uid"] for dashboard in dashboards}
     problems = [f"the dashboard {uid} is missing" for uid in sorted(missing_uids)]
 
     expr = scrape_targets_query(cluster_name)
     query = {"refId": "A", "datasource": {"uid": GRAFANA_DATASOURCE_UID}, "expr": expr, "instant": True}
-    response = client.post("/api/ds/query", json={"queries": [query], "from": "now-5m", "to": "now"})
-    frames = response.raise_for_status().json()["results"]["A"].get("frames", [])
+    response = _call_api(client, "POST", "/api/ds/query", json={"queries": [query], "from": "now-5m", "to": "now"})
+    frames = response["results"]["A"].get("frames", [])
     if not any(column for frame in frames for column in frame["data"]["values"]):
         problems.append(f"the query {expr} returns no data")
     return tuple(problems)
+
+
+def _call_api(client: httpx.Client, method: str, path: str, **options: Any) -> Any:
+    return from_json(read_response(client, method, path, **options).raise_for_status().content)

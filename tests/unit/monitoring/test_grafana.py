@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import httpx
@@ -68,8 +69,11 @@ def test_a_missing_dashboard_and_a_query_without_data_fail_the_verification(
         "/api/search": [{"uid": uid, "type": "dash-db"} for uid in uids],
         "/api/ds/query": {"results": {"A": {"frames": [{"schema": {"refId": "A"}, "data": {"values": values}}]}}},
     }
-    transport = httpx.MockTransport(lambda request: httpx.Response(200, json=responses[request.url.path]))
-    with httpx.Client(base_url="http://grafana", transport=transport) as client:
+
+    def respond(request: httpx.Request) -> httpx.Response:
+        return httpx.Response(200, stream=httpx.ByteStream(json.dumps(responses[request.url.path]).encode()))
+
+    with httpx.Client(base_url="http://grafana", transport=httpx.MockTransport(respond)) as client:
         assert find_grafana_problems(client, "prod-a") == problems
 
 
