@@ -6,11 +6,13 @@ and `openssl x509 -enddate`; list the backups; open Prometheus's targets; compar
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from flows.bootstrap_cluster import plan_bootstrap
 from flows.declarations.clusters import CheckCluster
 from flows.reports.checks import CheckReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.checks.backups import backup_findings
+from tasks.checks.backups import check_backups
 from tasks.checks.certificates import certificate_findings
 from tasks.checks.data import data_findings
 from tasks.checks.drift import configuration_findings
@@ -25,11 +27,13 @@ from tasks.config.cluster import Cluster
 def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     with publish_check_failure(cluster):
         inspection = inspect_health(cluster)
+        backups = check_backups(inspection)  # not overdue; no copy has writes that the cluster lacks
+        inspection = replace(inspection, advice=backups.advice)
         findings = [
             *member_findings(inspection),  # services, disks, clocks, quorum, alarms, latency, hooks
             *certificate_findings(inspection),  # expiry, addresses
             *data_findings(inspection, deep=options.deep),  # all members have the same data
-            *backup_findings(inspection),  # not overdue, and not newer than the members' data
+            *backups.findings,
             *monitoring_findings(inspection),  # Prometheus scrapes all members
             *configuration_findings(inspection, plan_bootstrap),  # a bootstrap would change nothing
         ]

@@ -99,8 +99,12 @@ def plan_restore(restore: Restore) -> Plan:
             on_success=partial(publish_completion, restore),
         ),
         Stage(
-            phases.back_up_restored_data(restore),
+            phases.store_last_writes(restore),
             title="the restore is complete",
+            on_failure=warn_and_continue("the last writes stay on the hosts", restore.cluster, "check-cluster"),
+        ),
+        Stage(
+            phases.back_up_restored_data(restore),
             on_failure=warn_and_continue("no backup was taken after the restore", restore.cluster, "snapshot-backup"),
         ),
     ]

@@ -19,6 +19,7 @@ from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.backup import BackupPublisher, backup_lock
 from tasks.config.cluster import Cluster
+from tasks.overrides import Override
 from tasks.plans.model import Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
 from tasks.snapshots.backup.phases import (
@@ -26,6 +27,7 @@ from tasks.snapshots.backup.phases import (
     Backup,
     format_backup_notes,
     plan_capture_and_upload,
+    plan_comparison,
     plan_retention_review,
     plan_snapshot_pruning,
     plan_verification,
@@ -41,7 +43,10 @@ def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupR
     with BackupPublisher(cluster, plan_only=options.plan_only) as publisher, open_cluster_stores(cluster) as stores:
         client_files = get_operator_client_files(cluster)
         sources = rank_members(cluster, client_files)  # an up-to-date follower first, then the leader
-        backup = Backup(cluster, stores, sources, client_files, options.kind, options.reason, options.requested_by)
+        is_confirmed = Override.CURRENT_DATA in options.accept
+        backup = Backup(
+            cluster, stores, sources, client_files, options.kind, options.reason, options.requested_by, is_confirmed
+        )
         plan = plan_backup(backup)
         publish_plan(plan, "store")
         if options.plan_only:
@@ -58,6 +63,7 @@ def plan_backup(backup: Backup) -> Plan:
     stages = [
         Stage(plan_capture_and_upload(backup)),  # fails only if no store gets the snapshot
         Stage(plan_verification(backup), on_failure=KEEP_SNAPSHOT_AND_CONTINUE),
+        Stage(plan_comparison(backup)),  # does it lack data that earlier snapshots have?
         Stage(plan_retention_review(backup), plan_snapshot_pruning(backup)),
     ]
     return make_plan("snapshot-backup", backup.cluster.name, stages, format_backup_notes(backup.sources))

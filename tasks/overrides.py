@@ -19,6 +19,8 @@ class Override(StrEnum):
     NO_BUMP = "no-bump"
     #: A store can't be read, and may have newer data.
     OLDER_DATA = "older-data"
+    #: The cluster's data is right, although it lacks writes that earlier snapshots have.
+    CURRENT_DATA = "current-data"
     #: The connection test to a member's peer port failed, but etcd can connect.
     BLOCKED_PEERS = "blocked-peers"
     #: The snapshot has a CORRUPT alarm, but is known to come from a member with the right data.

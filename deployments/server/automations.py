@@ -179,6 +179,7 @@ EVENT_NOTIFICATIONS = (
         "An etcd cluster lacks changes that its backups have",
         _PAYLOAD_BODY,
     ),
+    ("keys lost", "etcd-flows.keys.lost", "Many keys of an etcd cluster were deleted", _PAYLOAD_BODY),
     ("drill failed", "etcd-flows.drill.failed", "A restore drill failed", _PAYLOAD_BODY),
     (
         "verification failed",

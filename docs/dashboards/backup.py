@@ -142,6 +142,7 @@ def _stores() -> Sequence[Panel]:
             "short",
             Query(flow_metric("snapshots"), "{{store}}"),
             Query(flow_metric("snapshots_unsound"), "{{store}} invalid"),
+            Query(flow_metric("snapshots_with_lost_keys"), "{{store}} before a loss of keys"),
         ),
         _told_lines(
             "Size of the newest",

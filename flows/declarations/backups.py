@@ -34,7 +34,8 @@ class SnapshotBackup(FlowOptions):
     """Take a snapshot, verify it, and copy it to all stores.
 
     Afterwards, snapshots that no retention rule keeps are removed. Manual backups leave this to scheduled ones, if
-    there are any. Exit code 1 if a store did not get the snapshot.
+    there are any. Exit code 1 if a store did not get the snapshot, or if it lacks writes that an earlier one has;
+    `--accept current-data` confirms that the cluster's data is right nevertheless.
     """
 
     flow = FlowInfo(
@@ -52,6 +53,7 @@ class SnapshotBackup(FlowOptions):
     )
     requested_by: str = requested_by_option("manifest")
     reason: str = reason_option("manifest")
+    accept: tuple[str, ...] = accept_option(Override.CURRENT_DATA)
     plan_only: bool = plan_only_option("Show source and stores; take no snapshot.")
 
 

@@ -9,7 +9,7 @@ from pydantic import SkipValidation
 
 from flows.reports.common import PlanModel
 from tasks.cluster.backup import PublishedBackup
-from tasks.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size, plural
 from tasks.plans.model import Plan
@@ -89,6 +89,8 @@ class BackupReport(Report):
     failed: dict[str, UploadFailure]
     failed_afterwards: list[str]
     """What failed after the snapshot was stored."""
+    warnings: list[str]
+    """That many keys were deleted since the previous backup, or which snapshots a confirmation has given up."""
     removed: dict[str, list[str]]
     """Ids that retention removed, by the store's name."""
     held_seconds: Seconds
@@ -113,6 +115,7 @@ class BackupReport(Report):
                 for name, error in completed.failed.items()
             },
             failed_afterwards=backup.later_failures,
+            warnings=_list_warnings(backup),
             removed=backup.store_results.changed,
             held_seconds=completed.transferred.held_seconds,
             seconds=published.seconds,
@@ -136,7 +139,8 @@ class BackupReport(Report):
         headline = f"{manifest.cluster}: snapshot {self.snapshot} stored in {format_duration(self.seconds)}"
         if self.partial:
             headline += ", but NOT IN ALL STORES"
-        yield Headline(headline, "error" if self.exit_code else "ok")
+        success_tone: Tone = "warning" if self.warnings else "ok"
+        yield Headline(headline, "error" if self.exit_code else success_tone)
         yield self._render_copies()
 
         revision = str(manifest.revision_min)
@@ -148,6 +152,7 @@ class BackupReport(Report):
         for name, removed_ids in self.removed.items():
             yield Text(f"{name}: removed {plural(len(removed_ids), 'old item')}", indent=2)
         yield Notes(manifest.notes, label="note")
+        yield Notes(self.warnings, label="warning", tone="warning")
         if self.metrics_error:
             yield Notes([f"not reported to Prometheus: {self.metrics_error}"], label="warning", tone="warning")
         upload_failures = [f"{name}: {error}" for name, error in self.completed.failed.items()]
@@ -173,6 +178,13 @@ class BackupReport(Report):
         rows += [(name, "FAILED", "-", "-", "-", locations[name]) for name in self.failed]
         headings = ("store", "state", "size", "codec", "check", "where")
         return Table.of(headings, rows, narrow_columns=headings[:-1])
+
+
+def _list_warnings(backup: Backup) -> list[str]:
+    warnings = [f"given up, but still stored: {copy.description}" for copy in backup.comparison.given_up]
+    if lost_keys := backup.comparison.lost_keys:
+        warnings.append(f"{lost_keys.text}; {lost_keys.remedy(backup.cluster)}")
+    return warnings
 
 
 def _format_codec(manifest: Manifest) -> str:

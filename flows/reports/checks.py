@@ -89,7 +89,8 @@ class CheckReport(FindingsReport):
     """Command to run next; empty if there is none."""
     action: AdvisedAction
     """Kind of the next step. With `fix`, `mount`, `disk`, `connect` and `respond`, a person has to do what the headline
-    says before the command can succeed; with `wait`, another run has to end."""
+    says before the command can succeed; with `wait`, another run has to end; with `choose`, a person has to pick
+    one of the alternatives."""
     members: tuple[str, ...]
     """Names of the members that the next step is about."""
     alternatives: tuple[str, ...]

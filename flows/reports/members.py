@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
 from tasks.cluster.safety_snapshot import SAFETY_SNAPSHOT_TASK
 from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import format_command
 from tasks.members.old_data_dirs import REMOVE_DATA_TASK, DataDirPruning, OldDataDir, describe_old_data_dir
 from tasks.members.publish import PublishedMembers
 from tasks.output.blocks import Block, Command, Headline, Notes, Text
@@ -21,6 +22,8 @@ class JoinReport(PlannedReport):
     members: list[MemberModel]
     """The members that respond afterwards; empty if the plan was not applied."""
     phases: list[PhaseTiming]
+    previous_data: str = ""
+    """Id of the snapshot of the member's previous data; empty unless it may have writes that the others lack."""
     seconds: RenderOnly[float] = 0.0
 
     @classmethod
@@ -39,6 +42,7 @@ class JoinReport(PlannedReport):
             member=host.name,
             members=MemberModel.from_statuses(members.cluster, members.statuses, members.facts),
             phases=PhaseTiming.from_outcome(outcome) if outcome else [],
+            previous_data=outcome.other_snapshots.get(host.name, "") if outcome else "",
             seconds=seconds,
         )
 
@@ -50,6 +54,9 @@ class JoinReport(PlannedReport):
         yield Headline(f"{self.plan.cluster}: {self.member} is a full member now, after {self.seconds:.1f} s", "ok")
         yield render_members(self.members)
         yield render_timings(self.phases)
+        if self.previous_data:
+            yield Text(f"its previous data is stored as snapshot {self.previous_data}")
+            yield Command(format_command("check-cluster"), "this says whether the cluster lacks any of it")
 
 
 class RemovalReport(PlannedReport):

@@ -23,7 +23,7 @@ from tasks.overrides import Override
 from tasks.plans.model import Outcome, Plan, make_plan
 from tasks.restore.estimates import describe_data_loss
 from tasks.restore.model import Milestone, Restore
-from tasks.restore.notes import unknown_loss_notes
+from tasks.restore.notes import superseded_data_notes, unknown_loss_notes
 from tasks.run import task
 from tasks.timelines.record import Timeline, timeline_start_time
 
@@ -75,6 +75,8 @@ class RestoreReport(PlannedReport):
     seconds_until_verified: Seconds | None = None
     safety_snapshot: str = ""
     """Id of the snapshot of the members' previous data; empty if none was taken."""
+    other_snapshots: dict[str, str] = Field(default_factory=dict)
+    """Ids of the snapshots of members that had writes which the safety snapshot lacks, by the member's name."""
     lost: str = ""
     """What clients have lost; empty if nothing was restored."""
     undo: str = ""
@@ -139,6 +141,8 @@ class RestoreReport(PlannedReport):
             yield Text(outage)
         if self.safety_snapshot:
             yield Text(f"the members' data from before is stored as snapshot {self.safety_snapshot}")
+        for name, snapshot_id in self.other_snapshots.items():
+            yield Text(f"{name} had writes of its own, which are stored as snapshot {snapshot_id}")
         yield Command(self.undo, "to undo this")
 
 
@@ -171,6 +175,7 @@ def report_restore(restore: Restore, outcome: Outcome | None) -> RestoreReport:
     assert outcome is not None, "the plan of a restore is never empty"  # noqa: S101
     replaces_data = not restore.request.creates_cluster
     lost = [*unknown_loss_notes(restore), describe_data_loss(restore.data.source, restore.last_known_state, "was")]
+    lost += superseded_data_notes(restore)
     restored_hosts = {host.name for host in restore.cluster.hosts} - {*outcome.lost_hosts}
     return RestoreReport(
         plan=PlanModel.from_plan(outcome.plan),
@@ -181,6 +186,7 @@ def report_restore(restore: Restore, outcome: Outcome | None) -> RestoreReport:
         seconds_until_writable=outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE),
         seconds_until_verified=outcome.seconds_between(Milestone.STOPPED, Milestone.VERIFIED),
         safety_snapshot=outcome.safety_snapshot,
+        other_snapshots=outcome.other_snapshots,
         lost="; ".join(lost) if replaces_data else "",
         undo=_format_undo_command(restore, outcome.safety_snapshot),
         hooks_failed=outcome.failed_hooks,

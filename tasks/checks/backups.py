@@ -1,58 +1,109 @@
-"""Whether the newest backup is recent, and fits the members' data."""
+"""Whether the newest backup is recent, and whether the cluster has all data that counts."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
 
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.advice import NewestBackup
-from tasks.cluster.inspect import find_newest_backup
-from tasks.cluster.member_status import get_member_statuses
+from tasks.cluster.advice_model import Advice
+from tasks.cluster.inspect import summarize_backups
+from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
 from tasks.config.cluster import Cluster
-from tasks.errors import Refused
+from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.identity import find_cluster_uuid
-from tasks.etcd.tasks import get_member_status
 from tasks.findings import Finding
 from tasks.run import task
+from tasks.snapshots.backup.comparison import describe_missing_heads, format_confirmation_command
+from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
-from tasks.ssh.parallel import collect_task_results
+from tasks.timelines.inventory import DataCopy
+
+
+class BackupCheck(NamedTuple):
+    """The findings about backups, and the advice for the cluster in view of them."""
+
+    findings: list[Finding]
+    advice: Advice
 
 
 @task("check-backups")
-def backup_findings(inspection: HealthInspection) -> list[Finding]:
-    """Find the newest backup in the stores, and compare it with the schedule and the members."""
+def check_backups(inspection: HealthInspection) -> BackupCheck:
+    """Compare the newest backup with the schedule, and the cluster with all heads of its inventory."""
+    cluster = inspection.cluster
+    backup, catalogs = _read_backups(inspection)
+    findings = [newest_backup_finding(cluster, backup)]
+    for lost_keys in list_reported_lost_keys(catalogs):
+        findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
+    heads = _find_missing_heads(inspection, catalogs)
+    if not heads:
+        return BackupCheck(findings, inspection.advice)
+    advice = advise_on_missing_heads(cluster, heads, inspection.advice)
+    return BackupCheck([Finding("error", "backups", describe_missing_heads(heads)), *findings], advice)
+
+
+def _read_backups(inspection: HealthInspection) -> tuple[NewestBackup | None, Sequence[Catalog]]:
+    """The newest backup, which is None if the cluster file has no store, and this cluster's catalogs."""
+    if not inspection.cluster.snapshots.stores:
+        return None, ()
     cluster_uuid = ""
     if inspection.state:
         with suppress(Refused):  # a host belongs to another cluster, as the advice says
             cluster_uuid = find_cluster_uuid(inspection.cluster, inspection.facts)
-    backup = find_newest_backup(inspection.cluster, uuid=cluster_uuid)
-    # Read after the backup: one that was taken since the inspection would seem newer than the members' data.
-    position = _read_data_position(inspection) if backup and not backup.problem else None
-    return [newest_backup_finding(inspection.cluster, backup, position)]
+    try:
+        with open_repository(inspection.cluster) as all_snapshots:
+            repository = all_snapshots.filter_by_cluster_uuid(cluster_uuid)
+    except EtcdFlowsError as error:
+        return NewestBackup(problem=error.message), ()
+    return summarize_backups(repository), repository.catalogs
 
 
-def _read_data_position(inspection: HealthInspection) -> tuple[int, int] | None:
-    """Timeline and revision of the members now; None if they are unknown."""
-    cluster, state = inspection.cluster, inspection.state
-    if state is None:
-        timeline = 0
-        statuses, _ = collect_task_results(
-            {name: get_member_status.submit(cluster.member(name)) for name in inspection.views}
+def _find_missing_heads(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> tuple[DataCopy, ...]:
+    """The heads that the serving cluster does not contain; none if no cluster serves, or if a run is changing it."""
+    if not inspection.views or inspection.advice.action == "wait":
+        return ()
+    members = read_running_members(inspection.cluster, inspection.state, inspection.views)
+    if members.serving is None:
+        return ()
+    return take_inventory(catalogs, members, inspection.state).heads_missing_from(members.serving.name)
+
+
+def advise_on_missing_heads(cluster: Cluster, heads: Sequence[DataCopy], advice: Advice) -> Advice:
+    """Offer both ways out: to restore one of the heads, or to keep the cluster's data. Pure.
+
+    Args:
+        advice: What to do about the members. That comes first, since it loses nothing.
+    """
+    restore_commands = [format_restore_command(cluster, head) for head in heads if cluster.hosts or head.is_stored]
+    if advice.action == "replace":
+        headline = (
+            f"{advice.headline} But {describe_missing_heads(heads)}. A member's data is stored before it is rebuilt. "
+            f"To restore the missing data instead: {'; or '.join(restore_commands)}."
         )
-    elif state.statuses:
-        timeline = state.current_timeline_number
-        statuses = get_member_statuses(cluster, state.facts)
-    else:
-        return None
-    return timeline, max((status.revision for status in statuses.values()), default=0)
+        return replace(advice, headline=headline, alternatives=(*advice.alternatives, *restore_commands))
+    if advice.action != "none" or not restore_commands:
+        return advice
+    confirmation = format_confirmation_command(cluster)
+    restore = "To restore the missing data (the cluster's is stored first)"
+    if not cluster.hosts:
+        restore = "To fetch the missing data, and restore it as in docs/existing-clusters.md"
+    headline = (
+        f"DATA MISSING: {describe_missing_heads(heads)}. {restore}: {'; or '.join(restore_commands)}. "
+        f"If the cluster's data is right, confirm that: {confirmation}"
+    )
+    return Advice("choose", headline, alternatives=(*restore_commands, confirmation))
 
 
-def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None, position: tuple[int, int] | None) -> Finding:
-    """Compare the newest backup with the schedule, and with the members, which may have been reset to older data.
+def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Finding:
+    """Compare the newest backup with the schedule.
 
     Args:
         backup: None if the cluster file has no store.
-        position: Timeline and revision of the members; None if they are unknown.
     """
     if backup is None:
         remedy = "add snapshots.stores to the cluster file"
@@ -64,13 +115,6 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None, positio
         )
         return Finding("warning", "backups", backup.problem, None, remedy)
     text = f"the newest is {backup.text}"
-    if position and backup.data_position > position:
-        text += "; it has newer data than the members, which may have been reset to an old state"
-        restore_hint = "docs/existing-clusters.md shows how to restore it"
-        if cluster.hosts:
-            restore_hint = cluster.command("disaster-restore", "--snapshot", backup.name, "--plan")
-        remedy = f"if that was on purpose: {backup_command}; otherwise: {restore_hint}"
-        return Finding("error", "backups", text, None, remedy)
     schedule = cluster.snapshots.schedule
     if schedule and backup.age_seconds > max_backup_age_for_cron(schedule).total_seconds():
         text += f"; the scheduled backup ({schedule}) is overdue"

@@ -316,19 +316,26 @@ def _advise_replacement(state: ClusterState) -> Advice:
         headline = f"{name} has deleted data, which is only in the running etcd"
     elif entry.learner:
         headline = f"{name} is only a learner: adding or replacing it was interrupted"
-    elif member.runs == state.current_timeline_number:
-        headline = f"{name} has lost its data"
-    elif member.data or member.ready:
-        headline = f"{name} has outdated data"
-        if state.current_timeline_number > UNMANAGED_TIMELINE:
-            headline += f", from before {timeline_start_time(state.current_timeline_number):%Y-%m-%d %H:%M:%S} UTC"
     else:
-        headline = f"{name} has no data"
+        headline = f"{name} has {_describe_other_data(member, state.current_timeline_number)}"
     if state.quorum and not state.quorum.has_any_corrupt_alarm:
         headline += "; the other members still serve clients"
         if reason:
             headline += f". {_CORRECT_HOST_FIRST} Otherwise rebuild the member; its data stays on its host"
     return Advice("replace", f"{headline}.", cluster.member_change_command("replace-member", name), (name,))
+
+
+def _describe_other_data(member: rules.HostTimelineState, current: int) -> str:
+    """What a member has instead of the data of the current timeline."""
+    if member.runs == current:
+        return "lost its data"
+    if not (member.data or member.ready):
+        return "no data"
+    if member.runs > current:
+        return f"the data of a later restore, at {timeline_start_time(member.runs):%Y-%m-%d %H:%M:%S} UTC"
+    if current > UNMANAGED_TIMELINE:
+        return f"outdated data, from before {timeline_start_time(current):%Y-%m-%d %H:%M:%S} UTC"
+    return "outdated data"
 
 
 def _advise_addition(state: ClusterState, name: str) -> Advice:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from types import TracebackType
@@ -16,13 +16,10 @@ from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, LockHeld
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.output.events import publish_event
-from tasks.output.progress import emit
 from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.run import task
 from tasks.snapshots.backup.phases import Backup
 from tasks.snapshots.backup.pruning import publish_snapshot_list
-from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.format.manifest import Manifest
 
 _read_timeline = task("read-timeline")(read_current_timeline)
 
@@ -87,9 +84,6 @@ def _publish_result(backup: Backup, seconds: float) -> str:
     cluster, manifest = backup.cluster, backup.snapshot.manifest
     if review := backup.prune_review:
         publish_snapshot_list(review, backup.store_results.changed)
-        if warning := describe_lost_revisions(manifest, (store.catalog for store in review.store_reviews)):
-            emit("warning", warning)
-            publish_event("changes.replaced", cluster.name, {"why": warning, "next": cluster.command("check-cluster")})
     metrics = run_result_metrics("backup", datetime.now(UTC), None if backup.has_failed else seconds)
     metrics_error = publish_metrics(cluster, metrics, stores=backup.stores)
     payload = {
@@ -103,26 +97,3 @@ def _publish_result(backup: Backup, seconds: float) -> str:
     }
     publish_event("snapshot.failed" if backup.has_failed else "snapshot.completed", cluster.name, payload)
     return metrics_error
-
-
-def describe_lost_revisions(manifest: Manifest, catalogs: Iterable[Catalog]) -> str:
-    """Why a new snapshot lacks changes that the previous one has; empty if it doesn't.
-
-    With the same etcd cluster id, revisions decrease only if data was replaced or an outdated member was read.
-    """
-    earlier_entries = [
-        entry
-        for catalog in catalogs
-        for entry in catalog.entries
-        if entry.is_regular_backup
-        and entry.id < manifest.id
-        and entry.manifest.etcd_cluster_id == manifest.etcd_cluster_id
-    ]
-    previous = max(earlier_entries, key=lambda entry: entry.id, default=None)
-    if previous is None or previous.revision <= manifest.revision_max:
-        return ""
-    return (
-        f"{previous.id} has revision {previous.revision}, but the new snapshot only has revision "
-        f"{manifest.revision_max}: the members were restored or rolled back without etcd-flows, or the only members "
-        "that respond have outdated data"
-    )

@@ -11,11 +11,13 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import HostError, SnapshotDamaged, SnapshotError
+from tasks.etcd.identity import timeline_to_sign
 from tasks.etcd.install import installed_etcd_version
-from tasks.etcd.members import MemberStatus
+from tasks.etcd.members import HashKV, MemberStatus
 from tasks.etcd.worker_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
@@ -38,6 +40,9 @@ from tasks.snapshots.verify.temporary_member import (
 from tasks.ssh.shell import Shell, open_shell
 from tasks.timelines.record import Timeline
 
+if TYPE_CHECKING:
+    from tasks.etcd.client import EtcdClient
+
 
 @dataclass(frozen=True)
 class DataDirCopy:
@@ -45,6 +50,8 @@ class DataDirCopy:
 
     Args:
         etcd_starts: Whether etcd starts on it; if not, only its database can be read.
+        keys: Number of live keys.
+        hashkv: Of its newest revision; None if etcd does not start.
         timeline: Of the data; None if unknown.
     """
 
@@ -53,6 +60,8 @@ class DataDirCopy:
     copy: Path
     status: MemberStatus
     etcd_starts: bool
+    keys: int
+    hashkv: HashKV | None = None
     timeline: Timeline | None = None
 
     @property
@@ -102,13 +111,21 @@ class DataDirReader:
             listing, copy = self._copy(host, listing, None if is_local else shell)
         return replace(self._inspect_copy(host, listing, copy), timeline=timeline)
 
-    def store_as_snapshot(self, copy: DataDirCopy, kind: SnapshotKind = "safety") -> str:
+    def store_as_snapshot(
+        self, copy: DataDirCopy, kind: SnapshotKind = "safety", *, superseded_by: int = 0, is_given_up: bool = False
+    ) -> str:
         """Store a copy as a snapshot; returns its id.
+
+        Args:
+            superseded_by: Number of the timeline that has replaced this data; 0 if there is none.
+            is_given_up: Whether the data no longer counts; the snapshot is then kept out of the inventory.
 
         Raises:
             StoreError: No store accepted it.
         """
-        request = build_backup_request(self.cluster, copy.timeline, kind, self.reason)
+        timeline = None if is_given_up else timeline_to_sign(self.cluster, self.facts, copy.timeline)
+        request = build_backup_request(self.cluster, timeline, kind, self.reason)
+        request = replace(request, superseded_by=superseded_by)
         if not copy.etcd_starts:
             inspection = inspect_snapshot_file(
                 copy.database, self._etcd_binaries(copy.host), self.scratch, skip_hash_check=True
@@ -122,11 +139,17 @@ class DataDirReader:
         auth_database = self.scratch / "locked.db" if is_database_auth_enabled(copy.copy / MEMBER_DB_PATH) else None
         with (
             self._open_upload_target() as target,
-            data_dir_copy.run_force_new_cluster_member(copy.copy, self._etcd_binaries(copy.host)) as client,
+            self.serve(copy) as client,
         ):
             start_time = datetime.now(UTC)
-            capture = DataDirSnapshotCapture(client, self.cluster, copy.host, copy.data, auth_database)
+            capture = DataDirSnapshotCapture(
+                client, self.cluster, copy.host, copy.data, auth_database, is_given_up=is_given_up
+            )
             return store_snapshot(request, target, capture, new_snapshot_id(start_time), start_time).manifest.id
+
+    def serve(self, copy: DataDirCopy) -> AbstractContextManager[EtcdClient]:
+        """Run etcd on a copy on which it starts, until the block ends."""
+        return data_dir_copy.run_force_new_cluster_member(copy.copy, self._etcd_binaries(copy.host))
 
     def _etcd_binaries(self, host: Host) -> LocalEtcdBinaries:
         """The programs of the version that is installed on the host: newer ones can't read every log (rule 43)."""
@@ -154,9 +177,9 @@ class DataDirReader:
         reason = "it has no write-ahead log"
         if listing.has_wal:
             try:
-                status = data_dir_copy.read_status_from_data_dir(host, copy, self._etcd_binaries(host))
+                status, keys, hashkv = data_dir_copy.inspect_data_dir(host, copy, self._etcd_binaries(host))
                 emit("info", f"{listing.where}: revision {status.revision}")
-                return DataDirCopy(host, listing, copy, status, etcd_starts=True)
+                return DataDirCopy(host, listing, copy, status, etcd_starts=True, keys=keys, hashkv=hashkv)
             except (TemporaryMemberExited, SnapshotDamaged) as error:
                 reason = f"etcd does not start on a copy: {error.message}"
         try:
@@ -168,7 +191,7 @@ class DataDirReader:
             f"{listing.where}: only the database can be used, at revision {contents.revision}, since {reason}",
         )
         status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
-        return DataDirCopy(host, listing, copy, status, etcd_starts=False)
+        return DataDirCopy(host, listing, copy, status, etcd_starts=False, keys=contents.keys)
 
     @contextmanager
     def _open_upload_target(self) -> Iterator[UploadTarget]:

@@ -25,13 +25,10 @@ from tasks.output.progress import emit
 from tasks.pki.client import client_cert_paths
 from tasks.preflight.run import blocked_peer_findings
 from tasks.run import current_run, task
-from tasks.snapshots.catalog.latest import (
-    find_latest_stored_state,
-    map_cluster_ids_to_timelines,
-    snapshot_timeline_number,
-    stale_backup_error,
-)
-from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.catalog.find import check_nothing_newer_deleted, no_snapshot_error
+from tasks.snapshots.catalog.inventory import list_stored_copies, select_newest_backup
+from tasks.snapshots.catalog.latest import stale_backup_error
+from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 from tasks.timelines import rules
 
 #: Seconds to wait for a leader if a majority is running, as right after a host has booted: ten election timeouts.
@@ -165,22 +162,37 @@ def find_newest_backup(cluster: Cluster, store: str = "", uuid: str = "") -> New
     """
     if not cluster.snapshots.stores:
         return None
-    empty = False
     try:
         with open_repository(cluster, store) as repository:
-            empty = not repository.failed and all(catalog.state == "empty" for catalog in repository.catalogs)
-            repository.check_any_store_readable()
-            catalogs = repository.filter_by_cluster_uuid(uuid).catalogs
-            entry = find_latest_stored_state(catalogs)
-            unreadable_error = repository.unavailable_store_error or stale_backup_error(catalogs, entry)
-            position = (snapshot_timeline_number(entry, map_cluster_ids_to_timelines(catalogs)), entry.revision)
+            return summarize_backups(repository.filter_by_cluster_uuid(uuid))
     except EtcdFlowsError as error:
-        problem = f"{error.message} (what to do: {error.remedy})" if error.remedy and not empty else error.message
-        return NewestBackup(problem=problem, stores_empty=empty)
+        return _describe_unusable_backups(error)
+
+
+def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
+    """Describe the most recent head in the stores, or why there is none."""
+    catalogs = repository.catalogs
+    stored = list_stored_copies(catalogs)
+    inventory = stored.take_inventory(datetime.now(UTC))
+    try:
+        repository.check_any_store_readable()
+        if not inventory.heads:
+            raise no_snapshot_error(catalogs)
+        head = inventory.heads[0]
+        entry = stored.entries[select_newest_backup(inventory, head).name]
+        check_nothing_newer_deleted(catalogs, entry)
+    except EtcdFlowsError as error:
+        is_empty = not repository.failed and all(catalog.state == "empty" for catalog in catalogs)
+        return NewestBackup(problem=error.message, stores_empty=True) if is_empty else _describe_unusable_backups(error)
+    unreadable_error = repository.unavailable_store_error or stale_backup_error(catalogs, entry)
     return NewestBackup(
         entry.name,
         time.time() - entry.as_of,
         entry.verified,
-        position,
+        (head.timeline, head.revision),
         unreadable_reason=unreadable_error.message if unreadable_error else "",
     )
+
+
+def _describe_unusable_backups(error: EtcdFlowsError) -> NewestBackup:
+    return NewestBackup(problem=f"{error.message} (what to do: {error.remedy})" if error.remedy else error.message)

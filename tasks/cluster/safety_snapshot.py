@@ -32,18 +32,23 @@ def check_safety_snapshot_store(cluster: Cluster, accept: Collection[str]) -> No
         raise _not_stored_error("no store for snapshots is configured in the cluster file")
 
 
-def plan_safety_snapshot(state: ClusterState, accept: Collection[str], reason: str) -> ClusterPhase:
+def plan_safety_snapshot(
+    state: ClusterState, accept: Collection[str], reason: str, superseded_by: int = 0
+) -> ClusterPhase:
     """The phase that stores the members' current data; see :func:`take_safety_snapshot`. Its id is in the outcome."""
 
     def store(context: RunContext) -> None:
-        context.outcome.safety_snapshot = take_safety_snapshot(state, accept, reason)
+        context.outcome.safety_snapshot = take_safety_snapshot(state, accept, reason, superseded_by)
 
     step = Step("", "safety-snapshot", "take a snapshot, and write it to all stores")
     return ClusterPhase(SAFETY_SNAPSHOT_TASK, "store the members' current data", (step,), store)
 
 
-def take_safety_snapshot(state: ClusterState, accept: Collection[str], reason: str) -> str:
+def take_safety_snapshot(state: ClusterState, accept: Collection[str], reason: str, superseded_by: int = 0) -> str:
     """Store the members' current data as a snapshot of the kind ``safety``; the caller holds the cluster's lock.
+
+    Args:
+        superseded_by: Number of the timeline that is about to replace this data; 0 if there is none.
 
     Returns:
         The snapshot's id; empty if it could not be taken and this was accepted (``no-safety-snapshot``).
@@ -53,7 +58,7 @@ def take_safety_snapshot(state: ClusterState, accept: Collection[str], reason: s
     """
     timeline = timeline_to_sign(state.cluster, state.facts, state.find_timeline(state.current_timeline_number))
     try:
-        return take_snapshot(state.cluster, timeline, "safety", reason).manifest.id
+        return take_snapshot(state.cluster, timeline, "safety", reason, superseded_by=superseded_by).manifest.id
     except EtcdFlowsError as error:
         if Override.NO_SAFETY_SNAPSHOT in accept:
             emit("warning", f"the members' current data is not stored (--accept no-safety-snapshot): {error.message}")

@@ -19,6 +19,7 @@ from tasks.output.units import format_age, format_duration, format_size, plural
 from tasks.run import LinePart, LineSubject, current_run
 from tasks.snapshots.backup.pruning import offer_snapshots_in_forms
 from tasks.snapshots.catalog.latest import find_latest_stored_state, find_stores_without_newest_backup
+from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 
@@ -96,6 +97,7 @@ class ClusterOverview:
             for error in repository.failed.values():
                 self._add_backup_problem(error.message)
             offer_snapshots_in_forms(repository.catalogs)
+            self.attention += [lost_keys.text for lost_keys in list_reported_lost_keys(repository.catalogs)]
             latest = find_latest_stored_state(repository.catalogs)
             drill = last_drill_metrics(repository.catalogs)
             if missed_stores := find_stores_without_newest_backup(repository.catalogs):

@@ -17,7 +17,6 @@ from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.run import task
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
-from tasks.snapshots.catalog.latest import filter_to_newest_timeline
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
@@ -107,8 +106,6 @@ def _find_source_snapshot(
     for name, store_error in repository.failed.items():
         emit("warning", f"store {name} is unavailable: {store_error.message}")
     catalogs = repository.catalogs
-    if source.name == "latest":
-        catalogs = filter_to_newest_timeline(catalogs)
     if source.is_recovery_target and source.cluster_id:
         catalogs = _drop_other_clusters(catalogs, source.cluster_id)
     try:

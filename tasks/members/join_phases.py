@@ -29,7 +29,7 @@ from tasks.members.membership import (
     RemoveFromMemberList,
 )
 from tasks.members.plan import plan_hash_comparison, plan_member_list_change
-from tasks.members.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage
+from tasks.members.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage, store_data_unless_contained
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.timelines.record import Timeline
@@ -56,27 +56,16 @@ def stop_previous_member(join: MemberJoin) -> Phase:
 
 
 def store_previous_data(join: MemberJoin, accept: Collection[str]) -> Phase:
-    """Plan to store the host's data as a snapshot, if it may have writes that the other members lack."""
-    paths = dict[Step, str]()
-    path = _find_diverged_data_dir(join)
-    if path and join.state.cluster.snapshots.stores:
-        summary = f"store the data in {path} as a snapshot"
-        why = "the other members may lack some of its writes"
-        paths[Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(path), why)] = path
-    return plan_data_dir_storage(join.state, "store the previous data", paths, accept)
-
-
-def _find_diverged_data_dir(join: MemberJoin) -> str:
-    """Return the host's data directory if its member is not in the member list, or has missed the last restore.
-
-    The others may have run without it, for example after ``--force-new-cluster``. Otherwise, they have all entries that
-    it has committed, and the result is empty.
-    """
-    data_dir = join.facts.data_dir
-    if not data_dir.has_wal or (data_dir.in_use and data_dir.in_use.replaced):
-        return ""
-    has_current_data = join.state.current_timeline_number in dict(join.state.member(join.host.name).data)
-    return "" if has_current_data and join.entry else data_dir.path
+    """Plan to read the host's data, and to store it as a snapshot if it has writes that the other members lack."""
+    paths, data_dir = dict[Step, str](), join.facts.data_dir
+    in_use, entry = data_dir.in_use, join.entry
+    has_data = in_use is not None and (in_use.log or in_use.database) and not (in_use.replaced or in_use.prepared)
+    # A learner has accepted no writes, and the data of a corrupt member is known to be wrong.
+    cannot_count = entry is not None and (entry.learner or join.quorum.has_corrupt_alarm(entry.member_id))
+    if has_data and not cannot_count and join.state.cluster.snapshots.stores:
+        summary = f"store the data in {data_dir.path} as a snapshot, unless the other members have all of it"
+        paths[Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(data_dir.path))] = data_dir.path
+    return plan_data_dir_storage(join.state, "store the previous data", paths, accept, store_data_unless_contained)
 
 
 def remove_previous_member(join: MemberJoin) -> Phase:

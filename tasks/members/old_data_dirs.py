@@ -13,18 +13,21 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tasks.cluster.inspect import advise_from_live_state
+from tasks.cluster.inventory import read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
 from tasks.config.commands import format_command
 from tasks.errors import Refused
 from tasks.etcd.data_dirs import RemoveOldDataDirs
+from tasks.etcd.identity import find_cluster_uuid
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.tasks import make_host_task
-from tasks.members.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage
+from tasks.members.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage, store_given_up_data
 from tasks.output.units import format_size
 from tasks.plans.model import Phase, Step
 from tasks.plans.phases import host_phase
 from tasks.run import task
-from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.backup.comparison import describe_missing_heads
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.retention import SAFETY_SNAPSHOT_KEEP_DAYS
 from tasks.ssh.parallel import run_task_on_hosts
@@ -94,7 +97,8 @@ def find_old_data(state: ClusterState, keep: int) -> DataDirPruning:
         keep: See :class:`DataDirPruning`.
 
     Raises:
-        Refused: A restore is unfinished; or there are old directories, but no quorum or no verified backup.
+        Refused: A restore is unfinished; or there are old directories, but no quorum or no verified backup; or one of
+            them has data that still counts.
         EtcdFlowsError: No store is readable.
     """
     cluster = state.cluster
@@ -113,8 +117,21 @@ def find_old_data(state: ClusterState, keep: int) -> DataDirPruning:
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         snapshots = [entry for catalog in repository.catalogs for entry in catalog.entries]
+    _check_no_head_among(
+        state, repository.filter_by_cluster_uuid(find_cluster_uuid(cluster, state.facts)).catalogs, old_dirs
+    )
     verified_backup = require_verified_backup(snapshots, state.current_timeline_number)
     return DataDirPruning(state, old_dirs, keep, snapshots, verified_backup)
+
+
+def _check_no_head_among(
+    state: ClusterState, catalogs: Sequence[Catalog], old_dirs: Mapping[str, Iterable[OldDataDir]]
+) -> None:
+    """Refuse while one of the directories has writes that are nowhere else, and that nobody has given up."""
+    inventory = take_inventory(catalogs, read_running_members(state.cluster, state, state.views), state)
+    locations = {f"{name}:{old_dir.path}" for name, host_dirs in old_dirs.items() for old_dir in host_dirs}
+    if heads := [head for head in inventory.heads if head.name in locations]:
+        raise Refused(describe_missing_heads(heads), remedy=state.cluster.command("check-cluster"))
 
 
 def list_old_data_dirs(shell: Shell, facts: HostFacts) -> tuple[OldDataDir, ...]:
@@ -211,7 +228,7 @@ def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> P
             )
             step = Step(host_name, f"store-{path.rpartition('/')[2]}", summary, StoreDataDirAsSnapshot(path), why)
             paths[step] = path
-    return plan_data_dir_storage(pruning.state, "store old data", paths, accept)
+    return plan_data_dir_storage(pruning.state, "store old data", paths, accept, store_given_up_data)
 
 
 def plan_old_data_removal(pruning: DataDirPruning) -> Phase:

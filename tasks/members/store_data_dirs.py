@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
 
-from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
+from tasks.cluster.inventory import describe_read_data_dir, read_running_members
 from tasks.cluster.state import ClusterState
-from tasks.errors import EtcdFlowsError, Refused
+from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.plans.phases import ClusterPhase, report_step
+from tasks.snapshots.backup.comparison import mark_split_snapshots
+from tasks.snapshots.catalog.repository import open_repository
+from tasks.timelines.host_timelines import get_timeline_in_use
+from tasks.timelines.inventory import DataCopy, build_inventory
 
 
 @dataclass(frozen=True)
@@ -21,8 +26,13 @@ class StoreDataDirAsSnapshot(PlainAction):
     path: str
 
 
+#: Stores a directory, from the cluster's state, a reader, the host's name and the path. Returns the snapshot's id, or
+#: an empty text if there is nothing to store.
+DataDirStorer = Callable[[ClusterState, DataDirReader, str, str], str]
+
+
 def plan_data_dir_storage(
-    state: ClusterState, name: str, paths: Mapping[Step, str], accept: Collection[str]
+    state: ClusterState, name: str, paths: Mapping[Step, str], accept: Collection[str], store: DataDirStorer
 ) -> ClusterPhase:
     """Plan the phase that stores data directories as snapshots, one after the other.
 
@@ -32,32 +42,89 @@ def plan_data_dir_storage(
         name: Heading of the phase.
         paths: For each step, the path of the directory on the step's host.
         accept: The safety checks that the operator overrides.
+        store: :func:`store_given_up_data` or :func:`store_data_unless_contained`.
     """
 
     def store_all(context: RunContext) -> None:
         for step, path in paths.items():
             with report_step(step):
-                _store_data_dir(state, step.host, path, accept)
+                if snapshot_id := _store_data_dir(state, step.host, path, accept, store):
+                    context.outcome.other_snapshots[step.host] = snapshot_id
 
     return ClusterPhase("store-data", name, tuple(paths), store_all, reports_steps=True)
 
 
-def _store_data_dir(state: ClusterState, host_name: str, path: str, accept: Collection[str]) -> None:
+def _store_data_dir(
+    state: ClusterState, host_name: str, path: str, accept: Collection[str], store: DataDirStorer
+) -> str:
     cluster = state.cluster
     location = f"{host_name}:{path}"
     try:
         with restore_scratch_dir(cluster) as scratch_dir:
-            reason = f"data that is no longer in use, from {location}"
-            reader = DataDirReader(cluster, state.facts, scratch_dir, reason)
-            snapshot_id = reader.store_as_snapshot(reader.copy_and_inspect(cluster.host(host_name), path))
+            reader = DataDirReader(cluster, state.facts, scratch_dir, f"data that is no longer in use, from {location}")
+            snapshot_id = store(state, reader, host_name, path)
     except EtcdFlowsError as error:
         if Override.NO_SAFETY_SNAPSHOT in accept:
             emit("warning", f"{location} is not stored (--accept no-safety-snapshot): {error.message}")
-            return
+            return ""
         raise Refused(
             f"{location} could not be stored as a snapshot: {error.message}",
             state="no data was removed or replaced",
             remedy=f"{error.remedy or 'run it again'}; only if that data is not needed: --accept no-safety-snapshot",
         ) from error
-    compare_command = cluster.command("restore-keys", "--from", snapshot_id, "--prefix", "")
-    emit("info", f"{location} is stored as snapshot {snapshot_id}; to see what only it has: {compare_command}")
+    if snapshot_id:
+        compare_command = cluster.command("restore-keys", "--from", snapshot_id, "--prefix", "")
+        emit("info", f"{location} is stored as snapshot {snapshot_id}; to see what only it has: {compare_command}")
+    return snapshot_id
+
+
+def store_given_up_data(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> str:
+    """Store a directory that no longer counts, so that it can be removed; see :data:`DataDirStorer`."""
+    return reader.store_as_snapshot(reader.copy_and_inspect(state.cluster.host(host_name), path), is_given_up=True)
+
+
+def store_data_unless_contained(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> str:
+    """Store the data of a stopped member, unless the cluster has all of it; see :data:`DataDirStorer`.
+
+    The snapshot is then a head in place of the directory. Damaged data can't be stored, and stays where it is.
+    """
+    cluster = state.cluster
+    try:
+        copy = reader.copy_and_inspect(cluster.host(host_name), path, get_timeline_in_use(state.facts[host_name]))
+    except (InputError, SnapshotDamaged) as error:
+        emit("warning", f"its data can't be read, and stays in {path}: {error.message}", host=host_name)
+        return ""
+    is_same_cluster, is_contained = _compare_with_other_members(state, copy)
+    if is_contained and _shares_member_list(state, host_name):
+        emit("info", f"the other members have all of its data (revision {copy.status.revision})", host=host_name)
+        return ""
+    snapshot_id = reader.store_as_snapshot(copy)
+    if is_same_cluster and not is_contained:
+        with open_repository(cluster) as repository:
+            mark_split_snapshots(cluster, repository.stores, repository.catalogs, [snapshot_id])
+    return snapshot_id
+
+
+def _shares_member_list(state: ClusterState, name: str) -> bool:
+    """Whether the member and the others list each other.
+
+    If not, it may have served on its own, and the revision whose hash would show that may be compacted.
+    """
+    quorum, view = state.quorum, state.views.get(name)
+    return quorum is not None and name in quorum.membership_by_host and (view is None or len(view.members) > 1)
+
+
+def _compare_with_other_members(state: ClusterState, copy: DataDirCopy) -> tuple[bool, bool]:
+    """Whether a stopped member's data is of the etcd cluster that the others serve, and whether they contain it."""
+    name = copy.host.name
+    others = replace(state, facts={other: facts for other, facts in state.facts.items() if other != name})
+    members = read_running_members(state.cluster, others, state.views)
+    serving = members.serving
+    if serving is None:
+        return False, False
+    timeline = copy.timeline.number if copy.timeline else state.member(name).runs
+    data = describe_read_data_dir(DataCopy(name, "directory", "", timeline, 0, 0.0), copy)
+    is_split = data.hash is not None and members.contradicts(serving.host, data.hash)
+    inventory = build_inventory([serving, replace(data, is_split=is_split)], (), serving.time)
+    is_same_cluster = len({other.cluster_id for other in inventory.containers}) == 1
+    return is_same_cluster, not inventory.heads_missing_from(serving.name)

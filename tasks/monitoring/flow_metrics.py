@@ -17,6 +17,7 @@ from tasks.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.facts import HostFacts
 from tasks.pki import state_dir as store
+from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
@@ -53,6 +54,7 @@ _DEFINITIONS: tuple[tuple[MetricGroup, str, str], ...] = (
     ("store", "store_read_timestamp_seconds", "When the store was last read."),
     ("store", "snapshots", "Valid backups of the cluster in the store."),
     ("store", "snapshots_unsound", "Snapshots in the store that are damaged, not trusted or failed verification."),
+    ("store", "snapshots_with_lost_keys", "Backups that are pinned because the next one lacks most of their keys."),
     ("store", "snapshot_taken_timestamp_seconds", "When the newest valid backup in the store was taken."),
     ("store", "snapshot_revision", "The newest backup has all changes up to this etcd revision."),
     ("store", "snapshot_database_bytes", "Size of the database in the newest backup."),
@@ -191,6 +193,7 @@ def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
         "store_read_timestamp_seconds": now.timestamp(),
         "snapshots": len(backups),
         "snapshots_unsound": len(catalog.ignored) + sum(bool(entry.invalid_reason) for entry in catalog.entries),
+        "snapshots_with_lost_keys": len(list_reported_lost_keys([catalog])),
     }
     if newest := catalog.newest_backup:
         manifest = newest.manifest

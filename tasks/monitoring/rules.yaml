@@ -248,6 +248,13 @@ backups:
     severity: warning
     summary: the last backup of <name> failed
     description: The last backup of <name> failed, or reached only some of the stores. A restore may use an older one.
+  - alert: EtcdKeysLost
+    expr: max by (cluster) (etcd_flows_snapshots_with_lost_keys{<flows>}) > 0
+    for: 0m
+    severity: warning
+    summary: more than half of the keys of <name> were deleted
+    description: A backup of <name> has less than half of the keys of the one before it, which is pinned.
+      `etcd-flows check-cluster <name>` prints the command that shows what was deleted.
   - alert: EtcdStoreUnreadable
     expr: etcd_flows_store_readable{<flows>} == 0
     for: 90m

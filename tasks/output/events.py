@@ -44,9 +44,12 @@ EVENT_DESCRIPTIONS: Mapping[str, tuple[str, str]] = {
         "until (ISO 8601; changes up to this time are stored; empty if this run stored none), why",
     ),
     "changes.replaced": (
-        "the cluster lacks changes that the stores have: it was restored or rolled back without etcd-flows, or the "
-        "only members that respond have outdated data",
+        "the cluster lacks changes that the stores have: it was emptied, restored or rolled back without etcd-flows",
         "why, next (the command that shows what is missing)",
+    ),
+    "keys.lost": (
+        "a backup has less than half of the keys of the one before it, which is pinned",
+        "why, next (the command that shows what was deleted)",
     ),
     "drill.completed": ("a drill restored a stored snapshot successfully", _DRILL),
     "drill.failed": ("the snapshot is damaged, or the drill could not run", _DRILL + _OR_WHY),

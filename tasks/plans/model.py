@@ -294,6 +294,7 @@ class Outcome:
         plan: The plan as it was computed under the lock.
         records: Of all phases that have run, those of recoveries included, in order.
         safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
+        other_snapshots: Ids of the snapshots of single members' data directories, by the member's name.
         failed_hooks: Why hooks failed that did not end the run, by name.
         lost_hosts: Hosts that have stopped responding; the run has continued without them.
     """
@@ -301,6 +302,7 @@ class Outcome:
     plan: Plan
     records: list[PhaseRecord] = field(default_factory=list)
     safety_snapshot: str = ""
+    other_snapshots: dict[str, str] = field(default_factory=dict)
     failed_hooks: dict[str, str] = field(default_factory=dict)
     lost_hosts: tuple[str, ...] = ()
 

@@ -19,7 +19,7 @@ class LastKnownState:
         revisions_ahead: Revisions that it is ahead of the restored data.
         description: In words: ``the state of the members``.
         complete: Whether every member was compared.
-        unread_members: Names of the members whose data could not be read.
+        unread_members: Names of the members that have data which could not be read.
     """
 
     revisions_ahead: int
@@ -44,8 +44,7 @@ def describe_data_loss(source: RestoreSource, last_known_state: LastKnownState |
     if last_known_state.revisions_ahead == 0 and last_known_state.complete:
         return f"nothing {tense} lost, according to {last_known_state.description}"
     if last_known_state.revisions_ahead == 0:
-        # The writes of hosts that could not be read have a note of their own.
-        return f"nothing else {tense} lost" if last_known_state.unread_members else f"{loss}; the amount is unknown"
+        return f"{loss}; the amount is unknown"
     amount = (
         plural(last_known_state.revisions_ahead, "revision")
         if last_known_state.revisions_ahead < MIN_REVISION_BUMP

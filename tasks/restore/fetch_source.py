@@ -30,11 +30,10 @@ from tasks.restore.model import SnapshotChoice
 from tasks.restore.source import RestoreSource, source_from_catalog_entry
 from tasks.snapshots.backup.importing import check_database_file
 from tasks.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
+from tasks.snapshots.catalog.inventory import list_stored_copies
 from tasks.snapshots.catalog.latest import (
     find_latest_stored_state,
     find_stored_state,
-    map_cluster_ids_to_timelines,
-    snapshot_timeline_number,
     stale_backup_error,
 )
 from tasks.snapshots.catalog.listing import read_catalog
@@ -61,6 +60,7 @@ from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.verify.temporary_member import (
     check_database_pages,
 )
+from tasks.timelines.inventory import DataCopy
 
 
 def check_store_configured(cluster: Cluster, choice: SnapshotChoice) -> None:
@@ -82,6 +82,7 @@ class FetchedSource:
         newest_revision: The newest revision of any backup; 0 for none.
         last_known_state: The last known state of the cluster; None if nothing newer is known.
         members: Of the cluster when the newest backup was taken.
+        other_heads: The copies with writes that it lacks, as far as that is known; the restore supersedes them.
     """
 
     source: RestoreSource
@@ -89,6 +90,7 @@ class FetchedSource:
     notes: tuple[str, ...] = ()
     last_known_state: LastKnownState | None = None
     members: tuple[ManifestMember, ...] = ()
+    other_heads: tuple[DataCopy, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -135,11 +137,19 @@ def fetch_source(
         with ThreadPoolExecutor(1) as pool:  # in parallel, on two cores
             page_check = pool.submit(check_database_pages, path, fetch_worker_tools(cluster))
             contents = read_database_contents(path)
-        number = snapshot_timeline_number(entry, map_cluster_ids_to_timelines(repository.catalogs))
+        number = _find_timeline_number(repository, entry)
         source = source_from_catalog_entry(entry, fetched, contents, page_check.result().revision, number)
         comparison = _compare_with_stores(repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid), source)
         notes = (*describe_rebuilt_state(entry, fetched.rebuilt), *_access_notes(entry))
         return replace(comparison, notes=notes, members=comparison.members or entry.manifest.members)
+
+
+def _find_timeline_number(repository: SnapshotRepository, entry: CatalogEntry) -> int:
+    """The number of a snapshot's timeline; 0 if it is unknown. Without SSH, only other backups show it."""
+    if entry.manifest.timeline:
+        return entry.manifest.timeline.number
+    copy = list_stored_copies(repository.catalogs).take_inventory(datetime.now(UTC)).find(entry.id)
+    return copy.timeline if copy else 0
 
 
 def _select_snapshot(
@@ -159,7 +169,9 @@ def _select_snapshot(
         emit("warning", f"store {name} is unavailable: {error.message}")
     if is_by_time:  # an id may be from before the cluster was re-created
         repository = repository.filter_by_cluster_uuid(uuid)
-    entry = find_stored_state(repository.catalogs, selector)
+    entry = (
+        find_stored_state(repository.catalogs, selector) if selector != "latest" else _find_latest(repository, choice)
+    )
     if selector == "latest":
         stale_error = stale_backup_error(repository.catalogs, entry, choice.option)
         if stale_error and Override.OLDER_DATA not in accept:
@@ -167,6 +179,24 @@ def _select_snapshot(
         for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
             emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
     return repository, entry
+
+
+def _find_latest(repository: SnapshotRepository, choice: SnapshotChoice) -> CatalogEntry:
+    """Find ``latest`` for a restore.
+
+    Raises:
+        Refused: The stores have several heads.
+    """
+    stored = list_stored_copies(repository.catalogs)
+    heads = stored.take_inventory(datetime.now(UTC)).heads
+    if len(heads) > 1:
+        options = (f"{choice.option} {head.description}" for head in heads)
+        raise Refused(
+            "it is unclear which snapshot is the latest, since each of several has writes that the others lack",
+            remedy=f"choose the data to restore: {'; or '.join(options)}",
+        )
+    latest = find_latest_stored_state(repository.catalogs)
+    return stored.entries[heads[0].name] if choice.is_data_lost else latest
 
 
 def upload_pending_changes(cluster: Cluster, choice: SnapshotChoice) -> None:
@@ -236,9 +266,10 @@ def _compare_with_stores(repository: SnapshotRepository, source: RestoreSource) 
         members = newest.manifest.members
         if source.name != newest.name:
             last_known_state = LastKnownState(newest.revision - source.revision, f"the newest backup ({newest.name})")
-    return FetchedSource(
-        source, max((entry.manifest.revision_max for entry in entries), default=0), (), last_known_state, members
-    )
+    newest_revision = max((entry.manifest.revision_max for entry in entries), default=0)
+    inventory = list_stored_copies(repository.catalogs).take_inventory(datetime.now(UTC))
+    other_heads = inventory.heads_missing_from(source.name)
+    return FetchedSource(source, newest_revision, (), last_known_state, members, other_heads)
 
 
 def _read_source_file(cluster: Cluster, path: Path) -> RestoreSource:

@@ -19,6 +19,7 @@ from tasks.restore.estimates import LastKnownState
 from tasks.restore.source import RestoreSource
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import get_state_file, known_timeline_numbers
+from tasks.timelines.inventory import DataCopy
 from tasks.timelines.record import StateFile, Timeline, timeline_data_dir
 
 #: Bytes for etcd's log, in addition to the data: etcd immediately creates two segments of 64 MB; plus a reserve.
@@ -102,6 +103,7 @@ class SnapshotChoice:
         store: Use only this store; empty for all.
         data_dir: Data directory to use instead of a snapshot: ``HOST:PATH``, or a path on the worker.
         option: Name of the option for a snapshot on the command line.
+        is_data_lost: Whether no host has the data in use any more. ``latest`` may then be a safety snapshot.
     """
 
     snapshot: str = ""
@@ -109,6 +111,7 @@ class SnapshotChoice:
     store: str = ""
     data_dir: str = ""
     option: str = "--snapshot"
+    is_data_lost: bool = False
 
     @property
     def is_explicit(self) -> bool:
@@ -168,6 +171,7 @@ class Restore:
         needs_safety_snapshot: Whether members serve data that the restore replaces.
         source_notes: Notes for the plan about the source and its contents.
         last_known_state: None if nothing newer than the source is known.
+        other_heads: The snapshots with writes that the source lacks; the restore supersedes them.
     """
 
     state: ClusterState
@@ -178,6 +182,7 @@ class Restore:
     needs_safety_snapshot: bool = False
     source_notes: tuple[str, ...] = ()
     last_known_state: LastKnownState | None = None
+    other_heads: tuple[DataCopy, ...] = ()
 
     @cached_property
     def cluster(self) -> Cluster:

@@ -10,6 +10,7 @@ from tasks.etcd.unmanaged import has_v2_api_enabled
 from tasks.output.units import format_age, format_size
 from tasks.restore.estimates import describe_data_loss
 from tasks.restore.model import Restore
+from tasks.snapshots.catalog.inventory import describe_copies
 
 
 def restore_notes(restore: Restore) -> Iterator[str]:
@@ -17,6 +18,7 @@ def restore_notes(restore: Restore) -> Iterator[str]:
     cluster, facts = restore.cluster, restore.state.facts
     yield from unknown_loss_notes(restore)
     yield from _data_notes(restore)
+    yield from superseded_data_notes(restore)
     yield from restore.source_notes
     if restore.needs_safety_snapshot:
         yield "the members' current data is stored as a snapshot first"
@@ -33,6 +35,12 @@ def unknown_loss_notes(restore: Restore) -> Iterator[str]:
             f"UNKNOWN: {names} could not be compared, and may have writes that no other host has; they are not "
             "restored, but stay on the host"
         )
+
+
+def superseded_data_notes(restore: Restore) -> Iterator[str]:
+    """A note about the snapshots that have writes which the restored data lacks, if there are any."""
+    if restore.other_heads and not restore.data.timeline.clone:
+        yield f"given up, but still stored: {describe_copies(restore.other_heads)}"
 
 
 def _data_notes(restore: Restore) -> Iterator[str]:

@@ -17,10 +17,12 @@ from tasks.etcd.data_dirs import WriteStateFile, build_state_file, plan_stop_and
 from tasks.etcd.install import plan_install_etcd
 from tasks.etcd.liveness import plan_liveness_check
 from tasks.output.units import format_size, plural
+from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Step
 from tasks.plans.phases import ClusterPhase, HostPhase, host_phase
 from tasks.restore.hooks import plan_before_stop_hooks, plan_post_verification_hooks
 from tasks.restore.model import Milestone, Restore
+from tasks.restore.previous_data import list_previous_data_dirs, store_previous_data
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
 from tasks.restore.verification import CompareRevision, VerifyRestoredMember, run_trial_start, verify_restored_cluster
 from tasks.snapshots.backup.run import take_snapshot
@@ -28,7 +30,9 @@ from tasks.snapshots.backup.run import take_snapshot
 
 def store_current_data(restore: Restore) -> Phase:
     """Take a safety snapshot, if members serve data that the restore replaces."""
-    phase = plan_safety_snapshot(restore.state, restore.request.accept, "before a restore")
+    phase = plan_safety_snapshot(
+        restore.state, restore.request.accept, "before a restore", restore.data.timeline_number
+    )
     return phase if restore.needs_safety_snapshot else replace(phase, steps=())
 
 
@@ -147,6 +151,19 @@ def verify_restored_data(restore: Restore, hosts: Iterable[Host]) -> Phase:
 def run_hooks_after_verification(restore: Restore) -> Phase:
     """Run the cluster file's hooks that start clients. If one fails, the others still run."""
     return plan_post_verification_hooks(restore.cluster)
+
+
+def store_last_writes(restore: Restore) -> Phase:
+    """If named data was restored, store what the previous members have that is in no snapshot yet."""
+    request = restore.request
+    is_wanted = request.choice.is_explicit and Override.NO_SAFETY_SNAPSHOT not in request.accept
+    is_possible = bool(restore.cluster.snapshots.stores and list_previous_data_dirs(restore))
+    step = Step(
+        "", "store-previous-data", "store the previous data directories that have writes which are in no snapshot"
+    )
+    steps = (step,) if is_wanted and is_possible else ()
+    work = partial(store_previous_data, restore)
+    return ClusterPhase("store-previous-data", "store the last writes from before the restore", steps, work)
 
 
 def back_up_restored_data(restore: Restore) -> Phase:

@@ -68,7 +68,7 @@ def fetch_source_of(owner: Cluster, cluster: Cluster, request: RestoreRequest, s
     """
     upload_pending_changes(owner, request.choice)
     set_current_cluster(owner)  # errors about the stores name commands for their cluster
-    fetched = fetch_source(owner, request.choice, request.accept, scratch)
+    fetched = fetch_source(owner, replace(request.choice, is_data_lost=True), request.accept, scratch)
     set_current_cluster(cluster)
     return fetched
 
@@ -133,6 +133,7 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
         needs_safety_snapshot=not request.creates_cluster and _needs_safety_snapshot(state, request),
         source_notes=(*fetched.notes, *contents_notes, *restored_quota_notes(cluster, data)),
         last_known_state=_find_last_known_state(fetched, members_revision),
+        other_heads=fetched.other_heads,
     )
 
 

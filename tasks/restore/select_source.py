@@ -1,28 +1,24 @@
-"""The newest data of a cluster, wherever it is: in a store, in a running member, or on a disk."""
+"""The newest data of a cluster, wherever it is: the only head of its inventory, in a store, a member or on a disk."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.cluster.advice import NewestBackup
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
-from tasks.cluster.inspect import find_newest_backup
-from tasks.cluster.member_status import get_member_statuses
+from tasks.cluster.inspect import summarize_backups
+from tasks.cluster.inventory import format_restore_command, read_running_members
 from tasks.cluster.state import (
     UNMANAGED_TIMELINE,
     ClusterState,
-    data_dir_timeline_number,
-    from_data_dir_args,
-    unmanaged_timeline_number,
 )
-from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotError
+from tasks.config.cluster import Cluster
+from tasks.errors import InputError, Refused, SnapshotError
 from tasks.etcd.identity import find_cluster_uuid
 from tasks.etcd.members import MemberStatus
-from tasks.hosts.facts import DataDir
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -30,11 +26,17 @@ from tasks.restore.estimates import LastKnownState
 from tasks.restore.fetch_source import FetchedSource, fetch_source
 from tasks.restore.model import SnapshotChoice
 from tasks.restore.source import RestoreSource
+from tasks.restore.survey import DataSurvey, copy_named_data_dir
 from tasks.snapshots.backup.run import take_snapshot
+from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.database.contents import read_database_contents
 from tasks.timelines import rules
-from tasks.timelines.host_timelines import get_data_dir_timeline
-from tasks.timelines.record import timeline_start_time
+from tasks.timelines.inventory import DataCopy, Inventory
+
+#: Number of copies from before earlier restores that are offered, too, if the operator has to choose.
+_MAX_GIVEN_UP_CHOICES = 3
 
 
 def select_restore_source(
@@ -51,128 +53,151 @@ def select_restore_source(
     """
     cluster, uuid = state.cluster, find_cluster_uuid(state.cluster, state.facts)
     if choice.data_dir:
-        reader = DataDirReader(cluster, state.facts, scratch, "for a restore of this data")
-        copy = _copy_named_data_dir(state, choice.data_dir, reader)
-        return _fetch_from_copy(state, copy, reader, choice, accept, plan_only=plan_only)
+        return _fetch_named_data_dir(state, choice, accept, scratch, plan_only=plan_only)
     if choice.is_explicit:
-        return fetch_source(cluster, choice, accept, scratch, uuid)
+        has_data = any(member.data or member.etcd for member in state.observed.hosts)
+        return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
 
-    backup = find_newest_backup(cluster, choice.store, uuid)
-    timeline_number = _find_newest_timeline(state, backup, accept)
-    all_statuses = get_member_statuses(cluster, state.facts)
-    statuses = {name: status for name, status in all_statuses.items() if state.member(name).etcd == timeline_number}
+    catalogs = _read_catalogs(cluster, choice.store, uuid, accept)
     reader = DataDirReader(cluster, state.facts, scratch, "before a restore")
-    copies = _copy_stopped_members(state, timeline_number, statuses, reader)
-    compared = [*statuses.values(), *(copy.status for copy in copies)]
-    newest_revision = max((status.revision for status in compared), default=0)
-    if backup and backup.name and backup.data_position >= (timeline_number, newest_revision):
-        return fetch_source(cluster, replace(choice, snapshot="latest"), accept, scratch, uuid)
-
-    newest_member = max(statuses.values(), key=lambda status: status.revision, default=None)
-    newest_copy = max(copies, key=lambda copy: (copy.status.revision, copy.etcd_starts), default=None)
-    fetched = None
-    if newest_member and newest_member.revision >= newest_revision:
-        try:
-            fetched = _fetch_from_member(state, newest_member, choice, accept, scratch, plan_only=plan_only)
-        except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
-            emit("warning", f"copying its data directory instead: {error.message}", host=newest_member.name)
-            more_copies = _copy_stopped_members(state, timeline_number, statuses.keys() - {newest_member.name}, reader)
-            newest_copy = max(more_copies, key=lambda copy: copy.status.revision, default=newest_copy)
-    if fetched is None:
-        if newest_copy is None:
-            remedy = "restore a snapshot: --file PATH"
-            raise SnapshotError("no data can be read", state="nothing was changed", remedy=remedy)
-        fetched = _fetch_from_copy(state, newest_copy, reader, choice, accept, plan_only=plan_only)
-
-    read_members = {*statuses, *(copy.host.name for copy in copies)}
-    unread_members = tuple(host.name for host in cluster.hosts if host.name not in read_members)
-    last_known_state = LastKnownState(0, "all members", complete=not unread_members, unread_members=unread_members)
-    return replace(fetched, notes=(_comparison_note(compared), *fetched.notes), last_known_state=last_known_state)
+    survey = DataSurvey(state, catalogs, read_running_members(cluster, state, state.views), reader)
+    while True:  # until the head is fetched: each other round has learned something about a copy, or asks the operator
+        inventory = survey.take_inventory()
+        head = _require_only_head(state, inventory)
+        if survey.find_contradictions(inventory, head):
+            continue
+        fetched = _fetch_head(survey, head, choice, accept, plan_only=plan_only)
+        if fetched and not (head.is_stored and survey.find_contradictions(inventory, head, fetched.source)):
+            return _add_comparison(fetched, state, inventory, head, survey.unreadable_dirs)
 
 
-def _find_newest_timeline(state: ClusterState, backup: NewestBackup | None, accept: Collection[str]) -> int:
-    """Number of the timeline that has the newest data, on the hosts or in the stores.
+def _fetch_head(
+    survey: DataSurvey, head: DataCopy, choice: SnapshotChoice, accept: Collection[str], *, plan_only: bool
+) -> FetchedSource | None:
+    """Fetch a copy, wherever it is; None if it can't be read that way, which the survey then knows."""
+    state, reader = survey.state, survey.reader
+    if head.is_stored:
+        entry = find_snapshot(survey.catalogs, head.name)
+        for skipped, reason in find_skipped_newer_snapshots(survey.catalogs, entry):
+            if skipped.invalid_reason or skipped.manifest.alarm:
+                emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
+        return fetch_source(state.cluster, replace(choice, snapshot=head.name), accept, reader.scratch)
+    if head.kind != "member":
+        read_dir = survey.read_data_dir(head)
+        return _fetch_from_copy(state, read_dir, reader, choice, accept, plan_only=plan_only) if read_dir else None
+    status = survey.members.statuses[head.host]
+    try:
+        return _fetch_from_member(state, status, choice, accept, reader.scratch, plan_only=plan_only)
+    except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
+        emit("warning", f"copying its data directory instead: {error.message}", host=head.host)
+        survey.members = survey.members.without(head.host)
+        return None
+
+
+def _read_catalogs(cluster: Cluster, store: str, uuid: str, accept: Collection[str]) -> Sequence[Catalog]:
+    """The catalogs of the stores that can be read, with this cluster's snapshots.
 
     Raises:
-        Refused: A store can't be read, or it is not certain which timeline that is.
+        Refused: A store may have newer data that can't be used, and that was not accepted.
     """
-    if backup and backup.unreadable_reason and Override.OLDER_DATA not in accept:
+    if not cluster.snapshots.stores:
+        return ()
+    with open_repository(cluster, store) as all_snapshots:
+        repository = all_snapshots.filter_by_cluster_uuid(uuid)
+    backup = summarize_backups(repository)
+    is_incomplete = bool(repository.failed) or any(
+        catalog.state in ("deleted", "missing") for catalog in repository.catalogs
+    )
+    reason = backup.unreadable_reason or (backup.problem if is_incomplete else "")
+    if reason and Override.OLDER_DATA not in accept:
         raise Refused(
-            f"the stores may have newer data that can't be used: {backup.unreadable_reason}",
+            f"the stores may have newer data that can't be used: {reason}",
             remedy="correct that; or restore the newest data that can be read, on members or in stores: "
             "--accept older-data",
         )
-    observed = state.observed._replace(store=(backup.data_position,) if backup and backup.name else ())
-    if rules.needs_explicit_source(observed):
-        raise _ambiguous_source_error(state, backup)
-    timeline_number, _ = rules.newest_data_version(observed)
-    return timeline_number
+    return repository.catalogs
 
 
-def _list_data_dirs(state: ClusterState) -> Iterator[tuple[Host, DataDir, int]]:
-    """Each data directory of the hosts that respond, with the number of its timeline; 0 if its data does not count."""
-    unmanaged_number = unmanaged_timeline_number(state.facts.values())
-    for host in state.cluster.with_only_hosts(state.facts).hosts:
-        facts = state.facts[host.name]
-        for directory in facts.data_dir.all:
-            yield host, directory, data_dir_timeline_number(directory, facts, unmanaged_number)
+def _require_only_head(state: ClusterState, inventory: Inventory) -> DataCopy:
+    """Return the data to restore.
+
+    Raises:
+        Refused: The operator has to choose: there are several heads or none, or the hosts don't confirm the only one.
+    """
+    heads = inventory.heads
+    if len(heads) > 1:
+        raise _choice_error(state, heads, "each of several copies has writes that the others lack")
+    if heads:
+        version = (_timeline_of(heads[0]), heads[0].revision)
+        observed = state.observed._replace(store=(version,))
+        if not rules.needs_explicit_source(observed) and rules.newest_data_version(observed)[0] == version[0]:
+            return heads[0]
+    choices = [*heads, *_list_older_choices(inventory)]
+    if not choices:
+        raise Refused(
+            "no data can be read, neither on the hosts nor in the stores", remedy="restore a file: --file PATH"
+        )
+    raise _choice_error(state, choices, "most hosts have no record of it")
 
 
-def _ambiguous_source_error(state: ClusterState, backup: NewestBackup | None) -> Refused:
-    """The error that lists the newest copy of each timeline, with the command that restores it."""
-    options = dict[int, tuple[str, str]]()
-    for host, directory, number in _list_data_dirs(state):
-        if directory.log and number:
-            options.setdefault(number, from_data_dir_args(host.name, directory.path))
-    if backup and backup.name:
-        options[backup.data_position[0]] = "--snapshot", backup.name
-    if not options and backup and backup.problem:
-        message = f"no host has data, and the backups can't be used now: {backup.problem}"
-        return Refused(message, remedy="bring the store back; or restore a file: --file PATH")
-    if not options:
-        message = "no data was found, neither on the hosts nor in the stores"
-        return Refused(message, remedy="restore a file: --file PATH")
-    commands = []
-    for number, option in sorted(options.items(), reverse=True):
-        command = state.cluster.command("disaster-restore", *option, "--plan")
-        if number > UNMANAGED_TIMELINE:
-            command += f" (timeline {number}, started {timeline_start_time(number):%Y-%m-%d %H:%M:%S} UTC)"
-        commands.append(command)
+def _timeline_of(copy: DataCopy) -> int:
+    return copy.timeline or UNMANAGED_TIMELINE
+
+
+def _list_older_choices(inventory: Inventory) -> list[DataCopy]:
+    """The newest copies that were given up, and the newest data that hosts use in spite of that."""
+    superseded = set(inventory.superseded)
+    in_use = {
+        copy.cluster_id: copy
+        for copy, container in reversed(list(inventory.containers.items()))
+        if container in superseded and not copy.is_stored and copy not in superseded
+    }
+    given_up = [copy for copy in inventory.superseded if inventory.containers[copy] == copy]
+    return [*in_use.values(), *given_up[:_MAX_GIVEN_UP_CHOICES]]
+
+
+def _choice_error(state: ClusterState, choices: Iterable[DataCopy], reason: str) -> Refused:
+    """The error that lists copies with time, revision and number of keys, and the command that restores each."""
+    commands = (f"{format_restore_command(state.cluster, copy)} ({copy.details})" for copy in choices)
     return Refused(
-        "it is not certain which data is the cluster's newest, since most hosts have no record of it",
+        f"it is not certain which data is the cluster's newest, since {reason}",
         remedy=f"choose the data to restore: {'; or '.join(commands)}",
     )
 
 
-def _copy_stopped_members(
-    state: ClusterState, timeline_number: int, responding: Collection[str], reader: DataDirReader
-) -> list[DataDirCopy]:
-    """Copy the data directories of a timeline from all members except those that respond.
+def _add_comparison(
+    fetched: FetchedSource, state: ClusterState, inventory: Inventory, head: DataCopy, unreadable: Collection[str]
+) -> FetchedSource:
+    """Add what the head was compared with.
 
-    Raises:
-        SnapshotError: Data that may be the newest can't be read.
+    Args:
+        unreadable: The directories that could not be read, as ``HOST:PATH``.
     """
-    copies = []
-    for host, directory, number in _list_data_dirs(state):
-        has_used_data = (directory.log or directory.database) and not directory.prepared
-        if host.name in responding or number != timeline_number or not has_used_data:
-            continue
-        try:
-            copies.append(reader.copy_and_inspect(host, directory.path, get_data_dir_timeline(directory)))
-        except (InputError, SnapshotError) as error:
-            emit("warning", f"its data can't be read: {error.message}", host=host.name)
-        except EtcdFlowsError as error:
-            raise SnapshotError(
-                f"the data of {host.name} may be the newest, and could not be read: {error.message}",
-                state="nothing was changed",
-                remedy=error.or_else(f"leave it out: --dead {host.name}").remedy or "run again",
-            ) from error
-    return copies
+    source = replace(fetched.source, timeline=max(fetched.source.timeline, _timeline_of(head)))
+    unread_members = tuple(dict.fromkeys(name.partition(":")[0] for name in unreadable))
+    compared = [copy for copy in inventory.contained_in(head) if not copy.is_stored and copy.revision]
+    notes = fetched.notes
+    if compared and not head.is_stored:
+        revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
+        notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
+    # Each acknowledged write is on a majority, so only the data of all members shows that none is lost.
+    compared_hosts = {copy.host for copy in compared if copy.kind != "prepared"}
+    last_known_state = LastKnownState(0, "all members", len(compared_hosts) == len(state.cluster.hosts), unread_members)
+    return replace(fetched, source=source, notes=notes, last_known_state=last_known_state, other_heads=())
 
 
-def _comparison_note(members: list[MemberStatus]) -> str:
-    revisions = "; ".join(f"{member.name} revision {member.revision}" for member in members)
-    return f"the newest data of {plural(len(members), 'member')} is restored ({revisions})"
+def _fetch_named_data_dir(
+    state: ClusterState, choice: SnapshotChoice, accept: Collection[str], scratch: Path, *, plan_only: bool
+) -> FetchedSource:
+    """Fetch the data of ``--from-data-dir``. A member that runs on it is asked for a snapshot, since it may write."""
+    members = read_running_members(state.cluster, state, state.views)
+    for name, copy in members.copies.items():
+        if copy.name == choice.data_dir and not any("CORRUPT" in error for error in members.statuses[name].errors):
+            with suppress(SnapshotError):
+                return _fetch_from_member(state, members.statuses[name], choice, accept, scratch, plan_only=plan_only)
+    reader = DataDirReader(state.cluster, state.facts, scratch, "for a restore of this data")
+    read_dir = copy_named_data_dir(state, choice.data_dir, reader)
+    return _fetch_from_copy(state, read_dir, reader, choice, accept, plan_only=plan_only)
 
 
 def _fetch_from_member(
@@ -202,7 +227,7 @@ def _fetch_from_member(
     _check_has_store(cluster)
     timeline = state.find_timeline(timeline_number)
     backup = take_snapshot(cluster.with_only_hosts([member.name]), timeline, "safety", "before a restore")
-    return fetch_source(cluster, replace(choice, snapshot=backup.manifest.id), accept, scratch)
+    return fetch_source(cluster, replace(choice, snapshot=backup.manifest.id, data_dir=""), accept, scratch)
 
 
 def _fetch_from_copy(
@@ -234,21 +259,6 @@ def _check_has_store(cluster: Cluster) -> None:
             "members' data is stored as a snapshot before it is restored, but the cluster file has no store",
             remedy="add snapshots.stores; a directory on this machine is enough",
         )
-
-
-def _copy_named_data_dir(state: ClusterState, location: str, reader: DataDirReader) -> DataDirCopy:
-    """Copy a data directory, or only a database, from ``HOST:PATH`` or a path on this machine."""
-    name, colon, path = location.partition(":")
-    host = next((host for host in state.cluster.hosts if colon and host.name == name), None)
-    if host is None:
-        return reader.copy_and_inspect(state.cluster.hosts[0], Path(location).absolute(), is_local=True)
-    if host.name not in state.facts:
-        raise InputError(f"{host.name} does not respond", remedy="name a directory on another host")
-    data_dirs = state.facts[host.name].data_dir
-    if Path(path) == Path(host.paths.data_dir):
-        path = data_dirs.path
-    directory = next((directory for directory in data_dirs.all if directory.path == path.removesuffix("/member")), None)
-    return reader.copy_and_inspect(host, path, get_data_dir_timeline(directory) if directory else None)
 
 
 def _planned_source(copy: DataDirCopy, cluster: Cluster) -> RestoreSource:

@@ -67,6 +67,22 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
         emit("warning", f"etcd could not be started on the data here before the restore: {error.message}")
 
 
+def read_database_revision(shell: Shell, database: str) -> int:
+    """Read the newest revision in the database of a stopped member, with etcdutl on its host.
+
+    Raises:
+        CommandFailed: It can't be read.
+    """
+    host = shell.host
+    command = [f"{host.paths.install_dir}/etcdutl", "snapshot", "status", database, "-w", "json"]
+    output = shell.run(f"as_owner {shlex.join([host.paths.data_dir, *command])}\n", timeout=600, check=False)
+    if not output.ok:
+        message = f"the revision of {database} can't be read: {last_error_line(output.stderr)}"
+        raise CommandFailed(message, host=host.name, remedy="run it again")
+    with translate_parse_errors(host.name):
+        return int(from_json(output.text)["revision"])
+
+
 @dataclass(frozen=True)
 class CompareRevision:
     """Make sure that a stopped member has no newer data than what is restored.
@@ -89,13 +105,7 @@ class CompareRevision:
         Raises:
             Refused: The member has accepted writes until it was stopped.
         """
-        command = [f"{host.paths.install_dir}/etcdutl", "snapshot", "status", self.database, "-w", "json"]
-        output = shell.run(f"as_owner {shlex.join([host.paths.data_dir, *command])}\n", timeout=600, check=False)
-        if not output.ok:
-            message = f"the revision of {self.database} can't be read: {last_error_line(output.stderr)}"
-            raise CommandFailed(message, host=host.name, remedy="run it again")
-        with translate_parse_errors(host.name):
-            revision = int(from_json(output.text)["revision"])
+        revision = read_database_revision(shell, self.database)
         if revision > self.revision:
             raise Refused(
                 f"the member accepted writes until it was stopped: it has revision {revision}, but {self.revision} "

@@ -171,7 +171,10 @@ def find_current_timeline(view: TimelineView) -> int:
 
 
 def newest_data_version(view: TimelineView) -> DataVersion:
-    """The newest data: of the highest timeline, that with the highest revision; (0, 0) if there is none."""
+    """The newest data: of the highest timeline, that with the highest revision; (0, 0) if there is none.
+
+    A restore takes it without asking only if it is also the only head of :mod:`tasks.timelines.inventory`.
+    """
     return max(reachable_data_versions(view), default=(0, 0))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -145,3 +146,25 @@ def test_the_last_member_is_backed_up_and_the_cluster_restored_by_hand(newcomer:
     cluster.start()
     assert newcomer.keys() == ["value-0", "value-1", "value-2"]
     assert cluster.ctl("get", "later", "--print-value-only").stdout == "stored\n"
+
+
+@pytest.mark.extended
+def test_an_emptied_cluster_does_not_become_the_latest_backup(newcomer: EndpointsReader) -> None:
+    """The kubelet starts an empty etcd, which has the same cluster id."""
+    cluster = newcomer.cluster
+    complete = newcomer.run("snapshot-backup", "--accept", "current-data")["snapshot"]
+    cluster.stop()
+    for data_dir in cluster.root.glob("cp-*"):
+        shutil.rmtree(data_dir)
+    cluster.start()
+    assert complete in newcomer.run("snapshot-backup", code=1)["failed_afterwards"][0]
+    assert complete in str(newcomer.run("snapshots show", "latest"))
+
+    cluster.ctl("put", "/registry/masterleases/cp-1", "the API server is back")
+    newcomer.run("snapshot-backup", code=1)
+    fetch_command, confirmation = newcomer.run("check-cluster", code=1)["alternatives"]
+    assert fetch_command == f"etcd-flows snapshots fetch kube-prod.yaml {complete}"
+    assert complete in newcomer.run("snapshots fetch", "latest", "empty.db", code=3)["errors"][0]["message"]
+    newcomer.page.type(fetch_command)
+    newcomer.page.type(confirmation)
+    assert newcomer.run("check-cluster", code=1)["action"] == "none", "only the certificates expire soon"

@@ -283,7 +283,7 @@ def back_up_with_a_broken_store(site: ServeSite) -> dict[str, Any]:
     cluster_file.write_text(original_text)
     assert backup["code"] == 1, backup
     completed = ["rank members", "read timeline", "capture snapshot", "upload snapshot local"]
-    completed += ["review retention", "prune local", "publish result", "update overview"]
+    completed += ["compare backups", "review retention", "prune local", "publish result", "update overview"]
     expected_states = {**dict.fromkeys(completed, "Completed"), "upload snapshot nfs": "Failed"}
     check_task_states(site, "snapshot-backup", expected_states)
     return backup

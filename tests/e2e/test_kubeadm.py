@@ -95,7 +95,10 @@ def test_the_documented_restore_without_ssh_works(nodes: ExternalCluster, first_
             command = command.replace("urls https://10.0.0.21", f"urls https://{host.address}")
             host.exec(command.replace("cp-", "etcd-0").replace("10.0.0.2", "198.18.0.1"))
             host.exec("mv /root/stopped/etcd.yaml /etc/kubernetes/manifests")
-        wait_until("the members are healthy", lambda: product.run("check-cluster").code == 0, 120)
+        confirm = ("snapshot-backup", "--accept", "current-data")
+        wait_until(
+            "the members are healthy", lambda: product.run(*confirm).code == product.run("check-cluster").code == 0, 120
+        )
         for host in nodes.hosts:
             host.exec("mv /root/stopped/* /etc/kubernetes/manifests")
 

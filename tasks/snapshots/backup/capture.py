@@ -61,6 +61,8 @@ class SnapshotSourceFacts:
     notes: tuple[str, ...] = ()
     written: float = 0.0
     alarm: bool = False
+    keys: int | None = None
+    origin_cluster_id: str = ""
 
 
 @dataclass(eq=False)
@@ -86,6 +88,7 @@ def build_source_facts(
     hashkv: HashKV | None,
     members: Sequence[ManifestMember],
     notes: Sequence[str],
+    keys: int | None = None,
 ) -> SnapshotSourceFacts:
     """The facts, from the member's status before the snapshot and after it had started. Pure."""
     alarm = any("CORRUPT" in error for error in (*before.errors, *after.errors))
@@ -102,6 +105,7 @@ def build_source_facts(
         hashkv=hashkv,
         notes=(*notes, *([CORRUPT_ALARM_NOTE] if alarm else [])),
         alarm=alarm,
+        keys=keys,
     )
 
 
@@ -150,6 +154,7 @@ class GrpcSnapshotCapture(SnapshotCapture):
         self._client, self._host = client, host
         self._notes: list[str] = []
         self._members = to_manifest_members(client.list_members())
+        self._keys = self._count_keys()  # first: the member then has all writes that the cluster had
         self._status_before = self._status()
         self._hashkv = self._get_hash()
         self._status_after: MemberStatus | None = None
@@ -175,7 +180,17 @@ class GrpcSnapshotCapture(SnapshotCapture):
 
     def _facts(self) -> SnapshotSourceFacts:
         after = self._status_after or self._status()
-        return build_source_facts("stream", self._status_before, after, self._hashkv, self._members, self._notes)
+        before = self._status_before
+        return build_source_facts("stream", before, after, self._hashkv, self._members, self._notes, self._keys)
+
+    def _count_keys(self) -> int | None:
+        if self._status().leader_id == "0":  # the read would only time out
+            return None
+        try:
+            return self._client.count_keys()
+        except EtcdFlowsError as error:
+            self._notes.append(f"the member did not report its number of keys: {error.message}")
+            return None
 
     def _status(self) -> MemberStatus:
         return replace(self._client.status(), name=self._host.name, endpoint=self._host.client_url)
@@ -282,7 +297,8 @@ def _pull_snapshot(shell: Shell, path: str, total_bytes: int) -> Iterator[bytes]
 
 def _parse_save_output(cluster: Cluster, host: Host, text: str) -> tuple[int, SnapshotSourceFacts]:
     with translate_parse_errors(host.name):
-        before_text, hash_text, members_text, after_text, size_text = text.split("----\n")
+        keys_text, before_text, hash_text, members_text, after_text, size_text = text.split("----\n")
+        keys = int(keys_text) if keys_text.strip() else None
         total_bytes = int(size_text)
     before, after, notes = (
         parse_member_status(host.name, before_text),
@@ -297,7 +313,7 @@ def _parse_save_output(cluster: Cluster, host: Host, text: str) -> tuple[int, Sn
     else:  # without quorum etcdctl gets no answer
         members = manifest_members_from_config(cluster, before)
         notes.append("the member list is that of the cluster file, since there was no quorum")
-    return total_bytes, build_source_facts("host", before, after, hashkv, members, notes)
+    return total_bytes, build_source_facts("host", before, after, hashkv, members, notes, keys)
 
 
 def _save_failed_error(host: Host, output: ScriptOutput, db_bytes: int) -> SnapshotError:

@@ -21,7 +21,7 @@ from pydantic import Field
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command
 from tasks.errors import InputError, SnapshotDamaged, SnapshotError
-from tasks.etcd.members import MemberStatus, last_error_line
+from tasks.etcd.members import HashKV, MemberStatus, last_error_line
 from tasks.etcd.worker_tools import LocalEtcdBinaries
 from tasks.hosts.services import MAX_SERVICE_RESTARTS, get_service_manager
 from tasks.snapshots.backup.capture import GrpcSnapshotCapture, SnapshotSourceFacts, manifest_members_from_config
@@ -228,10 +228,14 @@ def run_force_new_cluster_member(data_dir: Path, tools: LocalEtcdBinaries) -> It
             edit_database(database, DatabaseEdits(enable_auth=True))
 
 
-def read_status_from_data_dir(host: Host, data_dir: Path, tools: LocalEtcdBinaries) -> MemberStatus:
-    """Get a member's status by starting a copy of its data. Compare only its term, index and revision with others."""
+def inspect_data_dir(host: Host, data_dir: Path, tools: LocalEtcdBinaries) -> tuple[MemberStatus, int, HashKV]:
+    """Start a copy of a member's data, and return its status, its number of keys and its hash.
+
+    Of the status, compare only cluster id, term, index and revision with others.
+    """
     with run_force_new_cluster_member(data_dir, tools) as client:
-        return replace(client.status(), name=host.name, endpoint=host.client_url)
+        keys = client.count_keys()
+        return replace(client.status(), name=host.name, endpoint=host.client_url), keys, client.hash_kv()
 
 
 def member_status_from_database(host: Host, contents: DatabaseContents, db_bytes: int) -> MemberStatus:
@@ -260,13 +264,21 @@ class DataDirSnapshotCapture(GrpcSnapshotCapture):
 
     Args:
         auth_copy_path: New file, in which the snapshot gets authentication enabled again; None if it was not enabled.
+        is_given_up: Whether the data no longer counts; the snapshot is then kept out of the inventory.
     """
 
     def __init__(
-        self, client: EtcdClient, cluster: Cluster, host: Host, listing: DataDirListing, auth_copy_path: Path | None
+        self,
+        client: EtcdClient,
+        cluster: Cluster,
+        host: Host,
+        listing: DataDirListing,
+        auth_copy_path: Path | None,
+        *,
+        is_given_up: bool = False,
     ) -> None:
         super().__init__(client, host)
-        self._cluster, self._listing = cluster, listing
+        self._cluster, self._listing, self._is_given_up = cluster, listing, is_given_up
         if auth_copy_path is not None:
             self.pieces = _enable_auth_in_stream(self.pieces, auth_copy_path)
 
@@ -286,6 +298,7 @@ class DataDirSnapshotCapture(GrpcSnapshotCapture):
             facts,
             source=self._listing.where,
             etcd_cluster_id="",
+            origin_cluster_id="" if self._is_given_up else facts.etcd_cluster_id,
             members=members,
             notes=(*facts.notes, note),
             written=self._listing.last_write_time,

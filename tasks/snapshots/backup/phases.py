@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -25,9 +25,10 @@ from tasks.plans.model import PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase
 from tasks.run import Pending
 from tasks.snapshots.backup.capture import SnapshotCapture
+from tasks.snapshots.backup.comparison import BackupComparison, compare_new_backup, describe_missing_heads
 from tasks.snapshots.backup.pruning import PruneReview, review_stores, sweep_store
 from tasks.snapshots.backup.run import build_backup_request, capture_to_stores
-from tasks.snapshots.backup.source_member import SnapshotSources
+from tasks.snapshots.backup.source_member import SnapshotSources, read_source_hash
 from tasks.snapshots.backup.take_snapshot import CompletedBackup, StoredSnapshot, open_snapshot_capture
 from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.listing import read_catalog
@@ -54,12 +55,14 @@ class Backup:
         stores: By name.
         sources: The members to read from, best first.
         client_files: The certificate for reading from a member.
-        kind, reason, requested_by: For the manifest.
+        kind, reason, requested_by, is_confirmed: For the manifest.
 
     Attributes:
         lock: Released as soon as one store has the snapshot. None if no host is locked.
         timeline: Of the locked hosts; None if unknown.
         verification_errors: Why a copy could not be opened, by the store's name.
+        comparison: What the snapshot lacks, compared with earlier ones.
+        comparison_error: Why its result could not be recorded in the stores; None if it was.
         prune_review: What retention removes; None until that is decided.
         store_results: What retention has removed, and the errors of uploads and removals.
     """
@@ -71,10 +74,13 @@ class Backup:
     kind: SnapshotKind = "manual"
     reason: str = ""
     requested_by: str = ""
+    is_confirmed: bool = False
 
     lock: ClusterLock | None = field(default=None, init=False)
     timeline: Timeline | None = field(default=None, init=False)
     verification_errors: dict[str, EtcdFlowsError] = field(default_factory=dict, init=False)
+    comparison: BackupComparison = field(default_factory=BackupComparison, init=False)
+    comparison_error: EtcdFlowsError | None = field(default=None, init=False)
     prune_review: PruneReview | None = field(default=None, init=False)
     store_results: StoreResults = field(default_factory=StoreResults, init=False)
     #: Set by the capture; it does not exist before.
@@ -102,6 +108,11 @@ class Backup:
     def later_failures(self) -> list[str]:
         """What has failed although the snapshot is stored, one sentence each."""
         failures = list(self.snapshot.lost_snapshot_warnings)
+        if heads := self.comparison.missing_heads:
+            check_command = self.cluster.command("check-cluster")
+            failures.append(f"{describe_missing_heads(heads)}. To decide which data is right: {check_command}")
+        if self.comparison_error:
+            failures.append(f"what the snapshot lacks could not be recorded: {self.comparison_error}")
         for name, error in self.verification_errors.items():
             failures.append(f"{name}: the snapshot could not be opened: {error}")
         for name, error in self.store_results.errors.items():
@@ -222,6 +233,7 @@ def _capture(backup: Backup, uploads: UploadResults, _context: RunContext) -> No
             backup.lock.release()  # other stores may take hours longer
 
     request = build_backup_request(backup.cluster, backup.timeline, backup.kind, backup.reason, backup.requested_by)
+    request = replace(request, is_confirmed=backup.is_confirmed)
     backup.snapshot = capture_to_stores(request, backup.stores, backup.sources, backup.open_capture, on_stored)
     uploads.record(backup.snapshot)
 
@@ -274,6 +286,27 @@ KEEP_SNAPSHOT_AND_CONTINUE = Recovery(
 )
 
 
+# --- compare ----------------------------------------------------------------------------------------------------------
+
+
+def plan_comparison(backup: Backup) -> ClusterPhase:
+    """Find out whether the snapshot lacks writes or many keys that earlier ones have, before any is removed."""
+
+    def compare(_context: RunContext) -> None:
+        cluster, snapshot = backup.cluster, backup.snapshot
+        read_hash = partial(read_source_hash, cluster, backup.client_files, backup.sources, snapshot.source.name)
+        try:
+            backup.comparison = compare_new_backup(cluster, backup.stores_with_snapshot, snapshot.manifest, read_hash)
+        except StoreError as error:
+            backup.comparison_error = error
+
+    summary = "compare revisions, hashes and numbers of keys; if many keys are gone, pin the backup that has them"
+    if backup.is_confirmed:
+        summary = "record that this data is right: earlier snapshots no longer count, but can be restored by their ids"
+    step = Step("", "compare", summary)
+    return ClusterPhase("compare-backups", "compare it with earlier snapshots", (step,), compare, reports_steps=True)
+
+
 # --- remove old snapshots ---------------------------------------------------------------------------------------------
 
 
@@ -314,6 +347,6 @@ def _prune(backup: Backup, store: SnapshotStore, _steps: tuple[Step, ...]) -> It
     assert review is not None  # noqa: S101 - the previous phase has set it
     if store.name in review.errors:
         raise review.errors[store.name]
-    if not review.is_left_to_schedule:
+    if not review.is_left_to_schedule and not backup.comparison_error:
         yield from prune_store(store, tuple(step for step in review.plan.steps if step.host == store.name))
         sweep_store(store, review.reviewed_at)

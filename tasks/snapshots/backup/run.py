@@ -17,8 +17,14 @@ from tasks.output.progress import emit
 from tasks.output.units import format_duration, format_size
 from tasks.pki.client import ClientCertPaths
 from tasks.run import current_run, task
+from tasks.snapshots.backup.comparison import warn_if_backup_lacks_data
 from tasks.snapshots.backup.pipeline import UploadProgress
-from tasks.snapshots.backup.source_member import SnapshotSources, find_snapshot_sources, get_operator_client_files
+from tasks.snapshots.backup.source_member import (
+    SnapshotSources,
+    find_snapshot_sources,
+    get_operator_client_files,
+    read_source_hash,
+)
 from tasks.snapshots.backup.take_snapshot import (
     BackupRequest,
     CaptureOpener,
@@ -52,6 +58,7 @@ def take_snapshot(
     lock: ClusterLock | None = None,
     *,
     for_changes: bool = False,
+    superseded_by: int = 0,
 ) -> CompletedBackup:
     """Store the members' current data in all stores, as one task of a flow that holds the cluster's lock.
 
@@ -59,6 +66,7 @@ def take_snapshot(
         lock: Released as soon as one store has the snapshot, since others may take hours longer. Before that, a restore
             would use an older snapshot. None to keep the lock.
         for_changes: Whether continuous-backup takes it, as the start of the changes that it stores.
+        superseded_by: Number of the timeline that is about to replace this data; 0 if there is none.
 
     Raises:
         InputError: The cluster file has no store, or a key can't be used.
@@ -71,12 +79,19 @@ def take_snapshot(
             lock.release()
 
     client_files = get_operator_client_files(cluster)
-    request = replace(build_backup_request(cluster, timeline, kind, reason), for_changes=for_changes)
+    request = build_backup_request(cluster, timeline, kind, reason)
+    request = replace(request, for_changes=for_changes, superseded_by=superseded_by)
     with open_cluster_stores(cluster) as stores:
         sources = find_snapshot_sources(cluster, client_files)
         emit("phase", f"take a snapshot and write it to {', '.join(stores)}")
         open_capture = partial(open_snapshot_capture, cluster, client_files, sources)
-        return capture_to_stores(request, stores, sources, open_capture, release_lock)
+        backup = capture_to_stores(request, stores, sources, open_capture, release_lock)
+        if for_changes:  # it takes the place of a scheduled backup
+            read_hash = partial(read_source_hash, cluster, client_files, sources, backup.source.name)
+            warn_if_backup_lacks_data(
+                cluster, {name: stores[name] for name in backup.manifests}, backup.manifest, read_hash
+            )
+        return backup
 
 
 @task("rank-members")

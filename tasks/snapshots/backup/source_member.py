@@ -4,15 +4,15 @@ A healthy follower that is up to date is the first choice: it costs the cluster 
 follower that is behind. Without quorum there is no leader; then the member with the newest log (raft term, then index)
 has the most data. Learners may lack data and are never used; nor are members with a CORRUPT alarm.
 
-After a restore, lost members may come back and serve their old data: only the cluster with the newest revision is used
-(restores raise it). The same may happen after a rollback, to members that run on the restored data: hosts record the
-ids of these clusters.
+Members may run as separate clusters: lost ones have come back after a restore, or one was restored by hand. Only the
+cluster that most members serve is read. Whether its data is the newest is for the inventory to say, afterwards.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Literal, TypeVar
@@ -21,11 +21,17 @@ from tasks.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.etcd.actions import shell_for_running_member
-from tasks.etcd.members import MemberStatus, get_status_via_etcdctl
+from tasks.etcd.members import (
+    MAX_HASHED_BYTES,
+    HashKV,
+    MemberStatus,
+    get_hash_via_etcdctl,
+    get_status_via_etcdctl,
+    hashkv_timeout,
+)
 from tasks.output.progress import emit
 from tasks.pki.authority import load_ca
 from tasks.pki.client import ClientCertPaths, client_cert_paths, ensure_client_certificate
-from tasks.snapshots.catalog.recovery_target import RESTORE_REVISION_BUMP
 from tasks.ssh.parallel import MemberT, run_on_hosts
 from tasks.ssh.shell import open_shell
 
@@ -59,23 +65,33 @@ class SnapshotSources:
 
 def rank_snapshot_sources(statuses: Sequence[MemberStatus]) -> tuple[RankedSourceMember, ...]:
     """Rank the members to read from, best first. Pure."""
-
-    def newness(status: MemberStatus) -> int:
-        # A member without a leader is the newest only if a restore has raised its revisions.
-        return status.revision + (RESTORE_REVISION_BUMP // 2 if _has_leader(status) else 0)
-
-    current_cluster_id = max(statuses, key=newness).cluster_id if statuses else ""
-    statuses = [status for status in statuses if status.cluster_id == current_cluster_id]
+    statuses = select_largest_cluster(statuses)
     newest_index = max((status.raft_index for status in statuses), default=0)
     corrupt_ids = find_corrupt_member_ids(statuses)
     voters = [status for status in statuses if not status.learner and status.member_id not in corrupt_ids]
-    # Without a leader while others have one, it is cut off. A snapshot of its old data would count as the newest.
-    voters = [status for status in voters if _has_leader(status)] or voters
     ranked = [(_sort_key(status, newest_index), status.name, status) for status in voters]
     return tuple(
         RankedSourceMember(name, _explain_rank(status, newest_index))
         for _, name, status in sorted(ranked, key=lambda item: item[:2])
     )
+
+
+def select_largest_cluster(statuses: Sequence[MemberStatus]) -> list[MemberStatus]:
+    """The members that follow the same leader, of whom there are most; without any leader, the newest cluster.
+
+    The cluster id alone is not enough: a member keeps it with ``--force-new-cluster``.
+    """
+    groups = dict[tuple[str, str], list[MemberStatus]]()
+    for status in sorted(statuses, key=lambda status: status.name):
+        groups.setdefault((status.cluster_id, status.leader_id), []).append(status)
+    return max(groups.values(), key=_rank_group, default=[])
+
+
+def _rank_group(statuses: Sequence[MemberStatus]) -> tuple[int, int]:
+    """How many voters serve, and their newest revision, which a restore raises."""
+    voters = [status for status in statuses if not status.learner]
+    serving_count = sum(map(_has_leader, voters))
+    return serving_count, max((status.revision for status in voters), default=0)
 
 
 def find_corrupt_member_ids(statuses: Iterable[MemberStatus]) -> set[str]:
@@ -127,9 +143,9 @@ def get_operator_client_files(cluster: Cluster) -> ClientCertPaths:
 
 
 def find_snapshot_sources(cluster: Cluster, client_files: ClientCertPaths) -> SnapshotSources:
-    """Query all members in parallel: over gRPC, and over SSH if only members without a leader can be read that way.
+    """Query all members in parallel: over gRPC, and over SSH unless a serving majority can be read that way.
 
-    These may be cut off from the others, which continue without them.
+    A minority may be cut off from the others, which continue without it, or may serve on its own.
 
     Raises:
         SnapshotError: No member can be read either way.
@@ -150,12 +166,16 @@ def select_snapshot_sources(
     grpc_sources = SnapshotSources(
         "stream", "etcd's client port is reachable from here", choices, statuses, grpc_errors
     )
-    if choices and (not grpc_errors or any(map(_has_leader, statuses))):
+    serving_count, _ = _rank_sources(grpc_sources)
+    if choices and (not grpc_errors or 2 * serving_count > len(cluster.members)):
         return grpc_sources
     ssh_statuses, ssh_errors = _query_members(cluster.hosts, query_over_ssh)
     if ssh_choices := rank_snapshot_sources(ssh_statuses):
         grpc_names = {status.name for status in statuses}
-        if choices and ssh_choices[0].name in grpc_names:  # it may have a leader now
+        ssh_names = [choice.name for choice in ssh_choices]
+        # With a leader, which they may have by now, each of them has the data; without one, only the best.
+        equal_names = ssh_names if any(map(_has_leader, ssh_statuses)) else ssh_names[:1]
+        if choices and not grpc_names.isdisjoint(equal_names):
             return replace(
                 grpc_sources,
                 choices=tuple(choice for choice in ssh_choices if choice.name in grpc_names),
@@ -166,9 +186,9 @@ def select_snapshot_sources(
             reason = first_error.message if first_error else "each is a learner or corrupt"
             why = f"no member could be read from here through its client port ({reason})"
         else:
-            why = f"{choices[0].name}, which could be read through its client port, has no leader and less data"
+            why = f"{choices[0].name}, which could be read through its client port, is not in the largest cluster"
         ssh_sources = SnapshotSources("host", why, ssh_choices, ssh_statuses, ssh_errors)
-        return ssh_sources if _newest_log_end(ssh_sources) > _newest_log_end(grpc_sources) else grpc_sources
+        return ssh_sources if _rank_sources(ssh_sources) > _rank_sources(grpc_sources) else grpc_sources
     if choices:
         return grpc_sources
     member_errors = ssh_errors if cluster.hosts else grpc_errors
@@ -185,15 +205,26 @@ def select_snapshot_sources(
     )
 
 
-def _newest_log_end(sources: SnapshotSources) -> tuple[bool, int, int]:
-    """Whether the members that can be read have a leader, and the end of the newest log among them."""
+def _rank_sources(sources: SnapshotSources) -> tuple[int, int]:
+    """See :func:`_rank_group`, for the members that can be read."""
     names = {choice.name for choice in sources.choices}
-    log_ends = (
-        (_has_leader(status), status.raft_term, status.raft_index)
-        for status in sources.statuses
-        if status.name in names
-    )
-    return max(log_ends, default=(False, 0, 0))
+    return _rank_group([status for status in sources.statuses if status.name in names])
+
+
+def read_source_hash(
+    cluster: Cluster, client_files: ClientCertPaths, sources: SnapshotSources, member_name: str, revision: int
+) -> HashKV | None:
+    """Read the hash of a member's data at a revision, the way its snapshot was read; None if it does not report one."""
+    from tasks.etcd.client import connect_etcd
+
+    with suppress(EtcdFlowsError):  # usually, that revision is compacted
+        if sources.method == "host":
+            with open_shell(cluster.host(member_name)) as shell:
+                return get_hash_via_etcdctl(shell_for_running_member(shell), revision, hashkv_timeout(MAX_HASHED_BYTES))
+        url = cluster.member(member_name).client_url
+        with connect_etcd(url, client_files.ca, client_files.cert, client_files.key, host=member_name) as client:
+            return client.hash_kv(revision)
+    return None
 
 
 def _query_members(

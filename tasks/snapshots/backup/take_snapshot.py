@@ -61,7 +61,9 @@ class BackupRequest:
     run_id: str
     requested_by: str = ""
     reason: str = ""
-    for_changes: bool = False  # see Manifest
+    for_changes: bool = False  # see Manifest, as for the next ones
+    superseded_by: int = 0
+    is_confirmed: bool = False
 
     @property
     def cluster_uuid(self) -> str:
@@ -314,6 +316,8 @@ class _ManifestWriter:
             cluster_uuid=request.cluster_uuid,
             timeline=request.timeline,
             for_changes=request.for_changes,
+            superseded_by=request.superseded_by,
+            is_confirmed=request.is_confirmed and facts.keys is not None,  # only a quorum has the cluster's data
             compression=codec.compression,
             encryption=codec.encryption,
             recipients=codec.recipients,

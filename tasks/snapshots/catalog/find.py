@@ -11,6 +11,7 @@ from tasks.config.commands import format_command, get_current_cluster
 from tasks.errors import InputError, Refused
 from tasks.output.blocks import Table
 from tasks.output.units import format_age, format_duration, format_size, plural, replace_unprintable
+from tasks.snapshots.catalog.inventory import find_latest_entry
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import (
     RECOVERY_TARGET_PREFIXES,
@@ -23,7 +24,6 @@ from tasks.snapshots.catalog.recovery_target import (
     parse_recovery_target,
     parse_utc_time,
 )
-from tasks.snapshots.catalog.retention import is_future_dated
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
 from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, Manifest, parse_snapshot_id_time
@@ -229,8 +229,8 @@ def find_snapshot(
     ``at`` names a recovery target (:mod:`tasks.snapshots.catalog.recovery_target`): the result includes the changes up
     to that revision or time.
 
-    ``latest`` and ``before`` consider only valid scheduled and manual backups of the cluster itself. Safety snapshots
-    (taken before data is replaced or discarded) and imported ones are found by id only.
+    The inventory decides what ``latest`` is: see :func:`tasks.snapshots.catalog.inventory.find_latest_entry`.
+    ``before`` considers only valid scheduled and manual backups of the cluster itself.
 
     Args:
         catalogs: The catalogs of all stores, in order of preference.
@@ -242,8 +242,10 @@ def find_snapshot(
         InputError: No snapshot matches, or more than one.
         Refused: The snapshot is damaged, a newer one was deleted, or it is unclear which is the latest.
     """
-    if selector == "latest" or selector.startswith("before "):
-        return _find_by_time(catalogs, selector, now or datetime.now(UTC))
+    if selector == "latest":
+        return find_latest_snapshot(catalogs, now, with_changes=False)
+    if selector.startswith("before "):
+        return _find_before(catalogs, parse_utc_time(selector.removeprefix("before ")))
     if selector.startswith(RECOVERY_TARGET_PREFIXES):
         usable = (entry for entry in _all_entries(catalogs) if damaged or not entry.invalid_reason)
         target = parse_recovery_target(selector)
@@ -273,7 +275,9 @@ def _skip_reason(entry: CatalogEntry, chosen: CatalogEntry) -> str:
     if entry.kind in RESTORE_BY_ID_ONLY_REASONS:
         return RESTORE_BY_ID_ONLY_REASONS[entry.kind]
     if entry.manifest.revision_max < chosen.manifest.revision_min:
-        return f"has a newer time, but an older revision than {chosen.id}: a clock was wrong"
+        return (
+            f"has a newer time, but an older revision than {chosen.id}: its member had no quorum, or a clock was wrong"
+        )
     return ""
 
 
@@ -313,24 +317,43 @@ def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: R
     )
 
 
-def _find_by_time(catalogs: Sequence[Catalog], selector: str, now: datetime) -> CatalogEntry:
-    until = None if selector == "latest" else parse_utc_time(selector.removeprefix("before "))
+def find_latest_snapshot(catalogs: Sequence[Catalog], now: datetime | None, *, with_changes: bool) -> CatalogEntry:
+    """Find ``latest``, with or without the changes that are stored after it.
+
+    Raises:
+        InputError: There is no valid backup.
+        Refused: It is unclear which one is the latest, or a newer one was deleted.
+    """
+    latest = find_latest_entry(catalogs, now or datetime.now(UTC), with_changes=with_changes)
+    if latest is None:
+        raise no_snapshot_error(catalogs)
+    check_nothing_newer_deleted(catalogs, latest)
+    return latest
+
+
+def _find_before(catalogs: Sequence[Catalog], until: datetime) -> CatalogEntry:
     regular = [entry for entry in _all_entries(catalogs) if entry.is_regular_backup]
     # The data is from some moment between start and end: only a snapshot that ended before the time is certainly older.
-    candidates = [entry for entry in regular if until is None or entry.manifest.finished <= until.timestamp()]
-    if candidates:
-        newest = _choose_newest(candidates, now) if until is None else max(candidates, key=_time_sort_key)
-        _check_nothing_newer_deleted(catalogs, newest, until)
-        return _best_copy([entry for entry in candidates if entry.id == newest.id])
-    time_limit = f" that was complete before {until:%Y-%m-%d %H:%M:%S} UTC" if until else ""
+    candidates = [entry for entry in regular if entry.manifest.finished <= until.timestamp()]
+    if not candidates:
+        raise no_snapshot_error(catalogs, f" that was complete before {until:%Y-%m-%d %H:%M:%S} UTC", regular)
+    newest = max(candidates, key=_time_sort_key)
+    check_nothing_newer_deleted(catalogs, newest, until)
+    return _best_copy([entry for entry in candidates if entry.id == newest.id])
+
+
+def no_snapshot_error(
+    catalogs: Sequence[Catalog], condition: str = "", later_backups: Sequence[CatalogEntry] = ()
+) -> InputError:
+    """Return the error that there is no valid snapshot, or none that meets a condition, with the likely reason."""
     stores = ", ".join(f"{catalog.store} ({catalog.where})" for catalog in catalogs)
-    raise InputError(
-        f"there is no valid snapshot{time_limit} in {stores}",
-        remedy=_no_snapshot_remedy(catalogs, later_backups=regular if until else []),
-    )
+    remedy = _no_snapshot_remedy(catalogs, later_backups)
+    return InputError(f"there is no valid snapshot{condition} in {stores}", remedy=remedy)
 
 
-def _check_nothing_newer_deleted(catalogs: Sequence[Catalog], newest: CatalogEntry, until: datetime | None) -> None:
+def check_nothing_newer_deleted(
+    catalogs: Sequence[Catalog], newest: CatalogEntry, until: datetime | None = None
+) -> None:
     """Refuse an older state while a newer one was deleted from a store that can recover it."""
     segments = [segment for catalog in catalogs for segment in catalog.segments]
     reached_revision = extend_entry_to_last_change(newest, segments).revision
@@ -356,22 +379,6 @@ def _check_nothing_newer_deleted(catalogs: Sequence[Catalog], newest: CatalogEnt
 
 def _time_sort_key(entry: CatalogEntry) -> tuple[datetime, str]:
     return entry.taken_at, entry.id
-
-
-def _choose_newest(candidates: Sequence[CatalogEntry], now: datetime) -> CatalogEntry:
-    """The newest by time; by revision if that one is dated in the future (:mod:`tasks.snapshots.catalog.retention`)."""
-    newest = max(candidates, key=_time_sort_key)
-    if not is_future_dated(newest.taken_at, now):
-        return newest
-    cluster_id = newest.manifest.etcd_cluster_id
-    highest = max(candidates, key=lambda entry: (entry.manifest.revision_min, *_time_sort_key(entry)))
-    if not cluster_id or highest.manifest.etcd_cluster_id != cluster_id:
-        raise Refused(
-            f"it is unclear which snapshot is the latest: {newest.id} is dated in the future (it is now "
-            f"{now:%Y-%m-%d %H:%M} UTC here), and {highest.id} has the newest revision",
-            remedy="correct this machine's clock if it is wrong; otherwise give the id of the right snapshot",
-        )
-    return highest
 
 
 def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[CatalogEntry]) -> str:

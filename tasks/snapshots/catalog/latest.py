@@ -1,48 +1,23 @@
-"""The newest data in the stores: of the highest timeline, the latest backup with all changes after it. Pure.
-
-A restore starts a new timeline, so a backup of an older one is never the newest, whatever its time or revision is.
-"""
+"""The newest state in the stores, and signs that there was a newer one which can't be used here. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 
 from tasks.errors import Refused
-from tasks.snapshots.catalog.find import find_newer_ignored_manifest, find_snapshot, lost_snapshots_remedy
+from tasks.snapshots.catalog.find import (
+    find_latest_snapshot,
+    find_newer_ignored_manifest,
+    find_snapshot,
+    lost_snapshots_remedy,
+)
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.format.manifest import parse_snapshot_id_time
 
 #: Untrusted changes count as newer than the latest backup only if they end more than this many seconds after it.
 UNTRUSTED_CHANGE_SLACK_SECONDS = 120.0
-
-
-def map_cluster_ids_to_timelines(catalogs: Iterable[Catalog]) -> dict[str, int]:
-    """Map etcd cluster ids to timeline numbers, as far as the manifests record them."""
-    entries = (entry for catalog in catalogs for entry in catalog.entries)
-    return {timeline.etcd_id: timeline.number for entry in entries if (timeline := entry.manifest.timeline)}
-
-
-def snapshot_timeline_number(entry: CatalogEntry, timeline_numbers: Mapping[str, int]) -> int:
-    """Return the number of a snapshot's timeline; 0 if it is unknown.
-
-    Args:
-        timeline_numbers: From :func:`map_cluster_ids_to_timelines`. Needed for a manifest without a timeline, which is
-            written when no host is reachable by SSH.
-    """
-    manifest = entry.manifest
-    return manifest.timeline.number if manifest.timeline else timeline_numbers.get(manifest.etcd_cluster_id, 0)
-
-
-def filter_to_newest_timeline(catalogs: Sequence[Catalog]) -> tuple[Catalog, ...]:
-    """Return the catalogs without the regular backups of older timelines."""
-    timeline_numbers = map_cluster_ids_to_timelines(catalogs)
-    regular = [entry for catalog in catalogs for entry in catalog.entries if entry.is_regular_backup]
-    newest_number = max((snapshot_timeline_number(entry, timeline_numbers) for entry in regular), default=0)
-    older_ids = {entry.id for entry in regular if snapshot_timeline_number(entry, timeline_numbers) < newest_number}
-    return tuple(catalog.without_snapshots(older_ids) for catalog in catalogs)
 
 
 def find_latest_stored_state(catalogs: Sequence[Catalog], now: datetime | None = None) -> CatalogEntry:
@@ -52,23 +27,13 @@ def find_latest_stored_state(catalogs: Sequence[Catalog], now: datetime | None =
         InputError: There is no valid backup.
         Refused: It is unclear which one is the latest.
     """
-    current_catalogs = filter_to_newest_timeline(catalogs)
-    latest = find_snapshot(current_catalogs, "latest", now=now)
-    states = [
-        extend_entry_to_last_change(entry, catalog.segments)
-        for catalog in current_catalogs
-        for entry in catalog.entries
-        if entry.is_regular_backup and entry.manifest.etcd_cluster_id == latest.manifest.etcd_cluster_id != ""
-    ]
-    newer = [state for state in states if state.segment_chain and state.revision > latest.revision]
-    return max(newer, key=lambda state: (state.revision, state.taken_at, state.store == latest.store), default=latest)
+    return find_latest_snapshot(catalogs, now, with_changes=True)
 
 
 def find_stores_without_newest_backup(catalogs: Sequence[Catalog]) -> list[str]:
     """Return the names of the stores that have no valid copy of the newest regular backup."""
     backup_ids_by_store = {
-        catalog.store: {entry.id for entry in catalog.entries if entry.is_regular_backup}
-        for catalog in filter_to_newest_timeline(catalogs)
+        catalog.store: {entry.id for entry in catalog.entries if entry.is_regular_backup} for catalog in catalogs
     }
     newest_id = max((backup_id for ids in backup_ids_by_store.values() for backup_id in ids), default=None)
     return [store for store, ids in backup_ids_by_store.items() if newest_id and newest_id not in ids]

@@ -16,6 +16,7 @@ from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.errors import InputError, Refused
 from tasks.output.progress import emit
 from tasks.output.units import format_age, format_size, plural
+from tasks.overrides import Override
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
 from tasks.snapshots.catalog.find import (
     describe_lost_snapshots,
@@ -23,6 +24,7 @@ from tasks.snapshots.catalog.find import (
     format_time_ago,
     lost_snapshots_remedy,
 )
+from tasks.snapshots.catalog.inventory import find_snapshots_that_heads_need, list_stored_copies
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids, find_segments_before_base
 from tasks.snapshots.catalog.retention import (
@@ -87,6 +89,9 @@ def review_retention(
         StoreError: The store failed.
     """
     candidates = _retention_candidates(catalog)
+    oldest_first = decide_retention(candidates, settings, now, named).ids_to_remove[::-1]
+    needed_ids = find_snapshots_that_heads_need(catalog, oldest_first, now)
+    candidates = [replace(candidate, is_needed_by_heads=candidate.id in needed_ids) for candidate in candidates]
     preliminary = decide_retention(candidates, settings, now, named)
     _check_named_snapshots_removable(catalog, preliminary, named)
     locks = {snapshot_id: _find_lock_expiry(store, catalog, snapshot_id) for snapshot_id in preliminary.ids_to_remove}
@@ -211,6 +216,8 @@ def apply_prune_step(store: SnapshotStore, step: Step) -> bool:
 
 def find_expired_segments(catalog: Catalog, settings: ContinuousBackupSettings, now: datetime) -> list[ChangeSegment]:
     """Return the segments that are too old to keep. If continuous backup is off, only their age counts."""
+    if len(list_stored_copies([catalog]).take_inventory(now).heads) > 1:
+        return []  # the last changes of an abandoned history may be a head
     keep_seconds = settings.keep.total_seconds()
     if settings.interval:
         return find_segments_before_base(catalog, keep_seconds, now.timestamp())
@@ -254,9 +261,13 @@ def _candidate_for_ignored_manifest(catalog: Catalog, ignored: IgnoredManifest) 
 def _check_named_snapshots_removable(catalog: Catalog, decisions: RetentionDecisions, named: Collection[str]) -> None:
     for decision in decisions.with_verdict("keep"):
         if decision.id in named:
+            remedy = "unpin it first" if decision.candidate.pinned else "take or verify a newer one first"
+            if decision.candidate.is_needed_by_heads:
+                confirmation = format_command("snapshot-backup", "--accept", Override.CURRENT_DATA)
+                remedy = f"if the cluster's data is right, confirm that first: {confirmation}"
             raise Refused(
                 f"snapshot {decision.id} in {catalog.store} can't be removed: it is {decision.reasons[0]}",
-                remedy="unpin it first" if decision.candidate.pinned else "take or verify a newer one first",
+                remedy=remedy,
             )
 
 

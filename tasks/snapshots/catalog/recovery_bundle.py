@@ -42,6 +42,7 @@ from tasks.config.yaml_reader import YamlLoader
 from tasks.errors import InputError, ManifestError, Refused, SnapshotError, StoreMissing
 from tasks.pki import state_dir
 from tasks.snapshots.catalog.find import find_newer_ignored_manifest, find_snapshot
+from tasks.snapshots.catalog.inventory import list_stored_copies
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
@@ -280,7 +281,10 @@ def find_recovery_bundle(
         ManifestError: The bundle is not the one that was stored with the snapshot.
         StoreError: The store failed.
     """
-    selected = find_snapshot(repository.catalogs, selector)
+    # Which data is right need not be decided yet: the most recent cluster file and CA fit all of it.
+    heads = list_stored_copies(repository.catalogs).take_inventory(datetime.now(UTC)).heads
+    is_ambiguous = selector == "latest" and len(heads) > 1
+    selected = find_snapshot(repository.catalogs, heads[0].name if is_ambiguous else selector)
     if selector == "latest" and (newer := find_newer_ignored_manifest(repository.catalogs, selected)):
         raise Refused(
             f"{newer.id} in {newer.store} is newer than {selected.id}, but can't be used: {newer.reason}",

@@ -3,7 +3,7 @@
 There are three kinds of rules, the strongest first:
 
 1. **Never removed, whatever the settings are**: the newest snapshot, the newest ``min_verified`` verified ones
-   (product.md, "Never the only copy"), pinned ones.
+   (product.md, "Never the only copy"), pinned ones, and those without which the inventory would have other heads.
 2. **Removed only by id, never automatically**: invalid snapshots (a damaged manifest, missing data, an untrusted
    signature, a failed verification) and imported ones. If invalid snapshots counted as backups, a forger or a bad disk
    could push out valid ones; if they were removed, that could destroy the last trace of an intrusion, or the last data
@@ -112,6 +112,7 @@ class RetentionCandidate:
     lineage: str = ""  # etcd's cluster id, within which revisions only grow
     revision: int = 0  # lower bound of its revision
     is_base_snapshot: bool = False  # whether stored changes can't be restored without it
+    is_needed_by_heads: bool = False  # see tasks.snapshots.catalog.inventory.find_snapshots_that_heads_need
 
     @property
     def is_regular_backup(self) -> bool:
@@ -199,6 +200,8 @@ def _protected_snapshots(
     for candidate in ordered:
         if candidate.pinned:
             reasons_by_id.setdefault(candidate.id, []).append("pinned")
+        if candidate.is_needed_by_heads:
+            reasons_by_id.setdefault(candidate.id, []).append("needed to keep, or to find, the newest data")
     return reasons_by_id
 
 

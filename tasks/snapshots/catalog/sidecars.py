@@ -10,6 +10,8 @@ Whether a sidecar counts depends on who signed it:
   retention remove valid snapshots.
 * A pin always counts, by its name: whoever can overwrite it must not be able to make retention remove the snapshot.
 
+A `split` says that the cluster was seen to have other data than the snapshot (rule 62); it has to be signed, too.
+
 A sidecar contains the SHA-256 of the stored bytes: it does not count for other data.
 """
 
@@ -37,7 +39,7 @@ from tasks.ssh.validation import to_printable_text
 VerificationLevel = Literal["stream", "stored", "opened", "restored"]
 VERIFICATION_LEVELS: tuple[VerificationLevel, ...] = ("stream", "stored", "opened", "restored")
 
-SidecarKind = Literal["verification", "pin", "unpin"]
+SidecarKind = Literal["verification", "pin", "unpin", "split"]
 
 
 @dataclass(frozen=True)
@@ -66,6 +68,7 @@ class Sidecar:
     contents: VerifiedContents | None = None
     seconds: float = 0.0
     ends: tuple[str, ...] = ()  # of an unpin: ids of the pins that it ends
+    is_for_lost_keys: bool = False  # of a pin: whether a backup has set it, see tasks.snapshots.catalog.lost_keys
     tool_version: str = ""
 
 
@@ -89,6 +92,7 @@ class VerificationStatus:
     verified_at: float | None = None  # Unix time of the latest successful verification; None if there was none
     failure: str = ""  # why the latest verification failed, empty if it passed
     pins: tuple[str, ...] = ()  # ids of the active pins
+    is_split: bool = False  # whether the cluster was seen to have other data
 
 
 def make_verification_sidecar(
@@ -110,9 +114,14 @@ def make_verification_sidecar(
     return replace(sidecar, level=level, ok=not failure, contents=contents, seconds=round(seconds, 3))
 
 
-def make_pin_sidecar(manifest: Manifest, now: datetime, reason: str) -> Sidecar:
+def make_pin_sidecar(manifest: Manifest, now: datetime, reason: str, *, is_for_lost_keys: bool = False) -> Sidecar:
     """Create a sidecar that keeps a snapshot, whatever the retention rules are."""
-    return _make_sidecar("pin", manifest, now, reason)
+    return replace(_make_sidecar("pin", manifest, now, reason), is_for_lost_keys=is_for_lost_keys)
+
+
+def make_split_sidecar(manifest: Manifest, now: datetime) -> Sidecar:
+    """Create the sidecar that records that a snapshot is no earlier state of the cluster."""
+    return _make_sidecar("split", manifest, now, "the cluster lacks some of its writes")
 
 
 def make_unpin_sidecar(manifest: Manifest, now: datetime, ends: Iterable[str], reason: str) -> Sidecar:
@@ -176,8 +185,9 @@ def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSide
     pins = {
         _sidecar_id_of(stored.key) for stored in sidecars if _sidecar_id_of(stored.key).startswith("pin-")
     } - ended_pins
+    is_split = any(sidecar.kind == "split" for sidecar in valid_sidecars)
     return VerificationStatus(
-        "stream" if failure else level, None if failure else verified_at, failure, tuple(sorted(pins))
+        "stream" if failure else level, None if failure else verified_at, failure, tuple(sorted(pins)), is_split
     )
 
 

@@ -24,7 +24,7 @@ from pydantic import Field
 from tasks.errors import ManifestError
 from tasks.etcd.members import HashKV
 from tasks.hosts.json_records import JsonRecordFormat
-from tasks.timelines.record import Timeline
+from tasks.timelines.record import Timeline, TimelineNumber
 
 _SNAPSHOT_ID_PATTERN = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}")
 
@@ -97,6 +97,11 @@ class Manifest:
             of ``started``.
         timeline: The source member's timeline; None if its host could not be queried.
         alarm: Whether there was a CORRUPT alarm.
+        keys: Number of live keys just before the capture; None if unknown. They are counted with a linearizable read,
+            so a number also shows that the member had a quorum, and was up to date.
+        origin_cluster_id: For a copy of a data directory, which has no ``etcd_cluster_id``: the id that it had.
+        superseded_by: Number of the timeline that replaces this data, once it is committed; 0 if there is none.
+        is_confirmed: Whether the operator has confirmed that this data is right, whatever earlier snapshots have.
         for_changes: Whether continuous-backup took it, as the start of the changes that it stores.
         bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.snapshots.catalog.recovery_bundle`); empty if there
             is none.
@@ -136,6 +141,10 @@ class Manifest:
     written: ManifestSeconds = 0.0
     timeline: Timeline | None = None
     alarm: bool = False
+    keys: ManifestCount | None = None
+    origin_cluster_id: str = ""
+    superseded_by: TimelineNumber = 0
+    is_confirmed: bool = False
     for_changes: bool = False
     bundle_sha256: str = ""
 

@@ -56,7 +56,19 @@ def test_all_stops_come_before_the_first_start_and_each_start_after_the_previous
     members.run("snapshot-backup")
     members.run(*RESTORE)
     stops, starts = {f"stop {name}" for name in NAMES}, [{f"start {name}"} for name in NAMES]
-    assert_graph(server, [*PLANNING, *PREPARATION, stops, *starts, {"verify data"}, {"back up"}, {"read members"}])
+    assert_graph(
+        server,
+        [
+            *PLANNING,
+            *PREPARATION,
+            stops,
+            *starts,
+            {"verify data"},
+            {"store previous data"},
+            {"back up"},
+            {"read members"},
+        ],
+    )
 
 
 def test_the_tasks_of_a_rollback_run_after_the_task_that_has_failed(

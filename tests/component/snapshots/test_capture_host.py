@@ -47,7 +47,7 @@ def test_a_snapshot_is_saved_on_the_host_read_and_removed(version: str, make_mem
     assert (facts.etcd_cluster_id, facts.raft_term) == (status.cluster_id, status.raft_term)
     (listed,) = facts.members
     assert (listed.name, listed.id, listed.learner) == ("m1", status.member_id, False)
-    assert facts.notes == ()
+    assert (facts.notes, facts.keys) == ((), 3)
 
 
 def test_only_old_leftovers_of_other_runs_are_removed(make_members: Make) -> None:
@@ -100,3 +100,4 @@ def test_a_member_without_quorum_can_be_captured(make_members: Make) -> None:
     assert facts.revision_min == facts.revision_max == newest
     assert [(member.name, bool(member.id)) for member in facts.members] == [("m1", True), ("m2", False)]
     assert "no quorum" in facts.notes[0]
+    assert facts.keys is None

@@ -168,8 +168,8 @@ class ClusterCli:
             assert len(typed) < 4, f"no end: {typed}, {command}"
             typed.append(command)
             result = self.type(command)
-            if result.code and (source := re.search(r"choose the data to restore: (--[\w-]+ \S+)", result.output)):
-                result = self.type(f"{command} {source[1]}")
+            if result.code and (source := re.search(r"choose the data to restore: (.*? --plan)", result.output)):
+                result = self.type(source[1])
             assert result.code in (0, 3), f"{typed}: {result.output}"
         return typed
 

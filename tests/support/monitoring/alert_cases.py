@@ -282,6 +282,9 @@ CASES = (
         count=2,
         without="etcd_flows_changes_stored_timestamp_seconds",
     ),
+    AlertCase(
+        "EtcdKeysLost", "warning", _series("etcd_flows_snapshots_with_lost_keys", "0x9 1x390", _STORES[1]), 10, 9
+    ),
     AlertCase("EtcdBackupMissing", "critical", _series("etcd_flows_snapshots", "0x400", _STORES[1]), 60, 59),
     AlertCase("EtcdBackupFailed", "warning", _series("etcd_flows_backup_success", "1x9 0x400", FLOW_LABELS), 10, 9),
     AlertCase("EtcdStoreUnreadable", "warning", _series("etcd_flows_store_readable", "0x400", _STORES[1]), 90, 89),

@@ -118,8 +118,6 @@ def test_a_corrupt_alarm_takes_precedence_over_a_full_database() -> None:
             "ok",
             "the newest is 1 min old, verified",
         ),
-        (NewestBackup("2026", 60, data_position=(NOW.number, 9000)), "error", "may have been reset to an old state"),
-        (NewestBackup("2026", 60, data_position=(NOW.number + 1, 9)), "error", "may have been reset to an old state"),
         (NewestBackup("2026", 9e9, data_position=(NOW.number, 4000)), "warning", "is overdue"),
         (
             NewestBackup("2026", 60, data_position=(NOW.number, 4000), unreadable_reason="s3 is down"),
@@ -130,9 +128,6 @@ def test_a_corrupt_alarm_takes_precedence_over_a_full_database() -> None:
         (None, "warning", "no store is configured"),
     ],
 )
-def test_backups_are_compared_with_the_schedule_and_the_members(
-    backup: NewestBackup | None, level: str, message: str
-) -> None:
-    finding = newest_backup_finding(CLUSTER, backup, (NOW.number, 5000))
+def test_backups_are_compared_with_the_schedule(backup: NewestBackup | None, level: str, message: str) -> None:
+    finding = newest_backup_finding(CLUSTER, backup)
     assert (finding.level, message in finding.text) == (level, True), finding
-    assert ("disaster-restore prod-a --snapshot 2026 --plan" in finding.remedy) == (level == "error")

@@ -29,7 +29,7 @@ def test_each_event_about_a_failure_has_an_automation() -> None:
     failures = {
         f"{EVENT_NAME_PREFIX}{name}"
         for name in EVENT_DESCRIPTIONS
-        if name.endswith((".failed", ".interrupted", ".unhealthy", ".late", ".replaced"))
+        if name.endswith((".failed", ".interrupted", ".unhealthy", ".late", ".replaced", ".lost"))
     }
     assert {event for _, event, _, _ in EVENT_NOTIFICATIONS} == failures
 

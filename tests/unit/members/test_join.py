@@ -20,7 +20,15 @@ from tasks.members.publish import PublishedMembers
 from tasks.plans.model import Outcome, PhaseRecord, Plan
 from tests.support.cli.outputs import assert_as_published
 from tests.support.members.join_plans import plan_join_of, recover_from
-from tests.support.members.member_facts import CLUSTER, HOSTS, NOW, make_cluster_state, make_cluster_views, member
+from tests.support.members.member_facts import (
+    CLUSTER,
+    HOSTS,
+    NOW,
+    Condition,
+    make_cluster_state,
+    make_cluster_views,
+    member,
+)
 from tests.support.plans.examples import plan_example_addition, plan_example_replacement
 
 #: From the learner's start to the end, for a cluster without alarms.
@@ -91,9 +99,12 @@ def test_data_that_the_others_may_lack_is_stored_between_the_stop_and_the_remova
     assert list_labels(plan)[2:6] == ["stop etcd-03", "store data", "check quorum", "remove member"]
 
 
-def test_the_current_data_of_a_listed_member_is_not_stored(tmp_path: Path) -> None:
-    plan = plan_join_of(with_store(make_cluster_state("runs", "runs", "stopped"), tmp_path), "etcd-03")
-    assert not plan.has_task("store-data")
+@pytest.mark.parametrize(("condition", "is_read"), [("stopped", True), ("corrupt", False)])
+def test_the_data_of_a_listed_member_is_read_unless_it_is_corrupt(
+    condition: Condition, is_read: bool, tmp_path: Path
+) -> None:
+    plan = plan_join_of(with_store(make_cluster_state("runs", "runs", condition), tmp_path), "etcd-03")
+    assert plan.has_task("store-data") == is_read
 
 
 def test_the_corrupt_alarm_is_cleared_after_the_data_was_compared() -> None:

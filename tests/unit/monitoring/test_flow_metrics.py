@@ -79,6 +79,7 @@ def test_store_metrics_describe_the_newest_valid_backup(store: DirectoryStore) -
         "store_read_timestamp_seconds": (NOW + HOUR).timestamp(),
         "snapshots": 2,
         "snapshots_unsound": 3,
+        "snapshots_with_lost_keys": 0,
         "snapshot_taken_timestamp_seconds": (NOW - 2 * HOUR).timestamp(),
         "snapshot_revision": 1000,
         "snapshot_database_bytes": valid_backup.db_bytes,
@@ -94,6 +95,7 @@ def test_an_empty_store_reports_no_snapshots(store: DirectoryStore) -> None:
         "store_read_timestamp_seconds": NOW.timestamp(),
         "snapshots": 0,
         "snapshots_unsound": 0,
+        "snapshots_with_lost_keys": 0,
     }
 
 

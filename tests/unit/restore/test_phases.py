@@ -46,6 +46,8 @@ def test_a_named_snapshot_is_restored_by_stopping_all_members_then_starting_them
         f"verify-data {ALL}",
         "run-start-hooks app",
         FINISH,
+        "store-previous-data",
+        WARN,
         "back-up",
         WARN,
     ]
@@ -81,6 +83,8 @@ def test_a_lost_host_is_in_no_phase() -> None:
         "start-member etcd-03",
         "verify-data etcd-02 etcd-03",
         FINISH,
+        "store-previous-data",
+        WARN,
         "back-up",
         WARN,
     ]
@@ -101,6 +105,8 @@ def test_the_data_of_another_tool_is_recorded_before_its_members_are_stopped() -
         "start-member etcd-03",
         f"verify-data {ALL}",
         FINISH,
+        "store-previous-data",
+        WARN,
         "back-up",
         WARN,
     ]
@@ -178,7 +184,7 @@ def assert_the_previous_data_stays_current_before_the_commit_stage(plan: Plan, s
             assert step.action.state.timeline == state.member(step.host).runs
     assert is_switch(plan.stages[commit].phases[0].steps[0])
     recoveries = [line for line in outline_plan(Plan("", "", plan.stages[commit:])) if line.startswith("--")]
-    assert recoveries == [FINISH, WARN]
+    assert recoveries in ([FINISH, WARN], [FINISH, WARN, WARN])
 
 
 def assert_members_start_one_per_phase(plan: Plan, state: ClusterState) -> None:

@@ -136,7 +136,8 @@ def backup(tmp_path: Path) -> BackupWithoutEtcd:
     now = datetime.now(UTC)
     for store in stores.values():
         for days in (2, 1):
-            add_stored_snapshot(store, now - timedelta(days=days), key=ensure_signing_key(cluster))
+            same_data: dict[str, Any] = {"etcd_cluster_id": "c", "revision_min": 1, "revision_max": 1}
+            add_stored_snapshot(store, now - timedelta(days=days), key=ensure_signing_key(cluster), **same_data)
     statuses = (member("a"), member("b"))  # a is the leader
     sources = SnapshotSources("stream", "its port is reachable", rank_snapshot_sources(statuses), statuses, {})
     return BackupWithoutEtcd(cluster, stores, sources, client_cert_paths(cluster.pki), "scheduled")
@@ -170,6 +171,7 @@ def test_a_backup_captures_and_uploads_then_verifies_then_prunes() -> None:
         ("capture-snapshot", ("capture snapshot",)),
         ("upload-snapshot", ("upload snapshot local", "upload snapshot offsite")),
         ("verify-copies", ("verify copies",)),
+        ("compare-backups", ("compare backups",)),
         ("review-retention", ("review retention",)),
         ("prune-store", ("prune local", "prune offsite")),
     ]

@@ -33,13 +33,12 @@ def test_latest_goes_by_revision_while_one_is_from_the_future(store: DirectorySt
     chosen = find_snapshot(catalogs, "latest", now=NOW)
     assert chosen.manifest == newest
     assert [entry.id for entry, _ in find_skipped_newer_snapshots(catalogs, chosen)] == [ahead.id]
-    assert find_snapshot(catalogs, "latest", now=NOW + 5 * HOUR).manifest == ahead, "in the past, times are believed"
 
 
 def test_latest_is_refused_if_revisions_are_of_different_clusters(store: DirectoryStore) -> None:
     ahead = add_stored_snapshot(store, NOW + 5 * HOUR, revision_min=1000, revision_max=1000)
     restored = add_stored_snapshot(store, NOW, etcd_cluster_id="0123456789abcdef", revision_min=2000, revision_max=2000)
-    with pytest.raises(Refused, match=f"{ahead.id} is dated in the future") as caught:
+    with pytest.raises(Refused, match=f"it is unclear which snapshot is the latest.*{ahead.id}") as caught:
         find_snapshot([catalog_of(store)], "latest", now=NOW)
     assert "give the id" in str(caught.value.remedy)
     assert find_snapshot([catalog_of(store)], restored.id, now=NOW).manifest == restored

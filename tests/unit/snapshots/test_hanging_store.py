@@ -65,7 +65,7 @@ def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypa
     monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 60.0)
     monkeypatch.setattr(pipeline, "_PROGRESS_INTERVAL_SECONDS", 0.01)
     real, unlocked, latest = DirectoryUpload.commit, threading.Event(), list[str]()
-    add_stored_snapshot(stores.offsite, NOW)
+    add_stored_snapshot(stores.offsite, NOW, etcd_cluster_id=FACTS.etcd_cluster_id, revision_min=1, revision_max=1)
 
     def commit(upload: DirectoryUpload, sha256: str) -> str:
         assert upload._store is stores.offsite or unlocked.wait(60)

@@ -67,15 +67,13 @@ def test_without_a_leader_the_newest_log_wins() -> None:
     assert "term 3, index 101" in rank_snapshot_sources([long])[0].why
 
 
-def test_members_from_before_a_restore_are_not_read() -> None:
-    """They were lost, and are back: two of three form the old cluster, whose log is far longer."""
-    old = [member(name, 10_000_000, cluster_id="old", revision=5000) for name in "bc"]
-    assert ranked_names(member("a", 20_000, revision=10**9 + 9000), *old) == ["a"]
-    assert ranked_names(member("a", 20_000, revision=10**9 + 4000, leader_id="0"), *old) == ["a"], (
-        "it has lost its quorum"
-    )
-    left = member("a", revision=6000, leader_id="0")
-    assert ranked_names(left, *old) == ["b", "c"], "an older state was restored by hand, and one member was left out"
+def test_the_cluster_that_most_members_serve_is_read() -> None:
+    """The other member has more revisions: it was restored by hand, or started with --force-new-cluster."""
+    majority = [member(name, leader_id="b") for name in "bc"]
+    assert ranked_names(member("a", revision=10**9, cluster_id="d"), *majority) == ["c", "b"]
+    assert ranked_names(member("a", revision=10**9), *majority) == ["c", "b"]
+    cut_off = [member(name, leader_id="0") for name in "bc"]
+    assert ranked_names(member("a", revision=10**9, cluster_id="d", leader_id="0"), *cut_off) == ["a"], "none serves"
 
 
 def test_a_local_member_is_reached_on_the_port_that_it_runs_with(tmp_path: Path) -> None:
@@ -148,7 +146,7 @@ def test_each_rank_has_its_reason() -> None:
             st.sampled_from("abcdef"),
             st.integers(0, 3 * MAX_FOLLOWER_LAG_ENTRIES),
             learner=st.booleans(),
-            leader_id=st.sampled_from(["0", "a", "b"]),
+            leader_id=st.sampled_from(["0", "a"]),
         ),
         unique_by=lambda status: status.name,
     )

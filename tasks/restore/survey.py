@@ -1,0 +1,162 @@
+"""Reading the copies of a cluster's data for a restore: only that shows which one has the writes of all others."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.cluster.inventory import RunningMembers, take_inventory
+from tasks.cluster.state import ClusterState
+from tasks.errors import EtcdFlowsError, InputError, SnapshotError
+from tasks.etcd.members import MAX_HASHED_BYTES
+from tasks.etcd.releases import fetch_worker_tools
+from tasks.output.progress import emit
+from tasks.restore.source import RestoreSource
+from tasks.snapshots.catalog.inventory import select_hashes_to_compare, to_data_hash
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
+from tasks.timelines.host_timelines import get_data_dir_timeline
+from tasks.timelines.inventory import DataCopy, DataHash, Inventory
+
+if TYPE_CHECKING:
+    from tasks.etcd.client import EtcdClient
+
+
+@dataclass
+class DataSurvey:
+    """What a restore has learned about the copies so far.
+
+    Args:
+        catalogs: Of the stores that can be read, with this cluster's snapshots.
+        read_dirs: The directories that were copied to this machine, by ``HOST:PATH``; None for the damaged ones.
+        split_names: The copies that differ from one that seemed to contain them.
+    """
+
+    state: ClusterState
+    catalogs: Sequence[Catalog]
+    members: RunningMembers
+    reader: DataDirReader
+    read_dirs: dict[str, DataDirCopy | None] = field(default_factory=dict)
+    split_names: set[str] = field(default_factory=set)
+
+    @property
+    def unreadable_dirs(self) -> list[str]:
+        """The directories that could not be read, as ``HOST:PATH``."""
+        return [name for name, read_dir in self.read_dirs.items() if read_dir is None]
+
+    def take_inventory(self) -> Inventory:
+        """Read all directories whose data has not been given up, and return the inventory.
+
+        Raises:
+            SnapshotError: See :meth:`read_data_dir`.
+        """
+        inventory = take_inventory(self.catalogs, self.members, self.state, self.read_dirs, self.split_names)
+        directories = [copy for copy in inventory.containers if copy.kind == "directory"]
+        unread = [copy for copy in directories if copy.name not in self.read_dirs and copy not in inventory.superseded]
+        for copy in sorted(unread, key=lambda copy: copy.name):
+            self.read_data_dir(copy)
+        return self.take_inventory() if unread else inventory
+
+    def read_data_dir(self, copy: DataCopy) -> DataDirCopy | None:
+        """Copy a data directory to this machine, unless that was done before; None if it is damaged.
+
+        Raises:
+            SnapshotError: The host has failed, so it is unknown whether its data is the newest.
+        """
+        if copy.name in self.read_dirs:
+            return self.read_dirs[copy.name]
+        try:
+            self.read_dirs[copy.name] = copy_named_data_dir(self.state, copy.name, self.reader)
+        except (InputError, SnapshotError) as error:
+            emit("warning", f"its data can't be read: {error.message}", host=copy.host)
+            self.read_dirs[copy.name] = None
+        except EtcdFlowsError as error:
+            raise SnapshotError(
+                f"the data of {copy.host} may be the newest, and could not be read: {error.message}",
+                state="nothing was changed",
+                remedy=error.or_else(f"leave it out: --dead {copy.host}").remedy or "run again",
+            ) from error
+        return self.read_dirs[copy.name]
+
+    def find_contradictions(self, inventory: Inventory, head: DataCopy, source: RestoreSource | None = None) -> bool:
+        """Compare the hashes of the copies that a head seems to contain with its own; returns whether any differs.
+
+        Without a quorum, a member with a lower revision may be behind, or may have been reset and got other writes.
+
+        Args:
+            source: The fetched file, if the head is a snapshot; without it, a snapshot is not compared.
+        """
+        if head.is_stored and source is None:
+            return False
+        expected = self._list_contained_hashes(inventory, head)
+        names = set[str]()
+        if head.hash:  # etcd is started only for hashes that can be compared, and not with the one that is known
+            names = {name for name, data_hash in expected.items() if data_hash.contradicts(head.hash)}
+            expected = {
+                name: data_hash
+                for name, data_hash in expected.items()
+                if data_hash.compact_revision == head.hash.compact_revision and data_hash.revision < head.hash.revision
+            }
+        if expected:
+            names |= self._find_differing(head, source, expected)
+        is_new = not names <= self.split_names
+        self.split_names |= names
+        return is_new
+
+    def _list_contained_hashes(self, inventory: Inventory, head: DataCopy) -> dict[str, DataHash]:
+        # Snapshots were compared with later ones by the backup, and with members by the inventory.
+        hashes = select_hashes_to_compare(inventory, head.name) if head.kind == "directory" else {}
+        for copy in inventory.contained_in(head):
+            if copy == head or copy.is_stored:
+                continue
+            data_hash = self.members.read_hash(copy.host, copy.revision) if copy.kind == "member" else copy.hash
+            if data_hash:
+                hashes[copy.name] = data_hash
+        return hashes
+
+    def _find_differing(
+        self, head: DataCopy, source: RestoreSource | None, expected: Mapping[str, DataHash]
+    ) -> set[str]:
+        if head.kind == "member":
+            return {name for name, data_hash in expected.items() if self.members.contradicts(head.host, data_hash)}
+        read_dir = self.read_dirs.get(head.name)
+        if read_dir and read_dir.etcd_starts:
+            return _compare_hashes(self.reader.serve(read_dir), expected)
+        if source and source.path and source.bytes <= MAX_HASHED_BYTES:
+            tools = fetch_worker_tools(self.state.cluster)
+            with local_scratch_directory(self.reader.scratch) as scratch:
+                member = serve_snapshot_temporarily(
+                    source.path, tools, scratch, skip_hash_check=not source.has_checksum
+                )
+                return _compare_hashes(member, expected)
+        return set()
+
+
+def _compare_hashes(member: AbstractContextManager[EtcdClient], expected: Mapping[str, DataHash]) -> set[str]:
+    """The names of the copies whose hashes a temporary member contradicts; none if it does not start."""
+    names = set[str]()
+    with suppress(SnapshotError), member as client:
+        for name, data_hash in expected.items():
+            with suppress(EtcdFlowsError):  # that revision is compacted
+                if data_hash.contradicts(to_data_hash(client.hash_kv(data_hash.revision))):
+                    names.add(name)
+    return names
+
+
+def copy_named_data_dir(state: ClusterState, location: str, reader: DataDirReader) -> DataDirCopy:
+    """Copy a data directory, or only a database, from ``HOST:PATH`` or a path on this machine."""
+    name, colon, path = location.partition(":")
+    host = next((host for host in state.cluster.hosts if colon and host.name == name), None)
+    if host is None:
+        return reader.copy_and_inspect(state.cluster.hosts[0], Path(location).absolute(), is_local=True)
+    if host.name not in state.facts:
+        raise InputError(f"{host.name} does not respond", remedy="name a directory on another host")
+    data_dirs = state.facts[host.name].data_dir
+    if Path(path) == Path(host.paths.data_dir):
+        path = data_dirs.path
+    directory = next((directory for directory in data_dirs.all if directory.path == path.removesuffix("/member")), None)
+    return reader.copy_and_inspect(host, path, get_data_dir_timeline(directory) if directory else None)

@@ -1,0 +1,235 @@
+"""Someone else splits the history of a cluster, or deletes its keys: no write is lost unless the operator says so.
+
+The tests share the hosts, and each leaves a healthy cluster.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+from tests.lab.hosts import LabHost
+from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import (
+    CLI,
+    KILLED,
+    CliResult,
+    RunningCluster,
+    bootstrap_with_store,
+    data_dir,
+    etcdctl,
+    lose_data,
+)
+from tests.support.cli.fixtures import MakeProduct
+
+pytestmark = pytest.mark.extended
+
+SNAPSHOTS = (*CLI, "snapshots")
+CONFIRM = ("--confirm", "prod-a")
+#: All of a host that differs between timelines.
+IMAGE_PATHS = "var/lib/etcd var/lib/etcd-flows etc/etcd"
+
+
+@pytest.fixture(scope="module")
+def cluster(lab: Lab, make_product: MakeProduct) -> RunningCluster:
+    return bootstrap_with_store(make_product(), lab.fresh(3))
+
+
+def write_keys(host: LabHost, prefix: str, amount: int) -> None:
+    host.exec(f"for n in $(seq {amount}); do etcdctl put {prefix}/$n x; done", timeout=180)
+
+
+def count_keys(host: LabHost, prefix: str) -> int:
+    return len(etcdctl(host, f"get {prefix}/ --prefix --keys-only").split())
+
+
+def start(hosts: Iterable[LabHost], serving: Iterable[LabHost]) -> None:
+    for host in hosts:
+        host.exec("systemctl start --no-block etcd")
+    for host in serving:
+        host.exec("until etcdctl endpoint health; do sleep 0.2; done")
+
+
+def save_images(hosts: list[LabHost]) -> None:
+    for host in hosts:
+        host.exec("systemctl kill -s KILL etcd; systemctl stop etcd")
+    for host in hosts:
+        host.exec(f"rm -rf /root/image; mkdir /root/image; cd /; cp -a --parents {IMAGE_PATHS} /root/image")
+    start(hosts, hosts)
+
+
+def reset_to_images(hosts: list[LabHost]) -> None:
+    for host in hosts:
+        host.exec(f"systemctl kill -s KILL etcd; systemctl stop etcd; cd /; rm -rf {IMAGE_PATHS}")
+        host.exec(f"cd /root/image; cp -a --parents {IMAGE_PATHS} /")
+    start(hosts, hosts)
+
+
+def type_command(cluster: RunningCluster, command: str) -> CliResult:
+    """Run a printed command, which has to succeed."""
+    _, verb, _, *words = shlex.split(command)
+    result = cluster.product.run(verb, *words) if verb == "snapshot-backup" else cluster.product.type(command)
+    assert result.code == 0, result.output
+    return result
+
+
+def check(cluster: RunningCluster, action: str) -> dict[str, Any]:
+    result = cluster.product.run("check-cluster")
+    assert (result.json["action"], result.code) == (action, int(action != "none")), result.output
+    return result.json
+
+
+def test_a_safety_snapshot_is_restored_if_only_it_has_the_newest_writes(cluster: RunningCluster) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    product.must("snapshot-backup")
+    write_keys(hosts[0], "safety", 5)
+    lose_data(hosts[0])
+    lose_data(hosts[1])
+    assert product.run("disaster-restore", *CONFIRM, program=(*KILLED, "done/etcd-01/unpack")).code < 0
+    lose_data(hosts[2])
+    type_command(cluster, check(cluster, "restore")["command"])
+    assert count_keys(hosts[0], "safety") == 5
+    check(cluster, "none")
+
+
+def test_backups_count_again_after_all_hosts_were_reset_to_before_a_restore(cluster: RunningCluster) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    product.must("snapshot-backup")
+    save_images(hosts)
+    product.must("disaster-restore", "--snapshot", "latest", *CONFIRM)
+    reset_to_images(hosts)
+    write_keys(hosts[0], "reset", 5)
+    assert "the cluster lacks writes that are in" in product.run("snapshot-backup").json["failed_afterwards"][0]
+    assert "it is unclear which snapshot is the latest" in product.run("show", "latest", program=SNAPSHOTS).output
+
+    _, confirmation = check(cluster, "choose")["alternatives"]
+    assert type_command(cluster, confirmation).json["warnings"][0].startswith("given up, but still stored")
+    check(cluster, "none")
+    for host in hosts:
+        lose_data(host)
+    type_command(cluster, check(cluster, "restore")["command"])
+    assert count_keys(hosts[0], "reset") == 5
+
+
+def test_the_only_host_that_was_not_reset_is_stored_before_it_is_rebuilt(cluster: RunningCluster) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    save_images(hosts)
+    product.must("disaster-restore", "--snapshot", "latest", *CONFIRM)
+    write_keys(hosts[2], "third", 5)
+    reset_to_images(hosts[:2])
+    report = check(cluster, "replace")
+    assert "outdated" not in report["headline"]
+    assert "--from-data-dir etcd-03:" in report["alternatives"][-1]
+    type_command(cluster, report["command"])
+    assert count_keys(hosts[2], "third") == 0
+    type_command(cluster, check(cluster, "choose")["alternatives"][0])
+    assert count_keys(hosts[0], "third") == 5
+    check(cluster, "none")
+
+
+def test_a_member_that_was_restored_by_hand_is_not_backed_up(cluster: RunningCluster) -> None:
+    product, host = cluster.product, cluster.hosts[2]
+    directory, peer_url = data_dir(host), f"https://{host.address}:2380"
+    host.exec(
+        "etcdctl snapshot save /root/hand.db; systemctl stop etcd; rm -rf /root/hand;"
+        " $(find /opt /usr/local -name etcdutl | head -n 1) snapshot restore /root/hand.db --data-dir "
+        f"/root/hand --name {host.name}"
+        f" --initial-cluster {host.name}={peer_url} --initial-advertise-peer-urls {peer_url}"
+        " --bump-revision 5000000000 --mark-compacted;"
+        f" rm -r {directory}/member; mv /root/hand/member {directory}; chown -R etcd:etcd {directory}/member"
+    )
+    start([host], [host])
+    write_keys(host, "alone", 3)
+    write_keys(cluster.hosts[0], "majority", 5)
+    assert product.must("snapshot-backup").json["stores"]["local"]["source"] != host.name
+    stored = type_command(cluster, check(cluster, "replace")["command"]).json["previous_data"]
+
+    restore_command, confirmation = check(cluster, "choose")["alternatives"]
+    assert stored in restore_command
+    alone = product.must("etcdctl", stored, "--", "get", "alone/3", program=SNAPSHOTS, as_json=False)
+    assert alone.stdout.split() == ["alone/3", "x"]
+    type_command(cluster, confirmation)
+    check(cluster, "none")
+    assert count_keys(host, "majority") == 5
+
+
+def test_a_reset_is_noticed_although_the_revision_is_higher_again(cluster: RunningCluster) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    save_images(hosts)
+    write_keys(hosts[0], "first", 2)
+    first = product.must("snapshot-backup").json["snapshot"]
+    reset_to_images(hosts)
+    write_keys(hosts[0], "second", 5)
+    assert first in check(cluster, "choose")["alternatives"][0]
+    assert product.run("snapshot-backup").code == 1
+    etcdctl(hosts[0], "compact $(etcdctl get x -w fields | sed -n 's/^\"Revision\" : //p')")
+    assert first in check(cluster, "choose")["alternatives"][0], "the backup has recorded what the hash has shown"
+    assert product.run("prune-snapshots", "--remove", first).code == 3
+
+    for host in hosts:
+        lose_data(host)
+    refusal = product.run("disaster-restore", *CONFIRM).errors[0]
+    commands = re.findall(
+        r"(etcd-flows \S+ \S+ --snapshot \S+ --plan) \(.*? UTC, revision \d+, \d+ keys\)", str(refusal)
+    )
+    assert len(commands) == 2, refusal
+    assert "given up, but still stored" in type_command(cluster, commands[1]).json["lost"]
+    assert (count_keys(hosts[0], "first"), count_keys(hosts[0], "second")) == (2, 0)
+    check(cluster, "none")
+
+
+@pytest.mark.parametrize("amount", [1, 5], ids=["behind the backup", "ahead of it"])
+def test_a_restore_asks_if_the_last_member_was_reset_unnoticed(cluster: RunningCluster, amount: int) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    save_images(hosts)
+    write_keys(hosts[0], f"stored-{amount}", 3)
+    stored = product.must("snapshot-backup").json["snapshot"]
+    reset_to_images(hosts)
+    write_keys(hosts[0], f"unseen-{amount}", amount)
+    hosts[0].exec("systemctl stop etcd")
+    lose_data(hosts[1])
+    lose_data(hosts[2])
+    hosts[0].exec("systemctl start --no-block etcd")
+    remedy = product.run("disaster-restore", *CONFIRM).errors[0]["remedy"]
+    assert "--from-data-dir etcd-01:" in remedy
+    assert f"--snapshot {stored}" in remedy
+    previous = product.must("disaster-restore", "--snapshot", stored, *CONFIRM).json["safety_snapshot"]
+    assert count_keys(hosts[0], f"stored-{amount}") == 3
+    key = f"unseen-{amount}/1"
+    assert key in product.must("etcdctl", previous, "--", "get", key, program=SNAPSHOTS, as_json=False).stdout
+
+
+def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster) -> None:
+    product, host = cluster.product, cluster.hosts[0]
+    host.exec(  # until a write fails, or is the first one on the restored data
+        "(n=0; while n=$((n + 1)); old=$(etcdctl put last $n --prev-kv) &&"
+        ' [ $n = 1 -o "${old##*[!0-9]}" = $((n - 1)) ];'
+        " do echo $n >/root/acknowledged; sleep 0.1; done; touch /root/stopped)"
+        " </dev/null >/dev/null 2>&1 &"
+    )
+    stopped = "until [ -e /root/stopped ]; do sleep 0.1; done; cat /root/acknowledged"
+    stored = product.must("disaster-restore", "--snapshot", "latest", *CONFIRM).json["safety_snapshot"]
+    last = product.must("etcdctl", stored, "--", "get", "last", program=SNAPSHOTS, as_json=False).stdout.split()[1]
+    assert int(last) >= int(host.exec(stopped))
+    check(cluster, "none")
+
+
+def test_the_last_backup_before_a_mass_deletion_is_pinned(cluster: RunningCluster) -> None:
+    product, host = cluster.product, cluster.hosts[0]
+    write_keys(host, "many", 60)
+    complete = product.must("snapshot-backup").json["snapshot"]
+    etcdctl(host, "del many/ --prefix")
+    (warning,) = product.must("snapshot-backup").json["warnings"]
+    assert product.must("snapshot-backup").json["warnings"] == []
+    assert "it is pinned" in product.run("prune-snapshots", "--remove", complete).output
+    assert "many keys were deleted" in product.run("status").output
+    assert "many keys were deleted" in str(check(cluster, "none")["findings"])
+
+    compare_command = warning.partition("to see what was deleted: ")[2].partition(";")[0]
+    assert product.must("restore-keys", *shlex.split(compare_command)[3:]).json["counts"]["add"]["keys"] == 60
+    product.must("unpin", complete, program=SNAPSHOTS)
+    assert "many keys were deleted" not in str(check(cluster, "none")["findings"])

@@ -1,0 +1,153 @@
+"""A cluster that knows which writes each of its snapshots really has, to judge the inventory by."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from itertools import count
+from typing import Any, NamedTuple
+
+from tasks.etcd.members import HashKV
+from tasks.snapshots.catalog.inventory import (
+    find_snapshots_that_heads_need,
+    list_stored_copies,
+    select_hashes_to_compare,
+)
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.sidecars import VerificationStatus
+from tasks.timelines.inventory import Inventory
+from tasks.timelines.record import Timeline, TimelineSource, new_timeline
+from tests.support.config import etcd_specs
+from tests.support.snapshots.store_builder import NOW, manifest_of
+
+#: Stands for revision 1, which a cluster has without any write.
+CREATION = -1
+_CLUSTER = etcd_specs.cluster()
+
+
+class Data(NamedTuple):
+    """What members have. Each write has a number of its own; the revision is how many there are."""
+
+    timeline: Timeline
+    cluster_id: str
+    writes: tuple[int, ...]
+
+    def hash_at(self, revision: int) -> int:
+        """Stands for etcd's hash."""
+        return zlib.crc32(repr(self.writes[:revision]).encode())
+
+
+@dataclass
+class History:
+    """A cluster with one store, and all that can happen to it.
+
+    Args:
+        has_hashes: Whether hashes can be compared; they can't if the cluster is compacted between two backups.
+
+    Attributes:
+        owed: The writes that have been in a snapshot, and that no restore and no confirmation has given up.
+    """
+
+    has_hashes: bool = True
+    now: datetime = NOW
+    entries: dict[str, CatalogEntry] = field(default_factory=dict)
+    contents: dict[str, Data] = field(default_factory=dict)
+    images: list[Data] = field(default_factory=list)
+    owed: set[int] = field(default_factory=set)
+    numbers: count[int] = field(default_factory=lambda: count(1))
+
+    def __post_init__(self) -> None:
+        timeline = self._new_timeline()
+        self.data = Data(timeline, timeline.etcd_id, (CREATION, 0))
+        self.save_image()
+        self.back_up()
+
+    @property
+    def catalog(self) -> Catalog:
+        """The store."""
+        return Catalog("local", "", "prod-a", None, tuple(reversed(self.entries.values())))
+
+    @property
+    def inventory(self) -> Inventory:
+        """Of the store."""
+        return list_stored_copies([self.catalog]).take_inventory(self.now)
+
+    def write(self, amount: int) -> None:
+        """Clients write."""
+        new_writes = (next(self.numbers) for _ in range(amount))
+        self.data = self.data._replace(writes=(*self.data.writes, *new_writes))
+
+    def save_image(self) -> None:
+        """Someone takes images of all machines."""
+        self.images.append(self.data)
+
+    def reset(self, choice: int) -> None:
+        """Someone resets all machines to images."""
+        self.data = self.images[choice % len(self.images)]
+
+    def restore_by_hand(self, choice: int) -> None:
+        """Someone restores older data with etcdutl and another token."""
+        writes = self.images[choice % len(self.images)].writes
+        self.data = self.data._replace(cluster_id=f"{next(self.numbers):x}", writes=writes)
+
+    def back_up(self, *, is_confirmed: bool = False) -> str:
+        """Take a backup, and compare it as snapshot-backup does; returns its id."""
+        if is_confirmed:
+            self.owed.clear()
+        new_id = self._store(self.data, keys=1, is_confirmed=is_confirmed)
+        self.owed.update(self.data.writes[1:])
+        for snapshot_id, expected in select_hashes_to_compare(self.inventory, new_id).items():
+            if self.data.hash_at(expected.revision) != expected.value:
+                split = VerificationStatus("stored", is_split=True)
+                self.entries[snapshot_id] = replace(self.entries[snapshot_id], verification=split)
+        return new_id
+
+    def back_up_without_quorum(self, lag: int) -> None:
+        """Take a backup of a member that is cut off, and lacks writes which the previous backup has."""
+        self.back_up()
+        self._store(self.data._replace(writes=self.data.writes[: -1 - lag] or (CREATION,)))
+
+    def restore(self, choice: int) -> None:
+        """Restore a snapshot as disaster-restore does; clients write until the members are stopped."""
+        source = self.contents[list(self.entries)[choice % len(self.entries)]]
+        timeline = self._new_timeline()
+        self.write(1)
+        self._store(self.data, kind="safety", keys=1, superseded_by=timeline.number)
+        self.data = Data(timeline, timeline.etcd_id, source.writes)
+        self.owed.clear()
+        self.back_up()
+
+    def prune(self, keep_every: int) -> None:
+        """Apply a retention that keeps only some snapshots, except for what the inventory needs."""
+        removable = [snapshot_id for index, snapshot_id in enumerate(self.entries, 1) if index % keep_every]
+        needed = find_snapshots_that_heads_need(self.catalog, removable, self.now)
+        for snapshot_id in set(removable) - needed:
+            del self.entries[snapshot_id]
+
+    def writes_in(self, snapshot_ids: Collection[str]) -> set[int]:
+        """The writes that any of these snapshots has."""
+        return {write for snapshot_id in snapshot_ids for write in self.contents[snapshot_id].writes}
+
+    def _new_timeline(self) -> Timeline:
+        self.now += timedelta(minutes=1)
+        number = int(f"{self.now:%Y%m%d%H%M%S}")
+        return new_timeline(_CLUSTER, number, "uuid", f"token-{number}", TimelineSource("snapshot"))
+
+    def _store(self, data: Data, **fields: Any) -> str:
+        self.now += timedelta(minutes=1)
+        revision = len(data.writes)
+        manifest = manifest_of(
+            self.now,
+            b"",
+            etcd_cluster_id=data.cluster_id,
+            timeline=data.timeline,
+            revision_min=revision,
+            revision_max=revision,
+            hashkv=HashKV(revision, -1, data.hash_at(revision)) if self.has_hashes else None,
+            **fields,
+        )
+        self.entries[manifest.id] = CatalogEntry("local", manifest, (), VerificationStatus("stored"))
+        self.contents[manifest.id] = data
+        return manifest.id

@@ -1,0 +1,145 @@
+"""Which copies of the data count: examples, and random histories in which the writes of each snapshot are known."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tasks.timelines.inventory import DataCopy, DataHash, Decision, build_inventory
+from tests.support.timelines.histories import CREATION, History
+
+NOW = 100.0
+
+
+def backup(name: str, revision: int, time: float, **changes: Any) -> DataCopy:
+    copy = DataCopy(name, "backup", "c1", 1, revision, time, cluster_revision=revision, known_since=time)
+    return replace(copy, **changes)
+
+
+def on_host(name: str, revision: int, time: float, **changes: Any) -> DataCopy:
+    return replace(DataCopy(name, "directory", "c1", 1, revision, time), **changes)
+
+
+RESTORED: dict[str, Any] = {"cluster_id": "c2", "timeline": 2}
+RESTORE = Decision(10, "c2")
+EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
+    "a safety snapshot is newer than the backup": ([backup("a", 27, 1), backup("b", 80, 2, kind="snapshot")], [], "b"),
+    "a member without a quorum is behind": ([backup("a", 80, 1), on_host("b", 27, 2)], [], "a"),
+    "a member without a quorum is ahead": ([backup("a", 27, 1), on_host("b", 80, 2)], [], "b"),
+    "with equal data, the backup is used": ([backup("a", 27, 1), on_host("b", 27, 2)], [], "a"),
+    "a database has no cluster id": ([backup("a", 27, 1), on_host("b", 80, 2, cluster_id="")], [], "b"),
+    "the cluster was emptied": ([backup("a", 80, 1), backup("b", 1, 2)], [], "a"),
+    "and has writes of its own": ([backup("a", 80, 1), backup("b", 2, 2)], [], "b a"),
+    "and has a higher revision by now": ([backup("a", 80, 1), backup("b", 1, 2), backup("c", 90, 3)], [], "c a"),
+    "another cluster has a higher revision": ([backup("a", 27, 1), backup("b", 80, 2, cluster_id="c3")], [], "b a"),
+    "the hashes of one revision differ": (
+        [backup("a", 27, 1, hash=DataHash(27, -1, 1)), backup("b", 27, 2, hash=DataHash(27, -1, 2))],
+        [],
+        "b a",
+    ),
+    "a compaction changes the hash": (
+        [backup("a", 27, 1, hash=DataHash(27, -1, 1)), backup("b", 27, 2, hash=DataHash(27, 20, 2))],
+        [],
+        "b",
+    ),
+    "a member has served on its own": ([backup("a", 27, 1), on_host("b", 80, 2, is_split=True)], [], "b a"),
+    "a restore supersedes newer data": ([backup("a", 80, 1), backup("b", 27, 11, **RESTORED)], [RESTORE], "b"),
+    "machines are reset to before a restore": (
+        [backup("a", 80, 1), backup("b", 27, 11, **RESTORED), backup("c", 80, 12)],
+        [RESTORE],
+        "c b",
+    ),
+    "a host has missed the restore": (
+        [backup("a", 80, 1), backup("b", 27, 11, **RESTORED), on_host("c", 80, 12)],
+        [RESTORE],
+        "b",
+    ),
+    "and has writes that its plan did not show": (
+        [backup("a", 80, 1), backup("b", 27, 11, **RESTORED), on_host("c", 81, 12)],
+        [RESTORE],
+        "c b",
+    ),
+    "a slow clock dates a backup before its restore": ([backup("a", 27, 9, **RESTORED)], [RESTORE], "a"),
+    "a confirmation ends the doubt": ([backup("a", 80, 1), backup("b", 1, 2)], [Decision(2)], "b"),
+    "a restore in the future supersedes nothing": ([backup("a", 80, 1)], [Decision(NOW + 1, "c2")], "a"),
+    "a backup in the future shows no rollback": ([backup("a", 80, 1), backup("b", 27, NOW + 1)], [], "a"),
+}
+
+
+@pytest.mark.parametrize(("copies", "decisions", "heads"), EXAMPLES.values(), ids=EXAMPLES)
+def test_heads_are_the_copies_with_writes_of_their_own(
+    copies: list[DataCopy], decisions: list[Decision], heads: str
+) -> None:
+    for ordered in (copies, copies[::-1]):
+        assert [head.name for head in build_inventory(ordered, decisions, NOW).heads] == heads.split()
+
+
+Event = tuple[str, int]
+OWN_EVENTS = ("write", "write", "save_image", "back_up", "back_up_without_quorum", "restore", "prune", "confirm")
+ALL_EVENTS = (*OWN_EVENTS, "reset", "reset", "restore_by_hand")
+
+
+def events_of(names: Iterable[str]) -> st.SearchStrategy[list[Event]]:
+    return st.lists(st.tuples(st.sampled_from(tuple(names)), st.integers(0, 5)), min_size=8, max_size=30)
+
+
+def apply_event(history: History, name: str, number: int) -> None:
+    if name in ("back_up", "confirm"):
+        history.back_up(is_confirmed=name == "confirm")
+    elif name == "save_image":
+        history.save_image()
+    elif name == "prune":
+        history.prune(keep_every=number + 2)
+    else:
+        getattr(history, name)(number)
+
+
+def assert_heads_have_all_writes(history: History) -> None:
+    assert history.owed <= history.writes_in([head.name for head in history.inventory.heads])
+
+
+@given(events_of(ALL_EVENTS))
+def test_every_stored_write_is_in_a_head_until_it_is_given_up(events: list[Event]) -> None:
+    history = History()
+    for event in events:
+        apply_event(history, *event)
+        assert_heads_have_all_writes(history)
+
+
+@given(events_of(ALL_EVENTS))
+def test_without_hashes_a_backup_with_a_lower_revision_is_enough(events: list[Event]) -> None:
+    """The known limit: without a hash or such a backup, a reset is not noticed. Here, each one is seen as empty."""
+    history = History(has_hashes=False)
+    for name, number in events:
+        apply_event(history, name, number)
+        if name == "reset":
+            after, history.data = history.data, history.data._replace(writes=(CREATION,))
+            history.back_up()
+            history.data = after
+        assert_heads_have_all_writes(history)
+
+
+@given(events_of(OWN_EVENTS), st.booleans())
+def test_there_is_one_head_unless_someone_else_splits_the_history(events: list[Event], has_hashes: bool) -> None:
+    history = History(has_hashes)
+    for event in events:
+        apply_event(history, *event)
+        (head,) = history.inventory.heads
+        assert history.owed <= history.writes_in([head.name]) <= set(history.data.writes)
+
+
+@given(events_of(ALL_EVENTS), st.sampled_from(["confirm", "restore"]), events_of(OWN_EVENTS))
+def test_a_confirmation_or_a_restore_leaves_one_head_for_good(
+    events: list[Event], decision: str, later_events: list[Event]
+) -> None:
+    history = History()
+    for event in events:
+        apply_event(history, *event)
+    for event in [(decision, 0), *later_events]:
+        apply_event(history, *event)
+        assert len(history.inventory.heads) == 1
