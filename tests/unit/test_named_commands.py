@@ -29,7 +29,8 @@ OTHERS = """
 --tls-min-version --max-txn-ops --no-password --command-timeout --endpoints --rev --count-only --collector
 --keys-only --type --etcd-prefix --fail-with-body --cluster --no-pager --mark-compacted --force-new-cluster --no-block
 --comment --etcd-servers --max-request-bytes --quota-backend-bytes --heartbeat-interval --election-timeout
---initial-cluster --initial-advertise-peer-urls --cluster-init --job-mode
+--initial-cluster --initial-advertise-peer-urls --cluster-init --job-mode --reuid --regid --clear-groups
+--no-new-privs
 """
 #: Words that are built like the name of a command, and are none.
 NO_COMMANDS = {
