@@ -63,7 +63,7 @@ def begin(monkeypatch: pytest.MonkeyPatch, recorded: RecordingRun) -> Begin:
         variables = {"etcd_flows_paused_prod_a": Mock(value=paused_until.isoformat())} if paused_until else {}
         client.read_variable_by_name.side_effect = variables.get
         later = [] if newer is None else [Mock(parameters=run.parameters | newer)]
-        client.read_flow_runs.return_value = [run, *later]
+        client.read_flow_runs.side_effect = lambda flow_run_filter, offset: [run, *later][offset:]
         for module in (suspend, schedules):
             monkeypatch.setattr(module, "get_client", api)
 
