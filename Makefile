@@ -26,7 +26,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo test test-all test-fast interruptions robustness lint bench audit audit-here docs pictures dashboards test-tools lab-tools lab-up lab-down lab-status releases s3-server prometheus clean
+.PHONY: help venv dev demo test test-all test-fast interruptions robustness lint bench audit audit-here docs pictures dashboards test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -41,7 +41,7 @@ $(VENV)/.run: pyproject.toml constraints.txt | $(BIN)/python
 
 $(VENV)/.dev: pyproject.toml constraints.txt | $(BIN)/python
 	@echo "installing etcd-flows and its test tools into $(VENV)"
-	@$(PIP) setuptools -e '.[demo,dev]'
+	@$(PIP) setuptools -e '.[azure,demo,dev]'
 	@touch $(VENV)/.run $@
 
 venv: $(VENV)/.run
@@ -74,10 +74,10 @@ lint: $(VENV)/.dev
 # `make test` leaves out the tests that are marked `extended`; each says why, mostly which cheaper test is like it.
 test: MARKED = -m 'not extended'
 test-all: MARKED = --hypothesis-profile=thorough
-test test-all: $(VENV)/.dev test-tools lab-tools releases s3-server prometheus
+test test-all: $(VENV)/.dev test-tools lab-tools releases s3-server azurite prometheus
 	$(PYTEST) $(PARALLEL) $(MARKED) --durations=15 tests/e2e tests/component tests/unit
 
-test-fast: $(VENV)/.dev test-tools s3-server prometheus
+test-fast: $(VENV)/.dev test-tools s3-server azurite prometheus
 	$(PYTEST) $(PARALLEL) -m 'not extended' --durations=5 tests/component tests/unit
 
 interruptions: $(VENV)/.dev lab-tools releases
@@ -119,6 +119,10 @@ releases: $(VENV)/.dev
 s3-server: $(VENV)/.dev
 	@.ci/packages $(S3_PACKAGES)
 	@$(BIN)/python -m tests.support.s3.packages >/dev/null || true
+
+# And Azure's emulator, from npm.
+azurite: $(VENV)/.dev
+	@$(BIN)/python -m tests.support.stores.azurite >/dev/null || true
 
 # And a real Prometheus.
 prometheus: $(VENV)/.dev

@@ -81,10 +81,11 @@ def validate() -> None:
 @json_option
 @delegate_to("cli.commands.doctor:run_doctor")
 def doctor() -> None:
-    """Check that this machine can run flows (read-only).
+    """Check that this machine can run flows.
 
     Checks cluster files and the secrets they refer to, logs in to all hosts, and checks CA and age keys, stores,
-    releases and Prefect's API: for CLUSTER, or for all cluster files. Exit code 1 if there are errors.
+    releases and Prefect's API: for CLUSTER, or for all cluster files. It changes nothing, except that it writes two
+    test objects to each store and deletes them. Exit code 1 if there are errors.
     """
 
 
@@ -173,7 +174,12 @@ def monitoring() -> None:
 @click.command(cls=CommandWithExamples, examples=("prod-a 10.0.0.11 10.0.0.12 10.0.0.13",))
 @click.argument("name")
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-@click.option("--backups", default="", metavar="PLACE", help="Directory or s3://BUCKET for snapshots. Default: ask.")
+@click.option(
+    "--backups",
+    default="",
+    metavar="PLACE",
+    help="Directory, s3://BUCKET or azure://ACCOUNT/CONTAINER for snapshots. Default: ask.",
+)
 @delegate_to("cli.commands.init:run_init")
 def init() -> None:
     """Write a cluster file for hosts that ssh reaches.

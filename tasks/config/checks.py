@@ -14,7 +14,7 @@ from tasks.config.hosts import SshSection
 from tasks.config.monitoring import AlertReceiver, MonitoringSettings
 from tasks.config.problems import KeyPath
 from tasks.config.restore import HookSection
-from tasks.config.snapshots import S3_ARCHIVE_CLASSES, StoreSettings
+from tasks.config.snapshots import S3_ARCHIVE_CLASSES, S3Settings, StoreSettings
 
 # As a data directory, these would get etcd's user as owner and mode 0700, which would break the host.
 _SYSTEM_DIRS = frozenset(
@@ -223,16 +223,26 @@ def _report_snapshot_problems(context: ConfigCheckContext) -> None:
 def _store_location(store: StoreSettings) -> tuple[str, ...]:
     if store.s3 is not None:
         return ((store.s3.endpoint or "").rstrip("/"), store.s3.bucket, store.s3.prefix)
+    if store.azure is not None:
+        return (store.azure.account_url, store.azure.container, store.azure.prefix)
     return (os.path.normpath(store.directory),) if store.directory is not None else ()
 
 
 def _report_store_problems(context: ConfigCheckContext, path: KeyPath, store: StoreSettings) -> None:
-    if (store.directory is None) == (store.s3 is None):
-        conflict = "both are set" if store.s3 else "neither is set"
-        context.add_problem(path, f"a store is either a directory or s3; {conflict}", "directory: /srv/backups")
-    s3, snapshots = store.s3, context.cluster.snapshots
-    if s3 is None:
-        return
+    kinds = [kind for kind in ("directory", "s3", "azure") if getattr(store, kind) is not None]
+    if len(kinds) != 1:
+        conflict = f"{' and '.join(kinds)} are set" if kinds else "none is set"
+        context.add_problem(path, f"a store has one of directory, s3 and azure; {conflict}", "directory: /srv/backups")
+    if store.azure and store.azure.account_key and store.azure.sas_token:
+        context.add_problem((*path, "azure"), "credentials are set twice: account_key and sas_token", "leave one out")
+    if store.s3:
+        _report_bucket_problems(context, path, store, store.s3)
+
+
+def _report_bucket_problems(context: ConfigCheckContext, path: KeyPath, store: StoreSettings, s3: S3Settings) -> None:
+    snapshots = context.cluster.snapshots
+    if s3.kms_key and not s3.server_side_encryption.startswith("aws:kms"):
+        context.add_problem((*path, "s3", "kms_key"), "this key would not be used", "server_side_encryption: aws:kms")
     if (s3.access_key is None) != (s3.secret_key is None):
         context.add_problem((*path, "s3"), "access_key and secret_key belong together", "set both, or neither")
     if s3.access_key and s3.profile:
@@ -243,11 +253,11 @@ def _report_store_problems(context: ConfigCheckContext, path: KeyPath, store: St
     if s3.storage_class in S3_ARCHIVE_CLASSES:
         message = "archived snapshots can't be verified, and a restore has to wait for hours until they can be read"
         context.add_problem((*path, "s3", "storage_class"), message, "STANDARD_IA, or GLACIER_IR", "warning")
-    max_age = snapshots.retention.max_age
+    max_age = snapshots.get_store_retention(store.name).max_age
     if s3.lock != "none" and max_age and s3.lock_for > max_age:
         message = f"objects in {store.name} stay locked for longer than max_age"
-        key = ("snapshots", "retention", "max_age")
-        context.add_problem(key, message, "a lock_for of at most max_age", "warning")
+        section = path if store.retention and store.retention.max_age else ("snapshots",)
+        context.add_problem((*section, "retention", "max_age"), message, "a lock_for of at most max_age", "warning")
 
 
 def _report_hook_problems(

@@ -23,7 +23,7 @@ from tasks.config.values import (
 )
 
 
-def validate_s3_prefix(value: str) -> str:
+def validate_key_prefix(value: str) -> str:
     """Validate a prefix of object keys, and return it with one trailing slash unless it is empty."""
     if not re.fullmatch(r"[A-Za-z0-9/._=-]{0,200}", value) or any(part in ("..", ".") for part in value.split("/")):
         raise InvalidConfigValue("a prefix has only letters, digits and / . _ = - and no .. in it", "clusters/etcd/")
@@ -63,6 +63,27 @@ BucketName = Annotated[
         "etcd-backups",
     ),
 ]
+AzureEndpointUrl = Annotated[
+    str,
+    AfterValidator(lambda value: value.rstrip("/")),
+    pattern_validator(
+        r"https://[^\s/?#@]+(/[a-z0-9]+)?",
+        "an endpoint is https://HOST, perhaps with a port and the account's name as its path",
+        "https://acmebackups.blob.core.windows.net",
+    ),
+]
+AzureAccountName = Annotated[
+    str,
+    pattern_validator(r"[a-z0-9]{3,24}", "an account's name has 3 to 24 lower-case letters and digits", "acmebackups"),
+]
+AzureContainerName = Annotated[
+    str,
+    pattern_validator(
+        r"(?!.*--)[a-z0-9][a-z0-9-]{1,61}[a-z0-9]",
+        "a container's name has 3 to 63 lower-case letters, digits and single '-'",
+        "etcd-backups",
+    ),
+]
 
 
 #: S3 storage classes whose objects can be read only hours after a request.
@@ -73,7 +94,7 @@ class S3Settings(ConfigSection):
     """A bucket on an S3-compatible server."""
 
     bucket: BucketName = config_field(..., "Name of the bucket, which must exist.", "etcd-backups")
-    prefix: Annotated[str, AfterValidator(validate_s3_prefix)] = config_field(
+    prefix: Annotated[str, AfterValidator(validate_key_prefix)] = config_field(
         "", "Prefix of every key, before the cluster's name. Default: none.", "clusters/"
     )
     endpoint: S3EndpointUrl | None = config_field(
@@ -115,11 +136,17 @@ class S3Settings(ConfigSection):
     profile: str | None = config_field(
         None, "Profile in ~/.aws to take credentials from. Default: none.", "backup", max_length=100
     )
-    server_side_encryption: Literal["none", "AES256"] = config_field(
+    server_side_encryption: Literal["none", "AES256", "aws:kms", "aws:kms:dsse"] = config_field(
         "none",
-        "SSE-S3: the server encrypts what it stores, but can read it; only `snapshots.encryption` prevents that. "
-        "Default: none.",
-        "AES256",
+        "SSE-S3 or SSE-KMS, as the bucket's policy may require. The server encrypts what it stores, but can read it; "
+        "only `snapshots.encryption` prevents that. Default: none, which leaves it to the bucket's own setting.",
+        "aws:kms",
+    )
+    kms_key: str | None = config_field(
+        None,
+        "Id, alias or ARN of the key for SSE-KMS. Default: the key that AWS manages for S3.",
+        "arn:aws:kms:eu-central-1:111122223333:key/1234abcd-12ab-34cd-56ef-1234567890ab",
+        max_length=2048,
     )
     storage_class: str | None = config_field(
         None, "Storage class of the data. Default: the bucket's own.", "STANDARD_IA", max_length=60
@@ -143,20 +170,120 @@ class S3Settings(ConfigSection):
         return self.endpoint is not None if self.style == "auto" else self.style == "path"
 
 
+class AzureSettings(ConfigSection):
+    """A container in Azure Blob Storage. Needs the extra `azure` of etcd-flows."""
+
+    account: AzureAccountName = config_field(..., "Name of the storage account.", "acmebackups")
+    container: AzureContainerName = config_field(..., "Name of the container, which must exist.", "etcd-backups")
+    prefix: Annotated[str, AfterValidator(validate_key_prefix)] = config_field(
+        "", "Prefix of every blob's name, before the cluster's name. Default: none.", "clusters/"
+    )
+    endpoint: AzureEndpointUrl | None = config_field(
+        None,
+        "Address of the account's blob service. Default: https://ACCOUNT.blob.core.windows.net.",
+        "https://acmebackups.blob.core.usgovcloudapi.net",
+    )
+    ca: WorkerPath | None = config_field(
+        None,
+        "File with the CA of the server's certificate. Default: the CAs that this machine trusts.",
+        "/etc/ssl/proxy-ca.crt",
+    )
+    account_key: SecretReference | None = config_field(
+        None,
+        "Key of the account, by reference. Default: as Azure's libraries find credentials: environment, workload "
+        "identity, managed identity (AZURE_CLIENT_ID selects one), `az login`.",
+        "env:BACKUP_ACCOUNT_KEY",
+    )
+    sas_token: SecretReference | None = config_field(
+        None,
+        "Shared access signature with the permissions `rcwdl`, by reference, in place of `account_key`. Default: none.",
+        "env:BACKUP_SAS_TOKEN",
+    )
+
+    @property
+    def account_url(self) -> str:
+        """Address of the account's blob service."""
+        return self.endpoint or f"https://{self.account}.blob.core.windows.net"
+
+
+class RetentionSettings(ConfigSection):
+    """Which snapshots are kept. One is removed if no rule keeps it, or if it is older than `max_age`."""
+
+    last: int = config_field(
+        12,
+        "Number of newest snapshots to keep. Default: 12, which covers three days with one backup every six hours.",
+        24,
+        ge=1,
+        le=100_000,
+    )
+    hourly: int | None = config_field(
+        None,
+        "Keep one snapshot per hour for this many hours. Default: one per hour for the last three days.",
+        24,
+        ge=0,
+        le=10_000,
+    )
+    daily: int = config_field(14, "Keep one snapshot per day for this many days. Default: 14.", 30, ge=0, le=10_000)
+    weekly: int = config_field(8, "Keep one snapshot per week for this many weeks. Default: 8.", 4, ge=0, le=10_000)
+    monthly: int = config_field(
+        12, "Keep one snapshot per month for this many months. Default: 12.", 6, ge=0, le=10_000
+    )
+    max_age: Duration | None = config_field(
+        None,
+        "Remove snapshots older than this, except the newest, pinned, invalid and `min_verified` ones. Default: none.",
+        "1y",
+    )
+    min_verified: int = config_field(
+        2,
+        "Number of verified snapshots (opened or restored) that are never removed, including the newest snapshot if it "
+        "is verified. Default: 2, in case one turns out to be damaged.",
+        3,
+        ge=1,
+        le=1000,
+    )
+
+
 class StoreSettings(ConfigSection):
-    """A place where snapshots are kept: a directory, or a bucket."""
+    """A place where snapshots are kept: a directory, a bucket, or a container in Azure."""
 
     name: Annotated[str, short_name_validator("store", "offsite")] = config_field(
         ..., "Name of the store, shown in manifests and reports.", "offsite"
     )
     directory: WorkerPath | None = config_field(
         None,
-        "A directory on the worker, for example a mounted file system. Default: none; set either this or `s3`.",
+        "A directory on the worker, for example a mounted file system. Default: none; set one of `directory`, "
+        "`s3` and `azure`.",
         "/srv/backups",
     )
-    s3: S3Settings | None = config_field(
-        None, "A bucket. Default: none; set either this or `directory`.", {"bucket": "etcd-backups"}
+    s3: S3Settings | None = config_field(None, "A bucket on an S3 server. Default: none.", {"bucket": "etcd-backups"})
+    azure: AzureSettings | None = config_field(
+        None,
+        "A container in Azure Blob Storage. Default: none.",
+        {"account": "acmebackups", "container": "etcd-backups"},
     )
+    retention: RetentionSettings | None = config_field(
+        None,
+        "Keys of `snapshots.retention` that have another value in this store. Default: none.",
+        {"max_age": "7d"},
+    )
+
+
+def parse_store_location(location: str) -> tuple[Literal["s3", "azure"], dict[str, str]] | None:
+    """Turn ``s3://BUCKET/PREFIX`` or ``azure://ACCOUNT/CONTAINER/PREFIX`` into a store's key and its settings.
+
+    Returns:
+        None for anything else, which is a directory. The prefix is optional; the values are not validated.
+    """
+    scheme, _, path = location.partition("://")
+    if scheme == "s3":
+        return "s3", _name_path_parts(path, "bucket", "prefix")
+    if scheme == "azure":
+        return "azure", _name_path_parts(path, "account", "container", "prefix")
+    return None
+
+
+def _name_path_parts(path: str, *names: str) -> dict[str, str]:
+    return {name: part for name, part in zip(names, path.split("/", len(names) - 1), strict=False) if part}
 
 
 class EncryptionSettings(ConfigSection):
@@ -200,43 +327,6 @@ class SigningSettings(ConfigSection):
         None,
         "Key that signs manifests, by reference (PEM, Ed25519). Default: created in pki.state_dir with the CA.",
         "file:/run/secrets/snapshot-signing.key",
-    )
-
-
-class RetentionSettings(ConfigSection):
-    """Which snapshots are kept. One is removed if no rule keeps it, or if it is older than `max_age`."""
-
-    last: int = config_field(
-        12,
-        "Number of newest snapshots to keep. Default: 12, which covers three days with one backup every six hours.",
-        24,
-        ge=1,
-        le=100_000,
-    )
-    hourly: int | None = config_field(
-        None,
-        "Keep one snapshot per hour for this many hours. Default: one per hour for the last three days.",
-        24,
-        ge=0,
-        le=10_000,
-    )
-    daily: int = config_field(14, "Keep one snapshot per day for this many days. Default: 14.", 30, ge=0, le=10_000)
-    weekly: int = config_field(8, "Keep one snapshot per week for this many weeks. Default: 8.", 4, ge=0, le=10_000)
-    monthly: int = config_field(
-        12, "Keep one snapshot per month for this many months. Default: 12.", 6, ge=0, le=10_000
-    )
-    max_age: Duration | None = config_field(
-        None,
-        "Remove snapshots older than this, except the newest, pinned, invalid and `min_verified` ones. Default: none.",
-        "1y",
-    )
-    min_verified: int = config_field(
-        2,
-        "Number of verified snapshots (opened or restored) that are never removed, including the newest snapshot if it "
-        "is verified. Default: 2, in case one turns out to be damaged.",
-        3,
-        ge=1,
-        le=1000,
     )
 
 
@@ -300,3 +390,11 @@ class SnapshotSettings(ConfigSection):
     retention: RetentionSettings = config_section(
         "Which snapshots are kept. Snapshots that no rule keeps are removed.", {"last": 12, "daily": 14}
     )
+
+    def get_store_retention(self, store_name: str) -> RetentionSettings:
+        """Return the retention of a store: ``retention``, with the keys that the store sets itself."""
+        for store in self.stores:
+            if store.name == store_name and store.retention:
+                own_values = {key: getattr(store.retention, key) for key in store.retention.model_fields_set}
+                return self.retention.replace(**own_values)
+        return self.retention

@@ -10,7 +10,6 @@ import hashlib
 import io
 import json
 import re
-import shutil
 import tarfile
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -20,8 +19,9 @@ import yaml
 
 from tests.lab import releases
 from tests.lab.base import Image
+from tests.lab.conda import CondaUnavailable, install_programs
 from tests.lab.hosts import LabHost
-from tests.lab.system import LabError, inside, locked, run
+from tests.lab.system import inside, run
 
 #: What is installed on a node.
 NODE = Image(more=("containerd", "containernetworking-plugins", "procps"))
@@ -93,20 +93,12 @@ def release(version: str, etcd: str) -> Release:
         KubernetesUnavailable: They can't be downloaded.
         releases.ReleaseUnavailable: This etcd is not available here.
     """
-    target = releases.cache() / f"kubernetes-{version}"
-    with locked(releases.cache() / "kubernetes.lock"):
-        if not target.is_dir():
-            if shutil.which("micromamba") is None:
-                raise KubernetesUnavailable("micromamba, which downloads Kubernetes, is not in PATH")
-            work = target.with_name(f".{target.name}.new")
-            shutil.rmtree(work, ignore_errors=True)
-            packages = (f"kubernetes-{part}={version}" for part in ("server", "client"))
-            try:
-                run("micromamba", "create", "-qy", "-p", work, "-c", "conda-forge", *packages, timeout=900)
-            except LabError as error:
-                raise KubernetesUnavailable(f"no Kubernetes {version}: {str(error)[-400:]}") from error
-            work.rename(target)
-    programs = [*(target / "bin").iterdir(), *releases.binaries(etcd).iterdir()]
+    packages = (f"kubernetes-{part}={version}" for part in ("server", "client"))
+    try:
+        directory = install_programs(f"kubernetes-{version}", *packages)
+    except CondaUnavailable as error:
+        raise KubernetesUnavailable(str(error)) from error
+    programs = [*directory.iterdir(), *releases.binaries(etcd).iterdir()]
     return Release(version, etcd, {path.name: path for path in programs})
 
 

@@ -19,6 +19,7 @@ from deployments.cli.output import print_message, print_report
 from tasks.config.cluster import Host
 from tasks.config.command_line import format_cli_command
 from tasks.config.load import parse_cluster
+from tasks.config.snapshots import parse_store_location
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import HostError, InputError
 from tasks.output.blocks import Block, Command, Headline
@@ -99,7 +100,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
     """Write ``NAME.yaml``, and print the command to run next; returns the exit code.
 
     Args:
-        backups: Directory or ``s3://BUCKET`` for snapshots; empty to ask.
+        backups: Directory, ``s3://BUCKET`` or ``azure://ACCOUNT/CONTAINER`` for snapshots; empty to ask.
 
     Raises:
         InputError: The file exists, or a value is invalid in a cluster file. Nothing was written.
@@ -108,11 +109,13 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
     if os.path.lexists(file):
         raise InputError(f"{file} exists already", remedy="choose another name, or edit that file")
     logins = {host: SshConfigEntry.from_ssh_config(host) for host in hosts}
-    backups = backups or click.prompt("Directory or s3://BUCKET for backups", default="/srv/backups", err=True)
+    backups = backups or click.prompt(
+        "Directory, s3://BUCKET or azure://ACCOUNT/CONTAINER for backups", default="/srv/backups", err=True
+    )
     cluster = parse_cluster(render_cluster_file(name, logins, backups).encode(), file, os.environ).cluster
     for login in dict.fromkeys(logins.values()):
         _trust_host_key(login)
-    if not backups.startswith("s3://") and not (directory := Path(backups).expanduser()).is_dir():
+    if not parse_store_location(backups) and not (directory := Path(backups).expanduser()).is_dir():
         click.confirm(f"The directory {directory} does not exist. Create it?", abort=True, err=True)
         directory.mkdir(mode=0o700, parents=True)
     running = {host: _discover_or_warn(cluster_host) for host, cluster_host in zip(logins, cluster.hosts, strict=True)}
@@ -168,10 +171,11 @@ def render_cluster_file(
         lines.append(
             f"client_certificate: {{{', '.join(f'{key}: {name}-{part}' for key, part in _CERTIFICATE_FILES.items())}}}"
         )
-    bucket, _, prefix = backups.removeprefix("s3://").partition("/")
     store = f"{{name: local, directory: {backups}}}"
-    if backups.startswith("s3://"):
-        store = f"{{name: offsite, s3: {{bucket: {bucket}{prefix and f', prefix: {prefix}'}}}}}"
+    if server := parse_store_location(backups):
+        kind, settings = server
+        pairs = ", ".join(f"{key}: {value}" for key, value in settings.items())
+        store = f"{{name: offsite, {kind}: {{{pairs}}}}}"
     return "\n".join(
         (
             *lines,

@@ -170,11 +170,14 @@ def import_() -> None:
     "place",
     default="",
     metavar="PLACE",
-    help="Location of the store: /DIRECTORY or s3://BUCKET/PREFIX. CLUSTER is then the name of the lost cluster.",
+    help=(
+        "Location of the store: /DIRECTORY, s3://BUCKET/PREFIX or azure://ACCOUNT/CONTAINER/PREFIX. CLUSTER is "
+        "then the name of the lost cluster."
+    ),
 )
-@click.option("--endpoint", default="", metavar="URL", help="URL of the S3 server; by default AWS.")
+@click.option("--endpoint", default="", metavar="URL", help="URL of the server; by default that of AWS or Azure.")
 @click.option("--region", default="", metavar="NAME", help="Region of the S3 server.")
-@click.option("--ca", default="", metavar="FILE", help="CA certificate of the S3 server.")
+@click.option("--ca", default="", metavar="FILE", help="CA certificate of the server.")
 @click.option(
     "--signer", default="", metavar="KEY", help="Public key that verifies the signatures of snapshots (ed25519:...)."
 )

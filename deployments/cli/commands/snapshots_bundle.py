@@ -14,6 +14,7 @@ from deployments.cli.output import print_report
 from tasks.config.cluster import Cluster
 from tasks.config.command_line import format_cli_command
 from tasks.config.load import ClusterFileError, parse_cluster
+from tasks.config.snapshots import parse_store_location
 from tasks.config.values import PathContext
 from tasks.errors import InputError
 from tasks.output.blocks import Block, Headline, Notes, Text
@@ -117,11 +118,12 @@ def run_snapshots_bundle(
 
 def _build_store_section(location: str, endpoint: str, region: str, ca: str) -> dict[str, Any]:
     """The location as a store in the cluster file."""
-    if not location.startswith("s3://"):
+    server = parse_store_location(location)
+    if server is None:
         return {"name": "recovered", "directory": os.path.abspath(location)}  # noqa: PTH100 - Path.absolute keeps ..
-    bucket, _, prefix = location.removeprefix("s3://").partition("/")
-    settings = {"prefix": prefix, "endpoint": endpoint, "region": region, "ca": _make_absolute(ca)}
-    return {"name": "recovered", "s3": {"bucket": bucket, **{key: value for key, value in settings.items() if value}}}
+    kind, settings = server
+    options = {"endpoint": endpoint, "region": region, "ca": _make_absolute(ca)}
+    return {"name": "recovered", kind: settings | {key: value for key, value in options.items() if value}}
 
 
 def _make_absolute(path: str) -> str:

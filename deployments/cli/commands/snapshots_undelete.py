@@ -82,10 +82,10 @@ def _plan_recovery(
 ) -> Plan:
     """Plan for all stores that can be read, and add the errors of the others to ``errors``."""
     cluster = repository.cluster
-    retention = cluster.snapshots.retention
     deletions = []
     for catalog in repository.catalogs:
         store = repository.stores[catalog.store]
+        retention = cluster.snapshots.get_store_retention(catalog.store)
         try:
             deletions.append(
                 find_snapshots_to_undelete(store, catalog, cluster.name, retention, datetime.now(UTC), snapshots)

@@ -3,16 +3,60 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextvars import copy_context
 from time import monotonic
 
 from tasks.errors import StoreError, StoreUnavailable
+from tasks.output.progress import emit
 from tasks.snapshots.backup.spool import SpoolFile
 from tasks.snapshots.stores.base import ObjectUpload
 
 #: Seconds without progress after which a store is dropped: a hanging network file system would block the run.
 UPLOAD_STALL_SECONDS = 600.0
+#: Seconds without progress after which the log says which store the run is waiting for.
+SLOW_STORE_SECONDS = 10.0
 _ABORT_TIMEOUT_SECONDS = 60.0
+
+
+class DeferredUpload(ObjectUpload):
+    """An upload that is started by its first bytes, and so in its store's own thread: starting may hang, too.
+
+    Args:
+        start: Starts the upload in the store.
+    """
+
+    def __init__(self, start: Callable[[], ObjectUpload]) -> None:
+        self._start = start
+        self._upload: ObjectUpload | None = None
+
+    @property
+    def beat(self) -> float:  # type: ignore[override]
+        """See :class:`tasks.snapshots.stores.base.ObjectUpload`."""
+        return self._upload.beat if self._upload else 0.0
+
+    @property
+    def sent(self) -> int:  # type: ignore[override]
+        """See :class:`tasks.snapshots.stores.base.ObjectUpload`."""
+        return self._upload.sent if self._upload else 0
+
+    def write(self, data: bytes) -> None:
+        """See :class:`tasks.snapshots.stores.base.ObjectUpload`."""
+        self._ensure_started().write(data)
+
+    def commit(self, sha256: str) -> str:
+        """See :class:`tasks.snapshots.stores.base.ObjectUpload`."""
+        return self._ensure_started().commit(sha256)
+
+    def abort(self) -> None:
+        """See :class:`tasks.snapshots.stores.base.ObjectUpload`."""
+        if self._upload:
+            self._upload.abort()
+
+    def _ensure_started(self) -> ObjectUpload:
+        if self._upload is None:
+            self._upload = self._start()
+        return self._upload
 
 
 class _StoreWriter:
@@ -27,7 +71,7 @@ class _StoreWriter:
         self._last_data_at = monotonic()  # when the store last got data
         self._is_idle = True  # whether there is no data for it yet
         self._upload, self._spool = upload, spool
-        threading.Thread(target=self._run, name=f"store-{name}", daemon=True).start()
+        threading.Thread(target=copy_context().run, args=(self._run,), name=f"store-{name}", daemon=True).start()
 
     @property
     def is_running(self) -> bool:
@@ -81,6 +125,7 @@ class ParallelUploads:
         self._spool = SpoolFile()
         self._writers = [_StoreWriter(name, upload, self._spool) for name, upload in uploads.items()]
         self._stall_seconds = UPLOAD_STALL_SECONDS
+        self._reported_as_slow = set[str]()
 
     def write(self, block: bytes) -> None:
         """Add a block for all remaining stores.
@@ -111,6 +156,7 @@ class ParallelUploads:
         deadline = monotonic() + seconds
         for writer in self._writers:
             writer.ended.wait(max(0.0, deadline - monotonic()))
+            self._report_if_slow(writer)
             self._drop_if_stalled(writer)
         self._close_spool_if_unused()
         return not self._running_writers()
@@ -140,6 +186,11 @@ class ParallelUploads:
     def _close_spool_if_unused(self) -> None:
         if not self._running_writers():
             self._spool.close()
+
+    def _report_if_slow(self, writer: _StoreWriter) -> None:
+        if writer.is_running and writer.idle_seconds > SLOW_STORE_SECONDS and writer.name not in self._reported_as_slow:
+            self._reported_as_slow.add(writer.name)
+            emit("warning", f"store {writer.name} has not responded for {writer.idle_seconds:.0f} s; waiting for it")
 
     def _drop_if_stalled(self, writer: _StoreWriter) -> None:
         if writer.is_running and writer.idle_seconds > self._stall_seconds:

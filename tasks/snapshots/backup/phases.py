@@ -19,7 +19,7 @@ from tasks.config.snapshots import RetentionSettings
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_errors
 from tasks.hosts.lock import ClusterLock
 from tasks.output.progress import emit
-from tasks.output.units import format_size, plural
+from tasks.output.units import format_age, format_size, plural
 from tasks.pki.client import ClientCertPaths
 from tasks.plans.model import PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase
@@ -317,8 +317,11 @@ def plan_retention_review(backup: Backup) -> ClusterPhase:
         is_manual = backup.snapshot.manifest.kind != "scheduled"
         backup.prune_review = review_stores(backup.cluster, backup.stores_with_snapshot, is_manual=is_manual)
 
-    step = Step("", "review", _describe_retention(backup.cluster.snapshots.retention))
-    return ClusterPhase("review-retention", "decide which snapshots to keep", (step,), review, reports_steps=True)
+    settings = backup.cluster.snapshots
+    steps = tuple(
+        Step(name, "review", _describe_retention(settings.get_store_retention(name))) for name in backup.stores
+    )
+    return ClusterPhase("review-retention", "decide which snapshots to keep", steps, review, reports_steps=True)
 
 
 def _describe_retention(retention: RetentionSettings) -> str:
@@ -332,7 +335,8 @@ def _describe_retention(retention: RetentionSettings) -> str:
         "monthly": retention.monthly,
     }
     rules += [f"{count} {period}" for period, count in counts.items() if count]
-    return f"keep {', '.join(rules)}, and at least {plural(retention.min_verified, 'verified one')}"
+    age_limit = f", up to an age of {format_age(retention.max_age.total_seconds())}" if retention.max_age else ""
+    return f"keep {', '.join(rules)}{age_limit}, and at least {plural(retention.min_verified, 'verified one')}"
 
 
 def plan_snapshot_pruning(backup: Backup) -> StorePhase:

@@ -88,7 +88,9 @@ def review_stores(
     ids_to_remove = _select_named_copies(catalogs, named_ids)
     reviews_by_store, review_errors = collect_task_results(
         {
-            name: _review_retention.submit(stores[name], catalog, cluster.snapshots.retention, now, ids_to_remove[name])
+            name: _review_retention.submit(
+                stores[name], catalog, cluster.snapshots.get_store_retention(name), now, ids_to_remove[name]
+            )
             for name, catalog in catalogs.items()
         }
     )

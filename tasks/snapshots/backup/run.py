@@ -125,16 +125,19 @@ def capture_to_stores(
     progress = BackupProgressReporter(cluster.name)
     target = UploadTarget.from_cluster(cluster, stores, progress)
     target.on_stored = on_stored
-    warnings = []
-    for store in stores.values():
-        if warning := describe_emptied_store(store, load_trusted_public_keys(cluster)):
+    trusted_keys, warnings = load_trusted_public_keys(cluster), dict[str, str]()
+
+    def warn_if_emptied(store: SnapshotStore) -> None:
+        if warning := describe_emptied_store(store, trusted_keys):
             emit("warning", warning)
-            warnings.append(warning)
+            warnings[store.name] = warning
+
+    target.before_upload = warn_if_emptied
     backup = take_and_store_snapshot(request, target, sources, open_capture)
     progress.done()
     store_names = ", ".join(backup.manifests)
     emit("done", f"snapshot {backup.manifest.id} is in {store_names}", seconds=backup.transferred.seconds)
-    return replace(backup, lost_snapshot_warnings=tuple(warnings))
+    return replace(backup, lost_snapshot_warnings=tuple(warnings.values()))
 
 
 def describe_emptied_store(store: SnapshotStore, trusted_keys: str | None) -> str:
@@ -197,10 +200,8 @@ def estimate_percent_done(progress: UploadProgress) -> float:
 def format_backup_progress(progress: UploadProgress) -> str:
     """Describe the progress in one line: ``1.2 GiB of about 4.0 GiB read at 85.0 MiB/s, 34 s to go``."""
     if progress.capture_finished:
-        return (
-            f"finished reading from the member; {format_size(progress.sent)} of {format_size(progress.encoded)} "
-            "stored everywhere"
-        )
+        uploaded = f"{format_size(progress.sent)} of {format_size(progress.encoded)}"
+        return f"finished reading from the member; the slowest store that still works has {uploaded}"
     text = format_size(progress.captured)
     if progress.expected:
         text += f" of about {format_size(progress.expected)}"

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from hashlib import sha256
 from importlib.metadata import version as installed_version
 from typing import NamedTuple
@@ -20,7 +22,7 @@ from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, ManifestError, SnapshotError, StoreConflict, StoreError
 from tasks.etcd.actions import shell_for_running_member
 from tasks.etcd.members import is_auth_error
-from tasks.output.progress import emit
+from tasks.output.progress import emit, report_if_slow
 from tasks.pki.client import ClientCertPaths
 from tasks.snapshots.backup.capture import (
     SnapshotCapture,
@@ -28,7 +30,7 @@ from tasks.snapshots.backup.capture import (
     capture_snapshot_over_grpc,
     capture_snapshot_over_ssh,
 )
-from tasks.snapshots.backup.fanout import all_stores_failed_error
+from tasks.snapshots.backup.fanout import DeferredUpload, all_stores_failed_error
 from tasks.snapshots.backup.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
 from tasks.snapshots.backup.source_member import RankedSourceMember, SnapshotSources
 from tasks.snapshots.catalog.listing import parse_manifest
@@ -48,6 +50,7 @@ from tasks.snapshots.format.signing import SigningKey, format_public_key, sign_j
 from tasks.snapshots.stores.base import ObjectUpload, SnapshotStore
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import to_printable_text, unreadable_record_error
+from tasks.threads import ContextThreadPool
 from tasks.timelines.record import Timeline
 
 
@@ -86,7 +89,7 @@ class StoredSnapshot:
 
     @property
     def manifest(self) -> Manifest:
-        """The manifest in the first store that had it; others differ only in when and how the data was verified."""
+        """The manifest in the first store that has it; others differ only in when and how the data was verified."""
         return next(iter(self.manifests.values()))
 
 
@@ -111,6 +114,7 @@ class UploadTarget:
         encryption_keys: None to store the snapshot without encryption.
 
     Attributes:
+        before_upload: Called for each store in its own thread, before anything is written to it.
         on_stored: Called with the results so far when the first store has the snapshot, and again for further stores.
     """
 
@@ -125,6 +129,7 @@ class UploadTarget:
         self.encryption_keys = encryption_keys
         self.signing_key = signing_key
         self.on_progress = on_progress
+        self.before_upload: Callable[[SnapshotStore], object] = lambda _store: None
         self.on_stored: Callable[[StoredSnapshot], object] = lambda _snapshot: None
 
     @classmethod
@@ -183,9 +188,12 @@ def store_snapshot(
     compression, pieces = choose_compression(iter(capture), request.cluster.snapshots.compression)
     codec = SnapshotCodec(compression, target.encryption_keys)
     data_key = snapshot_data_key(snapshot_id, codec.compression, codec.encryption)
-    uploads, start_errors = _start_uploads(target, data_key, capture.expected_bytes)
-    writer = _ManifestWriter(request, target, capture, codec, snapshot_id, started_at, dict(start_errors))
-    try:
+    uploads = {
+        name: DeferredUpload(partial(_start_upload, target, store, data_key, capture.expected_bytes))
+        for name, store in target.stores.items()
+    }
+    with ContextThreadPool(len(uploads), thread_name_prefix="manifest") as pool:
+        writer = _ManifestWriter(request, target, capture, codec, snapshot_id, started_at, pool)
         transferred = stream_snapshot_to_stores(  # aborts uploads in their own threads, since that may hang too
             pieces,
             codec,
@@ -195,31 +203,15 @@ def store_snapshot(
             expected_bytes=capture.expected_bytes,
             trailer=capture.trailer,
         )
-    except StoreError as stream_error:
-        errors = [*start_errors.values(), stream_error]
-        stream_error.message = "; ".join(error.message for error in errors)
-        stream_error.remedy = "; ".join(dict.fromkeys(error.remedy for error in errors if error.remedy))
-        raise
-    writer.write_new_manifests(transferred)
-    stored = writer.result(transferred)
+        stored = writer.finish(transferred)
     if not stored.manifests:
         raise all_stores_failed_error(stored.failed.values())
     return stored
 
 
-def _start_uploads(
-    target: UploadTarget, data_key: str, expected_bytes: int
-) -> tuple[dict[str, ObjectUpload], dict[str, StoreError]]:
-    """Start an upload in each store. Returns the uploads, and the errors of the other stores, by the store's name."""
-    uploads, errors = dict[str, ObjectUpload](), dict[str, StoreError]()
-    for name, store in target.stores.items():
-        try:
-            uploads[name] = store.upload(data_key, size_hint=expected_bytes)
-        except StoreError as error:
-            errors[name] = error
-    if not uploads:
-        raise all_stores_failed_error(errors.values())
-    return uploads, errors
+def _start_upload(target: UploadTarget, store: SnapshotStore, data_key: str, expected_bytes: int) -> ObjectUpload:
+    target.before_upload(store)
+    return store.upload(data_key, size_hint=expected_bytes)
 
 
 def sign_manifest(manifest: Manifest, signing_key: SigningKey) -> bytes:
@@ -254,29 +246,48 @@ class _ManifestWriter:
     codec: SnapshotCodec
     snapshot_id: str
     started_at: datetime
-    errors: dict[str, StoreError]
-    manifests: dict[str, Manifest] = field(default_factory=dict)
+    pool: ContextThreadPool  # one thread for each store
     bundle: _RecoveryBundle | None = None
+    pending: dict[str, Future[Manifest]] = field(default_factory=dict)
+    manifests: dict[str, Manifest] = field(default_factory=dict)
+    errors: dict[str, StoreError] = field(default_factory=dict)
 
     def write_new_manifests(self, transferred: TransferStats) -> None:
-        new_names = [name for name in transferred.stored if name not in self.manifests and name not in self.errors]
-        if not new_names:
-            return
-        facts = self.capture.facts()
-        if self.bundle is None:
-            self.bundle = self._make_bundle(facts)
-        facts = replace(facts, notes=(*facts.notes, *self.bundle.notes))
-        for name in new_names:
-            manifest = self._make_manifest(facts, transferred, transferred.stored[name])
+        """Start writing to the stores that have got the data, and report those that are complete. Does not wait."""
+        started_names = {*self.pending, *self.manifests, *self.errors}
+        if new_names := [name for name in transferred.stored if name not in started_names]:
+            facts = self.capture.facts()
+            if self.bundle is None:
+                self.bundle = self._make_bundle(facts)
+            facts = replace(facts, notes=(*facts.notes, *self.bundle.notes))
+            for name in new_names:
+                manifest = self._make_manifest(facts, transferred, transferred.stored[name])
+                store = self.target.stores[name]
+                self.pending[name] = self.pool.submit(self._write, store, manifest, self.bundle.content)
+        self._report_finished_stores(transferred)
+
+    def finish(self, transferred: TransferStats) -> StoredSnapshot:
+        """After all uploads have ended: wait until each store has its manifest, or has failed."""
+        self.write_new_manifests(transferred)
+        while self.pending:
+            with report_if_slow(f"writing the manifest to {', '.join(self.pending)}"):
+                wait(self.pending.values(), return_when=FIRST_COMPLETED)
+            self._report_finished_stores(transferred)
+        return self._result(transferred)
+
+    def _report_finished_stores(self, transferred: TransferStats) -> None:
+        finished_names = [name for name, future in self.pending.items() if future.done()]
+        for name in finished_names:
             try:
-                self.manifests[name] = self._write(self.target.stores[name], manifest, self.bundle.content)
+                self.manifests[name] = self.pending.pop(name).result()
             except StoreError as error:
                 self.errors[name] = error
-        if self.manifests:
-            self.target.on_stored(self.result(transferred))
+        if finished_names and self.manifests:
+            self.target.on_stored(self._result(transferred))
 
-    def result(self, transferred: TransferStats) -> StoredSnapshot:
-        return StoredSnapshot(dict(self.manifests), self.errors | transferred.failed, transferred)
+    def _result(self, transferred: TransferStats) -> StoredSnapshot:
+        manifests = {name: self.manifests[name] for name in self.target.stores if name in self.manifests}
+        return StoredSnapshot(manifests, self.errors | transferred.failed, transferred)
 
     def _write(self, store: SnapshotStore, manifest: Manifest, bundle: bytes) -> Manifest:
         if bundle:

@@ -1,1 +1,1 @@
-"""Stores for snapshots: directories and S3 buckets."""
+"""Stores for snapshots: directories, S3 buckets, and containers in Azure Blob Storage."""

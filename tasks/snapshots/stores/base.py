@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -18,11 +18,12 @@ from time import monotonic
 from types import TracebackType
 from typing import Protocol, Self, TypeVar
 
-from tasks.errors import PkiError, StoreCorrupt, StoreError, StoreMissing
+from tasks.errors import PkiError, StoreConflict, StoreCorrupt, StoreError, StoreMissing
 from tasks.pki.state_dir import inherit_owner, write_file_atomically
 from tasks.snapshots.format.manifest import is_snapshot_id
 
 T = TypeVar("T")
+K = TypeVar("K", bound=Hashable)
 
 _MAX_KEY_PART_BYTES = 200  # file names have at most 255 bytes; a file being written has a suffix
 _MAX_KEY_BYTES = 700  # S3 allows 1024, including the bucket's prefix and the cluster's name
@@ -78,6 +79,36 @@ def collect_listing(entries: Iterable[ObjectInfo]) -> list[ObjectInfo]:
     return listing
 
 
+#: Maximum number of pages in one listing. Servers put up to 1,000 objects on each, but may also return empty ones.
+_MAX_LISTING_PAGES = 5_000
+
+
+def follow_listing_pages(store_name: str, read_page: Callable[[K | None], tuple[Iterable[T], K | None]]) -> Iterator[T]:
+    """Yield the items of all pages of a server's listing.
+
+    Args:
+        read_page: Gets where to continue, None for the first page. Returns the page's items, and where to continue
+            after it, None after the last page.
+
+    Raises:
+        StoreError: The listing does not end.
+    """
+    continuation: K | None = None
+    used_continuations = set[K]()
+    for _ in range(_MAX_LISTING_PAGES):
+        items, continuation = read_page(continuation)
+        yield from items
+        if continuation is None:
+            return
+        if continuation in used_continuations:
+            break
+        used_continuations.add(continuation)
+    raise StoreError(
+        f"store {store_name}: the server's listing does not end",
+        remedy="update the server; if a proxy is in front of it, make sure that it neither caches nor drops queries",
+    )
+
+
 #: Maximum bytes of an object that is read into memory, unless its reader allows more.
 MAX_SMALL_OBJECT_BYTES = 1 << 20
 
@@ -99,6 +130,37 @@ def join_object_chunks(key: str, chunks: Iterable[bytes], limit: int) -> bytes:
             )
         received.append(chunk)
     return b"".join(received)
+
+
+def check_sent_data(store_name: str, key: str, actual_sha256: str, expected_sha256: str) -> None:
+    """Check that an upload has got the bytes that its caller has hashed; both hashes are in hex.
+
+    Raises:
+        StoreCorrupt: The hashes differ.
+    """
+    if actual_sha256 != expected_sha256:
+        raise StoreCorrupt(
+            f"store {store_name}: {key} was modified in this machine's memory",
+            state="it was not stored",
+            remedy="run the backup again; if it persists, test this machine's memory",
+        )
+
+
+def check_key_unused(store: SnapshotStore, key: str) -> None:
+    """Check that an object does not exist, if the credentials may read: names are unique anyway (design rule 49).
+
+    Raises:
+        StoreConflict: It exists.
+        StoreUnavailable: The store does not respond.
+    """
+    try:
+        existing_object = store.head(key)
+    except StoreError as error:
+        if error.transient:
+            raise
+        return
+    if existing_object is not None:
+        raise StoreConflict(f"store {store.name}: {key} exists already", state="the existing object is unchanged")
 
 
 def _invalid_key_error(key: str, reason: str) -> StoreError:
@@ -270,7 +332,7 @@ class SnapshotStore(Protocol):
     """A place that stores snapshots. All methods raise :class:`tasks.errors.StoreError` and nothing else."""
 
     name: str
-    #: For messages: ``/srv/backups/prod-a`` or ``s3://etcd-backups/prod-a``.
+    #: For messages: ``/srv/backups/prod-a``, ``s3://etcd-backups/prod-a`` or ``azure://acme/etcd-backups/prod-a``.
     where: str
     record: LastSeenRecord
 

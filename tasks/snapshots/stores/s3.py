@@ -17,12 +17,15 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from tasks.config.snapshots import S3_ARCHIVE_CLASSES, S3Settings
-from tasks.errors import StoreConflict, StoreError, StoreMissing, StoreUnavailable
+from tasks.errors import StoreError, StoreMissing
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
     LastSeenRecord,
     ObjectInfo,
+    check_key_unused,
     check_object_key,
+    collect_listing,
+    follow_listing_pages,
     is_valid_object_key,
     join_object_chunks,
 )
@@ -34,6 +37,11 @@ T = TypeVar("T")
 
 #: Yields the items of all pages of a listing; see ``S3Store._paginate`` for its arguments.
 S3Paginator = Callable[..., Iterator[dict[str, Any]]]
+#: Names and values of the parameters that select a page of a listing.
+_PageParameters = tuple[tuple[str, str], ...]
+
+#: Errors that mean that there is nothing to list: Garage and rclone have no versions, and rclone says so of uploads.
+_EMPTY_LISTING_ERRORS = {"list_object_versions": "NotImplemented", "list_multipart_uploads": "NoSuchUpload"}
 
 
 class OriginalObjectVersions:
@@ -88,6 +96,7 @@ class OriginalObjectVersions:
     def recover(self, key: str) -> None:
         """Make the first version of an object the current one again. May be repeated."""
         params = self._bucket.new_object_params(data=key.startswith("data/"))
+        params["MetadataDirective"] = "REPLACE"  # otherwise SeaweedFS refuses to copy a version to its own key
         if "Tagging" in params:
             params["TaggingDirective"] = "REPLACE"
         source = {
@@ -126,18 +135,9 @@ class S3Store:
 
     def put(self, key: str, content: bytes, *, only_new: bool = False) -> None:
         """Write a small object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
-        if only_new and self._exists(key):
-            raise StoreConflict(f"store {self.name}: {key} exists already", state="the existing object is unchanged")
+        if only_new:
+            check_key_unused(self, key)
         put_single_part_object(self._bucket, check_object_key(key), content, large=False)
-
-    def _exists(self, key: str) -> bool:
-        """Whether the object exists. False if the credentials can't read; names are unique anyway (design rule 49)."""
-        try:
-            return self.head(key) is not None
-        except StoreUnavailable:
-            raise
-        except StoreError:
-            return False
 
     def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
         """Read an object of at most ``limit`` bytes into memory."""
@@ -158,10 +158,9 @@ class S3Store:
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield all objects whose key starts with the prefix, sorted by key."""
-        for item in self._paginate("list_objects_v2", "Contents", prefix, ContinuationToken="NextContinuationToken"):
-            entry = self._parse_listing_item(item)
-            if entry is not None:
-                yield entry
+        items = self._paginate("list_objects_v2", "Contents", prefix, ContinuationToken="NextContinuationToken")
+        entries = collect_listing(filter(None, map(self._parse_listing_item, items)))
+        yield from sorted(entries, key=lambda entry: entry.key)  # SeaweedFS and rclone have an order of their own
 
     def _parse_listing_item(self, item: dict[str, Any]) -> ObjectInfo | None:
         key = item["Key"].removeprefix(self._bucket.key_prefix)
@@ -179,7 +178,7 @@ class S3Store:
         continuation = {"KeyMarker": "NextKeyMarker", "UploadIdMarker": "NextUploadIdMarker"}
         for item in list(self._paginate("list_multipart_uploads", "Uploads", "", **continuation)):
             upload_id = item["UploadId"]
-            if item["Initiated"] < older_than:
+            if "Initiated" in item and item["Initiated"] < older_than:  # SeaweedFS does not say; it may still run
                 key = item["Key"].removeprefix(self._bucket.key_prefix)
                 self._bucket.call_on_object("abort_multipart_upload", key, "abort the upload of", UploadId=upload_id)
                 aborted.append(f"upload of {key}")
@@ -223,21 +222,26 @@ class S3Store:
             result_key: The element of the response that contains the items, such as ``Contents``.
             continuation: For each parameter that continues the listing, the element of the response with its value.
         """
-        params: dict[str, Any] = {"KeyMarker": self._bucket.full_key(after)} if after else {}
-        while True:
+        first_page = (("KeyMarker", self._bucket.full_key(after)),) if after else ()
+
+        def read_page(page: _PageParameters | None) -> tuple[list[dict[str, Any]], _PageParameters | None]:
+            response = self._request_listing(operation, prefix, dict(page or first_page))
+            next_page = tuple(
+                (name, response[element]) for name, element in continuation.items() if response.get(element)
+            )
+            return response.get(result_key, []), next_page if response.get("IsTruncated") else None
+
+        return follow_listing_pages(self.name, read_page)
+
+    def _request_listing(self, operation: str, prefix: str, params: dict[str, str]) -> dict[str, Any]:
+        try:
             with self._bucket.translate_errors(f"list {self.where}"):
-                response = self._bucket.call(operation, Prefix=self._bucket.full_key(prefix), **params)
-            yield from response.get(result_key, ())
-            if not response.get("IsTruncated"):
-                return
-            params = {
-                parameter: response[element] for parameter, element in continuation.items() if response.get(element)
-            }
-            if not params:
-                raise StoreError(
-                    f"store {self.name}: the server returned an incomplete listing",
-                    remedy="check whether it is an S3 server, and its version",
-                )
+                return self._bucket.call(operation, Prefix=self._bucket.full_key(prefix), **params)
+        except StoreError as error:
+            response = parse_s3_error_response(error.__cause__)
+            if response and response.code == _EMPTY_LISTING_ERRORS.get(operation):
+                return {}
+            raise
 
 
 def _parse_lock_expiry(response: dict[str, Any]) -> datetime | None:

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import os
 import random
-import ssl
+import re
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
 from tasks.config.secrets import resolve_secret
 from tasks.config.snapshots import S3Settings
 from tasks.contact import Contact
-from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
+from tasks.errors import StoreConflict, StoreCorrupt, StoreUnavailable
+from tasks.snapshots.stores.connections import find_ca_bundle
 from tasks.snapshots.stores.s3_errors import parse_s3_error_response, translate_s3_errors
 
 _REQUEST_ATTEMPTS = 6  # with waits of up to 1, 2, 4, 8, 16 s (botocore's standard mode); about 15 s on average
@@ -28,11 +29,6 @@ _READ_TIMEOUT = 60.0  # seconds without a byte
 #: S3 and the services that issue credentials, as botocore's list of endpoints calls them.
 _USED_SERVICES = frozenset({"s3", "sts", "sso", "portal.sso", "oidc"})
 _MAX_CONNECTIONS = 16  # maximum kept open: three parts of each of several uploads, or the catalog's parallel reads
-_SYSTEM_CA_BUNDLES = (
-    "/etc/ssl/certs/ca-certificates.crt",  # Debian, Alpine, Arch
-    "/etc/pki/tls/certs/ca-bundle.crt",  # Fedora, RHEL
-    "/etc/ssl/ca-bundle.pem",  # SUSE
-)
 
 
 def read_s3_credentials(settings: S3Settings) -> dict[str, str]:
@@ -78,15 +74,27 @@ def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
         max_pool_connections=_MAX_CONNECTIONS,
         tcp_keepalive=True,
         retries={"mode": "standard", "total_max_attempts": _REQUEST_ATTEMPTS},
-        # s3_upload computes the checksums, as not every server accepts them; boto3 checks those of responses.
+        # Design rule 21; see also _replace_checksums_by_md5.
         request_checksum_calculation="when_required",
-        response_checksum_validation="when_supported",
+        response_checksum_validation="when_required",
         # With TLS a checksum of the payload is enough; without TLS the payload has to be signed.
         s3={"addressing_style": "path" if settings.path_style else "virtual", "payload_signing_enabled": not uses_tls},
         user_agent_extra="etcd-flows",
     )
-    ca = find_s3_ca_bundle(settings.ca)
-    return session.client("s3", endpoint_url=settings.endpoint, verify=ca, config=config, **credentials)
+    # botocore reads AWS_CA_BUNDLE itself.
+    ca = None if settings.ca is None and os.environ.get("AWS_CA_BUNDLE") else find_ca_bundle(settings.ca)
+    client = session.client("s3", endpoint_url=settings.endpoint, verify=ca, config=config, **credentials)
+    client.meta.events.register("before-sign.s3", _replace_checksums_by_md5)
+    return client
+
+
+def _replace_checksums_by_md5(request: Any, **_event: Any) -> None:
+    """Send Content-MD5 where boto3 insists on a newer checksum, as it does for locks: every server accepts MD5."""
+    checksum_headers = [name for name in request.headers if re.match(r"(?i)x-amz-(sdk-)?checksum-", name)]
+    for name in checksum_headers:
+        del request.headers[name]
+    if checksum_headers and request.data and "Content-MD5" not in request.headers:
+        request.headers["Content-MD5"] = encode_checksum_header(md5_digest(request.data))
 
 
 def _forget_other_services(session: Any) -> None:
@@ -108,35 +116,6 @@ def parse_s3_timestamp(value: Any) -> datetime:
     return timestamp
 
 
-def find_s3_ca_bundle(ca: Path | None) -> str | None:
-    """Choose the file of CA certificates that verifies the server's certificate.
-
-    Args:
-        ca: The store's ``ca`` setting.
-
-    Returns:
-        ``ca`` if it is set; else SSL_CERT_FILE or the machine's bundle, which botocore would ignore. None lets botocore
-        choose: AWS_CA_BUNDLE or, on a machine without CAs, its own list of public ones.
-
-    Raises:
-        StoreError: The file can't be used.
-    """
-    if ca is not None:
-        try:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(ca)
-        except OSError as error:  # ssl.SSLError is one
-            raise StoreError(
-                f"the CA file {ca} can't be used: {error.strerror or error}",
-                state="nothing was sent",
-                remedy="correct ca of this store in the cluster file; it is a file of PEM certificates",
-            ) from error
-        return str(ca)
-    if os.environ.get("AWS_CA_BUNDLE"):
-        return None  # botocore reads it itself
-    default_file = ssl.get_default_verify_paths().cafile
-    return next((path for path in (default_file, *_SYSTEM_CA_BUNDLES) if path and Path(path).is_file()), None)
-
-
 @dataclass
 class S3Bucket:
     """Sends requests to one bucket. Thread-safe."""
@@ -144,7 +123,6 @@ class S3Bucket:
     store: str
     settings: S3Settings
     folder: str  # the cluster's name; names in the bucket are PREFIX + FOLDER/ + KEY
-    supports_checksums: bool | None = None  # whether the server supports checksums other than MD5; None: unknown
     _cached_client: Any = None
     _credentials_hash: int = 0  # hash of the client's credentials
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
@@ -245,6 +223,8 @@ class S3Bucket:
         params: dict[str, Any] = {"ContentType": "application/octet-stream" if data else "application/json"}
         if settings.server_side_encryption != "none":
             params["ServerSideEncryption"] = settings.server_side_encryption
+        if settings.kms_key:
+            params["SSEKMSKeyId"] = settings.kms_key
         if data and settings.storage_class:
             params["StorageClass"] = settings.storage_class
         if data and settings.tags:
@@ -279,8 +259,13 @@ class S3Bucket:
             return self._cached_client
 
 
+def md5_digest(data: bytes) -> bytes:
+    """Return the binary MD5 of the data, for Content-MD5 and ETags."""
+    return hashlib.md5(data, usedforsecurity=False).digest()
+
+
 def encode_checksum_header(digest: bytes) -> str:
-    """Encode a binary checksum in Base64, as S3's checksum headers require."""
+    """Encode a binary checksum in Base64, as Content-MD5 requires."""
     return base64.b64encode(digest).decode()
 
 

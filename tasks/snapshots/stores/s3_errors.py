@@ -16,6 +16,7 @@ from typing import Any
 
 from tasks.config.commands import format_command
 from tasks.errors import InputError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
+from tasks.snapshots.stores.connections import CONNECTION_EXPLANATIONS, ErrorExplanation, find_explanation
 
 
 @dataclass(frozen=True)
@@ -28,10 +29,6 @@ class S3ErrorResponse:
     facts: dict[str, Any]
     headers: dict[str, str]
 
-
-#: Codes or patterns of an error, its class, its meaning, and the remedy. Words in braces: see
-#: :func:`_response_placeholders`.
-S3ErrorExplanation = tuple[str, type[StoreError], str, str]
 
 _CHECK_KEYS_REMEDY = (
     "check access_key and secret_key of this store (or the profile, environment or role that boto3 takes them from)"
@@ -48,8 +45,8 @@ _REQUEST_TOO_LARGE = (
     "raise that limit to 32 MiB or more (nginx: client_max_body_size)",
 )
 
-#: By the codes of error responses.
-_RESPONSE_EXPLANATIONS: tuple[S3ErrorExplanation, ...] = (
+#: By the codes of error responses. Words in braces: see :func:`_response_placeholders`.
+_RESPONSE_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
     (
         "AccessDenied AllAccessDisabled 403",
         StoreError,
@@ -126,7 +123,7 @@ _RESPONSE_EXPLANATIONS: tuple[S3ErrorExplanation, ...] = (
 )
 
 #: Without a response: by patterns in the messages and class names of the exceptions; the first match applies.
-_EXCEPTION_EXPLANATIONS: tuple[S3ErrorExplanation, ...] = (
+_EXCEPTION_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
     (
         "CredentialsError|CredentialRetrievalError",
         StoreError,
@@ -135,62 +132,7 @@ _EXCEPTION_EXPLANATIONS: tuple[S3ErrorExplanation, ...] = (
         "AWS_SECRET_ACCESS_KEY for the process that runs the flow",
     ),
     ("ResponseParserError", StoreError, *_NOT_AN_S3_SERVER),
-    ("FlexibleChecksumError", StoreCorrupt, "checksum mismatch", _RUN_AGAIN_REMEDY),
-    (
-        "Hostname mismatch|IP address mismatch|doesn't match",
-        StoreError,
-        "{endpoint} is not trusted: its certificate has a different name",
-        "set endpoint to a name or address that is in the certificate",
-    ),
-    (
-        "certificate has expired|not yet valid",
-        StoreError,
-        "{endpoint} is not trusted: its certificate has expired, or is not valid yet",
-        "renew it on the server, or set this machine's clock (timedatectl)",
-    ),
-    (
-        "CERTIFICATE_VERIFY_FAILED|certificate verify failed",
-        StoreError,
-        "{endpoint} is not trusted: its certificate comes from a CA that is not trusted here",
-        "give this store `ca: FILE` with the server's CA, or add that to the machine's trust store",
-    ),
-    (
-        "(?i)wrong.version.number",
-        StoreError,
-        "{endpoint} does not speak TLS",
-        "write the endpoint with http:// if the server has no TLS; otherwise check the port",
-    ),
-    (
-        "SSLError",
-        StoreUnavailable,
-        "TLS with {endpoint} failed",
-        "check which service uses that address, and which versions of TLS it supports",
-    ),
-    (
-        "gaierror",
-        StoreUnavailable,
-        "{endpoint} is unreachable: its name can't be resolved",
-        "check the endpoint's name, and this machine's DNS",
-    ),
-    (
-        "ConnectionRefusedError",
-        StoreUnavailable,
-        "{endpoint} is unreachable: the connection was refused",
-        "check the endpoint's port, and that the server is running",
-    ),
-    (
-        "TimeoutError",
-        StoreUnavailable,
-        "{endpoint} is unreachable: the request timed out",
-        "check the address, the load of the server, the network and the firewalls on the way",
-    ),
-    (
-        "ConnectionError|ConnectionClosed|HTTPClientError|ResponseStreamingError|IncompleteRead|ProtocolError|OSError",
-        StoreUnavailable,
-        "{endpoint} is unreachable: the connection was interrupted",
-        "check the network, the server and any proxy (HTTPS_PROXY, NO_PROXY), and whether the endpoint needs https:// "
-        "or http://",
-    ),
+    *CONNECTION_EXPLANATIONS,
 )
 
 _PERMISSION_BY_OPERATION = {
@@ -206,7 +148,10 @@ _PERMISSION_BY_OPERATION = {
 }
 #: Permissions that the same operations need in some cases.
 _ADDITIONAL_PERMISSIONS = {
-    "s3:PutObject": " (with `tags` also s3:PutObjectTagging, with `lock` s3:PutObjectRetention)",
+    "s3:PutObject": (
+        " (with `tags` also s3:PutObjectTagging, with `lock` s3:PutObjectRetention; if the policy requires "
+        "encryption, set `server_side_encryption`)"
+    ),
     "s3:GetObject": " (for `snapshots undelete` also s3:GetObjectVersion)",
 }
 
@@ -283,7 +228,7 @@ def _explain_response(response: S3ErrorResponse) -> tuple[type[StoreError], str,
 def _response_placeholders(response: S3ErrorResponse) -> dict[str, str]:
     """Return the values from a response that are safe to put into an explanation, by placeholder."""
     message = str(response.facts.get("Message") or "")
-    permission_match = re.search(r"\bs3:\w+", message)  # Amazon names what is missing
+    permission_match = re.search(r"\b(s3|kms):\w+", message)  # Amazon names what is missing
     permission = (
         permission_match[0]
         if permission_match
@@ -313,16 +258,6 @@ def _describe_clock_skew(date_header: str | None) -> str:
 
 def _explain_exception(error: Exception) -> tuple[type[StoreError], str, str]:
     """Return the error class, and the templates of reason and remedy, for an exception without a response."""
-    causes: list[BaseException] = []
-    pending: list[Any] = [error]
-    while pending and len(causes) < 20:
-        cause = pending.pop()
-        if isinstance(cause, BaseException) and cause not in causes:
-            causes.append(cause)  # urllib3 and botocore keep some causes only as arguments
-            pending += [cause.__cause__, cause.__context__, getattr(cause, "reason", None), *cause.args]
-            pending.append(getattr(cause, "kwargs", {}).get("error"))
-    description = " ".join(f"{base_class.__name__} {cause}" for cause in causes for base_class in type(cause).__mro__)
-    for pattern, error_class, reason, remedy in _EXCEPTION_EXPLANATIONS:
-        if re.search(pattern, description):
-            return error_class, reason, remedy
+    if explanation := find_explanation(error, _EXCEPTION_EXPLANATIONS):
+        return explanation[1:]
     return StoreError, "{error}", "correct this store's settings in the cluster file"

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import threading
-import zlib
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from typing import Any
@@ -18,8 +17,8 @@ from typing import Any
 import tenacity
 
 from tasks.errors import StoreCorrupt, StoreError, StoreUnavailable
-from tasks.snapshots.stores.base import ObjectUpload
-from tasks.snapshots.stores.s3_bucket import S3Bucket, encode_checksum_header, read_s3_object
+from tasks.snapshots.stores.base import ObjectUpload, check_sent_data
+from tasks.snapshots.stores.s3_bucket import S3Bucket, encode_checksum_header, md5_digest, read_s3_object
 from tasks.snapshots.stores.s3_errors import parse_s3_error_response
 
 MIN_PART_BYTES = 5 << 20
@@ -43,40 +42,15 @@ def choose_upload_part_size(size_hint: int | None) -> int:
     return max(MIN_PART_BYTES, -(-(size_hint or 0) * 5 // (4 * MAX_UPLOAD_PARTS)))
 
 
-def md5_digest(data: bytes) -> bytes:
-    """Return the binary MD5 of the data, for Content-MD5 and ETags."""
-    return hashlib.md5(data, usedforsecurity=False).digest()
-
-
 def put_single_part_object(bucket: S3Bucket, key: str, data: bytes, *, large: bool) -> dict[str, Any]:
-    """Write an object with one request and return the response.
-
-    The object is sent with its CRC32, which the server returns whenever the object is read; with its MD5 if the server
-    does not support CRC32.
+    """Write an object with one request, which includes its MD5, and return the response.
 
     Args:
         large: Whether the object is a snapshot's data; see :meth:`S3Bucket.new_object_params`.
     """
-    params = bucket.new_object_params(data=large) | {"Body": data}
-    if bucket.supports_checksums is not False:
-        # radosgw compares the checksum only if the algorithm is named, too (seen with 20.2).
-        checksum = {
-            "ChecksumCRC32": encode_checksum_header(zlib.crc32(data).to_bytes(4, "big")),
-            "ChecksumAlgorithm": "CRC32",
-        }
-        try:
-            response = bucket.call_on_object("put_object", key, "write", **params, **checksum)
-            bucket.supports_checksums = "ChecksumCRC32" in response
-            return response
-        except StoreError as error:
-            error_response = parse_s3_error_response(error.__cause__)
-            if bucket.supports_checksums or error_response is None or error_response.status not in (400, 501):
-                raise
-    response = bucket.call_on_object(
-        "put_object", key, "write", **params, ContentMD5=encode_checksum_header(md5_digest(data))
-    )
-    bucket.supports_checksums = False
-    return response
+    params = bucket.new_object_params(data=large)
+    md5 = encode_checksum_header(md5_digest(data))
+    return bucket.call_on_object("put_object", key, "write", Body=data, ContentMD5=md5, **params)
 
 
 class S3Upload(ObjectUpload):
@@ -201,12 +175,7 @@ class S3Upload(ObjectUpload):
 
     def _put_as_single_part(self, sha256: str) -> tuple[str, dict[str, Any]]:
         data = b"".join(self._buffer)
-        if hashlib.sha256(data).hexdigest() != sha256:
-            raise StoreCorrupt(
-                f"store {self._bucket.store}: {self._key} was modified in this machine's memory",
-                state="it was not stored",
-                remedy="run the backup again; if it persists, test this machine's memory",
-            )
+        check_sent_data(self._bucket.store, self._key, hashlib.sha256(data).hexdigest(), sha256)
         response = put_single_part_object(self._bucket, self._key, data, large=True)
         self.sent = len(data)
         return md5_digest(data).hex(), response

@@ -9,8 +9,20 @@ import pytest
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.etcd.members import make_members
 from tests.support.s3.fixtures import make_s3_store, running_s3, s3_proxy, s3_server, s3_store, spoiled_store
+from tests.support.stores.fixtures import azurite, get_s3_server, make_store
 
-__all__ = ["make_members", "make_s3_store", "running_s3", "s3_proxy", "s3_server", "s3_store", "spoiled_store"]
+__all__ = [
+    "azurite",
+    "get_s3_server",
+    "make_members",
+    "make_s3_store",
+    "make_store",
+    "running_s3",
+    "s3_proxy",
+    "s3_server",
+    "s3_store",
+    "spoiled_store",
+]
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
@@ -12,8 +13,10 @@ import tenacity
 
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
 from tasks.snapshots.stores import s3_bucket, s3_upload
+from tasks.snapshots.stores.probe import probe_store
 from tasks.snapshots.stores.s3 import S3Store
 from tests.support.s3.proxy import FaultProxy, Request
+from tests.support.s3.server import S3Server
 from tests.support.snapshots import store_builder
 
 MIB = 1 << 20
@@ -179,21 +182,13 @@ def test_an_object_replaced_while_it_is_read_is_reported_as_corrupt(
         b"".join(chunks)
 
 
-def test_a_damaged_answer_is_noticed(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
-    spoiled_store.put("manifests/a.json", b'{"n": 1}')
-    s3_proxy.add(method="GET", contains="manifests/a.json", corrupt=True, times=1)
-    with pytest.raises(StoreCorrupt, match="checksum"):
-        spoiled_store.get("manifests/a.json")
-    assert spoiled_store.get("manifests/a.json") == b'{"n": 1}'
-
-
 def wrong_size(proxy: FaultProxy) -> None:
     proxy.add(method="HEAD", contains="data/x", headers={"content-length": "7"})
 
 
 def other_checksum_and_bytes(proxy: FaultProxy) -> None:
     proxy.add(method="HEAD", contains="data/x", headers={"etag": f'"{"0" * 32}-5"'})
-    proxy.add(method="GET", contains="data/x", corrupt=True, headers={"x-amz-checksum-crc32": None})
+    proxy.add(method="GET", contains="data/x", corrupt=True)
 
 
 @pytest.mark.parametrize("lie", [wrong_size, other_checksum_and_bytes])
@@ -210,44 +205,60 @@ def test_an_object_that_was_stored_wrongly_is_removed(
 # --- servers that know less -----------------------------------------------------------------------------------------
 
 
-def has_checksum(request: Request) -> bool:
-    return any("checksum" in name and name != "x-amz-checksum-mode" for name in request.headers)
+#: All of Amazon's own headers that we send. A new version of boto3 must not add one: some server would refuse it.
+COMMON_HEADERS = re.compile(r"x-amz-(date|content-sha256|object-lock-.*|copy-source.*|metadata-directive)")
 
 
-@pytest.mark.parametrize("data", [b"small", DATA])
-@pytest.mark.parametrize(("status", "code"), [(501, "NotImplemented"), (400, "InvalidArgument")])
-def test_crc32_is_not_sent_again_to_a_server_that_refuses_it(
-    status: int, code: str, data: bytes, spoiled_store: S3Store, s3_proxy: FaultProxy
+def test_everything_works_on_a_server_that_requires_md5_and_refuses_newer_headers(
+    s3_server: S3Server, s3_proxy: FaultProxy, make_s3_store: Callable[..., S3Store]
 ) -> None:
-    s3_proxy.add(when=has_checksum, status=status, code=code)
-    s3_proxy.add(headers={"x-amz-checksum-crc32": None})
-    assert upload(spoiled_store, data=data) == "checksum"
-    first = len([request for request in s3_proxy.requests if has_checksum(request)])
-    assert first <= 2
-    assert upload(spoiled_store, data=data) == "checksum"
-    assert len([request for request in s3_proxy.requests if has_checksum(request)]) == first
+    def is_refused(request: Request) -> bool:
+        lacks_md5 = request.method == "PUT" and bool(request.body) and "content-md5" not in request.headers
+        amazon_headers = [name for name in request.headers if name.startswith("x-amz-")]
+        return lacks_md5 or not all(map(COMMON_HEADERS.fullmatch, amazon_headers))
+
+    s3_proxy.add(when=is_refused, status=501, code="NotImplemented")
+    store = make_s3_store(s3_server.make_bucket(lock=True), endpoint=s3_proxy.endpoint, ca=None, lock="governance")
+    probe = probe_store(store)
+    assert (probe.working, probe.errors) == (["backups", "restores", "retention", "undelete"], {})
 
 
-def test_an_object_is_read_back_if_the_server_reports_no_checksum(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
-    s3_proxy.add(
-        method="HEAD", contains="data/x", headers={"x-amz-checksum-crc32": None, "etag": '"made-by-a-key-server"'}
-    )
-    s3_proxy.add(headers={"x-amz-checksum-crc32": None})
-    s3_proxy.add(method="POST", contains="uploads", drop=("x-amz-checksum-algorithm",))
+@pytest.mark.parametrize(
+    ("method", "contains", "failing_use"),
+    [
+        ("POST", "uploads", "backups"),
+        ("PUT", "retention", "backups"),
+        ("GET", "/large", "restores"),
+        ("DELETE", "/large", "retention"),
+        ("GET", "uploads", "retention"),
+        ("GET", "versions", "undelete"),
+        ("GET", "versionId", "undelete"),
+    ],
+)
+def test_the_probe_names_what_a_refused_request_prevents(
+    s3_server: S3Server,
+    s3_proxy: FaultProxy,
+    make_s3_store: Callable[..., S3Store],
+    method: str,
+    contains: str,
+    failing_use: str,
+) -> None:
+    s3_proxy.add(method=method, contains=contains, status=403, code="AccessDenied")
+    store = make_s3_store(s3_server.make_bucket(lock=True), endpoint=s3_proxy.endpoint, ca=None, lock="governance")
+    assert list(probe_store(store).errors) == [failing_use]
+
+
+def test_a_listing_that_repeats_its_token_is_an_error(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
+    page = "<IsTruncated>true</IsTruncated><NextContinuationToken>again</NextContinuationToken>"
+    s3_proxy.add(contains="list-type", status=200, body=f"<ListBucketResult>{page}</ListBucketResult>")
+    with pytest.raises(StoreError, match="listing does not end"):
+        list(spoiled_store.list("manifests/"))
+    assert len(s3_proxy.requests) == 2
+
+
+def test_an_object_is_read_back_if_its_etag_is_no_md5(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
+    s3_proxy.add(method="HEAD", contains="data/x", headers={"etag": '"made-by-a-key-server"'})
     assert upload(spoiled_store) == "read back"
-
-
-@pytest.mark.parametrize("data", [b"small", DATA])
-def test_md5_is_used_with_a_server_that_ignores_checksums(
-    data: bytes, spoiled_store: S3Store, s3_proxy: FaultProxy
-) -> None:
-    """Its ETag tells, already of the first upload."""
-    unknown = ("x-amz-checksum-crc32", "x-amz-sdk-checksum-algorithm", "x-amz-checksum-algorithm")
-    s3_proxy.add(drop=unknown, headers={"x-amz-checksum-crc32": None})
-    for key in ("data/x", "data/y"):
-        assert upload(spoiled_store, key, data) == "checksum"
-    assert s3_proxy.asked("GET") == s3_proxy.asked("GET", "data/")
-    assert not [request for request in s3_proxy.asked("PUT", "data/y") if "content-md5" not in request.headers]
 
 
 def test_only_new_works_without_conditional_writes(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:

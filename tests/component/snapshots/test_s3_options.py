@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -15,9 +16,11 @@ from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import StoreError
 from tasks.snapshots.catalog.repository import create_store_client
+from tasks.snapshots.stores.probe import probe_store
 from tasks.snapshots.stores.s3 import S3Store
 from tests.support.s3.proxy import FaultProxy
 from tests.support.s3.server import S3Server
+from tests.support.stores.fixtures import MakeStore, store_kinds
 
 BIG = os.urandom(9 << 20)
 
@@ -88,6 +91,31 @@ def test_server_side_encryption_is_asked_for(
         if request.headers.get("x-amz-server-side-encryption") == "AES256"
     }
     assert encrypted_keys == {"data/x", "manifests/a.json"}
+
+
+def test_a_bucket_whose_policy_requires_kms_accepts_uploads_with_that_setting(
+    s3_server: S3Server, make_s3_store: Callable[..., S3Store]
+) -> None:
+    bucket, raw = s3_server.make_bucket(), s3_server.client()
+    denial = {
+        "Effect": "Deny",
+        "Principal": "*",
+        "Action": "s3:PutObject",
+        "Resource": f"arn:aws:s3:::{bucket}/*",
+        "Condition": {"Null": {"s3:x-amz-server-side-encryption": "true"}},
+    }
+    raw.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Version": "2012-10-17", "Statement": [denial]}))
+    assert "server_side_encryption" in str(probe_store(make_s3_store(bucket)).errors["backups"].remedy)
+    store = make_s3_store(bucket, server_side_encryption="aws:kms", kms_key="backups")
+    upload(store, b"small")
+    assert raw.head_object(Bucket=bucket, Key="prod-a/data/x")["SSEKMSKeyId"] == "backups"
+    assert store.get("data/x") == b"small"
+
+
+@pytest.mark.parametrize("kind", store_kinds("ceph", "minio"))
+def test_everything_works_with_a_kms_key(kind: str, make_store: MakeStore) -> None:
+    probe = probe_store(make_store(kind, server_side_encryption="aws:kms", kms_key="backups", lock="governance"))
+    assert (probe.working, probe.errors) == (["backups", "restores", "retention", "undelete"], {})
 
 
 # --- credentials, each by the way that a cluster file offers ---

@@ -12,13 +12,20 @@ from pathlib import Path
 
 import pytest
 
+from tasks.config.snapshots import RetentionSettings
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing
+from tasks.snapshots.catalog.prune import plan_prune, prune_store, review_retention
+from tasks.snapshots.catalog.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.snapshots.stores.probe import probe_store
 from tasks.snapshots.stores.s3 import S3Store
 from tasks.snapshots.stores.s3_upload import MIN_PART_BYTES
 from tests.support.s3.server import nowhere
 from tests.support.snapshots import store_builder
+from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, catalog_of
+from tests.support.stores.fixtures import MakeStore, store_kinds
+from tests.support.stores.s3_servers import S3_SERVERS
 
 MIB = 1 << 20
 UNUSUAL_KEYS = (
@@ -34,10 +41,14 @@ UNUSUAL_KEYS = (
 INVALID_KEYS = ("", "/a", "a/", "a//b", "../a", "a/../b", ".hidden", "a/.b", "a\nb", "a\\b", "\ud800", "y" * 201)
 
 
-@pytest.fixture(params=["directory", "s3"])
-def store(request: pytest.FixtureRequest) -> SnapshotStore:
-    selected_store: SnapshotStore = request.getfixturevalue(f"{request.param}_store")
-    return selected_store
+@pytest.fixture(params=store_kinds("directory", "ceph", "azurite", *S3_SERVERS))
+def kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def store(kind: str, make_store: MakeStore) -> SnapshotStore:
+    return make_store(kind)
 
 
 def keys(store: SnapshotStore, prefix: str = "") -> list[str]:
@@ -86,7 +97,9 @@ def test_listing_is_by_prefix_and_ordered_by_bytes(store: SnapshotStore) -> None
     assert keys(store) == sorted(written_keys, key=str.encode)
     assert keys(store, "a/b") == ["a/b", "a/b-c", "a/bc/d"]
     assert keys(store, "manifests/") == ["manifests/10.json", "manifests/2.json"]
-    assert keys(store, "nothing/here") == keys(store, "../") == []
+    assert keys(store, "nothing/here") == []
+    with suppress(StoreError):  # MinIO refuses it
+        assert keys(store, "../") == []
 
 
 def test_unusual_keys_are_stored_unchanged(store: SnapshotStore) -> None:
@@ -111,7 +124,8 @@ def test_invalid_keys_are_refused_by_every_operation(key: str, tmp_path: Path) -
             store.put(key, b"")
 
 
-def test_uploads_of_all_sizes_are_read_back_from_any_offset(store: SnapshotStore) -> None:
+def test_uploads_of_all_sizes_are_read_back_from_any_offset(kind: str, store: SnapshotStore) -> None:
+    expected_proofs = {"directory": ["read back"], "rclone": ["checksum", "read back"]}.get(kind, ["checksum"])
     for size in (0, 1, MIN_PART_BYTES, MIN_PART_BYTES + 1, 13 * MIB + 5):
         key = f"data/{size}/snapshot.db"
         data = os.urandom(size)
@@ -120,7 +134,7 @@ def test_uploads_of_all_sizes_are_read_back_from_any_offset(store: SnapshotStore
             for start in range(0, size, 700_001):
                 upload.write(data[start : start + 700_001])
             assert store.head(key) is None
-            assert upload.commit(sha256) == ("read back" if isinstance(store, DirectoryStore) else "checksum")
+            assert upload.commit(sha256) in expected_proofs
         for start in {0, 1, size // 2, max(size - 1, 0), size, size + 10}:
             assert b"".join(store.read(key, start)) == data[start:]
         assert max((len(chunk) for chunk in store.read(key)), default=0) <= MIB
@@ -183,7 +197,9 @@ def test_parallel_uploads_do_not_interfere(store: SnapshotStore) -> None:
     assert {key: b"".join(store.read(key)) for key in keys(store)} == contents
 
 
+@pytest.mark.parametrize("kind", store_kinds("directory", "ceph", "garage", "rclone"))
 def test_the_sweep_removes_only_old_uploads(store: SnapshotStore) -> None:
+    """Azure and MinIO remove them by themselves, and SeaweedFS does not say how old they are."""
     store.put("data/0", b"kept")
     data = b"x" * (9 * MIB)
     upload = store.upload("data/1")
@@ -197,6 +213,14 @@ def test_the_sweep_removes_only_old_uploads(store: SnapshotStore) -> None:
     assert keys(store) == ["data/0"]
 
 
+def test_the_sweep_does_not_disturb_a_running_upload(store: SnapshotStore) -> None:
+    data = b"x" * (6 * MIB)
+    with store.upload("data/1") as upload:
+        upload.write(data)
+        assert store.sweep(datetime.now(UTC) - timedelta(minutes=1)) == ()
+        upload.commit(hashlib.sha256(data).hexdigest())
+
+
 def test_reading_can_stop_early(store: SnapshotStore) -> None:
     store_builder.upload(store, "data/x", os.urandom(20 * MIB))
     for _ in range(20):
@@ -204,3 +228,36 @@ def test_reading_can_stop_early(store: SnapshotStore) -> None:
         next(chunks)
         chunks.close()  # type: ignore[attr-defined]
     assert len(b"".join(store.read("data/x"))) == 20 * MIB
+
+
+def test_retention_removes_old_snapshots_with_all_their_objects(store: SnapshotStore) -> None:
+    ids = [add_stored_snapshot(store, NOW - timedelta(days=10 * age), age, level="opened").id for age in range(3)]
+    retention = RetentionSettings(last=1, hourly=0, daily=0, weekly=0, monthly=0, min_verified=1)
+    plan = plan_prune("prod-a", [review_retention(store, catalog_of(store), retention, NOW)])
+    assert sorted(prune_store(store, tuple(plan.steps))) == sorted(ids[1:])
+    assert [entry.id for entry in catalog_of(store).entries] == ids[:1]
+    assert all(ids[0] in key for key in keys(store))
+
+
+def test_the_probe_finds_no_problem_and_leaves_nothing(store: SnapshotStore) -> None:
+    probe = probe_store(store)
+    assert (probe.working, probe.errors) == (["backups", "restores", "retention"], {})
+    assert keys(store) == []
+
+
+@pytest.mark.parametrize("kind", store_kinds("ceph", "minio", "seaweedfs"))
+def test_deleted_snapshots_are_recovered_from_a_bucket_with_object_lock(kind: str, make_store: MakeStore) -> None:
+    store = make_store(kind, lock="compliance", lock_for="1d")
+    assert probe_store(store).working == ["backups", "restores", "retention", "undelete"]
+    manifest = add_stored_snapshot(store, NOW, pages=3000)  # in several parts
+    content = b"".join(store.read(manifest.object))
+    for key in keys(store):
+        store.delete(key)
+    deleted = find_snapshots_to_undelete(store, catalog_of(store), "prod-a", RetentionSettings(), NOW, ())
+    for step in plan_undelete("prod-a", [deleted]).steps:
+        apply_undelete_step(store, step)
+    assert [entry.id for entry in catalog_of(store).entries] == [manifest.id]
+    assert b"".join(store.read(manifest.object)) == content
+    recovered = store.head(manifest.object)
+    assert recovered
+    assert recovered.locked_until

@@ -52,6 +52,7 @@ class Fault:
         status: Answer with this status instead of asking the server (503 is SlowDown), after the body was read.
         code: S3's code in that answer.
         extra: Further elements of that answer.
+        body: Of that answer, in place of an error.
         reset: Reset the connection when so many bytes of the answer's body were sent; 0: before its head.
         lose: Let the server do its work, and reset the connection instead of answering.
         corrupt: Change a byte of the answer's body.
@@ -67,6 +68,7 @@ class Fault:
     status: int = 0
     code: str = "SlowDown"
     extra: str = ""
+    body: str = ""
     reset: int | None = None
     lose: bool = False
     corrupt: bool = False
@@ -204,7 +206,8 @@ class FaultProxy:
 
 
 def _answer(handler: BaseHTTPRequestHandler, fault: Fault) -> None:
-    text = f"<?xml version='1.0'?><Error><Code>{fault.code}</Code><Message>no</Message>{fault.extra}</Error>".encode()
+    error = f"<Error><Code>{fault.code}</Code><Message>no</Message>{fault.extra}</Error>"
+    text = f"<?xml version='1.0'?>{fault.body or error}".encode()
     handler.send_response_only(fault.status)
     for name, value in ({"content-type": "application/xml"} | fault.headers).items():
         handler.send_header(name, str(value))

@@ -81,6 +81,8 @@ rgw_frontends = beast endpoint=127.0.0.1:{http} ssl_endpoint=127.0.0.1:{https} s
 ssl_private_key={home}/pki/server.key
 rgw_dns_name = localhost
 rgw_thread_pool_size = 64
+rgw_crypt_s3_kms_backend = testing
+rgw_crypt_s3_kms_encryption_keys = backups=YmluCmJvb3N0CmJvb3N0LWJ1aWxkCmNlcGguY29uZgo=
 """
 
 
@@ -100,10 +102,11 @@ class User:
     @property
     def settings(self) -> dict[str, SecretRef]:
         """The store settings that log in as this user."""
-        return {"access_key": _in_environment(self.access_key), "secret_key": _in_environment(self.secret_key)}
+        return {"access_key": put_in_environment(self.access_key), "secret_key": put_in_environment(self.secret_key)}
 
 
-def _in_environment(secret: str) -> SecretRef:
+def put_in_environment(secret: str) -> SecretRef:
+    """Return a reference to a new variable with this secret."""
     name = f"S3_TEST_{sha256(secret.encode()).hexdigest()[:16]}"
     os.environ[name] = secret
     return SecretRef("env", name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -14,7 +14,7 @@ import pytest
 from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.snapshot_backup import plan_backup
 from tasks.cluster.backup import BackupPublisher, backup_lock
-from tasks.config.snapshots import RetentionSettings, SnapshotSettings
+from tasks.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.errors import LockHeld, SnapshotDamaged, SnapshotError, StoreError
 from tasks.hosts.lock import ClusterLock, new_lock_owner
 from tasks.pki.client import client_cert_paths
@@ -30,6 +30,7 @@ from tasks.snapshots.stores.base import ObjectInfo
 from tasks.snapshots.stores.directory import DirectoryStore, DirectoryUpload
 from tasks.snapshots.stores.phase import apply_store_plan
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
+from tests.lab.system import wait_until
 from tests.support.config import etcd_specs
 from tests.support.plans.examples import plan_example_backup
 from tests.support.prefect.recording_run import RecordingRun
@@ -41,11 +42,15 @@ KEEP_TWO = RetentionSettings(last=2, hourly=0, daily=0, weekly=0, monthly=0, min
 
 
 class FaultyStore(DirectoryStore):
-    """A directory in which one operation fails: ``upload``, ``put``, ``list`` or ``delete``."""
+    """A directory in which one operation fails, or hangs: ``upload``, ``put``, ``list`` or ``delete``."""
 
     failing_operation = ""
+    hanging_operation = ""
+    hangs_until: Callable[[], bool]
 
     def _check(self, operation: str) -> None:
+        if operation == self.hanging_operation:
+            wait_until("the other store has the snapshot", self.hangs_until, 30)
         if operation == self.failing_operation:
             raise StoreError(f"store {self.name}: {operation}: Input/output error")
 
@@ -202,6 +207,25 @@ def test_all_stores_get_a_verified_snapshot_and_lose_the_oldest(
     planned_labels = {label for phase in plan_backup(backup).phases for label in phase.labels}
     assert run.succeeded_by_label == dict.fromkeys(planned_labels | {"read timeline", "publish result"}, True)
     assert report.to_json()["stores"]["local"]["id"] == report.snapshot
+
+
+def test_each_store_keeps_what_its_own_retention_says(backup: BackupWithoutEtcd) -> None:
+    """The keys that a store does not set are the cluster's: with their defaults, no snapshot would be removed."""
+    stores = tuple(
+        StoreSettings(name=name, directory=Path(name), retention=RetentionSettings(last=last))
+        for name, last in (("local", 1), ("offsite", 3))
+    )
+    backup.cluster = replace(backup.cluster, snapshots=backup.cluster.snapshots.replace(stores=stores))
+    apply_backup(backup)
+    assert stored_ages(backup) == {"local": [0], "offsite": [0, 1, 2]}
+
+
+@pytest.mark.parametrize("operation", ["list", "upload", "put"])
+def test_a_store_that_hangs_does_not_delay_the_snapshot_in_the_other(backup: BackupWithoutEtcd, operation: str) -> None:
+    previous_id = stored_entries(backup, "offsite")[0].id
+    backup.stores["local"].hanging_operation = operation
+    backup.stores["local"].hangs_until = lambda: stored_entries(backup, "offsite")[0].id != previous_id
+    assert apply_backup(backup).exit_code == 0
 
 
 def test_a_manual_backup_removes_nothing_if_there_are_scheduled_ones(backup: BackupWithoutEtcd) -> None:

@@ -84,7 +84,7 @@ def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypa
         request, target, SnapshotCapture(iter([data]), len(data), lambda: FACTS), new_snapshot_id(now), now
     )
     assert latest == [result.manifest.id] * 2
-    assert list(result.manifests) == ["offsite", "nfs"]
+    assert result.manifests.keys() == {"offsite", "nfs"}
 
 
 def test_the_catalogs_of_the_other_stores_are_read(stores: Stores) -> None:

@@ -84,7 +84,7 @@ def s3_api(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 def test_a_versioned_bucket_without_an_expiry_rule_is_reported(s3_api: Mock) -> None:
     settings = S3Settings.model_validate({"bucket": "backups", "lock": "governance"})
-    store, bucket = S3Store("offsite", settings, "prod-a", None), S3Bucket("offsite", settings, "prod-a", None)
+    store, bucket = S3Store("offsite", settings, "prod-a"), S3Bucket("offsite", settings, "prod-a")
     with pytest.raises(StoreError, match="NoncurrentVersionExpiration"), bucket.translate_errors("write"):
         raise ClientError({"Error": {"Code": "XMinioStorageFull"}}, "PutObject")
     expires = {"Status": "Enabled", "NoncurrentVersionExpiration": {"NoncurrentDays": 9}}
@@ -106,7 +106,7 @@ def test_a_versioned_bucket_without_an_expiry_rule_is_reported(s3_api: Mock) -> 
     ],
 )
 def test_the_permission_that_is_missing_is_named(operation: str, server_message: str, expected_remedy: str) -> None:
-    bucket = S3Bucket("offsite", S3Settings(bucket="backups"), "prod-a", None)
+    bucket = S3Bucket("offsite", S3Settings(bucket="backups"), "prod-a")
     with pytest.raises(StoreError) as caught, bucket.translate_errors("write"):
         raise ClientError({"Error": {"Code": "AccessDenied", "Message": server_message}}, operation)
     assert expected_remedy in str(caught.value.remedy)

@@ -1,0 +1,101 @@
+"""Try every kind of request that backups, restores, retention and ``undelete`` send to a store."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Literal
+
+from tasks.errors import StoreCorrupt, StoreError
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.s3_upload import MIN_PART_BYTES
+
+StoreUse = Literal["backups", "restores", "retention", "undelete"]
+
+
+@dataclass
+class StoreProbe:
+    """What works with a store. What depends on something that has failed is in neither field.
+
+    Args:
+        working: In the order in which they were tried. ``undelete`` only if the store keeps deleted objects.
+    """
+
+    working: list[StoreUse] = field(default_factory=list)
+    errors: dict[StoreUse, StoreError] = field(default_factory=dict)
+
+    @contextmanager
+    def record(self, use: StoreUse) -> Iterator[None]:
+        """Note whether the block raises a :class:`tasks.errors.StoreError`, and continue after it in both cases."""
+        try:
+            yield
+        except StoreError as error:
+            self.errors[use] = error
+        else:
+            self.working.append(use)
+
+
+def probe_store(store: SnapshotStore) -> StoreProbe:
+    """Write two objects of 5 MiB in all to the folder ``probe/``, which nothing else uses; read and delete them."""
+    folder = f"probe/{secrets.token_hex(8)}/"
+    small_key, large_key = f"{folder}small", f"{folder}large"
+    contents = {small_key: os.urandom(64), large_key: os.urandom(MIN_PART_BYTES + 1)}  # the large one has two parts
+    probe = StoreProbe()
+    try:
+        with probe.record("backups"):
+            store.put(small_key, contents[small_key], only_new=True)
+            with store.upload(large_key) as upload:
+                upload.write(contents[large_key])
+                upload.commit(hashlib.sha256(contents[large_key]).hexdigest())
+        if probe.errors:
+            return probe
+        with probe.record("restores"):
+            _check_contents(store, folder, contents)
+        with probe.record("retention"):
+            for key in contents:
+                store.delete(key)
+            _check_contents(store, folder, {})
+            store.sweep(datetime.min.replace(tzinfo=UTC))  # lists unfinished uploads; none is so old
+        if not probe.errors:
+            _try_undelete(store, small_key, contents[small_key], probe)
+    finally:
+        with suppress(StoreError):  # it is in the result already
+            for leftover in list(store.list(folder)):
+                store.delete(leftover.key)
+    return probe
+
+
+def _try_undelete(store: SnapshotStore, deleted_key: str, content: bytes, probe: StoreProbe) -> None:
+    try:
+        history = store.originals()
+        if history is None or not list(history.list(deleted_key)):
+            return
+    except StoreError as error:
+        probe.errors["undelete"] = error
+        return
+    with probe.record("undelete"):
+        history.get(deleted_key)
+        history.recover(deleted_key)
+        _check_contents(store, deleted_key, {deleted_key: content})
+
+
+def _check_contents(store: SnapshotStore, prefix: str, contents: dict[str, bytes]) -> None:
+    """Check that exactly these objects are listed, and that they can be read, also from the middle on."""
+    listed_sizes = {stored.key: stored.bytes for stored in store.list(prefix)}
+    if listed_sizes != {key: len(content) for key, content in contents.items()}:
+        raise StoreCorrupt(
+            f"store {store.name}: its listing does not show what was just written or deleted",
+            remedy="use a server whose listings are consistent, and no cache in front of it",
+        )
+    for key, content in contents.items():
+        for start in (0, len(content) - 10):
+            if store.head(key) is None or b"".join(store.read(key, start)) != content[start:]:
+                raise StoreCorrupt(
+                    f"store {store.name}: {key} was read back with other content, from byte {start} on",
+                    remedy="check the server, and any proxy in front of it",
+                )
