@@ -25,6 +25,7 @@ from tests.support.existing_clusters.external_cluster import (
     describe_files,
     init_cluster_file,
 )
+from tests.support.interruptions.injection import LOST, interrupt, wait_until_hosts_are_clean
 
 VERSION = "3.5.36"
 
@@ -50,6 +51,19 @@ def test_a_check_and_a_backup_write_nothing_on_the_hosts(pods: ExternalCluster) 
     assert pods.product.bootstrap().json["applied"] is False
     pods.assert_as_before()
     assert [describe_files(host, *places) for host in pods.hosts] == before
+
+
+@pytest.mark.extended  # like the failures of the other phases of the preparation
+@pytest.mark.parametrize("point", ["start/etcd-02/timeline", "start/etcd-02/state"])
+def test_a_failure_while_the_first_timeline_is_recorded_stops_nothing(pods: ExternalCluster, point: str) -> None:
+    pids = [host.exec("pidof etcd") for host in pods.hosts]
+    words = ("--snapshot", "latest", "--confirm", "prod-a")
+    run = interrupt(pods.product, pods.hosts, [(point, LOST)], *words, flow="disaster-restore")
+    assert [error["state"] for error in run.result.errors] == ["no member was stopped"]
+    wait_until_hosts_are_clean(run, pods.hosts)
+    assert [host.exec("pidof etcd") for host in pods.hosts] == pids
+    assert control_planes(pods.hosts) == [True] * 3
+    pods.assert_as_before()
 
 
 def test_a_restore_of_static_pods_needs_no_override(pods: ExternalCluster) -> None:

@@ -13,14 +13,15 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from tasks.config.secrets import resolve_secret
 from tasks.config.snapshots import AzureSettings
-from tasks.errors import StoreError, StoreMissing
+from tasks.contact import Contact
+from tasks.errors import StoreError, StoreMissing, StoreUnavailable
 from tasks.snapshots.stores.azure_errors import translate_azure_errors
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
@@ -66,10 +67,16 @@ class AzureStore:
         self._key_prefix = f"{settings.prefix}{folder}/"
         self._cached_container: ContainerClient | None = None
         self._lock = threading.Lock()
+        self._contact = Contact(name)
 
-    def translate_errors(self, action: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def translate_errors(self, action: str) -> Iterator[None]:
         """Turn the exceptions of Azure's library into a :class:`tasks.errors.StoreError`, as in "can't ACTION"."""
-        return translate_azure_errors(self.name, self._settings, action)
+        with (
+            self._contact.watch(lambda error: isinstance(error, StoreUnavailable)),
+            translate_azure_errors(self.name, self._settings, action),
+        ):
+            yield
 
     def get_blob_client(self, key: str) -> BlobClient:
         """Return the client for one object. Call it within :meth:`translate_errors`."""
