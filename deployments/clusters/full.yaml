@@ -92,6 +92,7 @@ snapshots:
   stores:                               # example: each gets every snapshot; default: none, no backups
     - name: local
       directory: /srv/backups
+      retention: {max_age: 7d}          # example; other keys are as in `retention` below
     - name: offsite
       s3:
         bucket: etcd-backups
@@ -103,13 +104,24 @@ snapshots:
         access_key: env:BACKUP_ACCESS_KEY       # example; default: as boto3 finds it
         secret_key: env:BACKUP_SECRET_KEY
         session_token: env:BACKUP_SESSION_TOKEN
-        server_side_encryption: none    # or AES256
+        server_side_encryption: aws:kms # example; default: none; or AES256, aws:kms:dsse
+        kms_key: alias/etcd-backups     # example; default: the key that AWS manages
         storage_class: STANDARD_IA      # example; default: the bucket's
         tags: {team: platform}          # example
         lock: none                      # or governance, compliance
         lock_for: 14d
     - name: cloud
       s3: {bucket: etcd-backups-2, profile: backup}  # example: credentials from ~/.aws
+    - name: azure
+      azure:
+        account: acmebackups
+        container: etcd-backups
+        prefix: clusters/               # example; default: none
+        endpoint: https://acmebackups.blob.core.windows.net
+        ca: /etc/ssl/proxy-ca.crt       # example; default: the CAs that this machine trusts
+        account_key: env:BACKUP_ACCOUNT_KEY     # example; default: a managed identity, or `az login`
+    - name: azure-2
+      azure: {account: acmearchive, container: etcd-backups, sas_token: env:BACKUP_SAS_TOKEN}
   compression: auto                     # or zstd, none
   encryption:
     recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]  # example; default: not encrypted

@@ -212,12 +212,12 @@ def test_all_stores_get_a_verified_snapshot_and_lose_the_oldest(
 def test_each_store_keeps_what_its_own_retention_says(backup: BackupWithoutEtcd) -> None:
     """The keys that a store does not set are the cluster's: with their defaults, no snapshot would be removed."""
     stores = tuple(
-        StoreSettings(name=name, directory=Path(name), retention=RetentionSettings(last=last))
-        for name, last in (("local", 1), ("offsite", 3))
+        StoreSettings(name=name, directory=Path(name), retention=retention)
+        for name, retention in (("local", RetentionSettings(min_verified=1)), ("offsite", RetentionSettings(last=3)))
     )
     backup.cluster = replace(backup.cluster, snapshots=backup.cluster.snapshots.replace(stores=stores))
     apply_backup(backup)
-    assert stored_ages(backup) == {"local": [0], "offsite": [0, 1, 2]}
+    assert stored_ages(backup) == {"local": [0, 1], "offsite": [0, 1, 2]}
 
 
 @pytest.mark.parametrize("operation", ["list", "upload", "put"])
