@@ -80,12 +80,13 @@ def advise_on_missing_heads(cluster: Cluster, heads: Sequence[DataCopy], advice:
         advice: What to do about the members. That comes first, since it loses nothing.
     """
     restore_commands = [format_restore_command(cluster, head) for head in heads if cluster.hosts or head.is_stored]
-    if advice.action == "replace":
+    if advice.action == "replace" and not set(restore_commands) <= set(advice.alternatives):
         headline = (
             f"{advice.headline} But {describe_missing_heads(heads)}. A member's data is stored before it is rebuilt. "
             f"To restore the missing data instead: {'; or '.join(restore_commands)}."
         )
-        return replace(advice, headline=headline, alternatives=(*advice.alternatives, *restore_commands))
+        alternatives = tuple(dict.fromkeys([*advice.alternatives, *restore_commands]))
+        return replace(advice, headline=headline, alternatives=alternatives)
     if advice.action != "none" or not restore_commands:
         return advice
     confirmation = format_confirmation_command(cluster)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 
-from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
+from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
 from tasks.cluster.inventory import describe_read_data_dir, read_running_members
 from tasks.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
@@ -94,12 +94,25 @@ def store_data_unless_contained(state: ClusterState, reader: DataDirReader, host
     except (InputError, SnapshotDamaged) as error:
         emit("warning", f"its data can't be read, and stays in {path}: {error.message}", host=host_name)
         return ""
-    is_same_cluster, is_contained = _compare_with_other_members(state, copy)
-    if is_contained and _shares_member_list(state, host_name):
-        emit("info", f"the other members have all of its data (revision {copy.status.revision})", host=host_name)
+    others = replace(state, facts={name: facts for name, facts in state.facts.items() if name != host_name})
+    members = read_running_members(cluster, others, state.views)
+    timeline = copy.timeline.number if copy.timeline else state.member(host_name).runs
+    data = describe_read_data_dir(DataCopy(host_name, "directory", "", timeline, 0, 0.0), copy)
+    is_contained, is_split = False, False
+    if serving := members.serving:
+        their_hash = members.read_hash(serving.host, data.hash.revision) if data.hash else None
+        data = replace(data, is_split=data.hash is not None and data.hash.contradicts(their_hash))
+        inventory = build_inventory([serving, data], (), serving.time)
+        is_missing = bool(inventory.heads_missing_from(serving.name))
+        is_split = is_missing and data.cluster_id in ("", serving.cluster_id)
+        # Equal hashes show it even for another cluster id, as after a restore by hand that nobody has written to.
+        has_equal_hash = their_hash is not None and their_hash == data.hash
+        is_contained = has_equal_hash or (not is_missing and _shares_member_list(state, host_name))
+    if is_contained:
+        emit("info", f"the other members have all of its data (revision {data.revision})", host=host_name)
         return ""
     snapshot_id = reader.store_as_snapshot(copy)
-    if is_same_cluster and not is_contained:
+    if is_split:  # the others will pass its revision
         with open_repository(cluster) as repository:
             mark_split_snapshots(cluster, repository.stores, repository.catalogs, [snapshot_id])
     return snapshot_id
@@ -112,19 +125,3 @@ def _shares_member_list(state: ClusterState, name: str) -> bool:
     """
     quorum, view = state.quorum, state.views.get(name)
     return quorum is not None and name in quorum.membership_by_host and (view is None or len(view.members) > 1)
-
-
-def _compare_with_other_members(state: ClusterState, copy: DataDirCopy) -> tuple[bool, bool]:
-    """Whether a stopped member's data is of the etcd cluster that the others serve, and whether they contain it."""
-    name = copy.host.name
-    others = replace(state, facts={other: facts for other, facts in state.facts.items() if other != name})
-    members = read_running_members(state.cluster, others, state.views)
-    serving = members.serving
-    if serving is None:
-        return False, False
-    timeline = copy.timeline.number if copy.timeline else state.member(name).runs
-    data = describe_read_data_dir(DataCopy(name, "directory", "", timeline, 0, 0.0), copy)
-    is_split = data.hash is not None and members.contradicts(serving.host, data.hash)
-    inventory = build_inventory([serving, replace(data, is_split=is_split)], (), serving.time)
-    is_same_cluster = len({other.cluster_id for other in inventory.containers}) == 1
-    return is_same_cluster, not inventory.heads_missing_from(serving.name)

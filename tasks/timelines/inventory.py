@@ -145,7 +145,8 @@ class Inventory:
     def heads_missing_from(self, name: str) -> tuple[DataCopy, ...]:
         """Return the heads that have writes which the copy with this name lacks, or may lack."""
         copy = self.find(name)
-        return tuple(head for head in self.heads if copy is None or not _has_same_data(head, copy, self.containers))
+        with_writes = [head for head in self.heads if head.revision != _EMPTY_REVISION]
+        return tuple(head for head in with_writes if copy is None or not _has_same_data(head, copy, self.containers))
 
 
 def _has_same_data(head: DataCopy, copy: DataCopy, containers: Mapping[DataCopy, DataCopy]) -> bool:

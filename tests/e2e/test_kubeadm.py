@@ -123,6 +123,7 @@ def test_an_emptied_node_is_rebuilt(nodes: ExternalCluster) -> None:
     first.exec(LOSE_DATA)
     (command,) = nodes.product.follow_advice()
     assert f"replace-member {nodes.product.file} {first.name}" in command
+    nodes.product.must("snapshot-backup", "--accept", "current-data")  # its API server may have written to that cluster
     assert_works(nodes)
 
 

@@ -136,7 +136,7 @@ def test_a_member_that_was_restored_by_hand_is_not_backed_up(cluster: RunningClu
     directory, peer_url = data_dir(host), f"https://{host.address}:2380"
     host.exec(
         "etcdctl snapshot save /root/hand.db; systemctl stop etcd; rm -rf /root/hand;"
-        " $(find /opt /usr/local -name etcdutl | head -n 1) snapshot restore /root/hand.db --data-dir "
+        " /opt/bin/etcdutl snapshot restore /root/hand.db --data-dir "
         f"/root/hand --name {host.name}"
         f" --initial-cluster {host.name}={peer_url} --initial-advertise-peer-urls {peer_url}"
         " --bump-revision 5000000000 --mark-compacted;"

@@ -25,7 +25,12 @@ from tasks.plans.model import PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase
 from tasks.run import Pending
 from tasks.snapshots.backup.capture import SnapshotCapture
-from tasks.snapshots.backup.comparison import BackupComparison, compare_new_backup, describe_missing_heads
+from tasks.snapshots.backup.comparison import (
+    BackupComparison,
+    compare_new_backup,
+    describe_missing_heads,
+    format_confirmation_command,
+)
 from tasks.snapshots.backup.pruning import PruneReview, review_stores, sweep_store
 from tasks.snapshots.backup.run import build_backup_request, capture_to_stores
 from tasks.snapshots.backup.source_member import SnapshotSources, read_source_hash
@@ -109,8 +114,14 @@ class Backup:
         """What has failed although the snapshot is stored, one sentence each."""
         failures = list(self.snapshot.lost_snapshot_warnings)
         if heads := self.comparison.missing_heads:
-            check_command = self.cluster.command("check-cluster")
-            failures.append(f"{describe_missing_heads(heads)}. To decide which data is right: {check_command}")
+            check_command, confirmation = (
+                self.cluster.command("check-cluster"),
+                format_confirmation_command(self.cluster),
+            )
+            failures.append(
+                f"{describe_missing_heads(heads)}. `{check_command}` shows how to restore them; if the cluster's data "
+                f"is right, confirm that: {confirmation}"
+            )
         if self.comparison_error:
             failures.append(f"what the snapshot lacks could not be recorded: {self.comparison_error}")
         for name, error in self.verification_errors.items():

@@ -6,6 +6,7 @@ member, and imported files, whose cluster is unknown.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -15,6 +16,7 @@ from tasks.etcd.members import HashKV
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.catalog.retention import CLOCK_SKEW_TOLERANCE
+from tasks.snapshots.catalog.segment_chains import SEGMENT_TIME_SLACK_SECONDS
 from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
 from tasks.timelines.inventory import DataCopy, DataHash, Decision, Inventory, build_inventory, restore_decisions
 from tasks.timelines.record import timeline_start_time
@@ -40,9 +42,15 @@ class StoredCopies:
     ) -> Inventory:
         """Return the inventory of these copies, and of those on members and hosts if they are given."""
         latest_plausible_time = (now + CLOCK_SKEW_TOLERANCE).timestamp()
-        return build_inventory(
-            [*self.copies, *other_copies], [*self.decisions, *other_decisions], latest_plausible_time
-        )
+        # Members are asked after the stores are read, whatever the clock of the machine that took a backup has said.
+        stored_until = max((copy.time for copy in self.copies if copy.time <= latest_plausible_time), default=0.0)
+        others = [
+            replace(copy, time=max(copy.time, math.nextafter(stored_until, math.inf)))
+            if copy.kind == "member"
+            else copy
+            for copy in other_copies
+        ]
+        return build_inventory([*self.copies, *others], [*self.decisions, *other_decisions], latest_plausible_time)
 
 
 def list_stored_copies(catalogs: Sequence[Catalog], split_ids: Collection[str] = ()) -> StoredCopies:
@@ -93,7 +101,7 @@ def _describe_entry(entry: CatalogEntry, *, is_split: bool) -> DataCopy:
         cluster_id=manifest.etcd_cluster_id or manifest.origin_cluster_id or (timeline.etcd_id if timeline else ""),
         timeline=timeline.number if timeline else 0,
         revision=entry.revision,
-        time=entry.as_of,
+        time=entry.as_of + (SEGMENT_TIME_SLACK_SECONDS if has_changes else 0.0),
         cluster_revision=manifest.revision_max if was_up_to_date else None,
         hash=to_data_hash(manifest.hashkv),
         keys=None if has_changes else manifest.keys,

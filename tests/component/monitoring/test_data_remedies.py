@@ -132,10 +132,7 @@ def test_the_remedy_repairs_members_reset_to_an_old_image(scraped: ScrapedCluste
     while_stopped(reset)
     assert "written" not in members.ctl(NAMES[0], "get written/ --prefix")
     wait_until_firing(scraped, "EtcdDataLost")
-    (backup_finding,) = [
-        finding for finding in members.run("check-cluster", code=1)["findings"] if finding["check"] == "backups"
-    ]
-    assert "it has newer data than the members" in backup_finding["text"]
+    assert members.run("check-cluster", code=1)["headline"].startswith("DATA MISSING: the cluster lacks writes")
     members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
     assert members.ctl(NAMES[0], "get written/ --prefix --keys-only").count("written/") == 11
     wait_until_resolved(scraped, "EtcdDataLost")

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks.snapshots.catalog.inventory import list_stored_copies
 from tasks.timelines.inventory import DataCopy, DataHash, Decision, build_inventory
 from tests.support.timelines.histories import CREATION, History
 
@@ -77,6 +79,14 @@ def test_heads_are_the_copies_with_writes_of_their_own(
 ) -> None:
     for ordered in (copies, copies[::-1]):
         assert [head.name for head in build_inventory(ordered, decisions, NOW).heads] == heads.split()
+
+
+def test_a_backup_from_a_machine_whose_clock_is_ahead_is_no_rollback() -> None:
+    history = History()
+    history.write(3)
+    asked_at = history.now - timedelta(seconds=30)
+    member = DataCopy("a", "member", history.data.cluster_id, 0, 5, asked_at.timestamp(), cluster_revision=5)
+    assert list_stored_copies([history.catalog]).take_inventory(asked_at, [member]).heads_missing_from("a") == ()
 
 
 Event = tuple[str, int]
