@@ -108,7 +108,7 @@ def find_disk_faults(state: ClusterState) -> dict[str, str]:
             continue
         if facts.data_dir.read_only:
             faults[name] = "read-only"
-        elif facts.service.exits and free_bytes is not None and free_bytes < 2 * _WAL_SEGMENT_BYTES:
+        elif facts.service.known and free_bytes is not None and free_bytes < 2 * _WAL_SEGMENT_BYTES:
             faults[name] = "full"
     return faults
 

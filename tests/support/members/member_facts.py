@@ -46,6 +46,7 @@ Condition = Literal[
     "stalled",  # it runs, but no read through it succeeds
     "alone",  # it serves with a member list of its own, as after --force-new-cluster
     "read-only",  # its filesystem
+    "full",  # its filesystem
     "never started",  # a member of a new cluster, whose etcd exits before it writes anything
     "corrupt",  # it differs from that of the others
     "reinstalled",  # the data disk was kept
@@ -56,7 +57,7 @@ Condition = Literal[
     "foreign",  # another cluster's data
     "off",
 ]
-_VARIANTS = ("restarting", "stalled", "alone", "read-only", "never started")
+_VARIANTS = ("restarting", "stalled", "alone", "read-only", "full", "never started")
 #: Without those that differ from others only in what is advised.
 BASIC_CONDITIONS: tuple[Condition, ...] = tuple(name for name in get_args(Condition) if name not in _VARIANTS)
 
@@ -120,6 +121,7 @@ def facts_in(host: Host, condition: Condition, cluster: Cluster = CLUSTER) -> Ho
         "stalled": running,
         "alone": running,
         "read-only": replace(stopped, data_dir=replace(stopped.data_dir, read_only=True)),
+        "full": replace(stopped, data_dir=replace(stopped.data_dir, free_bytes=0)),
         "never started": replace(stopped, service=failed, data_dir=replace(empty.data_dir, all=(unused,))),
         "reinstalled": replace(stopped, state="", service=ServiceFact(False), etcd_version=None),
         "new": bare(CLUSTER, host),

@@ -63,6 +63,7 @@ REPLACE = "replace-member prod-a etcd-03 --confirm prod-a"
         ("alone alone stopped", None, "choose", ""),
         ("runs runs restarting", None, "start", BOOTSTRAP),
         ("runs runs read-only", None, "disk", BOOTSTRAP),
+        ("runs runs full", None, "disk", BOOTSTRAP),
         ("runs runs stalled", None, "repair", BOOTSTRAP),
         ("stalled stalled emptied", None, "repair", BOOTSTRAP),
         ("stalled stalled off", None, "repair", BOOTSTRAP),
