@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 import shutil
 from collections.abc import Callable
 
@@ -169,3 +171,23 @@ def test_kubeadm_upgrades_a_restored_cluster_which_is_restored_again(
     assert run_kubectl(host, "get configmap first-before")
     assert_restores(node, "upgraded", lambda: node.product.must(*RESTORE))
     assert NEWEST_ETCD_VERSIONS["3.6"] in host.exec("/proc/$(pidof etcd)/exe --version")
+
+
+def test_no_pod_runs_a_program_as_root_of_the_host(lab: Lab, make_product: MakeProduct, first_release: Release) -> None:
+    """etcd's pod replaces its etcdctl, and a pod of the API server with the host's network runs another etcd."""
+    (host,) = hosts = lab.fresh(1, [kubernetes.NODE])
+    kubernetes.control_plane(hosts, first_release)
+    node = ExternalCluster.discover(make_product(), hosts, "", "/etc/kubernetes")
+    programs = "/proc/$(pidof etcd)/root/usr/local/bin"
+    host.exec(f"printf '#!/bin/sh\\ntouch /ran\\n' >{programs}/etcdctl")
+    (image,) = re.findall(r"image: (\S+)", host.read("/etc/kubernetes/manifests/etcd.yaml"))
+    urls = " ".join(f"--{name}-client-urls=http://127.0.0.2:2379" for name in ("listen", "advertise"))
+    spec = json.dumps({"spec": {"hostNetwork": True, "nodeName": host.name}})
+    command = f"etcd --name=impostor {urls} --listen-peer-urls=http://127.0.0.2:2380"
+    run_kubectl(host, "wait --for=create serviceaccount/default --timeout=120s")
+    run_kubectl(host, f"run impostor --image {image} --overrides '{spec}' --command -- {command}")
+    find_impostor = "pgrep -f '^etcd --name=impostor'"
+    impostor = host.exec(f"until {find_impostor}; do sleep 1; done", timeout=200)
+    node.product.must("snapshot-backup")
+    node.product.must(*RESTORE)
+    assert host.exec(f"ls /ran 2>/dev/null; {find_impostor}") == impostor
