@@ -460,7 +460,7 @@ def edit_remote_file(shell: Shell, path: str, edit: Callable[[str], str]) -> Non
             raise CommandFailed(
                 f"could not write {path}: {output.stderr.strip()[-300:]}",
                 host=shell.host.name,
-                remedy="check the directory's permissions and the host's disk",
+                remedy="check the host's disk, and that the user who owns the directory above may write there",
             )
     raise CommandFailed(
         f"{path} keeps changing",

@@ -12,7 +12,7 @@ from flows.reports.members import JoinReport
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import CommandFailed, HealthCheckFailed, Refused
-from tasks.etcd.data_dirs import build_state_file
+from tasks.etcd.data_dirs import CreateEmptyDataDir, build_state_file
 from tasks.etcd.members import MemberStatus
 from tasks.members.join_phases import check_quorum_without
 from tasks.members.learner import LearnerProgress, StallDetector
@@ -170,3 +170,16 @@ def test_the_wait_fails_if_the_learner_makes_no_progress() -> None:
 def test_the_wait_fails_if_the_member_to_compare_with_does_not_respond() -> None:
     reason = "etcd-01 does not respond, so it is unknown if the learner has caught up"
     assert observe_learner(None, entries_per_second=1) == (65, reason)
+
+
+def test_members_without_a_name_are_recorded_with_that_of_their_host() -> None:
+    """etcd 3.5 lists no name for a member that has never started."""
+    conditions: tuple[Condition, ...] = ("runs", "runs", "emptied")
+    views = {
+        name: replace(view, members=tuple(replace(entry, name="") for entry in view.members))
+        for name, view in make_cluster_views(conditions).items()
+    }
+    state = build_cluster_state(CLUSTER, make_cluster_state(*conditions).facts, views=views)
+    actions = [step.action for phase in plan_join_of(state, "etcd-03").phases for step in phase.steps]
+    (timeline,) = [action.timeline for action in actions if isinstance(action, CreateEmptyDataDir)]
+    assert timeline.members == NOW.members

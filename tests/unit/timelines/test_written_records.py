@@ -20,6 +20,7 @@ from tasks.etcd.identity import find_cluster_uuid, timeline_to_sign
 from tasks.etcd.previous_setup import PREVIOUS_SETUP_FORMAT, PreviousSetup, SavePreviousSetup
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.lock import LockOwner, new_lock_owner
+from tasks.members.bootstrap import ClusterIdentity, current_or_adopted_timeline
 from tasks.snapshots.backup.take_snapshot import sign_manifest
 from tasks.snapshots.catalog.listing import parse_manifest
 from tasks.snapshots.catalog.sidecars import make_pin_sidecar, make_verification_sidecar, write_sidecar
@@ -138,3 +139,15 @@ def test_a_restore_that_would_start_only_some_members_is_refused() -> None:
     data = replace(restore.data, source=replace(restore.data.source, timeline=FUTURE))
     with pytest.raises(Refused, match=f"would not start etcd-02, etcd-03: .* {FUTURE}"):
         plan_restore(replace(restore, data=data))
+
+
+@given(TEXTS)
+def test_a_cluster_with_any_token_gets_a_timeline(token: str) -> None:
+    state = make_state("by hand", "by hand", "by hand")
+    facts = {
+        name: replace(facts, service=replace(facts.service, environ={"ETCD_INITIAL_CLUSTER_TOKEN": token}))
+        for name, facts in state.facts.items()
+    }
+    timeline = current_or_adopted_timeline(replace(state, facts=facts), ClusterIdentity.generate())
+    assert parse_timeline(timeline.to_bytes().decode()) == timeline
+    assert bool(timeline.token) == bool(token)
