@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from statistics import multimode
 
 from tasks.cluster.failed_runs import FailedRun
@@ -21,7 +22,7 @@ from tasks.timelines.host_timelines import (
     get_state_file,
     running_timeline_number,
 )
-from tasks.timelines.record import StateFile, Timeline
+from tasks.timelines.record import StateFile, Timeline, is_plausible_timeline_number
 from tasks.timelines.rules import HostTimelineState, ObservedTimelines
 
 #: Number that stands for the data of a cluster that etcd-flows did not create, until it gets its first timeline.
@@ -172,10 +173,10 @@ def dead_host_args(names: Iterable[str]) -> list[str]:
 def unmanaged_timeline_number(host_facts: Iterable[HostFacts]) -> int:
     """Number that stands for data without a timeline: if an adoption was interrupted, that of the adopted timeline."""
     timelines = (get_data_dir_timeline(directory) for facts in host_facts for directory in facts.data_dir.all)
-    return max(
-        (timeline.number for timeline in timelines if timeline and timeline.source.kind == "adopted"),
-        default=UNMANAGED_TIMELINE,
-    )
+    numbers = [timeline.number for timeline in timelines if timeline and timeline.source.kind == "adopted"]
+    # All hosts would get this number from one, so it must not be in the future.
+    now = datetime.now(UTC)
+    return max((number for number in numbers if is_plausible_timeline_number(number, now)), default=UNMANAGED_TIMELINE)
 
 
 def data_dir_timeline_number(directory: DataDir, facts: HostFacts, unmanaged: int) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -91,7 +92,7 @@ def plan_final_backup(state: ClusterState) -> Stage:
     """Take a backup, if there is a store: a restore after the upgrade should not need one of the previous version."""
 
     def back_up(context: RunContext) -> None:
-        timeline = state.find_timeline(state.current_timeline_number)
+        timeline = read_current_timeline(context.cluster, context.lock)
         take_snapshot(context.cluster, timeline, "manual", "after an upgrade of etcd", context.lock)
 
     step = Step("", "back-up", "take a snapshot, and write it to all stores")

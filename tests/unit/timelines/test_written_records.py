@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from pydantic import TypeAdapter, ValidationError
 
 from flows.disaster_restore import plan_restore
+from tasks.cluster.state import UNMANAGED_TIMELINE, unmanaged_timeline_number
 from tasks.config.values import ClusterName, MemberName
 from tasks.errors import InputError, Refused
 from tasks.etcd.data_dirs import WriteStateFile, build_state_file
@@ -151,3 +152,8 @@ def test_a_cluster_with_any_token_gets_a_timeline(token: str) -> None:
     timeline = current_or_adopted_timeline(replace(state, facts=facts), ClusterIdentity.generate())
     assert parse_timeline(timeline.to_bytes().decode()) == timeline
     assert bool(timeline.token) == bool(token)
+
+
+def test_an_adoption_does_not_take_a_number_in_the_future_from_one_host() -> None:
+    forged = replace(NOW, number=FUTURE, source=TimelineSource("adopted"))
+    assert unmanaged_timeline_number(facts_with(forged).values()) == UNMANAGED_TIMELINE
