@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from tasks.config.cluster import Host
-from tasks.hosts.facts import HostFacts
+from tasks.hosts.facts import HostFacts, record_copy_name
 from tasks.hosts.services import SERVICE_STOP_SECONDS, SYSTEMD_UNIT, get_service_manager
 from tasks.plans.model import PlainAction, RunContext, Step, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
@@ -25,7 +25,6 @@ from tasks.timelines.record import (
     TIMELINE_RECORD_FILE,
     StateFile,
     Timeline,
-    record_copy_name,
     timeline_data_dir,
 )
 

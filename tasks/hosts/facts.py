@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import shlex
 from dataclasses import dataclass
@@ -193,6 +194,11 @@ class HostFacts:
             KeyError: The path was not in the query; unknown must not be taken for absent.
         """
         return self.files[path]
+
+
+def record_copy_name(content: bytes) -> str:
+    """File name of root's copy of a data directory's record."""
+    return f"{hashlib.sha256(content).hexdigest()}.json"
 
 
 def package_purge_findings(data_dir: str, facts: HostFacts) -> tuple[Finding, ...]:

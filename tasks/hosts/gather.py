@@ -20,13 +20,12 @@ from typing import Literal
 from tasks.config.cluster import Host
 from tasks.config.release import RELEASE_ARCH_BY_MACHINE
 from tasks.errors import AccessDenied, replace_control_chars
-from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact
+from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact, record_copy_name
 from tasks.hosts.service_logs import UNIT_REPORT_SCRIPT, explain_service_failure
 from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, supervisorctl_command
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
-from tasks.timelines.record import record_copy_name
 
 _FUNCTIONS = load_script(__file__, "observe.sh")
 #: Programs that etcd-flows calls on a host.

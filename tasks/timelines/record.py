@@ -167,11 +167,6 @@ def parse_timeline(text: str) -> Timeline | None:
     return timeline if timeline.number else None
 
 
-def record_copy_name(content: bytes) -> str:
-    """File name of root's copy of a record."""
-    return f"{hashlib.sha256(content).hexdigest()}.json"
-
-
 def timeline_start_time(number: int) -> datetime:
     """The time in a timeline's number, UTC."""
     try:
