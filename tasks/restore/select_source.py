@@ -17,7 +17,7 @@ from tasks.cluster.state import (
 )
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError, Refused, SnapshotError
-from tasks.etcd.identity import find_cluster_uuid
+from tasks.etcd.identity import find_cluster_uuid, timeline_to_sign
 from tasks.etcd.members import MemberStatus
 from tasks.output.progress import emit
 from tasks.output.units import plural
@@ -225,7 +225,7 @@ def _fetch_from_member(
         )
         return FetchedSource(source)
     _check_has_store(cluster)
-    timeline = state.find_timeline(timeline_number)
+    timeline = timeline_to_sign(cluster, state.facts, state.find_timeline(timeline_number))
     backup = take_snapshot(cluster.with_only_hosts([member.name]), timeline, "safety", "before a restore")
     return fetch_source(cluster, replace(choice, snapshot=backup.manifest.id, data_dir=""), accept, scratch)
 
