@@ -22,7 +22,7 @@ from tasks.errors import CommandFailed, HealthCheckFailed, InputError, Refused
 @flow
 def try_the_limits():
     names = ["etcd-01", "etcd-02", "etcd-03"]
-    assert len(set(run_command.map("prod-a", names, "hostname").result())) == 3
+    assert len(set(run_command.map("prod-a", names, "uname -n").result())) == 3
     with pytest.raises(CommandFailed, match="no such thing"):
         run_command("prod-a", "etcd-01", "echo no such thing >&2; exit 7")
     with pytest.raises(InputError, match="use one of etcd-01"):
