@@ -134,7 +134,7 @@ def test_clusters_of_several_machines_share_deployments_and_keep_their_schedules
         form = site.read(deployment_name("replace-member", ""))["parameter_openapi_schema"]
         return list(form["properties"][field]["enum"])
 
-    own_schedule = read_schedules()["prod-a"]
+    own_schedule, count = read_schedules()["prod-a"], site.deployed.ask("/deployments/count", {})
     describe("other", "1 1 1 1 *")
     assert "other: 1 1 1 1 * UTC" in site.deploy_from(tmp_path).stdout
     assert (read_choices("cluster"), read_choices("member")) == (["other", "prod-a"], ["other-1", *NAMES])
@@ -155,7 +155,7 @@ def test_clusters_of_several_machines_share_deployments_and_keep_their_schedules
     assert site.deployed.ask(f"/flow_runs/{run}")["work_pool_name"] == "far"
 
     assert "remove  verify-snapshots/zz.verify-snapshots@far" in site.deployed.command("deploy", "--remove", "other")
-    assert site.deployed.ask("/deployments/count", {}) == 20
+    assert site.deployed.ask("/deployments/count", {}) == count
     scheduled = {"deployments": {"name": {"any_": ["zz.verify-snapshots"]}}}
     wait_until("verifications are scheduled", lambda: site.deployed.ask("/flow_runs/filter", scheduled), 120)
     assert {run["parameters"]["cluster"] for run in site.deployed.ask("/flow_runs/filter", scheduled)} == {"prod-a"}
